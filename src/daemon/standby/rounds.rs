@@ -115,12 +115,12 @@ pub async fn running_daemon(log: &EngineConfig) -> Result<Option<Profile>, LogEr
     let running = |(name, bytes): (&String, &Bytes)| {
         Some(Heartbeat::decode(name, bytes)).filter(|heartbeat| !heartbeat.has_left)
     };
-    let patience = before
+    let longest_silence = before
         .iter()
         .filter_map(running)
         .map(|heartbeat| heartbeat.takeover_after.unwrap_or(timing.takeover_after));
-    let patience = patience.max().unwrap_or_default();
-    while started_at.elapsed() < patience {
+    let longest_silence = longest_silence.max().unwrap_or_default();
+    while started_at.elapsed() < longest_silence {
         sleep(timing.heartbeat_interval).await;
         let now = log.poll().await?.heartbeats;
         let mut changed = now.iter().filter(|(name, bytes)| before.get(*name) != Some(bytes));

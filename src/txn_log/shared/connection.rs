@@ -21,13 +21,13 @@ use untorn_pg_client::hosts::Search;
 
 /// The failure of one attempt.
 #[derive(Debug)]
-pub(super) enum Fault {
+pub(super) enum AttemptError {
     /// Another connection, or a later attempt, may well succeed.
     Transient(String),
     Final(LogError),
 }
 
-impl From<LogError> for Fault {
+impl From<LogError> for AttemptError {
     fn from(error: LogError) -> Self {
         Self::Final(error)
     }
@@ -42,7 +42,7 @@ pub(super) trait Connector: Send + Sync {
     fn addresses(&self) -> Vec<String>;
 
     /// Connects to one address. If there are several, it must prove that this one can serve.
-    async fn connect(&self, index: usize) -> Result<Self::Session, Fault>;
+    async fn connect(&self, index: usize) -> Result<Self::Session, AttemptError>;
 }
 
 pub(super) struct Connection<C: Connector> {
@@ -77,7 +77,8 @@ impl<C: Connector> Connection<C> {
     pub(super) async fn request<R: Sync + ?Sized, T>(
         &mut self,
         request: &R,
-        send: impl for<'a> Fn(&'a mut C::Session, &'a R) -> BoxFuture<'a, Result<T, Fault>> + Sync,
+        send: impl for<'a> Fn(&'a mut C::Session, &'a R) -> BoxFuture<'a, Result<T, AttemptError>>
+        + Sync,
     ) -> Result<T, LogError> {
         let (started_at, mut attempts) = (Instant::now(), 0);
         let longest = LOG_REQUEST_MAX.max(2 * self.request_timeout);
@@ -94,18 +95,20 @@ impl<C: Connector> Connection<C> {
                     }
                     result
                 }
-                Err(fault) => Err(fault),
+                Err(failure) => Err(failure),
             };
             attempts += 1;
             match result {
                 Ok(response) => return Ok(response),
-                Err(Fault::Final(error)) => return Err(error),
-                Err(Fault::Transient(cause))
+                Err(AttemptError::Final(error)) => return Err(error),
+                Err(AttemptError::Transient(cause))
                     if attempts == LOG_REQUEST_ATTEMPTS || started_at.elapsed() >= longest =>
                 {
                     return Err(unavailable(cause));
                 }
-                Err(Fault::Transient(cause)) => tracing::debug!(cause, "repeating a request"),
+                Err(AttemptError::Transient(cause)) => {
+                    tracing::debug!(cause, "repeating a request")
+                }
             }
             (self.repeats, limit) = (self.repeats + 1, longest);
             if attempts > 1 {
@@ -120,7 +123,7 @@ impl<C: Connector> Connection<C> {
         self.session = None;
     }
 
-    async fn session(&mut self) -> Result<(usize, C::Session), Fault> {
+    async fn session(&mut self) -> Result<(usize, C::Session), AttemptError> {
         // If another connection has had to move, this one follows without waiting for a timeout.
         let current = self.observed.address();
         if let Some(session) = self.session.take().filter(|(index, _)| *index == current) {
@@ -135,29 +138,34 @@ impl<C: Connector> Connection<C> {
         };
         let found = search.run(
             |index| within(LOG_REQUEST_MAX, connector.connect(index)),
-            |fault| matches!(fault, Fault::Transient(_)),
+            |failure| matches!(failure, AttemptError::Transient(_)),
         );
-        let (index, session) = found.await.map_err(|faults| combine(&addresses, faults))?;
+        let (index, session) = found.await.map_err(|failures| combine(&addresses, failures))?;
         self.observed.set_address(index);
         Ok((index, session))
     }
 }
 
-async fn within<T>(limit: Duration, request: BoxFuture<'_, Result<T, Fault>>) -> Result<T, Fault> {
-    let silence = |_| Fault::Transient(format!("no response within {limit:?}; {CHECK_ADDRESS}"));
+async fn within<T>(
+    limit: Duration,
+    request: BoxFuture<'_, Result<T, AttemptError>>,
+) -> Result<T, AttemptError> {
+    let silence =
+        |_| AttemptError::Transient(format!("no response within {limit:?}; {CHECK_ADDRESS}"));
     timeout(limit, request).await.map_err(silence)?
 }
 
-/// Merges the faults of all addresses. The result is transient if any of them is.
-fn combine(addresses: &[String], faults: BTreeMap<usize, Fault>) -> Fault {
-    let is_transient = faults.values().any(|fault| matches!(fault, Fault::Transient(_)));
+/// Merges the failures of all addresses. The result is transient if any of them is.
+fn combine(addresses: &[String], failures: BTreeMap<usize, AttemptError>) -> AttemptError {
+    let is_transient =
+        failures.values().any(|failure| matches!(failure, AttemptError::Transient(_)));
     let mut causes = Vec::new();
-    for (index, fault) in faults {
-        match fault {
-            Fault::Transient(cause) | Fault::Final(LogError::Unavailable(cause)) => {
+    for (index, failure) in failures {
+        match failure {
+            AttemptError::Transient(cause) | AttemptError::Final(LogError::Unavailable(cause)) => {
                 causes.push((&addresses[index], cause));
             }
-            Fault::Final(_) => return fault,
+            AttemptError::Final(_) => return failure,
         }
     }
     let message = match &causes[..] {
@@ -165,5 +173,5 @@ fn combine(addresses: &[String], faults: BTreeMap<usize, Fault>) -> Fault {
         _ => Vec::from_iter(causes.iter().map(|(address, cause)| format!("{address}: {cause}")))
             .join(". "),
     };
-    if is_transient { Fault::Transient(message) } else { unavailable(message).into() }
+    if is_transient { AttemptError::Transient(message) } else { unavailable(message).into() }
 }

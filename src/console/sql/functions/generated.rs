@@ -121,14 +121,14 @@ async fn nested_calls_of_every_function_stay_within_the_memory_limit() {
 
 #[tokio::test]
 async fn damaged_statements_are_answered_or_rejected() {
-    let statements = concat!(
-        include_str!("../../../../tests/it/console_sql/queries.sql"),
-        include_str!("../../../../tests/it/console_sql/values.sql"),
-        include_str!("../../../../tests/it/console_sql/writes.sql"),
-        include_str!("../../../../tests/it/console_sql/refused.sql"),
-    );
-    let split = |text: &'static str| text.split_inclusive([' ', '(', ')', ',']).collect::<Vec<_>>();
-    let (words, lines) = (split(statements), statements.lines().collect::<Vec<_>>());
+    fn split(text: &str) -> Vec<&str> {
+        text.split_inclusive([' ', '(', ')', ',']).collect()
+    }
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/it/console_sql");
+    let statements = ["queries", "values", "writes", "refused"]
+        .map(|name| std::fs::read_to_string(format!("{directory}/{name}.sql")).unwrap())
+        .concat();
+    let (words, lines) = (split(&statements), statements.lines().collect::<Vec<_>>());
     let (mut random, engine) = (random(), SqlEngine::new(16 * MEMORY, Vec::new()).unwrap());
     let (context, mut prepared): (Arc<dyn Context>, _) = (Arc::new(EmptyContext), 0);
     for _ in 0..5_000 {

@@ -1,7 +1,7 @@
 //! A client for an etcd cluster.
 
 use super::wire::{AuthenticateRequest, AuthenticateResponse, KeySpan};
-use crate::shared::connection::{Connection, Connector, Fault};
+use crate::shared::connection::{AttemptError, Connection, Connector};
 use crate::shared::https::connector;
 use crate::shared::store::{connection_remedy, unavailable};
 use crate::{EtcdConfig, SharedConfig};
@@ -56,9 +56,12 @@ impl EtcdSession {
         &mut self,
         method: &'static str,
         message: impl Message + 'static,
-    ) -> Result<A, Fault> {
+    ) -> Result<A, AttemptError> {
         let request = Request::from_parts(self.metadata.clone(), Extensions::new(), message);
-        self.grpc.ready().await.map_err(|error| Fault::Transient(connection_error(&error)))?;
+        self.grpc
+            .ready()
+            .await
+            .map_err(|error| AttemptError::Transient(connection_error(&error)))?;
         let response =
             self.grpc.unary(request, PathAndQuery::from_static(method), ProstCodec::default());
         Ok(response.await.map_err(|status| to_fault(&status))?.into_inner())
@@ -73,7 +76,7 @@ impl Connector for EtcdConfig {
         self.members.clone()
     }
 
-    async fn connect(&self, index: usize) -> Result<EtcdSession, Fault> {
+    async fn connect(&self, index: usize) -> Result<EtcdSession, AttemptError> {
         let Self { members, tls, credentials, prefix, .. } = self;
         let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, members[index]);
         let endpoint = Endpoint::from_shared(url)
@@ -108,7 +111,7 @@ fn connection_error(error: &dyn Error) -> String {
     format!("{message}; {}", connection_remedy(&message))
 }
 
-fn to_fault(status: &Status) -> Fault {
+fn to_fault(status: &Status) -> AttemptError {
     let (mentions, message) = (|text| status.message().contains(text), describe(status));
     let (remedy, is_transient) = match status.code() {
         _ if mentions("space exceeded") => (
@@ -132,5 +135,5 @@ fn to_fault(status: &Status) -> Fault {
         _ => (connection_remedy(&message), true),
     };
     let message = format!("{message}; {remedy}");
-    if is_transient { Fault::Transient(message) } else { unavailable(message).into() }
+    if is_transient { AttemptError::Transient(message) } else { unavailable(message).into() }
 }

@@ -6,7 +6,7 @@
 
 use super::wire::{Reader, Writer, malformed};
 use crate::limits::LOG_KAFKA_RESPONSE_BYTES;
-use crate::shared::connection::{Connector, Fault};
+use crate::shared::connection::{AttemptError, Connector};
 use crate::shared::store::{connection_remedy, unavailable};
 use crate::{Credentials, KafkaConfig, SaslMechanism};
 use async_trait::async_trait;
@@ -51,18 +51,19 @@ impl Connector for Brokers {
         self.config.brokers.clone()
     }
 
-    async fn connect(&self, index: usize) -> Result<Broker, Fault> {
+    async fn connect(&self, index: usize) -> Result<Broker, AttemptError> {
         let address = &self.config.brokers[index];
         let mut broker = Broker::open(&self.config, address).await?;
         let (leader, operations) = broker.find_leader(&self.topic).await?;
         if leader != *address {
             // The cluster needs some seconds to notice that a leader has died.
-            broker = Broker::open(&self.config, &leader).await.map_err(|fault| match fault {
-                Fault::Final(LogError::Unavailable(cause)) => {
-                    Fault::Transient(format!("the partition's leader {leader}: {cause}"))
-                }
-                other => other,
-            })?;
+            broker =
+                Broker::open(&self.config, &leader).await.map_err(|failure| match failure {
+                    AttemptError::Final(LogError::Unavailable(cause)) => {
+                        AttemptError::Transient(format!("the partition's leader {leader}: {cause}"))
+                    }
+                    other => other,
+                })?;
         }
         Ok(Broker { operations, ..broker })
     }
@@ -76,7 +77,7 @@ pub(in crate::shared) struct Broker {
 }
 
 impl Broker {
-    async fn open(config: &KafkaConfig, address: &str) -> Result<Self, Fault> {
+    async fn open(config: &KafkaConfig, address: &str) -> Result<Self, AttemptError> {
         let refused = |error| unavailable(connection_error(&error));
         let tcp = TcpStream::connect(address).await.map_err(refused)?;
         tcp.set_nodelay(true).map_err(refused)?;
@@ -106,7 +107,7 @@ impl Broker {
         &mut self,
         api @ (key, version): Api,
         body: &[u8],
-    ) -> Result<Bytes, Fault> {
+    ) -> Result<Bytes, AttemptError> {
         if !self.supports(api) {
             let message = format!("the broker does not support version {version} of request {key}");
             return Err(unavailable(message).into());
@@ -115,7 +116,7 @@ impl Broker {
         let header = Writer::default().i16(key).i16(version).i32(0).string("untorn").0;
         let frame =
             Writer::default().i32((header.len() + body.len()) as i32).raw(&header).raw(body);
-        let lost = |error| Fault::Transient(connection_error(&error));
+        let lost = |error| AttemptError::Transient(connection_error(&error));
         self.socket.write_all(&frame.0).await.map_err(lost)?;
         self.socket.flush().await.map_err(lost)?;
         let length = self.socket.read_u32().await.map_err(lost)? as usize;
@@ -127,7 +128,7 @@ impl Broker {
         Ok(Bytes::from(response).slice(4..))
     }
 
-    async fn read_versions(&mut self) -> Result<(), Fault> {
+    async fn read_versions(&mut self) -> Result<(), AttemptError> {
         // Version 3 has compact strings and empty lists of tagged fields.
         let mut response = self.call((API_VERSIONS, 3), b"\0\x07untorn\x021\0").await?;
         let (count, tag_bytes) = if response.try_get_i16()? == UNSUPPORTED_VERSION {
@@ -146,7 +147,11 @@ impl Broker {
         Ok(())
     }
 
-    async fn log_in(&mut self, login: &Credentials, mechanism: SaslMechanism) -> Result<(), Fault> {
+    async fn log_in(
+        &mut self,
+        login: &Credentials,
+        mechanism: SaslMechanism,
+    ) -> Result<(), AttemptError> {
         fn failed(cause: impl std::fmt::Display) -> LogError {
             unavailable(format!("SASL: {cause}; check log.user, log.password_file and log.sasl"))
         }
@@ -184,7 +189,7 @@ impl Broker {
     }
 
     /// Returns the address of the leader of the topic's only partition, and [`Self::operations`].
-    async fn find_leader(&mut self, topic: &str) -> Result<(String, Option<i32>), Fault> {
+    async fn find_leader(&mut self, topic: &str) -> Result<(String, Option<i32>), AttemptError> {
         let version = [8, 4].into_iter().find(|version| self.supports((METADATA, *version)));
         let request = match version {
             // Do not create the topic, which would get the default retention.
@@ -234,7 +239,7 @@ impl Broker {
                 .into());
             };
             let leader = addresses.remove(&leader).ok_or_else(|| {
-                Fault::Transient(format!("topic {topic} has no leader; {BROKERS_REMEDY}"))
+                AttemptError::Transient(format!("topic {topic} has no leader; {BROKERS_REMEDY}"))
             })?;
             return Ok((leader, operations.filter(|bits| *bits > 0)));
         }
@@ -251,9 +256,9 @@ fn connection_error(error: &std::io::Error) -> String {
     format!("{error}; {}", connection_remedy(&error.to_string()))
 }
 
-/// Turns one of Kafka's error codes into a fault.
-pub(super) fn check(code: i16) -> Result<(), Fault> {
-    let transient = |what| Err(Fault::Transient(format!("{what}; {BROKERS_REMEDY}")));
+/// Turns one of Kafka's error codes into a failure.
+pub(super) fn check(code: i16) -> Result<(), AttemptError> {
+    let transient = |what| Err(AttemptError::Transient(format!("{what}; {BROKERS_REMEDY}")));
     let message = match code {
         0 => return Ok(()),
         UNKNOWN_TOPIC | 5 | 6 | 9 | 74 | 75 | 78 => {

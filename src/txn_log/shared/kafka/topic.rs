@@ -3,7 +3,7 @@
 use super::broker::{Api, Brokers, OFFSET_OUT_OF_RANGE, check};
 use super::wire::{Reader, Record, Writer, decode_batches, encode_batch, malformed};
 use crate::limits::{LOG_KAFKA_THROTTLE_MAX, LOG_PART_BYTES, LOG_RACE_ATTEMPTS, LOG_REQUEST_MAX};
-use crate::shared::connection::{Connection, Fault};
+use crate::shared::connection::{AttemptError, Connection};
 use crate::shared::store::{contended, unavailable};
 use crate::{KafkaConfig, Observed, SharedConfig};
 use bytes::{Buf, Bytes};
@@ -169,7 +169,7 @@ impl Topic {
         &mut self,
         api: Api,
         request: Writer,
-        parse: fn(&mut Bytes) -> Result<(i32, T), Fault>,
+        parse: fn(&mut Bytes) -> Result<(i32, T), AttemptError>,
     ) -> Result<T, LogError> {
         if let Some(until) = self.throttled_until {
             sleep_until(until).await;
@@ -190,11 +190,11 @@ impl Topic {
 }
 
 /// Reads up to and including the partition's error code.
-fn partition_result(response: &mut Bytes) -> Result<(), Fault> {
+fn partition_result(response: &mut Bytes) -> Result<(), AttemptError> {
     if response.partition()? { check(response.try_get_i16()?) } else { Err(malformed()) }
 }
 
-fn parse_fetch(response: &mut Bytes) -> Result<(i32, FetchResponse), Fault> {
+fn parse_fetch(response: &mut Bytes) -> Result<(i32, FetchResponse), AttemptError> {
     let throttle_ms = response.try_get_i32()?;
     if !response.partition()? {
         return Ok((throttle_ms, FetchResponse::Throttled));

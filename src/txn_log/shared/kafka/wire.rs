@@ -1,6 +1,6 @@
 //! The encodings of Kafka's protocol that the log uses: primitive types and record batches.
 
-use crate::shared::connection::Fault;
+use crate::shared::connection::AttemptError;
 use crate::shared::store::unavailable;
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use prost::encoding::{decode_varint, encode_varint};
@@ -57,43 +57,43 @@ impl Writer {
 
 /// Reads the types that [`Buf`] does not.
 pub(super) trait Reader {
-    fn bytes_of(&mut self, length: i64) -> Result<Bytes, Fault>;
+    fn bytes_of(&mut self, length: i64) -> Result<Bytes, AttemptError>;
 
     /// A null string is empty.
-    fn string(&mut self) -> Result<String, Fault>;
+    fn string(&mut self) -> Result<String, AttemptError>;
 
     /// Null bytes are empty.
-    fn sized(&mut self) -> Result<Bytes, Fault>;
+    fn sized(&mut self) -> Result<Bytes, AttemptError>;
 
     /// Skips an array of items of this size.
-    fn skip_array(&mut self, item_bytes: i64) -> Result<(), Fault>;
+    fn skip_array(&mut self, item_bytes: i64) -> Result<(), AttemptError>;
 
     /// Skips to the first partition's fields. Returns `false` if the response has no topic.
-    fn partition(&mut self) -> Result<bool, Fault>;
+    fn partition(&mut self) -> Result<bool, AttemptError>;
 }
 
 impl Reader for Bytes {
-    fn bytes_of(&mut self, length: i64) -> Result<Bytes, Fault> {
+    fn bytes_of(&mut self, length: i64) -> Result<Bytes, AttemptError> {
         let length = usize::try_from(length).unwrap_or(0);
         if length > self.len() { Err(malformed()) } else { Ok(self.split_to(length)) }
     }
 
-    fn string(&mut self) -> Result<String, Fault> {
+    fn string(&mut self) -> Result<String, AttemptError> {
         let length = self.try_get_i16()?;
         Ok(String::from_utf8_lossy(&self.bytes_of(length.into())?).into_owned())
     }
 
-    fn sized(&mut self) -> Result<Bytes, Fault> {
+    fn sized(&mut self) -> Result<Bytes, AttemptError> {
         let length = self.try_get_i32()?;
         self.bytes_of(length.into())
     }
 
-    fn skip_array(&mut self, item_bytes: i64) -> Result<(), Fault> {
+    fn skip_array(&mut self, item_bytes: i64) -> Result<(), AttemptError> {
         let count = self.try_get_i32()?;
         self.bytes_of(i64::from(count) * item_bytes).map(drop)
     }
 
-    fn partition(&mut self) -> Result<bool, Fault> {
+    fn partition(&mut self) -> Result<bool, AttemptError> {
         if self.try_get_i32()? < 1 {
             return Ok(false);
         }
@@ -102,13 +102,13 @@ impl Reader for Bytes {
     }
 }
 
-pub(super) fn malformed() -> Fault {
+pub(super) fn malformed() -> AttemptError {
     let message = "the response is not in Kafka's protocol; check the port and the scheme \
                    (kafka:// or kafka+tls://) in log.url";
     unavailable(message).into()
 }
 
-impl From<TryGetError> for Fault {
+impl From<TryGetError> for AttemptError {
     fn from(_: TryGetError) -> Self {
         malformed()
     }
@@ -139,12 +139,14 @@ pub(super) fn encode_batch(key: Option<&[u8]>, value: Option<&[u8]>) -> Vec<u8> 
 }
 
 /// Decodes the records of a fetch. The broker may cut its last batch short.
-pub(super) fn decode_batches(mut bytes: Bytes) -> Result<Vec<Record>, Fault> {
+pub(super) fn decode_batches(mut bytes: Bytes) -> Result<Vec<Record>, AttemptError> {
     let mut records = Vec::new();
     while let (Ok(first), Ok(mut batch)) = (bytes.try_get_i64(), bytes.sized()) {
         let (_leader_epoch, magic) = (batch.try_get_i32()?, batch.try_get_i8()?);
         if magic != MAGIC || batch.try_get_u32()? != crc32c::crc32c(&batch) {
-            return Err(Fault::Transient(format!("the record at offset {first} is corrupt")));
+            return Err(AttemptError::Transient(format!(
+                "the record at offset {first} is corrupt"
+            )));
         }
         let attributes = batch.try_get_i16()?;
         if attributes & COMPRESSION_BITS != 0 {
@@ -164,12 +166,12 @@ pub(super) fn decode_batches(mut bytes: Bytes) -> Result<Vec<Record>, Fault> {
     Ok(records)
 }
 
-fn varint(bytes: &mut Bytes) -> Result<i64, Fault> {
+fn varint(bytes: &mut Bytes) -> Result<i64, AttemptError> {
     let zigzag = decode_varint(bytes).map_err(|_| malformed())?;
     Ok((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
 }
 
-fn varbytes(bytes: &mut Bytes) -> Result<Option<Bytes>, Fault> {
+fn varbytes(bytes: &mut Bytes) -> Result<Option<Bytes>, AttemptError> {
     let length = varint(bytes)?;
     (length >= 0).then(|| bytes.bytes_of(length)).transpose()
 }

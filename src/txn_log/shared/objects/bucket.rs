@@ -2,7 +2,7 @@
 
 use super::connect::connect;
 use crate::limits::LOG_OBJECTS_AT_ONCE;
-use crate::shared::connection::{Connection, Connector, Fault};
+use crate::shared::connection::{AttemptError, Connection, Connector};
 use crate::shared::store::{connection_remedy, unavailable};
 use crate::{Hazard, ObjectStoreConfig, SharedConfig};
 use async_trait::async_trait;
@@ -27,7 +27,7 @@ impl Connector for ObjectStoreConfig {
         if self.endpoints.is_empty() { vec![self.url.clone()] } else { self.endpoints.clone() }
     }
 
-    async fn connect(&self, index: usize) -> Result<Self::Session, Fault> {
+    async fn connect(&self, index: usize) -> Result<Self::Session, AttemptError> {
         let client = connect(self, self.endpoints.get(index))?;
         if self.endpoints.len() > 1 {
             get(Arc::clone(&client), "probe".into()).await.map_err(|error| to_fault(&error))?;
@@ -185,7 +185,7 @@ async fn get(client: Arc<dyn ObjectStore>, name: String) -> Result<Option<Bytes>
     }
 }
 
-fn to_fault(error: &Error) -> Fault {
+fn to_fault(error: &Error) -> AttemptError {
     let full_text = with_causes(error.to_string(), std::error::Error::source(error));
     // S3's full response is a page of XML, which may include the request's signature.
     let between = |from: &str| Some(full_text.split_once(from)?.1.split_once("</")?.0);
@@ -203,10 +203,12 @@ fn to_fault(error: &Error) -> Fault {
         }
         _ if mentions(&["Forbidden", "AccessDenied", "Permission denied"]) => ALLOW_REMEDY,
         _ if mentions(&["Too Many Requests", "SlowDown", "ServerBusy"]) => {
-            return Fault::Transient(format!("{summary}; raise log.heartbeat_interval"));
+            return AttemptError::Transient(format!("{summary}; raise log.heartbeat_interval"));
         }
         _ if mentions(&["StorageFull", "Quota", "No space left"]) => "free some space in the store",
-        _ => return Fault::Transient(format!("{summary}; {}", connection_remedy(&full_text))),
+        _ => {
+            return AttemptError::Transient(format!("{summary}; {}", connection_remedy(&full_text)));
+        }
     };
     unavailable(format!("{summary}; {remedy}")).into()
 }

@@ -2,7 +2,7 @@
 
 use crate::Observed;
 use crate::limits::{LOG_LOCK_MS, LOG_RACE_ATTEMPTS, LOG_REQUEST_MAX};
-use crate::shared::connection::{Connector, Fault};
+use crate::shared::connection::{AttemptError, Connector};
 use crate::shared::format::not_a_log;
 use crate::shared::store::{CHECK_ADDRESS, unavailable};
 use async_trait::async_trait;
@@ -42,7 +42,7 @@ impl Connector for Hosts {
         self.targets.iter().map(|(address, _)| address.clone()).collect()
     }
 
-    async fn connect(&self, index: usize) -> Result<LogSession, Fault> {
+    async fn connect(&self, index: usize) -> Result<LogSession, AttemptError> {
         let (path, lock) = (quote(&self.schema), LOG_LOCK_MS.to_string());
         let statement = LOG_REQUEST_MAX.as_millis().to_string();
         let settings = [
@@ -57,7 +57,7 @@ impl Connector for Hosts {
         let opened = self.targets[index].1.sql_with(&settings).await;
         let mut sql =
             opened.map_err(|failure| match (is_not_ready(&failure), to_fault(failure)) {
-                (false, Fault::Transient(cause)) => unavailable(cause).into(),
+                (false, AttemptError::Transient(cause)) => unavailable(cause).into(),
                 (_, fault) => fault,
             })?;
         // On a standby or a former primary, the log would appear to have gone backward.
@@ -94,7 +94,7 @@ impl LogSession {
         &mut self,
         text: &'static str,
         parameters: Arguments<'_>,
-    ) -> Result<Vec<Row>, Fault> {
+    ) -> Result<Vec<Row>, AttemptError> {
         for _ in 1..LOG_RACE_ATTEMPTS {
             match self.query_once(text, parameters).await {
                 Err(failure) if failure.code == SqlState::LOCK_NOT_AVAILABLE.code() => {
@@ -106,7 +106,7 @@ impl LogSession {
         self.query_once(text, parameters).await.map_err(to_fault)
     }
 
-    pub(super) async fn run_script(&mut self, script: &str) -> Result<(), Fault> {
+    pub(super) async fn run_script(&mut self, script: &str) -> Result<(), AttemptError> {
         self.sql.text(script).await.map(drop).map_err(to_fault)
     }
 
@@ -123,11 +123,13 @@ impl LogSession {
     }
 }
 
-fn to_fault(Failure { code, message, .. }: Failure) -> Fault {
+fn to_fault(Failure { code, message, .. }: Failure) -> AttemptError {
     let remedy = match SqlState::from_code(&code) {
-        _ if code.is_empty() => return Fault::Transient(format!("{message}; {CHECK_ADDRESS}")),
+        _ if code.is_empty() => {
+            return AttemptError::Transient(format!("{message}; {CHECK_ADDRESS}"));
+        }
         SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN | SqlState::CANNOT_CONNECT_NOW => {
-            return Fault::Transient(message);
+            return AttemptError::Transient(message);
         }
         SqlState::INVALID_AUTHORIZATION_SPECIFICATION | SqlState::INVALID_PASSWORD => {
             "check the user in log.url, log.password_file and the server's pg_hba.conf"
