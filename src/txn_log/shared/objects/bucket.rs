@@ -207,7 +207,10 @@ fn to_fault(error: &Error) -> AttemptError {
         }
         _ if mentions(&["StorageFull", "Quota", "No space left"]) => "free some space in the store",
         _ => {
-            return AttemptError::Transient(format!("{summary}; {}", connection_remedy(&full_text)));
+            return AttemptError::Transient(format!(
+                "{summary}; {}",
+                connection_remedy(&full_text)
+            ));
         }
     };
     unavailable(format!("{summary}; {remedy}")).into()
