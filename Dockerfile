@@ -6,13 +6,15 @@
 #   docker run -v ./untorn.toml:/etc/untorn/untorn.toml:ro -v untorn:/var/lib/untorn \
 #       --read-only --cap-drop ALL untorn
 #
-# See docs/install.md for what the image contains and how it is tested.
+# See docs/install.md for what the image contains. tests/image builds and tests it.
 
 ARG RUST=1.95
+# Any Debian image with rustup, CARGO_HOME and a C compiler will do.
+ARG BASE=docker.io/library/rust:${RUST}-slim-bookworm
 
 # The compiler runs natively, and cross-compiles for other architectures. Under emulation the build
-# would take hours.
-FROM --platform=$BUILDPLATFORM docker.io/library/rust:${RUST}-slim-bookworm AS rust
+# would take hours. Only BuildKit and buildah set BUILDPLATFORM.
+FROM --platform=${BUILDPLATFORM:-linux} ${BASE} AS rust
 ARG TARGETARCH
 RUN case "${TARGETARCH:-$(dpkg --print-architecture)}" in \
         amd64) machine=x86_64 ;; \
@@ -27,7 +29,7 @@ WORKDIR /build
 COPY Cargo.toml Cargo.lock ./
 COPY src src
 COPY tests tests
-RUN find src -type f ! -name Cargo.toml -delete && find src -type d -empty -delete && \
+RUN find src tests -type f ! -name Cargo.toml -delete && find src tests -type d -empty -delete && \
     for crate in src src/*/; do touch "$crate/lib.rs"; done && \
     echo 'fn main() {}' >src/main.rs && cp src/main.rs src/build.rs
 
@@ -63,11 +65,11 @@ RUN touch src/*.rs src/*/lib.rs && \
 # for them, and create the data directory and the temporary directory that `untorn demo` needs.
 RUN install -D -m 644 /etc/ssl/certs/ca-certificates.crt -t /root-of-image/etc/ssl/certs && \
     echo 'hosts: files dns' >/root-of-image/etc/nsswitch.conf && \
-    mkdir -p /data /empty
+    install -d -m 1777 /root-of-image/tmp && mkdir /data
 
 # The software bill of materials, in CycloneDX format. It has its own stages, because it depends on
 # the lock file but not on the code.
-FROM --platform=$BUILDPLATFORM docker.io/library/rust:${RUST}-slim-bookworm AS cyclonedx
+FROM --platform=${BUILDPLATFORM:-linux} ${BASE} AS cyclonedx
 RUN cargo install --locked --version 0.5.9 cargo-cyclonedx
 
 FROM rust AS sbom
@@ -89,7 +91,6 @@ COPY --from=build /root-of-image/ /
 COPY --from=sbom /build/untorn.cdx.json /usr/share/sbom/untorn.cdx.json
 COPY LICENSE /usr/share/licenses/untorn/LICENSE
 COPY --from=build --chown=65532:65532 /data /var/lib/untorn
-COPY --from=build --chown=65532:65532 /empty /tmp
 USER 65532:65532
 VOLUME /var/lib/untorn
 # Metrics, /livez and /readyz.

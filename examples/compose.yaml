@@ -4,8 +4,8 @@
 #   docker compose -f examples/compose.yaml exec untorn /untorn status --wait
 #   docker compose -f examples/compose.yaml exec reports psql -U postgres -c 'TABLE accounts'
 #
-# The first command compiles untorn, which takes about ten minutes. `down --volumes` removes
-# everything.
+# It requires Compose 2.23.1 or newer. The first command compiles untorn, which takes about ten
+# minutes. `down --volumes` removes everything.
 
 x-server: &server
   image: postgres:17

@@ -23,6 +23,47 @@ groups:
             `untorn status` prints the cause and the fix. Nothing is skipped or lost; the source
             server retains WAL in the meantime.
 
+      - alert: UntornSourceUnavailable
+        expr: untorn_server_problems{kind=~"source-(unavailable|error|certificate|privilege)"} > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Source {{ $labels.server }} cannot be read
+          description: >-
+            `untorn status` prints the cause, such as a wrong password. The server retains WAL in
+            the meantime, and untorn may be unable to tell how much.
+
+      - alert: UntornReplicaUnavailable
+        expr: untorn_server_problems{kind="replica-unavailable"} > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Replica {{ $labels.server }} is unavailable
+          description: >-
+            Nothing becomes visible until it responds again. `untorn status` prints the cause.
+
+      - alert: UntornSlotLeftBehind
+        expr: untorn_server_problems{kind="slot-left"} > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The removed source {{ $labels.server }} still has its slot
+          description: >-
+            The slot retains WAL until the disk is full. `untorn status` prints why untorn cannot
+            drop it, and the SQL that does.
+
+      - alert: UntornDiskFillingUp
+        expr: >-
+          untorn_disk_free_bytes / untorn_disk_size_bytes < 0.1
+          or (untorn_disk_free_bytes / untorn_disk_size_bytes < 0.4
+          and predict_linear(untorn_disk_free_bytes[30m], 240 * 60) < 0)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Only {{ $value | humanizePercentage }} of the data volume is free
+          description: >-
+            It is nearly full, or will be within 4 hours. Enlarge it: untorn stops on a full disk.
+
       - alert: UntornCopyFailing
         expr: untorn_stream_copy_failing_info == 1
         for: 5m
@@ -30,8 +71,18 @@ groups:
         annotations:
           summary: A table from {{ $labels.stream }} cannot be copied
           description: >-
-            The replica lacks the table's rows. Other tables are still replicated. `untorn status`
-            prints the cause and the fix.
+            The replica lacks the table's rows, and may be held for them. `untorn status` prints the
+            cause and the fix.
+
+      - alert: UntornHoldLasts
+        expr: untorn_hold_seconds > 5 * 60 or untorn_incomplete_reads_seconds > 5 * 60
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The replica has needed a copy for {{ $value | humanizeDuration }}
+          description: >-
+            Reads are stale until then, or incomplete if replica.hold is off. `untorn status` says
+            which copy it is.
 
       - alert: UntornReplicaDiffers
         expr: sum without (state) (untorn_tables{state=~"different|unpublished|incomplete|unchecked"}) > 0

@@ -6,8 +6,20 @@
 #             "untorn.sidecar.*"; see examples/replica-with-sidecar
 shape: standalone
 
+# Stops all of untorn's pods, or omits the sidecar. The volumes and slots remain, so the source
+# servers retain WAL.
+paused: false
+
 nameOverride: ""
 fullnameOverride: ""
+# For every object and pod.
+commonLabels: {}
+commonAnnotations: {}
+
+sidecar:
+  # The StatefulSet that includes the sidecar. `helm uninstall` needs its first pod's volume.
+  # Default: the release's name.
+  statefulSet: ""
 
 # The image is not published. Build it, and push it to your own registry (docs/install.md).
 image:
@@ -19,16 +31,18 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# untorn never calls the Kubernetes API, so the pods need a service account only if a policy
-# requires one. No token is mounted.
+# Only `service.leader` makes untorn call the Kubernetes API. Otherwise no token is mounted, and the
+# pods need a service account only if a policy requires one.
 serviceAccount:
   create: false
   # Default: the namespace's default account or, with `create`, the release's full name.
   name: ""
   annotations: {}
 
-# The keys of untorn.toml (docs/configuration.md). The chart sets the listen addresses and
-# directories. Passwords are not accepted here: each PostgreSQL server refers to a Secret instead.
+# The keys of untorn.toml (docs/configuration.md), which override those that the chart sets. `tablet`
+# is for the tablet servers, whose `tablet.names` are their pods' names. Passwords are not accepted
+# here: each PostgreSQL server refers to a Secret instead. The default of `local.memory` is a quarter
+# of the memory limit.
 config:
   memory_budget: 512MiB
   source: {}
@@ -79,9 +93,21 @@ config:
 # `helm uninstall --no-hooks` keeps them.
 dropSlotsOnUninstall: true
 
+# Entries that were removed from config.source.servers. Their Secrets stay mounted, so that untorn
+# can drop their slots. Needed only where Helm cannot query the cluster, as with Argo CD.
+removedSources: []
+
+# The pods of `helm test` and `helm uninstall` are like the applier's. These values override that,
+# for example to disable a service mesh: podAnnotations: { sidecar.istio.io/inject: "false" }
+hooks:
+  podLabels: {}
+  podAnnotations: {}
+  resources: {}
+
 # The process that pulls the streams and owns the transaction log. These top-level values are
 # aliases for the ones here: resources, persistence, podAnnotations, podLabels, nodeSelector,
-# tolerations, affinity, topologySpreadConstraints, priorityClassName and extraEnv.
+# tolerations, affinity, topologySpreadConstraints, priorityClassName, extraEnv, extraVolumes,
+# extraVolumeMounts and initContainers.
 applier:
   # Must be 1 if the transaction log is on the pod's volume. If it is on a server, 2 adds a standby.
   replicas: 1
@@ -103,6 +129,10 @@ applier:
   priorityClassName: ""
   # Additional environment variables, such as UNTORN__… keys from a Secret.
   env: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  # They can mount the volume `data`. A sidecar's belong in the other chart.
+  initContainers: []
 
 # The tablet servers for `shape: tablets`. Each has one tablet, named after its pod. Their number
 # cannot change once the transaction log has been created.
@@ -126,6 +156,9 @@ tabletServers:
   topologySpreadConstraints: []
   priorityClassName: ""
   env: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  initContainers: []
 
 # Mutual TLS. Each Secret has type kubernetes.io/tls and includes ca.crt, as cert-manager writes it.
 # Renewed certificates take effect without a restart.
@@ -134,15 +167,17 @@ tls:
   # access to the tablet servers.
   applier: { secretName: "", identity: "" }
   # The tablet servers' certificate, and the name in it (default: POD.FULLNAME-tablet for each pod).
+  # For a wildcard certificate, give its name, such as *.untorn-tablet.NAMESPACE.svc.
   # `access` lists other permitted clients, such as a downstream replica:
   # - { identity: next.example, role: operator }
   tablets: { secretName: "", serverName: "", access: [] }
   # With a Secret, the admin address accepts connections from outside the pod. `access` lists the
-  # permitted clients. `serverName` is a name in the pod's own certificate. It gets the viewer role,
-  # so that `kubectl exec POD -- /untorn status` keeps working.
+  # permitted clients. `serverName` is a name in the pod's own certificate. Commands run with
+  # `kubectl exec` use it, and get `role`. `untorn skip` requires admin.
   admin:
     secretName: ""
     serverName: ""
+    role: operator
     # - { identity: ops.example, role: operator }
     access: []
     # NetworkPolicy peers that may connect. Default: every pod in this namespace.
@@ -196,6 +231,9 @@ probes:
 
 service:
   annotations: {}
+  # Adds the Service FULLNAME-leader, which selects only the leading applier. The applier gets a
+  # service account that may patch this one Service.
+  leader: false
 
 metrics:
   port: 9464
@@ -205,6 +243,8 @@ metrics:
     enabled: false
     interval: 15s
     labels: {}
+    # Further fields of its endpoint, such as relabelings or tlsConfig.
+    endpoint: {}
   # Alerting rules. Each has a section in the runbook.
   rules:
     enabled: false
@@ -235,3 +275,8 @@ networkPolicy:
   replicaTo: []
   # The transaction log's server. Default: any address, on its ports only.
   logTo: []
+  # For `service.leader`: the Kubernetes API. Default: any address, on ports 443 and 6443.
+  apiServerTo: []
+  # Further rules.
+  extraIngress: []
+  extraEgress: []

@@ -1,27 +1,32 @@
 {{/* Builds untorn's configuration from the values and the settings that the chart manages. */}}
 
 {{- define "untorn.applier.config" -}}
-{{- $config := deepCopy .Values.config -}}
-{{- $_ := set $config "data_dir" "/var/lib/untorn/data" -}}
-{{- $_ := set $config "admin" (dict "listen" "127.0.0.1:7100") -}}
+{{- include "untorn.toml" (dict "map" (include "untorn.applier.settings" . | fromJson) "path" "") | trim -}}
+{{- end -}}
+
+{{/* The applier's configuration as JSON. Keys in `config` override those that the chart sets. */}}
+{{- define "untorn.applier.settings" -}}
+{{- $config := dict "data_dir" "/var/lib/untorn/data" "admin" (dict "listen" "127.0.0.1:7100") -}}
 {{- with .Values.tls.admin -}}
 {{- if .secretName -}}
 {{- $tls := include "untorn.tls.listener" "/etc/untorn/admin-tls" | fromYaml -}}
-{{- $access := prepend .access (dict "identity" .serverName "role" "viewer") -}}
-{{- $_ := set $config "admin" (dict "listen" "0.0.0.0:7100" "tls" $tls "access" $access) -}}
+{{- $own := dict "identity" .serverName "role" (.role | default "operator") -}}
+{{- $_ := set $config "admin" (dict "listen" "0.0.0.0:7100" "tls" $tls "access" (prepend .access $own)) -}}
 {{- end -}}
 {{- end -}}
 {{- include "untorn.metrics.config" (dict "root" . "config" $config) -}}
 {{- include "untorn.console.config" (dict "root" . "config" $config) -}}
+{{- $config = mergeOverwrite $config (omit (deepCopy .Values.config) "tablet") -}}
+{{- if ($config.leader).url -}}{{- $_ := unset $config "log" -}}{{- end -}}
 {{- $sources := concat ($config.source.servers | default list) ($config.source.tablets | default list) -}}
 {{- $replicas := concat (($config.replica).servers | default list) (($config.replica).tablets | default list) -}}
 {{- range $sources -}}
-{{- include "untorn.secrets.config" (dict "tablet" . "dir" (printf "/etc/untorn/secrets/%s" .name)) -}}
+{{- include "untorn.secrets.config" . -}}
 {{- end -}}
 {{- $rest := list -}}
 {{- range $replicas -}}
 {{- if not (hasKey . "tables") -}}{{- $rest = append $rest .name -}}{{- end -}}
-{{- include "untorn.secrets.config" (dict "tablet" . "dir" (printf "/etc/untorn/replica/%s" .name)) -}}
+{{- include "untorn.secrets.config" . -}}
 {{- end -}}
 {{- if and (eq (toString ($config.replica).kind) "postgres") (gt (len $rest) 1) -}}
 {{- fail (printf "config.replica: %s have no tables list; at most one server may omit it" (join " and " $rest)) -}}
@@ -45,54 +50,54 @@
 {{- $tablets = append $tablets (dict "name" $pod "url" (printf "http://%s" $host) "insecure" true) -}}
 {{- else -}}
 {{- $tls := include "untorn.tls.connection" "/etc/untorn/tls" | fromYaml -}}
-{{- with $.Values.tls.tablets.serverName -}}{{- $_ := set $tls "server_name" . -}}{{- end -}}
+{{- with $.Values.tls.tablets.serverName -}}{{- $_ := set $tls "server_name" (replace "*" $pod .) -}}{{- end -}}
 {{- $tablets = append $tablets (dict "name" $pod "url" (printf "https://%s" $host) "tls" $tls) -}}
 {{- end -}}
 {{- end -}}
 {{- $_ := set $config.replica "kind" "grpc" -}}
 {{- $_ := set $config.replica "tablets" $tablets -}}
 {{- end -}}
-{{- include "untorn.toml" (dict "map" $config "path" "") | trim -}}
+{{- toJson $config -}}
 {{- end -}}
 
-{{/*
-Replaces the Secret references in a server's entry with the paths where they are mounted.
-Arguments: (dict "tablet" . "dir" "/etc/…")
-*/}}
+{{/* Replaces the Secret references in a server's entry with the paths where they are mounted. */}}
 {{- define "untorn.secrets.config" -}}
-{{- $tablet := .tablet -}}
-{{- $dir := .dir -}}
-{{- with $tablet.passwordSecret -}}
-{{- $_ := set $tablet "password_file" (printf "%s/password" $dir) -}}
+{{- $server := . -}}
+{{- $parameters := list -}}
+{{- with .passwordSecret -}}
+{{- $_ := set $server "password_file" (printf "/etc/untorn/secrets/%s/%s" .name .key) -}}
 {{- end -}}
-{{- with $tablet.caSecret -}}
-{{- $separator := ternary "&" "?" (contains "?" $tablet.url) -}}
-{{- $_ := set $tablet "url" (printf "%s%ssslrootcert=%s/ca.crt" $tablet.url $separator $dir) -}}
+{{- with .caSecret -}}
+{{- $parameters = append $parameters (printf "sslrootcert=/etc/untorn/secrets/%s/%s" .name .key) -}}
 {{- end -}}
-{{- with $tablet.certSecret -}}
-{{- $separator := ternary "&" "?" (contains "?" $tablet.url) -}}
-{{- $_ := set $tablet "url" (printf "%s%ssslcert=%s/tls.crt&sslkey=%s/tls.key" $tablet.url $separator $dir $dir) -}}
+{{- with .certSecret -}}
+{{- $parameters = append $parameters (printf "sslcert=/etc/untorn/secrets/%s/tls.crt&sslkey=/etc/untorn/secrets/%s/tls.key" .name .name) -}}
 {{- end -}}
-{{- with $tablet.tlsSecret -}}
-{{- $tls := include "untorn.tls.connection" $dir | fromYaml -}}
+{{- with $parameters -}}
+{{- $_ := set $server "url" (printf "%s%s%s" $server.url (ternary "&" "?" (contains "?" $server.url)) (join "&" .)) -}}
+{{- end -}}
+{{- with .tlsSecret -}}
+{{- $tls := include "untorn.tls.connection" (printf "/etc/untorn/secrets/%s" .name) | fromYaml -}}
 {{- with .serverName -}}{{- $_ := set $tls "server_name" . -}}{{- end -}}
-{{- $_ := set $tablet "tls" $tls -}}
+{{- $_ := set $server "tls" (merge $tls ($server.tls | default dict)) -}}
 {{- end -}}
 {{- range list "tlsSecret" "passwordSecret" "caSecret" "certSecret" -}}
-{{- $_ := unset $tablet . -}}
+{{- $_ := unset $server . -}}
 {{- end -}}
 {{- end -}}
 
 {{/* The same for the transaction log. Only PostgreSQL takes its certificates in the URL. */}}
 {{- define "untorn.log.config" -}}
 {{- if ne (toString .kind) "postgres" -}}
-{{- $tls := dict -}}
-{{- if .caSecret -}}{{- $_ := set $tls "ca" "/etc/untorn/log/ca.crt" -}}{{- end -}}
-{{- if .certSecret -}}{{- $tls = merge $tls (dict "cert" "/etc/untorn/log/tls.crt" "key" "/etc/untorn/log/tls.key") -}}{{- end -}}
+{{- $tls := .tls | default dict -}}
+{{- with .caSecret -}}{{- $_ := set $tls "ca" (printf "/etc/untorn/secrets/%s/%s" .name .key) -}}{{- end -}}
+{{- with .certSecret -}}
+{{- $tls = merge $tls (omit (include "untorn.tls.connection" (printf "/etc/untorn/secrets/%s" .name) | fromYaml) "ca") -}}
+{{- end -}}
 {{- if $tls -}}{{- $_ := set . "tls" $tls -}}{{- end -}}
 {{- $_ := unset . "caSecret" -}}{{- $_ := unset . "certSecret" -}}
 {{- end -}}
-{{- include "untorn.secrets.config" (dict "tablet" . "dir" "/etc/untorn/log") -}}
+{{- include "untorn.secrets.config" . -}}
 {{- end -}}
 
 {{- define "untorn.tablet.config" -}}
@@ -106,15 +111,15 @@ Arguments: (dict "tablet" . "dir" "/etc/…")
 {{- $_ := set $tablet "access" (prepend .Values.tls.tablets.access $applier) -}}
 {{- end -}}
 {{- $_ := set $config "tablet" $tablet -}}
-{{- $_ := set $config "tracing" .Values.config.tracing -}}
 {{- include "untorn.metrics.config" (dict "root" . "config" $config) -}}
+{{- $config = mergeOverwrite $config (pick (deepCopy .Values.config) "tablet" "tracing" "metrics" "data_dir") -}}
 {{- include "untorn.toml" (dict "map" $config "path" "") | trim -}}
 {{- end -}}
 
 {{/* Prometheus and the kubelet connect from outside the pod. This listener serves no row data. */}}
 {{- define "untorn.metrics.config" -}}
 {{- $listen := printf "0.0.0.0:%d" (int .root.Values.metrics.port) -}}
-{{- $_ := set .config "metrics" (dict "listen" $listen "insecure" true) -}}
+{{- $_ := set .config "metrics" (dict "listen" $listen "insecure" (not (.root.Values.config.metrics).tls)) -}}
 {{- end -}}
 
 {{- define "untorn.console.config" -}}

@@ -23,7 +23,7 @@ Arguments: (dict "root" . "part" "applier")
 */}}
 {{- define "untorn.selector" -}}
 app.kubernetes.io/name: {{ include "untorn.name" .root }}
-app.kubernetes.io/instance: {{ .root.Release.Name }}
+app.kubernetes.io/instance: {{ .root.Release.Name | quote }}
 app.kubernetes.io/component: {{ .part }}
 {{- end -}}
 
@@ -34,16 +34,31 @@ drops the slots.
 {{- define "untorn.callers" -}}
 matchLabels:
   app.kubernetes.io/name: {{ include "untorn.name" . }}
-  app.kubernetes.io/instance: {{ .Release.Name }}
+  app.kubernetes.io/instance: {{ .Release.Name | quote }}
 matchExpressions:
   - { key: app.kubernetes.io/component, operator: In, values: [applier, task] }
 {{- end -}}
 
-{{- define "untorn.labels" -}}
-{{ include "untorn.selector" . }}
-app.kubernetes.io/version: {{ .root.Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ .root.Release.Service }}
-helm.sh/chart: {{ printf "%s-%s" .root.Chart.Name .root.Chart.Version | replace "+" "_" }}
+{{/*
+An object's labels and annotations, with the common ones. The selector cannot be overridden.
+Arguments: (dict "root" . "part" "applier" "labels" … "annotations" …)
+*/}}
+{{- define "untorn.marks" -}}
+{{- $chart := dict "app.kubernetes.io/version" .root.Chart.AppVersion "app.kubernetes.io/managed-by" .root.Release.Service
+      "helm.sh/chart" (printf "%s-%s" .root.Chart.Name .root.Chart.Version | replace "+" "_") -}}
+labels:
+  {{- mergeOverwrite $chart (.root.Values.commonLabels | default dict) (.labels | default dict)
+        (include "untorn.selector" . | fromYaml) | toYaml | nindent 2 }}
+{{- with mergeOverwrite dict (.root.Values.commonAnnotations | default dict) (.annotations | default dict) }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* The same with a name: "name", or the release's full name followed by "suffix". */}}
+{{- define "untorn.metadata" -}}
+name: {{ .name | default (printf "%s%s" (include "untorn.fullname" .root) (.suffix | default "")) | quote }}
+{{ include "untorn.marks" . }}
 {{- end -}}
 
 {{- define "untorn.image" -}}
@@ -54,16 +69,23 @@ helm.sh/chart: {{ printf "%s-%s" .root.Chart.Name .root.Chart.Version | replace 
 {{- end -}}
 {{- end -}}
 
-{{/* The ports in servers' URLs, in NetworkPolicy format. A URL may list several hosts. */}}
-{{- define "untorn.ports" -}}
-{{- $ports := list -}}
-{{- range . -}}
-{{- $hosts := regexReplaceAll "[/?].*$" (regexReplaceAll "^[a-z]+://([^@/]*@)?" .url "") "" -}}
-{{- range splitList "," $hosts -}}
-{{- $ports = append $ports (regexFind ":[0-9]+$" . | trimPrefix ":" | default "5432" | int) -}}
+{{- define "untorn.serviceAccountName" -}}
+{{- $account := .Values.serviceAccount | default dict -}}
+{{- if or $account.name $account.create .Values.service.leader -}}
+{{- default (include "untorn.fullname" .) $account.name -}}
 {{- end -}}
 {{- end -}}
-{{- range $ports | uniq }}
-- { protocol: TCP, port: {{ . }} }
+
+{{/* The service account, if the chart creates one. Arguments: (dict "root" . "annotations" …) */}}
+{{- define "untorn.serviceAccount" -}}
+{{- $account := .root.Values.serviceAccount | default dict -}}
+{{- if or $account.create (and .root.Values.service.leader (not $account.name)) -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- $annotations := merge dict (.annotations | default dict) ($account.annotations | default dict) }}
+  {{- include "untorn.metadata" (dict "root" .root "part" "applier" "name" (include "untorn.serviceAccountName" .root)
+        "annotations" $annotations) | nindent 2 }}
+automountServiceAccountToken: false
 {{- end -}}
 {{- end -}}

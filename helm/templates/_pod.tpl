@@ -5,7 +5,7 @@ OpenShift assigns user IDs per namespace and rejects the chart's default ID, so 
 there. Any other ID is kept.
 */}}
 {{- define "untorn.podSecurity" -}}
-{{- $context := deepCopy .Values.podSecurityContext -}}
+{{- $context := deepCopy (.Values.podSecurityContext | default (include "untorn.defaults" . | fromYaml).podSecurityContext) -}}
 {{- $detected := .Capabilities.APIVersions.Has "security.openshift.io/v1" -}}
 {{- if ternary .Values.openshift $detected (kindIs "bool" .Values.openshift) -}}
 {{- range list "runAsUser" "runAsGroup" "fsGroup" -}}
@@ -16,7 +16,7 @@ there. Any other ID is kept.
 {{- end -}}
 
 {{- define "untorn.containerSecurity" -}}
-{{- include "untorn.given" .Values.securityContext }}
+{{- include "untorn.given" (.Values.securityContext | default (include "untorn.defaults" . | fromYaml).securityContext) }}
 {{- end -}}
 
 {{/* A map without its null values. Helm keeps them when this chart is a dependency of another. */}}
@@ -34,52 +34,32 @@ pod. Arguments:
 (dict "root" . "name" "untorn" "command" "run" "part" .Values.applier "ready" true "startup" true)
 */}}
 {{- define "untorn.container" -}}
-{{- $port := .root.Values.metrics.port -}}
 name: {{ .name }}
 image: {{ include "untorn.image" .root | quote }}
 imagePullPolicy: {{ .root.Values.image.pullPolicy }}
 args: [{{ .command }}, --config, /etc/untorn/untorn.toml]
-{{- $admin := dict "secretName" "" }}
-{{- if eq .command "run" }}{{- $admin = .root.Values.tls.admin }}{{- end }}
-{{- if or .env $admin.secretName }}
+{{- $env := concat (ternary (include "untorn.env" .root | fromYamlArray) list (eq .command "run")) (.env | default list) }}
+{{- /* A variable of the user's replaces the chart's. */}}
+{{- $last := dict }}
+{{- range $i, $variable := $env }}{{- $_ := set $last .name $i }}{{- end }}
 env:
-  {{- with .env }}
-  {{- toYaml . | nindent 2 }}
+  {{- range $i, $variable := $env }}
+  {{- if eq (get $last .name) $i }}
+  {{- list . | toYaml | nindent 2 }}
   {{- end }}
-  {{- if $admin.secretName }}
-  # For commands inside the container.
-  - { name: UNTORN_ADMIN, value: "https://127.0.0.1:7100" }
-  - { name: UNTORN_TLS_CA, value: /etc/untorn/admin-tls/ca.crt }
-  - { name: UNTORN_TLS_CERT, value: /etc/untorn/admin-tls/tls.crt }
-  - { name: UNTORN_TLS_KEY, value: /etc/untorn/admin-tls/tls.key }
-  - { name: UNTORN_TLS_SERVER_NAME, value: {{ $admin.serverName | quote }} }
   {{- end }}
-{{- end }}
 ports:
-  - name: metrics
-    containerPort: {{ $port }}
-  {{- if eq .command "tablet" }}
-  - name: grpc
-    containerPort: 7300
-  {{- end }}
-  {{- if $admin.secretName }}
-  - name: admin
-    containerPort: 7100
-  {{- end }}
-  {{- if and (eq .command "run") (include "untorn.console.exposed" .root) }}
-  - name: console
-    containerPort: {{ .root.Values.console.port }}
-  - name: console-http
-    containerPort: {{ .root.Values.console.httpPort }}
+  {{- range $name, $port := include "untorn.served" (dict "root" .root "part" .command) | fromJson }}
+  - { name: {{ $name }}, containerPort: {{ $port }} }
   {{- end }}
 {{- if .startup }}
 startupProbe:
-  httpGet: { path: /livez, port: metrics }
+  {{ include "untorn.probe" (list .root "/livez") }}
   periodSeconds: 5
   failureThreshold: {{ max 1 (div (int .root.Values.probes.startupSeconds) 5) }}
 {{- end }}
 livenessProbe:
-  httpGet: { path: /livez, port: metrics }
+  {{ include "untorn.probe" (list .root "/livez") }}
   periodSeconds: 10
   timeoutSeconds: 5
   {{- if .startup }}
@@ -90,7 +70,7 @@ livenessProbe:
   {{- end }}
 {{- if .ready }}
 readinessProbe:
-  httpGet: { path: {{ .ready }}, port: metrics }
+  {{ include "untorn.probe" (list .root .ready) }}
   periodSeconds: 5
   timeoutSeconds: 5
 {{- end }}
@@ -102,7 +82,73 @@ volumeMounts:
   {{- include "untorn.mounts" . | nindent 2 }}
 {{- end -}}
 
-{{/* A container's volume mounts. Arguments: (dict "root" . "prefix" "" "command" "run") */}}
+{{/* The kubelet has no client certificate, so with TLS it can only connect. */}}
+{{- define "untorn.probe" -}}
+{{- if ((first .).Values.config.metrics).tls -}}
+tcpSocket: { port: metrics }
+{{- else -}}
+httpGet: { path: {{ last . }}, port: metrics }
+{{- end -}}
+{{- end -}}
+
+{{/* The applier's variables. Unlike configuration keys, an older image ignores them. */}}
+{{- define "untorn.env" -}}
+{{- $name := include "untorn.fullname" . -}}
+- { name: UNTORN_DROP_REMOVED_SLOTS, value: "true" }
+- { name: UNTORN_MEMORY_LIMIT, valueFrom: { resourceFieldRef: { resource: limits.memory, divisor: "1" } } }
+{{- if and (eq .Values.shape "tablets") (not (.Values.config.metrics).tls) }}
+- { name: UNTORN_AFTER_TABLETS, value: "http://{{ $name }}-tablet:{{ .Values.metrics.port }}" }
+{{- end }}
+{{- if .Values.service.leader }}
+- { name: UNTORN_LEADER_SERVICE, value: "{{ $name }}-leader" }
+- { name: UNTORN_POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+{{- end }}
+{{- if .Values.tls.admin.secretName }}
+# For commands inside the container.
+- { name: UNTORN_ADMIN, value: "https://127.0.0.1:7100" }
+- { name: UNTORN_TLS_CA, value: /etc/untorn/admin-tls/ca.crt }
+- { name: UNTORN_TLS_CERT, value: /etc/untorn/admin-tls/tls.crt }
+- { name: UNTORN_TLS_KEY, value: /etc/untorn/admin-tls/tls.key }
+- { name: UNTORN_TLS_SERVER_NAME, value: {{ .Values.tls.admin.serverName | quote }} }
+{{- end }}
+{{- end -}}
+
+{{/*
+Returns a JSON object of the Secret volumes, keyed by volume name.
+Secrets are mounted, never copied. A task's are
+optional, so that it starts and names the missing file.
+Arguments: (dict "root" . "command" "run" "task" false)
+*/}}
+{{- define "untorn.secretVolumes" -}}
+{{- $values := .root.Values -}}
+{{- $sources := dict -}}
+{{- $whole := dict "tls" (include "untorn.tls.secret" .) -}}
+{{- if eq .command "run" -}}
+{{- $_ := set $whole "admin-tls" $values.tls.admin.secretName -}}
+{{- if include "untorn.console.exposed" .root -}}{{- $_ := set $whole "console-tls" $values.console.secretName -}}{{- end -}}
+{{- with and ($values.console).enabled ($values.console).usersSecret -}}
+{{- $_ := set $sources "console-users" (list (dict "name" .name "items" (list (dict "key" .key "path" "users")))) -}}
+{{- end -}}
+{{- range $file, $isRequired := include "untorn.allSecretFiles" .root | fromJson -}}
+{{- $secret := dict "name" (dir $file) "items" (list (dict "key" (base $file) "path" $file)) "optional" (not $isRequired) -}}
+{{- $_ := set $sources "secrets" (append ($sources.secrets | default list) $secret) -}}
+{{- end -}}
+{{- end -}}
+{{- range $name, $secret := $whole -}}
+{{- if $secret -}}{{- $_ := set $sources $name (list (dict "name" $secret)) -}}{{- end -}}
+{{- end -}}
+{{- $volumes := dict -}}
+{{- range $name, $secrets := $sources -}}
+{{- $list := list -}}
+{{- range $secrets -}}
+{{- $list = append $list (dict "secret" (set . "optional" (or $.task .optional false))) -}}
+{{- end -}}
+{{- $_ := set $volumes $name $list -}}
+{{- end -}}
+{{- toJson $volumes -}}
+{{- end -}}
+
+{{/* A container's volume mounts. Arguments: (dict "root" . "prefix" "" "command" "run" "part" …) */}}
 {{- define "untorn.mounts" -}}
 - name: {{ .prefix }}config
   mountPath: /etc/untorn/untorn.toml
@@ -110,138 +156,56 @@ volumeMounts:
   readOnly: true
 - name: {{ .prefix }}data
   mountPath: /var/lib/untorn
-{{- if include "untorn.tls.secret" . }}
-- name: {{ .prefix }}tls
-  mountPath: /etc/untorn/tls
+{{- range $name, $_ := include "untorn.secretVolumes" . | fromJson }}
+- name: {{ $.prefix }}{{ $name }}
+  mountPath: /etc/untorn/{{ $name }}
   readOnly: true
 {{- end }}
-{{- if eq .command "run" }}
-{{- with .root.Values.config.log }}
-{{- if or .passwordSecret .caSecret .certSecret }}
-- name: {{ $.prefix }}log
-  mountPath: /etc/untorn/log
+{{- if and (eq .command "run") .root.Values.service.leader (not .task) }}
+- name: token
+  mountPath: /var/run/secrets/kubernetes.io/serviceaccount
   readOnly: true
 {{- end }}
-{{- end }}
-{{- if .root.Values.tls.admin.secretName }}
-- name: {{ .prefix }}admin-tls
-  mountPath: /etc/untorn/admin-tls
-  readOnly: true
-{{- end }}
-{{- if include "untorn.console.exposed" .root }}
-- name: {{ .prefix }}console-tls
-  mountPath: /etc/untorn/console-tls
-  readOnly: true
-{{- end }}
-{{- if and (.root.Values.console).enabled (.root.Values.console).usersSecret }}
-- name: {{ .prefix }}console-users
-  mountPath: /etc/untorn/console-users
-  readOnly: true
-{{- end }}
-{{- range $number, $tablet := concat (.root.Values.config.source.servers | default list) (.root.Values.config.source.tablets | default list) }}
-{{- if or .passwordSecret .caSecret .certSecret .tlsSecret }}
-- name: {{ $.prefix }}secret-{{ $number }}
-  mountPath: /etc/untorn/secrets/{{ .name }}
-  readOnly: true
-{{- end }}
-{{- end }}
-{{- range $number, $server := concat ((.root.Values.config.replica).servers | default list) ((.root.Values.config.replica).tablets | default list) }}
-{{- if or .passwordSecret .caSecret .certSecret }}
-- name: {{ $.prefix }}replica-{{ $number }}
-  mountPath: /etc/untorn/replica/{{ .name }}
-  readOnly: true
-{{- end }}
+{{- $own := list }}
+{{- range .part.extraVolumes }}{{- $own = append $own .name }}{{- end }}
+{{- range .part.extraVolumeMounts }}
+{{- /* A sidecar may also mount volumes of its pod, which a task lacks. */}}
+{{- if or (not $.task) (has .name $own) }}
+{{ list . | toYaml }}
 {{- end }}
 {{- end }}
 {{- end -}}
 
-{{/*
-All volumes except the data volume. Secrets are mounted, never copied.
-Arguments: (dict "root" . "prefix" "" "command" "run")
-*/}}
+{{/* All volumes except the data volume. Takes the same arguments. */}}
 {{- define "untorn.volumes" -}}
 - name: {{ .prefix }}config
+  {{- if .task }}
+  downwardAPI:
+    items:
+      - { path: untorn.toml, fieldRef: { fieldPath: "metadata.annotations['untorn/toml']" } }
+  {{- else }}
   configMap:
     name: {{ include "untorn.fullname" .root }}
-{{- with include "untorn.tls.secret" . }}
-- name: {{ $.prefix }}tls
-  secret:
-    secretName: {{ . }}
-    defaultMode: 0440
-{{- end }}
-{{- if eq .command "run" }}
-{{- with .root.Values.config.log }}
-{{- if or .passwordSecret .caSecret .certSecret }}
-- name: {{ $.prefix }}log
-  {{- include "untorn.secrets.volume" . | nindent 2 }}
-{{- end }}
-{{- end }}
-{{- with .root.Values.tls.admin.secretName }}
-- name: {{ $.prefix }}admin-tls
-  secret:
-    secretName: {{ . }}
-    defaultMode: 0440
-{{- end }}
-{{- if include "untorn.console.exposed" .root }}
-- name: {{ .prefix }}console-tls
-  secret:
-    secretName: {{ .root.Values.console.secretName | quote }}
-    defaultMode: 0440
-{{- end }}
-{{- with and (.root.Values.console).enabled (.root.Values.console).usersSecret }}
-- name: {{ $.prefix }}console-users
+  {{- end }}
+{{- range $name, $sources := include "untorn.secretVolumes" . | fromJson }}
+- name: {{ $.prefix }}{{ $name }}
   projected:
     defaultMode: 0440
     sources:
-      - secret: { name: {{ .name | quote }}, items: [{ key: {{ .key | quote }}, path: users }] }
+      {{- toYaml $sources | nindent 6 }}
 {{- end }}
-{{- range $number, $tablet := concat (.root.Values.config.source.servers | default list) (.root.Values.config.source.tablets | default list) }}
-{{- if or .passwordSecret .caSecret .certSecret .tlsSecret }}
-- name: {{ $.prefix }}secret-{{ $number }}
-  {{- include "untorn.secrets.volume" . | nindent 2 }}
+{{- if and (eq .command "run") .root.Values.service.leader (not .task) }}
+- name: token
+  projected:
+    defaultMode: 0440
+    sources:
+      - serviceAccountToken: { path: token, expirationSeconds: 3600 }
+      - configMap: { name: kube-root-ca.crt, items: [{ key: ca.crt, path: ca.crt }] }
+      - downwardAPI: { items: [{ path: namespace, fieldRef: { fieldPath: metadata.namespace } }] }
 {{- end }}
+{{- with .part.extraVolumes }}
+{{ toYaml . }}
 {{- end }}
-{{- range $number, $server := concat ((.root.Values.config.replica).servers | default list) ((.root.Values.config.replica).tablets | default list) }}
-{{- if or .passwordSecret .caSecret .certSecret }}
-- name: {{ $.prefix }}replica-{{ $number }}
-  {{- include "untorn.secrets.volume" . | nindent 2 }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- end -}}
-
-{{/* A projected volume with the Secrets that a server's entry refers to. */}}
-{{- define "untorn.secrets.volume" -}}
-projected:
-  defaultMode: 0440
-  sources:
-    {{- with .passwordSecret }}
-    - secret:
-        name: {{ .name }}
-        items:
-          - { key: {{ .key }}, path: password }
-    {{- end }}
-    {{- with .caSecret }}
-    - secret:
-        name: {{ .name }}
-        items:
-          - { key: {{ .key }}, path: ca.crt }
-    {{- end }}
-    {{- with .certSecret }}
-    - secret:
-        name: {{ .name }}
-        items:
-          - { key: tls.crt, path: tls.crt }
-          - { key: tls.key, path: tls.key }
-    {{- end }}
-    {{- with .tlsSecret }}
-    - secret:
-        name: {{ .name }}
-        items:
-          - { key: tls.crt, path: tls.crt }
-          - { key: tls.key, path: tls.key }
-          - { key: ca.crt, path: ca.crt }
-    {{- end }}
 {{- end -}}
 
 {{/* The claim for the data volume. Arguments: (dict "name" "data" "part" .Values.applier) */}}
@@ -265,16 +229,14 @@ terminationGracePeriodSeconds: {{ .part.terminationGracePeriodSeconds }}
 containers:
   - {{- include "untorn.container" . | nindent 4 }}
 volumes:
-  {{- include "untorn.volumes" (dict "root" .root "prefix" "" "command" .command) | nindent 2 }}
+  {{- include "untorn.volumes" . | nindent 2 }}
 {{- end -}}
 
-{{/* A pod's identity and scheduling settings. Arguments: (dict "root" . "part" …) */}}
+{{/* A pod's identity, scheduling and init containers. Arguments: (dict "root" . "part" …) */}}
 {{- define "untorn.place" -}}
 automountServiceAccountToken: false
-{{- with .root.Values.serviceAccount }}
-{{- if or .name .create }}
-serviceAccountName: {{ default (include "untorn.fullname" $.root) .name }}
-{{- end }}
+{{- with include "untorn.serviceAccountName" .root }}
+serviceAccountName: {{ . }}
 {{- end }}
 # Services are found through DNS. Their environment variables could be mistaken for configuration.
 enableServiceLinks: false
@@ -287,41 +249,10 @@ imagePullSecrets:
 {{- with .part.priorityClassName }}
 priorityClassName: {{ . }}
 {{- end }}
-{{- range $key := list "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" }}
+{{- range $key := list "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" "initContainers" }}
 {{- with index $.part $key }}
 {{ $key }}:
   {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
-{{- end -}}
-
-{{/*
-A pod that runs one command with the applier's configuration, and exits.
-Arguments: (dict "root" . "args" (list …))
-*/}}
-{{- define "untorn.task" -}}
-{{- $part := include "untorn.applier" .root | fromJson -}}
-{{- $files := dict "root" .root "prefix" "" "command" "run" -}}
-restartPolicy: Never
-{{ include "untorn.place" (dict "root" .root "part" $part) }}
-containers:
-  - name: untorn
-    image: {{ include "untorn.image" .root | quote }}
-    imagePullPolicy: {{ .root.Values.image.pullPolicy }}
-    args: {{ .args | toJson }}
-    {{- with $part.env }}
-    env:
-      {{- toYaml . | nindent 6 }}
-    {{- end }}
-    resources:
-      requests: { cpu: 50m, memory: 64Mi }
-      limits: { memory: 256Mi }
-    securityContext:
-      {{- include "untorn.containerSecurity" .root | nindent 6 }}
-    volumeMounts:
-      {{- include "untorn.mounts" $files | nindent 6 }}
-volumes:
-  - name: data
-    emptyDir: {}
-  {{- include "untorn.volumes" $files | nindent 2 }}
 {{- end -}}

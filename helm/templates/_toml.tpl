@@ -6,7 +6,7 @@ Arguments: (dict "map" $map "path" "")
 {{- define "untorn.toml" -}}
 {{- $path := .path -}}
 {{- range $key, $value := .map }}
-{{- if not (or (kindIs "map" $value) (and (kindIs "slice" $value) (not (empty $value)) (kindIs "map" (first $value)))) }}
+{{- if not (or (kindIs "invalid" $value) (kindIs "map" $value) (and (kindIs "slice" $value) (not (empty $value)) (kindIs "map" (first $value)))) }}
 {{ $key }} = {{ if kindIs "float64" $value }}{{ $value | int64 }}{{ else }}{{ $value | toJson }}{{ end }}
 {{- end }}
 {{- end }}

@@ -3,7 +3,10 @@ Aliases with the names that most charts use. For example, `resources` means `app
 both are set, they must agree.
 */}}
 
-{{/* The defaults from values.yaml, used to detect whether the user has set a value. */}}
+{{/*
+Defaults from values.yaml: to detect whether the user has set a value, and for --reuse-values from a
+chart that lacked it.
+*/}}
 {{- define "untorn.defaults" -}}
 applier:
   resources:
@@ -12,6 +15,19 @@ applier:
   persistence: { size: 20Gi }
 metrics:
   monitor: { interval: 15s }
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+securityContext:
+  runAsNonRoot: true
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+  seccompProfile: { type: RuntimeDefault }
 {{- end -}}
 
 {{/* The values of the applier, as JSON. */}}
@@ -19,7 +35,7 @@ metrics:
 {{- $applier := deepCopy .Values.applier -}}
 {{- $defaults := (include "untorn.defaults" . | fromYaml).applier -}}
 {{- $names := list "resources" "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" "priorityClassName"
-      "podAnnotations" "podLabels" "extraEnv" -}}
+      "podAnnotations" "podLabels" "extraEnv" "extraVolumes" "extraVolumeMounts" "initContainers" -}}
 {{- if eq .Values.shape "tablets" -}}
 {{- range $alias := append $names "persistence" -}}
 {{- if get $.Values $alias -}}
@@ -39,7 +55,7 @@ metrics:
 {{- define "untorn.monitor" -}}
 {{- $monitor := deepCopy .Values.metrics.monitor -}}
 {{- include "untorn.usual" (dict "from" (.Values.serviceMonitor | default dict) "at" "serviceMonitor."
-      "names" (list "enabled" "interval" "labels")
+      "names" (list "enabled" "interval" "labels" "endpoint")
       "to" $monitor "ours" "metrics.monitor." "defaults" (include "untorn.defaults" . | fromYaml).metrics.monitor) -}}
 {{- toJson $monitor -}}
 {{- end -}}

@@ -9,11 +9,9 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ include "untorn.fullname" . }}
-  labels:
-    {{- include "untorn.labels" $names | nindent 4 }}
+  {{- include "untorn.metadata" $names | nindent 2 }}
 spec:
-  replicas: {{ $applier.replicas }}
+  replicas: {{ ternary 0 $applier.replicas (eq (toString .Values.paused) "true") }}
   serviceName: {{ include "untorn.fullname" . }}
   # Lets an upgrade replace a pod that is not ready. The initial copy may take days, and with a
   # wrong address the pod never becomes ready.
@@ -23,16 +21,8 @@ spec:
       {{- include "untorn.selector" $names | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "untorn.labels" $names | nindent 8 }}
-        {{- with $applier.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-      annotations:
-        untorn/config: {{ include "untorn.applier.config" . | sha256sum }}
-        {{- with $applier.podAnnotations }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+      {{- $annotations := merge (dict "untorn/config" (include "untorn.applier.config" . | sha256sum)) ($applier.podAnnotations | default dict) }}
+      {{- include "untorn.marks" (merge (dict "labels" $applier.podLabels "annotations" $annotations) $names) | nindent 6 }}
     spec:
       {{- $ready := ternary "/readyz" "/livez" (eq .Values.probes.readiness "ready") }}
       {{- include "untorn.podSpec" (dict "root" . "name" "untorn" "command" "run" "part" $applier

@@ -1,10 +1,9 @@
 {{- include "untorn.checks" . -}}
+{{- $remembered := dict "untorn/sources" (include "untorn.sources" .) -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ include "untorn.fullname" . }}
-  labels:
-    {{- include "untorn.labels" (dict "root" . "part" "applier") | nindent 4 }}
+  {{- include "untorn.metadata" (dict "root" . "part" "applier" "annotations" $remembered) | nindent 2 }}
 data:
   untorn.toml: |
     {{- include "untorn.applier.config" . | nindent 4 }}
@@ -12,3 +11,14 @@ data:
   tablet.toml: |
     {{- include "untorn.tablet.config" . | nindent 4 }}
   {{- end }}
+{{- with include "untorn.installed" . | fromJson }}
+---
+# Remembers this revision's sources beyond a rollback, which does not revert hooks.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- $hook := merge (dict "helm.sh/hook" "pre-upgrade") $remembered }}
+  {{- include "untorn.metadata" (dict "root" $ "part" "applier" "suffix" "-sources" "annotations" $hook) | nindent 2 }}
+  ownerReferences:
+    - { apiVersion: v1, kind: ConfigMap, name: {{ .metadata.name | quote }}, uid: {{ .metadata.uid | quote }} }
+{{- end }}

@@ -1,14 +1,16 @@
 {{- if .Values.metrics.rules.enabled }}
-{{- $disabled := .Values.metrics.rules.disabled }}
+{{- $disabled := .Values.metrics.rules.disabled | default list }}
+{{- /* An earlier chart's default, which --reuse-values retains, does not exist. */}}
+{{- $runbook := .Values.metrics.rules.runbook | default "" | trimPrefix "https://docs.rs/untorn/latest/untorn/docs/runbook/" }}
+{{- /* Only the chart's own monitor is known to add the release label. */}}
+{{- $scope := printf "namespace=%q, release=%q" .Release.Namespace .Release.Name }}
+{{- if not (include "untorn.monitor" . | fromJson).enabled }}
+{{- $scope = printf "namespace=%q, pod=~\"%s-(tablet-)?[0-9]+\"" .Release.Namespace (include "untorn.statefulSet" .) }}
+{{- end }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ include "untorn.fullname" . }}
-  labels:
-    {{- include "untorn.labels" (dict "root" . "part" "applier") | nindent 4 }}
-    {{- with .Values.metrics.rules.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- include "untorn.metadata" (dict "root" . "part" "applier" "labels" .Values.metrics.rules.labels) | nindent 2 }}
 spec:
   groups:
     {{- range (.Files.Get "alerts.yaml" | fromYaml).groups }}
@@ -16,13 +18,16 @@ spec:
       rules:
         {{- range $rule := .rules }}
         {{- if not (has .alert $disabled) }}
-        {{- with $.Values.metrics.rules.runbook }}
+        {{- with $runbook }}
         {{- $_ := set $rule.annotations "runbook_url" (printf "%s#%s" . ($rule.alert | lower)) }}
         {{- end }}
-        {{- if eq .alert "UntornAbsent" }}
-        {{- /* Otherwise another, healthy release would hide the absence of this one. */}}
-        {{- $pods := ternary ".+" (printf "%s-[0-9]+" (include "untorn.fullname" $)) (eq $.Values.shape "sidecar") }}
-        {{- $_ := set . "expr" (printf "absent(untorn_owner_epoch{namespace=%q, pod=~%q})" $.Release.Namespace $pods) }}
+        {{- /* Gives every metric a selector, and then adds the scope to every selector. */}}
+        {{- $expr := regexReplaceAll "(untorn_[a-z_]+)([^a-z_{]|$)" .expr "${1}{}${2}" }}
+        {{- $expr = regexReplaceAll "(untorn_[a-z_]+)[{]" $expr (printf "${1}{%s, " $scope) }}
+        {{- $_ := set . "expr" (replace ", }" "}" $expr) }}
+        {{- if and $.Values.paused (eq .alert "UntornAbsent") }}
+        {{- $summary := "untorn is paused, and the source servers retain WAL" }}
+        {{- $_ := mergeOverwrite . (dict "for" "1h" "labels" (dict "severity" "warning") "annotations" (dict "summary" $summary)) }}
         {{- end }}
         - {{- toYaml . | nindent 10 }}
         {{- end }}

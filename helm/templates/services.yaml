@@ -1,44 +1,20 @@
-{{- range $part := ternary (list "applier" "tablet") (list "applier") (eq .Values.shape "tablets") }}
-{{- if ne $.Values.shape "sidecar" }}
-{{- $names := dict "root" $ "part" $part }}
+{{- range $part := get (dict "standalone" (list "applier") "tablets" (list "applier" "tablet") "sidecar" (list "sidecar")) .Values.shape }}
+{{- $names := dict "root" $ "part" $part "suffix" (ternary "" (printf "-%s" $part) (eq $part "applier")) }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "untorn.fullname" $ }}{{ if eq $part "tablet" }}-tablet{{ end }}
-  labels:
-    {{- include "untorn.labels" $names | nindent 4 }}
-  {{- with $.Values.service.annotations }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- include "untorn.metadata" (merge (dict "annotations" $.Values.service.annotations) $names) | nindent 2 }}
 spec:
   clusterIP: None
   # Unready pods must be scraped too, and tablet servers must be reachable before they are ready.
   publishNotReadyAddresses: true
   selector:
+    {{- if eq $part "sidecar" }}
+    {{- include "untorn.sidecar.labels" $ | nindent 4 }}
+    {{- else }}
     {{- include "untorn.selector" $names | nindent 4 }}
+    {{- end }}
   ports:
-    - name: metrics
-      port: {{ $.Values.metrics.port }}
-      targetPort: metrics
-    {{- if and (eq $part "applier") $.Values.tls.admin.secretName }}
-    - name: admin
-      port: 7100
-      targetPort: admin
-    {{- end }}
-    {{- if and (eq $part "applier") (include "untorn.console.exposed" $) }}
-    - name: console
-      port: {{ $.Values.console.port }}
-      targetPort: console
-    - name: console-http
-      port: {{ $.Values.console.httpPort }}
-      targetPort: console-http
-    {{- end }}
-    {{- if eq $part "tablet" }}
-    - name: grpc
-      port: 7300
-      targetPort: grpc
-    {{- end }}
-{{- end }}
+    {{- include "untorn.service.ports" $names | nindent 4 }}
 {{- end }}

@@ -1,14 +1,12 @@
 {{- if eq .Values.shape "tablets" }}
-{{- $names := dict "root" . "part" "tablet" }}
+{{- $names := dict "root" . "part" "tablet" "suffix" "-tablet" }}
 {{- $name := dict "name" "UNTORN__TABLET__NAMES" "valueFrom" (dict "fieldRef" (dict "fieldPath" "metadata.name")) }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ include "untorn.fullname" . }}-tablet
-  labels:
-    {{- include "untorn.labels" $names | nindent 4 }}
+  {{- include "untorn.metadata" $names | nindent 2 }}
 spec:
-  replicas: {{ .Values.tabletServers.replicas }}
+  replicas: {{ ternary 0 .Values.tabletServers.replicas (eq (toString .Values.paused) "true") }}
   serviceName: {{ include "untorn.fullname" . }}-tablet
   podManagementPolicy: Parallel
   selector:
@@ -16,16 +14,8 @@ spec:
       {{- include "untorn.selector" $names | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "untorn.labels" $names | nindent 8 }}
-        {{- with .Values.tabletServers.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-      annotations:
-        untorn/config: {{ include "untorn.tablet.config" . | sha256sum }}
-        {{- with .Values.tabletServers.podAnnotations }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+      {{- $annotations := merge (dict "untorn/config" (include "untorn.tablet.config" . | sha256sum)) (.Values.tabletServers.podAnnotations | default dict) }}
+      {{- include "untorn.marks" (merge (dict "labels" .Values.tabletServers.podLabels "annotations" $annotations) $names) | nindent 6 }}
     spec:
       {{- include "untorn.podSpec" (dict "root" . "name" "tablet" "command" "tablet" "part" .Values.tabletServers
             "env" (prepend .Values.tabletServers.env $name) "ready" "/readyz" "startup" true "prefix" "")

@@ -1,34 +1,50 @@
 {{- /*
 `helm uninstall` drops the slots, because the source servers would otherwise retain WAL until their
-disks are full. untorn is still running at that point. --force disconnects its readers, and it does
-not recreate the slot of a stream that had one.
+disks are full. The job runs after the release's objects are deleted, on the first pod's volume,
+which proves which slots are this installation's. It therefore brings its own configuration,
+service account and network policy.
 
-The job is rendered only when Helm can query a cluster. `helm template` omits it, because applying
-that output would run the job immediately.
+It is rendered only when Helm can query a cluster. `helm template` omits it, because applying that
+output would run the job immediately.
 */}}
-{{- $source := .Values.config.source }}
-{{- $slots := and (eq (toString $source.kind) "postgres") (or $source.servers $source.tablets) }}
-{{- if and $slots (ne (toString .Values.dropSlotsOnUninstall) "false") (.Capabilities.APIVersions.Has "batch/v1/Job") }}
+{{- if and (include "untorn.dropsSlots" .) (.Capabilities.APIVersions.Has "batch/v1/Job") }}
+{{- $hook := dict "helm.sh/hook" "post-delete" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- $names := dict "root" . "part" "task" "suffix" "-drop-slots" }}
+{{- $first := merge (dict "helm.sh/hook-weight" "-1") $hook }}
+{{- $sidecar := eq .Values.shape "sidecar" }}
+{{- with include "untorn.serviceAccount" (dict "root" . "annotations" $first) }}
+{{ . }}
+{{- end }}
+{{- if and .Values.networkPolicy.enabled (not $sidecar) }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "untorn.metadata" (merge (dict "annotations" $first) $names) | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "untorn.selector" $names | nindent 6 }}
+  policyTypes: [Ingress, Egress]
+  egress:
+    {{- include "untorn.egress" . | nindent 4 }}
+{{- end }}
+---
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "untorn.fullname" . }}-drop-slots
-  labels:
-    {{- include "untorn.labels" (dict "root" . "part" "task") | nindent 4 }}
-  annotations:
-    helm.sh/hook: pre-delete
-    # A failed job is kept for a day, because its log lists the remaining slots.
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  {{- $log := merge (dict "helm.sh/hook-output-log-policy" "hook-failed") $hook }}
+  {{- include "untorn.metadata" (merge (dict "annotations" $log) $names) | nindent 2 }}
 spec:
-  backoffLimit: 2
+  backoffLimit: 0
   # Less than Helm's default timeout of 5 minutes.
-  activeDeadlineSeconds: 180
+  activeDeadlineSeconds: 240
+  # A failed job is kept for a day, because its log lists the remaining slots.
   ttlSecondsAfterFinished: 86400
   template:
     metadata:
-      labels:
-        {{- include "untorn.labels" (dict "root" . "part" "task") | nindent 8 }}
+      {{- include "untorn.task.metadata" . | nindent 6 }}
     spec:
-      {{- include "untorn.task" (dict "root" . "args" (list "source" "drop" "--config" "/etc/untorn/untorn.toml" "--force"))
-            | nindent 6 }}
+      {{- $claim := printf "%sdata-%s-0" (ternary "untorn-" "" $sidecar) (include "untorn.statefulSet" .) }}
+      {{- include "untorn.task" (dict "root" . "claim" $claim "args" (list "source" "retire")) | nindent 6 }}
 {{- end }}

@@ -250,8 +250,25 @@ tests:
             exp_annotations:
               summary: A table from shard-a cannot be copied
               description: >-
-                The replica lacks the table's rows. Other tables are still replicated. `untorn
-                status` prints the cause and the fix.
+                The replica lacks the table's rows, and may be held for them. `untorn status` prints
+                the cause and the fix.
+
+  - name: a hold lasts
+    interval: 1m
+    input_series:
+      - series: untorn_hold_seconds
+        values: 0+60x10
+    alert_rule_test:
+      - { eval_time: 5m, alertname: UntornHoldLasts, exp_alerts: [] }
+      - eval_time: 10m
+        alertname: UntornHoldLasts
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: The replica has needed a copy for 10m 0s
+              description: >-
+                Reads are stale until then, or incomplete if replica.hold is off. `untorn status`
+                says which copy it is.
 
   - name: a table differs from its source, and a transaction became partially visible
     interval: 1m
@@ -334,3 +351,78 @@ tests:
               description: >-
                 One of its parts was not committed within parts_within. The daemon's log identifies
                 the transaction and the part.
+
+  - name: a source fails while a copy of another waits
+    interval: 1m
+    input_series:
+      - series: untorn_server_problems{kind="source-unavailable", server="a"}
+        values: _ _ 1x20
+      - series: untorn_server_problems{kind="copy-waits", server="b"}
+        values: 1x20
+    alert_rule_test:
+      - { eval_time: 3m, alertname: UntornSourceUnavailable, exp_alerts: [] }
+      - eval_time: 5m
+        alertname: UntornSourceUnavailable
+        exp_alerts:
+          - exp_labels: { severity: critical, kind: source-unavailable, server: a }
+            exp_annotations:
+              summary: Source a cannot be read
+              description: >-
+                `untorn status` prints the cause, such as a wrong password. The server retains WAL
+                in the meantime, and untorn may be unable to tell how much.
+
+  - name: a replica server fails
+    interval: 1m
+    input_series:
+      - series: untorn_server_problems{kind="replica-unavailable", server="r"}
+        values: _ _ 1x20
+    alert_rule_test:
+      - { eval_time: 3m, alertname: UntornReplicaUnavailable, exp_alerts: [] }
+      - eval_time: 5m
+        alertname: UntornReplicaUnavailable
+        exp_alerts:
+          - exp_labels: { severity: critical, kind: replica-unavailable, server: r }
+            exp_annotations:
+              summary: Replica r is unavailable
+              description: >-
+                Nothing becomes visible until it responds again. `untorn status` prints the cause.
+
+  - name: a removed source's slot remains
+    interval: 1m
+    input_series:
+      - series: untorn_server_problems{kind="slot-left", server="b"}
+        values: 1x20
+    alert_rule_test:
+      - { eval_time: 9m, alertname: UntornSlotLeftBehind, exp_alerts: [] }
+      - eval_time: 11m
+        alertname: UntornSlotLeftBehind
+        exp_alerts:
+          - exp_labels: { severity: warning, kind: slot-left, server: b }
+            exp_annotations:
+              summary: The removed source b still has its slot
+              description: >-
+                The slot retains WAL until the disk is full. `untorn status` prints why untorn
+                cannot drop it, and the SQL that does.
+
+  - name: one disk fills up, and a fuller one is steady
+    interval: 1m
+    input_series:
+      - series: untorn_disk_free_bytes{pod="a"}
+        values: 500-10x30
+      - series: untorn_disk_size_bytes{pod="a"}
+        values: 1000x30
+      - series: untorn_disk_free_bytes{pod="b"}
+        values: 200x30
+      - series: untorn_disk_size_bytes{pod="b"}
+        values: 1000x30
+    alert_rule_test:
+      - { eval_time: 10m, alertname: UntornDiskFillingUp, exp_alerts: [] }
+      - eval_time: 20m
+        alertname: UntornDiskFillingUp
+        exp_alerts:
+          - exp_labels: { severity: warning, pod: a }
+            exp_annotations:
+              summary: Only 30% of the data volume is free
+              description: >-
+                It is nearly full, or will be within 4 hours. Enlarge it: untorn stops on a full
+                disk.

@@ -8,6 +8,7 @@ configurations that pass `untorn check`. Every file in refused/ must be rejected
 its first line, without revealing its password. Prints one line per case, then `N passed, N failed`.
 """
 
+import json
 import os
 import re
 import shutil
@@ -63,6 +64,11 @@ def in_cluster(chart, home, *kinds):
 def pod_of(manifest):
     """Returns the pod spec of a manifest."""
     return manifest["spec"] if manifest["kind"] == "Pod" else manifest["spec"]["template"]["spec"]
+
+
+def metadata_of(manifest):
+    """Returns the pod metadata of a manifest."""
+    return manifest["metadata"] if manifest["kind"] == "Pod" else manifest["spec"]["template"]["metadata"]
 
 
 def manifests(rendered):
@@ -131,20 +137,20 @@ def configuration(container, manifest, config_maps, untorn, serves):
         config = None
         for mount in container["volumeMounts"]:
             volume = volumes.get(mount["name"], {})
-            if "configMap" in volume:
-                data = config_maps[volume["configMap"]["name"]]
+            if "configMap" in volume or "downwardAPI" in volume:
+                data = config_maps[volume["configMap"]["name"]] if "configMap" in volume else {
+                    "untorn.toml": metadata_of(manifest)["annotations"]["untorn/toml"]}
                 text = data[mount.get("subPath") or Path(file).name]
                 config = tomllib.loads(text)
                 text = text.replace("/etc/untorn/", f"{here}/").replace("/var/lib/untorn/", f"{here}/")
                 (here / "untorn.toml").write_text(text)
-            files = [item["path"] for source in volume.get("projected", {}).get("sources", [])
-                     for item in source["secret"]["items"]]
-            if "secret" in volume:
-                files += ["tls.crt", "tls.key", "ca.crt"]
+            secrets = [source["secret"] for source in volume.get("projected", {}).get("sources", []) if "secret" in source]
+            files = [item["path"] for secret in secrets for item in secret.get("items", [{"path": name} for name in PAIR])]
+            assert len(set(files)) == len(files), f"a file is mounted twice: {files}"
             for name in files:
                 secret = here / Path(mount["mountPath"]).relative_to("/etc/untorn") / name
                 secret.parent.mkdir(parents=True, exist_ok=True)
-                secret.write_text(FILES.get(name, "a secret"))
+                secret.write_text(FILES.get(secret.name, "a secret"))
         assert config, f"{container['name']} has no configuration"
         environment = {"PATH": os.environ["PATH"]}
         for variable in container.get("env", []):
@@ -206,10 +212,11 @@ def check_rendering(rendered, untorn, serves=False):
     """Runs the checks that apply to every rendering. Returns the manifests by kind."""
     found = list(manifests(rendered))
     config_maps = {m["metadata"]["name"]: m["data"] for _, m in found if m["kind"] == "ConfigMap"}
-    names = [(manifest["kind"], manifest["metadata"]["name"]) for _, manifest in found]
+    names = [(m["kind"], m["metadata"]["name"], m["metadata"].get("annotations", {}).get("helm.sh/hook")) for _, m in found]
     assert len(set(names)) == len(names), f"duplicate manifest: {names}"
     text = "".join(rendered.values())
-    assert not re.search(r"kind: (Secret|ClusterRole|Role)\b", text), "creates a Secret or a role"
+    assert not re.search(r"kind: (Secret|ClusterRole)\b", text), "creates a Secret or a cluster role"
+    assert ("kind: Role\n" in text) == ("serviceAccountToken" in text) == ("UNTORN_LEADER_SERVICE" in text), "a needless right"
     assert "docs.rs" not in text, "links to a page that does not exist"
     for path, manifest in found:
         valid(path, manifest)
@@ -217,7 +224,9 @@ def check_rendering(rendered, untorn, serves=False):
             pod_policy(manifest)
             for container in pod_of(manifest)["containers"]:
                 configuration(container, manifest, config_maps, untorn, serves)
-    return {kind: [m for _, m in found if m["kind"] == kind] for kind, _ in names}
+    # Hooks come last.
+    found.sort(key=lambda one: "helm.sh/hook" in one[1]["metadata"].get("annotations", {}))
+    return {kind: [m for _, m in found if m["kind"] == kind] for kind, *_ in names}
 
 
 def lints(chart, values):
@@ -232,7 +241,7 @@ def accepted(chart, live, case, untorn):
     rendered = loaded.render(values, name="r", namespace="n")
     kinds = check_rendering(rendered, untorn, serves=case.stem in ("defaults", "bare"))
     # An upgrade with --reuse-values lacks the values that were added since the installation.
-    newer = dict.fromkeys(["serviceAccount", "openshift", "dropSlotsOnUninstall"])
+    newer = dict.fromkeys(["serviceAccount", "openshift", "dropSlotsOnUninstall", "paused", "hooks", "sidecar"])
     if not newer.keys() & values.keys():
         assert loaded.render(values | newer, name="r", namespace="n") == rendered, "a missing value changes the output"
     slots = values.get("config", {}).get("source", {}).get("kind") == "postgres" and values.get("dropSlotsOnUninstall", True)
@@ -264,11 +273,12 @@ def accepted(chart, live, case, untorn):
         applier = kinds["StatefulSet"][0]
         assert applier["spec"]["replicas"] == 2 and "podAntiAffinity" in pod_of(applier)["affinity"], "both may run on one node"
         ports = [port["port"] for rule in kinds["NetworkPolicy"][0]["spec"]["egress"] for port in rule["ports"]]
-        assert ports == [*DNS, 2379 if "etcd" in case.stem else 5432, 7300], ports
+        assert ports == [*DNS, 2379 if "etcd" in case.stem else 5432, 7300, 9464], ports
     if case.stem == "postgres-replica":
-        (policy,) = kinds["NetworkPolicy"]
+        policy, after_uninstall = kinds["NetworkPolicy"]
+        assert policy["spec"]["egress"] == after_uninstall["spec"]["egress"]
         ports = [sorted(port["port"] for port in rule["ports"]) for rule in policy["spec"]["egress"]]
-        assert ports == [DNS, [5432, 5433, 5434], [6432]], ports
+        assert ports == [DNS, [5432, 5433, 5434], [6432], [9464]], ports
         assert policy["spec"]["egress"][2]["to"] == values["networkPolicy"]["replicaTo"]
     users = {"runAsUser", "runAsGroup", "fsGroup"}
     for manifest in kinds.get("StatefulSet", []):
@@ -281,14 +291,20 @@ def accepted(chart, live, case, untorn):
         assert all(isinstance(port["port"], int) for rule in rules for port in rule["ports"]), "a port is given by name"
     if case.stem == "postgres-replicas":
         config = tomllib.loads(kinds["ConfigMap"][0]["data"]["untorn.toml"])
-        (container,) = kinds["StatefulSet"][0]["spec"]["template"]["spec"]["containers"]
-        mounted = {mount["mountPath"] for mount in container["volumeMounts"]}
         assert config["replica"]["sharded"] == values["config"]["replica"]["sharded"], config["replica"]
         for given, server in zip(values["config"]["replica"]["tablets"], config["replica"]["tablets"], strict=True):
             assert server.get("tables") == given.get("tables"), server
-            assert f"/etc/untorn/replica/{server['name']}" in mounted, mounted
+            assert "/etc/untorn/secrets/" in server.get("password_file", server["url"]), server
         ports = [sorted(port["port"] for port in rule["ports"]) for rule in kinds["NetworkPolicy"][0]["spec"]["egress"]]
-        assert ports == [DNS, [5432], [5432, 5433, 5434]], ports
+        assert ports == [DNS, [5432], [5432, 5433, 5434], [9464]], ports
+    for budget in kinds.get("PodDisruptionBudget", []):
+        assert budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow", "an unready pod would block a drain"
+    for rule in (rule for rules in kinds.get("PrometheusRule", []) for rule in rules["spec"]["groups"][0]["rules"]):
+        assert not re.search(r'untorn_[a-z_]++(?!\{namespace="n", (release|pod)=)', rule["expr"]), f"for all releases: {rule}"
+    if case.stem == "paused":
+        assert [pods["spec"]["replicas"] for pods in kinds["StatefulSet"]] == [0, 0]
+    if case.stem == "extras":
+        extras(kinds)
     if case.stem == "tablets":
         tablets, applier = (next(m for m in kinds["StatefulSet"] if m["metadata"]["name"] == name)
                             for name in ("replica-tablet", "replica"))
@@ -296,6 +312,120 @@ def accepted(chart, live, case, untorn):
         named = [tablet["name"] for tablet in config["replica"]["tablets"]]
         assert named == [f"replica-tablet-{i}" for i in range(tablets["spec"]["replicas"])], named
         assert applier["spec"]["replicas"] == 1
+
+
+def extras(kinds):
+    for manifest in (manifest for manifests in kinds.values() for manifest in manifests):
+        assert manifest["metadata"]["labels"]["example/team"] == "data", manifest["metadata"]
+        assert manifest["metadata"]["labels"]["app.kubernetes.io/component"] != "ignored"
+    (job,), (test,), applier = kinds["Job"], kinds["Pod"], kinds["StatefulSet"][0]
+    for manifest, mesh in ((applier, "on"), (job, "off"), (test, "off")):
+        metadata, pod = metadata_of(manifest), pod_of(manifest)
+        assert (metadata["labels"]["example/client"], metadata["annotations"]["example/mesh"]) == ("untorn", mesh)
+        assert pod["initContainers"] and {"name": "scratch", "mountPath": "/tmp"} in pod["containers"][0]["volumeMounts"]
+    assert pod_of(job)["volumes"][0]["persistentVolumeClaim"] == {"claimName": "data-r-untorn-0"}
+    assert [account["metadata"]["name"] for account in kinds["ServiceAccount"]] == [pod_of(job)["serviceAccountName"]] * 2
+    applier, tablet = (tomllib.loads(kinds["ConfigMap"][0]["data"][name]) for name in ("untorn.toml", "tablet.toml"))
+    assert applier["replica"]["tablets"][1]["tls"]["server_name"] == "r-untorn-tablet-1.r-untorn-tablet.n.svc"
+    assert (applier["local"]["memory"], tablet["tablet"]["history"]) == ("128MiB", "1h")
+
+
+def reused(chart, case, untorn):
+    """With --reuse-values, the installed chart's defaults replace this one's."""
+    with tempfile.TemporaryDirectory() as directory:
+        home = in_cluster(chart, Path(directory) / "untorn", JOBS)
+        shutil.copy(case, home / "values.yaml")
+        for name in ("standalone", "tls", "sidecar"):
+            values = yaml.safe_load((HERE / f"accepted/{name}.yaml").read_text())
+            check_rendering(helm.Chart.load(home).render(values, name="r", namespace="n"), untorn)
+
+
+def every_key(chart):
+    """The schema accepts every key of the manual. A tablet server's names are those of the pods."""
+    schema = json.loads((Path(chart) / "values.schema.json").read_text())
+
+    def accepts(node, path):
+        if not node or not path:
+            return bool(node)
+        if "$ref" in node:
+            target = schema
+            for key in node["$ref"].split("/")[1:]:
+                target = target[key]
+            return accepts(target, path)
+        inner = node.get("items") if path[0] == "[]" else node.get("properties", {}).get(path[0])
+        return accepts(inner, path[1:]) or any(accepts(node.get(branch), path) for branch in ("then", "else"))
+
+    keys = re.findall(r"^\| `([^`]+)` \|", (Path(chart).parent / "docs/configuration.md").read_text(), re.M)
+    missing = [key for key in keys if not accepts(schema, ["config", *key.replace("[]", ".[]").split(".")])]
+    assert len(keys) > 100 and missing == ["tablet.names"], missing
+
+
+def upgrade(chart, values, objects):
+    """Renders an upgrade in a cluster that has these objects."""
+    with tempfile.TemporaryDirectory() as directory:
+        home = in_cluster(chart, Path(directory) / "untorn", JOBS)
+        (home / "cluster.json").write_text(json.dumps({f"{one['kind']}/{one['metadata']['name']}": one for one in objects}))
+        lookup = r'lookup "v1" "(\w+)" \S+ (\$\w+|\([^()]*\))'
+        mock = r'(get ($.Files.Get "cluster.json" | fromJson) (printf "\1/%s" \2) | default dict)'
+        for template in home.glob("templates/*"):
+            if template.is_file():
+                template.write_text(re.sub(lookup, mock, template.read_text()).replace(".Release.IsUpgrade", "true"))
+        found = [manifest for _, manifest in manifests(helm.Chart.load(home).render(values, name="r", namespace="n"))]
+        return {f"{manifest['kind']}/{manifest['metadata']['name']}": manifest for manifest in found}
+
+
+def upgrades(chart):
+    """A removed source stays reachable, also after a rollback, and fixed settings cannot change."""
+    def values(*ports, **more):
+        servers = [{"name": f"s{port}", "url": f"postgres://u@localhost:{port}/d", "publication": "p", "slot": "s",
+                    "passwordSecret": {"name": f"s{port}", "key": "password"}} for port in ports]
+        return {"config": {"source": {"kind": "postgres", "servers": servers}} | more}
+
+    def reaches_removed(found):
+        secret = {"name": "s2", "items": [{"key": "password", "path": "s2/password"}], "optional": True}
+        volumes = pod_of(found["StatefulSet/r-untorn"])["volumes"]
+        is_mounted = {"secret": secret} in volumes[1]["projected"]["sources"]
+        assert is_mounted == ({"protocol": "TCP", "port": 2} in found["NetworkPolicy/r-untorn"]["spec"]["egress"][1]["ports"])
+        return is_mounted
+
+    def assert_refused(why, *arguments):
+        try:
+            upgrade(chart, *arguments)
+        except helm.HelmError as error:
+            assert why in str(error), error
+        else:
+            raise AssertionError(f"accepted: {why}")
+
+    secret, claim = ({"kind": kind, "metadata": {"name": name}}
+                     for kind, name in (("Secret", "s2"), ("PersistentVolumeClaim", "data-r-untorn-0")))
+    one, two = (upgrade(chart, values(*ports), [])["ConfigMap/r-untorn"] for ports in ([1], [1, 2]))
+    assert reaches_removed(upgrade(chart, values(1), [two, secret]))
+    assert not reaches_removed(upgrade(chart, values(1), [two])), "a deleted Secret is remembered"
+    kept = upgrade(chart, values(1, 2), [one])["ConfigMap/r-untorn-sources"]
+    assert reaches_removed(upgrade(chart, values(1), [one, kept, secret])), "a rollback forgets the source"
+    assert reaches_removed(upgrade(chart, values(1) | {"removedSources": values(2)["config"]["source"]["servers"]}, []))
+    assert_refused("removing s2 now", values(1), [two | {"metadata": {"name": "r-untorn"}}])
+    assert_refused("config.replica.tablet_count: cannot change from 3 to 4", values(1, replica={"tablet_count": 4}), [one, claim])
+    assert_refused("config.replica.release: cannot change", values(1, replica={"release": "atomic"}), [one, claim])
+    upgrade(chart, values(1, replica={"tablet_count": 3}), [one, claim])
+    tablets = [values(1) | {"shape": "tablets", "tabletServers": {"insecure": True, "replicas": count}} for count in (3, 2)]
+    three = upgrade(chart, tablets[0], [])["ConfigMap/r-untorn"]
+    assert_refused("tabletServers.replicas: cannot change from 3 to 2", tablets[1], [three, claim])
+    assert_refused("cannot change from embedded to grpc", tablets[0], [one, claim])
+    upgrade(chart, tablets[1], [three])
+
+
+def two_releases(chart):
+    """Each release has dashboards of its own, which select it."""
+    boards = []
+    for namespace in ("m", "n"):
+        rendered = helm.Chart.load(chart).render({"metrics": {"dashboards": {"enabled": True}}}, name="r", namespace=namespace)
+        for _, manifest in manifests({"dashboards.yaml": rendered["untorn/templates/dashboards.yaml"]}):
+            ((file, board),) = ((file, json.loads(text)) for file, text in manifest["data"].items())
+            selected = {variable["name"]: variable["current"].get("value") for variable in board["templating"]["list"]}
+            assert (selected["namespace"], selected["release"]) == (namespace, "r") and len(board["uid"]) <= 40
+            boards += [file, board["uid"], board["title"]]
+    assert len(set(boards)) == 18, boards
 
 
 def refused(chart, case):
@@ -323,6 +453,8 @@ def example(chart, untorn):
         containers = {c["name"]: c for c in pods["spec"]["template"]["spec"]["containers"]}
         assert set(containers) == {"tablets", "untorn"}
         assert not {"readinessProbe", "startupProbe"} & set(containers["untorn"]), "the sidecar can be unready"
+        paused = check_rendering(loaded.render({"untorn": {"paused": True}}, name="r", namespace="n"), untorn)
+        assert [container["name"] for container in pod_of(paused["StatefulSet"][0])["containers"]] == ["tablets"]
         selector = kinds["PodMonitor"][0]["spec"]["selector"]["matchLabels"]
         assert selector.items() <= pods["spec"]["template"]["metadata"]["labels"].items()
         for values, why in (({"untorn": {"applier": {"replicas": 2}}}, "maximum"),
@@ -352,6 +484,7 @@ def defaults(chart):
     text = (Path(chart) / "templates/_usual.tpl").read_text()
     known = yaml.safe_load(re.search(r'define "untorn.defaults" -}}\n(.*?)\{\{- end', text, re.S).group(1))
     values = yaml.safe_load((Path(chart) / "values.yaml").read_text())
+    assert all(known[key] == values[key] for key in ("podSecurityContext", "securityContext")), known
     for of, ours in (("applier", values["applier"]), ("metrics", values["metrics"])):
         for key, value in known[of].items():
             there = {name: ours[key][name] for name in value}
@@ -406,6 +539,8 @@ def run(chart, live, untorn):
     cases += [("example", example, (chart, untorn)), ("README.md", documented, (chart, untorn))]
     cases += [("compose.yaml", composed, (chart, untorn))]
     cases += [("values.yaml", defaults, (chart,)), ("user IDs", on_openshift, (chart, untorn))]
+    cases += [(case.stem, reused, (chart, case, untorn)) for case in sorted(HERE.glob("released/*.yaml"))]
+    cases += [("", check, (chart,)) for check in (every_key, upgrades, two_releases)]
     failed = 0
     for name, check, arguments in cases:
         try:

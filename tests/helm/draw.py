@@ -36,7 +36,7 @@ def series(prometheus, panel, begin, end):
     found = []
     for target in panel["targets"]:
         query = target["expr"]
-        for variable, value in (("$instance", ".*"), ("$stream", ".*"), ("$__rate_interval", "10s")):
+        for variable, value in (("$namespace", ""), ("$release", ""), ("$stream", ".*"), ("$__rate_interval", "10s")):
             query = query.replace(variable, value)
         step = max(1, (end - begin) // 400)
         for one in query_api(prometheus, "query_range", query=query, start=begin, end=end, step=step):

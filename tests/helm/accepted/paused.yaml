@@ -1,0 +1,4 @@
+paused: true
+shape: tablets
+tabletServers: { insecure: true }
+metrics: { rules: { enabled: true } }

@@ -1,0 +1,2 @@
+# refused: config.local.memory: does not fit
+config: { local: { memory: 2GiB } }

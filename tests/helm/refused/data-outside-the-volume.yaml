@@ -1,0 +1,2 @@
+# refused: at '/config/data_dir'
+config: { data_dir: /tmp/data }

@@ -1,0 +1,2 @@
+# refused: at '/config/source/clock_skew'
+config: { source: { clock_skew: soon } }

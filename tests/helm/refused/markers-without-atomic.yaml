@@ -1,0 +1,2 @@
+# refused: config.replica.parts_within: applies only to
+config: { replica: { parts_within: 5s } }

@@ -1,0 +1,2 @@
+# refused: at '/config/source/gid_pattern'
+config: { source: { gid_pattern: "^.*$" } }

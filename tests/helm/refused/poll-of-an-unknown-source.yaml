@@ -1,0 +1,2 @@
+# refused: config.source.poll: b is not a configured source
+config: { source: { poll: [b] } }

@@ -1,0 +1,2 @@
+# refused: at '/tls/tablets/serverName'
+tls: { tablets: { serverName: "*.untorn-tablet" } }

@@ -1,0 +1,93 @@
+# The defaults of the chart released at a3343b6, which `helm upgrade --reuse-values` retains.
+shape: standalone
+nameOverride: ""
+fullnameOverride: ""
+image:
+  repository: untorn
+  tag: ""
+  digest: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+config:
+  memory_budget: 512MiB
+  source: {}
+  replica:
+    release: ordered
+  log:
+    kind: sled
+  tracing:
+    format: json
+    filter: info,fjall=warn,lsm_tree=warn,tokio_postgres=warn
+applier:
+  replicas: 1
+  persistence:
+    size: 20Gi
+    storageClass: ""
+  resources:
+    requests: { cpu: 500m, memory: 1Gi }
+    limits: { memory: 2Gi }
+  terminationGracePeriodSeconds: 45
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  topologySpreadConstraints: []
+  priorityClassName: ""
+  env: []
+tabletServers:
+  replicas: 3
+  wal_retention: 1GiB
+  insecure: false
+  persistence:
+    size: 50Gi
+    storageClass: ""
+  resources:
+    requests: { cpu: 500m, memory: 1Gi }
+    limits: { memory: 2Gi }
+  terminationGracePeriodSeconds: 30
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  topologySpreadConstraints: []
+  priorityClassName: ""
+  env: []
+tls:
+  applier: { secretName: "", identity: "" }
+  tablets: { secretName: "", serverName: "", access: [] }
+  admin:
+    secretName: ""
+    serverName: ""
+    access: []
+    from: []
+probes:
+  readiness: ready
+  startupSeconds: 600
+service:
+  annotations: {}
+metrics:
+  port: 9464
+  monitor:
+    enabled: false
+    interval: 15s
+    labels: {}
+  rules:
+    enabled: false
+    labels: {}
+    disabled: []
+    runbook: https://docs.rs/untorn/latest/untorn/docs/runbook/
+  dashboards:
+    enabled: false
+    labels: { grafana_dashboard: "1" }
+    annotations: {}
+podDisruptionBudget:
+  enabled: true
+  maxUnavailable: 1
+networkPolicy:
+  enabled: true
+  metricsFrom: []
+  tabletsFrom: []
+  sourceTo: []
+  replicaTo: []
