@@ -11,6 +11,7 @@ pub mod access;
 pub mod leader;
 pub mod limits;
 pub mod metrics;
+pub mod promotion;
 pub mod proto;
 pub mod source;
 pub mod tablet;

@@ -87,7 +87,7 @@ metrics! {
         "Age of the server's oldest prepared transaction; 0 if none.";
     TRANSACTIONS = "untorn_held_transactions", Gauge, [STATUS], "Transactions being tracked, by status.";
     TRANSACTIONS_FINISHED = "untorn_finished_transactions_total", Counter, [STATUS],
-        "Transactions applied or aborted.";
+        "Transactions decided and queued for the replica.";
     OLDEST_WAITING = "untorn_oldest_waiting_seconds", Gauge, [], "Age of the oldest undecided transaction.";
     COMMIT_TO_VISIBLE = "untorn_commit_to_visible_seconds", Histogram, [],
         "Time from source commit to visibility on the replica.";
@@ -99,6 +99,8 @@ metrics! {
     SAFE_TIME = "untorn_safe_time_seconds", Gauge, [], "Safe time, as Unix time.";
     SAFE_TIME_LAG = "untorn_safe_time_lag_seconds", Gauge, [], "Wall clock time minus safe time.";
     SAFE_TIME_HELD = "untorn_safe_time_held_info", Gauge, [STREAM], "1 for the stream holding back safe time, else 0.";
+    HOLD = "untorn_hold_seconds", Gauge, [], "How long readers have been held at a consistent point for a copy, else 0.";
+    INCOMPLETE = "untorn_incomplete_reads_seconds", Gauge, [], "With replica.hold off: how long reads may have been incomplete, else 0.";
     LOG_APPENDS = "untorn_log_appends_total", Counter, [], "Successful transaction log appends.";
     LOG_CONFLICTS = "untorn_log_conflicts_total", Counter, [], "Appends that found another entry at their position.";
     LOG_FENCED = "untorn_log_fenced_total", Counter, [], "Appends rejected because of a higher epoch.";
@@ -116,6 +118,8 @@ metrics! {
     BUDGET_USED = "untorn_memory_budget_used_bytes", Gauge, [], "Memory budget in use.";
     BUDGET_FREE = "untorn_memory_budget_free_bytes", Gauge, [],
         "Budget available to streams beyond their reserved shares; pulling pauses at 0.";
+    DISK_SIZE = "untorn_disk_size_bytes", Gauge, [], "Size of `data_dir`'s disk.";
+    DISK_FREE = "untorn_disk_free_bytes", Gauge, [], "Space available on it.";
     CERTIFICATE_EXPIRY = "untorn_certificate_expiry_timestamp_seconds", Gauge, [CERTIFICATE],
         "Earliest expiry among the certificates in a file, as Unix time.";
     REPLICATION_STATE = "untorn_replication_state", Gauge, [STATE],
@@ -123,6 +127,7 @@ metrics! {
          healthy.";
     TABLES = "untorn_tables", Gauge, [STREAM, STATE], "Tables in each state.";
     PROBLEMS = "untorn_problems", Gauge, [KIND], "Problems reported by `untorn status`.";
+    SERVER_PROBLEMS = "untorn_server_problems", Gauge, [KIND, SERVER], "The same by server; absent if none.";
     READY = "untorn_ready_info", Gauge, [], "1 when reads at safe time are served, else 0.";
     ROLE_INFO = "untorn_role_info", Gauge, [ROLE], "1 for this process's role, else 0.";
     EPOCH = "untorn_owner_epoch", Gauge, [], "Last known epoch of the transaction log's owner.";
@@ -140,6 +145,8 @@ metrics! {
 }
 
 pub const KIND: &str = "kind";
+/// The label of a source or replica server, by its name in the configuration.
+pub const SERVER: &str = "server";
 
 /// The value of a gauge that cannot be refreshed. [`render`] omits it, so that a stale value is not
 /// mistaken for a current one.

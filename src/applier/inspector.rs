@@ -3,13 +3,14 @@
 use super::host::Clock;
 use super::leader::{LeaderCommand, LeaderHandle};
 use super::local::LocalTables;
-use super::pull::{SharedBudget, StreamContext, StreamProgress, Streams};
+use super::pull::{SharedBudget, StreamProgress, Streams};
 use super::read_state::{FinishedCounts, PullerStates};
 use super::reader::{NotReady, Reader};
 use super::table_check::TableChecks;
 use super::tablets::ApplyQueue;
 use ::metrics::gauge;
 use futures::stream::{FuturesOrdered, FuturesUnordered, StreamExt};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,8 +23,10 @@ use untorn_api::metrics::{
 use untorn_api::source::{Source, SourceError};
 use untorn_api::tablet::TabletStats;
 use untorn_api::tablet::schema::{ReplicaSchema, TableProblems};
+use untorn_core::coordinator::Promise;
 use untorn_core::coordinator::{Coordinator, ReadPoint};
 use untorn_core::local::{LocalError, Reason};
+use untorn_core::problem::Kind;
 use untorn_core::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId};
 
 /// How long a scrape waits for a tablet.
@@ -124,6 +127,16 @@ impl Inspector {
         self.leader_handle()?.query(query).await
     }
 
+    /// Waits until everything that earlier queries saw is durable in the transaction log.
+    ///
+    /// # Errors
+    /// Another process leads, or the leader has exited.
+    pub async fn flush_log(&self) -> Result<(), LeaderError> {
+        let (reply, flushed) = tokio::sync::oneshot::channel();
+        self.leader_handle()?.send(LeaderCommand::Flush { reply }).await;
+        flushed.await.map_err(|_| LeaderError::Unavailable("it has exited".into()))
+    }
+
     /// Returns a warning if markers were received that had no effect.
     #[must_use]
     pub fn ignored_markers(&self) -> Option<String> {
@@ -162,11 +175,10 @@ impl Inspector {
         self.reader().is_some_and(|reader| reader.is_visible(position))
     }
 
-    /// Returns, for each server of a PostgreSQL replica, the SQL that resets it so that a new data
-    /// directory can copy to it.
+    /// Whether the replica is a PostgreSQL server.
     #[must_use]
-    pub fn reset_sql(&self) -> Vec<(String, String)> {
-        self.replica_schema().map(ReplicaSchema::reset_sql).unwrap_or_default()
+    pub fn is_read_directly(&self) -> bool {
+        self.replica_schema().is_some()
     }
 
     /// Returns the tables of a PostgreSQL replica in which two source servers had the same key.
@@ -188,7 +200,8 @@ impl Inspector {
         warnings
     }
 
-    /// Requests new copies of a stream's tables, of one table, or of one stream's part of a table.
+    /// Requests new copies of a stream's tables, of one table, of one stream's part of a table, or,
+    /// with neither, a rebuild.
     /// Returns the requested tables by stream and name, or why there are none.
     ///
     /// # Errors
@@ -224,17 +237,82 @@ impl Inspector {
             };
             tokio::time::timeout(untorn_core::limits::CONNECT_TIMEOUT, connected).await.ok();
         }
-        let recopy = |reply| LeaderCommand::Recopy { stream, table, reply };
-        let result = self.leader_handle()?.request(recopy).await;
-        if let Ok(Ok(copied)) = &result {
-            // A stream that stopped on an error that the copy fixes resumes now.
-            let is_copied =
-                |context: &Arc<StreamContext>| copied.iter().any(|(name, _)| *name == context.name);
-            for context in self.streams.iter().filter(is_copied) {
+        let (leader, is_rebuild) = (self.leader_handle()?, stream.is_none() && table.is_none());
+        if is_rebuild && let Some(refusal) = self.why_not_rebuild().await? {
+            return Ok(Err(refusal));
+        }
+        let result = match is_rebuild {
+            true => {
+                leader
+                    .update(|coordinator, now| match coordinator.handle_rebuild(now) {
+                        Ok(Promise { after, value }) => Promise { after, value: Ok(value) },
+                        Err(refusal) => {
+                            Promise { after: coordinator.durable(), value: Err(refusal) }
+                        }
+                    })
+                    .await?
+            }
+            false => leader.request(|reply| LeaderCommand::Recopy { stream, table, reply }).await?,
+        };
+        let Ok(copied) = result else { return Ok(result) };
+        // Unlike an automatic copy, this one may delete the rows of removed servers.
+        let tables: BTreeSet<_> = copied.iter().map(|(_, table)| table.clone()).collect();
+        leader
+            .update(move |coordinator, now| {
+                if !coordinator.state().removals.has_source_column {
+                    tables.iter().for_each(|table| _ = coordinator.handle_may_delete(now, table));
+                }
+                Promise { after: coordinator.state().position, value: () }
+            })
+            .await?;
+        // What stopped on an error that the copy fixes resumes now.
+        for context in self.streams.iter() {
+            if is_rebuild || copied.iter().any(|(name, _)| *name == context.name) {
                 context.request_retry();
             }
         }
-        result
+        self.local_leader
+            .iter()
+            .flat_map(|view| &view.queues)
+            .filter(|_| is_rebuild)
+            .for_each(|queue| queue.request_retry());
+        Ok(Ok(copied))
+    }
+
+    /// A rebuild takes over slots and the replica, so it must not begin while another untorn uses them.
+    async fn why_not_rebuild(&self) -> Result<Option<String>, LeaderError> {
+        if let Some(replica) = self.promotable()
+            && let Ok(Some(_)) = replica.promotion().await
+        {
+            return Ok(Some(
+                "the replica was promoted, and a rebuild would undo what applications have written"
+                    .into(),
+            ));
+        }
+        // The problem has no command while the other untorn is connected.
+        let mut causes = self.apply_failures().into_iter().map(|failure| failure.cause);
+        if let Some(cause) =
+            causes.find(|cause| cause.kind == Kind::ReplicaForeign && cause.commands.is_empty())
+        {
+            return Ok(Some(cause.to_string()));
+        }
+        for context in self.streams.iter() {
+            let name = context.name.clone();
+            if self.query(move |coordinator, _| coordinator.may_have_slot(&name)).await? {
+                continue;
+            }
+            match context.source.is_slot_active().await {
+                Ok(false) => {}
+                Ok(true) => {
+                    return Ok(Some(format!(
+                        "{}: another process is reading the slot; stop it, or configure another slot name",
+                        context.name
+                    )));
+                }
+                Err(error) => return Ok(Some(error.to_string())),
+            }
+        }
+        Ok(None)
     }
 
     /// Sets the gauges that only the applier knows: the memory budget, and the replica tablets'
@@ -318,7 +396,10 @@ impl Inspector {
             Some(local_leader) => {
                 let pullers = local_leader.pullers.borrow();
                 let is_alive = pullers.is_alive(stream, self.clock.now());
-                pullers.states.get(&stream).filter(|_| is_alive).cloned()
+                // A puller that was refused the stream sends no heartbeats.
+                let is_stopped = |state: &StreamState| matches!(state, StreamState::Stopped { .. });
+                let own = || self.progress(name).map(|progress| progress.state).filter(is_stopped);
+                pullers.states.get(&stream).filter(|_| is_alive).cloned().or_else(own)
             }
             None => self.progress(name).map(|progress| progress.state),
         }

@@ -25,11 +25,13 @@ mod leader_task;
 pub mod limits;
 pub mod local;
 mod positions;
+mod promotion;
 mod pull;
 mod read_state;
 mod reader;
 mod refusals;
 mod scan_at;
+mod schema_pacer;
 mod table_check;
 mod tablets;
 
@@ -175,11 +177,13 @@ impl Applier {
                 table_check::TableChecker::new(view, streams, inspector.clock.clone(), checks),
                 drain,
             );
+            let inspector = inspector.clone();
             pullers.spawn(async move {
                 tokio::select! {
-                    () = checker.run() => Ok(()),
-                    () = drain_requested(&mut drain) => Ok(()),
-                }
+                () = checker.run() => Ok(()),
+                () = inspector.watch_sequences() => Ok(()),
+                                    () = drain_requested(&mut drain) => Ok(()),
+                                }
             });
         }
         Ok(Self { leader, local_leader, inspector, draining, pullers })

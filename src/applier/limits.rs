@@ -114,3 +114,24 @@ pub const FEED_BYTES_MAX: usize = 256 << 20;
 pub const LOCAL_STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the table checker polls for something new to check.
 pub const TABLE_CHECK_TICK: Duration = Duration::from_millis(200);
+
+/// How many transactions are named that may lack a part on a removed server. The oldest come first,
+/// and those are the likeliest.
+pub const DOUBTFUL_LISTED: usize = 20;
+
+/// How long a stream waits for its publication to be read before it sends an unknown table's changes.
+/// After that the table is copied instead.
+pub const PUBLICATION_WAIT: Duration = Duration::from_secs(5);
+
+/// How long a promotion waits for a source server, before it counts as gone.
+pub const PROMOTION_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a promotion waits for a check of the tables that follows the last commit.
+pub const PROMOTION_CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+/// Interval between readings of an active source server's sequences. A promotion's margin covers it.
+pub const SEQUENCES_READ_EVERY: Duration = Duration::from_secs(5);
+
+/// How long after a migration at a source the replica's schema is checked at every tick.
+pub const SCHEMA_FAST_POLL: Duration = Duration::from_secs(5);
+/// How long the results of table checks are withheld while the replica's schema catches up. It is
+/// below the age at which a result expires.
+pub const SCHEMA_PENDING_MAX: Duration = Duration::from_secs(20);

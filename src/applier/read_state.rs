@@ -2,6 +2,7 @@
 
 use crate::limits::PULLER_SILENT_MS;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use untorn_api::leader::StreamState;
@@ -24,33 +25,57 @@ pub struct ReadState {
 /// Every version of every table's schema, indexed by table. A table's last version is the current
 /// one.
 #[derive(Clone, Debug, Default)]
-pub struct SchemaVersions(Vec<Arc<[TableSchema]>>);
+pub struct SchemaVersions {
+    all: Vec<Arc<[TableSchema]>>,
+    /// The tables that no longer exist. Their schemas remain for reads at earlier times.
+    dropped: BTreeSet<TableId>,
+}
 
 impl SchemaVersions {
     /// Returns the versions of one table's schema.
     #[must_use]
     pub fn of(&self, table: TableId) -> &[TableSchema] {
-        self.0.get(table.0 as usize).map_or(&[], |versions| versions)
+        self.all.get(table.0 as usize).map_or(&[], |versions| versions)
     }
 
     /// Iterates over the tables, yielding each one's versions.
     pub fn tables(&self) -> impl Iterator<Item = &Arc<[TableSchema]>> {
-        self.0.iter()
+        self.all.iter()
+    }
+
+    /// Like [`Self::tables`], without the dropped ones.
+    pub fn existing(&self) -> impl Iterator<Item = &Arc<[TableSchema]>> {
+        self.tables()
+            .filter(|versions| versions.last().is_some_and(|schema| !self.is_dropped(schema.table)))
+    }
+
+    #[must_use]
+    pub fn is_dropped(&self, table: TableId) -> bool {
+        self.dropped.contains(&table)
     }
 
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &TableSchema> {
-        self.0.iter().flat_map(|versions| versions.iter())
+        self.all.iter().flat_map(|versions| versions.iter())
     }
 
     /// Replaces the versions of these tables. Those of the other tables stay shared with current
     /// readers.
-    pub(super) fn update(&mut self, changed: Vec<(TableId, Vec<TableSchema>)>) {
+    pub(super) fn update(
+        &mut self,
+        changed: Vec<(TableId, Vec<TableSchema>)>,
+        is_dropped: impl Fn(TableId) -> bool,
+    ) {
         for (table, versions) in changed {
-            let index = table.0 as usize;
-            if self.0.len() <= index {
-                self.0.resize_with(index + 1, Default::default);
+            if is_dropped(table) {
+                self.dropped.insert(table);
+            } else {
+                self.dropped.remove(&table);
             }
-            self.0[index] = versions.into();
+            let index = table.0 as usize;
+            if self.all.len() <= index {
+                self.all.resize_with(index + 1, Default::default);
+            }
+            self.all[index] = versions.into();
         }
     }
 }

@@ -98,6 +98,17 @@ impl LeaderHandle {
                     table,
                 });
             }
+            if !coordinator.is_read_directly() && state.is_dropped(&table, position, time) {
+                return Some(NotReady::Incomplete(format!(
+                    "table {table} was dropped or renamed at the source, or is no longer replicated"
+                )));
+            }
+            if let Some((from, until)) = state.holds.around(time) {
+                return Some(NotReady::Incomplete(format!(
+                    "the replica has no consistent state as of {time}: it was held for a copy from \
+                     {from} until {until}; specify a time outside this range"
+                )));
+            }
             if let Some((from, until)) = state.generation.gap_around(time) {
                 return Some(NotReady::Incomplete(format!(
                     "the replica has no data as of {time}: the source was copied at {until}, and \
@@ -230,9 +241,15 @@ impl Reader {
         Arc::clone(&self.read_state.borrow().tables)
     }
 
-    /// Returns a table's current schema.
+    /// Returns a table's current schema, unless it was dropped.
     #[must_use]
     pub fn table(&self, name: &str) -> Option<TableSchema> {
+        self.table_ever(name).filter(|schema| !self.schemas().is_dropped(schema.table))
+    }
+
+    /// Returns a table's last schema, even if it was dropped.
+    #[must_use]
+    pub fn table_ever(&self, name: &str) -> Option<TableSchema> {
         let schemas = self.schemas();
         let exact = schemas.iter().rfind(|schema| schema.name == name);
         exact.or_else(|| schemas.iter().rfind(|schema| matches_table(name, &schema.name))).cloned()

@@ -173,7 +173,10 @@ impl Inspector {
             let Some(ApplyFailure { tablet, refused: Some(write), .. }) = queue.failure() else {
                 continue;
             };
-            if !matching.contains(&write.transaction) {
+            // The leader has forgotten a transaction that waited for the end of a hold.
+            if !matching.contains(&write.transaction)
+                && write.transaction.to_string() != transaction
+            {
                 continue;
             }
             let reader = self.reader();
@@ -205,6 +208,8 @@ impl Inspector {
                 dependents = skipped.dependents.len(),
                 "an operator skipped the refused transaction"
             );
+            // The next attempt may take long, and its remedy must not be followed twice.
+            queue.set_failure(None);
             queue.request_retry();
             return Ok(skipped);
         }

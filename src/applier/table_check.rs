@@ -10,7 +10,8 @@ use super::host::Clock;
 use super::inspector::LeaderView;
 use super::leader::LeaderCommand;
 use super::pull::StreamContext;
-use crate::limits::TABLE_CHECK_TICK;
+use crate::limits::{PUBLICATION_WAIT, TABLE_CHECK_TICK};
+use crate::schema_pacer::{Publications, SchemaPacer};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -47,6 +48,8 @@ pub struct TableChecks {
     pub streams: BTreeMap<String, StreamCheck>,
     /// Why the last check failed.
     pub error: Option<Problem>,
+    /// What keeps a schema that follows from being equal to the sources'.
+    pub schema_warning: Option<String>,
 }
 
 /// A stream's tables as its source defines them.
@@ -100,8 +103,6 @@ fn copies(coordinator: &Coordinator) -> impl Iterator<Item = (SourceTabletId, &T
     live.flat_map(|record| record.copies.iter().map(|copy| (record.stream, copy)))
 }
 
-/// A stopped stream does not read its publication, from which the replica learns how to create a
-/// missing type.
 fn awaits_type_definition(state: &StreamState) -> bool {
     let StreamState::Stopped { cause } = state else { return false };
     cause.kind == Kind::TypeMissing && cause.sql.is_none()
@@ -116,6 +117,7 @@ pub(super) struct TableChecker {
     logged: LoggedTables,
     /// Whether the last comparison produced a result for every table.
     is_complete: bool,
+    pacer: SchemaPacer,
 }
 
 impl TableChecker {
@@ -133,6 +135,7 @@ impl TableChecker {
             definitions: BTreeMap::new(),
             logged: LoggedTables::default(),
             is_complete: false,
+            pacer: SchemaPacer::default(),
         }
     }
 
@@ -159,6 +162,7 @@ impl TableChecker {
     }
 
     async fn check(&mut self) -> Result<(), Problem> {
+        self.define_missing_types().await;
         let before = self.definitions.clone();
         self.refresh_definitions().await?;
         let differs = |same: fn(&SourceDefinitions, &SourceDefinitions) -> bool| {
@@ -166,11 +170,10 @@ impl TableChecker {
                 .iter()
                 .any(|(name, now)| before.get(name).is_none_or(|before| !same(before, now)))
         };
-        let lacks_definition =
-            self.streams.iter().any(|context| awaits_type_definition(&context.progress().state));
-        let is_due = lacks_definition || differs(|before, now| before.as_of == now.as_of);
-        let is_redefined =
-            lacks_definition || differs(|before, now| Arc::ptr_eq(&before.tables, &now.tables));
+
+        let is_due = self.pacer.polls_fast(self.clock.now())
+            || differs(|before, now| before.as_of == now.as_of);
+        let is_redefined = differs(|before, now| Arc::ptr_eq(&before.tables, &now.tables));
         if !is_due && self.is_complete {
             return Ok(());
         }
@@ -178,6 +181,10 @@ impl TableChecker {
         let log_changed = logged != self.logged;
         // A copy that is not visible on the replica yet is checked again as soon as it is.
         if !(is_due || log_changed && self.view.reader.is_visible(logged.last_visible_at)) {
+            return Ok(());
+        }
+        if Box::pin(self.follow_schema()).await {
+            self.is_complete = false;
             return Ok(());
         }
         let is_altered = match self.replica() {
@@ -217,6 +224,38 @@ impl TableChecker {
                 .for_each(|(name, check)| check.as_of = self.definitions[name].as_of);
         });
         Ok(())
+    }
+
+    /// A stopped stream does not read its publication, from which the replica learns how to create
+    /// a missing type. It may even have stopped before its first reading.
+    async fn define_missing_types(&self) {
+        for context in self.streams.iter() {
+            if let Some((replica, source)) = self.replica().zip(context.source.tables())
+                && awaits_type_definition(&context.progress().state)
+                && let Ok(Ok(tables)) =
+                    tokio::time::timeout(PUBLICATION_WAIT, source.definitions()).await
+            {
+                replica.define(&tables);
+            }
+        }
+    }
+
+    /// Lets the replica's schema follow the sources', and returns whether it is about to change.
+    async fn follow_schema(&mut self) -> bool {
+        let Some(follower) = self.view.reader.replica_schema().and_then(ReplicaSchema::follower)
+        else {
+            return false;
+        };
+        let read_at =
+            |context: &Arc<StreamContext>| Some(self.definitions.get(&context.name)?.as_of);
+        let publications = Publications {
+            tables: self.definitions.values().map(|known| Arc::clone(&known.tables)).collect(),
+            as_of: self.streams.iter().map(read_at).min().flatten().unwrap_or(HybridTime::MIN),
+        };
+        self.pacer.step(follower, &self.view, &self.streams, &publications, &self.clock).await;
+        let warning = self.pacer.warning(self.clock.now()).or_else(|| follower.warning());
+        self.checks.send_modify(|checks| checks.schema_warning = warning);
+        self.pacer.is_migrating(self.clock.now())
     }
 
     /// Updates the definitions of the streams whose publications the leader has received again.
@@ -333,17 +372,20 @@ impl TableChecker {
         }
         for (table, cause) in &to_copy {
             warn!(table, "{cause}; copying the table again");
-            let request = self.view.leader.request(|reply| LeaderCommand::Recopy {
-                stream: None,
-                table: Some(table.clone()),
-                reply,
-            });
-            request.await.map_err(|error| error.to_string())?.ok();
+            self.recopy(table).await?;
         }
         if let Some(replica) = self.replica().filter(|_| is_current || !to_copy.is_empty()) {
             replica.save_layouts().await?;
         }
         Ok(results)
+    }
+
+    /// Requests a copy of a table from all servers, and returns whether that was accepted.
+    async fn recopy(&self, table: &str) -> Result<bool, Problem> {
+        let table = Some(table.to_owned());
+        let request =
+            self.view.leader.request(|reply| LeaderCommand::Recopy { stream: None, table, reply });
+        Ok(request.await.map_err(|error| error.to_string())?.is_ok())
     }
 
     /// Updates the columns that readers see to the sources' current ones.
@@ -448,6 +490,18 @@ impl TableChecker {
         let are_replaced = others.await?;
         if are_replaced.is_empty() {
             return replica.leftover(table).await;
+        }
+        if self.query(|coordinator, _| coordinator.state().removals.has_source_column).await? {
+            if let Some(follower) = replica.follower() {
+                follower.delete_leftover_rows(table, stream).await?;
+            }
+            return replica.leftover_rows(table, stream).await;
+        }
+        if replica.follower().is_some()
+            && are_replaced.contains(&false)
+            && self.recopy(table).await?
+        {
+            return Ok(None);
         }
         let message = format!(
             "table {table} was dropped or renamed there, and the replica still has that server's \

@@ -1,5 +1,6 @@
 //! `untorn check`.
 
+mod daemon;
 mod log;
 mod ports;
 mod shared_log;
@@ -11,6 +12,7 @@ use log::LogReadError;
 use serde::Serialize;
 use std::io::Write;
 use std::path::Path;
+use std::time::Duration;
 use untorn_core::coordinator::Coordinator;
 use untorn_daemon::admin::connect::{self, ConnectReport};
 use untorn_daemon::config::{
@@ -56,8 +58,10 @@ pub async fn check(args: &CheckArgs, out: &mut (impl Write + Send)) -> Result<()
     let (mut servers, mut summary) = (Vec::new(), None);
     match Configuration::load(&args.config, &config::process_vars()) {
         Ok(configuration) => {
-            findings.check_local(&configuration, args.connect).await;
-            Box::pin(findings.check_shared_log(&configuration, args.connect)).await;
+            if args.daemon.is_none() {
+                findings.check_local(&configuration, args.connect).await;
+                Box::pin(findings.check_shared_log(&configuration, args.connect)).await;
+            }
             summary = Some(match &configuration {
                 Configuration::Daemon(config) => self::summary(config),
                 Configuration::TabletServer(config) => {
@@ -71,14 +75,33 @@ pub async fn check(args: &CheckArgs, out: &mut (impl Write + Send)) -> Result<()
             if let Configuration::Daemon(config) = &configuration
                 && args.connect
             {
+                let mut config = (**config).clone();
+                if args.daemon.is_some() {
+                    config = daemon::reachable_from_here(&config, &config::process_vars());
+                    if let LeaderConfig::InProcess { log: log @ EngineConfig::Shared(_), .. } =
+                        &config.leader
+                    {
+                        findings.check_log_server(log).await;
+                    }
+                }
                 let ConnectReport { faults, warnings, servers: summaries } =
-                    connect::check_servers(config, findings.log.as_ref()).await;
+                    connect::check_servers(&config, findings.log.as_ref()).await;
                 findings.errors.extend(faults);
                 findings.warnings.extend(warnings);
                 servers = summaries;
             }
         }
         Err(errors) => findings.errors = errors,
+    }
+    if let Some(url) = &args.daemon {
+        // Waiting would not help after an error.
+        let timeout = if findings.errors.list().is_empty() { args.timeout } else { Duration::ZERO };
+        match daemon::until_healthy(url, timeout).await {
+            Ok(state) => findings.running_daemon = Some(state),
+            Err(state) => {
+                findings.errors.push("--daemon", state, "see `untorn status` and the log there")
+            }
+        }
     }
     let CheckFindings { errors, warnings, running_daemon, .. } = findings;
     let ok = errors.list().is_empty();

@@ -19,6 +19,7 @@ use untorn_daemon::config::{
     ReplicaConfig, SourceConfig,
 };
 use untorn_daemon::limits::COPY_PARALLEL;
+use untorn_daemon::slots::RemovedServers;
 use untorn_daemon::standby::{CandidateConfig, Profile};
 use untorn_pg_client::Target;
 use untorn_replica::servers::Servers;
@@ -46,6 +47,7 @@ pub(super) fn components(
 pub(super) fn candidacy(
     config: &DaemonConfig,
     log: &EngineConfig,
+    removed: Arc<RemovedServers>,
     keys: &mut Keyring,
     spawn: &impl Fn(Worker) -> io::Result<()>,
 ) -> Result<CandidateConfig, CommandError> {
@@ -63,6 +65,7 @@ pub(super) fn candidacy(
         settings: settings(config),
         tablets,
         sources: sources(config, keys)?,
+        removed,
         components: Box::new(components),
     })
 }
@@ -136,6 +139,8 @@ pub(super) fn settings(config: &DaemonConfig) -> Settings {
         commit_order: config.commit_order(),
         clock_skew_micros,
         parts_within: config.parts_within,
+        holds: config.hold,
+        source_column: matches!(&config.replica, ReplicaConfig::Postgres(replica) if replica.source_column),
         read_directly,
         is_without_source,
         local: config.local.clone(),
@@ -249,8 +254,11 @@ fn postgres_replica(
         add_columns: replica.add_columns,
         ..Default::default()
     };
-    let options =
-        replica::ReplicaOptions { synchronous_commit: replica.synchronous_commit, missing };
+    let options = replica::ReplicaOptions {
+        synchronous_commit: replica.synchronous_commit,
+        missing,
+        rejects_writes: replica.reject_writes,
+    };
     let name = replica.name();
     let opened =
         embedded::open(&config.data_dir.join("tablets"), &[&name], TabletOptions::default());
@@ -260,12 +268,25 @@ fn postgres_replica(
             CommandError::Failed(format!("could not start the staging thread: {error}"))
         })?;
     }
+    let sources = source_targets(config)?;
     let tablets = engines.into_iter().map(|engine| {
-        let leader: Arc<dyn TabletLeader> =
-            Arc::new(PostgresReplica::new(engine, servers.clone(), options));
+        let tablet = PostgresReplica::new(engine, servers.clone(), options);
+        let leader: Arc<dyn TabletLeader> = Arc::new(if replica.follow_schema {
+            tablet.following(sources.clone())
+        } else {
+            tablet
+        });
         NamedTablet { name: name.clone(), from_key: None, leader }
     });
     Ok(Tablets::new(tablets.collect::<Vec<_>>(), true))
+}
+
+pub(super) fn source_targets(config: &DaemonConfig) -> Result<Vec<Target>, CommandError> {
+    let SourceConfig::Postgres(source) = &config.source else { return Ok(Vec::new()) };
+    let targets = source.tablets.iter().map(|server| {
+        Target::parse(&server.name, server.url.expose(), server.password_file.clone())
+    });
+    targets.collect::<Result<_, _>>().map_err(CommandError::of)
 }
 
 fn sources(

@@ -1,13 +1,14 @@
 //! The data directory, and the reserve file in it that lets recovery start on a full disk.
 
 use super::CommandError;
-use crate::cli::limits::RESERVE_BYTES;
+use crate::cli::limits::{DISK_CHECK_INTERVAL, RESERVE_BYTES};
 use rustix::fs::{Access, access, statvfs};
 use std::fmt;
 use std::fs::{self, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use untorn_api::metrics::{DISK_FREE, DISK_SIZE, WITHDRAWN};
 use untorn_txn_log::lock;
 
 /// An open data directory.
@@ -58,6 +59,24 @@ impl DataDir {
                 %error,
                 "could not create the reserve file; free some space before the disk fills up"
             );
+        }
+    }
+
+    /// Returns a task that keeps the disk's gauges current.
+    pub(super) fn report_space(&self) -> impl Future<Output = ()> + use<> {
+        let path = self.path.clone();
+        async move {
+            loop {
+                // A file system without a size limit reports zero blocks.
+                let disk = statvfs(&path).ok().filter(|disk| disk.f_blocks > 0);
+                let [size, free] = disk.map_or([WITHDRAWN; 2], |disk| {
+                    [disk.f_blocks, disk.f_bavail]
+                        .map(|blocks| blocks as f64 * disk.f_frsize as f64)
+                });
+                metrics::gauge!(DISK_SIZE).set(size);
+                metrics::gauge!(DISK_FREE).set(free);
+                tokio::time::sleep(DISK_CHECK_INTERVAL).await;
+            }
         }
     }
 

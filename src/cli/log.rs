@@ -41,14 +41,11 @@ pub struct ReadLogArgs {
 impl From<RecoveryError> for CommandError {
     fn from(error: RecoveryError) -> Self {
         match error {
-            RecoveryError::Log(LogError::Conflict { .. }) => Self::of(TRIMMED),
+            RecoveryError::Log(LogError::Conflict { .. }) => Self::Trimmed,
             error => Self::of(error),
         }
     }
 }
-
-const TRIMMED: &str =
-    "the leader trimmed the transaction log while it was being read; run the command again";
 
 /// The transaction log that a configuration file specifies.
 struct ConfiguredLog {
@@ -107,7 +104,7 @@ impl ConfiguredLog {
     async fn verified(&mut self) -> Result<ReplayedLog, CommandError> {
         for _ in 1..LOG_RACE_ATTEMPTS {
             match self.verified_once().await {
-                Err(CommandError::Failed(message)) if message == TRIMMED => {}
+                Err(CommandError::Trimmed) => {}
                 result => return result,
             }
         }

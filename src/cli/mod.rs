@@ -4,15 +4,18 @@
 //! that is not ready; 2 for a usage error; 64 for an invalid configuration. With `--format json`,
 //! standard output carries only JSON, and everything else goes to standard error.
 
+mod certificates;
 mod check;
 mod commands;
 mod components;
 mod cut;
 mod data_dir;
 mod import;
+mod init;
 mod limits;
 mod log;
 mod program;
+mod promote;
 mod remote;
 mod run;
 mod signals;
@@ -35,6 +38,7 @@ use clap_complete::Shell;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tonic::transport::Uri;
 use untorn_api::access::{Address, ClientFiles, ClientKeys};
 use untorn_api::proto::admin::ServerPosition;
 use untorn_core::pg_text::lsn::parse_lsn;
@@ -48,7 +52,7 @@ use untorn_tools::demo::DemoArgs;
 pub const BAD_CONFIGURATION: u8 = 64;
 
 const FIRST_STEPS: &str =
-    "To get started: untorn config > untorn.toml, edit it, untorn check --connect, untorn run.
+    "To get started: untorn init SOURCE_URL... --to REPLICA_URL, then untorn run.
 The manual is in the docs directory of untorn's source code; start with quickstart.md.";
 
 /// Replicates PostgreSQL servers into one consistent replica, where every transaction becomes
@@ -66,9 +70,11 @@ pub struct Cli {
 pub enum Command {
     /// Run a demo with a source, a replica and an auditor in one process; needs no setup
     Demo(DemoArgs),
+    /// Set up roles, publications, the replica's schema and a configuration. Shows its SQL and asks first
+    Init(init::InitArgs),
     /// Run the daemon. SIGTERM stops it after the work in progress; a second one stops it
     /// immediately
-    Run(ConfigArgs),
+    Run(RunArgs),
     /// Run a tablet server, which stores replica tablets for a remote daemon
     Tablet(ConfigArgs),
     /// Check a configuration and, with --connect, its servers. Reports all errors at once, with the
@@ -100,6 +106,8 @@ pub enum Command {
     /// Save a consistent cut, for restoring the backups of all source servers to the same point in
     /// time
     Cut(cut::CutArgs),
+    /// End replication for good, so that applications can write to the PostgreSQL replica
+    Promote(promote::PromoteArgs),
     /// Print, verify or move the transaction log
     #[command(subcommand)]
     Log(log::LogTool),
@@ -125,6 +133,11 @@ pub enum Command {
 pub enum SourceCommand {
     /// Drop untorn's replication slots, when retiring untorn or removing a server
     Drop(SourceDropArgs),
+    /// Drop only the slots that this installation created, once its daemons have exited. Drops none
+    /// unless every server responds
+    Retire(SourceRetireArgs),
+    /// Stop trying to drop the slot of a server that was removed from the configuration
+    Forget(SourceForgetArgs),
 }
 
 /// The connection to the daemon.
@@ -186,6 +199,11 @@ fn server_position(text: &str) -> Result<ServerPosition, &'static str> {
     Ok(ServerPosition { server: server.trim().to_owned(), position })
 }
 
+fn http_url(text: &str) -> Result<Uri, &'static str> {
+    let is_valid = |url: &Uri| url.scheme_str() == Some("http") && url.port().is_some();
+    text.parse().ok().filter(is_valid).ok_or("expected http://host:port")
+}
+
 /// Returns the configuration file to use if none is given.
 fn default_config_file() -> PathBuf {
     let local = PathBuf::from("untorn.toml");
@@ -207,6 +225,34 @@ pub struct ConfigArgs {
     pub config: PathBuf,
 }
 
+/// `untorn run`. The Helm chart sets these options in the environment, where an older image ignores
+/// them.
+#[derive(Args, Debug)]
+pub struct RunArgs {
+    #[command(flatten)]
+    pub config: ConfigArgs,
+    /// Remember the source servers, and drop a server's slot once it is no longer configured
+    #[arg(long, env = "UNTORN_DROP_REMOVED_SLOTS")]
+    pub drop_removed_slots: bool,
+    /// Do not start while a tablet server behind this metrics address runs an older version
+    #[arg(long, value_name = "URL", env = "UNTORN_AFTER_TABLETS", value_parser = http_url)]
+    pub after_tablets: Option<Uri>,
+    /// While leading, make this Kubernetes Service select the pod
+    #[arg(long, value_name = "NAME", env = "UNTORN_LEADER_SERVICE", requires = "pod")]
+    pub leader_service: Option<String>,
+    /// With --leader-service: this pod's name
+    #[arg(long, value_name = "NAME", env = "UNTORN_POD")]
+    pub pod: Option<String>,
+    /// With --leader-service: the directory with the service account's files
+    #[arg(
+        long,
+        value_name = "DIR",
+        env = "UNTORN_SERVICE_ACCOUNT",
+        default_value = "/var/run/secrets/kubernetes.io/serviceaccount"
+    )]
+    pub service_account: PathBuf,
+}
+
 /// `untorn check`.
 #[derive(Args, Debug)]
 pub struct CheckArgs {
@@ -223,6 +269,13 @@ pub struct CheckArgs {
     /// Also connect to the configured servers and check them
     #[arg(long)]
     pub connect: bool,
+    /// Check from another machine: instead of this one's directory and ports, check that the daemon
+    /// with this metrics address is replicating
+    #[arg(long, value_name = "URL", value_parser = http_url)]
+    pub daemon: Option<Uri>,
+    /// With --daemon: how long to wait for that
+    #[arg(long, value_name = "DURATION", default_value = "30s", requires = "daemon", value_parser = duration)]
+    pub timeout: Duration,
     /// Output format: text, or one JSON object
     #[arg(long, value_enum, default_value = "text")]
     pub format: Format,
@@ -283,7 +336,7 @@ pub struct ExplainArgs {
 /// `untorn recopy`.
 #[derive(Args, Debug)]
 #[command(
-    group(clap::ArgGroup::new("what").required(true).multiple(true).args(["tablet", "table"]))
+    group(clap::ArgGroup::new("what").required(true).multiple(true).args(["tablet", "table", "all"]))
 )]
 pub struct RecopyArgs {
     /// Copy only from this source server: all its tables, unless --table is given. A CDC source is
@@ -293,6 +346,10 @@ pub struct RecopyArgs {
     /// Copy only this table: from every source server that has it, unless --server is given
     #[arg(long, value_name = "SCHEMA.TABLE")]
     pub table: Option<String>,
+    /// Rebuild the replica, after losing the data directory or restoring a server: create new slots,
+    /// copy every table, and replace all its rows in one step. Readers see the old rows until then
+    #[arg(long, conflicts_with_all = ["tablet", "table"])]
+    pub all: bool,
     /// The connection to the daemon.
     #[command(flatten)]
     pub admin: AdminArgs,
@@ -385,9 +442,32 @@ pub struct SourceDropArgs {
     pub format: Format,
 }
 
+/// `untorn source retire`.
+#[derive(Args, Debug)]
+pub struct SourceRetireArgs {
+    #[command(flatten)]
+    pub config: ConfigArgs,
+    /// How long to wait until the daemons and their sessions have ended
+    #[arg(long, value_name = "DURATION", default_value = "90s", value_parser = duration)]
+    pub timeout: Duration,
+}
+
+/// `untorn source forget`.
+#[derive(Args, Debug)]
+pub struct SourceForgetArgs {
+    #[command(flatten)]
+    pub config: ConfigArgs,
+    /// The removed source server
+    #[arg(long, value_name = "NAME")]
+    pub server: String,
+}
+
 /// `untorn verify`.
 #[derive(Args, Debug)]
 pub struct VerifyArgs {
+    /// Compare the schemas instead of the rows, without the daemon [default --config: untorn.toml]
+    #[arg(long, conflicts_with_all = ["table", "resume"])]
+    pub schema: bool,
     /// Verify only this table; may be repeated
     #[arg(long, value_name = "SCHEMA.TABLE")]
     pub table: Vec<String>,
@@ -411,6 +491,11 @@ pub enum CommandError {
     /// The configuration has errors.
     #[error(transparent)]
     Configuration(#[from] ConfigErrors),
+    /// The entries to read no longer exist.
+    #[error(
+        "the leader trimmed the transaction log while it was being read; run the command again"
+    )]
+    Trimmed,
     /// Any other failure.
     #[error("{0}")]
     Failed(String),
@@ -427,7 +512,7 @@ impl CommandError {
     pub const fn exit_code(&self) -> u8 {
         match self {
             Self::Configuration(_) => BAD_CONFIGURATION,
-            Self::Failed(_) => 1,
+            Self::Trimmed | Self::Failed(_) => 1,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The program's entry point: sets up arguments, configuration and logging first, then the async
 //! runtime.
 
+use super::source::retire;
 use super::{Cli, Command, CommandError, SourceCommand, commands};
 use clap::Parser;
 use std::io::{self, IsTerminal, Write};
@@ -42,10 +43,11 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
             return Ok(runtime()?.block_on(demo::run(args, start)));
         }
         Command::Run(args) => {
-            let config = Configuration::load(&args.config, &config::process_vars())?.daemon()?;
+            let file = &args.config.config;
+            let config = Configuration::load(file, &config::process_vars())?.daemon()?;
             telemetry::start(&config.tracing.filter, config.tracing.json)
                 .map_err(CommandError::of)?;
-            runtime()?.block_on(super::run(config, spawn_worker))?;
+            runtime()?.block_on(super::run(config, args, spawn_worker))?;
         }
         Command::Tablet(args) => {
             let config =
@@ -58,6 +60,7 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
         Command::Config(args) => super::import::config(&args, &mut out)?,
         Command::Man => commands::manual(&mut out)?,
         Command::Version => write!(out, "{}", super::version::describe())?,
+        Command::Init(args) => runtime()?.block_on(super::init::init(&args, &mut out))?,
         Command::Check(args) => runtime()?.block_on(super::check(&args, &mut out))?,
         Command::Status(args) => runtime()?.block_on(super::status(&args, &mut out))?,
         Command::Top(args) => runtime()?.block_on(super::top(&args))?,
@@ -71,14 +74,23 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
         }
         Command::Scan(args) => runtime()?.block_on(super::scan(&args, &mut out))?,
         Command::Cut(args) => runtime()?.block_on(super::cut::cut(&args, &mut out))?,
+        Command::Promote(args) => runtime()?.block_on(super::promote::promote(&args, &mut out))?,
         Command::Recopy(args) => runtime()?.block_on(super::recopy(&args, &mut out))?,
         Command::Log(tool) => {
             start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into()))?;
             runtime()?.block_on(super::log::log(&tool, &mut out))?;
         }
-        Command::Source(SourceCommand::Drop(args)) => {
+        Command::Source(command) => {
             start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into()))?;
-            runtime()?.block_on(super::drop_slots(&args, &mut out))?;
+            match command {
+                SourceCommand::Drop(args) => {
+                    runtime()?.block_on(super::drop_slots(&args, &mut out))?
+                }
+                SourceCommand::Retire(args) => {
+                    runtime()?.block_on(retire::retire(&args, &mut out))?
+                }
+                SourceCommand::Forget(args) => retire::forget(&args, &mut out)?,
+            }
         }
         Command::Verify(args) => {
             let equal = runtime()?.block_on(super::verify(&args, &mut out))?;
@@ -93,6 +105,8 @@ async fn run_bench(bench: Bench, out: &mut (impl io::Write + Send)) -> io::Resul
     match bench {
         Bench::Race(args) => bench::race::race(&args, out).await,
         Bench::Torn(args) => bench::torn::torn(&args, out).await,
+        Bench::Servers(args) => bench::servers::servers(&args, out).await,
+        Bench::Changes(args) => bench::changes::changes(&args, out).await,
         Bench::Markers(args) => bench::markers::markers(&args, out).await,
         #[cfg(feature = "sql")]
         Bench::Console(args) => bench::console::console(&args, out).await,

@@ -209,7 +209,12 @@ pub async fn trim(args: &StatusArgs, out: &mut (impl Write + Send)) -> Result<()
 /// Nothing has that name, or the daemon does not respond.
 pub async fn recopy(args: &RecopyArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
     let mut client = AdminClient::connect(args.admin.address()?).await?;
-    for (tablet, table) in client.recopy(args.tablet.as_deref(), args.table.as_deref()).await? {
+    let copies = client.recopy(args.tablet.as_deref(), args.table.as_deref()).await?;
+    if args.all && args.format == Format::Text {
+        writeln!(out, "rebuilding the replica; untorn status shows the progress")?;
+        return Ok(out.flush()?);
+    }
+    for (tablet, table) in copies {
         match args.format {
             Format::Text => writeln!(
                 out,

@@ -2,11 +2,12 @@
 
 #[cfg(feature = "console")]
 mod console;
+mod progress;
 mod replicator;
 
-use super::CommandError;
 use super::data_dir::DataDir;
 use super::signals::Signals;
+use super::{CommandError, RunArgs, certificates};
 use replicator::Replicator;
 use std::future::Future;
 use std::io;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::service::Routes;
 use untorn_api::access::{self, Keyring, Listener};
@@ -23,8 +25,11 @@ use untorn_api::metrics;
 use untorn_applier::leader::grpc::{CurrentLeader, current_leader_service};
 use untorn_applier::{ExitReason, StartError};
 use untorn_daemon::admin::health::Health;
+use untorn_daemon::admin::notices::Notices;
 use untorn_daemon::admin::server;
 use untorn_daemon::config::{ConfigErrors, DaemonConfig, LeaderConfig, Listen, SourceConfig};
+use untorn_daemon::kubernetes::{self, LeaderService};
+use untorn_daemon::slots::RemovedServers;
 use untorn_store::engine::Worker;
 use untorn_store::limits::DRAIN_MS;
 
@@ -35,6 +40,7 @@ use untorn_store::limits::DRAIN_MS;
 /// A human-readable description of what failed, at startup or later.
 pub async fn run(
     config: DaemonConfig,
+    args: RunArgs,
     spawn: impl Fn(Worker) -> io::Result<()>,
 ) -> Result<(), CommandError> {
     let mut signals = Signals::new()?;
@@ -47,7 +53,20 @@ pub async fn run(
     #[cfg(feature = "console")]
     let console = console::BoundConsole::bind(config.console.as_ref(), &mut keys).await?;
     let data_dir = DataDir::open(&config.data_dir)?;
-    let starting = Replicator::start(&config, &mut keys, &spawn)?;
+    let mut tasks = JoinSet::new();
+    tasks.spawn(data_dir.report_space());
+    certificates::watch(&config, &mut keys);
+    // Only the transaction log's owner knows which slots it created.
+    let has_log = matches!(config.leader, LeaderConfig::InProcess { .. });
+    let removed = RemovedServers::open(&config, args.drop_removed_slots && has_log);
+    let removed = Arc::new(removed.map_err(|error| CommandError::of(data_dir.explain(&error)))?);
+    let starting = Replicator::start(&config, &removed, &mut keys, &spawn)?;
+    let starting = async {
+        if let Some(url) = &args.after_tablets {
+            kubernetes::wait_for_tablet_servers(url).await;
+        }
+        starting.await
+    };
     let (stop, stopped) = watch::channel(false);
     let (stop_clients, clients_stopped) = watch::channel(false);
     let health = Health::default();
@@ -68,7 +87,14 @@ pub async fn run(
     };
     data_dir.create_reserve();
     let uses_lsn = matches!(config.source, SourceConfig::Postgres(_));
-    let inspect = replicator.inspect(uses_lsn);
+    let notices = Notices::default();
+    let inspect = replicator.inspect(uses_lsn, notices.clone());
+    tasks.spawn(removed.drop_slots(Arc::clone(&inspect), notices.clone()));
+    if let (Some(name), Some(pod)) = (args.leader_service, args.pod) {
+        let service = LeaderService { name, pod, account: args.service_account };
+        tasks.spawn(service.run(Arc::clone(&inspect), notices));
+    }
+    tasks.spawn(progress::show(Arc::clone(&inspect)));
     health.set_running(Some(Arc::clone(&inspect)));
     #[cfg(feature = "console")]
     let serve_console = {

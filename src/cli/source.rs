@@ -1,6 +1,8 @@
 //! `untorn source drop`: drops replication slots. It works without a daemon, including one that
 //! will never run again.
 
+pub(super) mod retire;
+
 use super::components::postgres;
 use super::data_dir::DataDirOwner;
 use super::{CommandError, Format, SourceDropArgs};

@@ -38,6 +38,8 @@ pub async fn tablet(
         None => None,
     };
     let data_dir = DataDir::open(&config.data_dir)?;
+    let mut tasks = tokio::task::JoinSet::new();
+    tasks.spawn(data_dir.report_space());
     let names: Vec<&str> = config.names.iter().map(String::as_str).collect();
     let options = TabletOptions {
         wal: true,

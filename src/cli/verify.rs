@@ -1,5 +1,7 @@
 //! `untorn verify`.
 
+mod schema;
+
 use super::{CommandError, Format, VerifyArgs};
 use std::fs::{File, OpenOptions};
 use std::io::{self, IsTerminal, Write};
@@ -20,6 +22,9 @@ pub async fn verify(
     args: &VerifyArgs,
     out: &mut (impl Write + Send),
 ) -> Result<bool, CommandError> {
+    if args.schema {
+        return schema::verify(args, out).await;
+    }
     let mut admin = args.admin.clone();
     if let Some(file) = &args.config {
         let listen = Configuration::load(file, &config::process_vars())?.daemon()?.admin;

@@ -9,7 +9,6 @@ use super::statement::parser::Parser;
 use super::values::types::{Type, field};
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::stream::{self, StreamExt};
 use std::sync::Arc;
 
 pub struct BasicEngine;
@@ -108,6 +107,6 @@ impl Prepared for BasicStatement {
             }
             Source::View(view) => view.rows().await?,
         };
-        Ok(QueryResult { rows: stream::iter([Ok(rows)]).boxed(), tag: None, notices: Vec::new() })
+        Ok(QueryResult::from_rows(rows, None))
     }
 }

@@ -49,6 +49,14 @@ pub struct QueryResult {
     pub notices: Vec<SqlError>,
 }
 
+impl QueryResult {
+    #[must_use]
+    pub fn from_rows(rows: Vec<Values>, tag: Option<&str>) -> Self {
+        let rows = Box::pin(futures::stream::iter((!rows.is_empty()).then_some(Ok(rows))));
+        Self { rows, tag: tag.map(Into::into), notices: Vec::new() }
+    }
+}
+
 /// A view in the schema `untorn`, which presents the daemon's state as a table.
 #[async_trait]
 pub trait View: Send + Sync {
@@ -102,6 +110,11 @@ pub trait Engine: Send + Sync {
     /// Parses one statement without running it: a syntax error in a multi-statement string prevents
     /// all of its statements from running.
     fn check_syntax(&self, statement: &str) -> Result;
+
+    /// Counts memory against `query_memory` until the result is dropped. Fails with 53200.
+    fn reserve(&self, _bytes: usize) -> Result<Box<dyn Send + Sync>> {
+        Ok(Box::new(()))
+    }
 
     /// Prepares a statement, without side effects. `parameters` has the type OIDs that the client
     /// declared, with 0 for unspecified ones. An [`Access::Single`] statement is not checked

@@ -12,29 +12,31 @@ pub struct SqlError {
     pub hint: Option<String>,
     /// The position in the statement, in characters, starting at 1.
     pub position: Option<usize>,
+    /// Whether this is [`Self::stale`].
+    pub is_stale: bool,
 }
 
 pub type Result<T = (), E = SqlError> = std::result::Result<T, E>;
-
-const STALE: &str = "cached plan must not change result type";
 
 impl SqlError {
     /// Returns the error for a prepared statement whose result columns have changed.
     #[must_use]
     pub fn stale() -> Self {
-        Self::new(SqlState::FEATURE_NOT_SUPPORTED, STALE).with_hint("Prepare the statement again.")
-    }
-
-    /// Returns the PostgreSQL routine that raises this error, if drivers depend on it: asyncpg and
-    /// JDBC use it to re-prepare a statement automatically.
-    #[must_use]
-    pub fn routine(&self) -> Option<&'static str> {
-        (self.message == STALE).then_some("RevalidateCachedQuery")
+        let message = "cached plan must not change result type";
+        Self { is_stale: true, ..Self::new(SqlState::FEATURE_NOT_SUPPORTED, message) }
+            .with_hint("Prepare the statement again.")
     }
 
     #[must_use]
     pub fn new(code: SqlState, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), detail: None, hint: None, position: None }
+        let message = message.into();
+        Self { code, message, detail: None, hint: None, position: None, is_stale: false }
+    }
+
+    /// `kind` is PostgreSQL's word for the object, such as `relation`.
+    #[must_use]
+    pub fn missing(code: SqlState, kind: &str, name: impl std::fmt::Display) -> Self {
+        Self::new(code, format!("{kind} \"{name}\" does not exist"))
     }
 
     /// Returns a notice, which reports no failure.

@@ -79,12 +79,8 @@ impl Console {
     }
 
     fn view(&self, name: &str) -> Result<Arc<dyn View>> {
-        let missing = || {
-            SqlError::new(
-                SqlState::UNDEFINED_TABLE,
-                format!("relation \"untorn.{name}\" does not exist"),
-            )
-        };
+        let missing =
+            || SqlError::missing(SqlState::UNDEFINED_TABLE, "relation", format!("untorn.{name}"));
         self.views.iter().find(|view| view.name() == name).cloned().ok_or_else(missing)
     }
 }

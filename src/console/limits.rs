@@ -112,9 +112,8 @@ pub const SQL_TOP_ROWS_MAX: usize = 100_000;
 pub const SQL_VALUE_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of a regular expression, because compiling one cannot be canceled.
 pub const SQL_PATTERN_BYTES_MAX: usize = 32 << 10;
-/// Maximum product of a text's length and a regular expression's size, with its repetitions written
-/// out. A search cannot be canceled, and at worst takes that many steps: about a second.
-pub const SQL_PATTERN_STEPS_MAX: usize = 1 << 26;
+/// Size of the transitions that a regular expression caches. With more, it starts afresh.
+pub const SQL_PATTERN_CACHE_BYTES: usize = 256 << 10;
 /// Maximum compiled regular expressions that a statement caches. One may take 10 MiB.
 pub const SQL_PATTERNS_MAX: usize = 16;
 /// The age at which a statement has the sources' catalogs read again.

@@ -27,6 +27,9 @@ pub const MARKER_IDS_REMEMBERED: usize = 1 << 16;
 /// Maximum finished two-phase transactions that are retained while `cut` waits for the streams: a
 /// few seconds' worth, about 40 MiB.
 pub const CUT_TRANSACTIONS_MAX: usize = 100_000;
+/// Past holds that are remembered separately, so that reads at a time within one are rejected.
+pub const HOLDS_KEPT: usize = 256;
+
 /// Discovery rounds retained while a stream lags. Each costs 24 bytes per stream. Thinning them out
 /// only makes a transaction wait for a slightly later round.
 pub const ROUNDS_KEPT: usize = 256;

@@ -52,6 +52,8 @@ kinds! {
     CheckpointLost = "checkpoint-lost",
     /// The slot belongs to another data directory.
     SlotForeign = "slot-foreign",
+    /// A removed server's slot could not be dropped.
+    SlotLeft = "slot-left",
     PublicationMissing = "publication-missing",
     /// The publication sends fewer kinds of changes than before.
     PublicationRestricted = "publication-restricted",
@@ -60,6 +62,8 @@ kinds! {
     TableUnpublished = "table-unpublished",
     /// A table was dropped at a source, and the replica still has its rows.
     TableDropped = "table-dropped",
+    /// A source server is being removed, or a copy would delete the rows of a removed one.
+    ServerRemoval = "server-removal",
     /// A copy waits for another server's part of the table.
     CopyWaits = "copy-waits",
     /// The stream pauses until the replica or another stream has caught up.
@@ -71,6 +75,8 @@ kinds! {
     ReplicaLost = "replica-lost",
     /// The replica's database belongs to another data directory.
     ReplicaForeign = "replica-foreign",
+    /// Replication has ended for good, and applications write to the replica.
+    ReplicaPromoted = "replica-promoted",
     TableMissing = "table-missing",
     TableNotEmpty = "table-not-empty",
     /// The replica's table definition cannot accept the source's rows.
@@ -98,6 +104,22 @@ impl Kind {
     #[must_use]
     pub fn named(name: &str) -> Self {
         Self::ALL.iter().copied().find(|kind| kind.name() == name).unwrap_or_default()
+    }
+
+    /// Whether the replica's table cannot take the rows as it is.
+    #[must_use]
+    pub const fn is_table_mismatch(self) -> bool {
+        matches!(
+            self,
+            Self::TableMissing
+                | Self::TableNotEmpty
+                | Self::TableDefinition
+                | Self::ColumnMissing
+                | Self::ColumnType
+                | Self::TypeMissing
+                | Self::KeyMissing
+                | Self::RowRefused
+        )
     }
 
     /// Whether the stream can only continue with a new slot and a new copy.
@@ -329,6 +351,9 @@ impl fmt::Display for Problem {
         self.sql.as_ref().map_or(Ok(()), |sql| write!(f, "\n{sql}"))
     }
 }
+
+/// The command that copies everything again, and replaces the replicated rows in one step.
+pub const REBUILD: &str = "untorn recopy --all";
 
 /// Returns the command line `untorn WORDS ARGUMENT`, safe to paste into a shell.
 #[must_use]

@@ -83,3 +83,21 @@ pub const HISTORY_RETENTION_MIN: Duration = Duration::from_secs(1);
 pub const TABLE_CHECK_EXPIRES: Duration = Duration::from_secs(30);
 /// Maximum problems that `untorn status` prints as text. Its JSON output has all of them.
 pub const PROBLEMS_PRINTED: usize = 20;
+/// How often a daemon tries to drop a removed server's slot.
+pub const REMOVED_SLOT_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a daemon on a shared log asks the tablets for their log, until they have one. The
+/// first slot is created soon after that.
+pub const LOG_BINDING_INTERVAL: Duration = Duration::from_millis(100);
+/// How often `source retire` checks whether an exited daemon's session has ended.
+pub const READER_EXIT_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a process may take to return its summary.
+pub const SUMMARY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a standby checks whether it has become the leader, and how often the leader sets the
+/// leader's Service.
+pub const LEADER_SERVICE_INTERVALS: (Duration, Duration) =
+    (Duration::from_millis(200), Duration::from_secs(5));
+/// Maximum bytes of a summary, or of a Service as the Kubernetes API returns it.
+pub const HTTP_RESPONSE_BYTES_MAX: usize = 2 << 20;
+/// The default of `local.memory` is at most this fraction of `UNTORN_MEMORY_LIMIT`. With a limit of
+/// 2 GiB, that leaves room for the defaults of all other budgets.
+pub const LOCAL_MEMORY_DIVISOR: u64 = 4;

@@ -24,6 +24,15 @@ pub struct Origin {
     pub table: String,
     pub column: String,
     pub constraint: String,
+    /// Set if untorn itself has rejected the session.
+    pub rejection: Option<Rejection>,
+}
+
+/// Why untorn does not use a session that the server has accepted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rejection {
+    Standby,
+    Pooler,
 }
 
 impl Failure {
@@ -35,6 +44,11 @@ impl Failure {
     /// Creates an error that untorn detected itself, with the SQLSTATE that describes it.
     pub fn new(code: &str, message: impl Into<String>) -> Self {
         Self { code: code.to_owned(), message: message.into(), origin: Box::default() }
+    }
+
+    pub(crate) fn with_rejection(mut self, rejection: Rejection) -> Self {
+        self.origin.rejection = Some(rejection);
+        self
     }
 
     /// The quoted name of the table that the error is about.

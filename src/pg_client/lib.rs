@@ -13,6 +13,7 @@ pub mod column_types;
 pub mod connect;
 pub mod copy_text;
 pub mod error;
+pub mod failover;
 pub mod hosts;
 pub mod limits;
 pub mod login;
@@ -68,7 +69,8 @@ pub fn literal(text: &str) -> String {
 
 /// Quotes bytes as a string literal. If they are not UTF-8, only a `SQL_ASCII` database accepts the
 /// literal.
-fn bytes_literal(bytes: &[u8]) -> String {
+#[must_use]
+pub fn bytes_literal(bytes: &[u8]) -> String {
     let escaped =
         |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
     std::str::from_utf8(bytes).map_or_else(|_| format!("E'{}'", escaped(bytes)), literal)

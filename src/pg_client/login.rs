@@ -1,7 +1,8 @@
 //! Opens a session by trying the hosts, and on each the TLS modes in the same order as libpq.
 
 use super::connect::Target;
-use super::error::Failure;
+use super::error::{Failure, Rejection};
+use super::failover::{Place, TIMELINE};
 use super::hosts::Search;
 use super::limits::NEXT_HOST_AFTER;
 use super::parameters::{HostAddress, Parameters};
@@ -12,6 +13,7 @@ use super::tls::{Tls, Transport};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use tokio::net::TcpStream;
 use tokio_postgres::error::SqlState;
 
@@ -82,12 +84,20 @@ pub trait Session: Sized + Send {
 const IDENTIFY_BACKEND: &str = "SELECT pg_catalog.pg_backend_pid() || CASE WHEN \
      pg_catalog.pg_is_in_recovery() THEN ' standby' ELSE '' END";
 
-const STANDBY_MESSAGE: &str = "the server is a standby";
-
 /// Whether a login failed only because the server is a standby or is starting.
 #[must_use]
 pub fn is_not_ready(failure: &Failure) -> bool {
-    failure.message == STANDBY_MESSAGE || failure.code == SqlState::CANNOT_CONNECT_NOW.code()
+    failure.origin.rejection == Some(Rejection::Standby)
+        || failure.code == SqlState::CANNOT_CONNECT_NOW.code()
+}
+
+/// A session that has logged in.
+pub(crate) struct Opened<S> {
+    session: S,
+    backend_pid: i32,
+    /// Read only if there are several hosts.
+    pub(crate) timeline: Option<String>,
+    place: Arc<OnceLock<Place>>,
 }
 
 impl Target {
@@ -95,25 +105,31 @@ impl Target {
     /// time. If there are several hosts, it must be the primary.
     /// Returns the session and its backend process ID.
     pub async fn open<S: Session>(&self) -> Result<(S, i32), Failure> {
-        let tls = self.tls();
-        let search = Search {
-            count: self.hosts.len(),
-            first: self.last_host.load(Ordering::Relaxed),
-            next_after: NEXT_HOST_AFTER,
-            repeat_for: self.connect_timeout,
-        };
-        let found =
-            search.run(|index| self.open_host(&self.hosts[index], &tls), is_not_ready).await;
-        let (index, opened) = found.map_err(|failures| self.combine_failures(failures))?;
-        self.last_host.store(index, Ordering::Relaxed);
-        Ok(opened)
+        let found = self.search(self.last_host.load(Ordering::Relaxed)).await;
+        let (host, Opened { session, backend_pid, timeline, place }) =
+            found.map_err(|failures| self.combine_failures(failures))?;
+        self.last_host.store(host, Ordering::Relaxed);
+        if self.hosts.len() > 1 {
+            place.get_or_init(|| Place { target: self.clone(), host, timeline });
+        }
+        Ok((session, backend_pid))
+    }
+
+    /// Returns a session with the index of its host, or the failure of each host.
+    pub(crate) async fn search<S: Session>(
+        &self,
+        first: usize,
+    ) -> Result<(usize, Opened<S>), BTreeMap<usize, Failure>> {
+        let (tls, count, repeat_for) = (self.tls(), self.hosts.len(), self.connect_timeout);
+        let search = Search { count, first, next_after: NEXT_HOST_AFTER, repeat_for };
+        search.run(|index| self.open_host(&self.hosts[index], &tls), is_not_ready).await
     }
 
     async fn open_host<S: Session>(
         &self,
         host: &HostAddress,
         tls: &Tls,
-    ) -> Result<(S, i32), Failure> {
+    ) -> Result<Opened<S>, Failure> {
         let login = self.login(host).await;
         let mut first: Option<Failure> = None;
         for transport in tls.transports.iter() {
@@ -139,19 +155,19 @@ impl Target {
         Err(first.unwrap_or_else(|| Failure::connection("sslmode allows no connection")))
     }
 
-    /// Connects to one host over one transport, and logs in. Returns the session and its backend
-    /// process ID.
+    /// Connects to one host over one transport, and logs in.
     async fn attempt<S: Session>(
         &self,
         host: &HostAddress,
         transport: Transport,
         tls: &Tls,
         login: &Login,
-    ) -> Result<(S, i32), AttemptError> {
+    ) -> Result<Opened<S>, AttemptError> {
         let mut wire = Wire::connect(host, transport, tls, S::wrap_tcp).await?;
         wire.require_auth =
             self.parameters.text("require_auth").and_then(|text| RequireAuth::parse(text).ok());
         let is_requested_transport = wire.encrypted == (transport != Transport::Plain);
+        let place = Arc::clone(&wire.failover.place);
         let mut session = S::log_in(wire, login).await.map_err(|failure| {
             // `pg_hba.conf` may allow the login only with the other transport.
             let is_rejected = failure.code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION.code();
@@ -159,10 +175,15 @@ impl Target {
         })?;
         let backend = session.query_value(IDENTIFY_BACKEND).await?.unwrap_or_default();
         if self.require_primary && backend.ends_with("standby") {
-            return Err(Failure::connection(STANDBY_MESSAGE).into());
+            let failure = Failure::connection("the server is a standby");
+            return Err(failure.with_rejection(Rejection::Standby).into());
         }
         let pid = backend.split(' ').next().and_then(|pid| pid.parse().ok());
-        Ok((session, pid.unwrap_or_default()))
+        let timeline = match self.hosts.len() {
+            1 => None,
+            _ => session.query_value(TIMELINE).await.ok().flatten(),
+        };
+        Ok(Opened { session, backend_pid: pid.unwrap_or_default(), timeline, place })
     }
 
     fn combine_failures(&self, mut failures: BTreeMap<usize, Failure>) -> Failure {

@@ -5,7 +5,7 @@
 //! untorn's settings, and write with their foreign keys and triggers disabled.
 
 use super::connect::Target;
-use super::error::Failure;
+use super::error::{Failure, Rejection};
 use super::login::Session;
 use super::sql::Sql;
 use tokio_postgres::error::SqlState;
@@ -62,9 +62,10 @@ pub async fn reject_transaction_pooler(
 /// Whether `failure` is the rejection of a transaction pooler.
 #[must_use]
 pub fn is_pooler_rejection(failure: &Failure) -> bool {
-    failure.message == REJECTION_MESSAGE
+    failure.origin.rejection == Some(Rejection::Pooler)
 }
 
 fn rejection() -> Failure {
     Failure::new(SqlState::PROTOCOL_VIOLATION.code(), REJECTION_MESSAGE)
+        .with_rejection(Rejection::Pooler)
 }

@@ -80,7 +80,9 @@ impl ServerMessage {
         let message = self.redacted();
         let [schema, table, column, constraint] =
             [self.schema, self.table, self.column, self.constraint].map(Option::unwrap_or_default);
-        let origin = Box::new(Origin { routine: self.routine, schema, table, column, constraint });
+        let routine = self.routine;
+        let origin =
+            Box::new(Origin { routine, schema, table, column, constraint, rejection: None });
         Failure { code: self.code, message, origin }
     }
 

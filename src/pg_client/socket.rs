@@ -2,6 +2,7 @@
 
 use super::chain;
 use super::error::Failure;
+use super::failover::FailoverWatch;
 use super::parameters::HostAddress;
 use super::require_auth::RequireAuth;
 use super::tls::{Tls, Transport};
@@ -42,6 +43,7 @@ pub struct Wire {
     pub server_end_point: Option<Vec<u8>>,
     /// The authentication methods that the server may request, if they are restricted.
     pub require_auth: Option<RequireAuth>,
+    pub(crate) failover: FailoverWatch,
 }
 
 impl Wire {
@@ -79,7 +81,8 @@ impl Wire {
     }
 
     fn plain(socket: Box<dyn Socket>) -> Self {
-        Self { socket, encrypted: false, server_end_point: None, require_auth: None }
+        let failover = FailoverWatch::default();
+        Self { socket, encrypted: false, server_end_point: None, require_auth: None, failover }
     }
 
     async fn encrypt(
@@ -110,12 +113,26 @@ impl Wire {
             .map_err(|e| Failure::connection(format!("TLS: {e}{}", tls_hint(&e))))?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let server_end_point = certificate.and_then(chain::server_end_point);
-        Ok(Self { socket: Box::new(stream), encrypted: true, server_end_point, require_auth: None })
+        Ok(Self { encrypted: true, server_end_point, ..Self::from_socket(stream) })
     }
 
     /// Drops the connection, even if the server is still sending.
     pub fn close(&mut self) {
         self.socket = Box::new(tokio::io::empty());
+    }
+
+    /// Turns a wait for the socket into an error once the server has been replaced.
+    fn unless_replaced<T>(
+        &mut self,
+        polled: Poll<io::Result<T>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<T>> {
+        if polled.is_ready() {
+            return polled;
+        }
+        let error = std::task::ready!(self.failover.poll(cx));
+        self.close();
+        Poll::Ready(Err(error))
     }
 }
 
@@ -156,9 +173,12 @@ impl AsyncRead for Wire {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = Pin::new(&mut self.socket).poll_read(cx, buf);
+        if read.is_ready() {
+            self.failover.on_received();
+        }
         match self.require_auth.as_mut().map(|methods| methods.inspect(&buf.filled()[before..])) {
             Some(Err(refused)) => Poll::Ready(Err(refused)),
-            _ => read,
+            _ => self.unless_replaced(read, cx),
         }
     }
 }
@@ -169,11 +189,17 @@ impl AsyncWrite for Wire {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(cx, buf)
+        self.failover.on_sending();
+        // The caller may not poll for the response again until that arrives, so watch from now on.
+        match self.unless_replaced(Poll::Pending, cx) {
+            Poll::Pending => Pin::new(&mut self.socket).poll_write(cx, buf),
+            replaced => replaced,
+        }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(cx)
+        let flushed = Pin::new(&mut self.socket).poll_flush(cx);
+        self.unless_replaced(flushed, cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -2,15 +2,18 @@
 //! the I/O, so no task has to be spawned.
 
 use super::error::Failure;
+use super::failover::IDLE;
 use super::login::{BindingMode, Login, Session};
 use super::socket::Wire;
 use futures::FutureExt;
 use futures::future::join_all;
 use std::convert::Infallible;
+use std::error::Error;
 use std::future::{Future, Ready, poll_fn, ready};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Context;
 use tokio::io::AsyncReadExt;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 use tokio_postgres::error::Severity;
@@ -50,15 +53,14 @@ impl Session for Sql {
         // unchanged.
         config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
         let (client, connection) = match config.connect_raw(wire, PassThrough).await {
-            // tokio-postgres reports a missing password without saying where one was looked for, so
-            // its error is replaced.
-            Err(error) if error.as_db_error().is_none() && login.password.is_err() => {
-                let failure = Failure::from(error);
-                return Err(if failure.message == "password missing" {
-                    login.password().err().unwrap_or(failure)
-                } else {
-                    failure
-                });
+            // tokio-postgres does not say where a missing password was looked for. Its error has no
+            // code, but the others before a login come from the server or the connection.
+            Err(error)
+                if login.password.is_err()
+                    && error.as_db_error().is_none()
+                    && error.source().is_some_and(|cause| !cause.is::<std::io::Error>()) =>
+            {
+                return Err(login.password().err().unwrap_or_else(|| error.into()));
             }
             connected => connected?,
         };
@@ -131,7 +133,7 @@ impl Sql {
     /// Whether the session is still open, as far as is known without a query. A closed session must
     /// not be used again.
     pub fn is_alive(&mut self) -> bool {
-        self.connection.as_mut().now_or_never().is_none()
+        self.connection.poll_unpin(&mut Context::from_waker(IDLE)).is_pending()
     }
 
     /// How many warnings the server has sent.

@@ -160,3 +160,10 @@ impl From<StatementError> for ReplicaError {
 pub(crate) fn is_refusal(failure: &Failure) -> bool {
     !is_transient(failure) && sql_state(failure) != SqlState::INSUFFICIENT_PRIVILEGE
 }
+
+impl StatementError {
+    /// Returns a function that attributes a failure to this statement.
+    pub(crate) fn at(statement: &str) -> impl Fn(Failure) -> Self {
+        |failure| Self { failure, statement: statement.to_owned() }
+    }
+}

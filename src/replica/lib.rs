@@ -4,8 +4,8 @@
 //! **Owns** [`PostgresReplica`], which implements [`untorn_api::tablet::TabletLeader`] for one or
 //! more PostgreSQL servers, and everything that untorn creates or checks on those servers.
 //!
-//! **Uses** `untorn-core`, `untorn-api`, `untorn-pg-client`, and `untorn-store` to stage
-//! provisional records. It knows nothing about the sources or the transaction log.
+//! **Uses** `untorn-core`, `untorn-api`, `untorn-pg-client`, `untorn-store` to stage provisional
+//! records, and `untorn-schema`. It knows nothing about the change streams or the transaction log.
 //!
 //! # What readers see
 //!
@@ -64,9 +64,10 @@
 //! changes nothing (rule "fencing"). A server that is bound to another log is rejected with an
 //! explicit error.
 //!
-//! **Losing the data directory requires a new copy**, as with embedded tablets: it contains the
-//! staged records and, by default, the transaction log. The source does not resend what was
-//! acknowledged.
+//! **Losing the data directory requires a rebuild**, because it contains the staged records and, by
+//! default, the transaction log, and the source does not resend what was acknowledged. A rebuild
+//! returns the progress row to its state before the first cut, and leaves the rows as they are.
+//! The next first cut replaces them.
 //!
 //! # Several servers
 //!
@@ -89,9 +90,8 @@
 //! recorded in `untorn.skipped`, by the transaction that advances past it. If a server is
 //! unreachable, read-only, out of space or blocked by a lock, untorn waits for it.
 //!
-//! Sequences are not advanced, because PostgreSQL does not replicate them. TRUNCATE empties the
-//! whole table, whichever source server sent it, and is refused if several source servers write to
-//! the table.
+//! TRUNCATE of a table that several source servers write to is refused, unless the rows record
+//! their source server (`statements::source_column`).
 //!
 //! # Modules
 //!
@@ -103,7 +103,9 @@ mod apply;
 mod checks;
 mod copies;
 mod error;
+mod follow;
 mod limits;
+mod promotion;
 mod read;
 mod rows;
 pub mod servers;
@@ -124,6 +126,8 @@ use sessions::take_over::Owner;
 use state::ServerState;
 use state::large_transactions::adoptions;
 use std::sync::Arc;
+use untorn_api::promotion::Promotable;
+use untorn_api::tablet::Sources;
 use untorn_api::tablet::positions::PositionTable;
 use untorn_api::tablet::schema::ReplicaSchema;
 use untorn_api::tablet::{
@@ -148,10 +152,11 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
     ) -> Result<Announced, TabletError> {
         let announced = self.staging.announce(log_id, tablet, owner).await?;
         let mut server = self.server.lock().await;
-        let owner = Owner { log_id: log_id.to_owned(), tablet, epoch: owner };
+        let owner = Owner { log_id: log_id.to_owned(), tablet, epoch: owner, resets: false };
         if server.owner.as_ref() != Some(&owner) {
             *server = ServerState { owner: Some(owner.clone()), ..ServerState::default() };
         }
+        server.hold = self.staging.hold_state().await?;
         let mut session = self.take_sessions(&mut server).await?;
         let owned = session.is_owned(&owner).await;
         match owned {
@@ -173,7 +178,7 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         }
         server.awaiting_cleanup.clear();
         // The response to a commit that changed the visible table parts may have been lost.
-        self.refresh_hidden_parts(server.progress.position);
+        self.refresh_hidden_parts(&server);
         server.copies_applied_at = Some(server.progress.position);
         // The result of a cleanup that is still pending is older than this.
         server.cleanup = None;
@@ -237,11 +242,20 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         self.await_rows(&batch.awaited);
         let through = batch.through;
         let applied = self.apply_to(&mut server, batch).await;
+        if let Err(error) = &applied
+            && Box::pin(self.migrate_for_rejected(&mut server, error)).await?
+        {
+            // The caller resends the batch at once, without stopping a stream.
+            return Err(TabletError::ApplyOutOfOrder {
+                received: server.received,
+                follows: through,
+            });
+        }
         // After a failure the caller resends the batch, and the decisions that were already applied
         // are recognized then.
         applied?;
         server.received = through;
-        server.refused = None;
+        (server.refused, server.adaptations) = (None, 0);
         self.visible.send_replace(server.visible_position());
         if server.progress.started && self.options.synchronous_commit {
             server.note_durable();
@@ -276,15 +290,30 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         self.set_commit_log(commit_log);
     }
 
-    fn set_stream_names(&self, names: &[(SourceTabletId, String)]) {
-        *self.stream_names.lock() = names.iter().cloned().collect();
+    fn set_sources(&self, sources: Sources) {
+        if *self.sources() != sources {
+            *self.sources.lock() = Arc::new(sources);
+            self.clear_table_cache();
+        }
+    }
+
+    async fn begin_rebuild(&self, position: LogPosition) -> Result<(), TabletError> {
+        let mut server = self.server.lock().await;
+        if self.staging.record_rebuild(position).await?.needs_reset {
+            *server = ServerState::default();
+            self.incomplete.clear();
+            self.visible.send_replace(LogPosition::default());
+        }
+        Ok(())
     }
 
     async fn run_background_work(&self) {
         let early = OptionFuture::from(
             (self.servers.targets().count() == 1).then(|| self.write_large_transactions()),
         );
-        tokio::join!(early, self.clean_up_copies(), self.watch_for_crashes());
+        let schema =
+            OptionFuture::from(self.follower.as_ref().map(|follower| Box::pin(follower.run())));
+        tokio::join!(early, schema, self.clean_up_copies(), self.watch_for_crashes());
     }
 
     async fn position_table(&self) -> Option<Result<Box<dyn PositionTable>, String>> {
@@ -306,6 +335,10 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
     }
 
     fn schema(&self) -> Option<&dyn ReplicaSchema> {
+        Some(self)
+    }
+
+    fn promotable(&self) -> Option<&dyn Promotable> {
         Some(self)
     }
 

@@ -1,5 +1,6 @@
 //! The limits of this crate, with their units and reasons.
 
+use std::time::Duration;
 use untorn_api::limits::APPLY_BATCH_DECISIONS;
 
 /// Maximum transactions that are grouped into one transaction on a PostgreSQL replica (more if one
@@ -9,7 +10,35 @@ pub const REPLICA_GROUP_DECISIONS: usize = 2 * APPLY_BATCH_DECISIONS;
 /// previous ones. It is a tenth of a second of work, so that readers do not lag much, and few
 /// enough that most updates find space on their own page.
 pub const REPLICA_GROUP_ROWS: usize = 1 << 13;
+/// Decisions per group when a hold ends. The server cannot prune a row's old versions within that one
+/// transaction, so each group makes the next slower. But a refused row is searched for in its group
+/// one transaction at a time.
+pub const HELD_GROUP_DECISIONS: usize = 1 << 14;
+
+/// Rows from which a table is compared with its new copy, so that only the differences are written.
+pub const COMPARED_ROWS_MIN: usize = 1000;
+
+/// Tables that one transaction compares. Each takes several entries in the server's lock table, which
+/// has 6,400 by default. Further tables are rewritten.
+pub const COMPARED_TABLES_MAX: usize = 250;
+
 /// Bytes of writes that are prepared for a PostgreSQL replica at once. Two such runs are in memory,
 /// each in staged form, as text and as the server's values, plus two more while a large transaction
 /// is written before its end.
 pub const REPLICA_RUN_BYTES: usize = 4 << 20;
+
+/// The least margin by which a promotion moves a sequence past its last known value, for `bigint`
+/// columns and for narrower ones.
+pub const SEQUENCE_MARGIN_WIDE: i128 = 1 << 32;
+pub const SEQUENCE_MARGIN_NARROW: i128 = 1_000_000;
+/// How much faster than ever before a source may have used a sequence since it was last read.
+pub const SEQUENCE_RATE_FACTOR: f64 = 10.0;
+/// The least time between two advances of the sequences of a schema that follows.
+pub const SEQUENCES_ADVANCE_EVERY: Duration = Duration::from_secs(5);
+
+/// How long reading a source's schema may take.
+pub const SCHEMA_READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval between attempts to create an object. The rows that violated a constraint may be gone.
+pub const SCHEMA_RETRY_AFTER: Duration = Duration::from_secs(600);
+/// How often in a row the schema is adapted to rejected rows before the rejection is reported.
+pub const SCHEMA_ADAPTATIONS_MAX: u32 = 100;

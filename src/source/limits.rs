@@ -111,3 +111,6 @@ const _: () = assert!(
     CDC_RECORD_BYTES_MAX * 2 <= GRPC_MESSAGE_BYTES_MAX,
     "a record must fit in a batch's message"
 );
+
+/// Sequences that one transaction reads. Each takes an entry in the server's lock table.
+pub const SEQUENCES_AT_ONCE: usize = 500;

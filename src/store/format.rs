@@ -6,8 +6,10 @@
 
 use crate::limits::VALUE_UNSPLIT_BYTES_MAX;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use untorn_api::tablet::TableSwitch;
 use untorn_api::tablet::TabletError;
 use untorn_core::mvcc::VersionMeta;
+use untorn_core::record::{BranchId, TransactionId};
 use untorn_core::record::{
     Cell, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, Row, SourceTabletId, TableId,
     Write, WriteOp, codec,
@@ -259,6 +261,35 @@ pub struct PendingRemoval {
     pub position: LogPosition,
     /// See [`VersionMeta::xid`].
     pub xid: u32,
+}
+
+/// See [`super::keys::KeyKind::Hold`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct HoldState {
+    pub is_held: bool,
+    /// The entry at which the last hold began or ended.
+    pub changed_at: LogPosition,
+    /// Every decision up to this position is on the server, or among the held decisions.
+    pub queued_through: LogPosition,
+    /// The entry of the last rebuild; zero if there was none.
+    pub rebuild_at: LogPosition,
+    /// Whether the server has yet to be returned to its state before the first cut.
+    pub needs_reset: bool,
+}
+
+/// See [`super::keys::KeyKind::HeldDecision`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum HeldWork {
+    Commit { transaction: TransactionId, time: HybridTime, branches: Vec<BranchId> },
+    Switch { stream: SourceTabletId, table: TableId, switch: TableSwitch },
+}
+
+/// See [`super::keys::KeyKind::HeldWrites`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HeldWrites<'a> {
+    pub stream: SourceTabletId,
+    #[serde(borrow)]
+    pub writes: Vec<StoredWrite<'a>>,
 }
 
 /// See [`super::keys::KeyKind::Wal`].

@@ -6,7 +6,9 @@
 
 use super::store::Space;
 use untorn_core::mvcc::Truncation;
-use untorn_core::record::{BranchId, HybridTime, LogPosition, OpId, SourceTabletId, TableId};
+use untorn_core::record::{
+    BranchId, HybridTime, LogPosition, OpId, SourceTabletId, TableId, TransactionId,
+};
 
 /// Kinds of persisted keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -69,6 +71,12 @@ pub enum KeyKind {
     LocalApplied = 25,
     /// The time at which a local table was dropped, by table.
     LocalDropped = 26,
+    /// Whether a PostgreSQL replica is held or being rebuilt. A single key.
+    Hold = 27,
+    /// A decision that waits for the end of a hold, by position and index.
+    HeldDecision = 28,
+    /// Writes of such a decision, by position, transaction and number.
+    HeldWrites = 29,
     /// A version, by table, key, time descending, stream.
     Version = 32,
     /// A record of the tablet's WAL, by index.
@@ -113,6 +121,31 @@ impl KeyKind {
 fn key(kind: KeyKind, capacity: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + capacity);
     out.push(kind as u8);
+    out
+}
+
+/// Returns the lower bound of the keys of a held kind at this position.
+#[must_use]
+pub fn held_from(kind: KeyKind, position: LogPosition) -> Vec<u8> {
+    let mut out = key(kind, 20);
+    out.extend(position.0.to_be_bytes());
+    out
+}
+
+/// See [`KeyKind::HeldDecision`].
+#[must_use]
+pub fn held_decision(position: LogPosition, index: u32) -> Vec<u8> {
+    let mut out = held_from(KeyKind::HeldDecision, position);
+    out.extend(index.to_be_bytes());
+    out
+}
+
+/// See [`KeyKind::HeldWrites`].
+#[must_use]
+pub fn held_writes(position: LogPosition, transaction: TransactionId, number: u32) -> Vec<u8> {
+    let mut out = held_from(KeyKind::HeldWrites, position);
+    out.extend(transaction.0.to_be_bytes());
+    out.extend(number.to_be_bytes());
     out
 }
 

@@ -27,7 +27,7 @@ pub const LOG_REQUEST_ATTEMPTS: usize = 8;
 pub const LOG_RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// How long the status shows the failure of a background request: longer than the interval between
 /// compactions.
-pub const LOG_FAILURE_SHOWN_FOR: Duration = Duration::from_secs(600);
+pub const LOG_FAILURE_RETENTION: Duration = Duration::from_secs(600);
 /// Size of a PostgreSQL log's heartbeat table that shows that vacuum is blocked: about two minutes
 /// of heartbeats. It normally has one page.
 pub const LOG_HEARTBEAT_TABLE_BYTES: i64 = 128 << 10;

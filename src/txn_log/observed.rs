@@ -1,12 +1,15 @@
 //! What one process has learned about a shared log's servers, for all its connections to use.
 
-use crate::limits::LOG_FAILURE_SHOWN_FOR;
+use crate::limits::LOG_FAILURE_RETENTION;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use tokio::time::Instant;
 use untorn_api::txn_log::LogError;
+
+/// How a warning about the log's server begins, in the daemon's log and in `untorn status`.
+pub const WARNING_PREFIX: &str = "transaction log: ";
 
 /// Clones share their state. It is not part of a configuration's value, so all are equal.
 #[derive(Clone, Debug, Default)]
@@ -57,8 +60,8 @@ impl Observed {
     pub fn record_failure(&self, task: &str, message: String) {
         let previous =
             self.0.failures.lock().insert(task.into(), (Instant::now(), message.clone()));
-        if previous.is_none_or(|(at, _)| at.elapsed() >= LOG_FAILURE_SHOWN_FOR) {
-            tracing::warn!("transaction log: {message}");
+        if previous.is_none_or(|(at, _)| at.elapsed() >= LOG_FAILURE_RETENTION) {
+            tracing::warn!("{WARNING_PREFIX}{message}");
         }
     }
 
@@ -66,7 +69,7 @@ impl Observed {
     #[must_use]
     pub fn failures(&self) -> Vec<String> {
         let failures = self.0.failures.lock();
-        let recent = failures.values().filter(|(at, _)| at.elapsed() < LOG_FAILURE_SHOWN_FOR);
+        let recent = failures.values().filter(|(at, _)| at.elapsed() < LOG_FAILURE_RETENTION);
         recent.map(|(_, message)| message.clone()).collect()
     }
 }

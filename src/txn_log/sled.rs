@@ -457,7 +457,8 @@ fn open_sled(dir: &Path) -> Result<Db, LogError> {
     loop {
         // sled releases its lock shortly after it is dropped, when its last thread exits.
         match config.open() {
-            Err(::sled::Error::Io(e)) if e.to_string().contains("acquire lock") => {
+            // sled reports a taken lock with this kind, which no error of the system has.
+            Err(::sled::Error::Io(e)) if e.kind() == std::io::ErrorKind::Other => {
                 if Instant::now() > deadline {
                     return Err(LogError::Unavailable(format!("{}: {e}", dir.display())));
                 }

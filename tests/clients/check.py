@@ -33,8 +33,8 @@ async def pool():
 def frames():
     engine = sqlalchemy.create_engine(f"postgresql+psycopg://{ADDRESS}")
     frame = pandas.DataFrame({"id": [1, 2], "name": ["a", "b"]})
-    # Nothing may follow CREATE TABLE in its transaction, and there are no indexes.
-    frame.to_sql("frame", engine.execution_options(isolation_level="AUTOCOMMIT"), index=False)
+    # There are no indexes.
+    frame.to_sql("frame", engine, index=False)
     frame.to_sql("frame", engine, index=False, if_exists="append")
     assert sorted(pandas.read_sql_table("frame", engine)["name"]) == ["a", "a", "b", "b"]
     stage = sqlalchemy.inspect(engine).get_columns("sale_low")[1]["type"]

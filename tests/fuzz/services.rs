@@ -476,6 +476,7 @@ pub fn transaction_calls() -> Vec<Vec<u8>> {
         leader_pb::PublishedColumn { number: 1, name: "id".into(), type_id: 20, filled: false };
     let tables = || {
         vec![leader_pb::PublishedTable {
+            is_new: false,
             name: "public.t".into(),
             relation: 7,
             columns: vec![column.clone()],
@@ -530,7 +531,8 @@ pub fn admin_calls() -> Vec<Vec<u8>> {
     let latest = scan(Some(At::Latest(admin_pb::Latest {})));
     let at = scan(Some(At::HybridTime(1 << 20)));
     let recopy =
-        admin_pb::RecopyRequest { tablet: None, table: Some("public.t".into()) }.encode_to_vec();
+        admin_pb::RecopyRequest { tablet: None, table: Some("public.t".into()), all: false }
+            .encode_to_vec();
     let verify = admin_pb::VerifyRequest { table: "public.t".into() }.encode_to_vec();
     let mut all = Vec::new();
     for entry in super::formats::sample_facts() {

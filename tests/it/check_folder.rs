@@ -136,7 +136,7 @@ async fn a_slot_of_another_data_directory_is_left_alone() {
     let mut second = Daemon::new(&source_of(&servers));
     let dir = second.data().display().to_string();
     let advises_keeping = |output: &str| {
-        let [elsewhere, drop] = ["start untorn with that directory", "untorn source drop"]
+        let [elsewhere, drop] = ["start untorn with that directory", "untorn recopy --all"]
             .map(|part| output.find(part));
         output.contains(&dir) && elsewhere.is_some() && elsewhere < drop
     };

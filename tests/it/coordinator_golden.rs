@@ -129,6 +129,7 @@ fn items() -> Vec<Item> {
         Item::Published {
             stream: STREAM,
             table: PublishedTable {
+                is_new: false,
                 name: table(),
                 relation: 49,
                 columns: vec![published],

@@ -496,7 +496,10 @@ impl<'h> Run<'h> {
                         "a decision was sent before it was durable"
                     );
                     match decided.work {
-                        Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => {}
+                        Work::TableSwitch { .. }
+                        | Work::Left { .. }
+                        | Work::Local(_)
+                        | Work::Hold(_) => {}
                         Work::Discard { branches } => {
                             self.discarded.extend(branches.iter().map(|b| (tablet, *b)))
                         }

@@ -5,6 +5,8 @@
 //! `UNTORN_PICTURES=1` also draws the dashboards, as they looked during the faults, for the
 //! documentation.
 
+mod states;
+
 use regex::Regex;
 use serde_json::Value;
 use std::cell::Cell;
@@ -35,14 +37,16 @@ fn dashboards() -> Vec<(PathBuf, Value)> {
     files.into_iter().map(read).collect()
 }
 
-/// Returns the chart's alerts with time sped up sixtyfold: a minute becomes a second.
-fn accelerated_alerts() -> String {
-    let alerts = std::fs::read_to_string(chart().join("alerts.yaml")).unwrap();
-    let alerts = Regex::new(r"\b(\d+)m\b").unwrap().replace_all(&alerts, "${1}s");
-    alerts.replace("* 60", "* 1")
+/// Speeds up the time in alerts sixtyfold: a minute becomes a second.
+fn accelerated(alerts: &str) -> String {
+    Regex::new(r"\b(\d+)m\b").unwrap().replace_all(alerts, "${1}s").replace("* 60", "* 1")
 }
 
-/// The panels' queries by title, as Grafana would send them with no filter selected.
+fn accelerated_alerts() -> String {
+    accelerated(&std::fs::read_to_string(chart().join("alerts.yaml")).unwrap())
+}
+
+/// The panels' queries by title, as Grafana would send them outside Kubernetes, with no filter selected.
 struct Panels<'a> {
     prometheus: &'a Prometheus,
     queries: BTreeMap<String, Vec<String>>,
@@ -59,7 +63,8 @@ impl<'a> Panels<'a> {
                 let query = |target: &Value| {
                     let query = target["expr"].as_str().unwrap();
                     query
-                        .replace("$instance", ".*")
+                        .replace("$namespace", "")
+                        .replace("$release", "")
                         .replace("$stream", ".*")
                         .replace("$__rate_interval", "10s")
                 };
@@ -113,7 +118,8 @@ impl<'a> Panels<'a> {
         let unchanged = self.queries.keys().filter(|title| {
             self.checked_in.get(*title).is_none_or(|situations| situations.len() < 2)
         });
-        let unchanged: Vec<_> = unchanged.collect();
+        let unchanged: Vec<_> =
+            unchanged.filter(|title| !states::PANELS.contains(&title.as_str())).collect();
         assert!(unchanged.is_empty(), "this test never changes these panels: {unchanged:?}");
     }
 }
@@ -195,7 +201,9 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
 
     let when = "before the first safe point";
     panels
-        .until_shows(when, "Ready", |samples| samples.iter().any(|sample| sample.value == 0.0))
+        .until_shows(when, "Consistent state", |samples| {
+            samples.iter().any(|sample| sample.value == 0.0)
+        })
         .await;
     panels.until_shows(when, "State", |samples| of_stream(samples, "shard-b") == Some(3.0)).await;
     b.execute("ROLLBACK PREPARED 'orphan'").await;
@@ -204,7 +212,9 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
 
     let when = "when idle";
     panels
-        .until_shows(when, "Ready", |samples| samples.iter().all(|sample| sample.value == 1.0))
+        .until_shows(when, "Consistent state", |samples| {
+            samples.iter().all(|sample| sample.value == 1.0)
+        })
         .await;
     panels.until_shows(when, "State", |samples| of_stream(samples, "shard-b") == Some(1.0)).await;
     panels
@@ -261,7 +271,10 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
     panels
         .until_shows(when, "Transaction log ownership", |samples| highest(samples) == epoch)
         .await;
-    assert_eq!(prometheus.firing(), BTreeSet::new(), "an alert fires when idle");
+    let mut firing = prometheus.firing();
+    // This daemon is on the machine's disk, which may really be filling up.
+    firing.remove("UntornDiskFillingUp");
+    assert_eq!(firing, BTreeSet::new(), "an alert fires when idle");
 
     let when = "when a certificate was not renewed";
     ca.issue(keys.path(), "leader", &["127.0.0.1"], 2020);
@@ -422,7 +435,10 @@ async fn many_streams_into_a_cpu_starved_tablet_exhaust_the_budget() {
     .await;
     let mut source = String::from("memory_budget = \"32MiB\"\n[source]\nkind = \"postgres\"\n");
     for stream in 0..STREAMS {
-        let table = format!("CREATE TABLE t{stream} (id int PRIMARY KEY, v text)");
+        let table = format!(
+            "CREATE TABLE t{stream} (id serial PRIMARY KEY, v text);
+             ALTER TABLE t{stream} ALTER v SET STORAGE EXTERNAL"
+        );
         server.execute(&format!("{table}; CREATE PUBLICATION p{stream} FOR TABLE t{stream}")).await;
         let tablet = source_tablet(&format!("s{stream}"), &server.url("postgres"));
         source += &tablet.replace("\"untorn\"", &format!("\"p{stream}\""));
@@ -436,34 +452,38 @@ async fn many_streams_into_a_cpu_starved_tablet_exhaust_the_budget() {
     let free = "untorn_memory_budget_free_bytes";
     assert!(highest(&prometheus.query(free)) <= f64::from(16 << 20));
 
-    let load = async {
-        // Write more than a batch, so that each stream has more to deliver than it is allowed to.
-        let value = "string_agg(md5(i::text || j), '')";
-        for stream in 0..STREAMS {
-            let rows = format!(
-                "SELECT i, {value} FROM generate_series(1, 300) j, generate_series(1, 800) i \
-                 GROUP BY i"
-            );
-            server.execute(&format!("ALTER TABLE t{stream} ALTER v SET STORAGE EXTERNAL")).await;
-            server.execute(&format!("DO $$ DECLARE r record; BEGIN FOR r IN {rows} LOOP INSERT INTO t{stream} VALUES \
-                 (r.i, r.string_agg); COMMIT; END LOOP; END $$")).await;
-        }
-    };
+    // The budget runs out only if most streams have a backlog at once. So all get more rows whenever
+    // some of it is free, however fast the machine is.
+    let rows = format!("DO $$ BEGIN FOR i IN 0..{STREAMS} * 10 - 1 LOOP
+             EXECUTE format('INSERT INTO t%s (v) VALUES (repeat(md5(random()::text), 3000))', i % {STREAMS});
+             COMMIT;
+         END LOOP; END $$");
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    let starve = async {
+    let load = async {
         while !prometheus.firing().contains("UntornMemoryBudgetExhausted") {
-            assert!(
-                Instant::now() < deadline,
-                "the alert never fired: {:?}",
-                prometheus.query(free)
-            );
-            tablet.signal("STOP");
-            tokio::time::sleep(Duration::from_secs(3)).await;
-            tablet.signal("CONT");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            let lately = prometheus.query(&format!("max_over_time({free}[2s])"));
+            assert!(Instant::now() < deadline, "the alert never fired: {lately:?}");
+            if highest(&lately) > 0.0 {
+                server.execute(&rows).await;
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
     };
-    tokio::join!(load, starve);
+    let tablet = std::sync::Arc::new(tablet);
+    let starved = std::sync::Arc::clone(&tablet);
+    let starve = tokio::spawn(async move {
+        loop {
+            starved.signal("STOP");
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            // It runs several times per keepalive timeout, or it would lose its connections.
+            starved.signal("CONT");
+            tokio::time::sleep(Duration::from_millis(30)).await;
+        }
+    });
+    load.await;
+    starve.abort();
+    assert!(starve.await.is_err_and(|error| error.is_cancelled()));
+    tablet.signal("CONT");
     while prometheus.firing().contains("UntornMemoryBudgetExhausted") {
         assert!(Instant::now() < deadline + WAIT_TIMEOUT, "the alert did not clear");
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -496,7 +516,8 @@ fn dashboards_and_alerts_use_only_existing_metrics() {
         .map(read);
     for (text, path) in files {
         for found in name.find_iter(&text) {
-            let metric = found.as_str().trim_end_matches("_bucket").to_owned();
+            let metric =
+                found.as_str().trim_end_matches("_bucket").trim_end_matches("_count").to_owned();
             assert!(
                 known.contains(&metric),
                 "{} queries {metric}, which the code does not record",

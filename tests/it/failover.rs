@@ -1,7 +1,8 @@
-//! A source server dies, and its streaming standby is promoted.
+//! A source or replica server dies or freezes, and its streaming standby is promoted.
 
 use serde_json::Value;
-use untorn_support::daemon::{Daemon, source_tablet};
+use untorn_pg_client::Target;
+use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, postgres_replica, source_of, source_tablet};
 use untorn_support::postgres::Postgres;
 
 fn url_of(primary: &Postgres, standby: &Postgres) -> String {
@@ -106,6 +107,51 @@ async fn a_promoted_standby_with_the_slot_continues_and_losing_the_slot_stops_th
     until_replicated(&daemon, 6).await;
     standby.execute("INSERT INTO t VALUES (7)").await;
     until_replicated(&daemon, 7).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_frozen_source_is_left_for_its_promoted_standby() {
+    let (primary, mut standby, daemon) = pair().await;
+    // The checkpoint saves the slot.
+    primary.execute("INSERT INTO t VALUES (2)").await;
+    until_replicated(&daemon, 2).await;
+    primary.execute("CHECKPOINT").await;
+    until_received(&primary, &standby).await;
+    let _frozen = primary.freeze();
+    standby.stop();
+    standby.take_over_slot(&primary, "shard_a");
+    promote(&mut standby).await;
+    standby.execute("INSERT INTO t VALUES (3)").await;
+    until_replicated(&daemon, 3).await;
+    // The stream has not waited for its own timeout.
+    assert!(!daemon.log().contains("has not responded for"), "{}", daemon.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_frozen_replica_is_left_for_its_promoted_standby() {
+    let (source, primary) = tokio::join!(Postgres::start(), Postgres::start());
+    source.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await;
+    source.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    let (sources, standby) = ([source], primary.standby().await);
+    primary.execute("ALTER SYSTEM SET synchronous_standby_names = '*'").await;
+    primary.execute("SELECT pg_reload_conf()").await;
+    let replica =
+        postgres_replica(&primary).replace(&primary.url("postgres"), &url_of(&primary, &standby));
+    let mut daemon = Daemon::new(&format!("{}[replica]\n{replica}", source_of(&sources)));
+    daemon.start();
+    daemon.until_ready().await;
+    sources[0].execute("INSERT INTO t VALUES (2)").await;
+    primary.until_rows("SELECT 1 FROM t WHERE id = 2").await;
+    let mut session =
+        Target::parse("r", &url_of(&primary, &standby), None).unwrap().sql().await.unwrap();
+    let _frozen = primary.freeze();
+    sources[0].execute("INSERT INTO t VALUES (3)").await;
+    assert_eq!(standby.execute("SELECT pg_promote()").await, ["t"]);
+    standby.until_rows("SELECT 1 FROM t HAVING sum(id) = 6").await;
+    // Nothing else wakes this task, unlike the daemon's.
+    let query = tokio::spawn(async move { session.text("SELECT 1").await });
+    let failure = tokio::time::timeout(WAIT_TIMEOUT, query).await.unwrap().unwrap().unwrap_err();
+    assert!(failure.message.contains("accepts writes"), "{failure:?}");
 }
 
 /// With a slow disk, the copier reads the publication before the puller has opened the stream.

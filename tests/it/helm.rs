@@ -33,8 +33,8 @@ fn the_chart_renders_what_kubernetes_accepts_and_refuses_what_tears() {
     run_ok(Command::new(python.join("hadolint")).arg(root().join("Dockerfile")));
 }
 
-/// The image cannot be built without a registry, so the Dockerfile is compared with the source code
-/// instead.
+/// Building the image takes too long for every run, so the Dockerfile is compared with the source
+/// code instead.
 #[test]
 fn the_image_s_build_gets_every_file_that_the_program_includes() {
     let read = |file: &Path| {

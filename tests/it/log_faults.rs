@@ -17,7 +17,7 @@ use untorn_support::authority::TestCa;
 use untorn_support::daemon::{Daemon, source_of};
 use untorn_support::log_server::{LogKind, LogServer, log_config};
 use untorn_support::postgres::{Postgres, execute};
-use untorn_txn_log::limits::LOG_ETCD_REVISIONS_MAX;
+use untorn_txn_log::limits::{LOG_ETCD_REVISIONS_MAX, LOG_RETRY_PAUSE};
 use untorn_txn_log::{self as txn_log, EngineConfig, engine};
 
 const REQUESTS: usize = 0;
@@ -317,6 +317,7 @@ async fn the_hazards_of_kafka_are_named() {
         ("denied=write", "error: the user cannot write to topic"),
         ("denied=delete", "_heartbeats will grow without limit"),
         ("denied=describe", "warning: could not read the settings"),
+        ("replicas=1", "has one replica"),
     ] {
         broker.ask_mock(change);
         assert_contains(&hazards(&section).await, expected);
@@ -371,14 +372,51 @@ async fn kafka_works_with_tls_sasl_quotas_and_lost_responses() {
     let EngineConfig::Shared(patient) = patient else { unreachable!() };
     assert_contains(&patient.observed.failures().concat(), "raise its quota");
 
+    broker.ask_mock("throttle=0");
+    broker.ask_mock("lagging=2");
+    assert_eq!(entries(&secure, 1).await, ["response lost", "throttled"]);
+
     drop(silent);
     broker.ask_mock("password=changed");
     let refusal = engine(log_config(&secure)).unwrap().inspect().await.unwrap_err().to_string();
     assert_contains(&refusal, "wrong password; check log.user");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_log_follows_its_topic_from_broker_to_broker() {
+    let mut cluster = LogServer::start(LogKind::Kafka).await;
+    if !cluster.is_mock() {
+        return;
+    }
+    cluster.create_topic("log", 1).await;
+    let section = cluster.section("log");
+    let mut change = |request: String| assert_eq!(cluster.ask_mock(&request), "0", "{request}");
+    change("leader log 1".into());
+    let (mut log, epoch) = opened(&section).await;
+    let mut reader = engine(log_config(&section)).unwrap();
+    // Each broker in turn hands the topic over. Then each dies, and the topic briefly has no leader.
+    for position in 1..=6 {
+        let (old, new) = ((position - 1) % 3 + 1, position % 3 + 1);
+        if position > 3 {
+            change(format!("down {old}"));
+            change("leader log -1".into());
+        } else {
+            change(format!("leader log {new}"));
+        }
+        let append = log.append(LogPosition(position), epoch, position.to_string().into());
+        let (appended, ()) = tokio::join!(append, async {
+            tokio::time::sleep(LOG_RETRY_PAUSE / 2).await;
+            change(format!("leader log {new}"));
+        });
+        appended.unwrap();
+        assert_eq!(reader.read(LogPosition(position), usize::MAX).await.unwrap().len(), 1);
+        change(format!("up {old}"));
+    }
+    assert_eq!(entries(&section, 1).await, ["1", "2", "3", "4", "5", "6"]);
+}
+
 fn has_warning(status: &serde_json::Value, expected: &str) -> bool {
-    status["warnings"].to_string().contains(expected)
+    status["log_warnings"].to_string().contains(expected)
 }
 
 async fn source_with_table() -> [Postgres; 1] {
@@ -393,6 +431,18 @@ async fn insert_and_wait(source: &Postgres, daemon: &Daemon, id: u32) {
     source.execute(&format!("INSERT INTO t VALUES ({id})")).await;
     let scan = || daemon.scan("public.t", "safe", "csv").ok();
     daemon.until("the row", || scan().filter(|rows| rows.contains(&id.to_string()))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_topic_that_retention_has_emptied_keeps_its_owner() {
+    let mut broker = LogServer::start_broker();
+    let section = broker.fresh().await;
+    let (mut log, epoch) = opened(&section).await;
+    let mut watch = txn_log::watch(&log_config(&section)).unwrap().unwrap();
+    let owner = watch.poll().await.unwrap().owner.unwrap();
+    log.append(LogPosition(1), epoch, "unread".into()).await.unwrap();
+    broker.ask_mock("retain=0");
+    assert_eq!(watch.poll().await.unwrap().owner, Some(owner));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -438,11 +488,8 @@ async fn a_lone_daemon_reports_an_outage_and_does_not_resign() {
     insert_and_wait(&source[0], &daemon, 1001).await;
     let postgres = server.postgres.as_mut().unwrap();
     postgres.kill();
-    daemon
-        .until_status("the outage", |status| {
-            has_warning(status, "transaction log: the log is unavailable")
-        })
-        .await;
+    daemon.until_status("the outage", |status| has_warning(status, "the log is unavailable")).await;
+    assert_contains(&output_text(&daemon.admin_command(&["status"])), "warning: transaction log: ");
     postgres.start_server().await;
     insert_and_wait(&source[0], &daemon, 1002).await;
     assert_eq!(daemon.status().unwrap()["epoch"], "1");

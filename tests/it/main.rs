@@ -29,10 +29,13 @@ mod every_row;
 mod examples;
 mod failover;
 mod features;
+mod follow_schema;
 mod full_disk;
 mod green;
 #[cfg(feature = "full")]
 mod helm;
+mod init;
+mod kubernetes;
 mod local_anomalies;
 mod local_life;
 mod local_service;
@@ -77,6 +80,7 @@ mod script;
 mod scripts;
 mod secrets;
 mod slot_life;
+mod slot_ownership;
 mod source_life;
 mod source_postgres;
 #[cfg(feature = "full")]

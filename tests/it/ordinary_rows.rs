@@ -110,7 +110,7 @@ async fn a_replica_equals_its_source_in_common_setups() {
     until_same(&daemon, source, "codes", codes).await;
     source.execute("DELETE FROM codes WHERE v = 20").await;
     until_same(&daemon, source, "codes", codes).await;
-    // A row that cannot be stored blocks only its own table, until the row is deleted.
+    // A row that cannot be stored holds readers, until the row is deleted.
     source.execute("INSERT INTO keys VALUES (repeat('k', 100000), 1); INSERT INTO keys VALUES ('short', 2)").await;
     let names_the_row = |status: &serde_json::Value| {
         status["streams"][0]["copy"]["cause"]
@@ -119,8 +119,10 @@ async fn a_replica_equals_its_source_in_common_setups() {
     };
     daemon.until_status("the row is named", names_the_row).await;
     source.execute("UPDATE codes SET v = 41 WHERE v = 40").await;
-    until_same(&daemon, source, "codes", codes).await;
+    assert_eq!(daemon.status().unwrap()["hold"]["is_held"], true);
+    assert!(daemon.scan("public.codes", "latest", "csv").unwrap().contains("Gamma,40"));
     source.execute("DELETE FROM keys WHERE n = 1").await;
+    until_same(&daemon, source, "codes", codes).await;
     until_same(&daemon, source, "keys", "concat_ws(',', k, n)").await;
     assert!(daemon.admin_command(&["verify"]).status.success());
     assert!(daemon.terminate().success(), "{}", daemon.log());

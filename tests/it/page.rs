@@ -86,7 +86,9 @@ impl Inspect for FakeDaemon {
         Status {
             problems: Vec::new(),
             leadership: None,
+            hold: None,
             warnings: Vec::new(),
+            log_warnings: Vec::new(),
             ready: self.ready,
             role: DaemonRole::Leader,
             epoch: Epoch(3),

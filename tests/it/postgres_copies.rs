@@ -4,7 +4,6 @@
 
 use futures::future::join_all;
 use serde_json::Value;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -118,7 +117,9 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     until_equal(&daemon, &old[..1], "public.stuffing").await;
     old[1].execute("ALTER TABLE filler RENAME TO stuffing").await;
     until_equal(&daemon, old, "public.stuffing").await;
-    assert_eq!(daemon.scan("public.filler", "safe", "csv").unwrap(), "");
+    daemon
+        .until("the old name is gone", || daemon.scan("public.filler", "safe", "csv").err())
+        .await;
     let moved = tellers.stop().await;
     assert!(moved > 0);
 
@@ -170,27 +171,22 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     sleep(Duration::from_millis(500)).await;
     let blocked = BlockedCopies::at(&servers[1..2]).await;
     assert!(daemon.admin_command(&["recopy", "--tablet", "shard-b"]).status.success());
-    let before: u64 = daemon.safe_time().parse().unwrap();
-    let safe_times = std::sync::Mutex::new(BTreeSet::new());
-    let audit_and_record = |status: &Value| {
-        audit(&daemon, servers.len());
-        safe_times.lock().unwrap().extend(status["safe_time"].as_str().map(str::to_owned));
-    };
-    let has_advanced = |status: &Value| {
-        audit_and_record(status);
-        status["safe_time"].as_str().is_some_and(|time| time.parse::<u64>().unwrap() > before)
-    };
-    daemon.until_status("safe time advances without the server", has_advanced).await;
+    daemon.until_status("readers are held", |status| status["hold"]["is_held"] == true).await;
+    let held: u64 = daemon.safe_time().parse().unwrap();
+    assert!(audit(&daemon, servers.len()) > 0);
     blocked.release().await;
     let all_run = |status: &Value| {
-        audit_and_record(status);
+        audit(&daemon, servers.len());
         let all = status["streams"].as_array().unwrap();
-        all.iter().all(|stream| stream["state"] == "running" && stream["cause"].is_null())
+        status["hold"].is_null()
+            && all.iter().all(|stream| stream["state"] == "running" && stream["cause"].is_null())
     };
     daemon.until_status("the stream is active again", all_run).await;
     // Neither does a scan at a past time: if that server's rows are missing, the scan is refused
     // with an explicit error.
-    let safe_times = safe_times.into_inner().unwrap();
+    let after: u64 = daemon.safe_time().parse().unwrap();
+    let safe_times: Vec<_> =
+        (0..=20).map(|step| (held + (after - held) / 20 * step).to_string()).collect();
     let refused = |time: &&String| match daemon.scan("public.accounts", time, "csv") {
         Ok(_) => {
             assert_eq!(
@@ -201,7 +197,7 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
             false
         }
         Err(error) => {
-            assert!(error.contains("shard-b was being copied again"), "{error}");
+            assert!(error.contains("it was held for a copy"), "{error}");
             true
         }
     };

@@ -314,7 +314,7 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
             second.log().contains("belongs to another untorn").then_some(())
         })
         .await;
-    assert!(second.log().contains("ROLLBACK PREPARED 'untorn other shop 1.1'"), "{}", second.log());
+    assert!(second.log().contains("stop one of the two"), "{}", second.log());
     execute(&locker, "ROLLBACK PREPARED 'untorn other shop 1.1'").await;
     source.execute("INSERT INTO late VALUES (2)").await;
     until_equal(&daemon, &replica, &servers, &["late"]).await;

@@ -49,30 +49,34 @@ async fn on_kafka_the_standby_takes_over() {
     the_standby_takes_over(LogKind::Kafka).await;
 }
 
-/// Runs the benchmark with members of the log's cluster that are killed, frozen and cut off.
-fn commits_resume_after_member_faults(cluster: &str, faults: usize) {
+/// Runs the benchmark with members of the log's cluster that are killed, frozen and cut off, in
+/// random order. Each of `victims` fails `times` times in each way.
+fn commits_resume_after_member_faults(cluster: &str, victims: &[&str], times: usize) {
     let arguments = format!(
-        "bench takeover --cluster {cluster} --member-faults {faults} --kills 0 --freezes 0 --cuts 0 \
-         --rest-ms 300 --steady-seconds 0 --format json"
+        "bench takeover --cluster {cluster} --member-faults {} --kills 0 --freezes 0 --cuts 0 \
+         --rest-ms 300 --steady-seconds 0 --format json",
+        3 * victims.len() * times
     );
     let output = binary().args(arguments.split(' ')).output().unwrap();
     assert!(output.status.success(), "{}", output_text(&output));
-    let lines = json_lines(&output);
-    for (line, fault) in lines[1..].iter().zip(["member-killed", "member-frozen", "member-cut-off"])
-    {
-        assert_eq!((&line["fault"], &line["times"]), (&fault.into(), &(faults / 3).into()));
+    let mut lines = json_lines(&output).into_iter().skip(1);
+    for victim in victims {
+        for fault in ["killed", "frozen", "cut-off"] {
+            let (line, fault) = (lines.next().unwrap(), format!("{victim}-{fault}"));
+            assert_eq!((&line["fault"], &line["times"]), (&fault.into(), &times.into()));
+        }
     }
-    assert!(lines[4]["whole_reads"].as_u64() > Some(0));
+    assert!(lines.next().unwrap()["whole_reads"].as_u64() > Some(0));
 }
 
 #[test]
 fn commits_resume_while_each_etcd_member_fails_in_each_way() {
-    commits_resume_after_member_faults("etcd", 9);
+    commits_resume_after_member_faults("etcd", &["member"], 3);
 }
 
 #[test]
-fn commits_resume_after_each_kind_of_postgresql_failover() {
-    commits_resume_after_member_faults("postgres", 3);
+fn commits_resume_while_each_postgresql_server_fails_in_each_way() {
+    commits_resume_after_member_faults("postgres", &["member", "standby"], 1);
 }
 
 /// Two servers with continuous transfers between them, and a tablet server.

@@ -25,6 +25,8 @@ options = {
     "denied": "",  # write, delete or describe
     "throttle": "0",  # milliseconds, for every produce and every other fetch
     "swallow": "",  # stores the next record without a response
+    "replicas": "3",
+    "lagging": "0",  # for this many requests, the leader is new and hides the last record
 }
 settings = {
     "retention.ms": "-1",
@@ -35,7 +37,7 @@ settings = {
     "min.insync.replicas": "2",
     "unclean.leader.election.enable": "false",
 }
-UNKNOWN_TOPIC, OUT_OF_RANGE, DENIED, BAD_LOGIN = 3, 1, 29, 58
+UNKNOWN_TOPIC, OUT_OF_RANGE, NO_LEADER, DENIED, BAD_LOGIN = 3, 1, 5, 29, 58
 lock = threading.Lock()
 
 
@@ -52,6 +54,12 @@ class Topic:
 
 
 topics: dict[str, Topic] = {}
+
+
+def is_lagging():
+    left = int(options["lagging"])
+    options["lagging"] = str(max(0, left - 1))
+    return left > 0
 
 
 class Message:
@@ -122,7 +130,7 @@ class Session(socketserver.BaseRequestHandler):
     def describe(self, request):
         assert not request.allow_auto_topic_creation
         name, (host, port) = request.topics[0].name, server.server_address
-        partition = Message(replica_nodes=[0], isr_nodes=[0], offline_replicas=[])
+        partition = Message(replica_nodes=list(range(int(options["replicas"]))), isr_nodes=[0], offline_replicas=[])
         topic = Message(
             name=name,
             error_code=0 if name in topics else UNKNOWN_TOPIC,
@@ -157,10 +165,11 @@ class Session(socketserver.BaseRequestHandler):
             return {"responses": [], "throttle_time_ms": int(options["throttle"])}
         name, [wanted] = request.topics[0].topic, request.topics[0].partitions
         topic, offset = topics[name], wanted.fetch_offset
-        records = b"".join(topic.batches[max(0, offset - topic.start) :])
+        end = topic.end() - is_lagging()
+        records = b"".join(topic.batches[max(0, offset - topic.start) : end - topic.start])
         partition = Message(
             error_code=0 if topic.start <= offset <= topic.end() else OUT_OF_RANGE,
-            high_watermark=topic.end(),
+            high_watermark=end,
             aborted_transactions=None,
             records=records[: wanted.partition_max_bytes],
         )
@@ -168,8 +177,10 @@ class Session(socketserver.BaseRequestHandler):
 
     def offsets(self, request):
         name, [wanted] = request.topics[0].name, request.topics[0].partitions
-        assert wanted.timestamp == -2
-        return {"topics": [Message(name=name, partitions=[Message(offset=topics[name].start)])]}
+        partition = Message(offset={-2: topics[name].start, -1: topics[name].end()}[wanted.timestamp])
+        if wanted.timestamp == -1 and is_lagging():
+            partition = Message(error_code=NO_LEADER)
+        return {"topics": [Message(name=name, partitions=[partition])]}
 
     def delete(self, request):
         name, [wanted] = request.topics[0].name, request.topics[0].partitions

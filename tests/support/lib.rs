@@ -15,6 +15,7 @@ pub mod constellation;
 pub mod daemon;
 pub mod embedded_log;
 pub mod ends;
+pub mod legs;
 pub mod local;
 pub mod log_server;
 pub mod loop_disk;

@@ -325,6 +325,17 @@ impl Postgres {
         self.wait();
     }
 
+    /// Suspends all of the server's processes, as if its machine hung but still acknowledged
+    /// packets.
+    pub fn freeze(&self) -> Frozen {
+        // A stopped postmaster forks no more children.
+        self.signal("STOP");
+        let server = self.server.as_ref().expect("the server should be running").id();
+        let frozen = Frozen([children(server), vec![server]].concat());
+        frozen.signal("-STOP");
+        frozen
+    }
+
     /// Simulates a crash by killing the server and all its processes. None is left when this
     /// returns: one that still wrote concurrently with the next server would corrupt the cluster.
     pub fn kill(&mut self) {
@@ -455,6 +466,22 @@ impl Postgres {
         if let Some(mut server) = self.server.take() {
             server.wait().expect("could not wait for the server");
         }
+    }
+}
+
+/// The processes of a frozen server. They continue when this is dropped.
+pub struct Frozen(Vec<u32>);
+
+impl Frozen {
+    fn signal(&self, signal: &str) {
+        let pids = self.0.iter().map(u32::to_string);
+        let _ = Command::new("kill").arg(signal).args(pids).stderr(Stdio::null()).status();
+    }
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        self.signal("-CONT");
     }
 }
 

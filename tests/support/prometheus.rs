@@ -3,8 +3,10 @@
 use super::daemon::{WAIT_TIMEOUT, free_port};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
@@ -26,14 +28,24 @@ impl Prometheus {
     /// Starts a server that scrapes these ports on 127.0.0.1 and evaluates these rules, once a
     /// second.
     pub async fn start(targets: &[u16], rules: &str) -> Self {
+        let targets: Vec<_> = targets.iter().map(|port| (*port, "", "")).collect();
+        Self::start_with_releases(&targets, rules).await
+    }
+
+    /// Like [`Prometheus::start`], with each port's labels `namespace` and `release`.
+    pub async fn start_with_releases(targets: &[(u16, &str, &str)], rules: &str) -> Self {
         let dir = tempfile::tempdir().expect("could not create a temporary directory");
         let file = |name: &str| dir.path().join(name);
         std::fs::write(file("rules.yaml"), rules).expect("could not write the rules");
-        let targets: Vec<_> = targets.iter().map(|port| format!("'127.0.0.1:{port}'")).collect();
+        let target = |(port, namespace, release): &(u16, &str, &str)| {
+            let labels = format!("namespace: '{namespace}', release: '{release}'");
+            format!("{{ targets: ['127.0.0.1:{port}'], labels: {{ {labels} }} }}")
+        };
+        let targets: Vec<_> = targets.iter().map(target).collect();
         let config = format!(
             "global: {{ scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 1s }}\n\
              rule_files: [{:?}]\n\
-             scrape_configs: [{{ job_name: untorn, static_configs: [{{ targets: [{}] }}] }}]\n",
+             scrape_configs: [{{ job_name: untorn, static_configs: [{}] }}]\n",
             file("rules.yaml"),
             targets.join(", ")
         );
@@ -49,7 +61,7 @@ impl Prometheus {
             command.spawn().expect("this test needs Prometheus; run: apt-get install prometheus");
         let server = Self { process, port, _dir: dir };
         let deadline = Instant::now() + WAIT_TIMEOUT;
-        while !server.run_query("up").status.success() {
+        while server.run_query("up").is_none() {
             assert!(Instant::now() < deadline, "Prometheus did not start");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -60,19 +72,23 @@ impl Prometheus {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    fn run_query(&self, query: &str) -> Output {
-        let mut command = promtool();
-        command.args(["query", "instant", "--format", "json", &self.url(), query]);
-        tokio::task::block_in_place(|| command.output().expect("could not run promtool"))
+    /// Returns the response, if there is one. Tests poll, and promtool takes long to start.
+    fn run_query(&self, query: &str) -> Option<Value> {
+        let query: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
+        let request = format!("GET /api/v1/query?query={query} HTTP/1.0\r\n\r\n");
+        tokio::task::block_in_place(|| {
+            let mut connection = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
+            connection.write_all(request.as_bytes()).ok()?;
+            let response = std::io::read_to_string(connection).ok()?;
+            serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()
+        })
     }
 
     /// Runs an instant query, and panics if Prometheus rejects it.
     pub fn query(&self, query: &str) -> Vec<Sample> {
-        let output = self.run_query(query);
-        assert!(output.status.success(), "{query}: {}", String::from_utf8_lossy(&output.stderr));
-        let result: Value =
-            serde_json::from_slice(&output.stdout).expect("promtool should print JSON");
-        let series = result.as_array().expect("a vector of series");
+        let response = self.run_query(query).expect("Prometheus should respond");
+        let series = response["data"]["result"].as_array();
+        let series = series.unwrap_or_else(|| panic!("{query}: {response}"));
         let sample = |series: &Value| Sample {
             labels: serde_json::from_value(series["metric"].clone()).expect("labels"),
             value: series["value"][1]

@@ -16,11 +16,16 @@ pub fn noise(first: usize, last: usize) -> String {
 
 /// Returns a table's rows from all servers, sorted, in COPY's CSV format.
 pub async fn source_rows(servers: &[Postgres], table: &str) -> Vec<String> {
+    query_rows(servers, &format!("TABLE {table}")).await
+}
+
+/// Like [`source_rows`], for the result of a query.
+pub async fn query_rows(servers: &[Postgres], query: &str) -> Vec<String> {
     let mut rows = Vec::new();
     for server in servers {
         let session = server.connect().await;
         let copy = session
-            .copy_out(&format!("COPY (TABLE {table}) TO STDOUT (FORMAT csv)"))
+            .copy_out(&format!("COPY ({query}) TO STDOUT (FORMAT csv)"))
             .await
             .expect("a copy should begin");
         let fragments: Vec<_> = copy.try_collect().await.expect("a copy should end");

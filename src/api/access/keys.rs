@@ -343,14 +343,15 @@ impl<F: Files> Reloadable<F> {
         self.current();
         let state = self.state();
         for (config_key, pem) in F::EXPIRING_FILES.iter().zip([&state.pem.cert, &state.pem.ca]) {
-            let found: Vec<_> =
-                CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
-            if let Some(at) = expiry(found.iter()) {
-                let certificate = format!("{}.{config_key}", self.files.section());
-                ::metrics::gauge!(CERTIFICATE_EXPIRY, CERTIFICATE => certificate)
-                    .set(at.as_secs_f64());
-            }
+            set_expiry_gauge(format!("{}.{config_key}", self.files.section()), pem);
         }
+    }
+}
+
+fn set_expiry_gauge(certificate: String, pem: &[u8]) {
+    let found: Vec<_> = CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
+    if let Some(at) = expiry(found.iter()) {
+        ::metrics::gauge!(CERTIFICATE_EXPIRY, CERTIFICATE => certificate).set(at.as_secs_f64());
     }
 }
 
@@ -472,6 +473,8 @@ impl std::fmt::Debug for ClientKeys {
 pub struct Keyring {
     servers: Vec<Arc<ServerKeys>>,
     clients: Vec<Arc<ClientKeys>>,
+    /// Certificate files that other code loads, each with its configuration key.
+    watched: Vec<(String, PathBuf)>,
 }
 
 impl Keyring {
@@ -489,9 +492,17 @@ impl Keyring {
         Ok(keys)
     }
 
+    /// Adds a certificate file whose expiry is reported under this configuration key.
+    pub fn watch(&mut self, key: String, file: &Path) {
+        self.watched.push((key, file.to_owned()));
+    }
+
     /// Updates the certificate expiry gauges. Called on every metrics scrape.
     pub fn set_gauges(&self) {
         self.servers.iter().for_each(|keys| keys.0.set_gauges());
         self.clients.iter().for_each(|keys| keys.0.set_gauges());
+        for (key, file) in &self.watched {
+            set_expiry_gauge(key.clone(), &std::fs::read(file).unwrap_or_default());
+        }
     }
 }

@@ -49,7 +49,7 @@ const REQUIRED_ROLES: &[(Role, &str, &[&str])] = &[
         "untorn.admin.v1.AdminService",
         &["LogFilter", "VerifyTables", "Verify", "Retry", "Recopy", "Cut"],
     ),
-    (Role::Admin, "untorn.admin.v1.AdminService", &["Skip"]),
+    (Role::Admin, "untorn.admin.v1.AdminService", &["Skip", "Promote"]),
     (Role::Viewer, "untorn.cdc.v1.CdcService", &["ListTablets"]),
     (
         Role::Operator,

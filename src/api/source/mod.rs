@@ -348,6 +348,11 @@ pub trait Source: Probe {
         Ok(None)
     }
 
+    /// Whether some process is reading the stream's slot.
+    async fn is_slot_active(&self) -> Result<bool, SourceError> {
+        Ok(false)
+    }
+
     /// Returns untorn's sessions that lock others out of the stream's slot. [`Source::create_slot`]
     /// never drops a slot that was created after this call.
     async fn slot_sessions(&self) -> Result<Vec<SlotSession>, SourceError> {

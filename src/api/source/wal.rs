@@ -1,6 +1,7 @@
 //! A source whose positions are those of a PostgreSQL server's WAL.
 
 use super::SourceError;
+use crate::promotion::SequenceValue;
 use async_trait::async_trait;
 use tokio::time::Instant;
 
@@ -23,6 +24,15 @@ pub trait Wal: Send + Sync {
 
     /// Returns the current end of the WAL. The stream will reach it, even on an idle server.
     async fn flush(&self) -> Result<u64, SourceError>;
+
+    /// Returns the current values of the database's sequences, which the stream does not carry.
+    async fn sequences(&self) -> Result<Vec<SequenceValue>, SourceError>;
+
+    /// Describes the data in the database that the publication does not cover.
+    async fn unpublished(&self) -> Result<Vec<String>, SourceError>;
+
+    /// Returns the roles of the other clients that are connected to the database.
+    async fn other_clients(&self) -> Result<Vec<String>, SourceError>;
 
     /// Fails with a remedy if [`Self::wait_for_archive`] could wait forever.
     async fn check_archiving(&self) -> Result<(), SourceError>;

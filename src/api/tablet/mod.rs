@@ -16,12 +16,17 @@ pub mod change_log;
 mod local;
 pub mod positions;
 pub mod schema;
+mod sources;
 
+use crate::promotion::Promotable;
 use async_trait::async_trait;
 use bytes::Bytes;
 pub use local::{KeyRange, LocalRead, LocalRows, TrimStep, Trimmed};
+pub use sources::Sources;
 use std::sync::Arc;
-pub use untorn_core::coordinator::{Applied, Decided, JointCommitId, ReadPoint, TableSwitch, Work};
+pub use untorn_core::coordinator::{
+    Applied, Decided, HoldChange, JointCommitId, ReadPoint, TableSwitch, Work,
+};
 use untorn_core::problem::{Kind, Problem, Server};
 pub use untorn_core::record::{
     Adopt, BranchWrites, ChunkBatch, Conflict, DropChunks, FillRequest, ProvisionalBatch,
@@ -438,10 +443,21 @@ pub trait TabletLeader: Send + Sync {
     /// itself. A tablet that makes rows visible on a single server has no joint commits.
     fn set_joint_commit_log(&self, _log: Arc<dyn JointCommitLog>) {}
 
-    /// Sets the names of the streams whose transactions the tablet receives in stream order. An
-    /// owner calls this before it announces itself. A tablet whose readers bypass untorn uses the
-    /// names to publish each stream's progress.
-    fn set_stream_names(&self, _names: &[(SourceTabletId, String)]) {}
+    /// Describes the sources to a tablet whose readers bypass untorn. An owner calls this before it
+    /// announces itself.
+    fn set_sources(&self, _sources: Sources) {}
+
+    /// Returns the interface for promotion, if applications can write to this tablet.
+    fn promotable(&self) -> Option<&dyn Promotable> {
+        None
+    }
+
+    /// Prepares for the rebuild at this log position, if the tablet stores no versions: its next first
+    /// cut replaces all rows, whatever the tablet has lost and whichever log it belonged to. An owner
+    /// calls this before it announces itself. Idempotent.
+    async fn begin_rebuild(&self, _position: LogPosition) -> Result<(), TabletError> {
+        Ok(())
+    }
 
     /// Runs background work for as long as the owner polls the future. Dropping the future loses
     /// only that work.

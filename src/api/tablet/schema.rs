@@ -48,10 +48,36 @@ pub trait ReplicaSchema: Send + Sync {
     /// Returns the problem for a table that no source has any more, if the replica still has it.
     async fn leftover(&self, table: &str) -> Result<Option<Problem>, Problem>;
 
+    /// Returns the problem for the rows of a source that has dropped a table, if the replica still has
+    /// any. The rows must record their source server.
+    async fn leftover_rows(&self, table: &str, source: &str) -> Result<Option<Problem>, Problem>;
+
     /// The tables in which two source servers had the same key.
     fn overlaps(&self) -> Arc<TableProblems>;
 
-    /// Returns, by server name, the SQL that resets each server so that a new data directory can
-    /// copy to it.
-    fn reset_sql(&self) -> Vec<(String, String)>;
+    /// Tells the replica how a source defines these tables, in case it has to create them.
+    fn define(&self, tables: &[TableDefinition]);
+
+    /// `None` unless the replica's schema follows the sources'.
+    fn follower(&self) -> Option<&dyn SchemaFollower>;
+}
+
+#[async_trait]
+pub trait SchemaFollower: Send + Sync {
+    /// Returns the version of the sources' schemas, unless the replica has been migrated to it.
+    async fn pending_version(&self) -> Result<Option<u64>, Problem>;
+
+    /// Migrates the replica, unless the sources have changed again. Every row that was committed
+    /// before this version was returned must be visible, and no copy may be due.
+    async fn catch_up(
+        &self,
+        version: u64,
+        published: &[Arc<[TableDefinition]>],
+    ) -> Result<(), Problem>;
+
+    /// Deletes the rows of a source that has dropped a table. The rows must record their server.
+    async fn delete_leftover_rows(&self, table: &str, source: &str) -> Result<(), Problem>;
+
+    /// Summarizes what still differs.
+    fn warning(&self) -> Option<String>;
 }

@@ -13,6 +13,7 @@ use crate::exit::ExitReason;
 use crate::host::Host;
 use crate::inspector::LeaderView;
 use crate::leader::{LeaderCommand, LeaderHandle};
+use crate::limits::DOUBTFUL_LISTED;
 use crate::limits::LEADER_INPUTS;
 use crate::local::{LocalShared, LocalTables};
 use crate::positions;
@@ -27,7 +28,7 @@ use tokio::task::JoinSet;
 use tracing::{Instrument, warn};
 use untorn_api::tablet::TabletLeader;
 use untorn_api::txn_log::{Opened, TransactionLog};
-use untorn_core::coordinator::{CommitOrder, Coordinator, Settings};
+use untorn_core::coordinator::{Coordinator, Settings};
 use untorn_core::record::HybridTime;
 use untorn_core::router::Router;
 
@@ -108,7 +109,7 @@ impl LocalLeader {
         let router = Router::new(coordinator.map().clone());
         for (index, tablet) in mapped.iter().cloned().enumerate() {
             let span = tablet.span();
-            prepare_tablet(&tablet, &coordinator, &leader, &mut background);
+            prepare_tablet(&tablet, &leader, &mut background);
             if coordinator.is_read_directly() {
                 let publish = positions::publish(
                     Arc::clone(&tablet.leader),
@@ -242,30 +243,24 @@ fn remove_unconfigured_streams(
     } else {
         "are no longer visible"
     };
+    for (stream, name) in coordinator.unconfigured(&names) {
+        for transaction in coordinator.state().may_lack_branch(stream).take(DOUBTFUL_LISTED) {
+            warn!(stream = name, transaction = %transaction.source, "a transaction is applied without any part that the removed server has not sent");
+        }
+    }
     for removed in coordinator.handle_configured(now, &names) {
         warn!(
             stream = removed,
-            "this source tablet is no longer in the configuration: its rows {rows}, and its \
-             prepared transactions are discarded. Its slot retains WAL on its server until you \
-             drop it (pg_drop_replication_slot)"
+            "this source tablet is no longer in the configuration: its rows {rows}. Its slot \
+             retains WAL on its server until you drop it (pg_drop_replication_slot)"
         );
     }
 }
 
 /// Connects a replica tablet to the transaction log and starts its background tasks.
-fn prepare_tablet(
-    tablet: &Tablet,
-    coordinator: &Coordinator,
-    leader: &LeaderHandle,
-    background: &mut JoinSet<()>,
-) {
+fn prepare_tablet(tablet: &Tablet, leader: &LeaderHandle, background: &mut JoinSet<()>) {
     tablet.leader.set_joint_commit_log(Arc::new(leader.clone()));
-    let state = coordinator.state();
-    if state.commit_order == CommitOrder::Ordered {
-        let active = state.streams.iter().filter(|stream| !stream.left);
-        let names: Vec<_> = active.map(|record| (record.stream, record.name.clone())).collect();
-        tablet.leader.set_stream_names(&names);
-    }
+
     let worker = Arc::clone(&tablet.leader);
     background.spawn(async move { worker.run_background_work().await }.instrument(tablet.span()));
     let recopy = copy_emptied(Arc::clone(&tablet.leader), leader.clone());

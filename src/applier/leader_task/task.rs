@@ -198,8 +198,11 @@ impl LeaderTask {
                 counter!(TRANSACTIONS_FINISHED, STATUS => "committed").increment(1);
                 self.finished.committed.fetch_add(1, Ordering::Relaxed);
             }
-            Work::Commit { .. } | Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => {
-            }
+            Work::Commit { .. }
+            | Work::TableSwitch { .. }
+            | Work::Left { .. }
+            | Work::Local(_)
+            | Work::Hold(_) => {}
             Work::Discard { branches } => {
                 counter!(TRANSACTIONS_FINISHED, STATUS => "aborted")
                     .increment(branches.len() as u64);
@@ -464,7 +467,8 @@ impl LeaderTask {
         self.read_state.send_modify(|state| {
             (state.latest, state.safe) = (latest, safe);
             if !changed_schemas.is_empty() {
-                Arc::make_mut(&mut state.tables).update(changed_schemas);
+                Arc::make_mut(&mut state.tables)
+                    .update(changed_schemas, |table| self.coordinator.is_dropped(table));
             }
             if state.map.version != map.version {
                 state.map = Arc::new(map.clone());

@@ -72,7 +72,7 @@ impl LocalTables {
     #[must_use]
     pub fn all(&self) -> Vec<AnyTable> {
         let schemas = self.0.reader.schemas();
-        let replicated = schemas.tables().filter_map(AnyTable::replicated);
+        let replicated = schemas.existing().filter_map(AnyTable::replicated);
         replicated.chain(self.all_local().into_iter().map(AnyTable::Local)).collect()
     }
 
@@ -81,7 +81,7 @@ impl LocalTables {
     pub fn named(&self, name: &str) -> Option<AnyTable> {
         let schemas = self.0.reader.schemas();
         let replicated =
-            schemas.tables().find(|versions| versions.last().is_some_and(|now| now.name == name));
+            schemas.existing().find(|versions| versions.last().is_some_and(|now| now.name == name));
         replicated
             .and_then(AnyTable::replicated)
             .or_else(|| self.0.shared.catalog().get(name).cloned().map(AnyTable::Local))

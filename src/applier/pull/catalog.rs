@@ -1,5 +1,6 @@
 //! The table catalog that a stream queries, which is the transaction leader's.
 
+use super::context::StreamContext;
 use async_trait::async_trait;
 use std::sync::Arc;
 use untorn_api::leader::{LeaderError, LeftOut, PullerId, TransactionLeader};
@@ -12,6 +13,7 @@ use untorn_core::record::{Column, OpId, TableSchema};
 pub(crate) struct LeaderCatalog {
     pub(crate) leader: Arc<dyn TransactionLeader>,
     pub(crate) puller: PullerId,
+    pub(crate) context: Arc<StreamContext>,
 }
 
 #[async_trait]
@@ -22,10 +24,19 @@ impl Catalog for LeaderCatalog {
         columns: Vec<Column>,
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, SourceError> {
-        self.leader
-            .table(self.puller.stream, name, columns, relation_info)
-            .await
-            .map_err(to_source_error)
+        let StreamContext { reports, source, .. } = &*self.context;
+        let relation = relation_info.as_ref().map(|info| info.relation);
+        let is_streamed = relation.is_some() && source.tables().is_some();
+        if let Some(relation) =
+            relation.filter(|_| is_streamed && self.context.progress().publication_error.is_none())
+        {
+            reports.wait_if_unknown(name, relation, &columns).await;
+        }
+        let schema = self.leader.table(self.puller.stream, name, columns, relation_info).await;
+        if is_streamed {
+            reports.end_wait();
+        }
+        schema.map_err(to_source_error)
     }
 
     async fn leave_out(

@@ -1,6 +1,7 @@
 //! The per-stream state that the applier's tasks share.
 
 use super::progress::{CopyProgress, CopyProgressGuard, StreamProgress};
+use super::publication::PublicationReports;
 use super::puller::puller_id;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use untorn_core::record::{HybridTime, OpId, SourceTransactionId};
 pub(crate) struct StreamContext {
     pub(crate) name: String,
     pub(crate) source: Arc<dyn Source>,
+    pub(super) reports: PublicationReports,
     progress: Mutex<StreamProgress>,
     not_running: Mutex<Vec<(OpId, Vec<SourceTransactionId>)>>,
     reply: Mutex<LeaderReply>,
@@ -52,6 +54,7 @@ impl StreamContext {
             name: source.name().to_owned(),
             source,
             progress: Mutex::default(),
+            reports: PublicationReports::default(),
             not_running: Mutex::default(),
             reply: Mutex::default(),
             terms: watch::Sender::default(),
@@ -119,6 +122,11 @@ impl StreamContext {
     /// happens second.
     pub(crate) async fn copy_requested(&self) {
         self.to_copy.notified().await;
+    }
+
+    /// Wakes the copier, which reads the publication and makes the requested copies.
+    pub(crate) fn wake_copier(&self) {
+        self.to_copy.notify_one();
     }
 
     /// Records the state of this process's puller.

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 use untorn_api::leader::{CopyFinished, LeaderError, PullerId, StreamOpened, TransactionLeader};
 use untorn_api::limits::{COPY_PAGE_BYTES, RETRY_FIRST_MS};
 use untorn_api::metrics::{STREAM, STREAM_COPIED_ROWS};
@@ -41,12 +41,12 @@ pub struct CopyOptions {
 }
 
 pub(crate) struct Copier {
-    context: Arc<StreamContext>,
-    leader: Arc<dyn TransactionLeader>,
-    tablets: Tablets,
+    pub(super) context: Arc<StreamContext>,
+    pub(super) leader: Arc<dyn TransactionLeader>,
+    pub(super) tablets: Tablets,
     options: CopyOptions,
     draining: watch::Receiver<bool>,
-    clock: Clock,
+    pub(super) clock: Clock,
 }
 
 /// Rows of a table and their approximate size on the wire; `None` after the last page.
@@ -84,6 +84,7 @@ impl Copier {
         let mut draining = self.draining.clone();
         tokio::select! {
             exit = self.run_rounds(seed) => exit,
+            exit = Box::pin(self.report_publication_meanwhile()) => Err(exit),
             () = drain_requested(&mut draining) => Ok(()),
         }
     }
@@ -147,33 +148,9 @@ impl Copier {
         if opened.commit_order == CommitOrder::CommonClock {
             return self.copy_at_common_time(opened).await;
         }
-        let read_at = self.clock.now();
-        let published = match self.context.source.publication().await {
-            Ok(Some(published)) => published,
-            Ok(None) => return Ok(NextRound::Never),
-            // For example, tables that cannot be told apart. The stream itself may continue.
-            Err(error @ SourceError::Stop(_)) => return Err(error.into()),
-            Err(error) => {
-                // The stream's own connection reports the same error as a warning.
-                debug!(
-                    parent: None,
-                    stream = %self.context.name,
-                    %error,
-                    "could not read the publication"
-                );
-                self.context.update_progress(|progress| {
-                    progress.publication_error = Some(error.into_problem())
-                });
-                return Ok(NextRound::Later);
-            }
+        let Some(requested) = self.report_publication(&opened).await? else {
+            return Ok(NextRound::Never);
         };
-        let (tables, flushed) = published;
-        let requested = self.call_leader(opened.stream, |leader, puller| {
-            let tables = tables.clone();
-            async move { leader.published(puller, flushed, tables).await }.boxed()
-        });
-        let requested = requested.await?;
-        self.context.record_publication_read(read_at);
         if requested.is_empty() {
             return Ok(NextRound::Later);
         }
@@ -217,7 +194,7 @@ impl Copier {
 
     /// Calls the leader as this stream's puller. Retries if the puller's epoch changes while the
     /// call is in flight.
-    async fn call_leader<T>(
+    pub(super) async fn call_leader<T>(
         &self,
         stream: SourceTabletId,
         call: impl Fn(Arc<dyn TransactionLeader>, PullerId) -> LeaderCall<T>,
@@ -301,7 +278,11 @@ async fn read_page(reader: &mut dyn CopyReader) -> Result<CopiedPage, SourceErro
 impl SnapshotCopy<'_> {
     async fn table(&self, table: &str) -> Result<(), SessionError> {
         let Copier { context, leader, .. } = self.copier;
-        let catalog = LeaderCatalog { leader: Arc::clone(leader), puller: puller_id(&self.opened) };
+        let catalog = LeaderCatalog {
+            leader: Arc::clone(leader),
+            puller: puller_id(&self.opened),
+            context: Arc::clone(context),
+        };
         let mut reader = self.snapshot.read(table, Arc::new(catalog)).await?;
         let schema = reader.schema().clone();
         for other in reader.other_schemas().to_vec() {

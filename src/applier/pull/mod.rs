@@ -13,6 +13,7 @@ mod copier;
 mod heartbeat;
 mod pacing;
 mod progress;
+mod publication;
 mod puller;
 mod retention;
 mod sessions;

@@ -207,6 +207,7 @@ impl Puller {
         let catalog = Arc::new(LeaderCatalog {
             leader: Arc::clone(&self.leader),
             puller: puller_id(&opened),
+            context: Arc::clone(&self.context),
         });
         let creation_guard = slot_guard.take();
         if !opened.slot_exists {

@@ -12,6 +12,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 use untorn_api::metrics::COMMIT_TO_VISIBLE;
+use untorn_api::tablet::HoldChange;
+use untorn_api::tablet::Sources;
 use untorn_api::tablet::{Applied, ApplyBatch, RefusedWrite, TabletError};
 use untorn_core::coordinator::{CommitOrder, Coordinator, Decided, Work};
 use untorn_core::flow::Backoff;
@@ -49,6 +51,8 @@ pub(crate) struct Executor {
     /// The write that the last call refused, until it is published in an [`ApplyFailure`].
     refused_write: Option<RefusedWrite>,
     awaited: Vec<AwaitedCopy>,
+    /// How far the log was durable at the last announcement.
+    announced_at: LogPosition,
 }
 
 /// A table part that lacks rows until a copy arrives.
@@ -88,6 +92,7 @@ impl Executor {
             refused: None,
             refused_write: None,
             awaited: Vec::new(),
+            announced_at: LogPosition(0),
         }
     }
 
@@ -140,7 +145,8 @@ impl Executor {
         loop {
             let queued = self.queue.take_into(&mut self.pending);
             self.queue.set_undelivered(self.pending.len() - self.pending_through(self.received));
-            if queued.through > self.received {
+            // After a refused first cut the replica has received every entry, but needs a retry.
+            if queued.through > self.received || self.refused.is_some() {
                 if self.apply(&queued, backoff).await? {
                     synced_at = Instant::now();
                 }
@@ -192,6 +198,14 @@ impl Executor {
         };
         if !self.one_writer && !batch.awaited.is_empty() {
             batch.safe = None;
+        }
+        // A replica that is read directly learns of new streams and of a rebuild when it is announced to.
+        let is_news = |Decided { position, work }: &Decided| {
+            *position > self.announced_at
+                && matches!(work, Work::Left { .. } | Work::Hold(HoldChange::Rebuild))
+        };
+        if !self.tablet.leader.keeps_versions() && batch.work.iter().any(is_news) {
+            return self.announce().await.map(|()| false);
         }
         let (first, through) = (batch.work.first().map(|decided| decided.position), batch.through);
         match self.tablet.leader.apply(batch).await {
@@ -349,10 +363,24 @@ impl Executor {
         // Read the log's state first. Meanwhile the tablet can only store more, never less.
         let query = self.leader.query(move |coordinator, _| {
             let state = coordinator.state();
-            (state.stored_at(tablet), state.position)
+            let (sources, rebuild) = (Sources::of(state), state.pending_rebuild());
+            (state.stored_at(tablet), state.position, sources, rebuild, coordinator.durable())
         });
-        let (stored, end) =
+        let (stored, end, sources, rebuild, durable) =
             query.await.map_err(|error| SessionError::Retry(error.to_string().into()))?;
+        if rebuild.is_some_and(|at| at > durable) {
+            // The sources are described as they will be after the rebuild.
+            return Err(SessionError::Retry("a rebuild is beginning".into()));
+        }
+        self.tablet.leader.set_sources(sources);
+        if let Some(position) = rebuild {
+            self.tablet
+                .leader
+                .begin_rebuild(position)
+                .await
+                .map_err(|error| self.session_error(&error))?;
+        }
+        self.announced_at = durable;
         let announced = self.tablet.leader.announce(&self.log_id, self.tablet.id, self.owner).await;
         let announced = announced.map_err(|error| self.session_error(&error))?;
         let end = self.inherited.unwrap_or(end);

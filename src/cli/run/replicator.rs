@@ -14,7 +14,9 @@ use untorn_applier::{Applier, ExitReason, StartError};
 use untorn_daemon::admin::Inspect;
 use untorn_daemon::admin::elected::ElectedDaemon;
 use untorn_daemon::admin::inspected::InspectedApplier;
+use untorn_daemon::admin::notices::Notices;
 use untorn_daemon::config::{DaemonConfig, LeaderConfig};
+use untorn_daemon::slots::RemovedServers;
 use untorn_daemon::standby::Candidate;
 use untorn_store::engine::Worker;
 
@@ -28,12 +30,13 @@ impl Replicator {
     /// a long time.
     pub(super) fn start(
         config: &DaemonConfig,
+        removed: &Arc<RemovedServers>,
         keys: &mut Keyring,
         spawn: &impl Fn(Worker) -> io::Result<()>,
     ) -> Result<LocalBoxFuture<'static, Result<Self, StartError>>, CommandError> {
         Ok(match &config.leader {
             LeaderConfig::InProcess { log, .. } if log.is_shared() => {
-                Candidate::start(candidacy(config, log, keys, spawn)?)
+                Candidate::start(candidacy(config, log, Arc::clone(removed), keys, spawn)?)
                     .map_ok(Box::new)
                     .map_ok(Self::SharedLog)
                     .boxed_local()
@@ -46,12 +49,14 @@ impl Replicator {
     }
 
     /// Returns the admin interface. `uses_lsn` is whether stream positions are PostgreSQL LSNs.
-    pub(super) fn inspect(&self, uses_lsn: bool) -> Arc<dyn Inspect> {
+    pub(super) fn inspect(&self, uses_lsn: bool, notices: Notices) -> Arc<dyn Inspect> {
         match self {
             Self::Standalone(applier) => {
-                Arc::new(InspectedApplier::new(applier.inspector(), uses_lsn))
+                Arc::new(InspectedApplier::new(applier.inspector(), uses_lsn).with_notices(notices))
             }
-            Self::SharedLog(candidate) => Arc::new(ElectedDaemon::new(candidate.view(), uses_lsn)),
+            Self::SharedLog(candidate) => {
+                Arc::new(ElectedDaemon::new(candidate.view(), uses_lsn, notices))
+            }
         }
     }
 

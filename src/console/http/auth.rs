@@ -113,7 +113,7 @@ pub fn error_response(error: &SqlError) -> Response {
         SqlState::INVALID_AUTHORIZATION_SPECIFICATION | SqlState::INSUFFICIENT_PRIVILEGE => {
             StatusCode::FORBIDDEN
         }
-        SqlState::TOO_MANY_CONNECTIONS => StatusCode::SERVICE_UNAVAILABLE,
+        SqlState::TOO_MANY_CONNECTIONS | SqlState::OUT_OF_MEMORY => StatusCode::SERVICE_UNAVAILABLE,
         SqlState::PROGRAM_LIMIT_EXCEEDED => StatusCode::PAYLOAD_TOO_LARGE,
         _ => StatusCode::BAD_REQUEST,
     };

@@ -1,11 +1,50 @@
 //! JSON encoding of results. Values are formatted as `untorn scan` formats them.
 
 use crate::database::Values;
-use crate::engine::Field;
-use crate::error::SqlError;
+use crate::engine::{Engine, Field};
+use crate::error::{Result, SqlError};
+use crate::limits::CONSOLE_BUFFER_BYTES;
+use crate::values::escaped_bytes;
 use crate::values::types::Type;
 use serde_json::{Value, json};
+use std::sync::Arc;
 use untorn_daemon::admin::scan::{self, JsonForm};
+
+/// Counts JSON against `query_memory`, one buffer's worth at a time, until it is dropped.
+pub struct Reserved {
+    engine: Arc<dyn Engine>,
+    counted: Vec<Box<dyn Send + Sync>>,
+    uncounted: usize,
+}
+
+impl Reserved {
+    pub fn new(engine: &Arc<dyn Engine>) -> Self {
+        Self { engine: engine.clone(), counted: Vec::new(), uncounted: 0 }
+    }
+
+    /// Counts bytes twice, because a buffer is copied when it grows.
+    pub fn add(&mut self, bytes: usize) -> Result {
+        self.uncounted += 2 * bytes;
+        if self.uncounted > CONSOLE_BUFFER_BYTES {
+            self.counted.push(self.engine.reserve(std::mem::take(&mut self.uncounted))?);
+        }
+        Ok(())
+    }
+
+    pub fn add_row(&mut self, row: &Values) -> Result {
+        self.add(row.iter().map(|value| value.as_deref().map_or(5, escaped_bytes)).sum())
+    }
+
+    /// Counts a part of a request with its parsed form, in which objects and items are large.
+    pub fn add_request(&mut self, part: &[u8]) -> Result {
+        let objects = memchr::memchr_iter(b'{', part).count();
+        self.add(part.len() + 320 * objects + 64 * memchr::memchr2_iter(b',', b'[', part).count())
+    }
+
+    pub fn clear(&mut self) {
+        self.counted.clear();
+    }
+}
 
 /// Encodes the rows of one statement.
 #[derive(Default)]
@@ -45,7 +84,7 @@ impl Columns {
 }
 
 pub fn error(error: &SqlError) -> Value {
-    let SqlError { code, message, detail, hint, position } = error;
+    let SqlError { code, message, detail, hint, position, .. } = error;
     let fields = [
         ("message", json!(message)),
         ("code", json!(code.code())),

@@ -1,16 +1,19 @@
 //! `POST /sql`: a session that lives for one request.
 
 use super::auth::{self, Caller};
-use super::json::{self, Columns};
+use super::json::{self, Columns, Reserved};
 use super::request::{Request, malformed};
+use crate::database::Values;
 use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_RESPONSE_BYTES_MAX, CONSOLE_STALL_TIMEOUT};
 use crate::session::{Client, Protocol, Reply, Session};
 use async_trait::async_trait;
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures::TryStreamExt;
 use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -22,21 +25,24 @@ pub async fn sql(State(caller): State<Caller>, headers: HeaderMap, body: Body) -
     }
 }
 
-async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<String> {
+async fn read(body: Body, reserved: &mut Reserved) -> Result<Vec<u8>> {
+    let (mut parts, mut bytes) = (body.into_data_stream(), Vec::new());
+    while let Some(part) = parts.try_next().await.map_err(malformed)? {
+        if bytes.len() + part.len() > CONSOLE_MESSAGE_BYTES_MAX {
+            let message = format!("request exceeds the limit of {CONSOLE_MESSAGE_BYTES_MAX} bytes");
+            return Err(SqlError::new(SqlState::PROGRAM_LIMIT_EXCEEDED, message));
+        }
+        reserved.add_request(&part).map(|()| bytes.extend_from_slice(&part))?;
+    }
+    Ok(bytes)
+}
+
+async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<Bytes> {
     caller.reject_cross_site(&headers)?;
     let login = caller.log_in(auth::credentials(&headers)).await?;
-    let body = timeout(CONSOLE_STALL_TIMEOUT, to_bytes(body, CONSOLE_MESSAGE_BYTES_MAX))
-        .await
-        .map_err(|_| malformed("timed out reading the body"))?;
-    let too_long = |_| {
-        SqlError::new(
-            SqlState::PROGRAM_LIMIT_EXCEEDED,
-            format!(
-                "request is incomplete or exceeds the limit of {CONSOLE_MESSAGE_BYTES_MAX} bytes"
-            ),
-        )
-    };
-    let request = Request::parse(&body.map_err(too_long)?)?;
+    let mut reserved = Reserved::new(&caller.console.engine);
+    let body = timeout(CONSOLE_STALL_TIMEOUT, read(body, &mut reserved)).await;
+    let request = Request::parse(&body.map_err(|_| malformed("timed out reading the body"))??)?;
     if !request.has_statements() {
         return Err(malformed("\"query\" or \"queries\" is missing"));
     }
@@ -45,13 +51,26 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<String
     let (mut sender, response) = oneshot::channel();
     // This future is dropped if the client disconnects, which must not interrupt a commit.
     tokio::spawn(async move {
-        let (_caller, cancel, mut results) = (caller, session.cancel_handle(), Results::default());
+        let (_caller, cancel) = (caller, session.cancel_handle());
+        let (text, columns, notices) =
+            ("{\"results\":[".to_owned(), Columns::default(), Vec::new());
+        let mut results = Results {
+            finished: text.len(),
+            text,
+            description: None,
+            columns,
+            notices,
+            reserved,
+            failure: None,
+        };
         tokio::select! {
             () = request.run(&mut session, &mut results) => {}
             never = async { sender.closed().await; cancel.abandon().await } => match never {},
         }
         drop(session);
-        let _ = sender.send(format!("{{\"results\":[{}]}}\n", results.finished));
+        results.text.truncate(results.text[..results.finished].trim_end_matches(',').len());
+        results.text.push_str("]}\n");
+        let _ = sender.send(Bytes::from_owner(results));
     });
     response.await.map_err(|_| {
         SqlError::new(
@@ -61,23 +80,34 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<String
     })
 }
 
-#[derive(Default)]
+/// The response. It stays counted until it has been sent.
 struct Results {
-    /// The results of the finished statements, separated by commas.
-    finished: String,
+    /// The results of the finished statements, each with a comma, and the rows of the running one.
+    text: String,
+    /// The offset of those rows.
+    finished: usize,
     /// The column description of the running statement.
     description: Option<Value>,
     columns: Columns,
-    rows: String,
     notices: Vec<Value>,
+    reserved: Reserved,
+    /// Why the response cannot grow any further.
+    failure: Option<SqlError>,
+}
+
+impl AsRef<[u8]> for Results {
+    fn as_ref(&self) -> &[u8] {
+        self.text.as_bytes()
+    }
 }
 
 impl Results {
-    fn finish(&mut self, members: &str) {
-        let comma = if self.finished.is_empty() { "" } else { "," };
+    fn finish(&mut self, before_rows: &str, after_rows: &str) {
         let notices = Value::from(std::mem::take(&mut self.notices)).to_string();
-        self.finished.extend([comma, "{", members, ",\"notices\":", &notices, "}"]);
-        (self.description, self.rows) = (None, String::new());
+        self.failure = self.reserved.add(before_rows.len()).err();
+        self.text.insert_str(self.finished, before_rows);
+        self.text.extend([after_rows, ",\"notices\":", &notices, "},"]);
+        (self.description, self.finished) = (None, self.text.len());
     }
 }
 
@@ -87,6 +117,10 @@ impl Client for Results {
         Protocol::Http
     }
 
+    fn reserve(&mut self, row: &Values) -> Result {
+        self.reserved.add_row(row)
+    }
+
     fn push(&mut self, reply: Reply<'_>) {
         match reply {
             Reply::Fields(fields, _) => {
@@ -94,32 +128,31 @@ impl Client for Results {
                 (self.columns, self.description) = (columns, Some(description));
             }
             Reply::Row(values) => {
-                if !self.rows.is_empty() {
-                    self.rows.push(',');
-                }
-                self.columns.write_row(values, &mut self.rows);
+                self.text.extend((self.text.len() > self.finished).then_some(','));
+                self.columns.write_row(values, &mut self.text);
             }
-            Reply::Complete(tag) => self.finish(&match &self.description {
-                Some(columns) => format!(
-                    "\"tag\":{},\"desc\":{columns},\"rows\":[{}]",
-                    Value::from(tag),
-                    self.rows
-                ),
-                None => format!("\"ok\":{}", Value::from(tag)),
-            }),
+            Reply::Complete(tag) => match (Value::from(tag), self.description.take()) {
+                (tag, Some(columns)) => {
+                    self.finish(&format!("{{\"tag\":{tag},\"desc\":{columns},\"rows\":["), "]");
+                }
+                (tag, None) => self.finish(&format!("{{\"ok\":{tag}"), ""),
+            },
             Reply::Notice(severity, notice) => self.notices.push(json::notice(severity, notice)),
-            Reply::Error(error) => self.finish(&format!("\"error\":{}", json::error(error))),
+            Reply::Error(error) => {
+                self.text.truncate(self.finished);
+                self.finish(&format!("{{\"error\":{}", json::error(error)), "");
+            }
             _ => {}
         }
     }
 
     fn is_full(&self) -> bool {
-        self.finished.len() + self.rows.len() > CONSOLE_RESPONSE_BYTES_MAX
+        self.failure.is_some() || self.text.len() > CONSOLE_RESPONSE_BYTES_MAX
     }
 
     async fn flush(&mut self) -> Result {
-        if !self.is_full() {
-            return Ok(());
+        if self.text.len() <= CONSOLE_RESPONSE_BYTES_MAX {
+            return self.failure.take().map_or(Ok(()), Err);
         }
         let message =
             format!("response exceeds the limit of {} MiB", CONSOLE_RESPONSE_BYTES_MAX >> 20);

@@ -1,5 +1,6 @@
 //! A client's JSON request.
 
+use super::json::Reserved;
 use crate::database::Values;
 use crate::error::{Result, SqlError, SqlState};
 use crate::session::{Client, Session};
@@ -8,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-#[derive(Deserialize, Default, Debug)]
+#[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
 pub struct Request {
     /// Statements separated by semicolons, or a single statement if there are `params`.
@@ -21,6 +22,8 @@ pub struct Request {
     options: BTreeMap<String, Value>,
     /// Cancels the WebSocket's running statement.
     pub cancel: bool,
+    #[serde(skip)]
+    _reserved: Option<Reserved>,
 }
 
 #[derive(Deserialize, Debug)]
@@ -43,6 +46,10 @@ impl Request {
             request.query.iter().chain(request.queries.iter().flatten().map(|query| &query.query));
         texts.into_iter().try_for_each(|text| utf8(text.as_bytes()).map(drop))?;
         Ok(request)
+    }
+
+    pub(super) fn holding(self, reserved: Reserved) -> Self {
+        Self { _reserved: Some(reserved), ..self }
     }
 
     pub(super) const fn has_statements(&self) -> bool {

@@ -1,8 +1,10 @@
 //! `/ws`: a session that lives as long as its WebSocket.
 
 use super::auth::{self, Caller, Credentials};
-use super::json::{self, Columns};
+use super::json::{self, Columns, Reserved};
 use super::request::{Request, malformed};
+use crate::database::Values;
+use crate::engine::Engine;
 use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{
     CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_LOGIN_TIMEOUT,
@@ -20,6 +22,7 @@ use serde_json::{Value, json};
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::fmt::Display;
+use std::sync::Arc;
 use tokio::time::timeout;
 
 pub async fn upgrade(
@@ -41,16 +44,12 @@ pub async fn upgrade(
             messages: Vec::new(),
             bytes: 0,
             columns: Columns::default(),
+            reserved: Reserved::new(&caller.console.engine),
             is_broken: false,
         };
-        if let Err(error) = run_session(
-            &caller,
-            credentials,
-            Input { stream, queued: VecDeque::new() },
-            &mut output,
-        )
-        .await
-        {
+        let input =
+            Input { stream, queued: VecDeque::new(), engine: caller.console.engine.clone() };
+        if let Err(error) = run_session(&caller, credentials, input, &mut output).await {
             output.push(Reply::Error(&error));
         }
         if output.flush().await.is_ok() {
@@ -109,6 +108,7 @@ struct Input {
     /// Requests that arrived while another was running, each with its size in bytes. Anything
     /// beyond one buffer's worth stays in the kernel's socket buffer.
     queued: VecDeque<(usize, Result<Request>)>,
+    engine: Arc<dyn Engine>,
 }
 
 impl Input {
@@ -121,7 +121,9 @@ impl Input {
                 Ok(message) => message.into_data(),
                 Err(error) => return Some((0, Err(malformed(error)))),
             };
-            return Some((bytes.len(), Request::parse(&bytes)));
+            let mut reserved = Reserved::new(&self.engine);
+            let request = reserved.add_request(&bytes).and_then(|()| Request::parse(&bytes));
+            return Some((bytes.len(), request.map(|it| it.holding(reserved))));
         }
     }
 
@@ -173,6 +175,7 @@ struct Output {
     messages: Vec<String>,
     bytes: usize,
     columns: Columns,
+    reserved: Reserved,
     is_broken: bool,
 }
 
@@ -188,6 +191,10 @@ impl Output {
 impl Client for Output {
     fn protocol(&self) -> Protocol {
         Protocol::WebSocket
+    }
+
+    fn reserve(&mut self, row: &Values) -> Result {
+        self.reserved.add_row(row)
     }
 
     fn push(&mut self, reply: Reply<'_>) {
@@ -237,6 +244,7 @@ impl Client for Output {
                 timeout(CONSOLE_STALL_TIMEOUT, self.sink.send_all(&mut messages)).await,
                 Ok(Ok(()))
             );
+        self.reserved.clear();
         if self.is_broken {
             Err(SqlError::new(SqlState::CONNECTION_FAILURE, "could not send data to client"))
         } else {

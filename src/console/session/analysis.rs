@@ -72,6 +72,9 @@ impl Session {
         declared: &[u32],
         client: &mut dyn Client,
     ) -> Result<Arc<Analysis>> {
+        if statement.query().is_some() {
+            self.create_early(client).await?;
+        }
         self.check_can_prepare(&statement, client)?;
         self.look_up(statement, declared).await
     }
@@ -220,8 +223,7 @@ fn analyze_wrapper(statement: Statement, inner: Arc<Analysis>) -> Result<Analysi
 }
 
 fn oids(names: &[String]) -> Result<Vec<u32>> {
-    let missing =
-        |name| SqlError::new(SqlState::UNDEFINED_OBJECT, format!("type \"{name}\" does not exist"));
+    let missing = |name| SqlError::missing(SqlState::UNDEFINED_OBJECT, "type", name);
     names
         .iter()
         .map(|name| types::named(name).map(|ty| ty.oid()).ok_or_else(|| missing(name)))

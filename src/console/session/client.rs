@@ -52,6 +52,11 @@ pub enum Reply<'a> {
 pub trait Client: Send {
     fn protocol(&self) -> Protocol;
 
+    /// Counts the memory that a row will take once it is pushed.
+    fn reserve(&mut self, _row: &Values) -> Result {
+        Ok(())
+    }
+
     /// Buffers a reply without sending it.
     fn push(&mut self, reply: Reply<'_>);
 

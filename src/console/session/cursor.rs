@@ -29,11 +29,8 @@ impl Session {
         }
         let progress = Progress::Open(self.open_rows(inner, parameters, client).await?);
         let cursor = Portal {
-            analysis: Arc::clone(inner),
-            parameters: Values::new(),
-            formats: Formats::default(),
             progress,
-            sequence: 0,
+            ..Portal::new(Arc::clone(inner), Values::new(), Formats::default())?
         };
         self.store_portal(name, cursor).map(|()| "DECLARE CURSOR".into())
     }
@@ -78,14 +75,8 @@ impl Session {
             .timeout
             .map_or(Wait::UntilFirstRow, |timeout| Wait::Until(Instant::now() + timeout));
         let max_rows = if fetch.is_move { u64::MAX } else { demand.rows };
-        let sent = rows
-            .send(
-                SendLimit { count: max_rows.min(*remaining), wait },
-                sink,
-                &self.interrupts,
-                client,
-            )
-            .await?;
+        let limit = SendLimit { count: max_rows.min(*remaining), wait };
+        let sent = rows.send(limit, sink, &self.interrupts, client).await?;
         self.portals.insert(fetch.cursor.clone(), cursor);
         *remaining = if sent == max_rows { *remaining - sent } else { 0 };
         Ok((sent < max_rows).then(|| format!("{tag} {sent}")))

@@ -51,6 +51,8 @@ pub struct Session {
     state: State,
     /// The statement that is deferred until `COMMIT`; see [`machine::Operation::SingleStatement`].
     deferred: Option<Portal>,
+    /// See [`Self::create_early`].
+    may_create_early: bool,
     statements: BTreeMap<String, Arc<Analysis>>,
     /// The open portals, including cursors.
     portals: BTreeMap<String, Portal>,
@@ -99,6 +101,7 @@ impl Session {
                 registration,
                 state: State::default(),
                 deferred: None,
+                may_create_early: false,
                 statements,
                 portals,
                 portals_created: 0,

@@ -38,13 +38,8 @@ impl Portal {
         let (Statement::Execute { name, arguments }, Subject::Inner(inner)) =
             (&analysis.statement, &analysis.subject)
         else {
-            return Ok(Self {
-                analysis,
-                parameters,
-                formats,
-                progress: Progress::Bound,
-                sequence: 0,
-            });
+            let progress = Progress::Bound;
+            return Ok(Self { analysis, parameters, formats, progress, sequence: 0 });
         };
         if arguments.len() != inner.parameters.len() {
             let (given, needed) = (arguments.len(), inner.parameters.len());
@@ -78,12 +73,8 @@ impl Portal {
 
 impl Session {
     pub(super) fn statement(&self, name: &str) -> Result<Arc<Analysis>> {
-        let missing = || {
-            SqlError::new(
-                SqlState::UNDEFINED_PSTATEMENT,
-                format!("prepared statement \"{name}\" does not exist"),
-            )
-        };
+        let missing =
+            || SqlError::missing(SqlState::UNDEFINED_PSTATEMENT, "prepared statement", name);
         self.statements.get(name).cloned().ok_or_else(missing)
     }
 
@@ -113,10 +104,7 @@ impl Session {
     pub(super) fn take_portal(&mut self, name: &str, noun: &str) -> Result<Portal> {
         self.portals.remove(name).ok_or_else(|| match self.state.status {
             Status::Failed => super::machine::Refusal::Aborted.into(),
-            _ => SqlError::new(
-                SqlState::UNDEFINED_CURSOR,
-                format!("{noun} \"{name}\" does not exist"),
-            ),
+            _ => SqlError::missing(SqlState::UNDEFINED_CURSOR, noun, name),
         })
     }
 

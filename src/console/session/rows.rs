@@ -102,6 +102,7 @@ impl Rows {
             match &mut sink {
                 Sink::Rows(encoder) => {
                     encoder.encode(&mut row)?;
+                    client.reserve(&row)?;
                     client.push(Reply::Row(&row));
                 }
                 Sink::Copy(encoder, writer) => {

@@ -104,9 +104,13 @@ impl Session {
             )
             .with_hint("Use /ws."));
         }
+        let has_queried = self.state.has_queried;
         let effect = self.apply(self.statement_event(analysis.kind), client)?;
         if analysis.kind == Kind::Single {
-            return self.run_or_defer(portal, effect, client).await.map(|tag| Some(tag.into()));
+            return self
+                .run_or_defer(portal, effect, has_queried, client)
+                .await
+                .map(|tag| Some(tag.into()));
         }
         let tag = match (&analysis.statement, &analysis.subject) {
             (Statement::Declare { name, .. }, Subject::Inner(inner)) => {

@@ -64,10 +64,7 @@ impl Session {
     fn savepoint_index(&self, name: &str) -> Result<usize> {
         let index = self.savepoints.iter().rposition(|savepoint| savepoint.name == name);
         index.ok_or_else(|| {
-            SqlError::new(
-                SqlState::S_E_INVALID_SPECIFICATION,
-                format!("savepoint \"{name}\" does not exist"),
-            )
+            SqlError::missing(SqlState::S_E_INVALID_SPECIFICATION, "savepoint", name)
         })
     }
 }

@@ -1,8 +1,8 @@
 //! Privilege checks for statements, and execution of statements that cannot be rolled back.
 
 use super::analysis::{Analysis, Subject};
-use super::machine::{Effect, Event, Kind, Rule};
-use super::portal::{Portal, Progress};
+use super::machine::{Effect, Event, Kind, Operation, Rule};
+use super::portal::Portal;
 use super::run::used_parameters;
 use super::{Client, Session};
 use crate::engine::Access;
@@ -62,27 +62,24 @@ impl Session {
     }
 
     /// Defers or runs a [`Kind::Single`] statement, as the state machine has decided. Returns its
-    /// command tag.
+    /// command tag. `has_queried` says whether a query preceded it in its transaction.
     pub(super) async fn run_or_defer(
         &mut self,
         portal: &mut Portal,
         effect: Effect,
+        has_queried: bool,
         client: &mut dyn Client,
     ) -> Result<&'static str> {
         let (analysis, parameters) =
             (Arc::clone(&portal.analysis), std::mem::take(&mut portal.parameters));
         let tag = analysis.fixed_tag();
-        let portal = Portal {
-            analysis,
-            parameters,
-            formats: portal.formats.clone(),
-            progress: Progress::Bound,
-            sequence: 0,
-        };
+        let portal = Portal::new(analysis, parameters, portal.formats.clone())?;
         if effect == Effect::Defer {
-            self.deferred = Some(portal);
+            (self.deferred, self.may_create_early) =
+                (Some(portal), has_queried && tag == "CREATE TABLE");
         } else {
-            self.run_and_end(portal, client).await?;
+            self.run_single(portal, client).await?;
+            self.end(client).await?;
         }
         Ok(tag)
     }
@@ -95,15 +92,27 @@ impl Session {
             Event::Statement { kind: Kind::Single, rule: Rule::Mixed, is_read_only: false },
             client,
         )?;
-        match self.deferred.take() {
-            Some(portal) => self.run_and_end(portal, client).await,
-            None => self.end(client).await,
+        if let Some(portal) = self.deferred.take() {
+            self.run_single(portal, client).await?;
         }
+        self.end(client).await
     }
 
-    /// Runs the statement and ends the transaction. This cannot be interrupted
-    /// (rule "known outcome").
-    async fn run_and_end(&mut self, portal: Portal, client: &mut dyn Client) -> Result {
+    /// pandas and SQLAlchemy query the catalog, create a table and fill it, all in one transaction.
+    /// That was no single-statement transaction to begin with, so the table is created when the
+    /// next query arrives.
+    pub(super) async fn create_early(&mut self, client: &mut dyn Client) -> Result {
+        let is_allowed = self.may_create_early && self.savepoints.is_empty();
+        let Some(portal) = self.deferred.take_if(|_| is_allowed) else { return Ok(()) };
+        self.run_single(portal, client).await?;
+        let message = "the table was created now, and ROLLBACK will not drop it";
+        self.notify("WARNING", &SqlError::new(SqlState::WARNING, message), client);
+        // The transaction continues as it was before the statement.
+        self.apply(Event::RollbackTo(Operation::None), client).map(drop)
+    }
+
+    /// This cannot be interrupted (rule "known outcome").
+    async fn run_single(&mut self, portal: Portal, client: &mut dyn Client) -> Result {
         let Portal { analysis, parameters, .. } = portal;
         let (context, peer) = (self.context(), &self.shared.login.peer);
         let notices = match (&analysis.statement, &analysis.subject) {
@@ -129,6 +138,6 @@ impl Session {
             _ => Vec::new(),
         };
         self.send_notices(&notices, client);
-        self.end(client).await
+        Ok(())
     }
 }

@@ -6,7 +6,7 @@
 //! calls [`hold`] first. Rows that operators keep are counted by their [`Budget`]s, from the same
 //! pool.
 
-use super::errors::too_complex;
+use super::errors::{check_size, too_complex};
 use super::run::{Budget, Memory};
 use super::types::Value;
 use super::worker::Worker;
@@ -51,6 +51,12 @@ pub fn scoped<T>(step: impl FnOnce() -> Result<T>) -> Result<T> {
 /// Charges memory until the enclosing scope ends.
 pub fn hold(bytes: usize) -> Result {
     set_held(HELD.get().saturating_add(bytes)).and_then(|()| work(bytes))
+}
+
+/// Charges a string that is about to be built, and its copy as a value. Call this if it may be much
+/// longer than the arguments.
+pub fn reserve(bytes: usize) -> Result {
+    check_size(bytes).and_then(|()| hold(2 * bytes))
 }
 
 /// Charges a value, and the copy of it that most functions make.

@@ -14,7 +14,6 @@ use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{SQL_COLUMNS_MAX, SQL_DEPTH_MAX};
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::StreamExt;
 use std::sync::Arc;
 
 pub struct PreparedDefinition {
@@ -64,9 +63,8 @@ impl Prepared for PreparedDefinition {
             }
         };
         Ok(QueryResult {
-            rows: futures::stream::empty().boxed(),
-            tag: Some(tag(&self.definition).to_owned()),
             notices,
+            ..QueryResult::from_rows(Vec::new(), Some(tag(&self.definition)))
         })
     }
 }

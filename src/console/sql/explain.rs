@@ -10,7 +10,6 @@ use crate::error::Result;
 use crate::limits::SQL_EXPLAINED_LINES;
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::StreamExt;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
@@ -107,10 +106,6 @@ impl Prepared for Explanation {
 
     async fn execute(&self, _: &[Option<Bytes>], _: &Arc<dyn Context>) -> Result<QueryResult> {
         let rows = self.lines.iter().map(|line| vec![Some(line.clone().into())]).collect();
-        Ok(QueryResult {
-            rows: futures::stream::iter([Ok(rows)]).boxed(),
-            tag: Some("EXPLAIN".into()),
-            notices: Vec::new(),
-        })
+        Ok(QueryResult::from_rows(rows, Some("EXPLAIN")))
     }
 }

@@ -76,6 +76,11 @@ impl Engine for SqlEngine {
         }
     }
 
+    fn reserve(&self, bytes: usize) -> Result<Box<dyn Send + Sync>> {
+        let mut budget = run::Budget::new(self.memory.clone());
+        budget.add(bytes).map(|()| Box::new(budget) as _)
+    }
+
     async fn prepare(
         &self,
         statement: &str,

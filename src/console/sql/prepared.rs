@@ -13,7 +13,7 @@ use super::{SqlEngine, try_inline};
 use crate::database::{Transaction, Values};
 use crate::engine::{Access, Context, Description, Prepared, QueryResult};
 use crate::error::{Result, SqlError, SqlState};
-use crate::limits::{SQL_CHUNK_ROWS, SQL_MESSAGE_BYTES_MAX, SQL_VALUE_BYTES_MAX};
+use crate::limits::{SQL_CHUNK_ROWS, SQL_MESSAGE_BYTES_MAX};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
@@ -37,14 +37,6 @@ struct Invocation {
     parameters: Vec<Option<Bytes>>,
     context: Arc<dyn Context>,
     transaction: Option<Arc<dyn Transaction>>,
-}
-
-fn result_from_rows(rows: Vec<Values>, tag: Option<String>) -> QueryResult {
-    QueryResult {
-        rows: futures::stream::iter((!rows.is_empty()).then_some(Ok(rows))).boxed(),
-        tag,
-        notices: Vec::new(),
-    }
 }
 
 /// Rows for the client, with the budget that counts them.
@@ -77,19 +69,13 @@ fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<
             format!("there is no parameter ${}", types.len()),
         );
     }
-    let mut bytes = 0;
     let value = |(ty, text): (&u32, &Option<Bytes>)| match text {
-        _ if bytes > SQL_VALUE_BYTES_MAX => fail(
-            SqlState::PROGRAM_LIMIT_EXCEEDED,
-            format!("parameters exceed the limit of {SQL_VALUE_BYTES_MAX} bytes"),
-        ),
         Some(text) if text.contains(&0) => fail(
             SqlState::CHARACTER_NOT_IN_REPERTOIRE,
             "invalid byte sequence for encoding \"UTF8\": 0x00",
         ),
         Some(text) => {
             let value = account::scoped(|| compiled.zone.parse(Type(*ty), utf8(text)?))?;
-            bytes += value.bytes();
             account::hold(value.bytes()).map(|()| value)
         }
         None => Ok(Value::Null),
@@ -208,7 +194,7 @@ async fn look_up(
     let projected = row.iter().map(|(_, row)| {
         point.projection.iter().map(|column| row.get(*column).cloned().flatten()).collect()
     });
-    Ok(result_from_rows(projected.collect(), None))
+    Ok(QueryResult::from_rows(projected.collect(), None))
 }
 
 impl Invocation {
@@ -262,7 +248,7 @@ impl Invocation {
             _ = sender.blocking_send(end.map(|()| None).map_err(shortened));
         })?;
         let first = match batches.recv().await.ok_or_else(ended_early)?.transpose() {
-            None => return Ok(result_from_rows(Vec::new(), None)),
+            None => return Ok(QueryResult::from_rows(Vec::new(), None)),
             Some(Err(error)) if is_folded => return Err(error),
             Some(first) => first,
         };

@@ -134,6 +134,14 @@ impl RowEncoder {
     }
 }
 
+/// Returns the most bytes that a text takes as a JSON string or an array's element.
+#[must_use]
+pub fn escaped_bytes(text: &[u8]) -> usize {
+    let extra =
+        |byte: &u8| if *byte < b' ' { 5 } else { usize::from(matches!(byte, b'"' | b'\\')) };
+    text.len() + text.iter().map(extra).sum::<usize>() + 3
+}
+
 /// # Errors
 /// Fails if the bytes are not UTF-8 or contain a zero byte, which PostgreSQL's text never does.
 pub fn utf8(bytes: &[u8]) -> Result<&str> {

@@ -198,7 +198,8 @@ fn error_fields(severity: &str, error: &SqlError) -> Vec<(u8, String)> {
         (b'D', error.detail.as_deref()),
         (b'H', error.hint.as_deref()),
         (b'P', position.as_deref()),
-        (b'R', error.routine()),
+        // By this routine's name, asyncpg and JDBC know to prepare the statement again.
+        (b'R', error.is_stale.then_some("RevalidateCachedQuery")),
     ];
     fields.into_iter().filter_map(|(kind, text)| Some((kind, escape_nul(text?)))).collect()
 }

@@ -100,7 +100,8 @@
 //! time ([`Joining`]). If a transaction was decided without its branch on that server, because it
 //! committed before rounds included the server, that branch has ended before this entry: a reader
 //! who sees one half also sees the other. A stream that is no longer in the configuration
-//! **leaves**: its rows are hidden from that entry on, and its unfinished branches are discarded.
+//! **leaves**; see `state/removal.rs`. While a decided transaction may be incomplete without a copy,
+//! readers are **held** at the last consistent point (`state/hold.rs`).
 //!
 //! With a common clock all tablets are copied as of one source time, and their streams join
 //! together ([`Generation`]). A tablet that the service announces is **adopted**: it holds back
@@ -155,5 +156,6 @@ pub use state::{
     TransactionStatus, Transactions, Work,
 };
 pub use state::{
-    Incidents, LocalOutcome, LocalState, PartialTransactions, TableEvent, TableIncident,
+    Hold, HoldChange, Holds, Incidents, LocalOutcome, LocalState, PartialTransactions, Removals,
+    TableEvent, TableIncident,
 };

@@ -18,6 +18,12 @@ pub struct OpId {
 }
 
 impl OpId {
+    /// Returns the last term whose records are all at or before this position.
+    #[must_use]
+    pub const fn last_complete_term(self) -> u64 {
+        if self.index == u64::MAX { self.term } else { self.term.saturating_sub(1) }
+    }
+
     /// Before the first record of every stream.
     pub const ZERO: Self = Self { term: 0, index: 0 };
     /// After the last record of every stream.

@@ -31,7 +31,8 @@ pub enum ClientError {
     /// The connection closed during a call. This is also the first sign that the peer rejects the
     /// certificate.
     #[error(
-        "the connection was lost: {0}. If every call fails, either the daemon rejects this \
+        "the connection was lost: {0}. Check that the daemon runs, and try again. If every call \
+         fails, either the daemon rejects this \
          certificate (its log says why) or only one side uses TLS"
     )]
     Broken(String),
@@ -114,7 +115,7 @@ impl AdminClient {
     }
 
     /// Requests a recopy of a source tablet, of a table, or of one table on one source tablet.
-    /// Returns the requested copies as (source tablet, table) pairs.
+    /// With neither, it requests a rebuild. Returns the requested copies as (source tablet, table) pairs.
     pub async fn recopy(
         &mut self,
         tablet: Option<&str>,
@@ -123,6 +124,7 @@ impl AdminClient {
         let request = proto::RecopyRequest {
             tablet: tablet.map(str::to_owned),
             table: table.map(str::to_owned),
+            all: tablet.is_none() && table.is_none(),
         };
         let response = self.0.recopy(request).await.map_err(client_error)?;
         Ok(response.into_inner().tables.into_iter().map(|copy| (copy.tablet, copy.table)).collect())
@@ -139,6 +141,19 @@ impl AdminClient {
     ) -> Result<proto::CutResponse, ClientError> {
         let request = proto::CutRequest { no_archive_wait, timeout_ms: millis(timeout) };
         Ok(self.0.cut(request).await.map_err(client_error)?.into_inner())
+    }
+
+    /// Promotes the replica, or reports what that would lose.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`], including on timeout.
+    pub async fn promote(
+        &mut self,
+        action: proto::PromoteAction,
+        timeout: Duration,
+    ) -> Result<proto::PromoteResponse, ClientError> {
+        let request = proto::PromoteRequest { action: action.into(), timeout_ms: millis(timeout) };
+        Ok(self.0.promote(request).await.map_err(client_error)?.into_inner())
     }
 
     /// Waits until scans see everything that the source servers committed up to these positions.
@@ -266,15 +281,16 @@ fn client_error(status: tonic::Status) -> ClientError {
         tonic::Code::Cancelled | tonic::Code::Unknown | tonic::Code::Internal => {
             ClientError::Broken(status.message().to_owned())
         }
-        tonic::Code::Unimplemented => {
-            let message = if status.message().contains("HTTP status code 404") {
+        // An HTTP server's 404 gets the same code, but another content type.
+        tonic::Code::Unimplemented => ClientError::Refused(
+            if status.metadata().get("content-type").is_none_or(|kind| kind != "application/grpc") {
                 "this is not untorn's admin address; set --admin to the address of admin.listen, \
                  not metrics.listen"
             } else {
                 "the daemon does not support this call; upgrade it, or check --admin"
-            };
-            ClientError::Refused(message.into())
-        }
+            }
+            .into(),
+        ),
         _ => ClientError::Refused(status.message().to_owned()),
     }
 }

@@ -11,7 +11,6 @@ use crate::config::{
     PostgresSourceConfig, PostgresTabletConfig, ReplicaConfig, SourceConfig,
 };
 use crate::limits::PROBLEMS_PRINTED;
-use crate::standby::LOG_WARNING;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +23,9 @@ use untorn_api::proto::transaction::GetTransactionRecordRequest;
 use untorn_api::proto::transaction::transaction_service_client::TransactionServiceClient;
 use untorn_api::proto::transport::describe;
 use untorn_api::tablet::TabletLeader;
+use untorn_applier::limits::DOUBTFUL_LISTED;
 use untorn_core::coordinator::{Coordinator, Refused};
+use untorn_core::problem::command;
 use untorn_core::record::TableSchema;
 use untorn_pg_client::{Finding, Target};
 use untorn_replica::servers::PlacementError;
@@ -84,7 +85,7 @@ pub async fn check_servers(config: &DaemonConfig, log: Option<&Coordinator>) -> 
             report.faults.push(
                 config.source.key(),
                 what,
-                "reinitialize with a new copy, as described by `untorn status`",
+                format!("start untorn, and run `{}`", command("recopy --server", name)),
             );
         }
     }
@@ -201,22 +202,36 @@ impl ConnectReport {
         }
     }
 
-    /// Warns about the rows of source servers that are in the transaction log but no longer in the
-    /// configuration.
+    /// Warns about the rows and transactions of source servers that are in the transaction log but no
+    /// longer in the configuration.
     fn warn_about_removed_sources(&mut self, config: &DaemonConfig, log: Option<&Coordinator>) {
-        let names = config.source.names();
-        let log = log
-            .filter(|_| matches!(config.replica, ReplicaConfig::Postgres(_)) && !names.is_empty());
-        for (_, name) in log.iter().flat_map(|log| log.unconfigured(&names)) {
-            let what = format!(
-                "source server {name} is no longer configured: its rows remain on the replica \
-                 only until their table is copied again, which a migration can cause"
-            );
-            self.warnings.push(
-                config.source.key(),
-                what,
-                "save the rows that you need in another table",
-            );
+        let (names, key) = (config.source.names(), config.source.key());
+        let Some(log) = log.filter(|_| !names.is_empty()) else { return };
+        for (stream, name) in log.unconfigured(&names) {
+            if matches!(config.replica, ReplicaConfig::Postgres(_)) {
+                let what = format!(
+                    "source server {name} is no longer configured: its rows remain on the \
+                     replica, and an automatic copy of their table waits for permission to delete \
+                     them"
+                );
+                self.warnings.push(key, what, "save the rows that you need in another table, then run untorn skip --table '*'");
+            }
+            let doubtful: Vec<_> =
+                log.state().may_lack_branch(stream).map(|t| t.source.to_string()).collect();
+            if !doubtful.is_empty() {
+                let what = format!(
+                    "{} committed transactions may have a part on {name} that it has not sent, \
+                     and would be applied without it; the oldest are {}",
+                    doubtful.len(),
+                    doubtful[..doubtful.len().min(DOUBTFUL_LISTED)].join(", ")
+                );
+                self.warnings.push(
+                    key,
+                    what,
+                    "keep the server configured until it responds again, or check these at the \
+                     other servers",
+                );
+            }
         }
     }
 
@@ -231,8 +246,7 @@ impl ConnectReport {
         let url = format!("http://{}", listen.address);
         let status = async { AdminClient::connect(&url).await?.status().await };
         let Ok(Ok(status)) = timeout(RESPONSE_TIMEOUT, status).await else { return };
-        // The log's server is checked directly.
-        for warning in status.warnings.iter().filter(|warning| !warning.starts_with(LOG_WARNING)) {
+        for warning in &status.warnings {
             self.warnings.push(
                 "source",
                 format!("the daemon at {url} reports: {warning}"),
@@ -274,8 +288,8 @@ impl ConnectReport {
                 config.source.key(),
                 format!(
                     "the daemon at {url} has source tablet {:?}, which is not in this \
-                     configuration: at the next start it is removed, its rows {rows}, and its \
-                     prepared transactions are discarded; its slot remains on its server",
+                     configuration: at the next start it is removed, and its rows {rows}; its \
+                     slot remains on its server",
                     removed.name
                 ),
                 format!(

@@ -3,6 +3,7 @@
 
 use super::explain::Explanation;
 use super::inspected::InspectedApplier;
+use super::notices::Notices;
 use super::scan::{Scan, ScanAt, ScanError};
 use super::status::{DaemonRole, Status, TransactionCounts};
 use super::verify::{Event, VerifyError};
@@ -19,18 +20,20 @@ pub struct ElectedDaemon {
     view: CandidateView,
     uses_lsn: bool,
     gauges: gauges::Gauges,
+    notices: Notices,
 }
 
 impl ElectedDaemon {
     /// `uses_lsn` is whether stream positions are PostgreSQL LSNs.
     #[must_use]
-    pub fn new(view: CandidateView, uses_lsn: bool) -> Self {
-        Self { view, uses_lsn, gauges: gauges::Gauges::default() }
+    pub fn new(view: CandidateView, uses_lsn: bool, notices: Notices) -> Self {
+        Self { view, uses_lsn, notices, gauges: gauges::Gauges::default() }
     }
 
     /// Returns this daemon's applier, or a message that names the leader.
     fn leading(&self) -> Result<InspectedApplier, String> {
-        self.applier().map(|inspector| InspectedApplier::new(inspector, self.uses_lsn))
+        let applier = InspectedApplier::new(self.applier()?, self.uses_lsn);
+        Ok(applier.with_notices(self.notices.clone()))
     }
 
     /// Like `leading`, but fails unless leadership is confirmed. Used for reads, which must never
@@ -47,24 +50,22 @@ impl ElectedDaemon {
 #[async_trait]
 impl Inspect for ElectedDaemon {
     async fn status(&self) -> Status {
-        let leadership = Some(self.view.roster());
+        let (leadership, log_warnings) = (Some(self.view.roster()), self.view.log_warnings());
         match self.leading() {
-            Ok(applier) => {
-                let mut status = Status { leadership, ..applier.status().await };
-                status.warnings.extend(self.view.log_warnings());
-                status
-            }
+            Ok(applier) => Status { leadership, log_warnings, ..applier.status().await },
             Err(_) => Status {
                 ready: false,
                 role: DaemonRole::Standby,
                 epoch: self.view.epoch(),
                 safe_time: None,
+                hold: None,
                 safe_time_lag_seconds: 0.0,
                 held_by: None,
                 streams: Vec::new(),
                 transactions: TransactionCounts::default(),
-                warnings: self.view.log_warnings(),
-                problems: Vec::new(),
+                warnings: Vec::new(),
+                log_warnings,
+                problems: self.notices.all(),
                 leadership,
             },
         }

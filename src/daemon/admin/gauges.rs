@@ -5,28 +5,44 @@ use super::replication::{Replication, ReplicationState};
 use super::status::{DaemonRole, Status, StreamHealth, TableState};
 use ::metrics::gauge;
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::metrics::{
     BUDGET, BUDGET_FREE, BUDGET_USED, EPOCH, KIND, LEADER_KNOWN, LEADER_SINCE, NO_STREAM,
     OLDEST_WAITING, PROBLEMS, PROVISIONAL_OLDEST, READY, REPLICATION_STATE, ROLE, ROLE_INFO,
-    SAFE_TIME, SAFE_TIME_HELD, SAFE_TIME_LAG, STANDBYS, STATE, STATUS, STREAM, STREAM_CHECKPOINTED,
-    STREAM_COPY_FAILING, STREAM_DURABLE, STREAM_LAG, STREAM_RECEIVED, STREAM_STATE, TABLES,
-    TRANSACTIONS, WITHDRAWN,
+    SAFE_TIME, SAFE_TIME_HELD, SAFE_TIME_LAG, SERVER, SERVER_PROBLEMS, STANDBYS, STATE, STATUS,
+    STREAM, STREAM_CHECKPOINTED, STREAM_COPY_FAILING, STREAM_DURABLE, STREAM_LAG, STREAM_RECEIVED,
+    STREAM_STATE, TABLES, TRANSACTIONS, WITHDRAWN,
 };
+use untorn_api::metrics::{HOLD, INCOMPLETE};
 use untorn_core::problem::Kind;
 
-/// The gauges of a process whose set of streams can change. Remembers which streams were last
-/// reported, in order to clear the removed ones.
+/// The gauges whose labels can change. Remembers which were last reported, in order to clear those
+/// that no longer apply.
 #[derive(Default)]
-pub struct Gauges(Mutex<BTreeSet<String>>);
+pub struct Gauges {
+    streams: Mutex<BTreeSet<String>>,
+    /// By kind and server.
+    problems: Mutex<BTreeMap<(&'static str, String), f64>>,
+}
 
 impl Gauges {
     pub fn set(&self, status: &Status) {
         set(status);
         let names: BTreeSet<_> = status.streams.iter().map(|stream| stream.name.clone()).collect();
-        std::mem::replace(&mut *self.0.lock(), names.clone())
+        std::mem::replace(&mut *self.streams.lock(), names.clone())
             .difference(&names)
             .for_each(|removed| clear(removed));
+        let mut counts = BTreeMap::new();
+        for problem in Replication::of(status).troubles {
+            let labels = (problem.kind.name(), problem.server.unwrap_or_default());
+            *counts.entry(labels).or_default() += 1.0;
+        }
+        let mut reported = self.problems.lock();
+        let ended = reported.keys().filter(|labels| !counts.contains_key(*labels));
+        for ((kind, server), count) in ended.map(|labels| (labels, &WITHDRAWN)).chain(&counts) {
+            gauge!(SERVER_PROBLEMS, KIND => *kind, SERVER => server.clone()).set(*count);
+        }
+        *reported = counts;
     }
 }
 
@@ -66,6 +82,10 @@ pub fn set(status: &Status) {
     gauge!(OLDEST_WAITING).set(counts.oldest_waiting_seconds);
     gauge!(SAFE_TIME).set(status.safe_time.map_or(0.0, |time| time.micros() as f64 / 1e6));
     gauge!(SAFE_TIME_LAG).set(lag(status.safe_time_lag_seconds));
+    for (name, is_held) in [(HOLD, true), (INCOMPLETE, false)] {
+        let hold = status.hold.as_ref().filter(|hold| hold.is_held == is_held);
+        gauge!(name).set(lag(hold.map_or(0.0, |hold| hold.seconds)));
+    }
     gauge!(READY).set(one_if(status.ready));
     for (role, label) in [(DaemonRole::Leader, "leader"), (DaemonRole::Standby, "standby")] {
         gauge!(ROLE_INFO, ROLE => label).set(one_if(status.role == role));

@@ -58,7 +58,7 @@ impl Health {
     }
 
     /// Returns the response to the readiness probe.
-    async fn readiness(&self) -> Result<String, String> {
+    pub(super) async fn readiness(&self) -> Result<String, String> {
         match self.phase() {
             Phase::Starting => Err("not ready: starting\n".into()),
             Phase::Draining => Err("not ready: draining\n".into()),

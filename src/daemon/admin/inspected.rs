@@ -7,7 +7,9 @@ mod rows;
 mod tables;
 
 use super::explain::Explanation;
+use super::notices::Notices;
 use super::scan::{Scan, ScanAt, ScanError};
+use super::status::HoldStatus;
 use super::status::{
     CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamHealth, StreamStatus,
     TransactionCounts,
@@ -26,6 +28,7 @@ use untorn_api::leader::StreamState;
 use untorn_applier::limits::COUNTED_TRANSACTIONS;
 use untorn_applier::local::AnyTable;
 use untorn_applier::{CopyProgress, Inspector, NotReady, Reader, Retried, Skipped, StreamProgress};
+use untorn_core::coordinator::Awaited;
 use untorn_core::coordinator::{
     self, CommitOrder, Coordinator, CopyState, Incidents, StreamView, TableCopy,
 };
@@ -39,6 +42,7 @@ pub struct InspectedApplier {
     inspector: Inspector,
     uses_lsn: bool,
     gauges: gauges::Gauges,
+    notices: Notices,
 }
 
 /// The coordinator's state at one point in time.
@@ -57,11 +61,27 @@ struct CoordinatorSnapshot {
     config_file: Option<String>,
     counts: coordinator::CountsView,
     oldest_invisible: Option<HybridTime>,
+    hold: Option<HoldStatus>,
+    /// The entry that ended the last hold, and that hold as it would be now.
+    ended_hold: Option<(LogPosition, HoldStatus)>,
+    removal_problems: Vec<Problem>,
+    removal_warnings: Vec<String>,
 }
 
 impl CoordinatorSnapshot {
     fn of(coordinator: &Coordinator, now: HybridTime) -> Self {
         let streams = coordinator.streams();
+        let holds = &coordinator.state().holds;
+        let is_active = !holds.awaited.is_empty();
+        let hold = |is_held, awaited| HoldStatus {
+            seconds: holds.since.seconds_behind(now),
+            is_held,
+            awaited,
+        };
+        let awaited = coordinator.state().still_awaited().map(|awaited| match awaited {
+            Awaited::Server(name) => format!("server {name}"),
+            Awaited::Table(name) => format!("table {name}"),
+        });
         let must_stop =
             |view: &StreamView| Some((view.stream, coordinator.must_stop(view.stream)?));
         Self {
@@ -87,6 +107,13 @@ impl CoordinatorSnapshot {
             streams,
             counts: coordinator.transaction_counts(),
             oldest_invisible: coordinator.oldest_invisible(),
+            hold: is_active.then(|| hold(holds.current().is_some(), awaited.collect())),
+            ended_hold: holds
+                .last()
+                .and_then(|last| last.end)
+                .map(|(end, _)| (end, hold(true, Vec::new()))),
+            removal_problems: coordinator.removal_problems(),
+            removal_warnings: coordinator.removal_warnings(),
         }
     }
 }
@@ -95,7 +122,13 @@ impl InspectedApplier {
     /// `uses_lsn` is whether stream positions are PostgreSQL LSNs.
     #[must_use]
     pub fn new(inspector: Inspector, uses_lsn: bool) -> Self {
-        Self { inspector, uses_lsn, gauges: gauges::Gauges::default() }
+        Self { inspector, uses_lsn, gauges: gauges::Gauges::default(), notices: Notices::default() }
+    }
+
+    /// Adds these problems to the status.
+    #[must_use]
+    pub fn with_notices(self, notices: Notices) -> Self {
+        Self { notices, ..self }
     }
 
     fn position(&self, at: OpId) -> Position {
@@ -182,7 +215,10 @@ impl InspectedApplier {
             read_position.map(|_| &is_visible),
         );
         copied.cause = copied.cause.or_else(|| {
-            view.copy_awaited.clone().map(|cause| Problem::new(Kind::CopyWaits, cause))
+            let remedy = "wait, or fix what delays the other server's copy";
+            view.copy_awaited
+                .clone()
+                .map(|cause| Problem::new(Kind::CopyWaits, cause).with_remedy(remedy))
         });
         let checks = self.inspector.table_checks();
         let check = checks.streams.get(&view.name);
@@ -222,7 +258,7 @@ impl InspectedApplier {
         let installation = Installation {
             data_dir: &snapshot.data_dir,
             config_file: snapshot.config_file.as_deref(),
-            reset_sql: self.inspector.reset_sql(),
+            is_read_directly: self.inspector.is_read_directly(),
         };
         StreamStatus {
             name: view.name.clone(),
@@ -256,17 +292,31 @@ impl InspectedApplier {
         if let Some(cause) = snapshot.stopped.get(&view.stream) {
             return (StreamHealth::Stopped, Some(cause.clone()));
         }
-        let (state, cause) = stream_condition(self.inspector.stream_state(view.stream, &view.name));
+        let (state, cause) = match self.inspector.stream_state(view.stream, &view.name) {
+            // The puller repeats a rejection that has ended, whose remedy must not be run twice.
+            StreamState::Stopped { cause }
+                if cause.kind.is_table_mismatch()
+                    && cause.server.as_ref().is_some_and(|server| server.name != view.name) =>
+            {
+                (StreamHealth::Waiting, Some(Problem::new(Kind::Starting, "it is resuming")))
+            }
+            state => stream_condition(state),
+        };
         if let Some((_, stall)) =
             self.inspector.log_stall().filter(|_| state != StreamHealth::Stopped)
         {
             return (StreamHealth::Waiting, Some(Problem::new(Kind::LogUnavailable, stall)));
         }
         match self.inspector.apply_failures().into_iter().next() {
-            Some(failure) if state == StreamHealth::Running => (
-                if failure.stopped { StreamHealth::Stopped } else { StreamHealth::Waiting },
-                Some(failure.cause),
-            ),
+            Some(failure)
+                if state == StreamHealth::Running
+                    || failure.cause.kind == Kind::ReplicaPromoted =>
+            {
+                (
+                    if failure.stopped { StreamHealth::Stopped } else { StreamHealth::Waiting },
+                    Some(failure.cause),
+                )
+            }
             _ => (state, cause),
         }
     }
@@ -328,8 +378,10 @@ impl InspectedApplier {
             streams: progress.iter().map(stream).collect(),
             transactions: TransactionCounts::default(),
             warnings: self.inspector.source_warnings(),
+            log_warnings: Vec::new(),
             problems: Vec::new(),
             leadership: None,
+            hold: None,
         }
     }
 }
@@ -360,13 +412,20 @@ impl Inspect for InspectedApplier {
         let name = |stream| {
             snapshot.streams.iter().find(|view| view.stream == stream).map(|view| view.name.clone())
         };
-        let mut problems = Vec::new();
-        let streams: Vec<_> = snapshot
+        let mut problems = self.notices.all();
+        let mut streams: Vec<_> = snapshot
             .streams
             .iter()
             .map(|view| self.stream_status(&snapshot, view, read_position, &mut problems))
             .collect();
         problems.extend(snapshot.incidents.partial.as_ref().map(remedies::partially_visible));
+        problems.extend(snapshot.removal_problems.iter().cloned());
+        // A PostgreSQL replica applies the held transactions only after the hold has ended in the log.
+        let ended = snapshot
+            .ended_hold
+            .clone()
+            .filter(|(end, _)| safe.is_some() && !self.inspector.is_visible(*end));
+        let hold = snapshot.hold.clone().or(ended.map(|(_, hold)| hold));
         let any_stream = streams.first().map_or("NAME", |stream| &stream.name);
         problems.extend(
             snapshot.skipped.iter().map(|transaction| remedies::skipped(transaction, any_stream)),
@@ -383,6 +442,8 @@ impl Inspect for InspectedApplier {
         };
         let lag =
             self.inspector.log_stall().map_or(lag, |(stalled, _)| lag.max(stalled.as_secs_f64()));
+        let lag =
+            hold.iter().filter(|hold| hold.is_held).fold(lag, |lag, hold| lag.max(hold.seconds));
         // A silent server holds back safe time even when no transaction is waiting, because its
         // writes since then are unknown.
         let silent =
@@ -390,6 +451,12 @@ impl Inspect for InspectedApplier {
         let silent = silent
             .max_by(|a, b| a.lag_seconds.total_cmp(&b.lag_seconds))
             .map(|stream| stream.name.clone());
+        // A replica that accepts nothing delays every stream, although none of them is the cause.
+        if !self.inspector.apply_failures().is_empty() {
+            for stream in &mut streams {
+                stream.lag_seconds = stream.lag_seconds.max(invisible);
+            }
+        }
         let [committed_total, aborted_total] = self.inspector.finished();
         // Tablet problems normally appear as the cause of a stream. Without streams, they must be
         // reported as warnings.
@@ -399,6 +466,8 @@ impl Inspect for InspectedApplier {
             self.inspector.source_warnings()
         };
         warnings.extend(self.inspector.ignored_markers());
+        warnings.extend(self.inspector.table_checks().schema_warning);
+        warnings.extend(snapshot.removal_warnings.iter().cloned());
         Status {
             ready: safe.is_some(),
             role: DaemonRole::Leader,
@@ -419,8 +488,10 @@ impl Inspect for InspectedApplier {
                 aborted_total,
             },
             warnings,
+            log_warnings: Vec::new(),
             problems,
             leadership: None,
+            hold,
         }
     }
 
@@ -478,8 +549,12 @@ impl Inspect for InspectedApplier {
             return local_rows(&tables, AnyTable::Local(local), at);
         }
         let point = reader.point(at).map_err(scan_error)?;
-        let schema =
-            reader.table(table).ok_or_else(|| unknown_table(&self.inspector, &reader, table))?;
+        let schema = if matches!(at, ScanAt::Time(_)) {
+            reader.table_ever(table)
+        } else {
+            reader.table(table)
+        };
+        let schema = schema.ok_or_else(|| unknown_table(&self.inspector, &reader, table))?;
         let point = self
             .inspector
             .readable_point(&schema.name, point, at == ScanAt::Safe)
@@ -518,7 +593,8 @@ fn unknown_table(inspector: &Inspector, reader: &Reader, table: &str) -> ScanErr
     let local_tables =
         inspector.local_tables().map(|tables| tables.all_local()).unwrap_or_default();
     let mut names = schemas
-        .iter()
+        .existing()
+        .filter_map(|versions| versions.last())
         .map(|schema| &schema.name)
         .chain(local_tables.iter().map(|local| &local.table.name));
     let suggestion = names.find(|name| name.rsplit('.').next() == table.rsplit('.').next());

@@ -14,6 +14,7 @@ pub mod health;
 pub mod history;
 pub mod inspected;
 pub mod local;
+pub mod notices;
 mod page;
 pub mod replication;
 #[cfg(any(test, feature = "testing"))]
@@ -23,6 +24,7 @@ pub mod screen;
 pub mod server;
 pub mod status;
 mod status_text;
+pub mod summary;
 mod table;
 pub mod top;
 pub mod verify;
@@ -139,7 +141,8 @@ pub trait Inspect: Send + Sync + 'static {
     }
 
     /// Requests a recopy of currently visible data: of one source tablet, of one table on all
-    /// source tablets, or of one table on one source tablet. Returns the requested copies as
+    /// source tablets, or of one table on one source tablet; with neither, a rebuild.
+    /// Returns the requested copies as
     /// (source tablet, table) pairs.
     async fn recopy(
         &self,

@@ -2,8 +2,8 @@
 //! [`Status`].
 
 use super::status::{DaemonRole, Status, StreamHealth, StreamStatus, TableState};
-use crate::standby::{LOG_WARNING, Roster};
-use serde::Serialize;
+use crate::standby::Roster;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;
 use untorn_core::problem::{Kind, Problem};
@@ -17,7 +17,7 @@ const NAMED_MAX: usize = 4;
 const STARTS_WITHIN_SECONDS: f64 = 3.0;
 
 /// The overall state of replication.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ReplicationState {
     /// Every stream and every table is running, and reads are served.
@@ -113,6 +113,19 @@ impl Replication {
     #[must_use]
     pub fn of(status: &Status) -> Self {
         let (state, headline) = headline(status);
+        let (state, headline) = match &status.hold {
+            None => (state, headline),
+            Some(hold) => {
+                let effect =
+                    if hold.is_held { "readers are held" } else { "reads may be incomplete" };
+                match state {
+                    ReplicationState::Running => {
+                        (ReplicationState::Copying, format!("copying: {effect}"))
+                    }
+                    _ => (state, format!("{headline}; {effect}")),
+                }
+            }
+        };
         Self { state, headline, troubles: summarize_problems(status) }
     }
 }
@@ -131,6 +144,13 @@ fn headline(status: &Status) -> (ReplicationState, String) {
         0 => format!("{failing} {of_total} cannot copy a table"),
         _ => format!("{waiting} {of_total} waiting"),
     };
+    if streams
+        .iter()
+        .filter_map(|stream| stream.cause.as_ref())
+        .any(|cause| cause.kind == Kind::ReplicaPromoted)
+    {
+        return (ReplicationState::Stopped, "replication ended: the replica was promoted".into());
+    }
     if stopped > 0 {
         return (
             ReplicationState::Stopped,
@@ -157,6 +177,9 @@ fn headline(status: &Status) -> (ReplicationState, String) {
     let unhealthy = tables(TableState::needs_attention);
     if !unhealthy.is_empty() || !status.problems.is_empty() {
         let what = match unhealthy.first() {
+            None if status.problems.iter().all(|problem| problem.kind == Kind::SlotLeft) => {
+                "a slot needs attention".to_owned()
+            }
             None => "the replica needs attention".to_owned(),
             Some(table) if unhealthy.len() == 1 => format!("table {table} needs attention"),
             Some(_) => format!("{} tables need attention", unhealthy.len()),
@@ -187,7 +210,7 @@ fn headline(status: &Status) -> (ReplicationState, String) {
         return (ReplicationState::Starting, "checking the tables against their sources".into());
     }
     if status.safe_time == Some(HybridTime::MAX) {
-        return match status.warnings.iter().all(|warning| warning.starts_with(LOG_WARNING)) {
+        return match status.warnings.is_empty() {
             true => (ReplicationState::Running, "no source: readers see the latest data".into()),
             false => (
                 ReplicationState::Degraded,

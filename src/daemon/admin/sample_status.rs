@@ -10,8 +10,10 @@ use untorn_core::record::{Epoch, HybridTime, OpId};
 pub fn sample() -> Status {
     Status {
         warnings: vec!["two gids are alike".into()],
+        log_warnings: Vec::new(),
         problems: Vec::new(),
         leadership: None,
+        hold: None,
         ready: false,
         role: DaemonRole::Leader,
         epoch: Epoch(3),

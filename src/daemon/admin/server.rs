@@ -7,6 +7,7 @@ use super::history::History;
 use super::local::{Registry, local_service};
 use super::page;
 use super::scan::{ScanAt, ScanError};
+use super::summary::Summary;
 use super::verify::VerifyError;
 use super::{Inspect, RecopyError};
 use crate::limits::{HISTORY_INTERVAL, SCANS_MAX};
@@ -108,7 +109,7 @@ pub fn routes(
     services.prepare().into_axum_router().merge(http).fallback(unknown)
 }
 
-/// Serves `/metrics`, `/livez` and `/readyz` until `stop` completes.
+/// Serves `/metrics`, `/summary`, `/livez` and `/readyz` until `stop` completes.
 ///
 /// # Errors
 /// The listener failed.
@@ -134,7 +135,10 @@ pub async fn metrics(
             )
         }
     };
-    let server = serve(listener.into(), health.routes().route("/metrics", get(render)), stop);
+    let summary_health = health.clone();
+    let summary = async move || Json(Summary::of(&summary_health).await);
+    let routes = health.routes().route("/metrics", get(render)).route("/summary", get(summary));
+    let server = serve(listener.into(), routes, stop);
     let upkeep = async {
         loop {
             tokio::time::sleep(UPKEEP_INTERVAL).await;
@@ -284,12 +288,15 @@ impl AdminService for Service {
         request: Request<proto::RecopyRequest>,
     ) -> Result<Response<proto::RecopyResponse>, Status> {
         let peer = request.extensions().get::<Peer>().cloned();
-        let proto::RecopyRequest { tablet, table } = request.into_inner();
-        if tablet.is_none() && table.is_none() {
-            return Err(Status::invalid_argument("specify a source tablet, a table, or both"));
+        let proto::RecopyRequest { tablet, table, all } = request.into_inner();
+        if all != (tablet.is_none() && table.is_none()) {
+            return Err(Status::invalid_argument(
+                "specify a source tablet, a table, or both; or only `all`",
+            ));
         }
         let result = self.inspect.recopy(tablet.as_deref(), table.as_deref()).await;
-        let subject: Vec<String> = tablet.into_iter().chain(table).collect();
+        let subject: Vec<String> =
+            tablet.into_iter().chain(table).chain(all.then(|| "all".to_owned())).collect();
         audit(peer.as_ref(), "recopy", &subject.join(" "), &result);
         let copies = result.map_err(|error| match error {
             RecopyError::Refused(_) => Status::invalid_argument(error.to_string()),
@@ -307,6 +314,19 @@ impl AdminService for Service {
         let cut = super::wal::cut(&*self.inspect, *request.get_ref()).await;
         audit(request.extensions().get::<Peer>(), "cut", "all source servers", &cut);
         cut.map(Response::new)
+    }
+
+    async fn promote(
+        &self,
+        request: Request<proto::PromoteRequest>,
+    ) -> Result<Response<proto::PromoteResponse>, Status> {
+        let report = super::wal::promote(&*self.inspect, *request.get_ref()).await;
+        let subject = match &report {
+            Ok(report) if report.promoted_at.is_empty() => "a check only",
+            _ => request.get_ref().action().as_str_name(),
+        };
+        audit(request.extensions().get::<Peer>(), "promote", subject, &report);
+        report.map(Response::new)
     }
 
     async fn wait_for(

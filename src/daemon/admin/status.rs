@@ -290,6 +290,32 @@ pub struct TransactionCounts {
     pub aborted_total: u64,
 }
 
+/// A hold, or the time that would be one if holds were enabled.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct HoldStatus {
+    pub seconds: f64,
+    /// Whether readers are held. Otherwise they may see partial transactions.
+    pub is_held: bool,
+    /// What must become visible first. Empty while the replica applies the held transactions.
+    pub awaited: Vec<String>,
+}
+
+impl fmt::Display for HoldStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let what = if self.is_held {
+            "readers are held at the last consistent point"
+        } else {
+            "reads may be incomplete (replica.hold is off)"
+        };
+        let until = match &self.awaited[..] {
+            [] => "the replica has applied everything since".to_owned(),
+            [only] => format!("{only} is copied"),
+            [first, others @ ..] => format!("{first} and {} more are copied", others.len()),
+        };
+        write!(f, "{what}, for {:.0} s so far, until {until}", self.seconds)
+    }
+}
+
 /// A daemon's current status. Its JSON also contains `replication`, which is derived from the other
 /// fields ([`super::replication::Replication::of`]).
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -315,10 +341,16 @@ pub struct Status {
     /// Conditions that deserve attention, although replication continues.
     #[serde(default)]
     pub warnings: Vec<String>,
+    /// What is wrong with a shared transaction log's server.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub log_warnings: Vec<String>,
     /// Problems that make the replica incorrect without stopping any stream. In JSON they appear in
     /// `replication.troubles`.
     #[serde(skip)]
     pub problems: Vec<Problem>,
+    /// Set while the replica is inconsistent without a copy that is not visible yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hold: Option<HoldStatus>,
     /// The leader and the standbys, if the transaction log is shared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leadership: Option<Roster>,

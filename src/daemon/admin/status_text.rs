@@ -10,6 +10,7 @@ use std::fmt;
 use std::time::Duration;
 use untorn_core::pg_text::timestamp;
 use untorn_core::record::HybridTime;
+use untorn_txn_log::WARNING_PREFIX;
 
 impl Serialize for Status {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -30,6 +31,13 @@ impl<'de> Deserialize<'de> for Status {
 }
 
 impl Status {
+    fn write_warnings(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.warnings.iter().try_for_each(|text| writeln!(f, "\nwarning: {text}"))?;
+        self.log_warnings
+            .iter()
+            .try_for_each(|text| writeln!(f, "\nwarning: {WARNING_PREFIX}{text}"))
+    }
+
     /// Returns what is still missing, if anything, for every stream to be running and for readers
     /// to see what the PostgreSQL servers had committed `waited` ago. Lag is ignored for a CDC
     /// service, whose clock may differ from ours.
@@ -45,6 +53,7 @@ impl Status {
             stream.tables_checked_seconds.is_none_or(|age| age <= waited.as_secs_f64())
         };
         let are_tables_healthy = self.problems.is_empty()
+            && self.hold.is_none()
             && self
                 .streams
                 .iter()
@@ -111,10 +120,7 @@ impl fmt::Display for Status {
         if let Some(roster) = self.leadership.as_ref().filter(|_| self.role == DaemonRole::Standby)
         {
             write!(f, "{headline}\nstandby, epoch {}\n\n{roster}", self.epoch.0)?;
-            return self
-                .warnings
-                .iter()
-                .try_for_each(|warning| writeln!(f, "\nwarning: {warning}"));
+            return self.write_warnings(f);
         }
         writeln!(f, "{headline}\n{}\n", self.process_line())?;
         self.leadership.iter().try_for_each(|roster| writeln!(f, "{roster}"))?;
@@ -166,9 +172,8 @@ impl fmt::Display for Status {
             counts.oldest_waiting_seconds,
             counts.committed_not_applied
         )?;
-        for warning in &self.warnings {
-            writeln!(f, "\nwarning: {warning}")?;
-        }
+        self.hold.iter().try_for_each(|hold| writeln!(f, "\n{hold}"))?;
+        self.write_warnings(f)?;
         // Problems come last, so that any SQL to run is next to the prompt.
         if troubles.len() > PROBLEMS_PRINTED {
             writeln!(

@@ -40,6 +40,22 @@ pub(super) async fn cut(
     })
 }
 
+pub(super) async fn promote(
+    inspect: &dyn Inspect,
+    request: proto::PromoteRequest,
+) -> Result<proto::PromoteResponse, Status> {
+    let differences = async {
+        let problems = inspect.status().await.problems.into_iter();
+        problems
+            .filter(|problem| problem.table.is_some() || problem.transaction.is_some())
+            .map(|problem| problem.description())
+            .collect()
+    };
+    let limit = deadline(request.timeout_ms) - Instant::now();
+    let report = applier(inspect)?.promote(request.action(), differences, limit).await;
+    report.map_err(|problem| Status::failed_precondition(problem.to_string()))
+}
+
 pub(super) async fn wait_for(
     inspect: &dyn Inspect,
     request: proto::WaitForRequest,

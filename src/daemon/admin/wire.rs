@@ -2,6 +2,7 @@
 
 use super::explain::{Explanation, InvolvedSourceTablet, WaitsFor};
 use super::scan::ScanRow;
+use super::status::HoldStatus;
 use super::status::{
     BadPosition, CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamHealth, StreamStatus,
     TableState, TableStatus, TransactionCounts,
@@ -40,7 +41,13 @@ impl From<Status> for proto::StatusResponse {
             safe_time_lag_seconds: status.safe_time_lag_seconds,
             held_by: status.held_by,
             warnings: status.warnings,
+            log_warnings: status.log_warnings,
             problems: status.problems.into_iter().map(Into::into).collect(),
+            hold: status.hold.map(|HoldStatus { seconds, is_held, awaited }| proto::Hold {
+                seconds,
+                is_held,
+                awaited,
+            }),
             leadership: status.leadership.map(Into::into),
             streams: status.streams.into_iter().map(Into::into).collect(),
             transactions: Some(proto::TransactionCounts {
@@ -68,7 +75,13 @@ impl TryFrom<proto::StatusResponse> for Status {
             safe_time_lag_seconds: status.safe_time_lag_seconds,
             held_by: status.held_by,
             warnings: status.warnings,
+            log_warnings: status.log_warnings,
             problems: status.problems.into_iter().map(Into::into).collect(),
+            hold: status.hold.map(|proto::Hold { seconds, is_held, awaited }| HoldStatus {
+                seconds,
+                is_held,
+                awaited,
+            }),
             leadership: status.leadership.map(Into::into),
             streams: status.streams.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             transactions: TransactionCounts {

@@ -67,6 +67,17 @@ impl ConfigBuilder<'_> {
                 "use \"embedded\" or \"grpc\", or set source.kind = \"postgres\"",
             );
         }
+        if let (SourceConfig::Postgres(source), ReplicaConfig::Postgres(replica)) =
+            (&source, &replica)
+            && replica.follow_schema
+            && source.tablets.iter().any(|server| !server.tables.rename.is_empty())
+        {
+            self.errors.push(
+                "replica.follow_schema",
+                "does not support renamed tables",
+                "remove it, or the sources' `rename` rules",
+            );
+        }
         let order = self.one_of(
             &root.section("replica"),
             "release",
@@ -92,6 +103,11 @@ impl ConfigBuilder<'_> {
             replica,
             order,
             parts_within,
+            hold: root
+                .section("replica")
+                .get("hold")
+                .and_then(toml::Value::as_bool)
+                .unwrap_or(true),
             history: self.history(&root.section("replica")),
             read_cache: self.size(&root.section("replica"), "read_cache", READ_CACHE_BYTES),
             local: self.local(&root.section("local")),

@@ -179,6 +179,13 @@ pub const KEYS: &[ConfigKey] = &[
          (atomic)",
     ),
     key(
+        "replica.hold",
+        Flag,
+        "true",
+        "Whether readers stay at the last consistent point while a copy is needed to reach the \
+         next; if not, they may see partial transactions",
+    ),
+    key(
         "replica.synchronous_commit",
         Flag,
         "true",
@@ -196,6 +203,24 @@ pub const KEYS: &[ConfigKey] = &[
         Word,
         "stop",
         "Action for missing columns: `stop` and print their SQL, or `add` (postgres)",
+    ),
+    key(
+        "replica.follow_schema",
+        Flag,
+        "false",
+        "Whether the [schema follows](schema.md) the sources' (postgres)",
+    ),
+    key(
+        "replica.reject_writes",
+        Flag,
+        "false",
+        "Whether a trigger rejects other clients' writes until promotion (postgres)",
+    ),
+    key(
+        "replica.source_column",
+        Flag,
+        "false",
+        "Whether rows record their server in the column `untorn_source` (postgres)",
     ),
     key(
         "replica.tablets[].name",
@@ -278,7 +303,8 @@ pub const KEYS: &[ConfigKey] = &[
         "local.memory",
         Text,
         "2GiB",
-        "Memory limit for all uncommitted writes; further writes are rejected",
+        "Memory limit for all uncommitted writes. The default is at most a quarter of \
+         `UNTORN_MEMORY_LIMIT` (bytes)",
     ),
     key(
         "log.kind",

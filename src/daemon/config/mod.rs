@@ -58,6 +58,8 @@ pub struct DaemonConfig {
     pub order: CommitOrderConfig,
     /// How long a part of a marked transaction may take to arrive, if configured.
     pub parts_within: Option<Duration>,
+    /// Whether readers stay at the last consistent point while a copy is needed to reach the next.
+    pub hold: bool,
     /// How long embedded tablets retain old versions.
     pub history: Duration,
     /// The size in bytes of the embedded tablets' row cache.
@@ -286,6 +288,12 @@ pub struct PostgresReplicaConfig {
     pub create_tables: bool,
     /// Whether missing columns are added.
     pub add_columns: bool,
+    /// Whether rows record their source server.
+    pub source_column: bool,
+    /// Whether the server's schema follows the sources'.
+    pub follow_schema: bool,
+    /// Whether other clients are kept from writing until a promotion.
+    pub reject_writes: bool,
 }
 
 /// One server of a PostgreSQL replica.
@@ -400,6 +408,26 @@ impl Configuration {
     /// # Errors
     /// Returns all errors in the file, the environment and the password files together.
     pub fn load(path: &Path, vars: &Vars) -> Result<Self, ConfigErrors> {
+        let text = Self::file_text(path)?;
+        let mut configuration = Self::read(&text, vars, &PathResolver::new(Some(path), vars))?;
+        if let Self::Daemon(config) = &mut configuration {
+            config.file = Some(path.to_owned());
+        }
+        Ok(configuration)
+    }
+
+    /// Reads only `data_dir`, even if other keys have errors.
+    ///
+    /// # Errors
+    /// The file cannot be parsed, or lacks that key.
+    pub fn data_dir(path: &Path, vars: &Vars) -> Result<PathBuf, ConfigErrors> {
+        let (text, paths) = (Self::file_text(path)?, PathResolver::new(Some(path), vars));
+        let tree = tree::read(&text, vars, &paths, &mut ConfigErrors::default())?;
+        let data_dir = tree.get("data_dir").and_then(toml::Value::as_str).map(PathBuf::from);
+        data_dir.ok_or_else(|| ConfigErrors::one("data_dir", "is missing", "specify a directory"))
+    }
+
+    fn file_text(path: &Path) -> Result<String, ConfigErrors> {
         let file_error = |message: String, remedy| {
             ConfigErrors::one(&path.display().to_string(), message, remedy)
         };
@@ -409,13 +437,7 @@ impl Configuration {
                 "specify a file with --config, or create one: untorn config > untorn.toml",
             )
         })?;
-        let text =
-            text::decode(bytes).map_err(|message| file_error(message, "save it as UTF-8"))?;
-        let mut configuration = Self::read(&text, vars, &PathResolver::new(Some(path), vars))?;
-        if let Self::Daemon(config) = &mut configuration {
-            config.file = Some(path.to_owned());
-        }
-        Ok(configuration)
+        text::decode(bytes).map_err(|message| file_error(message, "save it as UTF-8"))
     }
 
     /// Parses a file's text and applies overrides from the environment. `vars` is the entire

@@ -7,6 +7,7 @@ use super::mismatch::Mismatch;
 use super::roster::Roster;
 use super::rounds;
 use crate::limits::{TAKEOVER_ROUNDS_MIN, TAKEOVER_TABLET_TIMEOUT};
+use crate::slots::RemovedServers;
 use ::metrics::counter;
 use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
@@ -28,9 +29,6 @@ use untorn_core::record::Epoch;
 use untorn_txn_log as txn_log;
 use untorn_txn_log::{EngineConfig, Observed, SharedConfig};
 
-/// The prefix of the status's warnings about the log's server.
-pub const LOG_WARNING: &str = "transaction log: ";
-
 /// Everything that is needed to start a candidate.
 pub struct CandidateConfig {
     pub profile: Profile,
@@ -39,6 +37,7 @@ pub struct CandidateConfig {
     pub tablets: Tablets,
     /// Used only to check whether the sources respond.
     pub sources: Vec<Arc<dyn Source>>,
+    pub removed: Arc<RemovedServers>,
     /// Builds an applier's components. Each term starts with new sources, as a new process would.
     pub components: Box<dyn Fn(Leadership) -> Result<Components, String> + Send + Sync>,
 }
@@ -79,8 +78,7 @@ impl CandidateView {
         let outage = self.election.borrow().round_error().map(str::to_owned);
         let outage = outage.filter(|_| self.inspector.borrow().is_some());
         let hazards = self.hazards.borrow().clone();
-        let all = outage.into_iter().chain(hazards).chain(self.observed.failures());
-        all.map(|warning| format!("{LOG_WARNING}{warning}")).collect()
+        outage.into_iter().chain(hazards).chain(self.observed.failures()).collect()
     }
 
     /// Returns the applier's inspector while this daemon leads.
@@ -125,6 +123,7 @@ impl Candidate {
         let (mut checks, (found, hazards)) = (JoinSet::new(), watch::channel(Vec::new()));
         checks.spawn(rounds::check_sources(config.sources.clone(), election.clone()));
         checks.spawn(rounds::check_hazards(config.log.clone(), found));
+        checks.spawn(Arc::clone(&config.removed).record_log(config.tablets.clone()));
         let started = Instant::now();
         let rounds = start_rounds(&config.log, shared.clone(), election.clone(), started)?;
         let (inspector, leader) = Default::default();
@@ -284,11 +283,15 @@ impl Candidate {
             read = read => read?,
         }
         check_map(follower, tablets)?;
+        if let Some(replayed) = &self.follower.replayed {
+            self.config.removed.follow(&replayed.coordinator);
+        }
         self.check_sources()
     }
 
     /// Checks that the configuration has all of the log's source servers, because a leader removes
-    /// those that it lacks. After another daemon has led, this configuration may be outdated.
+    /// those that it lacks. After another daemon has led, this configuration may be outdated,
+    /// unless this daemon once had the server.
     fn check_sources(&self) -> Result<(), StartError> {
         let names = Vec::from_iter(self.config.sources.iter().map(|source| source.name()));
         let replayed = self
@@ -296,7 +299,8 @@ impl Candidate {
             .replayed
             .as_ref()
             .filter(|_| self.known_leader.is_some() && !names.is_empty());
-        match replayed.and_then(|replayed| replayed.coordinator.unconfigured(&names).pop()) {
+        let missing = replayed.map(|replayed| replayed.coordinator.unconfigured(&names));
+        match missing.into_iter().flatten().find(|(_, name)| !self.config.removed.contains(name)) {
             Some((_, name)) => Err(StartError::NotYet(format!(
                 "its configuration is missing source server {name}; add it and restart, or stop \
                  all daemons to remove that server"

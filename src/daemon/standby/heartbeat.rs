@@ -49,8 +49,13 @@ impl Profile {
 
     /// Returns the version in a sortable form.
     pub(super) fn version_numbers(&self) -> Vec<u64> {
-        self.version.split(['.', '-', '+']).map_while(|number| number.parse().ok()).collect()
+        version_numbers(&self.version)
     }
+}
+
+/// Returns a version in a sortable form.
+pub(crate) fn version_numbers(version: &str) -> Vec<u64> {
+    version.split(['.', '-', '+']).map_while(|number| number.parse().ok()).collect()
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

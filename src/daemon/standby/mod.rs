@@ -52,9 +52,10 @@ mod mismatch;
 mod roster;
 mod rounds;
 
-pub use candidate::{Candidate, CandidateConfig, CandidateView, LOG_WARNING};
+pub use candidate::{Candidate, CandidateConfig, CandidateView};
 pub use follower::{FollowError, Follower};
 pub use heartbeat::Profile;
+pub(crate) use heartbeat::version_numbers;
 pub use mismatch::Mismatch;
 pub use roster::{Member, Roster};
 pub use rounds::running_daemon;

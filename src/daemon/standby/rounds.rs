@@ -1,7 +1,7 @@
 //! The election's periodic inputs: heartbeat rounds on the log's server, and checks of the source
 //! servers and of the log's server.
 
-use super::candidate::{LOG_WARNING, until};
+use super::candidate::until;
 use super::election::Election;
 use super::heartbeat::{Heartbeat, Profile};
 use crate::limits::{HAZARD_CHECK_INTERVALS, LAST_HEARTBEAT_AFTER, SOURCE_CHECK_INTERVAL};
@@ -84,7 +84,7 @@ pub(super) async fn check_hazards(log: EngineConfig, warnings: watch::Sender<Vec
         };
         let known = warnings.send_replace(found.clone());
         for warning in found.iter().filter(|warning| !known.contains(warning)) {
-            warn!("{LOG_WARNING}{warning}");
+            warn!("{}{warning}", txn_log::WARNING_PREFIX);
         }
         sleep(pause).await;
     }

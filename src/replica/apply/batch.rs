@@ -28,6 +28,9 @@ impl<S: Store> PostgresReplica<S> {
         }
         let ApplyBatch { through, mut work, .. } = batch;
         self.apply_to_copies(server, &work).await?;
+        if server.is_held() || work.iter().any(|decided| matches!(decided.work, Work::Hold(_))) {
+            return Box::pin(self.apply_held(server, work, through)).await;
+        }
         let mut parts = part_switches(&work);
         work.retain(|decided| !matches!(decided.work, Work::TableSwitch { .. }));
         self.remove_applied(server, &mut work, &mut parts);
@@ -102,7 +105,7 @@ impl<S: Store> PostgresReplica<S> {
         self.note_applied(server, &applied);
         parts.retain(|part| part.position > server_position);
         if parts.len() < part_count {
-            self.refresh_hidden_parts(server_position);
+            self.refresh_hidden_parts(server);
             server.copies_applied_at = Some(server_position);
         }
     }

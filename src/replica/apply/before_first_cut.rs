@@ -21,10 +21,22 @@ impl<S: Store> PostgresReplica<S> {
             Work::TableSwitch { .. }
             | Work::Discard { .. }
             | Work::Left { .. }
-            | Work::Local(_) => None,
+            | Work::Local(_)
+            | Work::Hold(_) => None,
         });
         let newest = newest.max();
         self.large_transactions.on_applied(&batch.work);
+        if batch.work.iter().any(|decided| matches!(decided.work, Work::Hold(_))) {
+            server.hold = self.staging.note_holds(&batch.work).await?;
+        }
+        // The rows that these transactions changed are not in the staging store, and are being replaced.
+        for Decided { work, .. } in
+            batch.work.iter_mut().filter(|d| d.position <= server.hold.rebuild_at)
+        {
+            if let Work::Commit { branches, .. } = work {
+                *work = Work::Discard { branches: std::mem::take(branches) };
+            }
+        }
         if received < batch.through {
             // If an earlier cut failed after this step, its decisions are resent.
             batch.work.retain(|decided| decided.position > received);
@@ -33,16 +45,16 @@ impl<S: Store> PostgresReplica<S> {
         }
         let Some(safe) = safe else { return Ok(()) };
         let to = self.staging.received();
+        if server.hold.is_held || to < server.hold.changed_at {
+            return Ok(());
+        }
         let mut session = self.take_sessions(server).await?;
         // Record this before the server commits, not after: if the response is lost or this process
         // exits, this code does not run again. It has no visible effect until the server has
         // committed.
         let time = newest.map_or(safe.time, |newest| newest.max(safe.time)).next();
         self.staging.mark_transferred(ReadPoint { position: to, time }).await?;
-        if let Err(error) = self
-            .first_cut(server.owner()?, server.progress, &mut session, to, &source_progress)
-            .await
-        {
+        if let Err(error) = self.first_cut(server, &mut session, to, &source_progress).await {
             return Err(match self.handle_failure(server, session, &[].into(), error).await {
                 // None of the log entries is the cause, and under load a search for the refused one
                 // would never end.
@@ -50,11 +62,13 @@ impl<S: Store> PostgresReplica<S> {
                 error => error,
             });
         }
+        let overlaps = self.incomplete.refresh_overlaps(&mut session, &self.sources()).await;
+        overlaps.map_err(|failure| session.tablet_error(&failure))?;
         server.session = Some(session);
         server.progress = ProgressRow { started: true, position: to };
         server.needs_sync = !self.options.synchronous_commit;
         server.is_copying = self.staging.is_copying().await?;
-        self.refresh_hidden_parts(to);
+        self.refresh_hidden_parts(server);
         server.copies_applied_at = Some(to);
         Ok(())
     }

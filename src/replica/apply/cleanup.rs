@@ -4,6 +4,7 @@
 //! reclaims their space.
 
 use crate::state::PostgresReplica;
+use crate::state::ServerState;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -22,19 +23,25 @@ impl<S: Store> PostgresReplica<S> {
         let mut server = self.server.lock().await;
         let received = server.received;
         if server.progress.started {
-            if server.needs_sync {
-                let mut session = self.take_sessions(&mut server).await?;
-                let synced = session.sync().await;
-                synced.map_err(|failure| session.tablet_error(&failure))?;
-                server.session = Some(session);
-                server.needs_sync = false;
-            }
+            self.sync_server(&mut server).await?;
             server.note_durable();
             Self::wait_for_cleanup(&mut server).await?;
             self.start_cleanup(&mut server)?.await?;
         }
         server.cleaned_up = self.staging.sync().await?.applied;
         Ok(Applied { received, applied: server.cleaned_up })
+    }
+
+    /// Makes the server's asynchronous commits durable.
+    pub(crate) async fn sync_server(&self, server: &mut ServerState) -> Result<(), TabletError> {
+        if server.needs_sync {
+            let mut session = self.take_sessions(server).await?;
+            let synced = session.sync().await;
+            synced.map_err(|failure| session.tablet_error(&failure))?;
+            server.session = Some(session);
+            server.needs_sync = false;
+        }
+        Ok(())
     }
 
     /// Deletes the staged rows of copies that are durable on the server. Runs for as long as it is
@@ -61,6 +68,7 @@ impl<S: Store> PostgresReplica<S> {
                 self.drop_copied_rows(table, through).await;
             }
             done.extend(due);
+            self.drop_held_decisions(through).await;
             loop {
                 tokio::select! {
                     changed = durable.changed() => match changed {
@@ -88,6 +96,15 @@ impl<S: Store> PostgresReplica<S> {
         }
         if let Err(error) = self.sync_and_clean_up().await {
             debug!(%error, "could not record the copies as durable on the server yet");
+        }
+    }
+
+    async fn drop_held_decisions(&self, through: LogPosition) {
+        let (mut from, mut started_at) = (Vec::new(), Instant::now());
+        while let Ok(Some(next)) = self.staging.drop_held(through, from).await {
+            from = next;
+            sleep(started_at.elapsed()).await;
+            started_at = Instant::now();
         }
     }
 

@@ -40,6 +40,7 @@ impl<S: Store> PostgresReplica<S> {
                 (session.tablet_error(&failure), Some(failure))
             }
         };
+        self.follower.iter().for_each(|follower| follower.note_rejection(server_failure.clone()));
         self.clear_table_cache();
         if session.roll_back().await.is_err() {
             return error;
@@ -91,6 +92,7 @@ impl<S: Store> PostgresReplica<S> {
         let mut failure = failure.clone();
         if sql_state(&failure) == SqlState::LOCK_NOT_AVAILABLE
             && let Ok(holders) = session.lock_holders().await
+            && !holders.is_empty()
         {
             failure.message = format!("{}; {holders}", failure.message);
         }

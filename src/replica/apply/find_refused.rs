@@ -65,7 +65,7 @@ impl RefusedRow {
             let problem =
                 Problem::from(Details { kind: Kind::SharedTruncate, message: summary, ..details });
             return problem
-                .with_remedy("skip it, and copy the table again")
+                .with_remedy("with replica.source_column = true this would work; skip it, and copy the table again")
                 .with_command(skip)
                 .with_recopy(&failure.origin.table);
         }
@@ -156,7 +156,9 @@ impl<S: Store> PostgresReplica<S> {
         work: &Arc<[Decided]>,
         from: usize,
     ) -> Result<Option<FirstRefused>, ReplicaError> {
-        session.run_on_all("BEGIN").await?;
+        if !session.first().is_nested {
+            session.run_on_all("BEGIN").await?;
+        }
         session.first().set_up_workers().await?;
         for index in from..work.len() {
             let Some(Decided { position, work: Work::Commit { transaction, .. } }) =

@@ -90,7 +90,9 @@ impl<S: Store> PostgresReplica<S> {
                 }
             };
         };
-        if let Some(written) = written.filter(|written| written.follows_other_streams) {
+        if let Some(written) =
+            written.filter(|written| written.follows_other_streams || self.sources().has_column)
+        {
             written.refuse_shared(session).await?;
         }
         self.swap_in_copies(session, parts, put_mode).await?;
@@ -225,7 +227,7 @@ impl<S: Store> PostgresReplica<S> {
         server.needs_sync = !self.options.synchronous_commit;
         let mut has_changed = false;
         if !switches.is_empty() {
-            self.refresh_hidden_parts(to);
+            self.refresh_hidden_parts(server);
             self.large_transactions.clear();
             if self.incomplete.note_visible_copies(switches) {
                 self.clear_table_cache();
@@ -242,7 +244,7 @@ impl<S: Store> PostgresReplica<S> {
         server.remove_recorded_skips(to);
         self.note_applied(server, group.decisions());
         // If this fails, the next session reads them.
-        self.incomplete.refresh_overlaps(session).await?;
+        self.incomplete.refresh_overlaps(session, &self.sources()).await?;
         Ok(has_changed)
     }
 }

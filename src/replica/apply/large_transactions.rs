@@ -114,8 +114,10 @@ impl<S: Store> PostgresReplica<S> {
     async fn owner_once_applied(&self, stream: SourceTabletId, follows: OpId) -> Option<Owner> {
         let (owner, applied) = {
             let server = self.server.lock().await;
-            let owner =
-                server.owner.clone().filter(|_| server.progress.started && !server.is_copying)?;
+            let owner = server
+                .owner
+                .clone()
+                .filter(|_| server.progress.started && !server.is_copying && !server.is_held())?;
             (owner, server.awaiting_cleanup.branches_through(stream, follows))
         };
         // Errors of the staging store are reported to its other callers.

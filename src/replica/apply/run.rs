@@ -36,9 +36,11 @@ fn has_several_streams(decided: &Decided) -> bool {
         Work::Commit { branches, .. } => branches
             .iter()
             .any(|branch| Some(branch.stream) != branches.first().map(|first| first.stream)),
-        Work::Discard { .. } | Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => {
-            false
-        }
+        Work::Discard { .. }
+        | Work::TableSwitch { .. }
+        | Work::Left { .. }
+        | Work::Local(_)
+        | Work::Hold(_) => false,
     }
 }
 

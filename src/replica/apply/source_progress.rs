@@ -5,8 +5,9 @@
 //! in its stream, and a branch is identified by the end of its commit or PREPARE record. The last
 //! visible branch of each stream therefore gives the position, without querying the source.
 
-use crate::state::{PostgresReplica, StreamNames};
+use crate::state::PostgresReplica;
 use std::collections::BTreeMap;
+use untorn_api::tablet::Sources;
 use untorn_core::coordinator::{Decided, Work};
 use untorn_core::pg_text::lsn::lsn;
 use untorn_core::record::SourceTabletId;
@@ -15,23 +16,22 @@ use untorn_store::store::Store;
 impl<S: Store> PostgresReplica<S> {
     /// Returns the entries of the progress row's `streams` that these decisions advance, as JSON.
     pub(crate) fn source_progress(&self, work: &[Decided]) -> String {
-        let names = self.stream_names.lock();
-        source_progress(&names, work)
+        source_progress(&self.sources(), work)
     }
 }
 
-fn source_progress(names: &StreamNames, work: &[Decided]) -> String {
+fn source_progress(sources: &Sources, work: &[Decided]) -> String {
     let mut ends: BTreeMap<SourceTabletId, u64> = BTreeMap::new();
-    if !names.is_empty() {
+    if sources.are_ordered {
         let commits = work.iter().filter(|decided| matches!(decided.work, Work::Commit { .. }));
         for branch in commits.flat_map(|decided| decided.work.branches()) {
             let end = ends.entry(branch.stream).or_default();
             *end = (*end).max(branch.opened.term);
         }
     }
-    let advanced = ends
-        .into_iter()
-        .filter_map(|(stream, end)| Some((names.get(&stream)?.clone(), lsn(end).into())));
+    let advanced = ends.into_iter().filter_map(|(stream, end)| {
+        Some((sources.names.get(sources.live.get(&stream)?)?.clone(), lsn(end).into()))
+    });
     serde_json::Value::Object(advanced.collect()).to_string()
 }
 
@@ -62,9 +62,14 @@ mod tests {
             decided(&[(1, 99)], false),
             decided(&[(2, 5)], true),
         ];
-        let names: StreamNames =
-            [(SourceTabletId(0), "a".to_owned()), (SourceTabletId(1), "b".to_owned())].into();
-        assert_eq!(source_progress(&names, &work), r#"{"a":"1/FF","b":"0/7"}"#);
-        assert_eq!(source_progress(&StreamNames::new(), &work), "{}");
+        let names = BTreeMap::from([
+            (SourceTabletId(0), "a".to_owned()),
+            (SourceTabletId(1), "b".to_owned()),
+        ]);
+        let unordered =
+            Sources { live: names.keys().copied().collect(), names, ..Sources::default() };
+        assert_eq!(source_progress(&unordered, &work), "{}");
+        let ordered = Sources { are_ordered: true, ..unordered };
+        assert_eq!(source_progress(&ordered, &work), r#"{"a":"1/FF","b":"0/7"}"#);
     }
 }

@@ -4,6 +4,7 @@
 use super::{citus, onward_publication, remedy};
 use crate::error::{sql_state, tablet_error};
 use crate::sessions::take_over::{FORMAT, no_prepared_transactions};
+use crate::sessions::take_over::{PROMOTED_FORMAT, promoted};
 use crate::tables::catalog::{CatalogTable, read_table};
 use crate::tables::find::{
     Lineage, MissingPolicy, TableLookupError, TypeMismatch, find, mismatched_types,
@@ -13,6 +14,7 @@ use crate::tables::types::Types;
 use crate::tables::{create, names, partitions, types};
 use std::collections::BTreeSet;
 use tokio_postgres::error::SqlState;
+use untorn_core::problem::Server;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::TableSchema;
 use untorn_pg_client::{Failure, Finding, Sql, Target, quote};
@@ -214,7 +216,9 @@ impl ServerCheck<'_> {
         let (format, log, epoch): (i32, String, i64) = (row.get(0), row.get(1), row.get(2));
         let (started, position): (bool, i64) = (row.get(3), row.get(4));
         self.source_tablets = row.get(5);
-        if format != FORMAT {
+        if format == PROMOTED_FORMAT {
+            self.add_problem(&promoted(&Server::named(self.server)));
+        } else if format != FORMAT {
             self.add_error(
                 format!(
                     "untorn.progress has format {format}, but this version of untorn reads \

@@ -3,7 +3,10 @@
 
 use super::remedy::advise_grants;
 use crate::error::sql_state;
-use crate::sessions::take_over::RESET;
+use crate::sessions::take_over::{PROMOTED_FORMAT, promoted};
+use crate::statements::source_column::COLUMN;
+use untorn_pg_client::literal;
+
 use crate::state::PostgresReplica;
 use crate::tables::catalog_watch::{CatalogWatch, WatchedTable};
 use crate::tables::find::{Lineage, MissingPolicy, TableLookupError, find};
@@ -14,7 +17,9 @@ use std::collections::BTreeSet;
 use std::slice;
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
-use untorn_api::tablet::schema::{ExpectedTable, ReplicaSchema, SchemaComparison, TableProblems};
+use untorn_api::tablet::schema::{
+    ExpectedTable, ReplicaSchema, SchemaComparison, SchemaFollower, TableProblems,
+};
 use untorn_core::definition::column_types::ColumnTypes;
 use untorn_core::definition::{ColumnDefinition, TableDefinition};
 use untorn_core::problem::{Kind, Problem, Server, command};
@@ -50,11 +55,7 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
         &self,
         tables: &[ExpectedTable<'_>],
     ) -> Result<Vec<SchemaComparison>, Problem> {
-        let columns = tables.iter().flat_map(|table| &table.definition.columns);
-        let types = columns.filter_map(|defined| {
-            Some((defined.column.type_name.clone(), defined.create_type.clone()?))
-        });
-        self.create_types.lock().extend(types);
+        self.note_definitions(tables.iter().map(|table| table.definition));
         let (mut catalogs, mut results) = (self.catalogs.lock().await, Vec::new());
         let partitions: Partitions<'_> = tables
             .iter()
@@ -83,6 +84,14 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
             }
             results.push(result);
         }
+        let copied: Vec<_> = tables
+            .iter()
+            .filter(|table| table.is_copied)
+            .map(|table| &*table.definition.name)
+            .collect();
+        for catalog in catalogs.iter_mut() {
+            catalog.guard(self.options.rejects_writes.then_some(&copied)).await?;
+        }
         Ok(results)
     }
 
@@ -100,21 +109,14 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
             return Ok(None);
         };
         let name = quoted(table);
-        let dependents = "SELECT FROM pg_catalog.pg_depend d WHERE refclassid = 'pg_catalog.pg_class'::regclass
-            AND refobjid = pg_catalog.to_regclass($1) AND deptype = 'n' AND NOT EXISTS (
+        let dependents = format!("SELECT FROM pg_catalog.pg_depend d WHERE refclassid = 'pg_catalog.pg_class'::regclass
+            AND refobjid = pg_catalog.to_regclass({}) AND deptype = 'n' AND NOT EXISTS (
                 SELECT FROM pg_catalog.pg_depend o WHERE (o.classid, o.objid, o.refobjid) = (d.classid, d.objid, d.refobjid)
-                    AND o.deptype <> 'n')";
-        let found = async {
-            let mut sql = catalog.take_session().await?;
-            let found = sql.query(dependents, &[&name]).await?;
-            catalog.sql = Some(sql);
-            Ok(found)
+                    AND o.deptype <> 'n')", literal(&name));
+        let (with, cascade) = match catalog.has_rows(&dependents).await? {
+            false => ("", ""),
+            true => (", with the views and foreign keys that depend on it", " CASCADE"),
         };
-        let (with, cascade) =
-            match found.await.map_err(|failure| catalog.problem(&failure))?.is_empty() {
-                true => ("", ""),
-                false => (", with the views and foreign keys that depend on it", " CASCADE"),
-            };
         let message = format!(
             "table {name} was dropped or renamed at the source, but still has its old rows on \
              the replica"
@@ -124,12 +126,50 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
         Ok(Some(problem.with_remedy(remedy).with_sql(format!("DROP TABLE {name}{cascade};"))))
     }
 
+    async fn leftover_rows(&self, table: &str, source: &str) -> Result<Option<Problem>, Problem> {
+        let (name, server) = (literal(table), literal(source));
+        let rows = format!("FROM {} WHERE {COLUMN} = {server}", quoted(table));
+        let displaced =
+            format!("FROM untorn.displaced_rows WHERE table_name = {name} AND source = {server}");
+        for catalog in self.catalogs.lock().await.iter_mut() {
+            if !catalog
+                .tables
+                .get(table)
+                .is_some_and(|found| found.layout.types.contains_key(COLUMN))
+            {
+                continue;
+            }
+            if catalog
+                .has_rows(&format!("SELECT {rows} UNION ALL SELECT {displaced} LIMIT 1"))
+                .await?
+            {
+                let message = format!(
+                    "table {table} still has rows of {source}, which has dropped or renamed it"
+                );
+                let remedy =
+                    format!("keep them with `{}`, or delete them", command("skip --table", table));
+                let sql = format!(
+                    "BEGIN; SET LOCAL session_replication_role = replica;\n\
+                     DELETE {rows};\nDELETE {displaced};\nCOMMIT;"
+                );
+                let problem = catalog.target.label().problem(Kind::TableDropped, message);
+                return Ok(Some(problem.with_table(table).with_remedy(remedy).with_sql(sql)));
+            }
+        }
+        Ok(None)
+    }
+
     fn overlaps(&self) -> Arc<TableProblems> {
         self.incomplete.overlaps()
     }
 
-    fn reset_sql(&self) -> Vec<(String, String)> {
-        self.servers.targets().map(|target| (target.name().to_owned(), RESET.to_owned())).collect()
+    fn define(&self, tables: &[TableDefinition]) {
+        self.note_definitions(tables.iter());
+        self.follower.iter().for_each(|follower| follower.define(tables));
+    }
+
+    fn follower(&self) -> Option<&dyn SchemaFollower> {
+        self.follower.is_some().then_some(self)
     }
 }
 
@@ -182,7 +222,15 @@ impl<S: Store> PostgresReplica<S> {
             self.staging.known_schemas().await.map_err(|error| error.problem(&server.name))?;
         let create_types = self.create_types.lock().clone();
         let lineage = Lineage::new(schema, &schemas, &create_types);
-        let missing = MissingPolicy { has_rows: true, ..self.options.missing };
+        // A follower adds a column itself, or finds that it is an old one with a new name.
+        let add_columns = self.options.missing.add_columns && self.follower.is_none();
+        let missing = MissingPolicy { has_rows: true, add_columns, ..self.options.missing };
+        if catalog
+            .has_rows(&format!("SELECT FROM untorn.progress WHERE format = {PROMOTED_FORMAT}"))
+            .await?
+        {
+            return Err(promoted(&server));
+        }
         let mut sql = catalog.take_session().await.map_err(|failure| catalog.problem(&failure))?;
         let found = find(&mut sql, schema, missing, &lineage).await;
         let result = match found {

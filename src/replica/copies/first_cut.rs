@@ -10,20 +10,24 @@
 
 use crate::checks::remedy::not_empty;
 use crate::error::{RefusedCopy, ReplicaError, StatementError};
+use crate::follow::Copies;
 use crate::rows::{copy_format, narrow_columns};
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
-use crate::sessions::take_over::{Owner, ProgressRow};
+use crate::statements::source_column::Scope;
+
 use crate::state::PostgresReplica;
+use crate::state::ServerState;
 use crate::state::table_parts::visible_tables;
 use crate::statements::change::PutMode;
 use crate::tables::find::MissingPolicy;
 use crate::tables::info::{ColumnInfo, TableInfo, newest};
 use crate::tables::types::{TypedValues, is_missing_label};
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::limits::PAGE_BYTES;
-use untorn_api::tablet::{ReadRequest, TabletError};
+use untorn_api::tablet::{ReadPage, ReadRequest, TabletError};
 use untorn_core::coordinator::ReadPoint;
 use untorn_core::problem::Kind;
 use untorn_core::record::{
@@ -36,20 +40,22 @@ impl<S: Store> PostgresReplica<S> {
     /// the server to that position.
     pub(crate) async fn first_cut(
         &self,
-        owner: Owner,
-        from: ProgressRow,
+        server: &mut ServerState,
         session: &mut Sessions,
         to: LogPosition,
         source_progress: &str,
     ) -> Result<(), ReplicaError> {
-        if !session.begin(&owner, from, to, source_progress).await? {
+        let (owner, is_rebuild) = (server.owner()?, server.hold.rebuild_at > LogPosition(0));
+        if !session.begin(&owner, server.progress, to, source_progress).await? {
             session.roll_back().await?;
             return Err(ReplicaError::ProgressMoved);
         }
         let (missing, visible) = (
-            MissingPolicy { is_full_copy: true, ..self.options.missing },
+            MissingPolicy { is_full_copy: true, replaces_rows: is_rebuild, ..self.options.missing },
             visible_tables(&self.staging),
         );
+        let copies = if is_rebuild { Copies::Rebuild(&visible) } else { Copies::First(&visible) };
+        Box::pin(self.migrate_for_copies(session, copies)).await?;
         let schemas: BTreeMap<TableId, TableSchema> = self
             .staging
             .known_schemas()
@@ -61,11 +67,20 @@ impl<S: Store> PostgresReplica<S> {
             .in_load_order(session, schemas.values().map(|schema| (schema, schema.table)))
             .await?
         {
-            self.transfer_rows(session, table, to, None, missing, PutMode::Merge).await?;
-            // A table without rows has not been looked up, and so not created, yet.
             let is_needed = visible.contains(&table)
                 && schemas.get(&table).is_some_and(|schema| !schema.columns.is_empty());
-            if missing.create_tables && is_needed && newest(&self.table_cache(), table).is_none() {
+            if is_rebuild && is_needed {
+                let info = self.table_info(session, table, 0, missing).await?;
+                if self.replace_rows(session, &info, to, &[None], &Scope::All, missing).await? {
+                    continue;
+                }
+            }
+            self.transfer_rows(session, table, to, None, missing, PutMode::Merge).await?;
+            // A table without rows has not been looked up, and so not created or altered, yet.
+            if (missing.create_tables || self.sources().has_column)
+                && is_needed
+                && newest(&self.table_cache(), table).is_none()
+            {
                 self.look_up_tables(session, &[(table, 0)], missing).await?;
             }
         }
@@ -105,62 +120,78 @@ impl<S: Store> PostgresReplica<S> {
         put_mode: PutMode,
     ) -> Result<(), ReplicaError> {
         let at = ReadPoint { position, time: HybridTime::MAX };
-        let (mut after, mut has_started) = (None, false);
-        loop {
+        let read = |after| {
             let request =
                 ReadRequest { table, at, key: None, after, history: false, max_bytes: PAGE_BYTES };
-            let page = self.staging.read_copied(request, only).await?;
-            let rows = || {
-                page.rows.iter().filter_map(|versioned| Some((versioned, versioned.row.as_ref()?)))
+            self.staging.read_copied(request, only)
+        };
+        let (mut page, mut must_be_empty) = (read(None).await?, only.is_none());
+        loop {
+            // The next page is read while the server writes this one.
+            let next = OptionFuture::from(page.more_after.take().map(|after| read(Some(after))));
+            let write =
+                self.transfer_page(session, table, &page, &mut must_be_empty, missing, put_mode);
+            let (next, written) = tokio::join!(next, write);
+            written?;
+            let Some(next) = next else { return Ok(()) };
+            page = next?;
+        }
+    }
+
+    async fn transfer_page(
+        &self,
+        session: &mut Sessions,
+        table: TableId,
+        page: &ReadPage,
+        must_be_empty: &mut bool,
+        missing: MissingPolicy,
+        put_mode: PutMode,
+    ) -> Result<(), ReplicaError> {
+        let rows =
+            || page.rows.iter().filter_map(|versioned| Some((versioned, versioned.row.as_ref()?)));
+        let has_overlap = page.rows.windows(2).any(|pair| pair[0].key == pair[1].key);
+        let groups: BTreeSet<_> =
+            rows().map(|(found, row)| (found.stream, row.schema_version)).collect();
+        for (stream, version) in groups {
+            let version_rows = || {
+                rows()
+                    .filter(|(found, row)| (found.stream, row.schema_version) == (stream, version))
             };
-            let versions: BTreeSet<u32> = rows().map(|(_, row)| row.schema_version).collect();
-            for version in versions {
-                let version_rows = || rows().filter(|(_, row)| row.schema_version == version);
-                let info = self.table_info(session, table, version, missing).await?;
-                let is_first = only.is_none() && !std::mem::replace(&mut has_started, true);
-                for (shard, &server) in info.sharding.servers().iter().enumerate() {
-                    let replica = session.at(server);
-                    if is_first {
-                        replica.ensure_empty(&info).await?;
-                    }
-                    if only.is_none() {
-                        replica
-                            .note_writers(
-                                &info,
-                                &version_rows().map(|(versioned, _)| versioned.stream).collect(),
-                            )
-                            .await?;
-                    }
-                    let shard_rows = version_rows().filter(|(versioned, _)| {
-                        info.sharding.shard_of_key(&versioned.key.0) == shard
-                    });
-                    if put_mode == PutMode::Replace {
-                        replica
-                            .free_keys(
-                                &info,
-                                shard_rows.clone().map(|(versioned, _)| &versioned.key),
-                            )
-                            .await?;
-                    }
-                    let copied = replica.copy_rows(&info, shard_rows.map(|(_, row)| row)).await;
-                    if let Err(StatementError { failure, .. }) = copied {
-                        let rows = version_rows()
-                            .map(|(_, row)| row)
-                            .filter(|_| is_missing_label(&failure));
-                        let values = custom_type_values(&info, rows);
-                        return Err(ReplicaError::Copy(Box::new(RefusedCopy {
-                            info,
-                            failure,
-                            values,
-                        })));
-                    }
+            let info = self.table_info(session, table, version, missing).await?;
+            let is_first = std::mem::take(must_be_empty);
+            for (shard, &server) in info.sharding.servers().iter().enumerate() {
+                let replica = session.at(server);
+                if is_first {
+                    replica.ensure_empty(&info).await?;
+                }
+                replica.note_writers(&info, &BTreeSet::from([stream])).await?;
+                replica.set_source(&info, stream).await?;
+                let shard_rows = version_rows()
+                    .filter(|(versioned, _)| info.sharding.shard_of_key(&versioned.key.0) == shard);
+                if put_mode == PutMode::Replace || has_overlap {
+                    replica
+                        .free_keys(
+                            &info,
+                            stream,
+                            shard_rows.clone().map(|(versioned, _)| &versioned.key),
+                        )
+                        .await?;
+                }
+                let copied =
+                    replica.copy_rows(&info, &info.quoted, shard_rows.map(|(_, row)| row)).await;
+                if let Err(StatementError { failure, .. }) = copied {
+                    let rows =
+                        version_rows().map(|(_, row)| row).filter(|_| is_missing_label(&failure));
+                    let values = custom_type_values(&info, rows);
+                    return Err(ReplicaError::Copy(Box::new(RefusedCopy {
+                        info,
+                        failure,
+                        values,
+                    })));
                 }
             }
-            match page.more_after {
-                None => return Ok(()),
-                more => after = more,
-            }
         }
+        Ok(())
     }
 }
 
@@ -210,10 +241,11 @@ impl ReplicaSession {
     pub(crate) async fn copy_rows<'a>(
         &mut self,
         info: &TableInfo,
+        into: &str,
         rows: impl Iterator<Item = &'a Row>,
     ) -> Result<(), StatementError> {
         let names: Vec<&str> = info.columns.iter().map(|column| column.name.as_str()).collect();
-        let statement = format!("COPY {} ({}) FROM STDIN", info.quoted, names.join(", "));
+        let statement = format!("COPY {into} ({}) FROM STDIN", names.join(", "));
         let refused = |failure| StatementError { failure, statement: statement.clone() };
         let (mut text, limits) =
             (Vec::with_capacity(PAGE_BYTES), narrow_columns::length_limits(info));

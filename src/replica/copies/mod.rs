@@ -4,6 +4,7 @@
 //! Two situations trigger a copy automatically: rows that were never sent ([`missing_rows`]), and a
 //! crash that emptied a table ([`unlogged`]).
 
+mod differences;
 pub mod first_cut;
 pub mod missing_rows;
 pub mod swap_in;

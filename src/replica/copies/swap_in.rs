@@ -14,25 +14,39 @@
 //! to the server. Existing rows, including those of a removed source server, stay unchanged until a
 //! copy replaces them, because they cannot be hidden from readers.
 //!
-//! The server does not record which rows came from which stream (`untorn.writers` only records
-//! which streams wrote to a table). A table's visible rows are therefore replaced all at once: the
+//! Unless rows record their source server, `untorn.writers` only records which streams wrote to a
+//! table. Its visible rows are then replaced all at once: the
 //! transaction leader makes the copies of all its parts visible at one position. The rows of a part
 //! that becomes visible for the first time are added, and a row whose key already exists is
 //! refused. If two parts that replace a table have the same key, the later row wins and the overlap
 //! is recorded.
 
-use crate::error::{ReplicaError, StatementError};
+use crate::error::ReplicaError;
+use crate::follow::Copies;
 use crate::sessions::all_servers::Sessions;
 use crate::state::table_parts::{PartSwitch, TableParts};
 use crate::state::{PostgresReplica, ServerState};
 use crate::statements::change::PutMode;
+use crate::statements::source_column::Scope;
 use crate::tables::find::MissingPolicy;
+use crate::tables::info::TableInfo;
 use crate::tables::info::newest;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{Decided, Work};
-use untorn_core::record::{LogPosition, SourceTabletId};
+use untorn_core::record::SourceTabletId;
 use untorn_store::store::Store;
+
+/// The result of swapping in a part.
+#[derive(Clone, Copy)]
+enum Swapped {
+    /// The table also has rows of other streams.
+    Added,
+    /// The table has only this part's rows.
+    Replaced,
+    /// The table's other parts were swapped in as well.
+    AllParts,
+}
 
 impl<S: Store> PostgresReplica<S> {
     /// Applies decisions to the copies that are in progress.
@@ -49,18 +63,21 @@ impl<S: Store> PostgresReplica<S> {
         Ok(())
     }
 
-    /// Recomputes the hidden parts as of `through`. Called when the server has passed a part
+    /// Recomputes the hidden parts as of the server's position. Called when the server has passed a part
     /// switch, or may have done so before its session was opened.
-    pub(crate) fn refresh_hidden_parts(&self, through: LogPosition) {
+    pub(crate) fn refresh_hidden_parts(&self, server: &ServerState) {
         let mut hidden = TableParts::new();
         for (table, stream, switch) in self.staging.switches() {
-            if switch.position > through {
-                continue;
-            }
+            let is_passed = switch.position <= server.progress.position;
             match switch.base {
-                Some(_) => hidden.remove(&(table, stream)),
-                None => hidden.insert((table, stream)),
-            };
+                Some(_) if is_passed => _ = hidden.remove(&(table, stream)),
+                None if is_passed => _ = hidden.insert((table, stream)),
+                // The same server transaction replaces the part, and its old table may reject the writes.
+                Some(_) if switch.position <= server.releasing_to => {
+                    _ = hidden.insert((table, stream))
+                }
+                _ => {}
+            }
         }
         // An early transaction may have written rows that are now hidden, or skipped rows that are
         // now visible.
@@ -96,60 +113,102 @@ impl<S: Store> PostgresReplica<S> {
         }
         // Tables whose rows are all written by this transaction, so that a user could not delete a
         // conflicting one.
-        let mut replaced = BTreeSet::new();
+        let (mut replaced, mut done) = (BTreeSet::new(), BTreeSet::new());
+        let mut streams: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        parts
+            .iter()
+            .for_each(|part| streams.entry(part.table).or_default().push(Some(part.stream)));
+        if !streams.is_empty() {
+            Box::pin(self.migrate_for_copies(session, Copies::Parts(&streams))).await?;
+        }
         for part in parts {
-            let put_mode = if replaced.contains(&part.table) { put_mode } else { PutMode::Merge };
-            if self.swap_in_part(session, part, &hidden, put_mode).await? {
-                replaced.insert(part.table);
+            let put_mode = if replaced.contains(&part.table) || self.sources().has_column {
+                put_mode
+            } else {
+                PutMode::Merge
+            };
+            if !done.contains(&part.table) {
+                match self
+                    .swap_in_part(session, part, &streams[&part.table], &hidden, put_mode)
+                    .await?
+                {
+                    Swapped::Added => {}
+                    Swapped::Replaced => _ = replaced.insert(part.table),
+                    Swapped::AllParts => _ = done.insert(part.table),
+                }
             }
             hidden.remove(&(part.table, part.stream));
         }
         Ok(())
     }
 
-    /// Swaps in one part. Returns whether the table now contains only this part's rows.
+    /// Swaps in one part, or those of all these `streams` at once.
     async fn swap_in_part(
         &self,
         session: &mut Sessions,
         part: PartSwitch,
+        streams: &[Option<SourceTabletId>],
         hidden: &TableParts,
         put_mode: PutMode,
-    ) -> Result<bool, ReplicaError> {
+    ) -> Result<Swapped, ReplicaError> {
         let PartSwitch { position, table, stream, .. } = part;
-        let is_shared = |writers: &[SourceTabletId]| {
-            writers.iter().any(|other| *other != stream && !hidden.contains(&(table, *other)))
-        };
         let mut has_other_rows = false;
         for server in 0..session.count() {
-            has_other_rows |= is_shared(&session.at(server).all_writers_of(table).await?);
+            let writers = session.at(server).all_writers_of(table).await?;
+            has_other_rows |= writers.iter().any(|other| !hidden.contains(&(table, *other)));
         }
+        let swapped = if has_other_rows { Swapped::Added } else { Swapped::Replaced };
         // If no other stream has rows in the table, this copy supplies all of them.
         let missing = MissingPolicy { is_full_copy: !has_other_rows, ..self.options.missing };
         if !self.table_cache().keys().any(|(known, _)| *known == table) {
             if !self.staging.known_schemas().await?.iter().any(|schema| schema.table == table) {
                 // No schema was ever received for the table, so it has no rows.
-                return Ok(!has_other_rows);
+                return Ok(swapped);
             }
             self.look_up_tables(session, &[(table, 0)], missing).await?;
         }
         let cache = self.table_cache();
-        let Some(info) = newest(&cache, table) else { return Ok(!has_other_rows) };
+        let Some(info) = newest(&cache, table) else { return Ok(swapped) };
+        let mut has_old_rows = false;
         for &server in info.sharding.servers() {
             let replica = session.at(server);
-            let writers = replica.all_writers_of(table).await?;
-            if writers.is_empty() {
+            if replica.has_writers(table).await? {
+                has_old_rows = !has_other_rows || info.sources.is_some();
+            } else {
                 replica.ensure_empty(info).await?;
-            } else if !is_shared(&writers) {
-                let statement = format!("DELETE FROM {}", info.relation_expr);
-                let emptied = replica.execute(&statement, &[]).await;
-                emptied.map_err(|failure| StatementError { failure, statement })?;
-                replica.clear_writers_of(table).await?;
             }
-            replica.note_writers(info, &BTreeSet::from([stream])).await?;
         }
-        // Everything that the same log entry decided, before or after the switch, becomes visible
-        // with the copy.
-        self.transfer_rows(session, table, position, Some(stream), missing, put_mode).await?;
-        Ok(!has_other_rows)
+        let scope = replaced_scope(info, streams, has_other_rows);
+        let is_written = has_old_rows
+            && self.replace_rows(session, info, position, streams, &scope, missing).await?;
+        // Another server's part must not delete these rows again, so the parts are written together.
+        let (streams, swapped) = match &info.sources {
+            _ if is_written => (&[][..], Swapped::AllParts),
+            Some(_) => (streams, Swapped::AllParts),
+            None => (&[Some(stream)][..], swapped),
+        };
+        for &stream in streams.iter().flatten() {
+            for &server in info.sharding.servers() {
+                session.at(server).note_writers(info, &BTreeSet::from([stream])).await?;
+            }
+            // Everything that the same log entry decided, before or after the switch, becomes visible
+            // with the copy.
+            self.transfer_rows(session, table, position, Some(stream), missing, put_mode).await?;
+        }
+        for &server in info.sharding.servers() {
+            session.at(server).restore_all(info).await?;
+        }
+        Ok(swapped)
     }
+}
+
+/// Returns the rows that these streams' copies replace.
+fn replaced_scope(
+    info: &TableInfo,
+    streams: &[Option<SourceTabletId>],
+    has_other_rows: bool,
+) -> Scope {
+    let Some(sources) = &info.sources else { return Scope::All };
+    let names = streams.iter().flatten().filter_map(|stream| sources.names.get(stream)).cloned();
+    Scope::Servers(names.chain((!has_other_rows).then(String::new)).collect())
 }

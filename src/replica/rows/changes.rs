@@ -64,8 +64,13 @@ pub struct TableChanges {
 }
 
 impl TableChanges {
+    /// Returns the only stream that made these changes, if the rows record their source server.
+    pub fn source(&self) -> Option<SourceTabletId> {
+        self.info.sources.as_ref().and(self.streams.first().copied())
+    }
+
     /// Iterates over all rows except the moved ones.
-    fn rows(&self) -> impl Iterator<Item = &ColumnarRows> {
+    pub fn rows(&self) -> impl Iterator<Item = &ColumnarRows> {
         self.deletes.iter().chain(&self.removes).chain(&self.puts).chain(&self.patches)
     }
 
@@ -249,7 +254,9 @@ impl Changes {
     #[must_use]
     pub fn stream_of(&self, table: &TableChanges) -> Option<SourceTabletId> {
         let same = |other: &&TableChanges| other.info.schema.table == table.info.schema.table;
-        self.tables.iter().filter(same).find_map(|table| table.streams.first().copied())
+        table.source().or_else(|| {
+            self.tables.iter().filter(same).find_map(|table| table.streams.first().copied())
+        })
     }
 
     /// Returns the table and key of the first row, in human-readable form.
@@ -312,6 +319,36 @@ struct KeyChange<'a> {
     is_inserted: bool,
 }
 
+/// Returns a version of the table that has the key of these writes. It is the newest one, unless the
+/// replica has yet to apply writes from before a change of the key.
+fn info_for_keys<'a>(
+    id: TableId,
+    table: &TableEffect<'_>,
+    cache: &'a TableCache,
+) -> Result<&'a Arc<TableInfo>, RunError> {
+    let newest = newest(cache, id).ok_or_else(|| RunError::UnknownTables(vec![(id, 0)]))?;
+    if let Some(version) = table.keys.values().find_map(RowEffect::version).transpose()? {
+        let key_names =
+            |info: &'a Arc<TableInfo>| info.key.iter().map(|&index| &info.columns[index].name);
+        let written = cache.get(&(id, version));
+        return Ok(written
+            .filter(|written| key_names(written).ne(key_names(newest)))
+            .unwrap_or(newest));
+    }
+    // A delete names no version.
+    let Some((key, _)) = table.keys.first() else { return Ok(newest) };
+    let length = columns(key)?.len();
+    for version in (1..=newest.schema.version).rev() {
+        let info = cache
+            .get(&(id, version))
+            .ok_or_else(|| RunError::UnknownTables(vec![(id, version)]))?;
+        if info.key.len() == length {
+            return Ok(info);
+        }
+    }
+    Ok(newest)
+}
+
 /// Builds a table's changes for each server that stores rows of it.
 fn table_changes(
     id: TableId,
@@ -319,7 +356,7 @@ fn table_changes(
     cache: &TableCache,
     selection: &mut KeySelection<'_>,
 ) -> Result<Vec<TableChanges>, RunError> {
-    let info = newest(cache, id).ok_or_else(|| RunError::UnknownTables(vec![(id, 0)]))?;
+    let info = info_for_keys(id, table, cache)?;
     let keys = table.keys.iter().map(|(key, effect)| KeyChange { key, effect, is_inserted: false });
     let mut keys: Vec<_> = keys.collect();
     table.inserted.iter().for_each(|&index| keys[index].is_inserted = true);

@@ -72,7 +72,7 @@ impl<'a> TableEffect<'a> {
         write: &StoredWrite<'a>,
         cache: &TableCache,
     ) -> Result<Self, RunError> {
-        let mut table = Self::default();
+        let mut table = Self { streams: BTreeSet::from([stream]), ..Self::default() };
         table.apply(stream, write, cache)?;
         Ok(table)
     }
@@ -195,7 +195,8 @@ impl<'a> TableEffect<'a> {
 /// The net effect of a run of writes, by table.
 #[derive(Default)]
 pub struct NetEffect<'a> {
-    pub tables: BTreeMap<TableId, TableEffect<'a>>,
+    /// If rows record their source server, each stream has an effect of its own.
+    pub tables: BTreeMap<(TableId, Option<SourceTabletId>), TableEffect<'a>>,
     /// Effects on keyless tables under earlier schema versions, applied first and in order. Once a
     /// table is altered, the content of its rows is encoded differently.
     pub before: Vec<(TableId, TableEffect<'a>)>,
@@ -288,6 +289,15 @@ fn same_column(new: &TableInfo, index: usize, old: &TableInfo) -> Option<usize> 
 }
 
 impl<'a> RowEffect<'a> {
+    /// The schema version of the new row, if there is one.
+    pub fn version(&self) -> Option<Result<u32, RunError>> {
+        match self {
+            Self::Put(bytes) => Some(decode_version(bytes)),
+            Self::Merged(row) | Self::Patch(row) | Self::Moved { row, .. } => Some(Ok(row.version)),
+            Self::Delete => None,
+        }
+    }
+
     /// The resulting row, if it is known completely or partially.
     fn resulting_row(&self) -> Result<Option<RowRef<'a>>, RunError> {
         Ok(match self {
@@ -323,8 +333,9 @@ impl<'a> NetEffect<'a> {
             .filter(|info| info.is_order_sensitive)
             .map(|info| info.schema.table)
             .collect();
+        let by_source = cache.values().next().is_some_and(|info| info.sources.is_some());
         for StagedWrites { decision, stream, writes } in staged {
-            let (several, first) = (is_multi_stream(*decision), net.row_by_row.len());
+            let (several, first) = (!by_source && is_multi_stream(*decision), net.row_by_row.len());
             if several {
                 writers.begin(*decision);
             }
@@ -332,7 +343,8 @@ impl<'a> NetEffect<'a> {
                 if hidden.contains(&(write.table, *stream)) {
                     continue;
                 }
-                let table = net.tables.entry(write.table).or_default();
+                let table =
+                    net.tables.entry((write.table, by_source.then_some(*stream))).or_default();
                 if let Some(before) = table.change_version(*stream, write)? {
                     net.before.push((write.table, before));
                 }
@@ -387,7 +399,7 @@ impl<'a> NetEffect<'a> {
     /// Iterates over the effects on the tables, in the order in which they are applied.
     pub fn in_order(&self) -> impl Iterator<Item = (TableId, &TableEffect<'a>)> {
         let before = self.before.iter().map(|(id, table)| (*id, table));
-        before.chain(self.tables.iter().map(|(id, table)| (*id, table)))
+        before.chain(self.tables.iter().map(|((id, _), table)| (*id, table)))
     }
 
     /// Returns the tables and schema versions that are not in the cache.
@@ -396,13 +408,7 @@ impl<'a> NetEffect<'a> {
         let single = self.row_by_row.iter().map(|(id, table)| (*id, table));
         for (table, net) in self.in_order().chain(single) {
             let mut known = None;
-            let versions = net.keys.values().filter_map(|effect| match effect {
-                RowEffect::Put(bytes) => Some(decode_version(bytes)),
-                RowEffect::Merged(row) | RowEffect::Patch(row) | RowEffect::Moved { row, .. } => {
-                    Some(Ok(row.version))
-                }
-                RowEffect::Delete => None,
-            });
+            let versions = net.keys.values().filter_map(RowEffect::version);
             for version in versions.chain(net.removed.iter().map(|(_, row)| decode_version(row))) {
                 let version = version?;
                 if known != Some(version) {
@@ -468,6 +474,7 @@ mod tests {
             ancestors: Vec::new(),
             has_citus: false,
             sharding: Sharding::default(),
+            sources: None,
         };
         Arc::new(BTreeMap::from([((TABLE, 1), Arc::new(info))]))
     }
@@ -518,7 +525,7 @@ mod tests {
         )
         .unwrap();
         Changes::from_net_effect(&net, &cache, None).unwrap();
-        let table = &net.tables[&TABLE];
+        let table = &net.tables[&(TABLE, None)];
         let mut lines: Vec<String> = table
             .keys
             .iter()
@@ -672,7 +679,7 @@ mod tests {
             &mut KeyWriters::default(),
         )
         .unwrap();
-        let table = &net.tables[&TABLE];
+        let table = &net.tables[&(TABLE, None)];
         assert_eq!(
             (table.keys.len(), table.removed.len()),
             (1, 1),

@@ -213,6 +213,9 @@ impl Sessions {
         owner: &Owner,
         to: LogPosition,
     ) -> Result<(), ReplicaError> {
+        if self.first().is_nested {
+            return Ok(self.run_on_all("RELEASE done; SAVEPOINT done").await?);
+        }
         let Some(commit_log) = self.commit_log.clone() else {
             return Ok(self.first().commit().await?);
         };
@@ -244,6 +247,25 @@ impl Sessions {
             self.joint_commit = Some((id, state));
         }
         Ok(())
+    }
+
+    /// Starts a transaction that spans groups. Until [`Sessions::commit_nested`], committing or rolling
+    /// back a group affects only a savepoint.
+    pub(crate) async fn begin_nesting(&mut self) -> Result<(), Failure> {
+        self.run_on_all("BEGIN; SAVEPOINT done").await?;
+        self.all
+            .iter_mut()
+            .for_each(|session| (session.is_nested, session.compared_tables) = (true, 0));
+        Ok(())
+    }
+
+    pub(crate) async fn commit_nested(
+        &mut self,
+        owner: &Owner,
+        to: LogPosition,
+    ) -> Result<(), ReplicaError> {
+        self.all.iter_mut().for_each(|session| session.is_nested = false);
+        self.commit(owner, to).await
     }
 
     /// Rolls back the open transactions, if any.

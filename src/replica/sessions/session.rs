@@ -38,6 +38,10 @@ pub struct ReplicaSession {
     /// Whether the transaction is an early one, which writes rows before it updates the progress
     /// row.
     pub(crate) is_early: bool,
+    /// Whether a transaction stays open across groups, which end at the savepoint `done`.
+    pub(crate) is_nested: bool,
+    /// The number of tables that the open transaction has compared with their copies.
+    pub(crate) compared_tables: usize,
     /// The number of savepoints that the early transaction has used.
     pub(crate) savepoints: u32,
     /// The tables that are known to be in `untorn.relations`. Cleared on rollback.
@@ -96,6 +100,8 @@ impl ReplicaSession {
             writers: None,
             are_overlaps_known: false,
             is_early: false,
+            is_nested: false,
+            compared_tables: 0,
             savepoints: 0,
             relations: BTreeSet::new(),
             triggers_checked: None,
@@ -172,7 +178,10 @@ impl ReplicaSession {
         let begin = if std::mem::take(&mut self.is_early) {
             self.clear_caches();
             format!("SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; ")
+        } else if self.is_nested {
+            String::new()
         } else {
+            self.compared_tables = 0;
             "BEGIN; ".to_owned()
         };
         // Use a single round trip: on a busy machine, another one costs more than planning this
@@ -234,7 +243,15 @@ impl ReplicaSession {
     /// The session is lost.
     pub async fn roll_back(&mut self) -> Result<(), Failure> {
         self.clear_caches();
-        self.sql.text("ROLLBACK").await.map(|_| ())
+        self.sql
+            .text(if self.is_nested { "ROLLBACK TO done" } else { "ROLLBACK" })
+            .await
+            .map(|_| ())
+    }
+
+    /// A prepared statement fails once the types of its columns have changed.
+    pub(crate) fn forget_statements(&mut self) {
+        self.statements.clear();
     }
 
     /// Clears the cached contents of untorn's own tables, because a rollback or another session may

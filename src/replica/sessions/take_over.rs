@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use tokio_postgres::Row;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::JointCommitId;
+use untorn_core::problem::REBUILD;
 use untorn_core::problem::{Kind, Problem, Server};
 use untorn_core::record::{Epoch, LogPosition, ReplicaTabletId};
 use untorn_pg_client::{Failure, Sql, literal};
@@ -57,6 +58,23 @@ CREATE TABLE IF NOT EXISTS untorn.key_overlaps (
     name text NOT NULL,
     key text NOT NULL
 );
+CREATE TABLE IF NOT EXISTS untorn.displaced_rows (
+    table_name text,
+    key_hash bytea,
+    source text,
+    key text NOT NULL,
+    columns jsonb NOT NULL,
+    PRIMARY KEY (table_name, source, key_hash)
+);
+CREATE TABLE IF NOT EXISTS untorn.sequences (
+    name text,
+    source text,
+    last_value bigint,
+    is_readable boolean NOT NULL,
+    highest_rate float8 NOT NULL DEFAULT 0,
+    changed_at timestamptz NOT NULL DEFAULT now(),
+    PRIMARY KEY (name, source)
+);
 CREATE UNLOGGED TABLE IF NOT EXISTS untorn.unlogged (
     table_id bigint PRIMARY KEY
 );
@@ -69,6 +87,8 @@ CREATE TABLE IF NOT EXISTS untorn.skipped (
 
 /// The format version of `untorn.progress`.
 pub const FORMAT: i32 = 1;
+/// The format of a promoted server, which versions that know nothing of promotion refuse too.
+pub const PROMOTED_FORMAT: i32 = 2;
 
 /// How long to wait for a lock before the lock holder is reported and the transaction is retried.
 pub(crate) const LOCK_TIMEOUT: &str = "5s";
@@ -85,6 +105,8 @@ pub struct Owner {
     /// The tablet's ID in that log.
     pub tablet: ReplicaTabletId,
     pub epoch: Epoch,
+    /// Whether it takes the server over for a rebuild, even from another log.
+    pub resets: bool,
 }
 
 /// The server's progress, as stored in `untorn.progress`.
@@ -130,11 +152,15 @@ pub(crate) async fn take_over(
         return Err(TabletError::Indeterminate(text.into()).into());
     }
     sql.query(TERMINATE_EARLY, &[&EARLY_APPLICATION_NAME]).await?;
+
     if let Some((leftovers, gid_prefix)) = leftovers {
         resolve_prepared(sql, leftovers, gid_prefix, owner.epoch).await?;
         if sql.text("SHOW max_prepared_transactions").await?.as_deref() == Some("0") {
             return Err(TabletError::Refused(no_prepared_transactions(label)).into());
         }
+    }
+    if owner.resets {
+        reset(sql, owner, &row).await?;
     }
     let taken = "UPDATE untorn.progress SET epoch = $1, backend = pg_catalog.pg_backend_pid(), backend_start =
              (SELECT backend_start FROM pg_catalog.pg_stat_activity WHERE pid = pg_catalog.pg_backend_pid())
@@ -155,7 +181,7 @@ pub(crate) async fn take_over(
     Ok(ProgressRow { started: row.get(0), position: LogPosition(from_bigint(row.get(1))) })
 }
 
-async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
+pub(crate) async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
     // Even with IF NOT EXISTS, CREATE SCHEMA requires the privilege to create a schema.
     let no_schema = "SELECT pg_catalog.to_regnamespace('untorn') IS NULL";
     if sql.text(no_schema).await?.as_deref() == Some("t") {
@@ -167,7 +193,9 @@ async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
                          OR pg_catalog.to_regclass('untorn.relations') IS NULL
                          OR pg_catalog.to_regclass('untorn.layouts') IS NULL
                          OR pg_catalog.to_regclass('untorn.key_overlaps') IS NULL
-                         OR pg_catalog.to_regclass('untorn.unlogged') IS NULL
+                         OR pg_catalog.to_regclass('untorn.displaced_rows') IS NULL
+        OR pg_catalog.to_regclass('untorn.sequences') IS NULL
+        OR pg_catalog.to_regclass('untorn.unlogged') IS NULL
                          OR pg_catalog.to_regclass('untorn.skipped') IS NULL";
     if sql.text(no_tables).await?.as_deref() == Some("t") {
         sql.text(SETUP).await?;
@@ -206,6 +234,9 @@ async fn check_owner(
 ) -> Result<(), ReplicaError> {
     let (log_id, tablet, epoch, format): (String, i64, i64, i32) =
         (row.get(0), row.get(1), row.get(2), row.get(3));
+    if format == PROMOTED_FORMAT {
+        return Err(TabletError::Refused(promoted(label)).into());
+    }
     if format > FORMAT {
         let newer = format!(
             "{label}: untorn.progress has format {format}, but this version of untorn reads \
@@ -214,18 +245,20 @@ async fn check_owner(
         return Err(TabletError::Refused(newer.into()).into());
     }
     if log_id != owner.log_id || tablet != i64::from(owner.tablet.0) {
-        let rollback_sql = sql.text(LEFT_PREPARED).await?.unwrap_or_default();
+        let connected = sql.text(OWNER_BACKEND).await?;
+        if owner.resets && connected.is_none() {
+            return Ok(());
+        }
         let message = format!(
             "the database belongs to another untorn: it is bound to transaction log {log_id} as \
              r{tablet}, but this process uses transaction log {} and tablet {}",
             owner.log_id, owner.tablet
         );
-        let other = (label.problem(Kind::ReplicaForeign, message))
-            .with_remedy(
-                "start that untorn with its data directory; or stop it, and reinitialize with a \
-                 new copy, which empties the replicated tables",
-            )
-            .with_sql(format!("{rollback_sql}{RESET}"));
+        let other = label.problem(Kind::ReplicaForeign, message);
+        let other = match connected {
+Some(pid) => other.with_remedy(format!("that untorn is connected as process {pid}: stop one of the two, or end that \
+                 session if its machine is gone")),
+None => other.with_remedy("start that untorn with its data directory; if that is lost, rebuild the replica").with_command(REBUILD.to_owned()), };
         return Err(TabletError::Refused(other).into());
     }
     if from_bigint(epoch) > owner.epoch.0 {
@@ -244,22 +277,29 @@ pub(crate) fn no_prepared_transactions(server: &Server) -> Problem {
     .with_sql("ALTER SYSTEM SET max_prepared_transactions = 10;")
 }
 
-/// Empties the replicated tables and unbinds the database from its log. The schema remains, with
-/// its owner and privileges. It uses `DELETE`, because `TRUNCATE` is refused if another table has a
-/// foreign key to one of them.
-pub(crate) const RESET: &str = "BEGIN;
-SET LOCAL session_replication_role = replica;
-DO $$ DECLARE t text; BEGIN FOR t IN SELECT CASE relkind WHEN 'r' THEN 'ONLY ' ELSE '' END || oid::regclass FROM pg_class \
-WHERE oid IN (SELECT to_regclass(name) FROM untorn.relations) LOOP EXECUTE 'DELETE FROM ' || t; END LOOP; END $$;
-DELETE FROM untorn.progress; DELETE FROM untorn.writers; DELETE FROM untorn.relations; DELETE FROM untorn.layouts;
-DELETE FROM untorn.sharded; DELETE FROM untorn.unlogged; DELETE FROM untorn.skipped; DELETE FROM untorn.key_overlaps;
-COMMIT;";
-
-/// A query for the SQL that rolls back the transactions that any untorn left prepared in this
-/// database. Until then they keep their locks, and the tables cannot be emptied.
-const LEFT_PREPARED: &str =
-    "SELECT pg_catalog.string_agg(pg_catalog.format(E'ROLLBACK PREPARED %L;\n', gid), '')
-     FROM pg_catalog.pg_prepared_xacts WHERE database = current_database() AND gid LIKE 'untorn %'";
+/// Binds the server to this owner's log, as it is before the first cut. The replicated rows stay.
+async fn reset(sql: &mut Sql, owner: &Owner, progress: &Row) -> Result<(), Failure> {
+    // A prepared transaction keeps the progress row locked. This log's own are resolved as it decided.
+    let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts
+                    WHERE database = current_database() AND gid LIKE 'untorn %'";
+    let previous_log: &str = progress.get(0);
+    let rows =
+        if previous_log == owner.log_id { Vec::new() } else { sql.query(prepared, &[]).await? };
+    for row in rows {
+        sql.text(&format!("ROLLBACK PREPARED {}", literal(row.get(0)))).await?;
+    }
+    let (log_id, tablet, epoch) =
+        (literal(&owner.log_id), owner.tablet.0, to_bigint(owner.epoch.0));
+    sql.text(&format!(
+        "UPDATE untorn.progress
+         SET log_id = {log_id}, tablet = {tablet}, epoch = {epoch}, started = false, position = 0, streams = '{{}}' WHERE format = {FORMAT};
+         DELETE FROM untorn.writers; DELETE FROM untorn.relations; DELETE FROM untorn.sharded;
+         DELETE FROM untorn.unlogged; DELETE FROM untorn.skipped; DELETE FROM untorn.key_overlaps;
+         DELETE FROM untorn.displaced_rows"
+    ))
+    .await
+    .map(drop)
+}
 
 /// Resolves the transactions that previous owners left prepared, as the log decided. Such a
 /// transaction locks the progress row, so this runs before the row is taken over. If a newer owner
@@ -286,6 +326,15 @@ async fn resolve_prepared(
         sql.text(&statement).await?;
     }
     Ok(())
+}
+
+/// Returns the process ID of the owner's session, if it is connected.
+pub(crate) const OWNER_BACKEND: &str =
+    "SELECT pid FROM pg_catalog.pg_stat_activity a, untorn.progress p
+    WHERE a.pid = p.backend AND a.backend_start = p.backend_start";
+
+pub(crate) fn promoted(server: &Server) -> Problem {
+    server.problem(Kind::ReplicaPromoted, "the replica was promoted, so replication has ended").with_remedy("run `untorn promote --update-missing` once the sources respond, and then uninstall untorn")
 }
 
 /// Terminates leftover early sessions. Their writes are applied again from the staged data.

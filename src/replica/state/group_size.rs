@@ -40,9 +40,12 @@ impl Default for GroupSize {
 }
 
 impl GroupSize {
+    /// Puts all decisions into one group.
+    pub(crate) const UNLIMITED: Self = Self { rows_per_decision: f64::INFINITY };
+
     /// Updates the estimate with a group's number of decisions and changed rows.
     pub(crate) fn learn(&mut self, decisions: usize, rows: u64) {
-        if decisions > 0 {
+        if decisions > 0 && self.rows_per_decision.is_finite() {
             let average = rows as f64 / decisions as f64;
             // A few large decisions weigh as much as many small ones.
             let weight = (decisions as f64 / FULL_WEIGHT_DECISIONS)
@@ -58,7 +61,11 @@ impl GroupSize {
         let limit = (limit as usize).clamp(1, REPLICA_GROUP_DECISIONS);
         // A small remainder does not get a transaction of its own.
         let remaining = work.len().saturating_sub(from);
-        if remaining <= limit + limit / 2 { work.len() } else { group_end(work, from, limit) }
+        if remaining <= limit + limit / 2 || self.rows_per_decision.is_infinite() {
+            work.len()
+        } else {
+            group_end(work, from, limit)
+        }
     }
 }
 

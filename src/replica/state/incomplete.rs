@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
+use untorn_api::tablet::Sources;
 use untorn_api::tablet::TabletError;
 use untorn_api::tablet::schema::TableProblems;
 use untorn_core::record::{TableId, TableSchema};
@@ -72,14 +73,24 @@ impl IncompleteTables {
         lacking_rows.len() < known
     }
 
+    /// Forgets the missing rows, because a rebuild replaces every table.
+    pub(crate) fn clear(&self) {
+        self.lacking_rows.lock().clear();
+        self.emptied.send_replace(EmptiedTables::new());
+    }
+
     pub(crate) fn overlaps(&self) -> Arc<TableProblems> {
         Arc::clone(&self.overlaps.lock())
     }
 
     /// Reloads the key overlaps. Must run before a group counts as applied, so that the status
     /// never reports a group without its overlaps.
-    pub(crate) async fn refresh_overlaps(&self, session: &mut Sessions) -> Result<(), Failure> {
-        if let Some(overlaps) = session.changed_overlaps().await? {
+    pub(crate) async fn refresh_overlaps(
+        &self,
+        session: &mut Sessions,
+        sources: &Sources,
+    ) -> Result<(), Failure> {
+        if let Some(overlaps) = session.changed_overlaps(sources).await? {
             *self.overlaps.lock() = Arc::new(overlaps);
         }
         Ok(())

@@ -7,6 +7,7 @@ pub mod large_transactions;
 pub mod table_cache;
 pub mod table_parts;
 
+use crate::follow::Follower;
 use crate::servers::Servers;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::{Owner, ProgressRow};
@@ -23,11 +24,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
 use untorn_api::limits::APPLY_BATCH_DECISIONS;
+use untorn_api::tablet::Sources;
 use untorn_api::tablet::{Applied, JointCommitLog, TabletError};
 use untorn_core::coordinator::Decided;
+use untorn_core::definition::{Partition, TableDefinition};
 use untorn_core::problem::Kind;
-use untorn_core::record::{Epoch, LogPosition, SourceTabletId, TransactionId};
+use untorn_core::record::{Epoch, LogPosition, TransactionId};
+use untorn_pg_client::Target;
 use untorn_store::engine::Engine;
+use untorn_store::engine::HoldState;
 use untorn_store::store::Store;
 
 /// The number of decisions whose staged records are deleted during one call. It is more than one
@@ -44,28 +49,30 @@ pub struct ReplicaOptions {
     pub synchronous_commit: bool,
     /// How to handle tables and columns that the server lacks.
     pub missing: MissingPolicy,
+    /// Whether other clients are kept from writing to the tables until a promotion.
+    pub rejects_writes: bool,
 }
 
 impl Default for ReplicaOptions {
     fn default() -> Self {
-        Self { synchronous_commit: true, missing: MissingPolicy::default() }
+        Self { synchronous_commit: true, missing: MissingPolicy::default(), rejects_writes: false }
     }
 }
-
-/// The names of the streams. Empty if transactions do not become visible in stream order.
-pub(crate) type StreamNames = BTreeMap<SourceTabletId, String>;
 
 /// A PostgreSQL database as a replica tablet.
 pub struct PostgresReplica<S: Store> {
     pub(super) staging: Engine<S>,
     pub(super) servers: Servers,
     commit_log: Mutex<Option<Arc<dyn JointCommitLog>>>,
-    pub(super) stream_names: Mutex<StreamNames>,
+    pub(super) sources: Mutex<Arc<Sources>>,
     pub(super) options: ReplicaOptions,
+    pub(super) follower: Option<Follower>,
     table_cache: Mutex<TableCache>,
     pub(super) catalogs: tokio::sync::Mutex<Vec<CatalogWatch>>,
     /// The statements that create the sources' types, keyed by their names in the transaction log.
     pub(super) create_types: Mutex<BTreeMap<String, String>>,
+    /// The definitions of the sources' partitions, keyed by table name.
+    pub(super) partitions: Mutex<BTreeMap<String, Partition>>,
     pub(super) incomplete: IncompleteTables,
     pub(super) server: tokio::sync::Mutex<ServerState>,
     pub(super) large_transactions: LargeTransactions,
@@ -104,10 +111,15 @@ pub struct ServerState {
     pub(crate) copies_applied_at: Option<LogPosition>,
     /// The transaction that the server refuses.
     pub(crate) refused: Option<RefusedTransaction>,
+    /// How often the schema was adapted since rows were last accepted.
+    pub(crate) adaptations: u32,
     /// The refused transactions that an operator chose to skip. One position may have several.
     pub(crate) to_skip: BTreeSet<TransactionId>,
     /// The skips that are not yet recorded on the server.
     pub(crate) skipped: Vec<Skip>,
+    pub(crate) hold: HoldState,
+    /// While held decisions are applied: the position at which their transaction commits.
+    pub(crate) releasing_to: LogPosition,
 }
 
 /// A transaction that an operator has skipped.
@@ -158,7 +170,16 @@ impl ServerState {
 
     /// The position up to which readers of the server see everything.
     pub(crate) fn visible_position(&self) -> LogPosition {
-        if self.progress.started { self.received } else { LogPosition::default() }
+        match self.progress.started {
+            false => LogPosition::default(),
+            true if self.is_held() => self.progress.position,
+            true => self.received,
+        }
+    }
+
+    /// Whether decisions must be queued, because there is a hold or its queue has not been applied.
+    pub(crate) fn is_held(&self) -> bool {
+        self.hold.is_held || self.hold.queued_through > self.progress.position
     }
 }
 
@@ -172,9 +193,11 @@ impl<S: Store> PostgresReplica<S> {
             staging,
             catalogs: servers.targets().cloned().map(CatalogWatch::new).collect::<Vec<_>>().into(),
             create_types: Mutex::default(),
+            partitions: Mutex::default(),
             servers,
             commit_log: Mutex::default(),
-            stream_names: Mutex::default(),
+            follower: None,
+            sources: Mutex::default(),
             options: ReplicaOptions { synchronous_commit, ..options },
             table_cache: Mutex::default(),
             incomplete: IncompleteTables::default(),
@@ -183,6 +206,33 @@ impl<S: Store> PostgresReplica<S> {
             durable_copies: watch::Sender::default(),
             visible: watch::Sender::default(),
         }
+    }
+
+    /// Makes the schema of the only server follow those of these sources.
+    #[must_use]
+    pub fn following(mut self, sources: Vec<Target>) -> Self {
+        self.follower =
+            self.servers.targets().next().map(|target| Follower::new(target.clone(), sources));
+        self.options.missing.follows = true;
+        self
+    }
+
+    /// Records what is needed to create these tables and their types.
+    pub(super) fn note_definitions<'a>(&self, tables: impl Iterator<Item = &'a TableDefinition>) {
+        let (mut types, mut partitions) = (self.create_types.lock(), self.partitions.lock());
+        for TableDefinition { name, columns, partition, .. } in tables {
+            types.extend(columns.iter().filter_map(|defined| {
+                Some((defined.column.type_name.clone(), defined.create_type.clone()?))
+            }));
+            match partition {
+                Some(partition) => partitions.insert(name.clone(), partition.clone()),
+                None => partitions.remove(name),
+            };
+        }
+    }
+
+    pub(crate) fn sources(&self) -> Arc<Sources> {
+        Arc::clone(&self.sources.lock())
     }
 
     pub(super) fn set_commit_log(&self, commit_log: Arc<dyn JointCommitLog>) {
@@ -212,13 +262,20 @@ impl<S: Store> PostgresReplica<S> {
         if let Some(session) = server.session.take() {
             return Ok(session);
         }
-        let (mut session, progress) = Sessions::open(
+        let owner = Owner { resets: server.hold.needs_reset, ..server.owner()? };
+        let opened = Sessions::open(
             &self.servers,
-            &server.owner()?,
+            &owner,
             self.options.synchronous_commit,
             self.commit_log()?,
         )
-        .await?;
+        .await;
+        // A rebuild that finds another untorn connected must not take over when that one disconnects.
+        let is_foreign = matches!(&opened, Err(TabletError::Refused(problem)) if problem.kind == Kind::ReplicaForeign);
+        if owner.resets && (opened.is_ok() || is_foreign) {
+            server.hold = self.staging.record_reset().await?;
+        }
+        let (mut session, progress) = opened?;
         // Opening the sessions has terminated any early session.
         self.large_transactions.clear();
         // The server may have lost commits that created tables.
@@ -243,7 +300,7 @@ impl<S: Store> PostgresReplica<S> {
             let result = self.incomplete.refresh_emptied(&self.staging, &mut session).await?;
             result.map_err(|failure| session.tablet_error(&failure))?;
         }
-        let result = self.incomplete.refresh_overlaps(&mut session).await;
+        let result = self.incomplete.refresh_overlaps(&mut session, &self.sources()).await;
         result.map_err(|failure| session.tablet_error(&failure))?;
         Ok(session)
     }

@@ -37,6 +37,10 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<(), ReplicaError> {
         let schemas = self.staging.known_schemas().await?;
         let create_types = self.create_types.lock().clone();
+        let missing = MissingPolicy {
+            keeps_rows: self.sources().has_column && !missing.replaces_rows,
+            ..missing
+        };
         for &(table, version) in tables {
             let is_requested = |schema: &&TableSchema| {
                 schema.table == table && (version == 0 || schema.version == version)
@@ -51,12 +55,16 @@ impl<S: Store> PostgresReplica<S> {
                 return Err(TabletError::Poisoned(message).into());
             };
             let versions = schemas.iter().filter(|other| other.table == table);
+            let partition = self.partitions.lock().get(&schema.name).cloned();
+            let exact = self.follower.as_ref().map(|follower| follower.column_types(schema));
             let mut found = session
                 .look_up_table(
                     schema,
                     version,
                     missing,
-                    &Lineage::new(schema, &schemas, &create_types),
+                    &Lineage::new(schema, &schemas, &create_types)
+                        .with_partition(partition)
+                        .with_types(exact.unwrap_or_default()),
                 )
                 .await?;
             let visible = visible_tables(&self.staging);
@@ -66,6 +74,10 @@ impl<S: Store> PostgresReplica<S> {
                 .map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
             found.compare_with(versions);
             found.awaits_copy = self.incomplete.awaits_rows(table);
+            found.sources = Some(self.sources()).filter(|sources| sources.has_column);
+            for &server in found.sharding.servers().iter().filter(|_| found.sources.is_some()) {
+                session.at(server).ensure_source_column(&found, missing).await?;
+            }
             self.cache_table(found);
         }
         Ok(())

@@ -37,7 +37,11 @@ pub(crate) fn part_switches(work: &[Decided]) -> Vec<PartSwitch> {
             };
             Some(PartSwitch { position: *position, table: *table, stream: *stream, is_visible })
         }
-        Work::Commit { .. } | Work::Discard { .. } | Work::Left { .. } | Work::Local(_) => None,
+        Work::Commit { .. }
+        | Work::Discard { .. }
+        | Work::Left { .. }
+        | Work::Local(_)
+        | Work::Hold(_) => None,
     });
     switches.collect()
 }

@@ -1,5 +1,6 @@
 //! Applies a run to the servers.
 
+use super::source_column::Scope;
 use super::sql::{delete, insert, parameters, select, update};
 use crate::error::{SHARED_TRUNCATE, StatementError};
 use crate::rows::changes::{Changes, ColumnarRows, MovedRow, TableChanges};
@@ -11,6 +12,7 @@ use futures::future::join_all;
 use std::collections::BTreeSet;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
+use untorn_core::record::Key;
 use untorn_core::record::SourceTabletId;
 use untorn_pg_client::Failure;
 use untorn_pg_client::raw::{RawText, as_parameters};
@@ -54,6 +56,11 @@ impl Sessions {
                 let sharding = &row.info.sharding;
                 let from = sharding.servers()
                     [sharding.shard_of_value(row.from.first().map_or(&[], |text| text))];
+                if let Some(stream) = table.source() {
+                    let key = Key::from_columns(row.from.iter().map(Vec::as_slice));
+                    let keys = ColumnarRows::from_inserted_keys(&row.info, [key].iter());
+                    self.at(from).claim(&row.info, stream, keys.iter().collect()).await?;
+                }
                 if self.at(from).complete_moved_row(&mut row).await? {
                     table.moved.push(row);
                 }
@@ -78,91 +85,116 @@ impl ReplicaSession {
         put_mode: PutMode,
     ) -> Result<(), StatementError> {
         tables.sort_by_key(|table| table.info.has_check_functions);
-        for table in tables {
-            self.change_table(table, put_mode).await?;
+        let same_table = |one: &TableChanges, next: &TableChanges| {
+            // The effects on a table without a key depend on each other.
+            one.info.schema.table == next.info.schema.table && !one.info.key.is_empty()
+        };
+        for by_source in tables.chunk_by_mut(same_table) {
+            self.change_table(by_source, put_mode).await?;
         }
         Ok(())
     }
 
-    /// Applies the changes to one table. Its moved rows must already be complete.
+    /// Applies the changes to one table, which may be split by source server. All deletes come first,
+    /// because a unique value may move between servers. Moved rows must already be complete.
     async fn change_table(
         &mut self,
-        table: TableChanges,
+        by_source: &mut [TableChanges],
         put_mode: PutMode,
     ) -> Result<(), StatementError> {
-        let TableChanges {
-            info,
-            streams,
-            truncated,
-            overlap,
-            moved,
-            deletes,
-            removes,
-            puts: mut rows,
-            mut patches,
-            ..
-        } = table;
-        let table = info.schema.table;
         // Without another unique constraint nothing can conflict, and merging preserves the values
         // of replica-only columns.
-        let put_mode = if info.has_other_unique { put_mode } else { PutMode::Merge };
-        let is_shared = if self.is_early {
+        let has_other_unique = by_source.iter().any(|table| table.info.has_other_unique);
+        let put_mode = if has_other_unique { put_mode } else { PutMode::Merge };
+        for table in &mut *by_source {
+            self.delete_rows(table, put_mode).await?;
+        }
+        for table in &*by_source {
+            self.write_rows(table, put_mode).await?;
+        }
+        for table in &*by_source {
+            self.restore_after(table).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether this is an early transaction, and other streams also write to the table.
+    pub(super) fn must_lock(&self, info: &TableInfo) -> bool {
+        self.is_early && self.writer_count(info.schema.table) > 1
+    }
+
+    /// Deletes what the changes delete or replace, and leaves only puts and patches to be written.
+    async fn delete_rows(
+        &mut self,
+        table: &mut TableChanges,
+        put_mode: PutMode,
+    ) -> Result<(), StatementError> {
+        if self.is_early {
             // Writers are recorded only at the end, because another session may need to insert the
             // same row.
-            let loaded = self.has_writers(table).await;
-            loaded.map_err(|failure| StatementError {
-                failure,
-                statement: "untorn.writers".to_owned(),
-            })?;
-            self.writer_count(table) > 1
+            self.has_writers(table.info.schema.table)
+                .await
+                .map_err(StatementError::at("untorn.writers"))?;
         } else {
-            self.note_writers(&info, &streams).await?;
-            if truncated {
-                self.refuse_shared_truncate(&info)?;
-            }
-            false
-        };
+            self.note_writers(&table.info, &table.streams).await?;
+        }
         // Process one schema version at a time, because versions have different columns.
-        for moved in moved.chunk_by(|one, next| one.info.schema.version == next.info.schema.version)
+        for moved in
+            table.moved.chunk_by(|one, next| one.info.schema.version == next.info.schema.version)
         {
-            rows.extend(
+            table.puts.extend(
                 moved.first().and_then(|first| ColumnarRows::from_moved(&first.info, moved)),
             );
         }
-        let checked = rows.iter().chain(&patches).try_for_each(check_lengths);
-        checked.map_err(|failure| StatementError { failure, statement: "INSERT".into() })?;
-        if truncated {
-            // TRUNCATE would also empty the table for readers with an older snapshot, and the
-            // server refuses it for a table that a foreign key references.
-            self.run(&format!("DELETE FROM {}", info.relation_expr), &[]).await?;
+        let checked = table.puts.iter().chain(&table.patches).try_for_each(check_lengths);
+        checked.map_err(StatementError::at("INSERT"))?;
+        if table.truncated {
+            self.truncate(table).await?;
         }
-        if let Some(key) = &overlap {
-            self.note_overlap(&info, key).await?;
+        if let Some(key) = &table.overlap {
+            self.note_overlap(&table.info, key).await?;
+        }
+        if let Some(stream) = table.source() {
+            let deleted = match put_mode {
+                PutMode::Replace => table.rows().collect(),
+                PutMode::Merge => table.deletes.iter().chain(&table.removes).collect(),
+            };
+            self.claim(&table.info, stream, deleted).await?;
         }
         if put_mode == PutMode::Replace {
-            let mut completed = Vec::with_capacity(patches.len());
-            for patch in patches.drain(..) {
-                completed.push(self.merge_patch(patch).await?);
+            for patch in std::mem::take(&mut table.patches) {
+                table.puts.push(self.merge_patch(patch).await?);
             }
-            rows.extend(completed);
-            for rows in rows.iter().filter(|rows| !rows.info.key.is_empty()) {
+            for rows in table.puts.iter().filter(|rows| !rows.info.key.is_empty()) {
                 self.check_inserted_keys(rows).await?;
                 self.run(&delete(rows), &parameters(rows, rows.info.key.iter().copied())).await?;
             }
         }
-        if let Some(deletes) = &deletes {
+        if let Some(deletes) = &table.deletes {
             self.check_inserted_keys(deletes).await?;
             let statement = delete(deletes);
             let found =
                 self.run(&statement, &parameters(deletes, deletes.column_indexes())).await?;
-            if is_shared && found < deletes.count {
+            if self.must_lock(&table.info) && found < deletes.count {
                 return Err(not_locked(statement));
             }
         }
-        for rows in &removes {
+        for rows in &table.removes {
             self.remove(rows).await?;
         }
-        for rows in &rows {
+        Ok(())
+    }
+
+    async fn write_rows(
+        &mut self,
+        table: &TableChanges,
+        put_mode: PutMode,
+    ) -> Result<(), StatementError> {
+        let TableChanges { info, puts, patches, .. } = table;
+        if let Some(stream) = table.source() {
+            self.claim(info, stream, puts.iter().chain(patches).collect()).await?;
+        }
+        for rows in puts {
             let merge = put_mode == PutMode::Merge && !rows.info.key.is_empty();
             // Citus sends all rows of an UPDATE to every shard, but routes the rows of an upsert to
             // their own shards with COPY.
@@ -178,11 +210,11 @@ impl ReplicaSession {
             }
             let statement = insert(rows, merge);
             let found = self.run(&statement, &parameters(rows, rows.column_indexes())).await?;
-            if is_shared && found < rows.count {
+            if self.must_lock(info) && found < rows.count {
                 return Err(not_locked(statement));
             }
         }
-        for patch in &patches {
+        for patch in patches {
             let statement = update(patch);
             let found = self.run(&statement, &parameters(patch, patch.column_indexes())).await?;
             if found != patch.count && !patch.info.may_lack_rows() {
@@ -216,10 +248,16 @@ impl ReplicaSession {
         Ok(())
     }
 
-    /// Refuses a TRUNCATE of a table that several streams write to: it applies only to its own
-    /// source server's rows, and the replica's rows do not record their origin. Call
-    /// [`Self::note_writers`] first.
-    pub(crate) fn refuse_shared_truncate(&self, info: &TableInfo) -> Result<(), StatementError> {
+    /// Deletes the rows of the source server that has truncated a table. TRUNCATE would also empty
+    /// it for readers with an older snapshot, and fails if a foreign key references it.
+    pub(crate) async fn truncate(&mut self, table: &TableChanges) -> Result<(), StatementError> {
+        let info = &table.info;
+        if let Some(stream) = table.source() {
+            let own = Scope::of(info, stream)?;
+            self.forget_displaced(info, &own).await?;
+            return self.delete_scope(info, &own).await;
+        }
+        self.has_writers(info.schema.table).await.map_err(StatementError::at("untorn.writers"))?;
         if self.writer_count(info.schema.table) > 1 {
             let message = format!(
                 "several source servers write to table {}, and one of them truncated it; the \
@@ -230,7 +268,7 @@ impl ReplicaSession {
             failure.origin.table.clone_from(&info.schema.name);
             return Err(StatementError { failure, statement: String::new() });
         }
-        Ok(())
+        self.delete_scope(info, &Scope::All).await
     }
 
     pub(crate) async fn run(

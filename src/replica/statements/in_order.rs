@@ -11,7 +11,7 @@ use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use futures::future::join_all;
 use rustc_hash::FxHashSet;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use tokio_postgres::Statement;
 use tokio_postgres::types::ToSql;
 use untorn_core::record::{Key, TableId};
@@ -78,8 +78,13 @@ impl Sessions {
         }
         let mut rest = VecDeque::from(changes);
         while !rest.is_empty() {
-            let count =
-                if put_mode == PutMode::Replace { 1 } else { independent_prefix_len(rest.iter()) };
+            let count = if put_mode == PutMode::Replace {
+                1
+            } else {
+                independent_prefix_len(
+                    rest.iter().take_while(|change| change.source() == rest[0].source()),
+                )
+            };
             let mut batch: Vec<TableChanges> = rest.drain(..count).collect();
             self.complete_moved_rows(&mut batch).await?;
             let batch = self.by_server(batch);
@@ -101,17 +106,18 @@ impl ReplicaSession {
     ) -> Result<(), StatementError> {
         for change in &mut changes {
             if change.truncated {
-                self.note_writers(&change.info, &BTreeSet::new()).await?;
-                self.refuse_shared_truncate(&change.info)?;
-                self.run(&format!("DELETE FROM {}", change.info.relation_expr), &[]).await?;
-            }
-            for rows in &change.removes {
-                self.remove(rows).await?;
+                self.truncate(change).await?;
             }
             let moved = std::mem::take(&mut change.moved);
             change.puts.extend(
                 moved.first().and_then(|first| ColumnarRows::from_moved(&first.info, &moved)),
             );
+            if let Some(stream) = change.source() {
+                self.claim(&change.info, stream, change.rows().collect()).await?;
+            }
+            for rows in &change.removes {
+                self.remove(rows).await?;
+            }
             self.skip_delete_of_equal_key(change).await?;
         }
         let keyed =
@@ -152,12 +158,13 @@ impl ReplicaSession {
         };
         let missing =
             all.iter().zip(found).find(|(statement, found)| is_missing(statement, *found));
-        match missing {
-            Some((statement, _)) => {
-                Err(self.missing_row_error(statement.rows, statement.sql()).await)
-            }
-            None => Ok(()),
+        if let Some((statement, _)) = missing {
+            return Err(self.missing_row_error(statement.rows, statement.sql()).await);
         }
+        for change in &changes {
+            self.restore_after(change).await?;
+        }
+        Ok(())
     }
 
     /// Drops the delete of the old key if the new key is equal to it despite a different text,

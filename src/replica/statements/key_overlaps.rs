@@ -1,6 +1,6 @@
 //! Detects that two source servers had the same key.
 //!
-//! The replica stores one row per key, without its source server. So the last write wins, and a
+//! Unless rows record their source server ([`super::source_column`]), the last write wins, and a
 //! delete from either server removes the row. The evidence is an INSERT whose key already exists:
 //! it is recorded in `untorn.key_overlaps` by the same transaction, and stays there until a copy
 //! replaces the table.
@@ -13,9 +13,11 @@ use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::tables::info::TableInfo;
 use std::sync::Arc;
+use untorn_api::tablet::Sources;
 use untorn_api::tablet::schema::TableProblems;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::Key;
+use untorn_core::record::SourceTabletId;
 use untorn_pg_client::Failure;
 
 impl ReplicaSession {
@@ -30,6 +32,7 @@ impl ReplicaSession {
         if !rows.inserted.contains(&true)
             || self.writer_count(info.schema.table) < 2
             || info.has_citus
+            || info.sources.is_some()
         {
             return Ok(());
         }
@@ -50,12 +53,15 @@ impl ReplicaSession {
     pub(crate) async fn free_keys<'a>(
         &mut self,
         info: &Arc<TableInfo>,
+        stream: SourceTabletId,
         keys: impl Iterator<Item = &'a Key>,
     ) -> Result<(), StatementError> {
-        let Some(keys) = ColumnarRows::from_inserted_keys(info, keys).filter(|_| !info.has_citus)
-        else {
+        let Some(keys) = ColumnarRows::from_inserted_keys(info, keys) else {
             return Ok(());
         };
+        if info.sources.is_some() {
+            return self.claim(info, stream, vec![&keys]).await;
+        }
         self.check_inserted_keys(&keys).await?;
         self.run(&delete(&keys), &parameters(&keys, keys.column_indexes())).await.map(drop)
     }
@@ -66,7 +72,7 @@ impl ReplicaSession {
         info: &TableInfo,
         key: &Key,
     ) -> Result<(), StatementError> {
-        if self.writer_count(info.schema.table) < 2 {
+        if self.writer_count(info.schema.table) < 2 || info.sources.is_some() {
             return Ok(());
         }
         let statement = "INSERT INTO untorn.key_overlaps VALUES ($1, $2, pg_catalog.left($3, 200)) ON \
@@ -87,12 +93,18 @@ impl ReplicaSession {
 
 impl Sessions {
     /// Returns the tables with key overlaps, or `None` if nothing has changed since the last call.
-    pub(crate) async fn changed_overlaps(&mut self) -> Result<Option<TableProblems>, Failure> {
+    pub(crate) async fn changed_overlaps(
+        &mut self,
+        sources: &Sources,
+    ) -> Result<Option<TableProblems>, Failure> {
         if self.iter_mut().all(|session| session.are_overlaps_known) {
             return Ok(None);
         }
         let mut problems = TableProblems::new();
         for session in self.iter_mut() {
+            if sources.has_column {
+                problems.extend(session.displaced_problems(sources).await?);
+            }
             for row in session.query("SELECT name, key FROM untorn.key_overlaps", &[]).await? {
                 problems.insert(row.get(0), problem(row.get(0), row.get(1)));
             }
@@ -110,7 +122,8 @@ fn problem(table: &str, key: &str) -> Problem {
     Problem::new(Kind::KeyOverlap, message)
         .with_remedy(
             "first make sure that each key is on only one server, or exclude the table on all \
-             servers but one; then copy it again",
+             servers but one (replica.source_column = true lets rows move between servers); then \
+             copy it again",
         )
         .with_recopy(table)
 }

@@ -3,11 +3,12 @@
 //!
 //! [`write_method`] tries methods that are faster than an upsert, [`remove_rows`] deletes rows from
 //! tables without a key, and [`in_order`] executes changes one by one. [`key_overlaps`] detects
-//! keys that two source servers both had.
+//! keys that two source servers both had, and [`source_column`] keeps their rows apart.
 
 pub mod change;
 pub mod in_order;
 pub mod key_overlaps;
 pub mod remove_rows;
+pub mod source_column;
 pub mod sql;
 pub mod write_method;

@@ -9,6 +9,7 @@
 //! the table is recopied, such a row is matched by the other columns, and its added columns must be
 //! NULL or equal.
 
+use super::source_column::{COLUMN, CURRENT};
 use super::sql::{Unnested, parameters, unnested};
 use crate::error::{DISTRIBUTED_WITHOUT_KEY, StatementError};
 use crate::rows::array::Array;
@@ -151,7 +152,8 @@ fn statement(rows: &ColumnarRows, columns: &[usize]) -> String {
         let name = &info.columns[index].name;
         format!(" AND (h.{name} IS NULL OR h.{name}::text IN (SELECT c{index}::text FROM gone))")
     };
-    let added_conditions: String = added.map(added_condition).collect();
+    let own = info.sources.iter().map(|_| format!(" AND h.{COLUMN} = {CURRENT}"));
+    let added_conditions: String = added.map(added_condition).chain(own).collect();
     let table = &info.relation_expr;
     format!(
         "WITH given AS (SELECT u.number, {given} FROM unnest({arrays}) WITH ORDINALITY AS u({names}, number)),

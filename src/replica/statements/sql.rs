@@ -64,7 +64,7 @@ pub(crate) fn unnested(rows: &ColumnarRows, indexes: impl Iterator<Item = usize>
     Unnested { arrays, names: names.join(", "), columns, is_single_row }
 }
 
-fn key_condition(info: &TableInfo, columns: &[(usize, String)]) -> String {
+pub(crate) fn key_condition(info: &TableInfo, columns: &[(usize, String)]) -> String {
     let equal = |(index, value): &(usize, String)| {
         let nth = info.key.iter().position(|key| key == index)?;
         let (cast, operator) = &info.key_operators[nth];
@@ -73,16 +73,29 @@ fn key_condition(info: &TableInfo, columns: &[(usize, String)]) -> String {
     columns.iter().filter_map(equal).collect::<Vec<_>>().join(" AND ")
 }
 
-/// Builds a DELETE by key.
-pub(crate) fn delete(rows: &ColumnarRows) -> String {
+/// The SQL fragments that find rows by their keys. The table's alias is `t`.
+pub(crate) struct KeyJoin {
+    pub(crate) from: String,
+    pub(crate) condition: String,
+    /// The given key's values, as the table would store them.
+    pub(crate) values: Vec<String>,
+}
+
+pub(crate) fn key_join(rows: &ColumnarRows) -> KeyJoin {
     let info = &rows.info;
     let unnested = unnested(rows, info.key.iter().copied());
-    format!(
-        "DELETE FROM {} AS t USING {} WHERE {}",
-        info.relation_expr,
-        unnested.table_expression(info),
-        key_condition(info, &unnested.columns)
-    )
+    let exact = |(index, value): &(usize, String)| format!("{value}::{}", info.exact_types[*index]);
+    KeyJoin {
+        from: unnested.table_expression(info),
+        condition: key_condition(info, &unnested.columns),
+        values: unnested.columns.iter().map(exact).collect(),
+    }
+}
+
+/// Builds a DELETE by key.
+pub(crate) fn delete(rows: &ColumnarRows) -> String {
+    let KeyJoin { from, condition, .. } = key_join(rows);
+    format!("DELETE FROM {} AS t USING {from} WHERE {condition}", rows.info.relation_expr)
 }
 
 /// Builds a query that returns a row if two keys, each given as text, are equal on the server.

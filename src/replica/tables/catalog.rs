@@ -209,8 +209,10 @@ pub(crate) async fn read_table(
         ancestors,
         has_citus: properties.get(6),
         has_check_functions: properties.get(7),
-        created_by_untorn: properties.get::<_, Option<&str>>(8)
-            == Some(super::create::CREATED_COMMENT),
+        created_by_untorn: matches!(
+            properties.get(8),
+            Some(super::create::CREATED_COMMENT | untorn_schema::PROVISIONAL_COMMENT)
+        ),
         is_owned: properties.get(9),
         primary_key: properties.get(10),
         not_valid: properties.get(11),

@@ -79,6 +79,14 @@ impl CatalogWatch {
         }
     }
 
+    /// Whether a query returns any row.
+    pub(crate) async fn has_rows(&mut self, query: &str) -> Result<bool, Problem> {
+        let mut sql = self.take_session().await.map_err(|failure| self.problem(&failure))?;
+        let rows = sql.rows(query).await.map_err(|failure| self.problem(&failure))?;
+        self.sql = Some(sql);
+        Ok(!rows.is_empty())
+    }
+
     /// Reloads the tables if the catalog has changed, and returns whether it has.
     pub(crate) async fn refresh(&mut self) -> Result<bool, Failure> {
         let mut sql = self.take_session().await?;

@@ -6,14 +6,17 @@ use super::find::{Lineage, MissingPolicy, TableLookupError, mismatch};
 use super::names::{parts, quoted, relation_expr, type_in_sql};
 use super::partitions;
 use crate::error::sql_state;
+use rustc_hash::FxBuildHasher;
 use std::collections::BTreeMap;
+use std::hash::BuildHasher;
 use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Column, TableSchema};
 use untorn_pg_client::{Failure, Sql, quote};
+use untorn_schema::{PROVISIONAL_COMMENT, PROVISIONAL_PREFIX};
 
 /// The comment on tables that untorn created. Only such tables ever have their keys replaced.
-pub(super) const CREATED_COMMENT: &str = "created by untorn";
+pub(crate) const CREATED_COMMENT: &str = "created by untorn";
 
 /// Maps the source's type names from the transaction log to their SQL names on this server, or to
 /// `None` if a type is missing. The log does not record a type's schema, so a type outside the
@@ -49,7 +52,10 @@ async fn definitions(
     lineage: &Lineage<'_>,
     will_create: bool,
 ) -> Result<Vec<String>, TableLookupError> {
-    let types = resolve_types(sql, columns).await?;
+    let is_text =
+        |column: &Column| lineage.types.get(&column.name).is_some_and(|exact| exact == "text");
+    let typed: Vec<_> = columns.iter().copied().filter(|column| !is_text(column)).collect();
+    let types = resolve_types(sql, &typed).await?;
     let missing: Vec<&str> =
         types.iter().filter(|(_, found)| found.is_none()).map(|(name, _)| &**name).collect();
     let mut create: Vec<&str> =
@@ -64,7 +70,11 @@ async fn definitions(
         return Err(TableLookupError::Mismatch(problem.with_sql(create.join("\n"))));
     }
     let define = |column: &&Column| {
-        let found = types.get(&column.type_name).cloned().flatten();
+        let found = lineage
+            .types
+            .get(&column.name)
+            .or_else(|| types.get(&column.type_name)?.as_ref())
+            .cloned();
         format!(
             "{} {}",
             quote(&column.name),
@@ -95,6 +105,11 @@ pub(super) async fn table(
             .map(|key| format!("PRIMARY KEY ({key})")),
     );
     let create = format!("CREATE TABLE {name} ({});", columns.join(", "));
+    let as_partition = match &lineage.partition {
+        Some(partition) => partitions::create_sql(sql, &name, partition).await?,
+        None => None,
+    };
+    let manual = as_partition.as_ref().map_or(&create, |statements| &statements.manual);
     let role = sql.text("SELECT pg_catalog.quote_ident(current_user)").await?.unwrap_or_default();
     let (create_schema, use_schema) = match quote(&namespace) {
         _ if namespace == "public" => Default::default(),
@@ -104,7 +119,7 @@ pub(super) async fn table(
         ),
     };
     let manual_sql = format!(
-        "{create_schema}{create}{use_schema}\nGRANT SELECT, INSERT, UPDATE, DELETE ON {name} TO \
+        "{create_schema}{manual}{use_schema}\nGRANT SELECT, INSERT, UPDATE, DELETE ON {name} TO \
          {role};"
     );
     let absent = |what: &str| {
@@ -118,11 +133,12 @@ pub(super) async fn table(
     }
     if !missing.create_tables {
         let problem = absent("does not exist");
-        let as_partition = partitions::find_possible_parent(sql, schema)
+        let hint = partitions::find_possible_parent(sql, schema)
             .await?
+            .filter(|_| as_partition.is_none())
             .map(|parent| partitions::partition_hint(&name, &parent));
         return Err(TableLookupError::Mismatch(
-            as_partition.into_iter().fold(problem, Problem::with_remedy),
+            hint.into_iter().fold(problem, Problem::with_remedy),
         ));
     }
     // Even with IF NOT EXISTS, CREATE SCHEMA requires the privilege to create a schema.
@@ -131,9 +147,10 @@ pub(super) async fn table(
         .await?
         .is_empty();
     let create_schema = if has_schema { "" } else { &create_schema };
-    let created = sql
-        .text(&format!("{create_schema}{create} COMMENT ON TABLE {name} IS '{CREATED_COMMENT}'"))
-        .await;
+    let create = as_partition.and_then(|statements| statements.automatic).unwrap_or(create);
+    let comment = if missing.follows { PROVISIONAL_COMMENT } else { CREATED_COMMENT };
+    let created =
+        sql.text(&format!("{create_schema}{create} COMMENT ON TABLE {name} IS '{comment}'")).await;
     created.map_err(|failure| {
         ddl_error(failure, absent("does not exist, and the role may not create it"))
     })?;
@@ -181,6 +198,9 @@ pub(super) async fn alter(
             );
             return Err(mismatch(Kind::ColumnMissing, message, statements.join("\n")));
         }
+        statements.extend(absent.iter().filter(|_| missing.follows).map(|column| {
+            format!("COMMENT ON COLUMN {root}.{} IS '{PROVISIONAL_COMMENT}';", quote(&column.name))
+        }));
     }
     let key = key_columns(schema);
     let is_key = |numbers: &BTreeMap<i16, String>| {
@@ -194,19 +214,24 @@ pub(super) async fn alter(
             })
     };
     if !key.is_empty() && !table.partitioned && !table.arbiters.iter().any(is_key) {
-        if table.created_by_untorn && missing.create_tables && missing.is_full_copy {
-            statements.extend(
-                missing
-                    .replaces_rows
-                    .then(|| format!("DELETE FROM {};", relation_expr(name, false))),
-            );
-            statements.extend(
-                table
-                    .primary_key
-                    .iter()
-                    .map(|old| format!("ALTER TABLE {name} DROP CONSTRAINT {};", quote(old))),
-            );
-            statements.push(format!("ALTER TABLE {name} ADD PRIMARY KEY ({key});"));
+        let may_empty = missing.is_full_copy && !(missing.replaces_rows && missing.keeps_rows);
+        let is_provisional = missing.follows && missing.add_columns;
+        if is_provisional || table.created_by_untorn && missing.create_tables && may_empty {
+            if may_empty && missing.replaces_rows {
+                statements.push(format!("DELETE FROM {};", relation_expr(name, false)));
+            }
+            if let Some(old) = &table.primary_key
+                && may_empty
+                && table.created_by_untorn
+            {
+                statements.push(format!("ALTER TABLE {name} DROP CONSTRAINT {};", quote(old)));
+            }
+            statements.push(if is_provisional {
+                let hash = FxBuildHasher.hash_one((name, &key, schema.version));
+                format!("CREATE UNIQUE INDEX {PROVISIONAL_PREFIX}{hash:x} ON {name} ({key});")
+            } else {
+                format!("ALTER TABLE {name} ADD PRIMARY KEY ({key});")
+            });
         } else if absent.iter().any(|column| column.key) {
             statements.push(format!("CREATE UNIQUE INDEX ON {name} ({key});"));
         }

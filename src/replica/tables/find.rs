@@ -8,6 +8,7 @@ use super::partitions;
 use super::renamed::current_name;
 use crate::servers::sharding::Sharding;
 use std::collections::{BTreeMap, BTreeSet};
+use untorn_core::definition::Partition;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Column, TableSchema};
 use untorn_pg_client::{Failure, Sql, quote};
@@ -41,6 +42,8 @@ const INTEGERS: [&str; 3] = ["int2", "int4", "int8"];
 pub struct MissingPolicy {
     pub create_tables: bool,
     pub add_columns: bool,
+    /// Whether what is created is provisional, because the source's definition will follow.
+    pub follows: bool,
     /// Whether the table has replicated rows that will not be sent again. If it was dropped, they
     /// are lost, so it is not recreated automatically.
     pub has_rows: bool,
@@ -48,6 +51,8 @@ pub struct MissingPolicy {
     pub is_full_copy: bool,
     /// Whether the table's existing rows were replicated, and the incoming rows replace them.
     pub replaces_rows: bool,
+    /// Whether the rows of removed source servers outlast even a full copy.
+    pub keeps_rows: bool,
 }
 
 /// Why a table lookup failed.
@@ -78,6 +83,10 @@ pub struct Lineage<'a> {
     pub(super) retired: Vec<&'a str>,
     /// The statements that create the source's types, by name.
     pub(super) create_types: Option<&'a BTreeMap<String, String>>,
+    /// Set if the table is a partition at the source.
+    pub(super) partition: Option<Partition>,
+    /// The data types of new columns, with their type modifiers, by column name.
+    pub(super) types: BTreeMap<String, String>,
 }
 
 impl<'a> Lineage<'a> {
@@ -96,7 +105,19 @@ impl<'a> Lineage<'a> {
                 .collect(),
             retired: versions.flat_map(names).filter(|name| !has(schema, name)).collect(),
             create_types: Some(create_types),
+            partition: None,
+            types: BTreeMap::new(),
         }
+    }
+
+    #[must_use]
+    pub fn with_partition(self, partition: Option<Partition>) -> Self {
+        Self { partition, ..self }
+    }
+
+    #[must_use]
+    pub fn with_types(self, types: BTreeMap<String, String>) -> Self {
+        Self { types, ..self }
     }
 }
 
@@ -237,6 +258,7 @@ fn table_info(
         ancestors: table.ancestors.clone(),
         has_citus: table.has_citus,
         sharding: Sharding::default(),
+        sources: None,
     })
 }
 

@@ -4,6 +4,7 @@ use super::names::quoted;
 use crate::servers::sharding::Sharding;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use untorn_api::tablet::Sources;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{TableId, TableSchema};
 
@@ -63,6 +64,8 @@ pub struct TableInfo {
     pub has_citus: bool,
     /// The distribution of its rows over the servers.
     pub sharding: Sharding,
+    /// Set if its rows record their source server.
+    pub sources: Option<Arc<Sources>>,
 }
 
 impl TableInfo {

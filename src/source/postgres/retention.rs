@@ -151,5 +151,9 @@ impl PostgresSource {
 }
 
 async fn drop_now(sql: &mut Sql, name: &str) -> Result<(), Failure> {
-    sql.query("SELECT pg_catalog.pg_drop_replication_slot($1)", &[&name]).await.map(|_| ())
+    match sql.query("SELECT pg_catalog.pg_drop_replication_slot($1)", &[&name]).await {
+        // A slot that was still being created is gone with its terminated session.
+        Err(failure) if failure.code == SqlState::UNDEFINED_OBJECT.code() => Ok(()),
+        dropped => dropped.map(drop),
+    }
 }

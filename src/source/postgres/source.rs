@@ -258,6 +258,12 @@ impl Source for PostgresSource {
         }))
     }
 
+    async fn is_slot_active(&self) -> Result<bool, SourceError> {
+        let SourceOptions { publication, slot, .. } = &self.options;
+        let server = self.query(async |sql| inspect::inspect(sql, publication, slot).await).await?;
+        Ok(server.slot.is_some_and(|found| found.active_pid.is_some()))
+    }
+
     async fn slot_sessions(&self) -> Result<Vec<SlotSession>, SourceError> {
         self.successor_lsn.store(0, Ordering::Relaxed);
         let end = self
@@ -326,7 +332,10 @@ impl Source for PostgresSource {
     }
 
     async fn publication(&self) -> Result<Option<(Vec<PublishedTable>, OpId)>, SourceError> {
-        let tables = self.read_publication().await?.tables.to_vec();
+        let mut tables = self.read_publication().await?.tables.to_vec();
+        for table in &mut tables {
+            table.is_new = self.publication_watch.new_tables.take(table.relation, &table.name);
+        }
         // The WAL may be flushed up to the middle of a record, which the stream cannot reach until
         // the rest is flushed.
         if self.lag() > Duration::ZERO && self.positions().has_newly_stalled() {
@@ -370,6 +379,11 @@ impl Source for PostgresSource {
         // Checked after the server's identity, because a changed server explains a missing slot or
         // a lost position.
         server.check_resumable(&label, slot, resumes_at.term)?;
+        let new_tables = self.publication_watch.new_tables.clone();
+        new_tables
+            .restart(&mut sql, publication)
+            .await
+            .map_err(|failure| self.source_error(&failure))?;
         let catalog = self.renaming_catalog(catalog);
         let citus = self.open_citus(&mut sql, catalog.as_ref()).await?;
         // The server cannot resume within a term. It resends that transaction, and the duplicate
@@ -440,6 +454,7 @@ impl Source for PostgresSource {
             gids: gids.clone(),
             gid_watch: self.options.gid_watch.clone(),
             columns: self.publication_watch.columns.clone(),
+            new_tables,
             sql: Some(sql),
             assembler: TransactionAssembler::new(
                 self.target.name(),

@@ -6,6 +6,7 @@ use crate::limits::{ARCHIVE_POLL_INTERVAL, ARCHIVE_SWITCH_AGAIN};
 use crate::postgres::error::{fatal, transient};
 use async_trait::async_trait;
 use tokio::time::{Instant, sleep};
+use untorn_api::promotion::SequenceValue;
 use untorn_api::source::SourceError;
 use untorn_api::source::wal::{Wal, WalPoint};
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
@@ -29,6 +30,34 @@ impl Wal for PostgresSource {
         let end = self.query_followed(async |sql| flush(sql).await).await?;
         self.positions().request(end);
         Ok(end)
+    }
+
+    async fn sequences(&self) -> Result<Vec<SequenceValue>, SourceError> {
+        self.read_sequences().await
+    }
+
+    async fn unpublished(&self) -> Result<Vec<String>, SourceError> {
+        let query = "WITH published AS (SELECT relid FROM pg_catalog.pg_get_publication_tables($1))
+            SELECT pg_catalog.format('unpublished tables: %s, such as %s',
+                pg_catalog.count(*), pg_catalog.min(oid::regclass::text))
+            FROM pg_catalog.pg_class WHERE relkind = 'r' AND relpersistence <> 't' AND oid >= 16384
+                AND oid NOT IN (TABLE published)
+                AND coalesce(pg_catalog.pg_partition_root(oid), 0) NOT IN (TABLE published)
+            HAVING pg_catalog.count(*) > 0
+            UNION ALL (SELECT 'large objects' FROM pg_catalog.pg_largeobject_metadata LIMIT 1)";
+        let rows = self
+            .query_followed(async |sql| sql.query(query, &[&self.options.publication]).await)
+            .await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
+    }
+
+    async fn other_clients(&self) -> Result<Vec<String>, SourceError> {
+        let query = "SELECT DISTINCT usename::text FROM pg_catalog.pg_stat_activity
+            WHERE datname = pg_catalog.current_database() AND usename IS NOT NULL
+                AND (usename, application_name) <> (session_user, pg_catalog.current_setting('application_name'))
+                AND pid NOT IN (SELECT pid FROM pg_catalog.pg_stat_replication) ORDER BY 1";
+        let rows = self.query_followed(async |sql| sql.query(query, &[]).await).await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
     async fn check_archiving(&self) -> Result<(), SourceError> {

@@ -34,6 +34,7 @@ mod staging;
 mod state;
 mod worker;
 
+pub use crate::format::HoldState;
 pub use changes::TabletWals;
 pub use handle::Engine;
 pub use parts::chunks::StreamedTransaction;

@@ -3,8 +3,8 @@
 
 use super::CommonArgs;
 use super::daemon::{Daemon, write};
-use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
-use super::wait::until;
+use super::server::{BenchServer, PUBLISHER_SETTINGS};
+use super::wait::until_true;
 use super::workload::{INITIAL_ROWS, TABLES, UPDATE, initial_rows};
 use clap::Args;
 use std::io::{self, Write};
@@ -138,8 +138,4 @@ fn workload(server: u64, transfers: u64, part_rows: u64, is_marked: bool) -> Str
          INSERT INTO over VALUES ({server}); END $$",
         if is_marked { &marker } else { "" }
     )
-}
-
-async fn until_true(session: &BenchSession, sql: &str) -> io::Result<()> {
-    until(async || Ok(session.run(sql).await?.as_deref() == Some("t"))).await
 }

@@ -12,6 +12,7 @@
 pub mod backlog;
 pub mod cdc;
 pub mod ceiling;
+pub mod changes;
 #[cfg(feature = "sql")]
 pub mod console;
 pub mod copy;
@@ -26,6 +27,7 @@ pub mod race;
 pub mod report;
 pub mod scale;
 pub mod server;
+pub mod servers;
 pub mod tablet;
 pub mod takeover;
 pub mod torn;
@@ -47,8 +49,14 @@ pub enum Bench {
     /// Replicate two-phase transfers between several servers with native subscriptions and with
     /// untorn, and count the replica reads that see a partial transfer
     Torn(TornArgs),
+    /// Time the first copy of several servers, a lone commit, and a backlog of two-phase transfers,
+    /// with native subscriptions and with untorn
+    Servers(servers::ServersArgs),
     /// Replicate the same transfers between two servers with and without markers
     Markers(markers::MarkersArgs),
+    /// Add partitions, rebuild a PostgreSQL replica, and hold it, compared with steady replication
+    /// and with the first copy
+    Changes(changes::ChangesArgs),
     /// Apply transactions from gRPC sources to embedded tablets, compared with writing to the store
     /// directly
     Embedded(EmbeddedArgs),

@@ -88,13 +88,8 @@ impl BenchServer {
         Self::launch(port, pg_bin, dir, settings).await
     }
 
-    /// Replaces the cluster in `dir` with a standby of this server, and starts it.
-    pub(super) async fn start_standby(
-        &self,
-        port: u16,
-        pg_bin: &Path,
-        dir: &Path,
-    ) -> io::Result<Self> {
+    /// Replaces the cluster in `dir` with a standby of this server.
+    pub(super) async fn copy_for_standby(&self, pg_bin: &Path, dir: &Path) -> io::Result<()> {
         std::fs::remove_dir_all(dir).ok();
         let mut backup = as_server_user(Command::new(pg_bin.join("pg_basebackup")))?;
         backup
@@ -104,10 +99,16 @@ impl BenchServer {
         if !status.success() {
             return Err(io::Error::other(format!("pg_basebackup to {}: {status}", dir.display())));
         }
-        Self::launch(port, pg_bin, dir, &[]).await
+        Ok(())
     }
 
-    async fn launch(port: u16, pg_bin: &Path, dir: &Path, settings: &[&str]) -> io::Result<Self> {
+    /// Starts the existing cluster in `dir`.
+    pub(super) async fn launch(
+        port: u16,
+        pg_bin: &Path,
+        dir: &Path,
+        settings: &[&str],
+    ) -> io::Result<Self> {
         let port = TcpListener::bind(("127.0.0.1", port))?.local_addr()?.port();
         let data = dir.join("data");
         let mut command = as_server_user(Command::new(pg_bin.join("postgres")))?;

@@ -1,5 +1,6 @@
 //! Polling and timing helpers for benchmarks.
 
+use super::server::BenchSession;
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -17,6 +18,10 @@ pub(super) async fn until(mut done: impl AsyncFnMut() -> io::Result<bool>) -> io
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
+}
+
+pub(super) async fn until_true(session: &BenchSession, sql: &str) -> io::Result<()> {
+    until(async || Ok(session.run(sql).await?.as_deref() == Some("t"))).await
 }
 
 /// Returns the value that `fraction` of the samples do not exceed, or 0 if there are none.

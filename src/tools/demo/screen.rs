@@ -310,7 +310,9 @@ mod tests {
         let status = Status {
             problems: Vec::new(),
             leadership: None,
+            hold: None,
             warnings: Vec::new(),
+            log_warnings: Vec::new(),
             ready: true,
             role: DaemonRole::Leader,
             epoch: Epoch(1),

@@ -74,14 +74,29 @@ pub(super) trait LogStore: LogWatch {
 /// The remedy for an unreachable server.
 pub(super) const CHECK_ADDRESS: &str = "check its address in [log], and that the server is running";
 
-/// Returns the remedy for a connection that failed with this message.
+/// Returns the error itself, or the first of its causes, that has type `T`.
 #[cfg(any(feature = "etcd", feature = "object-store", feature = "kafka"))]
-pub(super) fn connection_remedy(message: &str) -> &'static str {
-    if message.to_lowercase().contains("certificate") {
-        "check the certificates in log.tls"
-    } else {
-        CHECK_ADDRESS
-    }
+pub(super) fn find_cause<'a, T: std::error::Error + 'static>(
+    error: &'a (dyn std::error::Error + 'static),
+) -> Option<&'a T> {
+    // The `source` of an I/O error skips the error that it wraps.
+    let mut causes =
+        std::iter::successors(Some(error), |error| match error.downcast_ref::<std::io::Error>() {
+            Some(io) => io.get_ref().map(|inner| inner as _),
+            None => error.source(),
+        });
+    causes.find_map(|error| error.downcast_ref())
+}
+
+/// Describes a connection's failure, with its remedy.
+#[cfg(any(feature = "etcd", feature = "object-store", feature = "kafka"))]
+pub(super) fn connection_error(error: &(dyn std::error::Error + 'static)) -> String {
+    let remedy = match find_cause::<tokio_rustls::rustls::Error>(error) {
+        Some(_) => "check the certificates in log.tls, and that the server uses TLS",
+        None => CHECK_ADDRESS,
+    };
+    let message = untorn_api::proto::transport::with_causes(error.to_string(), error.source());
+    format!("{message}; {remedy}")
 }
 
 pub(super) fn unavailable(message: impl Display) -> LogError {

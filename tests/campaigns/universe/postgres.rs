@@ -73,6 +73,7 @@ fn published_tables(server: &Server) -> Vec<PublishedTable> {
             Scope { publication: "1", since: &since, columns: "", types: "", file: "", sent: "" }
                 .to_string();
         PublishedTable {
+            is_new: false,
             name: name.to_owned(),
             relation,
             columns: shapes::published(layout),

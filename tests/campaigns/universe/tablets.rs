@@ -184,7 +184,8 @@ impl TabletProcess {
             Work::Discard { .. }
             | Work::TableSwitch { .. }
             | Work::Left { .. }
-            | Work::Local(_) => None,
+            | Work::Local(_)
+            | Work::Hold(_) => None,
         };
         let mut committed = batch.work.iter().filter_map(committed);
         let (position, transaction) = match *refusing {

@@ -144,7 +144,7 @@ async fn a_postgresql_replica_follows_moves_and_truncations() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_missing_or_named_twice_keeps_its_tables_from_readers() {
+async fn a_node_that_is_missing_or_named_twice_never_shows_part_of_a_table() {
     let cluster = bank("ALL TABLES").await;
     let mut daemon = Daemon::new(&source(&cluster, &[0, 1], ""));
     let errors = check_errors(&daemon);
@@ -162,14 +162,23 @@ async fn a_node_that_is_missing_or_named_twice_keeps_its_tables_from_readers() {
         (&[0, 1], missing),
         (&[0, 1, 1], "are both Citus group 1"),
     ];
-    for (nodes, cause) in stages {
+    for (stage, (nodes, cause)) in stages.into_iter().enumerate() {
         daemon.reconfigure(&source(&cluster, nodes, ""));
         daemon.start();
         if cause.is_empty() {
             daemon.until("all shards", || balanced_rows(&daemon, "accounts")).await;
         } else {
             until_status_contains(&daemon, cause).await;
-            assert_eq!(balanced_rows(&daemon, "accounts"), None);
+            if stage == 0 {
+                assert_eq!(balanced_rows(&daemon, "accounts"), None);
+            } else {
+                daemon
+                    .until("the last complete state", || balanced_rows(&daemon, "accounts"))
+                    .await;
+                daemon
+                    .until_status("readers are held", |status| status["hold"]["is_held"] == true)
+                    .await;
+            }
         }
         daemon.kill();
     }

@@ -134,6 +134,24 @@ async fn a_request_is_a_session_whose_results_stop_at_the_first_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn requests_and_responses_count_against_query_memory() {
+    let console = Console::start_with("query_memory = '16MiB'\n").await;
+    let send = |request: Value| post(console.http, "", &request.to_string());
+    let rows = |count| json!({ "query": format!("SELECT repeat('x', 100) FROM generate_series(1, {count})") });
+    let escapes = json!({ "query": "SELECT repeat(chr(1), 2000000)" });
+    for request in [rows(200_000), escapes.clone()] {
+        assert_eq!(send(request).1["results"][0]["error"]["code"], "53200");
+    }
+    assert_eq!(Socket::open(console.http, "").unwrap().request(&escapes)[0], "53200");
+    // The last of these objects exceeds the limit, so the server has read the entire request.
+    let (status, body) = send(json!({ "query": "SELECT 1", "params": vec![json!({}); 21_800] }));
+    assert_eq!((status, &body["error"]["code"]), (503, &json!("53200")));
+    for _ in 0..3 {
+        assert_eq!(send(rows(40_000)).1["results"][0]["tag"], "SELECT 40000");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_socket_keeps_its_transaction() {
     let console = Console::start().await;
     let mut socket = Socket::open(console.http, "").unwrap();

@@ -41,6 +41,20 @@ async fn create_table_waits_for_commit_and_fails_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn after_a_query_of_the_catalog_a_table_is_created_once_it_is_needed() {
+    let console = Console::start().await;
+    let look_and_create = format!("BEGIN; SELECT FROM pg_class WHERE relname = 't'; {CREATE}");
+    console.raw().assert_queries(&[
+        (&look_and_create, "BEGIN T SELECT 0 CREATE TABLE <T>"),
+        ("ROLLBACK", "ROLLBACK <I>"),
+        (&look_and_create, "BEGIN T SELECT 0 CREATE TABLE <T>"),
+        ("INSERT INTO t VALUES (1); ROLLBACK", "?01000 INSERT 0 1 ROLLBACK <I>"),
+        ("TABLE t", "T SELECT 0 <I>"),
+        ("BEGIN; SELECT; DROP TABLE t; SELECT", "BEGIN T () SELECT 1 DROP TABLE !25000 <E>"),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn writes_share_the_outcome_of_their_transaction() {
     let console = Console::start().await;
     let (mut session, mut other) = (console.raw(), console.raw());

@@ -77,12 +77,20 @@ async fn what_a_session_keeps_of_its_statements_counts_until_it_is_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_search_that_could_not_be_canceled_is_refused() {
-    let (_daemon, port) = console("", "").await;
+async fn a_long_search_is_answered_or_canceled() {
+    let (daemon, port) = console("", "").await;
     let ours = connect(port).await;
-    for pattern in ["'(a|b)*a' || repeat('[ab]{250}', 40) || 'c'", "'a(([ab]{20}){20}){20}c'"] {
-        let statement = format!("SELECT repeat('ab', 100000) ~ ({pattern})");
-        assert_eq!(failure(&ours, &statement).await, "54000", "{pattern}");
+    let (text, pattern) = ("repeat('ab', 100000)", "('(a)' || repeat('[bc]{1,250}', 4) || '$')");
+    let harmless =
+        format!("SELECT {text} || 'bbb' ~ {pattern}, substring({text} || 'bbb' FROM {pattern})");
+    assert_eq!(execute(&ours, &harmless).await, ["t|a"]);
+
+    execute(&ours, "SET statement_timeout = '300ms'").await;
+    let (text, pattern) = ("repeat('ab', 5000000)", "('a' || repeat('[ab]{250}', 40) || 'c')");
+    for search in [format!("{text} ~ {pattern}"), format!("regexp_replace({text}, {pattern}, '')")]
+    {
+        assert_eq!(failure(&ours, &format!("SELECT {search}")).await, "57014", "{search}");
+        let has_ended = || daemon.threads().iter().all(|name| name != "query").then_some(());
+        daemon.until("the search ends", has_ended).await;
     }
-    assert_eq!(execute(&ours, "SELECT repeat('ab', 100000) ~ 'ab$'").await, ["t"]);
 }

@@ -97,3 +97,6 @@ SELECT sum(id) OVER (ORDER BY id ROWS BETWEEN 1 PRECEDING AND 2 PRECEDING) FROM 
 SELECT count(*) FROM generate_series(1, 300) a, generate_series(1, 300) b WHERE (a = b AND a < 10) OR (b = a AND b > 290);
 SELECT x.id, y.id FROM branches x LEFT JOIN branches y ON (x.parent = y.id AND x.id < 2) OR (x.parent = y.id AND y.name > 'a');
 SELECT (SELECT 1 AS one)::text, (SELECT max(a) FROM pairs)::int8;
+SELECT -id AS k, generate_series(20, 31) FROM accounts ORDER BY k LIMIT 17;
+SELECT id, generate_series(40, id) FROM accounts ORDER BY id LIMIT 5;
+SELECT sum(id) OVER (PARTITION BY row_number() OVER ()) FROM branches;

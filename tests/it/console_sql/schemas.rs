@@ -97,6 +97,8 @@ async fn a_query_is_answered_as_at_the_source_or_the_user_is_told() {
         assert!(!rows.is_empty(), "{list}: {messages}");
         assert_eq!(messages.starts_with("WARNING:  text is ordered by bytes"), is_warned, "{list}");
     }
+    assert_eq!(shop.psql("\\dt sale").0, "public|sale|table|u\n");
+    assert!(shop.psql("\\d sale").0.contains("stage|stage|"));
     let plan = execute(&shop.ours, "EXPLAIN SELECT * FROM sale WHERE id = 11").await.concat();
     assert_eq!(plan.matches("Key Lookup").count(), 3, "{plan}");
     let either = "(a.id = b.id AND a.id < 2) OR (b.id = a.id AND b.id > 2)";

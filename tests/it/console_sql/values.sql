@@ -132,3 +132,5 @@ SELECT id FROM others WHERE m = $1;
 SELECT id FROM others WHERE m = 'glad';
 SELECT id FROM others WHERE m = c;
 SELECT a, b, a::jsonb @> b::jsonb, a::jsonb <@ b::jsonb FROM unnest(ARRAY['1', '1.0', '"a"', 'null', '[]', '{}', '[1, "a", 1]', '[[1, 2]]', '[[1]]', '[1]', '{"a": 1}', '{"a": [1, 2], "b": {"c": null}}', '{"a": [2]}', '{"b": {}}', '[{"a": 1, "b": 2}]', '[{"a": 1}]']) a, unnest(ARRAY['1', '"a"', '[]', '{}', '[1]', '[[1]]', '{"a": 1}', '{"a": [2]}', '{"b": {}}', '[{"a": 1}]']) b;
+SELECT json_build_object(ARRAY[7], 'x');
+SELECT jsonb_build_object('[true]'::json, 'x');

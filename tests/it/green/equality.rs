@@ -5,7 +5,7 @@ use std::slice;
 use untorn_support::compare;
 use untorn_support::daemon::Daemon;
 use untorn_support::postgres::{Postgres, execute};
-use untorn_support::tables::source_rows;
+use untorn_support::tables::{query_rows, source_rows};
 
 /// Returns one line for each table that differs. `replica` is `None` for an embedded replica.
 pub async fn differences(
@@ -55,7 +55,15 @@ async fn of_several_sources(
     let mut found = Vec::new();
     for (table, mut rows) in expected {
         let mut actual = match replica {
-            Some(server) => source_rows(slice::from_ref(server), &table).await,
+            Some(server) => {
+                let columns = format!(
+                    "SELECT string_agg(quote_ident(attname), ',' ORDER BY attnum) FROM pg_attribute
+                     WHERE attrelid = '{table}'::regclass AND attnum > 0 AND NOT attisdropped
+                         AND attname <> 'untorn_source'"
+                );
+                let columns = server.execute(&columns).await.remove(0);
+                query_rows(slice::from_ref(server), &format!("SELECT {columns} FROM {table}")).await
+            }
             None => daemon
                 .scan(&table, "safe", "csv")
                 .expect("a scan")

@@ -3,6 +3,12 @@
 use super::setup::{Replica, Setup};
 use super::site::{Site, until_true};
 
+/// Makes the replica write the table row by row.
+pub const TRIGGER: &str =
+    "CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+    CREATE TRIGGER nothing AFTER INSERT ON customers FOR EACH ROW EXECUTE FUNCTION nothing();
+    ALTER TABLE customers ENABLE ALWAYS TRIGGER nothing";
+
 /// The first server has the keys 1 to 1,000, and the second has 5,000.
 async fn site(at_replica: &str) -> Site {
     let mut site = Site::new(Setup { sources: 2, ..Setup::new(Replica::Postgres) }).await;
@@ -44,11 +50,7 @@ async fn rows_move_by_insert_and_then_delete() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_row_moves_in_a_table_with_a_trigger() {
-    let trigger =
-        "CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
-        CREATE TRIGGER nothing AFTER INSERT ON customers FOR EACH ROW EXECUTE FUNCTION nothing();
-        ALTER TABLE customers ENABLE ALWAYS TRIGGER nothing";
-    overlap(&mut site(trigger).await, "INSERT INTO customers VALUES (1, 'b')", "id = 1").await;
+    overlap(&mut site(TRIGGER).await, "INSERT INTO customers VALUES (1, 'b')", "id = 1").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,4 +91,15 @@ async fn moves_that_lose_nothing_are_no_alarm() {
         .await;
     site.at_sources("COMMIT PREPARED 'back'").await;
     site.green("a move in one transaction").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_overlap_in_the_first_copy_is_reported() {
+    let mut site = Site::new(Setup { sources: 2, ..Setup::new(Replica::Postgres) }).await;
+    site.everywhere("CREATE TABLE customers (id int PRIMARY KEY, name text)").await;
+    site.at_sources("INSERT INTO customers VALUES (1); CREATE PUBLICATION untorn FOR ALL TABLES")
+        .await;
+    site.start();
+    site.until_problem("key-overlap", Some("public.customers")).await;
+    overlap(&mut site, "SELECT", "id = 1").await;
 }

@@ -64,7 +64,7 @@ async fn one_of_two_slots_is_dropped(replica: Replica) {
     site.start();
     let problem = site.until_problem("slot-lost", None).await;
     assert_eq!(problem["server"], "shard-b");
-    assert_eq!(problem["offline"], replica == Replica::Postgres, "{problem:#}");
+    assert_eq!(problem["offline"], false, "{problem:#}");
     site.apply_remedy(&problem).await;
     site.green(&format!("after {problem:#}")).await;
 

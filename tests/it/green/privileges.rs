@@ -17,9 +17,10 @@ async fn the_source_role_may_not_read(replica: Replica) {
     site.start();
     site.fix("source-privilege", "public.teams").await;
 
+    // The first row is not in the WAL, so the table needs a copy.
     site.at_source(
-        "CREATE TABLE billing.bills (id int PRIMARY KEY); INSERT INTO billing.bills VALUES (1);
-         GRANT SELECT ON billing.bills TO reader",
+        "CREATE UNLOGGED TABLE billing.bills (id int PRIMARY KEY); INSERT INTO billing.bills VALUES (1);
+         ALTER TABLE billing.bills SET LOGGED; GRANT SELECT ON billing.bills TO reader",
     )
     .await;
     site.fix("source-privilege", "billing.bills").await;

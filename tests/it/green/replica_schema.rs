@@ -104,7 +104,7 @@ async fn a_partition_is_an_ordinary_table_at_the_replica() {
          visits VALUES (8)",
     )
     .await;
-    site.fix("partition-detached", "public.visits_2").await;
+    site.green("untorn creates a partition").await;
     assert_eq!(
         site.replica().execute("SELECT day FROM visits ORDER BY day").await,
         ["1", "8", "99"]

@@ -3,7 +3,7 @@
 use untorn_support::daemon::source_tablet;
 use untorn_support::postgres::Postgres;
 
-pub const SOURCE_NAMES: [&str; 2] = ["shard-a", "shard-b"];
+pub const SOURCE_NAMES: [&str; 3] = ["shard-a", "shard-b", "shard-c"];
 pub const REPLICA_NAME: &str = "reports";
 
 /// Creates the role that the manual describes, which owns only its schema on the replica. Table

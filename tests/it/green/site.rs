@@ -17,7 +17,7 @@ pub struct Site {
     pub daemon: Daemon,
     pub sources: Vec<Postgres>,
     replica: Option<Postgres>,
-    setup: Setup,
+    pub setup: Setup,
 }
 
 impl Site {
@@ -31,6 +31,11 @@ impl Site {
 
     pub fn replica(&self) -> &Postgres {
         self.replica.as_ref().expect("the replica should be a PostgreSQL server")
+    }
+
+    /// Returns the replica's server, unless the replica is embedded.
+    pub fn replica_server(&self) -> Option<&Postgres> {
+        self.replica.as_ref()
     }
 
     /// Runs SQL at the first source.
@@ -56,9 +61,14 @@ impl Site {
         self.at_sources(sql).await;
     }
 
+    /// Writes the configuration for the site's current servers.
+    pub fn configure(&self) {
+        self.daemon.reconfigure(&self.setup.sections(&self.sources, self.replica.as_ref()));
+    }
+
     /// Starts the daemon, configured for the site's current servers.
     pub fn start(&mut self) {
-        self.daemon.reconfigure(&self.setup.sections(&self.sources, self.replica.as_ref()));
+        self.configure();
         self.daemon.start();
     }
 

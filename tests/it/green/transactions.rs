@@ -2,7 +2,7 @@
 //! operator dismisses it.
 
 use super::setup::{Replica, Setup};
-use super::site::Site;
+use super::site::{Site, until_true};
 
 async fn stays_until_dismissed(site: &mut Site, transaction: &str) {
     site.until_problem("transaction-incomplete", None).await;
@@ -56,9 +56,24 @@ async fn a_removed_server_had_a_part(replica: Replica) {
     site.at_source("COMMIT PREPARED 'pay-7'").await;
     site.daemon.until_waits_for("pay-7", "discovery", None).await;
 
+    site.at_source("BEGIN; INSERT INTO accounts VALUES (3, 5); PREPARE TRANSACTION 'pay-8'").await;
+    site.at_source("COMMIT PREPARED 'pay-8'").await;
+    site.daemon.until_waits_for("pay-8", "discovery", None).await;
+
     site.stop();
-    // A PostgreSQL replica keeps the rows of a removed server.
-    site.at_replica("DELETE FROM accounts WHERE id > 10").await;
+    site.configure();
+    let checked = site.daemon.config_command(&["check", "--connect"]);
+    let text = String::from_utf8([checked.stdout, checked.stderr].concat()).unwrap();
+    assert!(text.contains("pay-8") && !text.contains("pay-7"), "only one may lack a part: {text}");
     site.start();
-    stays_until_dismissed(&mut site, "pay-7").await;
+    if let Some(replica) = site.replica_server() {
+        until_true(replica, "SELECT array_agg(id ORDER BY id) = '{1,2,3,11,12}' FROM accounts")
+            .await;
+        // It keeps the rows of a removed server.
+        replica.execute("DELETE FROM accounts WHERE id > 10").await;
+    }
+    match replica {
+        Replica::Postgres => site.green("the server is removed").await,
+        Replica::Embedded => stays_until_dismissed(&mut site, "pay-7").await,
+    }
 }

@@ -419,7 +419,7 @@ fn published(tables: &str) -> Result<Vec<PublishedTable>, String> {
         } else {
             scope.to_owned()
         };
-        Ok(PublishedTable { name, relation, columns, scope })
+        Ok(PublishedTable { name, relation, columns, scope, is_new: false })
     };
     tables.split_whitespace().map(one).collect()
 }

@@ -90,6 +90,7 @@ pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
                 Work::Discard { branches: parts } => {
                     format!("{tablet}: discard {}, {position}", branches(state, parts))
                 }
+                Work::Hold(change) => format!("{tablet}: hold: {change:?}, {position}"),
                 Work::Local(item) => format!("{tablet}: {item:?}, {position}"),
                 Work::Left { stream, retained } => {
                     let exceptions = if retained.is_empty() {
@@ -349,6 +350,9 @@ impl Printer {
             Item::StreamShown { stream, time: from } => {
                 format!("{} takes part from {}", state.stream_name(*stream), time(*from))
             }
+            Item::Hold(item) => format!("hold: {item:?}"),
+            Item::Discovered(transaction) => format!("discovered {transaction}"),
+            Item::Removal(item) => format!("removal: {item:?}"),
             Item::Incident(item) => format!("{item:?}"),
             Item::CurrentColumns { table, version } => {
                 format!("{table} has the columns of version {version}")

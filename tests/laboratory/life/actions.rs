@@ -1,7 +1,7 @@
 //! Executes a single action and records it in the script.
 
 use super::failure::{Failure, Kind};
-use super::schedule::{Action, On};
+use super::schedule::{Action, On, Publication};
 use super::source::Source;
 use super::untorn::State;
 use super::world::{REPLICA, World, sessions};
@@ -14,7 +14,7 @@ const MAX_SOURCES: usize = 3;
 
 impl World {
     pub async fn act(&mut self, action: &Action) -> Result<(), Failure> {
-        self.require_alive()?;
+        self.require_sound()?;
         match action {
             Action::Migrate(on, sql) => self.at_sources(*on, sql, true).await?,
             Action::Write(on, sql) => self.at_sources(*on, sql, false).await?,
@@ -53,9 +53,14 @@ impl World {
                 self.restart(*source, "crashes and restarts", Source::crash).await
             }
             Action::TakeImage(source) => {
+                let index = source % self.sources.len();
+                self.sources[index].image_round = self.load.round();
                 self.restart(*source, "an image is taken", Source::take_image).await
             }
             Action::Restore(source) => {
+                let Source { number, image_round, .. } = self.sources[source % self.sources.len()];
+                // The load may begin one more transfer before it is paused.
+                self.reader.lose(number, image_round + 1..=self.load.round() + 1);
                 self.restart(*source, "is restored from the image", Source::restore).await
             }
             Action::Promote(source) => {
@@ -67,6 +72,7 @@ impl World {
                     if source.drop_slot().await { "is dropped" } else { "could not be dropped" };
                 self.note(format!("{}: the slot {outcome}", source.name));
             }
+            Action::LoseDataDirectory => self.lose_data_directory().await?,
             Action::AddServer => self.add_server().await,
             Action::RemoveServer(source) => self.remove_server(*source).await,
             Action::Finish | Action::Checkpoint => {
@@ -158,6 +164,17 @@ impl World {
         *load = sessions(&self.sources).await;
     }
 
+    async fn lose_data_directory(&mut self) -> Result<(), Failure> {
+        self.note("untorn gets SIGKILL, and its data directory is deleted");
+        self.untorn.kill();
+        std::fs::remove_dir_all(self.untorn.daemon().data()).expect("a data directory");
+        if self.setup.publication == Publication::Listed {
+            // untorn no longer knows that a table used to be published.
+            self.at_sources(On::All, "SELECT lab.publish_all()", false).await?;
+        }
+        Ok(())
+    }
+
     async fn add_server(&mut self) {
         if self.sources.len() == MAX_SOURCES {
             return;
@@ -186,6 +203,7 @@ impl World {
         self.note(format!("untorn {line}{}", refusal.unwrap_or_default()));
         self.note(format!("{}: is removed", source.name));
         self.removed.push(source.number);
+        self.reader.remove(source.number);
         self.reconfigure().await;
     }
 

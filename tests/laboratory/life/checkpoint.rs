@@ -70,7 +70,7 @@ impl Checkpoints {
         let mut progress = Instant::now();
         let mut differs_since = None;
         loop {
-            world.require_alive()?;
+            world.require_sound()?;
             let mut replication = world.untorn.replication();
             let mut is_green = false;
             if replication["state"] == "running" {
@@ -130,8 +130,9 @@ async fn follow(
     if times == MAX_REPEATS || followed.len() == MAX_REMEDIES {
         return Err(world.failure(Kind::RemedyUseless, remedy));
     }
-    if problem["offline"] == true && world.setup.publication == Publication::Listed {
-        // A reinitialized untorn cannot know that a table used to be published.
+    let forgets = problem["offline"] == true || remedy.contains("recopy --all");
+    if forgets && world.setup.publication == Publication::Listed {
+        // A rebuilt or reinitialized untorn cannot know that a table used to be published.
         world.at_sources(On::All, "SELECT lab.publish_all()", false).await?;
     }
     world.note(format!(

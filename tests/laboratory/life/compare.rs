@@ -14,7 +14,7 @@ use untorn_support::postgres::execute;
 pub async fn difference(world: &World) -> Option<String> {
     let sources = sessions(&world.sources).await;
     let mut tables: BTreeMap<String, Vec<&Client>> = BTreeMap::new();
-    for source in &sources {
+    for (_, source) in &sources {
         for table in execute(source, "SELECT name FROM lab.tables").await {
             tables.entry(table).or_default().push(source);
         }

@@ -4,6 +4,8 @@ use std::fmt::{Display, Formatter};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Kind {
+    /// A read saw part of a transaction, or lacked one that an earlier read saw.
+    Torn,
     /// The sides differ permanently under a green status.
     Wrong,
     /// The sides differed under a green status, until the status changed or the replica caught up.
@@ -35,6 +37,7 @@ pub struct Failure {
 impl Display for Failure {
     fn fmt(&self, f: &mut Formatter<'_>) -> std::fmt::Result {
         let kind = match self.kind {
+            Kind::Torn => "a torn or short read",
             Kind::Wrong => "wrong rows under a green status",
             Kind::GreenTooEarly => "green too early",
             Kind::RemedyFailed => "a remedy fails",

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::JoinHandle;
 use tokio_postgres::Client;
+use untorn_support::legs;
 
 /// The pause between two rounds. The load only needs to overlap with events, not to be heavy.
 const INTERVAL: Duration = Duration::from_millis(50);
@@ -18,25 +19,36 @@ const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '200ms'";
 const WRITE: &str = "SELECT lab.write(name) FROM (SELECT name FROM lab.tables
     WHERE name ~ '^(orders|items|events|visits|busy_.*)$' ORDER BY random() LIMIT 1) chosen";
 
+/// A source's number, and a session there.
+pub type Session = (u64, Client);
+
 /// A guard on the sessions, one per source. While it is held, the load is paused and has no open or
 /// prepared transaction.
-pub type Paused = OwnedMutexGuard<Vec<Client>>;
+pub type Paused = OwnedMutexGuard<Vec<Session>>;
 
 pub struct Load {
-    sessions: Arc<Mutex<Vec<Client>>>,
+    sessions: Arc<Mutex<Vec<Session>>>,
     transfers: Arc<AtomicU64>,
+    round: Arc<AtomicU64>,
     task: JoinHandle<()>,
 }
 
 impl Load {
-    pub fn start(sessions: Vec<Client>) -> Self {
+    pub fn start(sessions: Vec<Session>) -> Self {
         let (sessions, transfers) = (Arc::new(Mutex::new(sessions)), Arc::default());
-        let task = tokio::spawn(work(Arc::clone(&sessions), Arc::clone(&transfers)));
-        Self { sessions, transfers, task }
+        let round = Arc::default();
+        let task =
+            tokio::spawn(work(Arc::clone(&sessions), Arc::clone(&transfers), Arc::clone(&round)));
+        Self { sessions, transfers, round, task }
     }
 
     pub async fn pause(&self) -> Paused {
         Arc::clone(&self.sessions).lock_owned().await
+    }
+
+    /// The number of the last transfer that began.
+    pub fn round(&self) -> u64 {
+        self.round.load(Ordering::Relaxed)
     }
 
     /// The number of committed transfers.
@@ -51,14 +63,19 @@ impl Drop for Load {
     }
 }
 
-async fn work(sessions: Arc<Mutex<Vec<Client>>>, transfers: Arc<AtomicU64>) {
+async fn work(
+    sessions: Arc<Mutex<Vec<Session>>>,
+    transfers: Arc<AtomicU64>,
+    current: Arc<AtomicU64>,
+) {
     let mut rng = SmallRng::seed_from_u64(0);
-    for round in 0_u64.. {
+    for round in 1_u64.. {
         tokio::time::sleep(INTERVAL).await;
         let sessions = sessions.lock().await;
-        let chosen: Vec<&Client> = sessions.choose_multiple(&mut rng, 2).collect();
-        attempt(chosen[0], &format!("{WRITE}; COMMIT")).await;
-        if transfer(&chosen, &format!("transfer-{round}"), rng.random_range(1..50)).await {
+        current.store(round, Ordering::Relaxed);
+        let chosen: Vec<&Session> = sessions.choose_multiple(&mut rng, 2).collect();
+        attempt(&chosen[0].1, &format!("{WRITE}; COMMIT")).await;
+        if transfer(&chosen, round, rng.random_range(1..50)).await {
             transfers.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -66,11 +83,15 @@ async fn work(sessions: Arc<Mutex<Vec<Client>>>, transfers: Arc<AtomicU64>) {
 
 /// Moves an amount from the first source to the second. Each branch also writes to a table that
 /// events may alter.
-async fn transfer(sessions: &[&Client], gid: &str, amount: i32) -> bool {
+async fn transfer(sessions: &[&Session], round: u64, amount: i32) -> bool {
+    let gid = format!("transfer-{round}");
     let mut prepared = Vec::new();
-    for (session, amount) in sessions.iter().zip([-amount, amount]) {
+    for ((number, session), amount) in sessions.iter().zip([-amount, amount]) {
+        let other = sessions.iter().find(|other| other.0 != *number);
+        let legs = other.map(|other| legs::write(round, *number, other.0)).unwrap_or_default();
         let account = "(SELECT id FROM accounts ORDER BY random() LIMIT 1)";
-        let sql = format!("UPDATE accounts SET n = n + {amount} WHERE id = {account}; {WRITE}");
+        let sql =
+            format!("UPDATE accounts SET n = n + {amount} WHERE id = {account}; {legs}; {WRITE}");
         if attempt(session, &format!("{sql}; PREPARE TRANSACTION '{gid}'")).await {
             prepared.push(session);
         }

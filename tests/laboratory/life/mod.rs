@@ -2,8 +2,8 @@
 //! is stopped or lagging.
 //!
 //! Whenever the status is green and the load is paused, source and replica must be equal. Whenever
-//! it is not green, following the printed remedies must make it green. A failure is shrunk and
-//! printed as a script.
+//! it is not green, following the printed remedies must make it green. All the while, a reader
+//! must see every transfer whole or not at all. A failure is shrunk and printed as a script.
 //!
 //! `--n` is the number of scenarios, `--only` selects a kind of event, `--plain` turns shrinking
 //! off, and `--trace` prints every step. `UNTORN_PROGRAM` names another build of untorn to test.

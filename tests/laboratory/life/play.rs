@@ -16,12 +16,13 @@ pub struct Outcome {
 }
 
 pub async fn play(schedule: &Schedule, timeouts: Timeouts, trace: bool) -> Outcome {
-    let world = World::start(schedule.setup, trace).await;
+    let world = World::start(schedule, trace).await;
     let mut player = Player { world, open: Vec::new(), checkpoints: Checkpoints::new(timeouts) };
     let failure =
         Box::pin(player.play(&schedule.events)).await.err().or(player.checkpoints.green_too_early);
-    let World { mut counts, load, .. } = player.world;
+    let World { mut counts, load, reader, .. } = player.world;
     counts.insert("transfers", load.transfers());
+    counts.insert("reads", reader.reads());
     Outcome { failure, counts }
 }
 
@@ -87,6 +88,7 @@ impl<'a> Player<'a> {
         tokio::time::sleep(BETWEEN_EVENTS).await;
         self.finish().await?;
         self.world.resume().await;
-        self.checkpoints.pass(&mut self.world).await
+        self.checkpoints.pass(&mut self.world).await?;
+        self.world.require_sound()
     }
 }

@@ -35,6 +35,9 @@ pub struct Setup {
     pub publication: Publication,
     /// Copies take seconds, so that events happen during them.
     pub slow_copies: bool,
+    /// Rows record their source server.
+    pub source_column: bool,
+    pub follow_schema: bool,
 }
 
 /// Selects sources. An index is taken modulo the number of sources that exist at the time.
@@ -70,6 +73,8 @@ pub enum Action {
     Restore(usize),
     Promote(usize),
     DropSlot(usize),
+    /// Kills untorn, and deletes its data directory.
+    LoseDataDirectory,
     AddServer,
     RemoveServer(usize),
     /// Runs the second halves of all open events, the latest first.
@@ -106,7 +111,13 @@ impl Schedule {
             [Replica::Embedded, Replica::Postgres, Replica::PostgresCreating][(seed % 3) as usize];
         let publications = [Publication::Listed, Publication::AllTables, Publication::Schema];
         let publication = publications[((seed + seed.div_ceil(3)) % 3) as usize];
-        let setup = Setup { replica, publication, slow_copies: seed % 4 == 2 };
+        let setup = Setup {
+            replica,
+            publication,
+            slow_copies: seed % 4 == 2,
+            source_column: replica != Replica::Embedded && matches!(seed % 5, 0 | 3 | 4),
+            follow_schema: replica == Replica::PostgresCreating && seed % 8 >= 4,
+        };
         let mut events = Vec::new();
         let mut draw = Draw::new(SmallRng::seed_from_u64(rng.random()), setup);
         if rng.random_bool(0.5) {
@@ -154,11 +165,13 @@ impl Display for Schedule {
             subject => format!("{}({subject})", event.kind),
         };
         let names: Vec<String> = self.events.iter().map(name).collect();
-        let Setup { replica, publication, slow_copies } = self.setup;
+        let Setup { replica, publication, slow_copies, source_column, follow_schema } = self.setup;
         write!(
             f,
-            "{replica:?}, {publication:?}{}: {}",
+            "{replica:?}, {publication:?}{}{}{}: {}",
             if slow_copies { ", slow copies" } else { "" },
+            if source_column { ", source column" } else { "" },
+            if follow_schema { ", schema follows" } else { "" },
             names.join(", ")
         )
     }

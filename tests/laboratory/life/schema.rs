@@ -21,10 +21,11 @@ pub const SOURCE_ROLE: &str = "CREATE ROLE replicator LOGIN REPLICATION";
 
 /// The table definitions, which are the same on the sources and on a PostgreSQL replica.
 fn tables() -> String {
+    let legs = untorn_support::legs::schema();
     let migrated =
         MIGRATED.map(|table| format!("CREATE TABLE {table} ({COLUMNS}, {MORE_COLUMNS});")).concat();
     format!(
-        "{migrated}
+        "{migrated}{legs}
          CREATE TABLE accounts ({COLUMNS});
          CREATE TABLE ledger ({COLUMNS});
          CREATE TABLE totals ({COLUMNS});
@@ -55,7 +56,7 @@ pub fn populate(number: u64, publication: Publication) -> String {
     };
     format!(
         "SELECT setval('lab.ids', {});
-         SELECT lab.insert(name, 5) FROM lab.tables WHERE name !~ '^(amounts|empty)_';
+         SELECT lab.insert(name, 5) FROM lab.tables WHERE name !~ '^(amounts_|empty_|legs)';
          CREATE PUBLICATION untorn{tables}",
         number * IDS_PER_SOURCE
     )
@@ -65,7 +66,11 @@ pub fn populate(number: u64, publication: Publication) -> String {
 pub fn replica(setup: Setup) -> String {
     let role = "CREATE ROLE untorn LOGIN; CREATE SCHEMA untorn AUTHORIZATION untorn;
                 GRANT SET ON PARAMETER session_replication_role TO untorn;";
-    if setup.replica == Replica::PostgresCreating {
+    if setup.follow_schema {
+        format!("{role} GRANT CREATE ON DATABASE postgres TO untorn; ALTER SCHEMA public OWNER TO untorn;
+             ALTER ROLE untorn BYPASSRLS; CREATE ROLE replicator; SET ROLE untorn;
+             SET search_path = public; {}", tables())
+    } else if setup.replica == Replica::PostgresCreating {
         format!(
             "{role} GRANT CREATE ON SCHEMA public TO untorn; SET ROLE untorn; SET search_path = \
              public; {}",

@@ -24,6 +24,8 @@ pub struct Source {
     pub number: u64,
     pub server: Postgres,
     image: Option<TempDir>,
+    /// The last transfer that the image contains.
+    pub image_round: u64,
     /// The migrations since the image was taken.
     pub migrations: Vec<String>,
 }
@@ -36,7 +38,7 @@ impl Source {
             server.execute(sql).await;
         }
         let name = char::from(b'a' + number as u8 - 1).to_string();
-        Self { name, number, server, image: None, migrations: Vec::new() }
+        Self { name, number, server, image: None, image_round: 0, migrations: Vec::new() }
     }
 
     /// Returns its entry in untorn's configuration.

@@ -34,6 +34,10 @@ impl Untorn {
         Self { program, daemon: Daemon::new(sections), state: State::Down }
     }
 
+    pub fn daemon(&self) -> &Daemon {
+        &self.daemon
+    }
+
     pub fn state(&self) -> State {
         self.state
     }

@@ -2,12 +2,13 @@
 
 use super::super::trial::{Counts, count};
 use super::failure::{Failure, Kind};
-use super::load::Load;
-use super::schedule::{On, Replica, Setup};
+use super::load::{Load, Session};
+use super::schedule::{On, Replica, Schedule, Setup};
 use super::schema;
 use super::source::{self, Source};
 use super::untorn::{State, Untorn};
 use tokio_postgres::Client;
+use untorn_support::legs::Reader;
 use untorn_support::postgres::Postgres;
 
 /// The name of a PostgreSQL replica's server in the configuration.
@@ -16,6 +17,7 @@ pub const REPLICA: &str = "replica";
 // Fields are dropped in this order, so that the servers' clients stop first.
 pub struct World {
     pub load: Load,
+    pub reader: Reader,
     pub untorn: Untorn,
     /// The session that holds a lock at the replica.
     pub lock: Option<Client>,
@@ -33,7 +35,8 @@ pub struct World {
 
 impl World {
     /// Starts two sources under load, and the replica, but not untorn.
-    pub async fn start(setup: Setup, trace: bool) -> Self {
+    pub async fn start(schedule: &Schedule, trace: bool) -> Self {
+        let setup = schedule.setup;
         let mut sources = Vec::new();
         for number in 1..=2 {
             sources.push(Source::start(number, &schema::source(), setup.publication).await);
@@ -42,9 +45,13 @@ impl World {
         if setup.replica != Replica::Embedded {
             replica.insert(source::start_server().await).execute(&schema::replica(setup)).await;
         }
+        let untorn = Untorn::new("");
+        let tables = schedule.events.iter().map(|event| event.subject.clone());
+        let tables = tables.filter(|table| table.starts_with("legs_")).collect();
         let world = Self {
             load: Load::start(sessions(&sources).await),
-            untorn: Untorn::new(""),
+            reader: Reader::start(untorn.daemon(), replica.as_ref(), tables),
+            untorn,
             lock: None,
             sources,
             replica,
@@ -68,7 +75,12 @@ impl World {
         text.extend(self.sources.iter().map(Source::entry));
         if let Some(replica) = &self.replica {
             text += "[replica]\nkind = 'postgres'\n";
-            if self.setup.replica == Replica::PostgresCreating {
+            if self.setup.source_column {
+                text += "source_column = true\n";
+            }
+            if self.setup.follow_schema {
+                text += "follow_schema = true\n";
+            } else if self.setup.replica == Replica::PostgresCreating {
                 text += "missing_tables = 'create'\nmissing_columns = 'add'\n";
             }
             let url =
@@ -117,8 +129,11 @@ impl World {
         }
     }
 
-    /// Fails if the daemon has exited by itself.
-    pub fn require_alive(&mut self) -> Result<(), Failure> {
+    /// Fails if the daemon has exited by itself, or a read was torn.
+    pub fn require_sound(&mut self) -> Result<(), Failure> {
+        if let Some(violation) = self.reader.violation() {
+            return Err(self.failure(Kind::Torn, violation));
+        }
         self.untorn
             .exit_status()
             .map_or(Ok(()), |status| Err(self.failure(Kind::Exited, status.to_string())))
@@ -149,6 +164,7 @@ impl World {
 }
 
 /// A new session at each source.
-pub async fn sessions(sources: &[Source]) -> Vec<Client> {
-    futures::future::join_all(sources.iter().map(|source| source.server.connect())).await
+pub async fn sessions(sources: &[Source]) -> Vec<Session> {
+    let connect = async |source: &Source| (source.number, source.server.connect().await);
+    futures::future::join_all(sources.iter().map(connect)).await
 }

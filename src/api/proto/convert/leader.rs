@@ -50,8 +50,14 @@ impl TryFrom<pb::PublishedColumn> for PublishedColumn {
 
 impl From<PublishedTable> for pb::PublishedTable {
     fn from(table: PublishedTable) -> Self {
-        let PublishedTable { name, relation, columns, scope } = table;
-        Self { name, relation, columns: columns.into_iter().map(Into::into).collect(), scope }
+        let PublishedTable { name, relation, columns, scope, is_new } = table;
+        Self {
+            name,
+            relation,
+            columns: columns.into_iter().map(Into::into).collect(),
+            scope,
+            is_new,
+        }
     }
 }
 
@@ -59,10 +65,10 @@ impl TryFrom<pb::PublishedTable> for PublishedTable {
     type Error = Malformed;
 
     fn try_from(table: pb::PublishedTable) -> Result<Self, Malformed> {
-        let pb::PublishedTable { name, relation, columns, scope } = table;
+        let pb::PublishedTable { name, relation, columns, scope, is_new } = table;
         let columns =
             columns.into_iter().map(PublishedColumn::try_from).collect::<Result<_, _>>()?;
-        Ok(Self { name, relation, columns, scope })
+        Ok(Self { name, relation, columns, scope, is_new })
     }
 }
 

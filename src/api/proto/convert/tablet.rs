@@ -406,6 +406,8 @@ impl From<Decided> for pb::Decided {
                 pb::decided::Work::Left(pb::LeftWork { stream: stream.0, kept: into_all(retained) })
             }
             Work::Local(item) => item.into(),
+            // A tablet server has no readers that bypass untorn, and is never sent this.
+            Work::Hold(_) => pb::decided::Work::Discard(Default::default()),
         };
         Self { position: decided.position.0, work: Some(work) }
     }

@@ -177,6 +177,9 @@ pub struct PublishedTable {
     /// Which columns and rows are published, if not all.
     #[prost(string, tag = "4")]
     pub scope: ::prost::alloc::string::String,
+    /// Whether the stream will carry every row that the table ever had.
+    #[prost(bool, tag = "5")]
+    pub is_new: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PublishedColumn {

@@ -51,6 +51,7 @@ fn created_slot() -> CreatedSlot {
     let column = PublishedColumn { number: 3, name: "id".to_owned(), type_id: 20, filled: true };
     let scope = "columns 1 3".to_owned();
     let table = PublishedTable {
+        is_new: false,
         name: "public.a".to_owned(),
         relation: 16_384,
         columns: vec![column],

@@ -327,7 +327,11 @@ impl Binder<'_> {
         let frame = Frame { with_peers: true, start: None, end: Some(0) };
         let mut bound =
             Window { column, function, call, partition: Vec::new(), order: Vec::new(), frame };
+        let windows_before = self.collected.windows.len();
         self.add_window(&mut bound, window, self.collected.named_windows.len())?;
+        if self.collected.windows.len() > windows_before {
+            return fail(SqlState::WINDOWING_ERROR, "window functions cannot be nested");
+        }
         self.collected.windows.push(bound);
         Ok(column.into())
     }

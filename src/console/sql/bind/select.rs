@@ -110,7 +110,15 @@ impl Binder<'_> {
         {
             return unsupported("DISTINCT ON with set-returning functions");
         }
-        let plan = self.windows_and_sets(plan);
+        plan = self.add_windows(plan);
+        let sets = std::mem::take(&mut self.collected.sets);
+        if !sets.is_empty() {
+            let columns: Vec<_> = sets.iter().flat_map(|it| it.columns.clone()).collect();
+            if select.distinct.is_none() && !lists.order.iter().any(|key| key.reads_any(&columns)) {
+                plan = self.sort_before_sets(plan, &mut lists, order)?;
+            }
+            plan = plan.then(Node::Expand(sets, None));
+        }
         self.finish(plan, lists, order, select.distinct.as_deref())
     }
 
@@ -224,7 +232,7 @@ impl Binder<'_> {
         Ok(key)
     }
 
-    fn windows_and_sets(&mut self, mut plan: Plan) -> Plan {
+    fn add_windows(&mut self, mut plan: Plan) -> Plan {
         let mut sorted_by = Vec::new();
         for window in std::mem::take(&mut self.collected.windows) {
             let keys = window
@@ -241,8 +249,21 @@ impl Binder<'_> {
             }
             plan = plan.then(Node::Window(Box::new(window)));
         }
-        let sets = std::mem::take(&mut self.collected.sets);
-        if sets.is_empty() { plan } else { plan.then(Node::Expand(sets, None)) }
+        plan
+    }
+
+    /// Applies `ORDER BY` early, so that the rows of each set-returning call keep their order.
+    fn sort_before_sets(&mut self, plan: Plan, lists: &mut Lists, order: &[Order]) -> Result<Plan> {
+        let originals = std::mem::take(&mut lists.order);
+        let mut keys = originals.clone();
+        let plan = self.compute(plan, keys.iter_mut());
+        for output in &mut lists.outputs {
+            if let Some(index) = originals.iter().position(|it| *it == output.expr) {
+                output.expr = keys[index].clone();
+            }
+        }
+        let keys = keys.into_iter().zip(order).map(|(key, order)| sort_key(key, order));
+        Ok(plan.sort(keys.collect::<Result<_>>()?))
     }
 
     /// Adds each expression to the plan as a column, and replaces it with a reference to that

@@ -164,7 +164,7 @@ pub fn schemas_for(context: &dyn Context, qualifier: Option<&str>) -> Vec<String
 }
 
 pub fn missing_relation(name: &Name) -> SqlError {
-    SqlError::new(SqlState::UNDEFINED_TABLE, format!("relation \"{name}\" does not exist"))
+    SqlError::missing(SqlState::UNDEFINED_TABLE, "relation", name)
 }
 
 /// Resolves a relation name. The database is consulted only if necessary, because on a standby that
@@ -248,7 +248,7 @@ pub struct Catalog {
     context: Arc<dyn Context>,
     relations: BTreeMap<i64, Relation>,
     schemas: BTreeMap<String, i64>,
-    /// The types of the sources that columns have, sorted by name.
+    /// The user-defined types of replicated columns, ordered by type name.
     foreign_types: Vec<(String, Type)>,
 }
 
@@ -262,7 +262,8 @@ fn oid_for(name: &str, is_taken: impl Fn(i64) -> bool) -> i64 {
 impl Catalog {
     pub fn new(context: Arc<dyn Context>, sources: &SourceCatalog) -> Self {
         let database = context.database().ok();
-        let tables = database.iter().flat_map(|database| database.tables()).map(Origin::Table);
+        let parents = database.iter().flat_map(|it| sources.partitioned(&**it)).map(Arc::new);
+        let tables = database.iter().flat_map(|it| it.tables()).chain(parents).map(Origin::Table);
         let origins =
             System::all().map(Origin::System).chain(context.views().into_iter().map(Origin::View));
         let mut relations = BTreeMap::new();
@@ -404,7 +405,7 @@ impl Catalog {
         }
         let name =
             parse_name(text).or_else(|_| fail(SqlState::INVALID_NAME, "invalid name syntax"))?;
-        let missing = |code, what| SqlError::new(code, format!("{what} \"{name}\" does not exist"));
+        let missing = |code, what| SqlError::missing(code, what, &name);
         match ty {
             REGCLASS => {
                 let schemas =

@@ -8,7 +8,7 @@ use crate::sql::errors::fail;
 use crate::sql::types::array::Array;
 use crate::sql::types::json::{self, Json};
 use crate::sql::types::text_form::parse;
-use crate::sql::types::{TEXT, Value};
+use crate::sql::types::{JSON, JSONB, TEXT, Value};
 
 /// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
@@ -159,6 +159,9 @@ fn object(call: &Call<'_>) -> Result<Value> {
                 "arguments must be key-value pairs, and keys must not be NULL",
             );
         };
+        if matches!(name_type, JSON | JSONB) || name_type.element().is_some() {
+            return fail(SqlState::INVALID_PARAMETER_VALUE, "keys must not be arrays or JSON");
+        }
         let name = json::from_value(name_type, name, call.caller.zone)?;
         let name = if name.starts_with('"') { name } else { json::string(&name) };
         members.push(format!("{name} : {}", json::from_value(ty, value, call.caller.zone)?));

@@ -35,6 +35,7 @@ mod manual;
 mod patterns;
 mod regex;
 mod resolve;
+mod search;
 mod sequences;
 mod strings;
 mod system;

@@ -2,14 +2,13 @@
 
 use super::Body::Strict;
 use super::letters::lower;
-use super::regex::{Case, compiled};
+use super::regex::{Case, with_regex};
+use super::search::Regex;
 use super::{Call, Entry, ok};
 use crate::error::{Result, SqlState};
 use crate::sql::account;
 use crate::sql::errors::{check_size, fail, unsupported};
 use crate::sql::types::Value;
-use regex::Regex;
-use std::sync::Arc;
 
 /// A `char(n)` value is matched including its padding.
 const MATCH: &str = "text,text>bool bpchar,text>bool";
@@ -21,12 +20,20 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("~~*", MATCH, Strict(|call| ok(like(call, &lower(call, 0)?, &lower(call, 1)?)?))),
     ("!~~*", MATCH, Strict(|call| ok(!like(call, &lower(call, 0)?, &lower(call, 1)?)?))),
     ("like_escape", "text,text>text", Strict(with_escape)),
-    ("~", MATCH, Strict(|call| ok(compiled(call, Case::Sensitive)?.is_match(call[0].text())))),
-    ("!~", MATCH, Strict(|call| ok(!compiled(call, Case::Sensitive)?.is_match(call[0].text())))),
-    ("~*", MATCH, Strict(|call| ok(compiled(call, Case::Insensitive)?.is_match(call[0].text())))),
-    ("!~*", MATCH, Strict(|call| ok(!compiled(call, Case::Insensitive)?.is_match(call[0].text())))),
-    ("substring", "text,text>text", Strict(substring)),
-    ("regexp_replace", "text,text,text>text text,text,text,text>text", Strict(replace)),
+    ("~", MATCH, Strict(|call| ok(is_match(call, Case::Sensitive)?))),
+    ("!~", MATCH, Strict(|call| ok(!is_match(call, Case::Sensitive)?))),
+    ("~*", MATCH, Strict(|call| ok(is_match(call, Case::Insensitive)?))),
+    ("!~*", MATCH, Strict(|call| ok(!is_match(call, Case::Insensitive)?))),
+    ("substring", "text,text>text", Strict(|call| with_extents(call, Case::Sensitive, substring))),
+    (
+        "regexp_replace",
+        "text,text,text>text text,text,text,text>text",
+        Strict(|call| {
+            let case =
+                if call[3].text().contains('i') { Case::Insensitive } else { Case::Sensitive };
+            with_extents(call, case, replace)
+        }),
+    ),
 ];
 
 fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
@@ -85,10 +92,18 @@ fn with_escape(call: &Call<'_>) -> Result<Value> {
     ok(out)
 }
 
+fn is_match(call: &Call<'_>, case: Case) -> Result<bool> {
+    with_regex(call, case, |regex| regex.is_match(call[0].text()))
+}
+
 /// Compiles a pattern for a function that depends on the extent of the match. PostgreSQL takes the
 /// longest match and `regex` the first: they agree on whether there is a match, but not always on
 /// its extent.
-fn compile_for_extents(call: &Call<'_>, case: Case) -> Result<Arc<Regex>> {
+fn with_extents(
+    call: &Call<'_>,
+    case: Case,
+    search: fn(&Call<'_>, &mut Regex) -> Result<Value>,
+) -> Result<Value> {
     if ["|", "*?", "+?", "??", "}?", ")*", ")+", ")?", "){"]
         .iter()
         .any(|it| call[1].text().contains(it))
@@ -98,22 +113,18 @@ fn compile_for_extents(call: &Call<'_>, case: Case) -> Result<Arc<Regex>> {
              regexp_replace",
         );
     }
-    compiled(call, case)
+    with_regex(call, case, |regex| search(call, regex))
 }
 
-fn substring(call: &Call<'_>) -> Result<Value> {
-    let found = compile_for_extents(call, Case::Sensitive)?.captures(call[0].text());
-    ok(found
-        .and_then(|groups| groups.get(usize::from(groups.len() > 1)))
-        .map(|group| group.as_str()))
+fn substring(call: &Call<'_>, regex: &mut Regex) -> Result<Value> {
+    let (text, group) = (call[0].text(), usize::from(regex.has_groups()));
+    ok(regex.find(text, 0)?.map(|groups| &text[groups.get(group)]))
 }
 
-fn replace(call: &Call<'_>) -> Result<Value> {
+fn replace(call: &Call<'_>, regex: &mut Regex) -> Result<Value> {
     let (text, flags) = (call[0].text(), call[3].text());
-    let case = if flags.contains('i') { Case::Insensitive } else { Case::Sensitive };
-    let regex = compile_for_extents(call, case)?;
     if flags.contains(|flag| flag != 'g' && flag != 'i')
-        || (flags.contains('g') && regex.is_match(""))
+        || (flags.contains('g') && regex.is_match("")?)
     {
         return unsupported(
             "regexp_replace flags other than g and i, or g with a pattern that matches the empty \
@@ -121,19 +132,15 @@ fn replace(call: &Call<'_>) -> Result<Value> {
         );
     }
     let (mut out, mut end, mut reserved) = (String::new(), 0, text.len());
-    for groups in regex.captures_iter(text).take(if flags.contains('g') { usize::MAX } else { 1 }) {
-        let matched = groups.get(0).map_or(end..end, |whole| whole.range());
-        out += &text[end..matched.start];
-        end = matched.end;
-        // The search for the next match may read the whole text again.
-        account::work(text.len() + call[2].text().len())?;
+    while let Some(groups) = regex.find(text, end)? {
+        out += &text[end..groups.get(0).start];
+        end = groups.get(0).end;
+        account::work(call[2].text().len())?;
         let mut chars = call[2].text().chars().peekable();
         while let Some(c) = chars.next() {
             match chars.next_if(|next| c == '\\' && matches!(next, '1'..='9' | '&' | '\\')) {
                 None | Some('\\') => out.push(c),
-                Some(name) => out.extend(
-                    groups.get(name.to_digit(10).unwrap_or(0) as usize).map(|it| it.as_str()),
-                ),
+                Some(name) => out += &text[groups.get(name.to_digit(10).unwrap_or(0) as usize)],
             }
             if out.len() > reserved {
                 check_size(out.len())?;
@@ -141,6 +148,9 @@ fn replace(call: &Call<'_>) -> Result<Value> {
                 account::hold(more)?;
                 reserved += more;
             }
+        }
+        if !flags.contains('g') {
+            break;
         }
     }
     ok(out + &text[end..])

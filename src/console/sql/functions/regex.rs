@@ -1,20 +1,19 @@
-//! Compiles the regular expressions that mean the same in PostgreSQL and in the `regex` crate.
-//!
-//! A search cannot be interrupted, so one that could take too long is rejected beforehand.
+//! Compiles the regular expressions that mean the same in PostgreSQL and in the `regex` crates.
 
 use super::Call;
 use super::letters::check_search;
-use crate::error::{Result, SqlError, SqlState};
-use crate::limits::{SQL_PATTERN_BYTES_MAX, SQL_PATTERN_STEPS_MAX, SQL_PATTERNS_MAX};
+use super::search::Regex;
+use crate::error::{Result, SqlState};
+use crate::limits::{SQL_PATTERN_BYTES_MAX, SQL_PATTERNS_MAX};
 use crate::sql::account;
 use crate::sql::errors::{fail, unsupported};
-use crate::sql::run::Budget;
 use parking_lot::Mutex;
-use regex::{Regex, RegexBuilder};
-use std::collections::HashMap;
+use regex_automata::nfa::thompson::{Compiler, Config};
+use regex_automata::util::syntax;
+use std::collections::hash_map::{Entry, HashMap};
+use std::error::Error;
 use std::iter::Peekable;
 use std::str::Chars;
-use std::sync::Arc;
 
 /// PostgreSQL's limit on the bounds of a repetition.
 const REPEATS_MAX: usize = 255;
@@ -28,114 +27,95 @@ pub(super) enum Case {
 }
 
 #[derive(Default)]
-pub(super) struct RegexCache(Mutex<HashMap<(String, Case), Compiled>>);
-
-struct Compiled {
-    regex: Arc<Regex>,
-    /// The number of atoms, with repetitions written out.
-    atoms: usize,
-    _budget: Option<Budget>,
-}
+pub(super) struct RegexCache(Mutex<HashMap<(String, Case), Regex>>);
 
 fn invalid<T>(reason: impl std::fmt::Display) -> Result<T> {
     fail(SqlState::INVALID_REGULAR_EXPRESSION, format!("invalid regular expression: {reason}"))
 }
 
-/// Compiles a call's second argument, to search its first.
-pub(super) fn compiled(call: &Call<'_>, case: Case) -> Result<Arc<Regex>> {
-    let (text, pattern) = (call[0].text(), call[1].text());
+/// Compiles a call's second argument for `search`, which searches the first.
+pub(super) fn with_regex<T>(
+    call: &Call<'_>,
+    case: Case,
+    search: impl FnOnce(&mut Regex) -> Result<T>,
+) -> Result<T> {
+    let (pattern, mut cache) = (call[1].text(), call.caller.patterns.0.lock());
     if pattern.len() > SQL_PATTERN_BYTES_MAX {
         return invalid("pattern is too long");
     }
-    let (mut cache, key) = (call.caller.patterns.0.lock(), (pattern.to_owned(), case));
-    if !cache.contains_key(&key) {
-        if cache.len() >= SQL_PATTERNS_MAX {
-            cache.clear();
-        }
-        cache.insert(key.clone(), compile(pattern, case)?);
+    if cache.len() > SQL_PATTERNS_MAX {
+        cache.clear();
     }
-    let Compiled { regex, atoms, .. } = &cache[&key];
-    let steps = atoms.saturating_mul(text.len());
-    if steps > SQL_PATTERN_STEPS_MAX {
-        let message =
-            format!("regular expression is too complex for a text of {} bytes", text.len());
-        return Err(SqlError::new(SqlState::PROGRAM_LIMIT_EXCEEDED, message)
-            .with_hint("Use a shorter pattern, fewer repetitions, LIKE or strpos."));
-    }
-    check_search(call, case == Case::Insensitive)?;
-    account::work(steps).map(|()| regex.clone())
+    let regex = match cache.entry((pattern.to_owned(), case)) {
+        Entry::Occupied(cached) => cached.into_mut(),
+        Entry::Vacant(new) => new.insert(compile(pattern, case)?),
+    };
+    check_search(call, case == Case::Insensitive).and_then(|()| search(regex))
 }
 
-fn compile(pattern: &str, case: Case) -> Result<Compiled> {
-    let (translated, atoms) = translate(pattern)?;
+fn compile(pattern: &str, case: Case) -> Result<Regex> {
+    let (translated, mut compiler) = (translate(pattern)?, Compiler::new());
     // An escape may stand for a class with hundreds of ranges.
     account::hold(256 * pattern.len() + (8 << 10) * pattern.matches('\\').count())?;
-    let mut builder = RegexBuilder::new(&translated);
-    builder.case_insensitive(case == Case::Insensitive).dot_matches_new_line(true);
+    let syntax = syntax::Config::new().case_insensitive(case == Case::Insensitive);
+    compiler.syntax(syntax.dot_matches_new_line(true));
     for size in SIZES {
-        // There is an automaton for each direction, and a cache for each automaton.
-        let mut budget = account::budget();
-        budget.as_mut().map_or(Ok(()), |budget| budget.add(4 * size))?;
-        match builder.size_limit(size).dfa_size_limit(size).build() {
-            Ok(regex) => return Ok(Compiled { regex: Arc::new(regex), atoms, _budget: budget }),
-            Err(regex::Error::CompiledTooBig(_)) => account::work(size)?,
-            Err(error) => return invalid(error),
+        account::hold(3 * size)?;
+        match compiler.configure(Config::new().nfa_size_limit(Some(size))).build(&translated) {
+            Ok(nfa) => return Regex::new(nfa),
+            Err(error) if error.size_limit().is_some() => {}
+            Err(error) => return invalid(error.source().unwrap_or(&error)),
         }
     }
     invalid("regular expression is too complex")
 }
 
-/// Returns the pattern in the crate's syntax, and its number of atoms.
-fn translate(pattern: &str) -> Result<(String, usize)> {
+/// Returns the pattern in the crates' syntax.
+fn translate(pattern: &str) -> Result<String> {
     if pattern.replace("(?:", "").contains("(?") || pattern.starts_with("***") {
         return unsupported("options and look-around in regular expressions");
     }
     let (mut out, mut chars) = (String::new(), pattern.chars().peekable());
-    // `operand` and `groups` have the atoms before what a quantifier would repeat, and before each
-    // open parenthesis.
-    let (mut atoms, mut operand, mut groups, mut captures) = (0_usize, None, Vec::new(), 0);
+    let (mut has_operand, mut captures) = (false, 0);
     while let Some(c) = chars.next() {
         let is_bound = c == '{' && chars.peek().is_some_and(char::is_ascii_digit);
         if is_bound || matches!(c, '*' | '+' | '?') {
-            let Some(before) = operand.take() else { return invalid("quantifier operand invalid") };
+            if !std::mem::take(&mut has_operand) {
+                return invalid("quantifier operand invalid");
+            }
             out.push(c);
-            let times = if is_bound { translate_bound(&mut chars, &mut out)? } else { 1 };
+            if is_bound {
+                translate_bound(&mut chars, &mut out)?;
+            }
             out.extend(chars.next_if_eq(&'?'));
-            atoms = usize::saturating_mul(atoms - before, times).saturating_add(before);
             continue;
         }
-        operand = Some(atoms).filter(|_| !matches!(c, '(' | '|' | '^' | '$'));
+        has_operand = !matches!(c, '(' | '|' | '^' | '$');
         match c {
             '\\' => out += &translate_escape(chars.next())?,
             '[' => translate_class(&mut chars, &mut out)?,
             '{' => out.push_str("\\{"),
             '(' => {
-                groups.push(atoms);
                 let is_plain = chars.next_if_eq(&'?').and_then(|_| chars.next()).is_none();
                 captures += usize::from(is_plain);
-                // Only nine groups can be referred to, and each takes memory in every state.
+                // Only nine groups can be referred to.
                 out.push_str(if is_plain && captures <= 9 { "(" } else { "(?:" });
-            }
-            ')' => {
-                operand = groups.pop();
-                out.push(c);
             }
             _ => out.push(c),
         }
-        atoms = atoms.saturating_add(1);
     }
-    Ok((out, atoms))
+    Ok(out)
 }
 
-/// Copies the rest of `{m,n}`, and returns how often the operand is written out.
-fn translate_bound(chars: &mut Peekable<Chars<'_>>, out: &mut String) -> Result<usize> {
+/// Copies the rest of `{m,n}`.
+fn translate_bound(chars: &mut Peekable<Chars<'_>>, out: &mut String) -> Result {
     let text: String =
         std::iter::from_fn(|| chars.next_if(|c| matches!(c, '0'..='9' | ','))).collect();
     let counts = text.split_terminator(',').map(|count| count.parse().unwrap_or(usize::MAX));
     match (counts.max(), chars.next()) {
-        (Some(times @ ..=REPEATS_MAX), Some('}')) => {
+        (Some(..=REPEATS_MAX), Some('}')) => {
             out.extend([&text, "}"]);
-            Ok(times.max(1))
+            Ok(())
         }
         _ => invalid("invalid repetition count(s)"),
     }

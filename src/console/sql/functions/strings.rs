@@ -4,7 +4,7 @@ use super::Body::{NonStrict, Strict, Unsupported};
 use super::letters::{lower, upper};
 use super::{Call, Entry, ok};
 use crate::error::{Result, SqlState};
-use crate::sql::account;
+use crate::sql::account::reserve;
 use crate::sql::errors::{check_size, fail, unsupported};
 use crate::sql::types::{Type, Value};
 use crate::statement::keywords::quoted;
@@ -76,11 +76,6 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("quote_literal", "text>text anynonarray>text", Strict(|call| ok(literal(call[0].text())?))),
     ("format", "text>text text,any...>text", NonStrict(format)),
 ];
-
-/// Call this before building a string that may be much longer than the arguments.
-pub(super) fn reserve(bytes: usize) -> Result {
-    check_size(bytes).and_then(|()| account::hold(bytes))
-}
 
 fn length(text: &str) -> i64 {
     text.chars().count() as i64
@@ -164,7 +159,9 @@ fn translate(call: &Call<'_>) -> Result<Value> {
     for old in call[1].text().chars() {
         map.entry(old).or_insert(new.next());
     }
-    ok(call[0].text().chars().filter_map(|c| *map.get(&c).unwrap_or(&Some(c))).collect::<String>())
+    let chars = call[0].text().chars().filter_map(|c| *map.get(&c).unwrap_or(&Some(c)));
+    reserve(chars.clone().map(char::len_utf8).sum())?;
+    ok(chars.collect::<String>())
 }
 
 fn split_part(call: &Call<'_>) -> Result<Value> {
@@ -228,5 +225,6 @@ fn format(call: &Call<'_>) -> Result<Value> {
         };
         check_size(out.len())?;
     }
+    reserve(out.len())?;
     ok((!call[0].is_null()).then_some(out))
 }

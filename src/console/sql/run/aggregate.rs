@@ -4,9 +4,8 @@ use super::evaluate::{Arguments, Row};
 use super::memory::Budget;
 use super::repeated::key_bytes;
 use crate::error::{Result, SqlState};
-use crate::limits::SQL_VALUE_BYTES_MAX;
 use crate::sql::account;
-use crate::sql::errors::fail;
+use crate::sql::errors::{check_size, fail};
 use crate::sql::functions::AggregateKind;
 use crate::sql::plan::{Aggregate, SortKey};
 use crate::sql::types::array::print_element;
@@ -174,7 +173,7 @@ impl State {
                 }
             }
             (AggregateKind::Strings, _) => return self.append(values[1].text(), value.text()),
-            (AggregateKind::Array, _) => return self.append(",", &print_element(arg_type, value)),
+            (AggregateKind::Array, _) => return self.append(",", &print_element(arg_type, value)?),
             (AggregateKind::Json, _) => {
                 return self.append(
                     if arg_type.element().is_some() { ", \n " } else { ", " },
@@ -190,13 +189,7 @@ impl State {
         let text = &mut self.extra().text;
         let before = text.capacity();
         text.extend([separator, part]);
-        if text.len() > SQL_VALUE_BYTES_MAX {
-            return fail(
-                SqlState::PROGRAM_LIMIT_EXCEEDED,
-                format!("aggregate value exceeds the limit of {SQL_VALUE_BYTES_MAX} bytes"),
-            );
-        }
-        Ok(text.capacity() - before)
+        check_size(text.len()).map(|()| text.capacity() - before)
     }
 
     fn add_to_variance(&mut self, value: &Value, ty: Type) -> Result {

@@ -80,7 +80,8 @@ pub fn build(
             for value in values {
                 let value = value?;
                 let text = value.as_ref().map(|value| print(ty, value));
-                budget.add(text.as_ref().map_or(0, |text| text.len()))?;
+                // The buffer is copied when it grows.
+                budget.add(text.as_ref().map_or(0, |text| 2 * text.len()))?;
                 column.append_option(text);
             }
             Arc::new(column.finish())

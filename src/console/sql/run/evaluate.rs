@@ -75,21 +75,8 @@ impl<'a> Row<'a> {
     }
 
     pub fn values(&self, exprs: &[Expr]) -> Result<Arguments> {
-        let (mut values, mut bytes) = (Arguments::new(), 0);
-        for expr in exprs {
-            if bytes > SQL_VALUE_BYTES_MAX {
-                return fail(
-                    SqlState::PROGRAM_LIMIT_EXCEEDED,
-                    format!(
-                        "function arguments or row values exceed the limit of \
-                         {SQL_VALUE_BYTES_MAX} bytes"
-                    ),
-                );
-            }
-            let value = self.value(expr)?;
-            bytes += value.bytes();
-            values.push(value);
-        }
+        let mut values = Arguments::new();
+        exprs.iter().try_for_each(|expr| self.value(expr).map(|value| values.push(value)))?;
         Ok(values)
     }
 

@@ -124,6 +124,34 @@ impl SourceCatalog {
         agreed(self.servers().filter_map(|server| server.types.get(&key).copied()))
     }
 
+    /// Describes the partitioned tables that are read through their partitions. A partition's key
+    /// need not be one of the whole table.
+    pub fn partitioned(&self, database: &dyn Database) -> Vec<Table> {
+        let names: BTreeSet<_> = self.servers().flat_map(|server| server.parents.keys()).collect();
+        let describe = |name: &String| {
+            let (schema, name) = split_table_name(name)?;
+            let family = self.family(database, &schema, name).ok()??;
+            let member = family.members.values().next()?;
+            let columns = family
+                .columns
+                .iter()
+                .filter_map(|name| member.columns.iter().find(|it| it.name == *name));
+            let columns = columns
+                .map(|it| TableColumn { key: false, not_null: false, ..it.clone() })
+                .collect();
+            Some(Table {
+                schema: schema.to_string(),
+                name: name.into(),
+                columns,
+                ..Table::clone(member)
+            })
+        };
+        let tables = names.into_iter().filter_map(describe);
+        tables
+            .filter(|it| !it.columns.is_empty() && database.table(&it.schema, &it.name).is_none())
+            .collect()
+    }
+
     /// Returns the tables that a query of this table reads, if it has children or partitions that
     /// are replicated under their own names.
     pub fn family(

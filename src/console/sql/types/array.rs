@@ -7,6 +7,7 @@ use crate::error::{Result, SqlError, SqlState};
 use crate::limits::SQL_VALUE_BYTES_MAX;
 use crate::sql::account;
 use crate::sql::errors::{excerpt, unsupported};
+use crate::values::escaped_bytes;
 use untorn_core::limits::ARRAY_ELEMENTS_MAX;
 use untorn_core::pg_text::ParseError;
 use untorn_core::pg_text::array::{self, TextArray};
@@ -89,8 +90,7 @@ impl Array {
             if has_bounds { format!("[{}:{}]=", self.lower, self.upper()) } else { String::new() };
         let mut out = bounds + "{";
         for (index, value) in self.values.iter().enumerate() {
-            let element = print_element(self.element, value);
-            account::hold(element.len() + 1)?;
+            let element = print_element(self.element, value)?;
             out.extend([if index > 0 { "," } else { "" }, &element]);
         }
         Ok((out + "}").into())
@@ -120,10 +120,11 @@ pub fn canonical(
     Ok(TextArray { dimensions, elements }.print().into())
 }
 
-pub fn print_element(ty: Type, value: &Value) -> String {
-    let mut text = String::new();
-    array::print_element((!value.is_null()).then(|| print(ty, value)).as_deref(), &mut text);
-    text
+pub fn print_element(ty: Type, value: &Value) -> Result<String> {
+    let (mut out, text) = (String::new(), (!value.is_null()).then(|| print(ty, value)));
+    account::hold(2 * text.as_ref().map_or(4, |text| escaped_bytes(text.as_bytes())))?;
+    array::print_element(text.as_deref(), &mut out);
+    Ok(out)
 }
 
 pub fn too_large() -> SqlError {

@@ -9,6 +9,7 @@ use crate::error::{Result, SqlError, SqlState};
 use crate::limits::SQL_VALUE_BYTES_MAX;
 use crate::sql::account;
 use crate::sql::errors::{bad_input, unsupported};
+use crate::values::escaped_bytes;
 pub use untorn_core::pg_text::json::{Json, string};
 use untorn_core::pg_text::{ParseError, json};
 
@@ -83,6 +84,6 @@ pub fn from_value(ty: Type, value: &Value, zone: Zone) -> Result<String> {
             let elements = array.values.iter().map(|value| from_value(array.element, value, zone));
             format!("[{}]", elements.collect::<Result<Vec<_>>>()?.join(","))
         }
-        _ => string(&text),
+        _ => account::hold(2 * escaped_bytes(text.as_bytes())).map(|()| string(&text))?,
     })
 }

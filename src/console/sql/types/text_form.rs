@@ -9,6 +9,7 @@ use super::{
     UNKNOWN, UUID, VARCHAR, Value, calendar, json,
 };
 use crate::error::{Result, SqlError, SqlState};
+use crate::sql::account;
 use crate::sql::errors::{bad_input, excerpt, out_of_range, unsupported_error};
 use crate::sql::types::interval::SqlInterval;
 use crate::statement::lexer::truncated;
@@ -51,7 +52,10 @@ pub fn parse(ty: Type, text: &str) -> Result<Value> {
         }
         CHAR => text[..text.ceil_char_boundary(1)].into(),
         UUID => scalar::print_uuid(scalar::uuid(text).map_err(input_error(ty, text))?).into(),
-        BYTEA => scalar::print_bytea(&scalar::bytea(text).map_err(input_error(ty, text))?).into(),
+        BYTEA => {
+            let bytes = scalar::bytea(text).map_err(input_error(ty, text))?;
+            account::hold(4 * bytes.len()).map(|()| scalar::print_bytea(&bytes))?.into()
+        }
         JSON => json::open(text).map(|_| text)?.into(),
         JSONB => json::canonical(text, false)?.into(),
         INT2VECTOR | OIDVECTOR => {

@@ -5,6 +5,7 @@
 //! ([`crate::coordinator::State`]). An item's meaning must depend only on that state: not on a
 //! clock, and not on the process that applies it.
 
+use super::hold::{HoldItem, RemovalItem};
 use super::{CdcItem, IncidentItem, LocalItem, PublishedTable, Report};
 use crate::record::codec::{self, CodecError};
 use crate::record::{
@@ -282,6 +283,10 @@ pub enum Item {
         table: TableId,
         version: u32,
     },
+    Hold(HoldItem),
+    Removal(RemovalItem),
+    /// All branches of a transaction are known, although no round has shown that.
+    Discovered(TransactionId),
 }
 
 /// Identifies a joint commit: what the servers of one replica tablet commit together. Never reused.

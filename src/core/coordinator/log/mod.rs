@@ -5,6 +5,7 @@ mod cdc;
 mod distribution;
 mod entry;
 mod fact;
+mod hold;
 mod incident;
 mod local;
 mod published;
@@ -18,8 +19,9 @@ pub use entry::{
     Outcome, TabletMap,
 };
 pub use fact::{ApplyingFact, Fact, InvolvedStream, Involvement, Report};
+pub use hold::{Awaited, HoldItem, RemovalItem};
 pub use incident::IncidentItem;
 pub use local::LocalItem;
 pub use published::{PublishedColumn, PublishedTable, RelationInfo};
-pub use scope::{KEY, NAMES, NOW, RENAMES, Scope};
+pub use scope::{GENERATED, KEY, NAMES, NOW, RENAMES, Scope};
 pub use traces::Traces;

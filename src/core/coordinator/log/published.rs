@@ -28,9 +28,19 @@ pub struct PublishedTable {
     /// 3 entries lack this field.
     #[serde(skip)]
     pub scope: String,
+    /// Whether the stream will carry every row that the table ever had, so that its copy is empty. Not
+    /// stored in the log.
+    #[serde(skip)]
+    pub is_new: bool,
 }
 
 impl PublishedTable {
+    /// Returns the description without the fields that the log does not store with it.
+    #[must_use]
+    pub fn as_logged(&self) -> Self {
+        Self { scope: String::new(), is_new: false, ..self.clone() }
+    }
+
     /// Whether rows copied with these columns would be incomplete or different compared with a copy
     /// under `newer`.
     #[must_use]
@@ -92,6 +102,7 @@ mod tests {
     fn only_changes_that_affect_old_rows_need_a_copy() {
         let columns = vec![column(1, "id", 23, false), column(2, "body", 25, false)];
         let known = PublishedTable {
+            is_new: false,
             name: "public.t".into(),
             relation: 1,
             columns: columns.clone(),
@@ -129,6 +140,7 @@ mod tests {
     fn row_content_changes_when_a_column_changes() {
         let columns = vec![column(1, "what", 25, false), column(2, "note", 25, false)];
         let known = PublishedTable {
+            is_new: false,
             name: "public.t".into(),
             relation: 1,
             columns: columns.clone(),

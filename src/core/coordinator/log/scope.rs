@@ -22,6 +22,9 @@ pub const RENAMES: &str = "renames";
 /// numbers.
 pub const KEY: &str = "key";
 
+/// The key for the dot-separated attribute numbers of the generated columns, if there are any.
+pub const GENERATED: &str = "generated";
+
 /// The key for the currently running transactions: the xids of the oldest running one and of the
 /// next one. Not stored in the log.
 pub const NOW: &str = "now";
@@ -78,18 +81,25 @@ impl<'a> Scope<'a> {
             && (self.since != newer.since
                 || self.types != newer.types
                     && Traces::parse(self.types).indicate_gap(&Traces::parse(newer.types)));
+        self.sent != newer.sent
+            || self.have_values_changed(newer)
+            || is_known
+                && (was_unpublished
+                    || self.is_rekeyed(newer)
+                    || self.have_open_transactions_ended(newer))
+    }
+
+    /// Whether existing rows have other values under `newer`: the table was rewritten, or the text
+    /// form of a type has changed.
+    #[must_use]
+    pub fn have_values_changed(&self, newer: &Self) -> bool {
+        let is_known = !self.publication.is_empty() && !newer.publication.is_empty();
         let rewritten = self.columns != newer.columns
             && match (self.file.split_once(':'), newer.file.split_once(':')) {
                 (Some((table, file)), Some((same, newer))) => table == same && file != newer,
                 _ => false,
             };
-        self.sent != newer.sent
-            || is_known
-                && (was_unpublished
-                    || rewritten
-                    || self.is_rekeyed(newer)
-                    || self.is_text_form_changed(newer)
-                    || self.have_open_transactions_ended(newer))
+        is_known && (rewritten || self.is_text_form_changed(newer))
     }
 
     /// Returns how many of INSERT, UPDATE, DELETE and TRUNCATE the publication omits.
@@ -144,6 +154,12 @@ impl<'a> Scope<'a> {
         Some(self.part(KEY)?.split('.').filter_map(|number| number.parse().ok()).collect())
     }
 
+    #[must_use]
+    pub fn is_generated(&self, column: i16) -> bool {
+        self.part(GENERATED)
+            .is_some_and(|all| all.split('.').any(|number| number.parse() == Ok(column)))
+    }
+
     /// Returns how the cluster distributes the table, if it is a distributed table.
     #[must_use]
     pub fn distribution(&self) -> Option<Distribution> {
@@ -165,7 +181,8 @@ impl<'a> Scope<'a> {
             .is_some_and(|(known, newer)| known != newer);
         parts
             .filter(|(id, _)| {
-                ![KEY, RENAMES, NOW, SHARDS].contains(id) && !id.starts_with(traces::PREFIX)
+                ![KEY, GENERATED, RENAMES, NOW, SHARDS].contains(id)
+                    && !id.starts_with(traces::PREFIX)
             })
             .any(|(id, parts)| match self.part(id) {
                 Some(before) if before == parts => false,

@@ -4,6 +4,8 @@
 use super::distributed::{Hide, hide};
 use super::pending_log::PendingLog;
 use super::replacing::ReplacementRules;
+use super::replacing::parts;
+use crate::coordinator::Awaited;
 use crate::coordinator::log::Item;
 use crate::record::{HybridTime, OpId, SourceTabletId};
 
@@ -56,6 +58,20 @@ impl CopyRequests<'_> {
         copy.visible_base.is_some()
             && !self.read_directly
             && columns.is_some_and(|columns| columns.iter().all(|c| !c.key))
+    }
+
+    /// Requests copies of all visible parts of a table, so that they replace the rows of a stream that
+    /// rejoins, and holds readers until then.
+    pub(super) fn request_all_parts(&mut self, now: HybridTime, table: &str) {
+        self.log.hold_for(now, Awaited::Table(table.to_owned()));
+        let replaces_all = self.read_directly && !self.log.state().removals.has_source_column;
+        let complete =
+            parts(self.log.state(), table).filter(|(_, copy)| replaces_all && copy.is_complete());
+        for (stream, after) in
+            complete.map(|(record, copy)| (record.stream, copy.after)).collect::<Vec<_>>()
+        {
+            self.request_copy(now, stream, table, after, OldRows::Keep);
+        }
     }
 
     /// Requests copies of the other parts of a table that must be copied together with this

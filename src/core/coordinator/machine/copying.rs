@@ -3,7 +3,9 @@
 
 use super::copy_requests::OldRows;
 use super::replacing::ReadyCopy;
+use super::replacing::{parts, was_visible};
 use super::{Coordinator, Promise, distributed};
+use crate::coordinator::StreamRecord;
 use crate::coordinator::log::{CommitOrder, CopyState, Item, PublishedTable, Scope};
 use crate::coordinator::state::Refused;
 use crate::planted::{Bug, planted};
@@ -40,13 +42,7 @@ impl Coordinator {
         self.check_puller(stream, puller)?;
         for table in tables {
             self.copy_requests().request_copy(now, stream, &table.name, OpId::ZERO, OldRows::Hide);
-            self.log.add(
-                now,
-                Item::Published {
-                    stream,
-                    table: PublishedTable { scope: String::new(), ..table.clone() },
-                },
-            );
+            self.log.add(now, Item::Published { stream, table: table.as_logged() });
             self.add_scope(now, stream, table);
         }
         let names: Vec<_> = tables.iter().map(|table| table.name.clone()).collect();
@@ -139,15 +135,8 @@ impl Coordinator {
         Ok(self.log.promise(()))
     }
 
-    /// Makes every copy that is ready visible, for streams that have finished joining.
-    pub(super) fn make_copies_visible(&mut self, now: HybridTime) {
-        if !self.copies_per_stream() {
-            self.advance_source_copy(now);
-            return self.settle(now);
-        }
-        if self.state().safe.is_none() && self.first_copies_wait_for_parts() {
-            return self.settle(now);
-        }
+    /// Returns the finished copies of joined streams whose snapshots contain only decided transactions.
+    pub(super) fn ready_copies(&mut self) -> Vec<ReadyCopy> {
         let live = self.state().streams.iter().filter(|s| !s.left && s.joining.is_none());
         let done = live.flat_map(|s| s.copies.iter().map(move |copy| (s.stream, copy)));
         let done =
@@ -162,12 +151,57 @@ impl Coordinator {
                 ready.push(ReadyCopy { stream, table, base });
             }
         }
+        ready
+    }
+
+    /// An added table appears in one step from all servers that have it. Returns a stream that the
+    /// first copy of a part waits for: its own part is not ready, or it is not known to have none.
+    pub(super) fn awaited_first_part(
+        &self,
+        copy: &ReadyCopy,
+        ready: &[ReadyCopy],
+    ) -> Option<&StreamRecord> {
+        let (state, table) = (self.state(), &copy.table);
+        let (_, snapshot) = state
+            .table_copy(copy.stream, table)
+            .filter(|own| state.safe.is_some() && !was_visible(own))?
+            .as_ready()?;
+        let is_ready =
+            |stream| ready.iter().any(|other| other.stream == stream && other.table == *table);
+        let unready =
+            parts(state, table).find(|(other, part)| !was_visible(part) && !is_ready(other.stream));
+        // A table that was created empty is right with only this part.
+        let is_unknown = |other: &&StreamRecord| {
+            snapshot != OpId::ZERO
+                && other.joining.is_none()
+                && state.table_copy(other.stream, table).is_none()
+                && !self.pullers.has_read_publication(other.stream, copy.base)
+        };
+        unready.map(|(other, _)| other).or_else(|| state.live_streams().find(is_unknown))
+    }
+
+    /// Makes every copy that is ready visible, for streams that have finished joining.
+    pub(super) fn make_copies_visible(&mut self, now: HybridTime) {
+        if !self.copies_per_stream() {
+            self.advance_source_copy(now);
+            return self.settle(now);
+        }
+        if self.state().safe.is_none() && self.first_copies_wait_for_parts() {
+            return self.settle(now);
+        }
+        let mut ready = self.ready_copies();
         distributed::make_distributed_visible(&mut self.log, now, &mut ready);
         let mut eligible: Vec<_> = ready
             .iter()
-            .filter(|copy| self.replacement_rules().awaited(&copy.table, &ready).is_none())
+            .filter(|copy| {
+                let rules = self.replacement_rules();
+                !rules.must_wait(&copy.table, &ready)
+                    && rules.rejoining(&copy.table).is_none()
+                    && self.awaited_first_part(copy, &ready).is_none()
+            })
             .collect();
-        if self.replacement_rules().replaces_tables() {
+        let has_readers = self.state().safe.is_some();
+        if has_readers {
             eligible.sort_by_key(|copy| &copy.table);
         }
         for parts in eligible.chunk_by(|one, next| one.table == next.table) {
@@ -178,7 +212,7 @@ impl Coordinator {
                 item
             };
             let items = parts.iter().map(to_item);
-            if self.replacement_rules().replaces_tables() {
+            if self.replacement_rules().replaces_tables() || has_readers && parts.len() > 1 {
                 self.log.add_together(now, items);
             } else {
                 items.for_each(|item| self.log.add(now, item));

@@ -171,8 +171,10 @@ impl Decider<'_> {
     /// Whether readers may be served: the start phase is complete, and every table has been copied
     /// once. Tables that are copied later are hidden individually.
     fn may_serve_readers(&self) -> bool {
-        self.log.state().start == StartPhase::Complete
-            && (self.log.state().safe.is_some() || self.log.state().are_copies_visible())
+        let state = self.log.state();
+        state.start == StartPhase::Complete
+            && (state.safe.is_some()
+                || state.holds.current().is_none() && state.are_copies_visible())
     }
 
     /// Returns the source's commit time if there is a common clock; otherwise a time after every
@@ -195,6 +197,9 @@ impl Decider<'_> {
     /// which the start phase completed: later commits are assigned later times.
     fn safe_time(&self, now: HybridTime) -> Option<HybridTime> {
         let state = self.log.state();
+        if state.holds.current().is_some() {
+            return None;
+        }
         if self.is_without_source && state.streams.is_empty() {
             return self.local_safe_time(now);
         }

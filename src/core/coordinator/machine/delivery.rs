@@ -6,6 +6,7 @@
 //! is held back, and catches up from the state when it accepts them again. So a stalled tablet
 //! costs only its window, however far the others advance (rule "bounded").
 
+use super::Promise;
 use super::pending_log::PendingLog;
 use super::{Coordinator, Output};
 use crate::coordinator::log::Item;
@@ -193,8 +194,18 @@ impl Coordinator {
                     .extend(state.work_for(position, item, tablet).iter().flat_map(Work::streams));
             }
         }
+        // The decisions of a hold are applied at its end, when the log has forgotten their streams.
+        if streams.is_empty() && self.settings.read_directly && state.holds.last().is_some() {
+            streams.extend(state.live_streams().map(|record| record.stream));
+        }
         self.delivery.tablets.entry(tablet).or_default().refusal =
             Some(Refusal { position, streams, cause });
+    }
+
+    /// Forgets the rejections of a replica that was promoted, and so needs no more decisions.
+    pub fn handle_promoted(&mut self) -> Promise<()> {
+        self.delivery.tablets.values_mut().for_each(|window| window.refusal = None);
+        self.log.promise(())
     }
 
     /// Returns why a stream must stop: a replica tablet rejects what it carried, or its server was

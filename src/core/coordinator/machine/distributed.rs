@@ -8,6 +8,7 @@
 
 use super::pending_log::PendingLog;
 use super::replacing::{self, ReadyCopy};
+use crate::coordinator::Awaited;
 use crate::coordinator::log::{Distribution, Item, Scope};
 use crate::coordinator::state::{State, StreamRecord, TableCopy};
 use crate::record::{HybridTime, OpId, SourceTabletId};
@@ -31,6 +32,9 @@ pub(super) fn is_distributed(state: &State, table: &str) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Hide {
     UntilCopied,
+    /// Until it is copied, without a hold: the part already lacks rows at the point where a hold would
+    /// keep readers.
+    AsIncomplete,
     /// The part is removed, so readers do not wait for it to return.
     Permanently,
 }
@@ -45,6 +49,9 @@ pub(super) fn hide(
 ) {
     let is_visible =
         log.state().table_copy(stream, table).is_some_and(|copy| copy.visible_base.is_some());
+    if is_visible && how == Hide::UntilCopied {
+        log.hold_for(now, Awaited::Table(table.to_owned()));
+    }
     let time = log.next_time(now);
     let hidden = |stream, how| Item::CopyHidden {
         stream,

@@ -494,8 +494,13 @@ impl Coordinator {
                 });
             }
             let ready = ReadyCopy { stream: stream.stream, table: copy.table.clone(), base };
-            let other = self.replacement_rules().awaited(&copy.table, &[ready])?;
-            Some(replacing::waiting_message(&copy.table, &other.name))
+            let (rules, ready) = (self.replacement_rules(), [ready]);
+            let other = rules
+                .awaited(&copy.table, &ready)
+                .or_else(|| rules.rejoining(&copy.table))
+                .or_else(|| self.awaited_first_part(&ready[0], &ready))?;
+            (other.stream != stream.stream)
+                .then(|| replacing::waiting_message(&copy.table, &other.name))
         })
     }
 

@@ -77,8 +77,9 @@ impl Coordinator {
         let parts = open
             .map(|(part, _)| part.clone())
             .filter(|(_, table)| name == "*" || matches_table(name, table));
-        let mut tables = Vec::new();
-        for (stream, table) in parts.collect::<Vec<_>>() {
+        let parts: Vec<_> = parts.collect();
+        let mut tables = self.handle_may_delete(now, name);
+        for (stream, table) in parts {
             tables.push(table.clone());
             self.handle_incident(now, IncidentItem::TableClosed { stream, table });
         }

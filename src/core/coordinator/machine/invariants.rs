@@ -154,10 +154,14 @@ pub fn windows(coordinator: &Coordinator) -> Option<String> {
     Some(format!("I8: {outstanding} decisions are in flight to replica tablet {tablet}"))
 }
 
-/// I9: a reader at `latest` sees everything that is durably decided, and nothing else.
+/// I9: a reader at `latest` sees everything that is durably decided, and nothing else, unless
+/// it is held.
 #[must_use]
 pub fn latest(coordinator: &Coordinator) -> Option<String> {
-    let latest = coordinator.latest().filter(|_| !coordinator.is_between_generations());
+    let latest = coordinator.latest().filter(|_| {
+        !coordinator.is_between_generations()
+            && coordinator.state().holds.at(coordinator.durable()).is_none()
+    });
     let latest = latest.filter(|latest| latest.position != coordinator.durable())?;
     Some(format!(
         "I9: latest is {}, but the transaction log is durable up to {}",

@@ -2,7 +2,9 @@
 
 use super::Coordinator;
 use super::distributed::{self, Hide};
+use super::replacing::ReadyCopy;
 use super::replacing::was_visible;
+use crate::coordinator::Awaited;
 use crate::coordinator::log::{CommitOrder, CopyState, Item};
 use crate::coordinator::state::{Joining, StartPhase, StreamRecord, TableCopy};
 use crate::planted::{Bug, planted};
@@ -25,7 +27,7 @@ impl Coordinator {
     pub fn handle_configured(&mut self, now: HybridTime, names: &[&str]) -> Vec<String> {
         let removed = self.unconfigured(names);
         for (stream, _) in &removed {
-            self.remove_stream(now, *stream, Hide::Permanently);
+            self.begin_removal(now, *stream);
         }
         for name in names {
             self.handle_stream_joined(now, name);
@@ -34,15 +36,20 @@ impl Coordinator {
         removed.into_iter().map(|(_, name)| name).collect()
     }
 
-    /// Makes a stream leave and join again under the same name, because its slot or server was
-    /// replaced and it cannot resume. Its slot is recreated, and its tables are unreadable until
-    /// they are visible again ([`crate::coordinator::State::unreadable`]).
+    /// Makes a stream leave and join again under the same name, with a new slot, because it cannot
+    /// resume. Readers are held until it has joined.
     pub(super) fn rejoin(&mut self, now: HybridTime, stream: SourceTabletId) {
         let name = self.state().stream_name(stream).to_owned();
         let how = if self.was_ever_visible(&name) { Hide::UntilCopied } else { Hide::Permanently };
+        let visible = self.state().copies(stream).iter().filter(|copy| was_visible(copy));
+        let tables: Vec<_> = visible.map(|copy| copy.table.clone()).collect();
+        if self.state().joins_late() {
+            self.log.hold_for(now, Awaited::Server(name.clone()));
+        }
+        distributed::hide_tables_with_shards_on(&mut self.log, now, stream);
         self.remove_stream(now, stream, how);
         self.handle_stream_joined(now, &name);
-        self.settle(now);
+        tables.iter().for_each(|table| self.copy_requests().request_all_parts(now, table));
     }
 
     /// Whether any rows of a source tablet were ever visible. If not, no reader can miss them.
@@ -52,8 +59,7 @@ impl Coordinator {
     }
 
     /// Makes a stream leave, and hides its rows from this entry on.
-    fn remove_stream(&mut self, now: HybridTime, stream: SourceTabletId, how: Hide) {
-        distributed::hide_tables_with_shards_on(&mut self.log, now, stream);
+    pub(super) fn remove_stream(&mut self, now: HybridTime, stream: SourceTabletId, how: Hide) {
         let time = self.log.next_time(now);
         let copies = self.state().copies(stream);
         for table in copies.iter().map(|copy| copy.table.clone()).collect::<Vec<_>>() {
@@ -84,8 +90,9 @@ impl Coordinator {
                 }
                 Joining::Counted | Joining::Fenced(_) => {}
                 Joining::Passed { upto } => {
-                    if self.may_become_visible(stream, upto) {
-                        self.make_stream_visible(now, stream);
+                    let others = self.ready_copies();
+                    if self.may_become_visible(stream, upto, &others) {
+                        self.make_stream_visible(now, stream, &others);
                     }
                 }
             }
@@ -98,6 +105,7 @@ impl Coordinator {
         &mut self,
         stream: SourceTabletId,
         mut upto: Vec<(SourceTabletId, OpId)>,
+        others: &[ReadyCopy],
     ) -> bool {
         let copies = self.state().copies(stream);
         // A copy may already be visible if a join was interrupted between two entries, which
@@ -105,7 +113,7 @@ impl Coordinator {
         let is_copied = copies.iter().all(|copy| copy.as_ready().is_some() || copy.is_complete());
         let waits = copies.iter().any(|copy| {
             !distributed::is_distributed(self.state(), &copy.table)
-                && self.replacement_rules().awaited(&copy.table, &[]).is_some()
+                && self.replacement_rules().must_wait(&copy.table, others)
         });
         let ready = copies.iter().filter_map(TableCopy::as_ready);
         upto.extend(ready.map(|(_, snapshot)| (stream, snapshot)));
@@ -120,7 +128,14 @@ impl Coordinator {
             .all(|(stream, at)| self.blockers.is_decided_upto(self.log.state(), stream, at))
     }
 
-    fn make_stream_visible(&mut self, now: HybridTime, stream: SourceTabletId) {
+    /// `others` are the ready copies of the other streams. Those that replace a table together with this
+    /// stream's part become visible with it.
+    fn make_stream_visible(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        others: &[ReadyCopy],
+    ) {
         let time = self.log.next_time(now);
         let copies = self.state().copies(stream);
         let to_item = |copy: &TableCopy| {
@@ -130,8 +145,14 @@ impl Coordinator {
         // Its part of a distributed table becomes visible later, together with the other parts.
         let copies =
             copies.iter().filter(|copy| !distributed::is_distributed(self.state(), &copy.table));
-        let items: Vec<_> =
-            copies.filter_map(to_item).chain([Item::StreamShown { stream, time }]).collect();
+        let replacing = others.iter().filter(|other| {
+            self.replacement_rules().replaces_tables()
+                && self.state().table_copy(stream, &other.table).is_some()
+                && !distributed::is_distributed(self.state(), &other.table)
+        });
+        let items =
+            replacing.map(|other| other.visible_from(time)).chain(copies.filter_map(to_item));
+        let items: Vec<_> = items.chain([Item::StreamShown { stream, time }]).collect();
         self.log.add_together(now, items);
     }
 }

@@ -11,6 +11,7 @@
 //! | tables and their copies | `tables`, `copying`, `copy_requests`, `replacing`, `recopying` |
 //! | tables that a cluster distributes over its nodes | `distributed` |
 //! | streams that join and leave; changes that a source cannot send | `joining`, `omitted_changes` |
+//! | holds and rebuilds; removed servers | `holding`; `removing` |
 //! | CDC services: new tablets, copies as of one time, skipped transactions | `notices`, `generations`, `skipping` |
 //! | local tables | `local` |
 //! | queries to the source servers | `source_queries` |
@@ -32,6 +33,7 @@ mod distributed;
 mod explain;
 mod generations;
 mod groups;
+mod holding;
 mod incidents;
 pub mod invariants;
 mod joining;
@@ -44,9 +46,11 @@ mod omitted_changes;
 mod opening;
 mod output;
 mod pending_log;
+mod promoting;
 mod pulling;
 mod reading;
 mod recopying;
+mod removing;
 mod replacing;
 mod skipping;
 mod source_positions;
@@ -99,9 +103,14 @@ pub struct Settings {
     /// The number of transactions in memory above which streams that run ahead must pause.
     pub max_transactions: usize,
     /// Whether clients read the replica directly and see every row in it, as with a PostgreSQL
-    /// server. In that case a stream's part of a table can be neither hidden nor distinguished from
-    /// other streams' parts.
+    /// server. In that case a stream's part of a table cannot be hidden.
     pub read_directly: bool,
+    /// Whether the rows of such a replica should record their source server. A change takes effect
+    /// with the next rebuild.
+    pub source_column: bool,
+    /// Whether readers stay at the last consistent point while a copy is needed to reach the next one.
+    /// Otherwise they see new transactions, possibly incomplete.
+    pub holds: bool,
     /// Whether no source is configured, here or in another process. A log that once had a source
     /// keeps its commit order.
     pub is_without_source: bool,
@@ -122,6 +131,8 @@ impl Default for Settings {
             apply_window: APPLY_WINDOW,
             max_transactions: TRANSACTIONS_HELD,
             read_directly: false,
+            source_column: false,
+            holds: true,
             is_without_source: false,
             data_dir: String::new(),
             config_file: None,
@@ -176,8 +187,8 @@ impl Coordinator {
         Ok(Self {
             delivery: Delivery::new(settings.apply_window),
             backpressure: Backpressure::new(settings.max_transactions),
+            log: PendingLog::new(state, &settings),
             settings,
-            log: PendingLog::new(state),
             outputs: VecDeque::new(),
             read_points: ReadPoints::default(),
             queries: SourceQueries::default(),
@@ -248,12 +259,26 @@ impl Coordinator {
     }
 
     /// Returns the tables whose schemas changed since the last call (all tables on the first call),
-    /// each with every version of its schema. The current version is last.
+    /// each with every version of its schema. The current version is last. Changes during a hold are
+    /// returned after it.
     pub fn take_changed_schemas(&mut self) -> Vec<(TableId, Vec<TableSchema>)> {
+        let is_held =
+            self.state().holds.current().or(self.state().holds.at(self.durable())).is_some();
+        if is_held && self.log.agenda().were_tables_taken() {
+            return Vec::new();
+        }
         let changed = self.log.agenda().take_changed_tables();
         let state = self.state();
         let changed = changed.unwrap_or_else(|| state.tables.all().collect());
         changed.into_iter().map(|table| (table, state.tables.schemas(table))).collect()
+    }
+
+    /// Whether the table no longer exists for readers. On a replica that is read directly it does.
+    #[must_use]
+    pub fn is_dropped(&self, table: TableId) -> bool {
+        let position = self.state().holds.current().map_or(self.state().position, |hold| hold.at);
+        !self.settings.read_directly
+            && self.state().removals.dropped.get(&table).is_some_and(|(at, _)| *at <= position)
     }
 
     fn check_puller(&self, stream: SourceTabletId, puller: Epoch) -> Result<(), Refused> {

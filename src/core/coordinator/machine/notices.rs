@@ -216,11 +216,14 @@ impl Coordinator {
     #[must_use]
     pub fn terms(&self, stream: SourceTabletId) -> StreamTerms {
         let state = self.state();
-        let Some(record) =
-            state.stream(stream).filter(|_| state.commit_order == CommitOrder::CommonClock)
-        else {
-            return StreamTerms::default();
-        };
+        let Some(record) = state.stream(stream) else { return StreamTerms::default() };
+        if state.commit_order != CommitOrder::CommonClock {
+            let is_replaced =
+                state.stream_named(&record.name).is_some_and(|now| now.stream != stream);
+            let phase =
+                if is_replaced { StreamLifecycle::Replaced } else { StreamLifecycle::Running };
+            return StreamTerms { phase, ..StreamTerms::default() };
+        }
         let adopted = state
             .adopted
             .iter()

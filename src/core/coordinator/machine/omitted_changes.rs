@@ -88,14 +88,10 @@ impl Coordinator {
             && !(self.replacement_rules().replaces_tables() && copy.state == CopyState::Pending)
         {
             let after = copy.after;
-            let must_hide = !self.replacement_rules().replaces_tables();
-            self.copy_requests().request_copy(
-                now,
-                stream,
-                name,
-                after,
-                OldRows::hidden_if(must_hide),
-            );
+            if !self.replacement_rules().replaces_tables() {
+                distributed::hide(&mut self.log, now, stream, name, Hide::AsIncomplete);
+            }
+            self.copy_requests().request_copy(now, stream, name, after, OldRows::Keep);
             self.copy_requests().request_other_parts(now, stream, name);
             self.settle(now);
         }

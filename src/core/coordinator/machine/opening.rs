@@ -37,6 +37,11 @@ impl Coordinator {
             });
             self.log.add(now, Item::Map(TabletMap { version: 1, tablets: mapped.collect() }));
         }
+        if self.state().safe.is_none()
+            && let Some(item) = self.source_column_change()
+        {
+            self.log.add(now, item);
+        }
         self.log.wake_all();
         if let Some((position, time)) = self.state().safe {
             self.read_points.establish(ReadPoint { position, time });

@@ -2,8 +2,10 @@
 //! the change takes effect externally only once the applier has appended the entry.
 
 use super::Promise;
+use super::Settings;
 use crate::coordinator::log::{Entry, Fact, Involvement, Item, LocalItem};
 use crate::coordinator::state::{Agenda, State};
+use crate::coordinator::{Awaited, CommitOrder, HoldItem};
 use crate::limits::ENTRY_BYTES;
 use crate::record::codec::CodecError;
 use crate::record::{Epoch, HybridTime, LogPosition, Marker};
@@ -19,16 +21,22 @@ pub(super) struct PendingLog {
     /// The entry that new items are added to; may be empty.
     open: Entry,
     open_bytes: usize,
+    /// See [`Settings::holds`].
+    holds: bool,
+    /// See [`Settings::read_directly`].
+    read_directly: bool,
 }
 
 impl PendingLog {
-    pub(super) fn new(state: State) -> Self {
+    pub(super) fn new(state: State, settings: &Settings) -> Self {
         Self {
             durable: state.position,
             state,
             closed: VecDeque::new(),
             open: Entry::default(),
             open_bytes: 0,
+            holds: settings.holds,
+            read_directly: settings.read_directly,
         }
     }
 
@@ -87,6 +95,29 @@ impl PendingLog {
         self.close_entry();
         items.into_iter().for_each(|item| self.put(now, item));
         self.close_entry_if_full();
+    }
+
+    /// Keeps readers where they are until `awaited` is visible. Must be called before the change that
+    /// makes the replica inconsistent.
+    pub(super) fn hold_for(&mut self, now: HybridTime, awaited: Awaited) {
+        // The first cut waits for all tables anyway, but not for a server that joins late.
+        let is_needed = self.state.safe.is_some() || matches!(awaited, Awaited::Server(_));
+        if !is_needed || self.state.commit_order == CommitOrder::CommonClock {
+            return;
+        }
+        if self.holds {
+            self.begin_hold(now);
+        }
+        if !self.state.holds.awaited.contains(&awaited) {
+            self.add(now, Item::Hold(HoldItem::Awaits(awaited)));
+        }
+    }
+
+    pub(super) fn begin_hold(&mut self, now: HybridTime) {
+        if self.state.holds.current().is_none() {
+            self.close_entry();
+            self.put(now, Item::Hold(HoldItem::Began { read_directly: self.read_directly }));
+        }
     }
 
     fn close_entry_if_full(&mut self) {

@@ -2,6 +2,7 @@
 
 use super::pending_log::PendingLog;
 use super::{Coordinator, OpenBranchView, Promise, StreamOpening};
+use crate::coordinator::Awaited;
 use crate::coordinator::log::{CopyState, Item, Report};
 use crate::coordinator::state::{ForeignSlot, Refused, StartPhase, StreamRecord, TableCopy};
 use crate::problem::Problem;
@@ -16,9 +17,22 @@ pub(super) struct Pullers {
     heads: BTreeMap<SourceTabletId, OpId>,
     /// Streams whose pullers stopped, and why.
     stopped: BTreeMap<SourceTabletId, Problem>,
+    /// The log's newest time at each stream's last two publication reports, the older one first.
+    publications: BTreeMap<SourceTabletId, [HybridTime; 2]>,
 }
 
 impl Pullers {
+    pub(super) fn note_publication(&mut self, stream: SourceTabletId, time: HybridTime) {
+        let times = self.publications.entry(stream).or_default();
+        *times = [times[1], time];
+    }
+
+    /// Whether the stream's publication was read after the log had reached this time. Only a read that
+    /// follows a later report is known to have begun after it.
+    pub(super) fn has_read_publication(&self, stream: SourceTabletId, after: HybridTime) -> bool {
+        self.publications.get(&stream).is_some_and(|[previous, _]| *previous >= after)
+    }
+
     /// Returns why the stream's puller stopped, if it did.
     pub(super) fn why_stopped(&self, stream: SourceTabletId) -> Option<&Problem> {
         self.stopped.get(&stream)
@@ -54,8 +68,26 @@ impl Coordinator {
         if let Some(known) = self.state().stream_named(name).filter(|known| !known.is_removed()) {
             return known.stream;
         }
+        let before = self.state().stream_named(name).map(|known| known.stream);
+        if let Some(before) =
+            before.filter(|known| self.state().removals.leaving.contains_key(known))
+        {
+            self.finish_removal(now, before);
+        }
+        // A server that returns replaces the rows that it left behind.
+        let kept = self.state().removals.kept_rows.iter().filter(|(_, server)| server == name);
+        let kept: Vec<_> = kept.map(|(table, _)| table.clone()).collect();
+        kept.iter().for_each(|table| self.copy_requests().request_all_parts(now, table));
         let stream = SourceTabletId(self.state().streams.len() as u32);
         let at = self.state().safe.map_or(HybridTime::MIN, |(_, time)| time);
+        let is_late = self.state().joins_late();
+        if is_late
+            && (!kept.is_empty()
+                || !self.state().undecided.is_empty()
+                || self.state().safe.is_none())
+        {
+            self.log.hold_for(now, Awaited::Server(name.to_owned()));
+        }
         self.log.add(now, Item::StreamJoined { stream, name: name.to_owned(), at });
         stream
     }
@@ -74,7 +106,8 @@ impl Coordinator {
             stream: name.to_owned(),
             found: found.to_owned(),
             data_dir: self.settings.data_dir.clone(),
-            is_new: self.state().streams.iter().all(|record| record.puller == Epoch(0)),
+            is_new: self.state().safe.is_none()
+                || self.state().streams.iter().all(|record| record.puller == Epoch(0)),
         }))
     }
 
@@ -174,6 +207,7 @@ impl Coordinator {
             return Ok(self.log.promise(upto));
         }
         self.drop_ignored_markers(&mut report);
+        self.hold_for_joining(now, &report);
         self.log.add(now, Item::Report(report));
         self.settle(now);
         Ok(self.log.promise(upto))
@@ -255,8 +289,7 @@ mod tests {
             refused,
             "shard-a: slot \"a\" was not created by this untorn: its data in /data is new; the \
              slot probably belongs to another data directory: start untorn with that directory. \
-             Only if nobody needs the slot, drop it: untorn source drop --config FILE --server \
-             shard-a"
+             If that is lost, rebuild the replica with `untorn recopy --all`"
         );
         machine.handle_open_stream(now, "shard-a").unwrap();
         assert_eq!(machine.check_slot_owner("shard-a", "slot \"a\""), Ok(()));

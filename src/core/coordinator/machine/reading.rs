@@ -58,7 +58,8 @@ impl Coordinator {
             });
         }
         let is_open = self.read_points.readable_from.is_some_and(|from| from <= self.durable());
-        let mut position = self.durable();
+        let mut position =
+            self.state().holds.at(self.durable()).map_or(self.durable(), |hold| hold.at);
         if planted(Bug::LatestBeforeDurable) {
             position = self.state().position;
         }

@@ -89,16 +89,11 @@ impl Coordinator {
             // Its slot still exists, so it resumes from its checkpoint once the cause is fixed.
             return Err(format!("source tablet {name:?} does not need another slot: {cause}"));
         }
-        let was_visible = self.was_ever_visible(&name);
-        if self.settings.read_directly && self.state().safe.is_some() && was_visible {
-            return Err(format!(
-                "the replica is a PostgreSQL server, whose readers would see partial transactions \
-                 while source tablet {name:?} rejoins; reinitialize as `untorn status` describes"
-            ));
-        }
+
         let copies = self.state().copies(stream);
         let tables = copies.iter().map(|copy| (name.clone(), copy.table.clone())).collect();
         self.rejoin(now, stream);
+        self.settle(now);
         Ok(self.log.promise(tables))
     }
 }

@@ -1,10 +1,10 @@
 //! Copies of tables that clients read directly ([`super::Settings::read_directly`]).
 //!
-//! The rows that several streams wrote to such a table are stored side by side, and cannot be told
-//! apart. So a copy replaces the whole table, and the copies of one table depend on each other:
+//! The rows that several streams wrote to such a table are stored side by side, and the copies of
+//! one table depend on each other:
 //!
 //! - when one stream's part of a table needs a copy, every other part that is present is copied
-//!   too;
+//!   too, unless the rows record their source server;
 //! - none becomes visible until all copies that replace existing rows are ready, and then all
 //!   become visible in one entry. So a part that is copied for the first time is not discarded by
 //!   another part's copy, and does not block it either.
@@ -70,11 +70,44 @@ impl<'a> ReplacementRules<'a> {
                 == Some(&TableEvent::Left { was_visible: true });
         let others = parts(self.state, table)
             .filter(|(other, copy)| other.stream != stream && copy.is_complete());
-        if has_rows && self.replaces_tables() {
+        if has_rows && self.replaces_tables() && !self.state.removals.has_source_column {
             others.map(|(other, _)| other.stream).collect()
         } else {
             Vec::new()
         }
+    }
+
+    /// Whether the next copy of a table would delete rows of a removed server that an operator has not
+    /// given up, or that may still be written to.
+    pub(super) fn would_delete_kept_rows(&self, table: &str) -> bool {
+        let removals = &self.state.removals;
+        let is_kept = removals.servers_with_rows(table).next().is_some()
+            || removals
+                .leaving
+                .keys()
+                .any(|stream| self.state.table_copy(*stream, table).is_some());
+        is_kept
+            && !removals.has_source_column
+            && self.replaces_tables()
+            && !parts(self.state, table).any(|(_, copy)| copy.is_complete())
+    }
+
+    /// Whether no copy of the table may become visible yet, given those that are ready.
+    pub(super) fn must_wait(&self, table: &str, ready: &[ReadyCopy]) -> bool {
+        self.awaited(table, ready).is_some() || self.would_delete_kept_rows(table)
+    }
+
+    /// Returns a rejoining stream that has old rows in the table. The other streams' copies become
+    /// visible with it, because they would delete those rows.
+    pub(super) fn rejoining(&self, table: &str) -> Option<&'a StreamRecord> {
+        let state = self.state;
+        let had_rows = |name: &str| {
+            let mut before =
+                state.streams.iter().filter(|record| record.left && record.name == name);
+            before.any(|record| state.table_copy(record.stream, table).is_some_and(was_visible))
+        };
+        let mut joining = state.live_streams().filter(|record| record.joining.is_some());
+        joining.find(|record| self.replaces_tables() && had_rows(&record.name))
     }
 
     /// Returns a stream whose copy of the table all others must wait for: it replaces existing

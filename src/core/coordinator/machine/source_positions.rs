@@ -19,8 +19,7 @@ impl Coordinator {
         let reached = |record: &StreamRecord| {
             let head =
                 self.head(&record.name).filter(|_| record.joining.is_none()).unwrap_or_default();
-            // In the middle of a term, the commit that ends the term has not arrived yet.
-            if head.index == u64::MAX { head.term } else { head.term.saturating_sub(1) }
+            head.last_complete_term()
         };
         let mut visible: Vec<u64> = state.streams.iter().map(reached).collect();
         let undecided = state.undecided.iter().filter_map(|(_, id)| state.transactions.get(*id));

@@ -82,7 +82,9 @@ impl SourceQueries {
     /// flight.
     pub(super) fn next_query(&mut self, log: &mut PendingLog) -> Option<Output> {
         let state = log.state();
-        if (!state.discovery.unproved.is_empty() || self.parts.needs_round(state))
+        if (!state.discovery.unproved.is_empty()
+            || self.parts.needs_round(state)
+            || state.removals.needs_round())
             && self.round == QueryState::Idle
             && matches!(state.start, StartPhase::FirstCut { .. } | StartPhase::Complete)
         {

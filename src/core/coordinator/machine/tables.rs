@@ -4,11 +4,13 @@
 use super::copy_requests::OldRows;
 use super::distributed::{self, Hide};
 use super::{Coordinator, Promise};
+use crate::coordinator::Awaited;
 use crate::coordinator::log::{
     CdcItem, CommitOrder, CopyState, Item, PublishedColumn, PublishedTable, RelationInfo, Scope,
 };
 use crate::coordinator::state::{Refused, TableCopy};
 use crate::planted::{Bug, planted};
+use crate::record::LogPosition;
 use crate::record::{Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema};
 use std::collections::BTreeSet;
 
@@ -18,6 +20,8 @@ struct CopyRequirement {
     needs_copy: bool,
     /// Whether the existing rows must be hidden until then.
     must_hide: bool,
+    /// Whether the existing rows have wrong values, so that readers are held until then.
+    is_outdated: bool,
 }
 
 impl Coordinator {
@@ -126,7 +130,13 @@ impl Coordinator {
             }
             Some((known, as_version)) => known != *relation || keys(as_version) != keys(version),
         };
+        let is_different_table =
+            is_different_table || self.contradicts_empty_copy(stream, name, (table, version));
         let needs_copy = is_different_table || is_content_changed;
+        let has_joined = self.state().stream(stream).is_some_and(|record| record.joining.is_none());
+        if has_joined && (needs_copy || copy.is_none_or(|copy| copy.visible_base.is_none())) {
+            self.log.hold_for(now, Awaited::Table(name.to_owned()));
+        }
         if is_different_table {
             self.copy_former_names(now, stream, name, *relation);
         }
@@ -148,6 +158,33 @@ impl Coordinator {
             Item::Spoken { stream, table: name.to_owned(), relation: *relation, version },
         );
         needs_copy
+    }
+
+    /// Whether a stream's first changes to a new table show that an empty copy is not enough: they come
+    /// before that copy has started, or have columns that the publication no longer listed.
+    fn contradicts_empty_copy(
+        &self,
+        stream: SourceTabletId,
+        name: &str,
+        (table, version): (TableId, u32),
+    ) -> bool {
+        let state = self.state();
+        let Some(copy) = state.table_copy(stream, name).filter(|copy| copy.relation_version.0 == 0)
+        else {
+            return false;
+        };
+        let columns =
+            state.tables.get(table).and_then(|table| table.columns(version)).unwrap_or_default();
+        let is_listed = |column: &Column| {
+            copy.published.columns.iter().any(|listed| listed.name == column.name)
+        };
+        match copy.state {
+            CopyState::Pending => copy.after == OpId::ZERO && copy.visible_at == LogPosition(0),
+            CopyState::Done { snapshot: OpId::ZERO, .. } => {
+                !copy.published.columns.is_empty() && !columns.iter().all(is_listed)
+            }
+            CopyState::Running { .. } | CopyState::Done { .. } => false,
+        }
     }
 
     /// Requests copies of a relation's former names when the stream sends its changes under a new
@@ -232,16 +269,35 @@ impl Coordinator {
         let known = self.state().copies(stream);
         let published: BTreeSet<&str> = tables.iter().map(|table| table.name.as_str()).collect();
         let removed = known.iter().filter(|copy| !published.contains(copy.table.as_str()));
-        for table in removed.map(|copy| copy.table.clone()).collect::<Vec<_>>() {
-            distributed::hide(&mut self.log, now, stream, &table, Hide::Permanently);
+        let removed: Vec<_> = removed
+            .map(|copy| (copy.table.clone(), copy.published.relation, copy.visible_base.is_some()))
+            .collect();
+        for (name, relation, is_visible) in removed {
+            // A renamed table keeps its old name for readers until its copy is visible under the new one.
+            if let Some(renamed) =
+                tables.iter().find(|table| is_visible && table.relation == relation)
+            {
+                self.log.hold_for(now, Awaited::Table(renamed.name.clone()));
+            }
+            distributed::hide(&mut self.log, now, stream, &name, Hide::Permanently);
         }
+        // The copier makes an empty copy of every new table that may begin. That is wrong for a table that
+        // the log already knows, which gets an ordinary copy after the next report.
+        let is_known =
+            |table: &&PublishedTable| self.state().table_copy(stream, &table.name).is_some();
+        let not_empty: Vec<_> =
+            tables.iter().filter(|table| table.is_new).filter(is_known).collect();
         for table in tables {
             self.handle_published_table(now, stream, flushed, table);
         }
+        self.pullers.note_publication(stream, self.log.state().last_time);
         self.pullers.flush_heads(&mut self.log, now);
         self.settle(now);
         let copies = self.state().copies(stream);
-        let waiting = copies.iter().filter(|copy| !matches!(copy.state, CopyState::Done { .. }));
+        let waiting = copies.iter().filter(|copy| {
+            !matches!(copy.state, CopyState::Done { .. })
+                && not_empty.iter().all(|table| table.name != copy.table)
+        });
         let waiting: Vec<_> = waiting.map(|copy| (copy.table.clone(), copy.after)).collect();
         let may_begin = waiting
             .into_iter()
@@ -259,11 +315,11 @@ impl Coordinator {
     ) {
         let known = self.state().table_copy(stream, &table.name);
         let scope = Scope::parse(self.state().scope(stream, &table.name));
-        let required = known
-            .map_or(CopyRequirement { needs_copy: true, must_hide: true }, |copy| {
-                copy_requirement(copy, &scope, table)
-            });
-        let mut described = PublishedTable { scope: String::new(), ..table.clone() };
+        let required = known.map_or(
+            CopyRequirement { needs_copy: true, must_hide: true, is_outdated: false },
+            |copy| copy_requirement(copy, &scope, table),
+        );
+        let mut described = table.as_logged();
         if let Some(copy) =
             known.filter(|copy| !required.needs_copy && copy.state != CopyState::Pending)
         {
@@ -275,13 +331,17 @@ impl Coordinator {
             described.columns.extend(copy.published.columns.iter().filter(is_dropped).cloned());
         }
         let is_changed = known.is_none_or(|copy| copy.published != described);
+        let after = if table.is_new && known.is_none() { OpId::ZERO } else { flushed };
+        if required.is_outdated {
+            self.log.hold_for(now, Awaited::Table(table.name.clone()));
+        }
         if required.needs_copy {
             self.copy_requests().request_other_parts(now, stream, &table.name);
             self.copy_requests().request_copy(
                 now,
                 stream,
                 &table.name,
-                flushed,
+                after,
                 OldRows::hidden_if(required.must_hide),
             );
         }
@@ -299,11 +359,19 @@ fn copy_requirement(copy: &TableCopy, scope: &Scope, table: &PublishedTable) -> 
         copy.published.relation != 0 && copy.published.relation != table.relation;
     // If the stream reported the table first, the position that it must reach is not set yet.
     let lacks_position = !matches!(copy.state, CopyState::Done { .. }) && copy.after == OpId::MAX;
-    let needs_copy = is_different_table
-        || lacks_position
-        || scope.lacks(&now)
-        || copy.published.needs_copy_for(&table.columns);
-    CopyRequirement { needs_copy, must_hide: is_different_table || scope.is_rekeyed(&now) }
+    // After DROP EXPRESSION a column looks new, but has values that were never sent.
+    let was_generated = |column: &PublishedColumn| {
+        scope.is_generated(column.number) && !now.is_generated(column.number)
+    };
+    let has_other_columns =
+        copy.published.needs_copy_for(&table.columns) || table.columns.iter().any(was_generated);
+    CopyRequirement {
+        needs_copy: is_different_table || lacks_position || scope.lacks(&now) || has_other_columns,
+        must_hide: is_different_table || scope.is_rekeyed(&now),
+        // A suspected gap holds nobody: it is often a false alarm, and otherwise readers have passed it.
+        is_outdated: copy.visible_base.is_some()
+            && (has_other_columns || scope.have_values_changed(&now)),
+    }
 }
 
 #[cfg(test)]

@@ -14,6 +14,8 @@ impl Coordinator {
         self.settle(now);
         self.make_copies_visible(now);
         self.admit_streams(now);
+        self.finish_removals(now);
+        self.end_hold(now);
         self.settle(now);
         self.backpressure.update(Laggards {
             state: self.log.state(),

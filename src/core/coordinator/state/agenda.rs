@@ -59,6 +59,11 @@ impl Agenda {
         }
     }
 
+    /// Whether [`Self::take_changed_tables`] has been called.
+    pub(crate) fn were_tables_taken(&self) -> bool {
+        self.changed_tables.is_some()
+    }
+
     /// Returns the tables whose schema has changed since the last call; `None` on the first call.
     pub(crate) fn take_changed_tables(&mut self) -> Option<BTreeSet<TableId>> {
         self.changed_tables.replace(BTreeSet::new())

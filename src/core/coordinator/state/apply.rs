@@ -70,6 +70,7 @@ impl State {
                     self.streams.len(),
                     "streams are numbered in the order they join"
                 );
+                self.removals.kept_rows.retain(|(_, server)| server != name);
                 let joining = self.joins_late().then_some(Joining::Copying);
                 self.streams.push(StreamRecord {
                     joining,
@@ -107,6 +108,7 @@ impl State {
             }
             Item::Copy { stream, table, state } => self.apply_copy(*stream, table, *state),
             Item::CopyAsked { stream, table, after } => {
+                self.note_created(table);
                 self.incidents.end(*stream, table, |event| matches!(event, TableEvent::Skipped(_)));
                 if let Some(copy) = self.table_copy_mut(*stream, table) {
                     (copy.state, copy.after) = (CopyState::Pending, *after);
@@ -161,9 +163,11 @@ impl State {
                 self.advance_joins();
             }
             Item::Round { begun_after, positions } => {
+                self.removals.add_round(*begun_after, positions);
                 self.discovery.add_round(*begun_after, positions.clone());
                 self.pass_rounds();
             }
+            Item::Discovered(transaction) => self.mark_discovered(*transaction),
             Item::Report(report) => self.apply_report(report),
             Item::Decision { transaction, outcome } => {
                 if self.decide(*transaction, *outcome) {
@@ -181,6 +185,8 @@ impl State {
             Item::Cdc(item) => self.apply_cdc(item),
             Item::Local(item) => self.apply_local(item),
             Item::Incident(item) => self.apply_incident(item),
+            Item::Hold(item) => self.apply_hold(item),
+            Item::Removal(item) => self.apply_removal(item),
             Item::CurrentColumns { table, version } => {
                 self.tables.observe_version(*table, *version, true);
                 self.agenda.schema_changed(*table);
@@ -232,6 +238,9 @@ impl State {
         }
         if let Some(scopes) = self.scopes.get_mut(&stream).filter(|_| is_removed) {
             scopes.remove(table);
+        }
+        if is_removed && self.commit_order != CommitOrder::CommonClock {
+            self.note_dropped(table, time);
         }
     }
 

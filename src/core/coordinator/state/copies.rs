@@ -151,7 +151,8 @@ impl State {
     /// before it had to rejoin.
     #[must_use]
     pub fn unreadable(&self, table: &str, position: LogPosition) -> Option<SourceTabletId> {
-        if self.commit_order == CommitOrder::CommonClock {
+        if self.commit_order == CommitOrder::CommonClock || self.holds.was_readable(table, position)
+        {
             return None;
         }
         let had_table = |name: &str| {

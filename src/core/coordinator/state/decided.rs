@@ -34,6 +34,8 @@ pub enum Work {
     },
     /// An item about local tables, which no stream carries.
     Local(LocalItem),
+    /// Sent only to a replica that is read directly.
+    Hold(HoldChange),
 }
 
 impl Work {
@@ -42,7 +44,7 @@ impl Work {
     pub fn branches(&self) -> &[BranchId] {
         match self {
             Self::Commit { branches, .. } | Self::Discard { branches } => branches,
-            Self::TableSwitch { .. } | Self::Left { .. } | Self::Local(_) => &[],
+            Self::TableSwitch { .. } | Self::Left { .. } | Self::Local(_) | Self::Hold(_) => &[],
         }
     }
 
@@ -50,10 +52,21 @@ impl Work {
     pub(crate) fn streams(&self) -> impl Iterator<Item = SourceTabletId> + '_ {
         let switched = match self {
             Self::TableSwitch { stream, .. } | Self::Left { stream, .. } => Some(*stream),
-            Self::Commit { .. } | Self::Discard { .. } | Self::Local(_) => None,
+            Self::Commit { .. } | Self::Discard { .. } | Self::Local(_) | Self::Hold(_) => None,
         };
         self.branches().iter().map(|branch| branch.stream).chain(switched)
     }
+}
+
+/// A change in whether readers may see new decisions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, serde::Serialize, serde::Deserialize)]
+pub enum HoldChange {
+    /// Nothing from this entry on may be visible before the next `End`.
+    Begin,
+    /// Within a hold: the copies that follow replace all rows, so earlier decisions are obsolete.
+    Rebuild,
+    /// Everything up to and including this entry becomes visible in one step.
+    End,
 }
 
 /// A change in which rows of one stream's part of a table are visible.

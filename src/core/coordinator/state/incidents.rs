@@ -115,8 +115,10 @@ impl State {
         );
         for table in tables {
             if self.table_copy(stream, &table).is_none() {
-                let event = TableEvent::Left { was_visible: false };
+                // Without the column, the other servers' copies delete its rows.
+                let event = TableEvent::Left { was_visible: self.removals.has_source_column };
                 self.incidents.record(stream, &table, event, self.position);
+                self.note_dropped(&table, self.last_time);
             }
         }
     }

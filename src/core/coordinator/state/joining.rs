@@ -57,7 +57,7 @@ impl State {
     }
 
     /// Whether a stream that is new to the log must stay hidden until it has finished joining.
-    pub(super) fn joins_late(&self) -> bool {
+    pub(crate) fn joins_late(&self) -> bool {
         self.start != StartPhase::Slots && self.commit_order != CommitOrder::CommonClock
     }
 
@@ -110,29 +110,46 @@ impl State {
     /// Removes a stream permanently: its open branches will never end, and it acknowledges nothing
     /// more.
     pub(super) fn apply_left(&mut self, stream: SourceTabletId) {
-        let position = self.position;
-        let (from, was_visible) = (self.last_time, self.joins_late());
+        let Some(record) = self.stream(stream) else { return };
+        // A stream that leaves permanently has no copies by now.
+        let will_rejoin = !record.copies.is_empty();
+        if will_rejoin && self.joins_late() {
+            // The entry hid its copies at the log's newest time.
+            self.absences.push(Absence { stream, from: self.last_time, until: HybridTime::MAX });
+        }
+        self.removals.leaving.remove(&stream);
+        self.scopes.remove(&stream);
+        self.incidents.remove_stream(stream, will_rejoin);
+        // A stream that rejoins delivers its part of a transaction with its copy.
+        self.detach(stream, |_| true, !will_rejoin);
+        // The branches of a doomed transaction will be discarded anyway, so they need not be retained.
+        let undecided = self.transactions.iter().filter(|t| t.decision.is_none() && !t.doomed);
+        let known = undecided.flat_map(|t| &t.branches).filter(|branch| branch.stream == stream);
+        let mut retained: Vec<_> = known.map(Branch::id).collect();
+        retained.sort_unstable();
+        self.work.push(self.position, WorkItem::Left { stream, retained });
+    }
+
+    /// Stops waiting for a stream, and discards those of its open branches that are lost. With
+    /// `is_final`, no copy will make up for them.
+    pub(super) fn detach(
+        &mut self,
+        stream: SourceTabletId,
+        is_lost: impl Fn(&Branch) -> bool,
+        is_final: bool,
+    ) {
+        let (position, is_reported) = (self.position, is_final && self.joins_late());
         let Some(record) = self.stream_mut(stream) else { return };
         record.left = true;
         record.joining = None;
         record.unacknowledged.clear();
-        let will_rejoin = !record.copies.is_empty();
-        if was_visible && !record.copies.is_empty() {
-            // The entry hid its copies at the log's newest time. A stream that leaves permanently
-            // has no copies by now.
-            self.absences.push(Absence { stream, from, until: HybridTime::MAX });
-        }
+        let name = record.name.clone();
         self.open_fences_mut().for_each(|fence| fence.leave(stream));
         self.open_names.remove(&stream);
-        self.scopes.remove(&stream);
-        self.incidents.remove_stream(stream, will_rejoin);
-        let ids: Vec<TransactionId> = {
-            let touched =
-                self.transactions.iter().filter(|t| t.branches.iter().any(|b| b.stream == stream));
-            let mut ids: Vec<_> = touched.map(|t| t.id).collect();
-            ids.sort_unstable();
-            ids
-        };
+        let touched =
+            self.transactions.iter().filter(|t| t.branches.iter().any(|b| b.stream == stream));
+        let mut ids: Vec<TransactionId> = touched.map(|t| t.id).collect();
+        ids.sort_unstable();
         for id in ids {
             let Some(found) = self.transactions.get_mut(id) else { continue };
             found
@@ -141,22 +158,13 @@ impl State {
                 .filter(|b| b.stream == stream)
                 .for_each(|b| b.unacknowledged = false);
             if found.decision.is_none() && self.commit_order != CommitOrder::CommonClock {
-                let lost: Vec<_> = found
-                    .branches
-                    .iter()
-                    .filter(|b| b.stream == stream && !b.ended)
-                    .map(|b| b.id())
-                    .collect();
-                // A stream that rejoins delivers its part of the transaction with its copy.
-                let is_removed =
-                    self.streams.get(stream.0 as usize).filter(|record| record.copies.is_empty());
-                if let Some(record) = is_removed.filter(|_| {
-                    was_visible && !lost.is_empty() && found.branches.len() > lost.len()
-                }) {
+                let open = found.branches.iter().filter(|b| b.stream == stream && !b.ended);
+                let lost: Vec<_> = open.filter(|b| is_lost(b)).map(Branch::id).collect();
+                if is_reported && !lost.is_empty() && found.branches.len() > lost.len() {
                     let message = format!(
-                        "transaction {} had a part on the removed source server {}, and is \
+                        "transaction {} had a part on the removed source server {name}, and is \
                          applied without it",
-                        found.source, record.name
+                        found.source
                     );
                     self.incidents.record_partial(found.source.to_string(), message);
                 }
@@ -179,13 +187,6 @@ impl State {
             self.wake_waiters(id);
             self.evict_if_finished(id);
         }
-        // The branches of a doomed transaction will be discarded anyway, so they need not be
-        // retained.
-        let undecided = self.transactions.iter().filter(|t| t.decision.is_none() && !t.doomed);
-        let known = undecided.flat_map(|t| &t.branches).filter(|branch| branch.stream == stream);
-        let mut retained: Vec<_> = known.map(Branch::id).collect();
-        retained.sort_unstable();
-        self.work.push(position, WorkItem::Left { stream, retained });
         self.pass_rounds();
         self.advance_start();
         self.advance_joins();

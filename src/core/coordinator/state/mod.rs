@@ -9,6 +9,7 @@
 //! | streams, their copies, and how they join | `stream`, `copies`, `joining` |
 //! | with a common clock: copies as of one time; records that contradict each other | `generation`; `disputes` |
 //! | tables and their columns; local tables | `tables`; `local` |
+//! | holds; removed servers and dropped tables | `hold`; `removal` |
 //! | problems that outlive a restart | `incidents` |
 //! | work for the replica tablets | `work`, `decided` |
 //! | evicting finished transactions, and what remains of them | `eviction`, `evicted`, `names` |
@@ -28,6 +29,7 @@ mod eviction;
 mod fence;
 mod gate;
 mod generation;
+mod hold;
 mod incidents;
 mod joining;
 mod later_uses;
@@ -37,6 +39,7 @@ mod markers;
 mod names;
 mod recent_ids;
 mod refused;
+mod removal;
 mod snapshot;
 mod stream;
 mod tables;
@@ -52,18 +55,20 @@ use crate::record::{
 pub(crate) use agenda::Agenda;
 pub use copies::TableCopy;
 pub(crate) use copies::Undecided;
-pub use decided::{Applied, Decided, ReadPoint, TableSwitch, Work};
+pub use decided::{Applied, Decided, HoldChange, ReadPoint, TableSwitch, Work};
 pub use discovery::{Discovery, StartPhase, UnprovedCommit};
 pub use disputes::Disputes;
 pub use fence::OpenFence;
 pub use gate::Missing;
 pub use generation::Generation;
+pub use hold::{Hold, Holds};
 pub use incidents::{Incidents, PartialTransactions, TableEvent, TableIncident};
 pub use joining::{Absence, Joining};
 pub use local::{LocalOutcome, LocalState};
 pub use marked::{Marked, MarkedPart, MarkerError};
 pub use names::OpenBranchName;
 pub use refused::{ForeignSlot, Refused};
+pub use removal::Removals;
 pub use snapshot::SNAPSHOT_VERSION;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub use stream::{CutEvent, StreamRecord};
@@ -153,6 +158,10 @@ pub struct State {
     pub local: LocalState,
     #[serde(skip)]
     pub incidents: Incidents,
+    #[serde(skip)]
+    pub holds: Holds,
+    #[serde(skip)]
+    pub removals: Removals,
     /// Transient bookkeeping that is not derived from the log.
     #[serde(skip)]
     pub(crate) agenda: Agenda,

@@ -1,7 +1,8 @@
 //! Why inputs are refused.
 
 use crate::coordinator::log::Dispute;
-use crate::problem::{Kind, Problem};
+use crate::problem::REBUILD;
+use crate::problem::{Details, Kind, Problem};
 use crate::record::{Epoch, OpId};
 
 /// Why an input was refused. No part of it was applied.
@@ -47,7 +48,7 @@ pub struct ForeignSlot {
     pub found: String,
     /// This log's directory; empty if it has none.
     pub data_dir: String,
-    /// Whether no stream of this log was ever opened.
+    /// Whether this log has never made a source's rows visible.
     pub is_new: bool,
 }
 
@@ -66,19 +67,31 @@ impl std::fmt::Display for ForeignSlot {
 }
 
 impl ForeignSlot {
-    #[must_use]
     pub fn problem(&self) -> Problem {
-        Problem::new(Kind::SlotForeign, self.to_string()).with_remedy(self.remedy())
+        // The harmless remedy comes first, because a running untorn may own the slot.
+        let remedy = |otherwise: &str| {
+            format!(
+                "the slot probably belongs to another data directory: start untorn with that \
+                 directory. {otherwise}"
+            )
+        };
+        let problem = Problem::new(Kind::SlotForeign, self.to_string());
+        if self.is_new {
+            return problem
+                .with_remedy(remedy("If that is lost, rebuild the replica"))
+                .with_command(REBUILD.to_owned());
+        }
+        problem.with_remedy(remedy(&format!(
+            "Only if nobody needs the slot, drop it: untorn source drop --config FILE --server {}",
+            self.stream
+        )))
     }
 
-    /// Returns the remedies, the harmless one first, because a running untorn may own the slot.
+    /// Returns the remedy, including its command.
     #[must_use]
     pub fn remedy(&self) -> String {
-        format!(
-            "the slot probably belongs to another data directory: start untorn with that \
-             directory. Only if nobody needs the slot, drop it: untorn source drop --config FILE \
-             --server {}",
-            self.stream
-        )
+        let Details { remedy, commands, .. } = self.problem().into_details();
+        let commands = commands.iter().map(|command| format!(" with `{command}`"));
+        remedy.into_iter().chain(commands).collect()
     }
 }

@@ -6,6 +6,7 @@
 
 use super::markers::Markers;
 use super::{Absence, Disputes, Generation, Incidents, LocalState, OpenBranchName, State};
+use super::{Holds, Removals};
 use crate::coordinator::log::{Adoption, JointCommitId};
 use crate::planted::{Bug, planted};
 use crate::record::codec::{self, CodecError};
@@ -15,7 +16,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The version byte of the newest snapshot format.
-pub const SNAPSHOT_VERSION: u8 = 11;
+pub const SNAPSHOT_VERSION: u8 = 12;
 
 /// The oldest format that this build reads.
 #[derive(Serialize, Deserialize)]
@@ -52,6 +53,14 @@ struct Version10<'a> {
 struct Version11<'a> {
     base: Version10<'a>,
     incidents: Cow<'a, Incidents>,
+}
+
+/// Adds holds, removed servers and dropped tables.
+#[derive(Serialize, Deserialize)]
+struct Version12<'a> {
+    base: Version11<'a>,
+    holds: Cow<'a, Holds>,
+    removals: Cow<'a, Removals>,
 }
 
 impl<'a> Version8<'a> {
@@ -140,6 +149,28 @@ impl<'a> Version11<'a> {
     }
 }
 
+impl<'a> Version12<'a> {
+    fn is_needed_for(state: &State) -> bool {
+        state.holds != Holds::default() || state.removals != Removals::default()
+    }
+
+    fn of(state: &'a State) -> Self {
+        Self {
+            base: Version11::of(state),
+            holds: Cow::Borrowed(&state.holds),
+            removals: Cow::Borrowed(&state.removals),
+        }
+    }
+
+    fn into_state(self) -> State {
+        State {
+            holds: self.holds.into_owned(),
+            removals: self.removals.into_owned(),
+            ..self.base.into_state()
+        }
+    }
+}
+
 impl State {
     /// Restores the state from a snapshot.
     ///
@@ -150,7 +181,8 @@ impl State {
             Some(..=8) => codec::decode::<Version8<'_>>(8, bytes)?.into_state(),
             Some(9) => codec::decode::<Version9<'_>>(9, bytes)?.into_state(),
             Some(10) => codec::decode::<Version10<'_>>(10, bytes)?.into_state(),
-            _ => codec::decode::<Version11<'_>>(SNAPSHOT_VERSION, bytes)?.into_state(),
+            Some(11) => codec::decode::<Version11<'_>>(11, bytes)?.into_state(),
+            _ => codec::decode::<Version12<'_>>(SNAPSHOT_VERSION, bytes)?.into_state(),
         };
         if planted(Bug::SnapshotWithoutUndecided) {
             state.streams.iter_mut().for_each(|stream| stream.cut_queue.clear());
@@ -169,8 +201,10 @@ impl State {
     }
 
     pub(crate) fn snapshot(&self) -> Result<Vec<u8>, CodecError> {
-        if Version11::is_needed_for(self) {
-            codec::encode(SNAPSHOT_VERSION, &Version11::of(self))
+        if Version12::is_needed_for(self) {
+            codec::encode(SNAPSHOT_VERSION, &Version12::of(self))
+        } else if Version11::is_needed_for(self) {
+            codec::encode(11, &Version11::of(self))
         } else if Version10::is_needed_for(self) {
             codec::encode(10, &Version10::of(self))
         } else if Version9::is_needed_for(self) {
@@ -186,6 +220,7 @@ mod tests {
     use super::*;
     use crate::coordinator::log::{CdcItem, IncidentItem, Item, LocalItem};
     use crate::coordinator::state::{Branch, MarkedPart, Transaction};
+    use crate::coordinator::{Awaited, HoldItem};
     use crate::pg_text::scalar::{from_hex, hex};
     use crate::record::{
         Epoch, HybridTime, LocalTransactionId, Marker, OpId, SourceTransactionId, TransactionId,
@@ -196,7 +231,7 @@ mod tests {
 
     /// The snapshots of [`state_of`] versions 8 to 11. Existing logs contain these formats, so the
     /// bytes must never change.
-    const GOLDEN: [&str; 4] = [
+    const GOLDEN: [&str; 5] = [
         "08db8f1e44000000050400000100016100000000000000000001000000000000000000000000000003000000\
          000000000001010203010006070100010761626f7274656400090a8080a0cb980101000101740173010b0c",
         "09f5ac2970000000050400000100016100000000000000000001000000000000000000000000000003000000\
@@ -211,6 +246,11 @@ mod tests {
          000000000001010203010006070100010761626f7274656400090a8080a0cb980101000101740173010b0c00\
          000000000000010001056368696c64016100000107736b6970706564000001010101016d0201010d000e0f01\
          016d0100010d0101010000000000000000000005120110111200000113141500010001720000",
+        "0c560bd00a000000050400000100016100000000000000000001000000000000000000000000000003000000\
+         000000000001010203010006070100010761626f7274656400090a8080a0cb980101000101740173010b0c00\
+         000000000000010001056368696c64016100000107736b6970706564000001010101016d0201010d000e0f01\
+         016d0100010d0101010000000000000000000005120110111200000113141500010001720000010101740401\
+         0400000000000001017401620000",
     ];
 
     fn time(time: u64) -> HybridTime {
@@ -224,7 +264,7 @@ mod tests {
     type Change = fn(&mut State);
 
     /// Changes that each set one field, with the version that introduced the field.
-    const CHANGES: [(u8, Change); 12] = [
+    const CHANGES: [(u8, Change); 14] = [
         (8, |state| {
             let joint_commit = JointCommitId { epoch: Epoch(2), number: 3 };
             state.joint_commits.insert(ReplicaTabletId(1), joint_commit);
@@ -262,6 +302,11 @@ mod tests {
         (11, |state| {
             state.apply_incident(&IncidentItem::Rewound { stream: STREAM, message: "r".into() });
         }),
+        (12, |state| {
+            state.apply(&Item::Hold(HoldItem::Began { read_directly: false }));
+            state.apply(&Item::Hold(HoldItem::Awaits(Awaited::Table("t".into()))));
+        }),
+        (12, |state| _ = state.removals.kept_rows.insert(("t".into(), "b".into()))),
     ];
 
     fn with_one_stream() -> State {
@@ -304,7 +349,7 @@ mod tests {
     fn other_versions_and_positions_are_rejected() {
         let restore = |version| State::restore(POSITION, &codec::encode(version, &()).unwrap());
         assert_eq!(restore(7), Err(CodecError::Older { found: 7, oldest: 8 }));
-        assert_eq!(restore(12), Err(CodecError::Newer { found: 12, known: 11 }));
+        assert_eq!(restore(13), Err(CodecError::Newer { found: 13, known: 12 }));
         let bytes = with_one_stream().snapshot().unwrap();
         assert!(matches!(State::restore(POSITION.next(), &bytes), Err(CodecError::Damaged(_))));
     }

@@ -1,6 +1,7 @@
 //! The replica tablets' work queue, in log order. An item stays until every affected tablet has
 //! durably applied it.
 
+use super::HoldChange;
 use super::transaction::tablets_of;
 use super::{Branch, State, TableSwitch, Work};
 use crate::coordinator::log::{LocalItem, Outcome};
@@ -43,6 +44,7 @@ pub(crate) enum WorkItem {
     /// Commit these transactions as one.
     Together(Box<[TransactionId]>),
     Local(Box<LocalItem>),
+    Hold(HoldChange),
 }
 
 impl WorkItem {
@@ -57,9 +59,11 @@ impl WorkItem {
                 std::slice::from_ref(transaction)
             }
             Self::Together(transactions) => transactions,
-            Self::Discarded { .. } | Self::Switched { .. } | Self::Left { .. } | Self::Local(_) => {
-                &[]
-            }
+            Self::Discarded { .. }
+            | Self::Switched { .. }
+            | Self::Left { .. }
+            | Self::Local(_)
+            | Self::Hold(_) => &[],
         }
     }
 }
@@ -136,7 +140,7 @@ impl State {
     pub(crate) fn affected_tablets(&self, work_item: &WorkItem) -> Vec<ReplicaTabletId> {
         match work_item {
             WorkItem::Discarded { tablets, .. } => tablets.to_vec(),
-            WorkItem::Switched { .. } | WorkItem::Left { .. } => {
+            WorkItem::Switched { .. } | WorkItem::Left { .. } | WorkItem::Hold(_) => {
                 self.map.tablets.iter().map(|tablet| tablet.id).collect()
             }
             WorkItem::Local(item) => self
@@ -177,6 +181,7 @@ impl State {
             WorkItem::Local(item) => {
                 return item.concerns(tablet).then(|| Work::Local(LocalItem::clone(item)));
             }
+            WorkItem::Hold(change) => return Some(Work::Hold(*change)),
             WorkItem::Decided(_) | WorkItem::Together(_) => None,
             WorkItem::Late { branch, .. } => Some(*branch),
         };
@@ -207,7 +212,7 @@ impl State {
         };
         match work_item {
             WorkItem::Discarded { tablets, .. } => tablets.iter().all(done),
-            WorkItem::Switched { .. } | WorkItem::Left { .. } => {
+            WorkItem::Switched { .. } | WorkItem::Left { .. } | WorkItem::Hold(_) => {
                 self.map.tablets.iter().all(|tablet| done(&tablet.id))
             }
             WorkItem::Local(item) => {

@@ -2,14 +2,15 @@
 //! the transaction log.
 
 use untorn_core::coordinator::PartialTransactions;
+use untorn_core::problem::REBUILD;
 use untorn_core::problem::{Details, Kind, Problem, command, shell_word};
 
 /// The details of this installation that are needed to describe how to make a new copy.
 pub(super) struct Installation<'a> {
     pub(super) data_dir: &'a str,
     pub(super) config_file: Option<&'a str>,
-    /// For each server of a PostgreSQL replica, the SQL that empties it.
-    pub(super) reset_sql: Vec<(String, String)>,
+    /// Whether the replica is a PostgreSQL server.
+    pub(super) is_read_directly: bool,
 }
 
 impl Installation<'_> {
@@ -24,21 +25,18 @@ impl Installation<'_> {
             .as_ref()
             .map(|remedy| format!("{remedy}; otherwise "))
             .unwrap_or_default();
-        if self.reset_sql.is_empty() && !is_replica_lost {
+        if !is_replica_lost {
             let remedy = format!("{otherwise}copy this source server again");
             return problem.with_remedy(remedy).with_command(command("recopy --server", stream));
         }
-        let loss = match self.reset_sql.len() {
-            0 => "this deletes local tables; also empty the tablet servers' data directories",
-            1 => "this empties the replica's tables and keeps the schema untorn",
-            _ => {
-                "this empties the replica's tables and keeps the schema untorn; run the SQL on \
-                 every replica server"
-            }
-        };
+        if self.is_read_directly {
+            let remedy = format!("{otherwise}rebuild the replica");
+            return problem.with_remedy(remedy).with_command(REBUILD.to_owned());
+        }
         let remedy = format!(
-            "{otherwise}reinitialize with a new copy ({loss}; also remove the transaction log if \
-             it is not in data_dir)"
+            "{otherwise}reinitialize with a new copy (this deletes local tables; also empty the \
+             tablet servers' data directories, and remove the transaction log if it is not in \
+             data_dir)"
         );
         let empty = (!self.data_dir.is_empty())
             .then(|| format!("find {} -mindepth 1 -delete", shell_word(self.data_dir)));
@@ -46,16 +44,8 @@ impl Installation<'_> {
             .into_iter()
             .chain(empty)
             .collect();
-        let (sql_server, sql) = self.reset_sql.first().cloned().unzip();
-        Details {
-            remedy: Some(remedy),
-            sql,
-            sql_server,
-            commands,
-            offline: true,
-            ..problem.into_details()
-        }
-        .into()
+
+        Details { remedy: Some(remedy), commands, offline: true, ..problem.into_details() }.into()
     }
 }
 

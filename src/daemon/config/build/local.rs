@@ -2,6 +2,7 @@
 
 use super::ConfigBuilder;
 use super::section::Section;
+use crate::limits::LOCAL_MEMORY_DIVISOR;
 use std::time::Duration;
 use toml::Value;
 use untorn_core::coordinator::LocalSettings;
@@ -54,13 +55,14 @@ impl ConfigBuilder<'_> {
                 );
                 defaults.max_versions
             });
+        let limit = self.vars.get("UNTORN_MEMORY_LIMIT").and_then(|bytes| bytes.parse().ok());
+        let memory = (defaults.memory as u64).min(limit.unwrap_or(u64::MAX) / LOCAL_MEMORY_DIVISOR);
         LocalSettings {
             schema,
             max_transaction_duration,
             max_versions,
             max_clock_offset: self.duration(section, "max_clock_offset", defaults.max_clock_offset),
-            memory: usize::try_from(self.size(section, "memory", defaults.memory as u64))
-                .unwrap_or(usize::MAX),
+            memory: usize::try_from(self.size(section, "memory", memory)).unwrap_or(usize::MAX),
             ..defaults
         }
     }

@@ -13,7 +13,15 @@ impl ConfigBuilder<'_> {
         let (entries, tablets) = self.entries(section, default_name);
         let key = section.key("kind");
         if section.text("kind") != Some("postgres") {
-            let keys = ["synchronous_commit", "missing_tables", "missing_columns", "sharded"];
+            let keys = [
+                "synchronous_commit",
+                "missing_tables",
+                "missing_columns",
+                "source_column",
+                "reject_writes",
+                "follow_schema",
+                "sharded",
+            ];
             self.reject_keys(section, &keys, "replica.kind = \"postgres\"");
             for tablet in &tablets {
                 self.reject_keys(tablet, &["tables"], "replica.kind = \"postgres\"");

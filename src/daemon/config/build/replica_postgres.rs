@@ -25,6 +25,7 @@ impl ConfigBuilder<'_> {
         let shards = section.tables("sharded");
         let shard_servers: BTreeSet<String> =
             shards.iter().filter_map(|entry| entry.names("servers")).flatten().collect();
+        let is_set = |key| section.get(key).and_then(Value::as_bool).unwrap_or(false);
         let mut config = PostgresReplicaConfig {
             servers: Vec::new(),
             key: key.clone(),
@@ -38,8 +39,26 @@ impl ConfigBuilder<'_> {
                 "missing_tables",
                 &[("stop", false), ("create", true)],
             ),
+            follow_schema: is_set("follow_schema"),
+            reject_writes: is_set("reject_writes"),
+            source_column: is_set("source_column"),
             add_columns: self.one_of(section, "missing_columns", &[("stop", false), ("add", true)]),
         };
+        if config.follow_schema {
+            self.reject_keys(
+                section,
+                &["missing_tables", "missing_columns"],
+                "replica.follow_schema = false",
+            );
+            (config.create_tables, config.add_columns) = (true, true);
+            if tablets.len() > 1 {
+                self.errors.push(
+                    "replica.follow_schema",
+                    "supports only one replica server",
+                    "remove it",
+                );
+            }
+        }
         let mut listed: BTreeMap<String, String> = BTreeMap::new();
         for tablet in tablets {
             self.reject_keys(tablet, &["from_key"], "replica.kind = \"grpc\"");

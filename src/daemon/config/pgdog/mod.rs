@@ -101,7 +101,8 @@ fn server(
 }
 
 /// Quotes a TOML string. TOML uses JSON's escapes, but also requires DEL to be escaped.
-fn string(text: &str) -> String {
+#[must_use]
+pub fn string(text: &str) -> String {
     serde_json::Value::from(text).to_string().replace('\x7f', "\\u007f")
 }
 

@@ -17,7 +17,7 @@ pub struct ShardPlacement<'a> {
     omnisharded: Vec<&'a str>,
     /// Schemas that live on one shard.
     schemas: Vec<(&'a str, usize)>,
-    /// Whether the file lists every sharded table by name.
+    /// Whether the file specifies the name of every sharded table.
     is_listed: bool,
 }
 

@@ -57,8 +57,7 @@ pub(super) async fn check(
     if sql.text("SHOW max_slot_wal_keep_size").await?.as_deref() == Some("-1") {
         let text = "max_slot_wal_keep_size is -1: while untorn is down, WAL grows until the \
                     server's disk is full. With a limit, the slot is invalidated instead, and its \
-                    tables are recopied (a PostgreSQL replica must be reinitialized). Choose a \
-                    limit below the disk's free space";
+                    tables must be recopied. Choose a limit below the disk's free space";
         let (text, sql) = set_and_reload(text, "max_slot_wal_keep_size", "64GB");
         findings.warning(text, sql);
     }
@@ -66,8 +65,8 @@ pub(super) async fn check(
     if matches_untorn(&synchronous) {
         let text = format!(
             "synchronous_standby_names is {synchronous:?}, which also matches untorn. A commit \
-             may wait for untorn instead of a standby, and a failover could then lose it. List \
-             the standbys by name"
+             may wait for untorn instead of a standby, and a failover could then lose it. Set it to \
+             the application_name of each standby"
         );
         findings.warning(text, "");
     }

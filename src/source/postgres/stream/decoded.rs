@@ -15,6 +15,7 @@ use crate::postgres::decoding::transaction::UnreplicableChange;
 use crate::postgres::error::{SourceFailure, fatal, transient};
 use crate::postgres::server::session::SourceSessions;
 use crate::postgres::tables::column_watch::ColumnWatch;
+use crate::postgres::tables::new_tables::NewTables;
 use crate::postgres::tables::relation::Relation;
 use crate::postgres::tables::rules::TableRules;
 use async_trait::async_trait;
@@ -46,6 +47,7 @@ pub struct PostgresStream {
     /// Detects similar gids that the pattern does not group.
     pub gid_watch: GidWatch,
     pub columns: ColumnWatch,
+    pub new_tables: NewTables,
     pub citus: CitusStream,
     /// A session for querying table columns.
     pub sql: Option<Sql>,
@@ -267,6 +269,7 @@ impl PostgresStream {
         };
         // The session may be unusable after an error.
         let layout = layout.inspect_err(|_| *sql = None)?;
+        self.new_tables.note_streamed(id, &layout.schema.name);
         self.assembler.relation(id, Arc::new(layout));
         self.state.relation = None;
         Ok(())

@@ -6,6 +6,7 @@
 pub mod column_watch;
 pub mod copy;
 pub mod definitions;
+pub mod new_tables;
 pub mod privileges;
 pub mod publication_watch;
 pub mod relation;

@@ -4,6 +4,7 @@
 //! since.
 
 use super::column_watch::ColumnWatch;
+use super::new_tables::NewTables;
 use super::relation::{self, PublishedRelation};
 use super::rules::TableRules;
 use super::{definitions, shards, type_parts};
@@ -38,6 +39,7 @@ pub enum PublicationError {
 pub struct PublicationWatch {
     last: Mutex<Option<CachedPublication>>,
     pub columns: ColumnWatch,
+    pub new_tables: NewTables,
 }
 
 struct CachedPublication {
@@ -100,6 +102,7 @@ impl PublicationWatch {
         if before.is_none() || before != relation::publication_id(sql, publication).await? {
             return Ok(Err(PublicationError::Missing));
         }
+        self.new_tables.update(sql, publication, &tables).await?;
         let parts = || tables.iter().flat_map(|table| Scope::parse(&table.scope).types.split(','));
         let names = parts().filter(|part| part.starts_with(NAMES)).map(str::to_owned).collect();
         let next = |part: &str| part.strip_prefix(NOW)?.split_once('.')?.1.parse().ok();

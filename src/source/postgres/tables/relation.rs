@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use tokio_postgres::types::Type;
 use untorn_api::source::{Catalog, SourceError};
-use untorn_core::coordinator::{PublishedColumn, PublishedTable, RelationInfo, Scope};
+use untorn_core::coordinator::{GENERATED, PublishedColumn, PublishedTable, RelationInfo, Scope};
 use untorn_core::problem::{Problem, Server};
 use untorn_core::record::{Column, table_name};
 use untorn_pg_client::{Failure, Sql, quote};
@@ -281,6 +281,7 @@ impl PublishedRelation {
             relation: self.distributed.as_ref().map_or(self.relation.id, |table| table.identity),
             columns: Relation::describe_columns(&self.relation.columns),
             scope: self.scope.clone(),
+            is_new: false,
         }
     }
 }
@@ -304,6 +305,8 @@ const PUBLISHED: &str =
                                    FROM pg_catalog.pg_inherits h WHERE h.inhrelid = c.oid))) AS since,
                 (SELECT pg_catalog.sum(d.xmin::text::int8) FROM pg_catalog.pg_attribute d
                  WHERE d.attrelid = c.oid AND d.attnum > 0) AS altered,
+                (SELECT pg_catalog.string_agg(d.attnum::text, '.' ORDER BY d.attnum) FROM pg_catalog.pg_attribute d
+                 WHERE d.attrelid = c.oid AND d.attnum > 0 AND d.attgenerated <> '') AS generated,
                 (WITH RECURSIVE tree(part) AS (
                      SELECT c.oid UNION ALL
                      SELECT i.inhrelid FROM tree JOIN pg_catalog.pg_inherits i ON i.inhparent = part)
@@ -319,7 +322,7 @@ const PUBLISHED: &str =
          WHERE p.pubname = $1)
      SELECT t.oid, t.nspname::text, t.relname::text, t.relreplident, t.relkind = 'p', t.reltuples::float8,
             t.rowfilter::text, a.attname::text, a.atttypid, a.attnum, a.atthasdef OR a.atthasmissing OR a.attnotnull, t.prattrs::text,
-            t.publication::text, t.since, t.altered::text, t.file, a.atttypmod
+            t.publication::text, t.since, t.altered::text, t.file, a.atttypmod, t.generated
      FROM t LEFT JOIN pg_catalog.pg_attribute a ON a.attrelid = t.oid AND a.attname = ANY (t.attnames)
           -- Before 18 they are listed, and never sent.
           AND (a.attgenerated = '' OR pg_catalog.current_setting('server_version_num')::int >= 180000)
@@ -332,10 +335,15 @@ pub async fn published(
 ) -> Result<Vec<PublishedRelation>, Failure> {
     let rows = sql.query(PUBLISHED, &[&publication]).await?;
     let mut tables: Vec<PublishedRelation> = Vec::new();
+    let mut generated = HashMap::new();
     for row in rows {
         let id: u32 = row.get(0);
         if tables.last().is_none_or(|last| last.relation.id != id) {
             let estimate: f64 = row.get(5);
+            generated.extend(
+                row.get::<_, Option<&str>>(17)
+                    .map(|numbers| (id, format!(",{GENERATED}:{numbers}"))),
+            );
             let (namespace, name): (String, String) = (row.get(1), row.get(2));
             let (filter, listed): (Option<String>, Option<String>) = (row.get(6), row.get(11));
             let sent = [
@@ -402,6 +410,7 @@ pub async fn published(
         let key =
             table.relation.columns.iter().filter(|column| column.key).map(|column| column.number);
         let mut types = parts.scope_text(types_of(table).into_iter(), key);
+        types.extend(generated.remove(&table.relation.id));
         types.extend(table.distributed.iter().map(|table| format!(",{}", table.distribution)));
         types.extend(traces.remove(&table.relation.id).filter(|_| table.distributed.is_none()));
         table.scope = Scope { types: &types, ..Scope::parse(&table.scope) }.to_string();

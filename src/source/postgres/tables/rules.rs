@@ -133,8 +133,22 @@ pub struct TableRules {
 
 /// untorn's bookkeeping tables in a replica's `untorn` schema. They describe that replica's
 /// progress, and would be wrong on another replica.
-const INTERNAL_TABLES: [&str; 6] =
-    ["progress", "writers", "sharded", "relations", "unlogged", "skipped"];
+const INTERNAL_TABLES: [&str; 14] = [
+    "progress",
+    "layouts",
+    "key_overlaps",
+    "writers",
+    "sharded",
+    "relations",
+    "unlogged",
+    "skipped",
+    "displaced_rows",
+    "sequences",
+    "schema_ledger",
+    "promotion",
+    "missing",
+    "missing_sources",
+];
 
 impl TableRules {
     /// Returns a table's name on the replica as `schema.table`, or `None` if it is not replicated.

@@ -101,6 +101,7 @@ impl<S: Store> TabletState<S> {
                         }
                     }
                 }
+                Work::Hold(_) => {}
                 Work::Left { stream, retained } => {
                     self.remove_stream(&mut step, *stream, retained)?
                 }

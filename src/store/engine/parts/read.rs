@@ -42,6 +42,37 @@ pub(crate) fn page<S: Store>(
     Ok(page.page)
 }
 
+/// Like [`page`], but a key has a row for each stream that has one, not only the newest.
+pub(crate) fn page_of_each_stream<S: Store>(
+    shared: &Shared<S>,
+    request: &ReadRequest,
+) -> Result<ReadPage> {
+    let VersionReader { view, table, at, truncations, .. } =
+        VersionReader::open(shared, request, shared.truncations(), None)?;
+    let ((from, below), mut page) = (bounds(request), PageBuilder::up_to(request.max_bytes));
+    let (mut current, mut finished_streams) = (Vec::new(), Vec::new());
+    for entry in view.scan(Space::Versions, &from, &below) {
+        let (key, value) = entry?;
+        let VersionKey { row: key, time, stream, .. } = version_key(key.as_ref())?;
+        if key != current {
+            if page.is_full() {
+                break;
+            }
+            key.clone_into(&mut current);
+            finished_streams.clear();
+        }
+        let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
+        let (stamp, mut chain) = (version.stamp(time, stream), Chain::new(table, at, &truncations));
+        if !finished_streams.contains(&stream) && chain.offer(&stamp) == Offer::Best {
+            finished_streams.push(stream);
+            if let Some(row) = version.row.filter(|_| chain.has_row()) {
+                page.row(key, &stamp, row.0)?;
+            }
+        }
+    }
+    Ok(page.page)
+}
+
 /// Like [`page`], but returns packed rows and does not support history reads.
 pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Result<PackedRows> {
     let ReadRequest { table, at, key, after, history, max_bytes } = request.clone();

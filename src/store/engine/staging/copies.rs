@@ -32,9 +32,11 @@ impl<S: Store> Engine<S> {
         work.sort_by_key(|Decided { position, work }| {
             let rank = match work {
                 Work::TableSwitch { switch: TableSwitch::Started { .. }, .. } => 0,
-                Work::Commit { .. } | Work::Discard { .. } | Work::Left { .. } | Work::Local(_) => {
-                    1
-                }
+                Work::Commit { .. }
+                | Work::Discard { .. }
+                | Work::Left { .. }
+                | Work::Local(_)
+                | Work::Hold(_) => 1,
                 Work::TableSwitch {
                     switch: TableSwitch::Visible { .. } | TableSwitch::Hidden { .. },
                     ..
@@ -57,14 +59,19 @@ impl<S: Store> Engine<S> {
     }
 
     /// Reads the resulting rows of a copy, regardless of the received position, for one stream or
-    /// for all.
+    /// for all. If several streams have a key, their rows are adjacent and on the same page.
     pub async fn read_copied(
         &self,
         request: ReadRequest,
         only: Option<SourceTabletId>,
     ) -> Result<ReadPage> {
         let shared = Arc::clone(&self.shared);
-        self.queue.read(move || read::page(&shared, &request, only)).await
+        self.queue
+            .read(move || match only {
+                Some(_) => read::page(&shared, &request, only),
+                None => read::page_of_each_stream(&shared, &request),
+            })
+            .await
     }
 
     /// Deletes a batch of a table's versions that the server has durably: the rows of copies whose
@@ -108,7 +115,7 @@ impl<S: Store> TabletState<S> {
                         self.commit_to_copies(applying, branches)?;
                     }
                 }
-                Work::Discard { .. } | Work::Left { .. } | Work::Local(_) => {}
+                Work::Discard { .. } | Work::Left { .. } | Work::Local(_) | Work::Hold(_) => {}
             }
             if step.batch.bytes >= APPLY_BYTES {
                 self.write_step(&mut step)?;

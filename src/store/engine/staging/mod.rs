@@ -3,6 +3,7 @@
 //! server has them durably.
 
 mod copies;
+mod held;
 mod large_transactions;
 
 pub use large_transactions::WrittenChunks;
@@ -13,6 +14,7 @@ use super::parts::shared::Shared;
 use super::parts::step::Step;
 use super::state::TabletState;
 use super::worker::ReplyWhen;
+use crate::format::HeldWrites;
 use crate::format::{AppliedThrough, Chunk, ProvisionalRecord, StoredWrite, decode, encode};
 use crate::keys::{self, KeyKind};
 use crate::limits::APPLY_BYTES;
@@ -77,6 +79,7 @@ struct StagedItem<T> {
 enum StagedValue<T> {
     Record(StoredRecord<T>),
     Chunk(T),
+    Held(T),
 }
 
 fn missing_chunk() -> TabletError {
@@ -102,26 +105,14 @@ impl<S: Store> Engine<S> {
         let shared = Arc::clone(&self.shared);
         self.queue
             .read(move || {
-                let (items, next) = read_items(&shared, &work, from, end, max_bytes)?;
-                let mut staged = Vec::with_capacity(items.len());
-                for item in &items {
-                    let writes = match &item.stored {
-                        StagedValue::Chunk(value) => {
-                            decode::<Chunk<'_>>("a chunk", value.as_ref())?.writes
-                        }
-                        StagedValue::Record(record) => match record.read()? {
-                            ProvisionalRecord::Writes(writes)
-                            | ProvisionalRecord::WithXid(_, writes) => writes,
-                            ProvisionalRecord::Adopted { .. } => continue,
-                        },
-                    };
-                    staged.push(StagedWrites {
-                        decision: item.decision,
-                        stream: item.stream,
-                        writes,
-                    });
-                }
-                Ok((visit(&staged)?, next))
+                let held_through = held::state(&shared.store)?.queued_through;
+                let (items, next) = match work.get(from.decision) {
+                    Some(first) if first.position <= held_through => {
+                        held::read_items(&shared, &work, from, end, max_bytes)?
+                    }
+                    _ => read_items(&shared, &work, from, end, max_bytes)?,
+                };
+                Ok((visit(&decode_items(&items)?)?, next))
             })
             .await
     }
@@ -205,6 +196,29 @@ impl<S: Store> Engine<S> {
 
 type StagedItems<T> = (Vec<StagedItem<T>>, Cursor);
 
+fn decode_items<T: AsRef<[u8]>>(items: &[StagedItem<T>]) -> Result<Vec<StagedWrites<'_>>> {
+    let mut staged = Vec::with_capacity(items.len());
+    for &StagedItem { decision, stream, ref stored } in items {
+        let (stream, writes) = match stored {
+            StagedValue::Chunk(value) => {
+                (stream, decode::<Chunk<'_>>("a chunk", value.as_ref())?.writes)
+            }
+            StagedValue::Held(value) => {
+                let held: HeldWrites<'_> = decode("held writes", value.as_ref())?;
+                (held.stream, held.writes)
+            }
+            StagedValue::Record(record) => match record.read()? {
+                ProvisionalRecord::Writes(writes) | ProvisionalRecord::WithXid(_, writes) => {
+                    (stream, writes)
+                }
+                ProvisionalRecord::Adopted { .. } => continue,
+            },
+        };
+        staged.push(StagedWrites { decision, stream, writes });
+    }
+    Ok(staged)
+}
+
 fn read_items<S: Store>(
     shared: &Shared<S>,
     work: &[Decided],
@@ -221,7 +235,8 @@ fn read_items<S: Store>(
                 Work::Discard { .. }
                 | Work::TableSwitch { .. }
                 | Work::Left { .. }
-                | Work::Local(_),
+                | Work::Local(_)
+                | Work::Hold(_),
             )
             | None => &[],
         };

@@ -1,7 +1,7 @@
 //! A replicated server for the transaction log, whose members can be made to fail.
 
 use super::Fault;
-use super::etcd::EtcdCluster;
+use super::etcd::{EtcdCluster, MEMBERS};
 use super::postgres::PostgresPair;
 use crate::bench::wait::POLL_INTERVAL;
 use clap::ValueEnum;
@@ -13,9 +13,9 @@ use tokio::time::{sleep, timeout};
 /// The kind of cluster that `untorn bench takeover` starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum ClusterKind {
-    /// Three members, which fail in turn; needs etcd on the PATH
+    /// Three members; needs etcd on the PATH
     Etcd,
-    /// A primary that fails, and a synchronous standby that is then promoted
+    /// A primary and a synchronous standby, which is promoted when the primary fails
     Postgres,
 }
 
@@ -42,10 +42,22 @@ impl Cluster {
         }
     }
 
-    /// Makes the next member fail. For PostgreSQL, returns once the standby is promoted.
-    pub(super) async fn fail(&mut self, fault: Fault) -> io::Result<()> {
+    /// Every fault of every member. Only etcd's members have an index.
+    pub(super) fn faults(&self) -> Vec<(Fault, usize)> {
+        use Fault::{MemberCutOff, MemberFrozen, MemberKilled};
+        use Fault::{StandbyCutOff, StandbyFrozen, StandbyKilled};
+        let faults =
+            [MemberKilled, MemberFrozen, MemberCutOff, StandbyKilled, StandbyFrozen, StandbyCutOff];
         match self {
-            Self::Etcd(cluster) => cluster.fail(fault),
+            Self::Etcd(_) => (0..3 * MEMBERS).map(|turn| (faults[turn % 3], turn / 3)).collect(),
+            Self::Postgres(_) => faults.map(|fault| (fault, 0)).into(),
+        }
+    }
+
+    /// Makes a member fail. If that is PostgreSQL's primary, returns once the standby is promoted.
+    pub(super) async fn fail(&mut self, fault: Fault, member: usize) -> io::Result<()> {
+        match self {
+            Self::Etcd(cluster) => cluster.fail(fault, member),
             Self::Postgres(pair) => pair.fail(fault).await,
         }
     }

@@ -11,13 +11,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
-const MEMBERS: usize = 3;
+pub(super) const MEMBERS: usize = 3;
 
 pub(super) struct EtcdCluster {
     dir: PathBuf,
     members: Vec<Member>,
-    /// The member that has failed, or fails next.
-    turn: usize,
+    /// The member that failed last.
+    failed: usize,
 }
 
 struct Member {
@@ -35,7 +35,7 @@ impl EtcdCluster {
             let link = Link::to(format!("127.0.0.1:{peer_port}")).await?;
             members.push(Member { client_port, peer_port, link, process: None });
         }
-        let mut cluster = Self { dir: dir.to_owned(), members, turn: 0 };
+        let mut cluster = Self { dir: dir.to_owned(), members, failed: 0 };
         cluster.bring_up().await?;
         Ok(cluster)
     }
@@ -46,13 +46,14 @@ impl EtcdCluster {
         format!("[log]\nkind = 'etcd'\nurl = '{}'", Vec::from_iter(urls).join(","))
     }
 
-    pub(super) fn fail(&mut self, fault: Fault) -> io::Result<()> {
+    pub(super) fn fail(&mut self, fault: Fault, member: usize) -> io::Result<()> {
+        self.failed = member;
         match fault {
             Fault::MemberKilled => self.signal("KILL"),
             Fault::MemberFrozen => self.signal("STOP"),
             _ => {
                 // A request between members names both: in `Host` and in `X-PeerURLs`.
-                let address = self.members[self.turn].link.address.to_string();
+                let address = self.members[self.failed].link.address.to_string();
                 self.members.iter().for_each(|member| member.link.cut_mentioning(&address));
                 Ok(())
             }
@@ -62,12 +63,11 @@ impl EtcdCluster {
     pub(super) async fn repair(&mut self) -> io::Result<()> {
         self.signal("CONT")?;
         self.members.iter().for_each(|member| member.link.restore());
-        self.turn = (self.turn + 1) % MEMBERS;
         self.bring_up().await
     }
 
     fn signal(&self, name: &str) -> io::Result<()> {
-        signal(name, self.members[self.turn].process.as_ref().and_then(Child::id).as_slice())
+        signal(name, self.members[self.failed].process.as_ref().and_then(Child::id).as_slice())
     }
 
     /// Starts the members that are not running, and waits until all are healthy.

@@ -33,6 +33,8 @@ use untorn_daemon::admin::Format;
 use untorn_daemon::admin::status::DaemonRole;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// From less than a request's timeout to more than it takes a leader to resign.
+const STANDBY_ABSENT_MS: std::ops::Range<u64> = 200..5_000;
 const READ_EVERY: Duration = Duration::from_millis(200);
 
 /// `untorn bench takeover`.
@@ -65,6 +67,9 @@ pub struct TakeoverArgs {
     /// Number of times to kill, freeze or cut off a member of that cluster
     #[arg(long, value_name = "N", default_value_t = 45, requires = "cluster")]
     pub member_faults: usize,
+    /// Selects the order and timing of the faults
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    pub seed: u64,
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
     pub pg_bin: PathBuf,
@@ -83,6 +88,9 @@ enum Fault {
     MemberKilled,
     MemberFrozen,
     MemberCutOff,
+    StandbyKilled,
+    StandbyFrozen,
+    StandbyCutOff,
 }
 
 struct TakeoverBench<'a> {
@@ -149,7 +157,7 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
             Format::Json => writeln!(out, "{line}")?,
             Format::Text => writeln!(
                 out,
-                "{fault:<14} {times:>4} trials: visible after {p50:.2} s (p50), {p99:.2} s (p99), \
+                "{fault:<15} {times:>4} trials: visible after {p50:.2} s (p50), {p99:.2} s (p99), \
                  {max:.2} s (max)"
             )?,
         }
@@ -211,22 +219,22 @@ impl<'a> TakeoverBench<'a> {
     /// Injects the faults in random order, then runs the steady load. Returns the number of
     /// takeovers under that load.
     async fn run(&mut self, args: &TakeoverArgs, pause: &Cell<Duration>) -> io::Result<u64> {
-        use Fault::{CutOff, Frozen, Killed, MemberCutOff, MemberFrozen, MemberKilled};
-        let (mut faults, mut random) = (
-            [vec![Killed; args.kills], vec![Frozen; args.freezes], vec![CutOff; args.cuts]]
-                .concat(),
-            SmallRng::seed_from_u64(1),
-        );
+        let of_leader = [
+            (Fault::Killed, args.kills),
+            (Fault::Frozen, args.freezes),
+            (Fault::CutOff, args.cuts),
+        ];
+        let mut faults = of_leader.map(|(fault, times)| vec![(fault, 0); times]).concat();
+        let of_members =
+            self.cluster.iter().flat_map(|cluster| cluster.faults().into_iter().cycle());
+        faults.extend(of_members.take(args.member_faults));
+        let mut random = SmallRng::seed_from_u64(args.seed);
         faults.shuffle(&mut random);
-        // Members fail in turn. In this order, every one meets every fault within nine turns.
-        let member_fault =
-            |turn: usize| [MemberKilled, MemberFrozen, MemberCutOff][(turn + turn / 3) % 3];
-        faults.extend((0..args.cluster.map_or(0, |_| args.member_faults)).map(member_fault));
-        for fault in faults {
-            self.inject(Fault::None).await?;
+        for (fault, member) in faults {
+            self.inject(Fault::None, 0, &mut random).await?;
             // Avoid running in phase with the heartbeats.
             sleep(Duration::from_millis(random.random_range(0..200))).await;
-            self.inject(fault).await?;
+            self.inject(fault, member, &mut random).await?;
         }
         let epoch = async || Some(self.pair.status(self.pair.leader().await?).await?.epoch.0);
         let before = self.until("a leader and a standby", &epoch).await?;
@@ -235,12 +243,22 @@ impl<'a> TakeoverBench<'a> {
         Ok(self.until("a leader and a standby", &epoch).await? - before)
     }
 
-    async fn inject(&mut self, fault: Fault) -> io::Result<()> {
+    async fn inject(
+        &mut self,
+        fault: Fault,
+        member: usize,
+        random: &mut SmallRng,
+    ) -> io::Result<()> {
         let leader =
             self.until("a leader and a standby", async || self.pair.leader().await).await?;
         let mut cluster = self.cluster.take_if(|_| fault >= Fault::MemberKilled);
         if let Some(cluster) = &mut cluster {
-            cluster.fail(fault).await?;
+            cluster.fail(fault, member).await?;
+            // Nothing commits without a synchronous standby, so the time runs from its return.
+            if fault >= Fault::StandbyKilled {
+                sleep(Duration::from_millis(random.random_range(STANDBY_ABSENT_MS))).await;
+                cluster.repair().await?;
+            }
         }
         let started_at = Instant::now();
         match fault {

@@ -12,62 +12,92 @@ use std::path::{Path, PathBuf};
 pub(super) struct PostgresPair {
     pg_bin: PathBuf,
     dir: PathBuf,
-    /// Each server's port, and the proxy through which the daemons reach it.
-    addresses: [(u16, Link); 2],
-    /// The index of the primary's address.
+    hosts: [Host; 2],
+    /// The index of the primary's host.
     turn: usize,
     primary: BenchServer,
     /// The standby, or after a failover the former primary.
     other: Option<BenchServer>,
+    /// Whether the other host's data is that of a standby.
+    has_standby: bool,
     frozen: Vec<u32>,
+}
+
+struct Host {
+    port: u16,
+    /// The proxy through which the daemons reach it.
+    clients: Link,
+    /// The proxy through which its standby reaches it.
+    replication: Link,
 }
 
 impl PostgresPair {
     pub(super) async fn start(pg_bin: &Path, dir: &Path) -> io::Result<Self> {
         let mut ports = free_ports().skip(8);
-        let mut address = async || {
+        let mut host = async || {
             let port = ports.next().unwrap_or_default();
-            Link::to(format!("127.0.0.1:{port}")).await.map(|link| (port, link))
+            let link = || Link::to(format!("127.0.0.1:{port}"));
+            io::Result::Ok(Host { port, clients: link().await?, replication: link().await? })
         };
-        let addresses = [address().await?, address().await?];
-        let primary = BenchServer::start_on(addresses[0].0, pg_bin, &dir.join("0"), &[]).await?;
+        let hosts = [host().await?, host().await?];
+        let primary = BenchServer::start_on(hosts[0].port, pg_bin, &dir.join("0"), &[]).await?;
         let (pg_bin, dir, frozen) = (pg_bin.to_owned(), dir.to_owned(), Vec::new());
-        let mut pair = Self { pg_bin, dir, addresses, turn: 0, primary, other: None, frozen };
+        let mut pair =
+            Self { pg_bin, dir, hosts, turn: 0, primary, other: None, has_standby: false, frozen };
         pair.repair().await?;
         Ok(pair)
     }
 
     pub(super) fn section(&self) -> String {
-        let [first, second] = self.addresses.each_ref().map(|(_, link)| link.address);
+        let [first, second] = self.hosts.each_ref().map(|host| host.clients.address);
         let url = format!("postgres://postgres@{first},{second}/postgres?sslmode=disable");
         format!("[log]\nkind = 'postgres'\nurl = '{url}'")
     }
 
     pub(super) async fn fail(&mut self, fault: Fault) -> io::Result<()> {
-        let standby = self.other.take().ok_or_else(|| io::Error::other("there is no standby"))?;
-        let failed = self.other.insert(std::mem::replace(&mut self.primary, standby));
+        let failed = self.other.as_mut().ok_or_else(|| io::Error::other("there is no standby"))?;
+        self.has_standby = fault >= Fault::StandbyKilled;
+        if !self.has_standby {
+            std::mem::swap(&mut self.primary, failed);
+            self.turn = 1 - self.turn;
+        }
         match fault {
-            Fault::MemberKilled => self.other = None,
-            Fault::MemberFrozen => {
+            Fault::MemberKilled | Fault::StandbyKilled => self.other = None,
+            Fault::MemberFrozen | Fault::StandbyFrozen => {
                 // The postmaster first, so that it starts no further children.
                 signal("STOP", &[failed.pid()])?;
                 self.frozen = [vec![failed.pid()], children(failed.pid())].concat();
                 signal("STOP", &self.frozen)?;
             }
-            _ => self.addresses[self.turn].1.cut(),
+            _ => {
+                self.hosts[1 - self.turn].clients.cut();
+                self.hosts.iter().for_each(|host| host.replication.cut());
+            }
         }
-        self.turn = 1 - self.turn;
-        self.primary.connect("postgres").await?.run("SELECT pg_promote()").await.map(drop)
+        if !self.has_standby {
+            self.primary.connect("postgres").await?.run("SELECT pg_promote()").await?;
+        }
+        Ok(())
     }
 
     pub(super) async fn repair(&mut self) -> io::Result<()> {
         signal("CONT", &std::mem::take(&mut self.frozen))?;
-        let (port, link) = &self.addresses[1 - self.turn];
-        link.restore();
-        self.other = None;
-        // The copy is taken before the setting changes, so it accepts commits when it is promoted.
+        self.hosts
+            .iter()
+            .flat_map(|host| [&host.clients, &host.replication])
+            .for_each(Link::restore);
         let dir = self.dir.join((1 - self.turn).to_string());
-        self.other = Some(self.primary.start_standby(*port, &self.pg_bin, &dir).await?);
+        if !std::mem::replace(&mut self.has_standby, true) {
+            self.other = None;
+            // The copy is taken before the setting changes, so it accepts commits when promoted.
+            self.primary.copy_for_standby(&self.pg_bin, &dir).await?;
+        }
+        if self.other.is_none() {
+            let through = self.hosts[self.turn].replication.address.port();
+            let primary = format!("primary_conninfo=host=127.0.0.1 port={through} user=postgres");
+            let port = self.hosts[1 - self.turn].port;
+            self.other = Some(BenchServer::launch(port, &self.pg_bin, &dir, &[&primary]).await?);
+        }
         let session = self.primary.connect("postgres").await?;
         session.run("ALTER SYSTEM SET synchronous_standby_names = '*'").await?;
         session.run("SELECT pg_reload_conf()").await?;

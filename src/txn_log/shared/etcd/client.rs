@@ -3,7 +3,7 @@
 use super::wire::{AuthenticateRequest, AuthenticateResponse, KeySpan};
 use crate::shared::connection::{AttemptError, Connection, Connector};
 use crate::shared::https::connector;
-use crate::shared::store::{connection_remedy, unavailable};
+use crate::shared::store::{connection_error, unavailable};
 use crate::{EtcdConfig, SharedConfig};
 use async_trait::async_trait;
 use futures::FutureExt;
@@ -16,10 +16,11 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Extensions, Request, Status};
 use tonic_prost::ProstCodec;
 use untorn_api::limits::GRPC_WINDOW_BYTES;
-use untorn_api::proto::transport::{describe, with_causes};
+use untorn_api::proto::transport::describe;
 use untorn_api::txn_log::LogError;
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
 pub(super) const GRANT_REMEDY: &str = "grant the user read and write access to the prefix: etcdctl \
     role grant-permission ROLE --prefix readwrite PREFIX/";
@@ -41,6 +42,29 @@ impl EtcdClient {
             .await
     }
 
+    /// Sends a request only to learn whether etcd allows it. Returns the code of a refusal that
+    /// depends on the user's role or on compaction, or else `Code::Ok`.
+    pub(super) async fn attempt(
+        &mut self,
+        method: &'static str,
+        message: impl Message + Clone + 'static,
+    ) -> Result<Code, LogError> {
+        let response = self.0.request(&message, |session, message| {
+            let response = session.send::<()>(method, message.clone());
+            let code = response.map(move |result| match result {
+                Ok(()) => Ok(Code::Ok),
+                Err(status)
+                    if matches!(status.code(), Code::PermissionDenied | Code::OutOfRange) =>
+                {
+                    Ok(status.code())
+                }
+                Err(status) => Err(classify(method, &status)),
+            });
+            code.boxed()
+        });
+        response.await
+    }
+
     pub(super) fn repeats(&self) -> u64 {
         self.0.repeats
     }
@@ -57,14 +81,19 @@ impl EtcdSession {
         method: &'static str,
         message: impl Message + 'static,
     ) -> Result<A, AttemptError> {
+        self.send(method, message).await.map_err(|status| classify(method, &status))
+    }
+
+    async fn send<A: Message + Default + 'static>(
+        &mut self,
+        method: &'static str,
+        message: impl Message + 'static,
+    ) -> Result<A, Status> {
         let request = Request::from_parts(self.metadata.clone(), Extensions::new(), message);
-        self.grpc
-            .ready()
-            .await
-            .map_err(|error| AttemptError::Transient(connection_error(&error)))?;
+        self.grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
         let response =
             self.grpc.unary(request, PathAndQuery::from_static(method), ProstCodec::default());
-        Ok(response.await.map_err(|status| to_fault(&status))?.into_inner())
+        Ok(response.await?.into_inner())
     }
 }
 
@@ -94,8 +123,7 @@ impl Connector for EtcdConfig {
                 name: credentials.user.clone(),
                 password: credentials.password().map_err(unavailable)?,
             };
-            let AuthenticateResponse { token } =
-                session.call("/etcdserverpb.Auth/Authenticate", login).await?;
+            let AuthenticateResponse { token } = session.call(AUTHENTICATE, login).await?;
             session.metadata.insert("token", token.parse().map_err(unavailable)?);
         }
         if members.len() > 1 {
@@ -106,34 +134,27 @@ impl Connector for EtcdConfig {
     }
 }
 
-fn connection_error(error: &dyn Error) -> String {
-    let message = with_causes(error.to_string(), error.source());
-    format!("{message}; {}", connection_remedy(&message))
-}
-
-fn to_fault(status: &Status) -> AttemptError {
-    let (mentions, message) = (|text| status.message().contains(text), describe(status));
-    let (remedy, is_transient) = match status.code() {
-        _ if mentions("space exceeded") => (
-            "etcd has raised NOSPACE: run etcdctl compact, defrag and alarm disarm, or raise \
+fn classify(method: &str, status: &Status) -> AttemptError {
+    // Only a status that the client has made itself has a source.
+    if let Some(error) = status.source() {
+        return AttemptError::Transient(connection_error(error));
+    }
+    let with = |remedy: &str| format!("{}; {remedy}", describe(status));
+    match status.code() {
+        Code::InvalidArgument | Code::FailedPrecondition if method == AUTHENTICATE => {
+            unavailable(with("check log.user and log.password_file")).into()
+        }
+        Code::PermissionDenied => unavailable(with(GRANT_REMEDY)).into(),
+        Code::OutOfRange | Code::NotFound => unavailable(describe(status)).into(),
+        // A new session logs in again, which replaces an expired or outdated token.
+        Code::Unauthenticated | Code::InvalidArgument => AttemptError::Transient(with(
+            "check log.user, and that etcd's --max-request-bytes is at least 1 MiB",
+        )),
+        // Also the code of an overloaded member, which soon recovers.
+        Code::ResourceExhausted => AttemptError::Transient(with(
+            "if etcd has raised NOSPACE, run etcdctl compact, defrag and alarm disarm, or raise \
              --quota-backend-bytes",
-            false,
-        ),
-        _ if mentions("too large") || mentions("larger than max") => {
-            ("raise etcd's --max-request-bytes to 1 MiB or more", false)
-        }
-        // A new session logs in again, which replaces an expired token.
-        code if mentions("auth") || mentions("user name") => (
-            "check log.user and log.password_file",
-            code == Code::Unauthenticated || mentions("is old"),
-        ),
-        Code::PermissionDenied => (GRANT_REMEDY, false),
-        _ if mentions("no leader") => ("bring a majority of etcd's members online", true),
-        Code::OutOfRange | Code::InvalidArgument | Code::NotFound => {
-            return unavailable(message).into();
-        }
-        _ => (connection_remedy(&message), true),
-    };
-    let message = format!("{message}; {remedy}");
-    if is_transient { AttemptError::Transient(message) } else { unavailable(message).into() }
+        )),
+        _ => AttemptError::Transient(with("check that a majority of etcd's members is online")),
+    }
 }

@@ -18,12 +18,15 @@ use client::{EtcdClient, GRANT_REMEDY, RANGE};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use tokio::time::Instant;
+use tonic::Code;
 use untorn_api::txn_log::{LogError, LogWatch, WatchState};
 use untorn_core::record::LogPosition;
 use wire::{
     CompactionRequest, Compare, KeySpan, LeaseGrantRequest, LeaseGrantResponse, RequestOp,
     TxnRequest, TxnResponse,
 };
+
+const TXN: &str = "/etcdserverpb.KV/Txn";
 
 const MANIFEST: &str = "manifest";
 /// The key that stores the last entry's position. etcd can find a range's last key only by reading
@@ -88,8 +91,7 @@ impl EtcdStore {
         compare: Vec<Compare>,
         success: Vec<RequestOp>,
     ) -> Result<TxnResponse, LogError> {
-        let response: TxnResponse =
-            self.client.call("/etcdserverpb.KV/Txn", TxnRequest { compare, success }).await?;
+        let response: TxnResponse = self.client.call(TXN, TxnRequest { compare, success }).await?;
         self.revision = response.header.as_ref().map_or(0, |header| header.revision);
         Ok(response)
     }
@@ -111,54 +113,43 @@ impl EtcdStore {
     /// Frees the space of old values, if that is untorn's job.
     async fn free_history(&mut self) {
         if self.compacts {
-            let compacted =
-                self.compact(self.revision).await.map_err(|error| match is_denied(&error) {
-                    true => unavailable(format!("permission denied; {COMPACT_REMEDY}")),
-                    false => error,
-                });
-            self.observed.record("compact etcd's history", compacted);
+            let denied = || unavailable(format!("permission denied; {COMPACT_REMEDY}"));
+            let is_allowed = self.compact(self.revision).await;
+            let result =
+                is_allowed.and_then(|is_allowed| is_allowed.then_some(()).ok_or_else(denied));
+            self.observed.record("compact etcd's history", result);
         }
     }
 
-    async fn compact(&mut self, revision: i64) -> Result<(), LogError> {
-        match self.client.call("/etcdserverpb.KV/Compact", CompactionRequest { revision }).await {
-            Err(error) if is_compacted(&error) => Ok(()),
-            response => response,
-        }
+    /// Returns whether the user may compact. The revision may have been compacted already.
+    async fn compact(&mut self, revision: i64) -> Result<bool, LogError> {
+        let request = CompactionRequest { revision };
+        Ok(self.client.attempt("/etcdserverpb.KV/Compact", request).await?
+            != Code::PermissionDenied)
     }
 
     /// Checks that untorn or something else compacts the history.
     async fn history_hazard(&mut self) -> Result<Option<Hazard>, LogError> {
         if self.compacts {
-            // Every cluster counts as compacted up to revision -1, so this only tests the right.
-            return match self.compact(-1).await {
-                Err(error) if is_denied(&error) => Ok(Some(Hazard::warning(
+            // Every cluster counts as compacted up to revision -1, so this only tests access.
+            return Ok((!self.compact(-1).await?).then(|| {
+                Hazard::warning(
                     "the user may not compact etcd's history, which heartbeats will fill",
                     COMPACT_REMEDY,
-                ))),
-                result => result.map(|()| None),
-            };
-        }
-        let oldest = KeySpan { revision: 1, ..self.key(MANIFEST).into() };
-        match self.client.call::<()>(RANGE, oldest).await {
-            Err(error) if is_compacted(&error) => Ok(None),
-            Err(error) => Err(error),
-            Ok(()) => Ok((self.revision > LOG_ETCD_REVISIONS_MAX).then(|| {
-                Hazard::warning(
-                    "etcd's history has never been compacted, and heartbeats will fill it",
-                    "run etcd with --auto-compaction-retention=1h, or set log.compact = true",
                 )
-            })),
+            }));
         }
+        // This updates `revision`.
+        self.load().await?;
+        let oldest = KeySpan { revision: 1, ..self.key(MANIFEST).into() };
+        let is_compacted = self.client.attempt(RANGE, oldest).await? == Code::OutOfRange;
+        Ok((!is_compacted && self.revision > LOG_ETCD_REVISIONS_MAX).then(|| {
+            Hazard::warning(
+                "etcd's history has never been compacted, and heartbeats will fill it",
+                "run etcd with --auto-compaction-retention=1h, or set log.compact = true",
+            )
+        }))
     }
-}
-
-fn is_compacted(error: &LogError) -> bool {
-    error.to_string().contains("has been compacted")
-}
-
-fn is_denied(error: &LogError) -> bool {
-    error.to_string().contains(GRANT_REMEDY)
 }
 
 #[async_trait]
@@ -221,13 +212,13 @@ impl LogStore for EtcdStore {
     }
 
     async fn hazards(&mut self) -> Result<Vec<Hazard>, LogError> {
-        // Writing and deleting are one right. The log has no key of this name.
-        match self.run(vec![RequestOp::delete(self.key("probe"))]).await {
-            Err(error) if is_denied(&error) => {
+        // Writing and deleting are one permission. The log has no key of this name.
+        let success = vec![RequestOp::delete(self.key("probe"))];
+        match self.client.attempt(TXN, TxnRequest { compare: Vec::new(), success }).await? {
+            Code::PermissionDenied => {
                 Ok(vec![Hazard::error("the user cannot write to the prefix", GRANT_REMEDY)])
             }
-            Err(error) => Err(error),
-            Ok(_) => Ok(Vec::from_iter(self.history_hazard().await?)),
+            _ => Ok(Vec::from_iter(self.history_hazard().await?)),
         }
     }
 

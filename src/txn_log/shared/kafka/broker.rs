@@ -7,7 +7,7 @@
 use super::wire::{Reader, Writer, malformed};
 use crate::limits::LOG_KAFKA_RESPONSE_BYTES;
 use crate::shared::connection::{AttemptError, Connector};
-use crate::shared::store::{connection_remedy, unavailable};
+use crate::shared::store::{connection_error, unavailable};
 use crate::{Credentials, KafkaConfig, SaslMechanism};
 use async_trait::async_trait;
 use bytes::{Buf, Bytes};
@@ -29,6 +29,9 @@ const METADATA: i16 = 3;
 const API_VERSIONS: i16 = 18;
 const SASL_HANDSHAKE: Api = (17, 1);
 const SASL_AUTHENTICATE: Api = (36, 0);
+
+/// The bit of an ACL operation.
+const MAY_WRITE: i32 = 1 << 4;
 
 pub(super) const OFFSET_OUT_OF_RANGE: i16 = 1;
 const UNKNOWN_TOPIC: i16 = 3;
@@ -54,7 +57,7 @@ impl Connector for Brokers {
     async fn connect(&self, index: usize) -> Result<Broker, AttemptError> {
         let address = &self.config.brokers[index];
         let mut broker = Broker::open(&self.config, address).await?;
-        let (leader, operations) = broker.find_leader(&self.topic).await?;
+        let (leader, topic) = broker.find_leader(&self.topic).await?;
         if leader != *address {
             // The cluster needs some seconds to notice that a leader has died.
             broker =
@@ -65,20 +68,26 @@ impl Connector for Brokers {
                     other => other,
                 })?;
         }
-        Ok(Broker { operations, ..broker })
+        Ok(Broker { topic, ..broker })
     }
 }
 
 pub(in crate::shared) struct Broker {
     socket: Box<dyn Socket>,
     versions: BTreeMap<i16, RangeInclusive<i16>>,
-    /// A bit for each ACL operation that the user may perform on the topic, if the broker tells.
-    pub(super) operations: Option<i32>,
+    pub(super) topic: Description,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct Description {
+    pub(super) replicas: i32,
+    /// Whether the broker says that the user's ACLs do not allow writing.
+    pub(super) is_read_only: bool,
 }
 
 impl Broker {
     async fn open(config: &KafkaConfig, address: &str) -> Result<Self, AttemptError> {
-        let refused = |error| unavailable(connection_error(&error));
+        let refused = |error: std::io::Error| unavailable(connection_error(&error));
         let tcp = TcpStream::connect(address).await.map_err(refused)?;
         tcp.set_nodelay(true).map_err(refused)?;
         let socket: Box<dyn Socket> = match &config.tls {
@@ -90,7 +99,7 @@ impl Broker {
                 Box::new(connector.connect(name.map_err(unavailable)?, tcp).await.map_err(refused)?)
             }
         };
-        let mut broker = Self { socket, versions: BTreeMap::new(), operations: None };
+        let mut broker = Self { socket, versions: BTreeMap::new(), topic: Description::default() };
         broker.read_versions().await?;
         if let Some(credentials) = &config.credentials {
             broker.log_in(credentials, config.sasl).await?;
@@ -116,7 +125,7 @@ impl Broker {
         let header = Writer::default().i16(key).i16(version).i32(0).string("untorn").0;
         let frame =
             Writer::default().i32((header.len() + body.len()) as i32).raw(&header).raw(body);
-        let lost = |error| AttemptError::Transient(connection_error(&error));
+        let lost = |error: std::io::Error| AttemptError::Transient(connection_error(&error));
         self.socket.write_all(&frame.0).await.map_err(lost)?;
         self.socket.flush().await.map_err(lost)?;
         let length = self.socket.read_u32().await.map_err(lost)? as usize;
@@ -188,8 +197,8 @@ impl Broker {
         }
     }
 
-    /// Returns the address of the leader of the topic's only partition, and [`Self::operations`].
-    async fn find_leader(&mut self, topic: &str) -> Result<(String, Option<i32>), AttemptError> {
+    /// Returns the address of the leader of the topic's only partition.
+    async fn find_leader(&mut self, topic: &str) -> Result<(String, Description), AttemptError> {
         let version = [8, 4].into_iter().find(|version| self.supports((METADATA, *version)));
         let request = match version {
             // Do not create the topic, which would get the default retention.
@@ -220,8 +229,9 @@ impl Broker {
             let (_is_internal, mut leaders) = (response.try_get_i8()?, Vec::new());
             for _ in 0..response.try_get_i32()? {
                 let _code_and_index = response.bytes_of(6)?;
-                leaders.push(response.try_get_i32()?);
+                let leader = response.try_get_i32()?;
                 let _leader_epoch = response.bytes_of(since(7, 4))?;
+                leaders.push((leader, response.clone().try_get_i32()?));
                 // All replicas, those in sync, and those offline.
                 (0..2 + since(5, 1)).try_for_each(|_| response.skip_array(4))?;
             }
@@ -230,7 +240,7 @@ impl Broker {
                 continue;
             }
             check(code)?;
-            let [leader] = leaders[..] else {
+            let [(leader, replicas)] = leaders[..] else {
                 return Err(LogError::Unusable(format!(
                     "topic {topic} has {} partitions, but a total order requires exactly one; \
                      recreate it: {create}",
@@ -241,7 +251,8 @@ impl Broker {
             let leader = addresses.remove(&leader).ok_or_else(|| {
                 AttemptError::Transient(format!("topic {topic} has no leader; {BROKERS_REMEDY}"))
             })?;
-            return Ok((leader, operations.filter(|bits| *bits > 0)));
+            let is_read_only = operations.is_some_and(|bits| bits > 0 && bits & MAY_WRITE == 0);
+            return Ok((leader, Description { replicas, is_read_only }));
         }
         Err(unavailable(format!(
             "topic {topic} does not exist, or the user cannot access it; create it: {create}"
@@ -251,10 +262,6 @@ impl Broker {
 }
 
 const BROKERS_REMEDY: &str = "bring the topic's brokers back online";
-
-fn connection_error(error: &std::io::Error) -> String {
-    format!("{error}; {}", connection_remedy(&error.to_string()))
-}
 
 /// Turns one of Kafka's error codes into a failure.
 pub(super) fn check(code: i16) -> Result<(), AttemptError> {
@@ -268,6 +275,7 @@ pub(super) fn check(code: i16) -> Result<(), AttemptError> {
         19 | 20 => return transient("fewer replicas than min.insync.replicas are in sync"),
         10 | 18 => "the record is too large; raise the topic's max.message.bytes to 1 MB".into(),
         TOPIC_AUTHORIZATION_FAILED | 31 => format!("authorization failed; {GRANT_REMEDY}"),
+        32 => "the record's timestamp is out of range; synchronize the clocks".into(),
         44 | 87 => "the topic's policy forbids the request; set cleanup.policy=delete".into(),
         _ => format!("the broker returned error code {code}"),
     };

@@ -9,8 +9,16 @@ use untorn_api::txn_log::LogError;
 /// Checks one topic. Heartbeats may be lost, so most settings matter only if it `holds_log`.
 pub(super) async fn find(topic: &mut Topic, holds_log: bool) -> Result<Vec<Hazard>, LogError> {
     let (name, mut found) = (topic.name.clone(), Vec::new());
-    if topic.is_read_only().await? {
+    let description = topic.description().await?;
+    if description.is_read_only {
         found.push(Hazard::error(format!("the user cannot write to topic {name}"), GRANT_REMEDY));
+    }
+    // Recent brokers lower min.insync.replicas to the number of replicas, without an error.
+    if holds_log && description.replicas == 1 {
+        found.push(Hazard::warning(
+            format!("topic {name} has one replica, so its broker's failure can lose the log"),
+            "add replicas with kafka-reassign-partitions.sh",
+        ));
     }
     // No record precedes offset 0, so this deletes nothing.
     if let Err(error) = topic.delete_before(0).await {

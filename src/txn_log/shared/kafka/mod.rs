@@ -33,6 +33,8 @@ pub(super) struct KafkaStore {
     observed: Observed,
     /// The log topic's first offset, and when the owner last asked for it.
     first_offset: Option<(i64, Instant)>,
+    /// The manifest that the last poll found.
+    polled: Option<Manifest>,
 }
 
 impl KafkaStore {
@@ -46,6 +48,7 @@ impl KafkaStore {
             heartbeats: BTreeMap::new(),
             observed: config.observed.clone(),
             first_offset: None,
+            polled: None,
         }
     }
 
@@ -129,6 +132,10 @@ impl KafkaStore {
 #[async_trait]
 impl LogStore for KafkaStore {
     async fn load(&mut self) -> Result<(Option<Manifest>, LogPosition), LogError> {
+        // A first read that ends early would look like a log that has lost entries.
+        if self.log.next.is_none() {
+            self.log.until_current().await?;
+        }
         self.catch_up(|| true).await?;
         Ok((self.state.manifest.clone(), self.state.last))
     }
@@ -189,6 +196,11 @@ impl LogWatch for KafkaStore {
         // takeover based on it is rejected.
         let started_at = Instant::now();
         self.catch_up(|| started_at.elapsed() < HEARTBEAT_EVERY).await?;
+        // Retention may have emptied the topic. Its owner then has the only copy of the log in
+        // memory, and must not resign before it has written a snapshot.
+        if self.state.manifest.is_some() || self.state.anchor == 0 {
+            self.polled.clone_from(&self.state.manifest);
+        }
         loop {
             let fetched = self.heartbeat_topic.fetch().await?;
             for found in fetched.records {
@@ -201,7 +213,7 @@ impl LogWatch for KafkaStore {
             }
             if !self.heartbeat_topic.is_before(fetched.end) {
                 return Ok(WatchState {
-                    owner: self.state.manifest.clone().map(Manifest::into_owner),
+                    owner: self.polled.clone().map(Manifest::into_owner),
                     heartbeats: self.heartbeats.clone(),
                 });
             }

@@ -1,6 +1,6 @@
 //! A single-partition topic, and the read position in it.
 
-use super::broker::{Api, Brokers, OFFSET_OUT_OF_RANGE, check};
+use super::broker::{Api, Brokers, Description, OFFSET_OUT_OF_RANGE, check};
 use super::wire::{Reader, Record, Writer, decode_batches, encode_batch, malformed};
 use crate::limits::{LOG_KAFKA_THROTTLE_MAX, LOG_PART_BYTES, LOG_RACE_ATTEMPTS, LOG_REQUEST_MAX};
 use crate::shared::connection::{AttemptError, Connection};
@@ -111,7 +111,18 @@ impl Topic {
     /// Returns the offset of the oldest record that the topic retains.
     pub(super) async fn first_offset(&mut self) -> Result<i64, LogError> {
         const EARLIEST: i64 = -2;
-        let request = Writer::default().i32(-1).i8(0).partition(&self.name).i64(EARLIEST);
+        self.offset(EARLIEST).await
+    }
+
+    /// Returns once fetches include every acknowledged record. A new leader's may not, until its
+    /// followers have caught up, and only this request says so.
+    pub(super) async fn until_current(&mut self) -> Result<(), LogError> {
+        const LATEST: i64 = -1;
+        self.offset(LATEST).await.map(drop)
+    }
+
+    async fn offset(&mut self, time: i64) -> Result<i64, LogError> {
+        let request = Writer::default().i32(-1).i8(0).partition(&self.name).i64(time);
         self.request(LIST_OFFSETS, request, |response| {
             let throttle_ms = response.try_get_i32()?;
             partition_result(response)?;
@@ -154,13 +165,11 @@ impl Topic {
         .await
     }
 
-    /// Whether the broker says that the user's ACLs do not allow writing.
-    pub(super) async fn is_read_only(&mut self) -> Result<bool, LogError> {
-        const WRITE: i32 = 1 << 4;
-        let operations = self
-            .connection
-            .request(&(), |broker, ()| std::future::ready(Ok(broker.operations)).boxed());
-        Ok(operations.await?.is_some_and(|bits| bits & WRITE == 0))
+    /// Returns what the cluster said about the topic when the session began.
+    pub(super) async fn description(&mut self) -> Result<Description, LogError> {
+        let description =
+            self.connection.request(&(), |broker, ()| std::future::ready(Ok(broker.topic)).boxed());
+        description.await
     }
 
     /// Sends a request. `parse` returns the throttle time in milliseconds, and the result. A

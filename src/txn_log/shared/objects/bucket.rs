@@ -1,23 +1,17 @@
 //! The requests that the log sends to an object store.
 
 use super::connect::connect;
+use super::refusal::{ALLOW_REMEDY, NO_CONDITIONAL_PUT, classify, if_allowed};
 use crate::limits::LOG_OBJECTS_AT_ONCE;
 use crate::shared::connection::{AttemptError, Connection, Connector};
-use crate::shared::store::{connection_remedy, unavailable};
 use crate::{Hazard, ObjectStoreConfig, SharedConfig};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
-use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
+use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, PutResult};
 use std::sync::Arc;
-use untorn_api::proto::transport::with_causes;
 use untorn_api::txn_log::LogError;
-
-const NO_CONDITIONAL_PUT: &str = "the store does not support conditional put (If-None-Match), so \
-    two daemons could both commit; use one that does, or another log.kind";
-
-const ALLOW_REMEDY: &str = "allow untorn to list, read, write and delete in that directory";
 
 #[async_trait]
 impl Connector for ObjectStoreConfig {
@@ -30,7 +24,7 @@ impl Connector for ObjectStoreConfig {
     async fn connect(&self, index: usize) -> Result<Self::Session, AttemptError> {
         let client = connect(self, self.endpoints.get(index))?;
         if self.endpoints.len() > 1 {
-            get(Arc::clone(&client), "probe".into()).await.map_err(|error| to_fault(&error))?;
+            get(Arc::clone(&client), "probe".into()).await.map_err(|error| classify(&error))?;
         }
         Ok(client)
     }
@@ -54,7 +48,7 @@ impl Bucket {
     ) -> Result<T, LogError> {
         let response = self.connection.request(&(), |client, ()| {
             request(Arc::clone(client))
-                .map(|result| result.map_err(|error| to_fault(&error)))
+                .map(|result| result.map_err(|error| classify(&error)))
                 .boxed()
         });
         response.await
@@ -66,13 +60,11 @@ impl Bucket {
         if self.store.is_directory() {
             return Ok(Vec::new());
         }
-        let is_denied = |error: &LogError| error.to_string().contains(ALLOW_REMEDY);
-        let put = self.request(|client| async move { client.put(&NAME.into(), NAME.into()).await });
-        let version = match put.await {
-            Err(error) if is_denied(&error) => {
-                return Ok(vec![Hazard::error("the key cannot write objects", ALLOW_REMEDY)]);
-            }
-            result => result?.version,
+        let put = self.request(|client| async move {
+            if_allowed(client.put(&NAME.into(), NAME.into()).await)
+        });
+        let Some(PutResult { version, .. }) = put.await? else {
+            return Ok(vec![Hazard::error("the key cannot write objects", ALLOW_REMEDY)]);
         };
         let mut found = Vec::new();
         // Google numbers every write, even if it keeps only the last.
@@ -82,12 +74,12 @@ impl Bucket {
                 "suspend versioning, or expire noncurrent versions with a lifecycle rule",
             ));
         }
-        match self.delete(vec![NAME.into()]).await {
-            Err(error) if is_denied(&error) => found.push(Hazard::warning(
+        if self.request(|client| delete(client, vec![NAME.into()]).map(if_allowed)).await?.is_none()
+        {
+            found.push(Hazard::warning(
                 "the key cannot delete objects, so the log will grow without limit",
                 ALLOW_REMEDY,
-            )),
-            result => result?,
+            ));
         }
         Ok(found)
     }
@@ -167,15 +159,15 @@ impl Bucket {
     }
 
     pub(super) async fn delete(&mut self, names: Vec<String>) -> Result<(), LogError> {
-        self.request(|client| {
-            let paths = Vec::from_iter(names.iter().map(|name| Ok(Path::from(name.as_str()))));
-            client.delete_stream(stream::iter(paths).boxed()).collect::<Vec<_>>().map(|results| {
-                let mut errors = results.into_iter().filter_map(Result::err);
-                errors.find(|error| !matches!(error, Error::NotFound { .. })).map_or(Ok(()), Err)
-            })
-        })
-        .await
+        self.request(|client| delete(client, names.clone())).await
     }
+}
+
+async fn delete(client: Arc<dyn ObjectStore>, names: Vec<String>) -> Result<(), Error> {
+    let paths = Vec::from_iter(names.into_iter().map(|name| Ok(Path::from(name))));
+    let results: Vec<_> = client.delete_stream(stream::iter(paths).boxed()).collect().await;
+    let mut errors = results.into_iter().filter_map(Result::err);
+    errors.find(|error| !matches!(error, Error::NotFound { .. })).map_or(Ok(()), Err)
 }
 
 async fn get(client: Arc<dyn ObjectStore>, name: String) -> Result<Option<Bytes>, Error> {
@@ -183,35 +175,4 @@ async fn get(client: Arc<dyn ObjectStore>, name: String) -> Result<Option<Bytes>
         Err(Error::NotFound { .. }) => Ok(None),
         found => found?.bytes().await.map(Some),
     }
-}
-
-fn to_fault(error: &Error) -> AttemptError {
-    let full_text = with_causes(error.to_string(), std::error::Error::source(error));
-    // S3's full response is a page of XML, which may include the request's signature.
-    let between = |from: &str| Some(full_text.split_once(from)?.1.split_once("</")?.0);
-    let summary = between("<Code>")
-        .zip(between("<Message>"))
-        .map_or_else(|| full_text.clone(), |(code, message)| format!("{code}: {message}"));
-    let mentions = |words: &[&str]| words.iter().any(|word| full_text.contains(word));
-    let remedy = match error {
-        _ if matches!(error, Error::NotImplemented { .. }) || mentions(&["NotImplemented"]) => {
-            return LogError::Unusable(NO_CONDITIONAL_PUT.into()).into();
-        }
-        _ if mentions(&["NoSuchBucket"]) => "create the bucket, or correct log.url",
-        _ if mentions(&["SignatureDoesNotMatch", "InvalidAccessKeyId"]) => {
-            "check log.user and log.password_file"
-        }
-        _ if mentions(&["Forbidden", "AccessDenied", "Permission denied"]) => ALLOW_REMEDY,
-        _ if mentions(&["Too Many Requests", "SlowDown", "ServerBusy"]) => {
-            return AttemptError::Transient(format!("{summary}; raise log.heartbeat_interval"));
-        }
-        _ if mentions(&["StorageFull", "Quota", "No space left"]) => "free some space in the store",
-        _ => {
-            return AttemptError::Transient(format!(
-                "{summary}; {}",
-                connection_remedy(&full_text)
-            ));
-        }
-    };
-    unavailable(format!("{summary}; {remedy}")).into()
 }

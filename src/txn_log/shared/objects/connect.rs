@@ -1,6 +1,7 @@
 //! Creates the object store client. It uses a custom HTTP client, because the library's would add a
 //! second TLS provider.
 
+use super::refusal::Refusal;
 use crate::ObjectStoreConfig;
 use crate::shared::https::{WebConnector, connector};
 use crate::shared::store::unavailable;
@@ -34,6 +35,9 @@ impl HttpConnector for Hyper {
 #[async_trait]
 impl HttpService for Hyper {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let is_post = request.method() == "POST";
+        // The library falls back to an older protocol if EC2 refuses this request for a token.
+        let is_exempt = request.headers().contains_key("x-aws-ec2-metadata-token-ttl-seconds");
         let response = self.0.request(request).await.map_err(|error| {
             HttpError::new(
                 if error.is_connect() {
@@ -44,11 +48,16 @@ impl HttpService for Hyper {
                 error,
             )
         })?;
-        Ok(response.map(|body| {
-            HttpResponseBody::new(
-                body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error)),
-            )
-        }))
+        let (head, body) = response.into_parts();
+        let body = body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error));
+        if is_exempt || (head.status.is_success() && !is_post) {
+            return Ok(HttpResponse::from_parts(head, HttpResponseBody::new(body)));
+        }
+        let body = body.collect().await?.to_bytes();
+        match Refusal::of(head.status.as_u16(), &body) {
+            Some(refusal) => Err(HttpError::new(HttpErrorKind::Unknown, refusal)),
+            None => Ok(HttpResponse::from_parts(head, body.into())),
+        }
     }
 }
 

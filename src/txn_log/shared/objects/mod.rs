@@ -12,6 +12,7 @@
 
 mod bucket;
 mod connect;
+mod refusal;
 
 use super::format::{Manifest, decode, encode, not_a_log};
 use super::store::{LogStore, contended};

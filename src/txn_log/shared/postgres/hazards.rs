@@ -15,8 +15,7 @@ const MAY_CREATE: &str = "
     SELECT coalesce((SELECT has_schema_privilege(oid, 'CREATE') FROM pg_namespace WHERE nspname = $1),
                     has_database_privilege(current_database(), 'CREATE'))";
 
-/// The privileges that the user lacks, and whether it may vacuum. Without that right, `VACUUM` only
-/// warns.
+/// The privileges that the user lacks, and whether it may vacuum. If it may not, `VACUUM` only warns.
 const PRIVILEGES: &str = "
     SELECT string_agg(wanted || ' on ' || name, ', ') FILTER (WHERE NOT has_table_privilege(c.oid, wanted)),
            bool_and(pg_has_role(relowner, 'USAGE'))

@@ -10,6 +10,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement};
+use untorn_pg_client::failover::TIMELINE;
 use untorn_pg_client::login::is_not_ready;
 use untorn_pg_client::{Failure, Sql, Target, quote};
 
@@ -19,9 +20,6 @@ const TERMINATE_STALLED: &str = "
     SELECT pg_terminate_backend(pid) FROM pg_locks l JOIN pg_stat_activity a USING (pid)
     WHERE l.relation = ANY ('{head,entry,part,heartbeat}'::regclass[]) AND l.mode <> 'AccessShareLock'
       AND a.datname = current_database() AND a.application_name = 'untorn' AND a.wait_event_type = 'Client'";
-
-/// The timeline in hexadecimal. Every promotion increases it.
-const TIMELINE: &str = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)";
 
 pub(super) const PRIVILEGES_REMEDY: &str =
     "make the user the owner of the schema: CREATE SCHEMA … AUTHORIZATION …";
@@ -56,13 +54,13 @@ impl Connector for Hosts {
         ];
         let opened = self.targets[index].1.sql_with(&settings).await;
         let mut sql =
-            opened.map_err(|failure| match (is_not_ready(&failure), to_fault(failure)) {
+            opened.map_err(|failure| match (is_not_ready(&failure), classify(failure)) {
                 (false, AttemptError::Transient(cause)) => unavailable(cause).into(),
-                (_, fault) => fault,
+                (_, error) => error,
             })?;
         // On a standby or a former primary, the log would appear to have gone backward.
         if self.targets.len() > 1 {
-            let timeline = sql.text(TIMELINE).await.map_err(to_fault)?.unwrap_or_default();
+            let timeline = sql.text(TIMELINE).await.map_err(classify)?.unwrap_or_default();
             let timeline = u32::from_str_radix(&timeline, 16).map_err(unavailable)?;
             let highest = self.observed.highest_timeline(timeline);
             if timeline < highest {
@@ -72,7 +70,7 @@ impl Connector for Hosts {
                 ))
                 .into());
             }
-        } else if sql.text("SELECT 1 WHERE pg_is_in_recovery()").await.map_err(to_fault)?.is_some()
+        } else if sql.text("SELECT 1 WHERE pg_is_in_recovery()").await.map_err(classify)?.is_some()
         {
             let message =
                 "the server is a standby; specify the primary, or all servers, in log.url";
@@ -98,16 +96,16 @@ impl LogSession {
         for _ in 1..LOG_RACE_ATTEMPTS {
             match self.query_once(text, parameters).await {
                 Err(failure) if failure.code == SqlState::LOCK_NOT_AVAILABLE.code() => {
-                    self.query_once(TERMINATE_STALLED, &[]).await.map_err(to_fault)?
+                    self.query_once(TERMINATE_STALLED, &[]).await.map_err(classify)?
                 }
-                result => return result.map_err(to_fault),
+                result => return result.map_err(classify),
             };
         }
-        self.query_once(text, parameters).await.map_err(to_fault)
+        self.query_once(text, parameters).await.map_err(classify)
     }
 
     pub(super) async fn run_script(&mut self, script: &str) -> Result<(), AttemptError> {
-        self.sql.text(script).await.map(drop).map_err(to_fault)
+        self.sql.text(script).await.map(drop).map_err(classify)
     }
 
     async fn query_once(
@@ -123,7 +121,7 @@ impl LogSession {
     }
 }
 
-fn to_fault(Failure { code, message, .. }: Failure) -> AttemptError {
+fn classify(Failure { code, message, .. }: Failure) -> AttemptError {
     let remedy = match SqlState::from_code(&code) {
         _ if code.is_empty() => {
             return AttemptError::Transient(format!("{message}; {CHECK_ADDRESS}"));

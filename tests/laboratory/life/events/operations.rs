@@ -11,6 +11,10 @@ pub const KINDS: &[Kind] = &[
     ("failover", |draw| event("", [Action::Promote(draw.source())], [])),
     ("crash", crash),
     ("lose-slot", lose_slot),
+    ("lose-data-directory", |_| event(UNTORN, [Action::LoseDataDirectory, Resume], [])),
+    ("rebuild", |_| {
+        event("", [Action::Checkpoint, Action::Command("recopy --all".to_owned())], [])
+    }),
     ("open-transfer", open_transfer),
     ("restart", |_| event(UNTORN, [Action::Kill, Resume], [])),
     ("recopy", recopy),

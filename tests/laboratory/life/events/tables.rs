@@ -4,6 +4,7 @@ use super::super::schedule::Action::{Migrate, Wait, Write};
 use super::super::schedule::{Event, On};
 use super::super::schema::COLUMNS;
 use super::{Draw, Kind, event, write, write_sql};
+use untorn_support::legs;
 
 pub const KINDS: &[Kind] = &[
     ("new-table", new_table),
@@ -13,6 +14,7 @@ pub const KINDS: &[Kind] = &[
     ("function-index", function_index),
     ("check-function", check_function),
     ("new-partition", new_partition),
+    ("new-legs", new_legs),
     ("swap", swap),
     ("recreate", recreate),
     ("drop-table", drop_table),
@@ -118,6 +120,18 @@ fn new_partition(draw: &mut Draw) -> Event {
     event.now.splice(0..0, at_replica);
     event.later.push(write(On::All, "events"));
     event
+}
+
+/// Creates a table or a partition, to which transfers then write beside the old one.
+fn new_legs(draw: &mut Draw) -> Event {
+    let (table, on) = (draw.name("legs"), draw.one_or_all());
+    if draw.coin() {
+        return create(draw, on, &table, legs::COLUMNS);
+    }
+    let sql = format!("CREATE TABLE {table} PARTITION OF legs FOR VALUES IN ({})", draw.number);
+    let mut now = Vec::from_iter(draw.coin().then(|| draw.create_at_replica(&table, &sql)));
+    now.push(Migrate(on, sql));
+    event(&table, now, [])
 }
 
 /// Replaces a table with a copy, and forgets to update a publication that lists its tables.

@@ -1,0 +1,57 @@
+//! Promotion: ending replication for good, so that applications can write to the replica.
+
+pub use crate::proto::admin::{
+    PromoteAction, PromoteResponse as Report, PromotedSequence, PromotedSource,
+};
+use crate::tablet::Sources;
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use untorn_core::coordinator::Transaction;
+use untorn_core::problem::Problem;
+use untorn_core::record::LogPosition;
+
+/// A sequence on a source server.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SequenceValue {
+    /// `schema.name`, as the replica calls it.
+    pub name: String,
+    /// The value before the next one, if untorn may read it.
+    pub last: Option<i64>,
+    pub is_readable: bool,
+}
+
+/// What the transaction leader has received.
+pub struct Received {
+    /// The transactions that are not aborted, except those that it knows to be applied.
+    pub transactions: Vec<Transaction>,
+    pub sources: Sources,
+    /// The entry that made the last copy visible, and its table.
+    pub last_copy: Option<(LogPosition, String)>,
+    /// Has the sources, and the risks and warnings so far.
+    pub report: Report,
+}
+
+impl Report {
+    /// Whether the replica provably has everything that the sources committed.
+    #[must_use]
+    pub fn is_lossless(&self) -> bool {
+        self.missing_committed + self.missing_prepared == 0 && self.risks.is_empty()
+    }
+}
+
+#[async_trait]
+pub trait Promotable: Send + Sync {
+    /// Stores the values of a source server's sequences, for the day on which it does not respond.
+    async fn record_sequences(&self, source: &str, values: &[SequenceValue])
+    -> Result<(), Problem>;
+
+    /// Returns the report of the promotion, if there has been one.
+    async fn promotion(&self) -> Result<Option<Report>, Problem>;
+
+    /// `received` is awaited once the replica has stopped applying transactions.
+    async fn promote(
+        &self,
+        action: PromoteAction,
+        received: BoxFuture<'_, Result<Received, Problem>>,
+    ) -> Result<Report, Problem>;
+}

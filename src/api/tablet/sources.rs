@@ -1,0 +1,34 @@
+//! What a replica that is read directly must know about the source servers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use untorn_core::coordinator::{CommitOrder, State};
+use untorn_core::record::SourceTabletId;
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Sources {
+    /// The server of every stream that there has been. A server that rejoins gets a new stream.
+    pub names: BTreeMap<SourceTabletId, String>,
+    /// The streams that have not left.
+    pub live: BTreeSet<SourceTabletId>,
+    /// Whether each stream's transactions become visible in its order.
+    pub are_ordered: bool,
+    /// Whether the replica's rows record their source server.
+    pub has_column: bool,
+}
+
+impl Sources {
+    #[must_use]
+    pub fn of(state: &State) -> Self {
+        let streams = || state.streams.iter();
+        Self {
+            names: streams().map(|record| (record.stream, record.name.clone())).collect(),
+            live: streams().filter(|record| !record.left).map(|record| record.stream).collect(),
+            are_ordered: state.commit_order == CommitOrder::Ordered,
+            has_column: state.removals.has_source_column,
+        }
+    }
+
+    pub fn live_names(&self) -> impl Iterator<Item = &str> {
+        self.live.iter().filter_map(|stream| Some(self.names.get(stream)?.as_str()))
+    }
+}

@@ -1,0 +1,286 @@
+//! Promotes the replica: reads the sources that still respond, applies everything that is complete,
+//! and hands the rest to the replica, which lists it.
+//!
+//! The streams continue afterward. What a returning source sends is staged and never applied, so the
+//! list can be completed from it.
+
+use crate::Inspector;
+use crate::limits::{
+    CUT_POLL_INTERVAL, PROMOTION_CHECK_TIMEOUT, PROMOTION_PROBE_TIMEOUT, SEQUENCES_READ_EVERY,
+};
+use crate::pull::StreamContext;
+use futures::FutureExt;
+use futures::future::{join_all, try_join_all};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
+use untorn_api::leader::{LeaderError, StreamState};
+use untorn_api::promotion::{Promotable, PromoteAction, PromotedSource, Received, Report};
+use untorn_api::source::SourceError;
+use untorn_api::tablet::Sources;
+use untorn_core::coordinator::{Coordinator, CopyState, TransactionStatus};
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{HybridTime, OpId};
+
+fn leader_problem(error: LeaderError) -> Problem {
+    error.to_string().into()
+}
+
+/// Returns a source's response, unless the source counts as gone.
+async fn probe<T>(request: impl Future<Output = Result<T, SourceError>>) -> Option<T> {
+    timeout(PROMOTION_PROBE_TIMEOUT, request).await.ok()?.ok()
+}
+
+/// Pauses between two checks of a condition.
+async fn pause(deadline: Instant, what: &str) -> Result<(), Problem> {
+    if Instant::now() >= deadline {
+        return Err(format!("timed out {what}; see untorn status, or raise --timeout").into());
+    }
+    sleep(CUT_POLL_INTERVAL).await;
+    Ok(())
+}
+
+impl Inspector {
+    pub(super) fn promotable(&self) -> Option<&dyn Promotable> {
+        self.local_leader.as_ref()?.reader.tablets.named().first()?.leader.promotable()
+    }
+
+    /// `differences` yields the problems of tables, and is awaited last. `limit` applies to each step.
+    ///
+    /// # Errors
+    /// Why the replica cannot be promoted, whatever loss is accepted.
+    pub async fn promote(
+        &self,
+        action: PromoteAction,
+        differences: impl Future<Output = Vec<String>>,
+        limit: Duration,
+    ) -> Result<Report, Problem> {
+        let view = self.leader_view()?;
+        let replica = self.promotable().ok_or("only a PostgreSQL replica can be promoted")?;
+        let is_update = action == PromoteAction::UpdateMissing;
+        match replica.promotion().await? {
+            Some(report) if !is_update => return Ok(report),
+            None if is_update => return Err("the replica has not been promoted".into()),
+            _ => {}
+        }
+        if is_update {
+            // Streams that stopped at a rejected transaction may continue.
+            view.leader
+                .update(|coordinator, _| coordinator.handle_promoted())
+                .await
+                .map_err(leader_problem)?;
+        }
+        let (mut report, deadline) = (Report::default(), || Instant::now() + limit);
+        let read = self.read_to_end(self.streams.iter().collect(), deadline()).await?;
+        for context in &read {
+            self.examine(context, replica, &mut report).await?;
+        }
+        let examined_at = self.clock.now();
+        read.iter().for_each(|context| context.wake_copier());
+        // A second reading finds the other branches of what the first one found committed.
+        let committed = self
+            .query(|coordinator, _| coordinator.undiscovered())
+            .await
+            .map_err(leader_problem)?;
+        let read = self.read_to_end(read, deadline()).await?;
+        let read: Vec<String> = read.iter().map(|context| context.name.clone()).collect();
+        let passed = read.clone();
+        let decided = view
+            .leader
+            .update(move |coordinator, now| coordinator.handle_last_round(now, committed, &passed));
+        decided.await.map_err(leader_problem)?;
+        if !is_update {
+            self.until_applied(deadline()).await?;
+            report.risks.extend(self.unchecked_since(&read, examined_at).await);
+            self.until_applied(deadline()).await?;
+            let failures = self.apply_failures().into_iter().map(|failure| failure.cause);
+            report.risks.extend(
+                failures
+                    .filter(|cause| cause.kind != Kind::ReplicaPromoted)
+                    .map(|cause| cause.to_string()),
+            );
+        }
+        report.risks.extend(differences.await);
+        let received = self.query(move |coordinator, _| received(coordinator, &read, report));
+        replica
+            .promote(action, received.map(|received| received.map_err(leader_problem)).boxed())
+            .await
+    }
+
+    /// Returns those of the streams that could be read up to the current end of their WAL.
+    async fn read_to_end(
+        &self,
+        streams: Vec<Arc<StreamContext>>,
+        deadline: Instant,
+    ) -> Result<Vec<Arc<StreamContext>>, Problem> {
+        let read = |context: Arc<StreamContext>| async move {
+            let Some(wal) = context.source.wal() else { return Ok(None) };
+            let Some(end) = probe(wal.flush()).await else { return Ok(None) };
+            context.request_retry();
+            let (mut reached, mut advanced_at) = (None, Instant::now());
+            loop {
+                let head = self.head(&context).await?;
+                if head >= Some(OpId::end_of_term(end)) {
+                    return Ok::<_, Problem>(Some(context));
+                }
+                // A running stream may be in the middle of a large transaction.
+                let may_advance =
+                    context.progress().state == StreamState::Running && Instant::now() < deadline;
+                if head != reached {
+                    (reached, advanced_at) = (head, Instant::now());
+                } else if !may_advance && advanced_at.elapsed() > PROMOTION_PROBE_TIMEOUT {
+                    return Ok(None);
+                }
+                pause(deadline, &format!("reading {}", context.name)).await?;
+            }
+        };
+        Ok(try_join_all(streams.into_iter().map(read)).await?.into_iter().flatten().collect())
+    }
+
+    async fn head(&self, context: &StreamContext) -> Result<Option<OpId>, Problem> {
+        let name = context.name.clone();
+        self.query(move |coordinator, _| coordinator.head(&name)).await.map_err(leader_problem)
+    }
+
+    /// Looks for the clients of a source that responds, and records its sequences.
+    async fn examine(
+        &self,
+        context: &StreamContext,
+        replica: &dyn Promotable,
+        report: &mut Report,
+    ) -> Result<(), Problem> {
+        let (name, Some(wal)) = (&context.name, context.source.wal()) else { return Ok(()) };
+        report
+            .warnings
+            .push(format!("{name} still accepts writes; keep applications away from it"));
+        let Some((clients, sequences)) =
+            probe(wal.other_clients()).await.zip(probe(wal.sequences()).await)
+        else {
+            report.risks.push(format!("the sessions and sequences of {name} could not be read"));
+            return Ok(());
+        };
+        if !clients.is_empty() {
+            report.risks.push(format!(
+                "clients are connected to {name}, and may still write: {}",
+                clients.join(", ")
+            ));
+        }
+        for what in probe(wal.unpublished()).await.unwrap_or_default() {
+            report.warnings.push(format!("not replicated from {name}: {what}"));
+        }
+        replica.record_sequences(name, &sequences).await
+    }
+
+    /// A migration may change rows without sending them. Waits until these servers' tables have been
+    /// checked again, and returns a risk if they are not.
+    async fn unchecked_since(&self, servers: &[String], time: HybridTime) -> Option<String> {
+        let deadline = Instant::now() + PROMOTION_CHECK_TIMEOUT;
+        loop {
+            let checks = self.table_checks().streams;
+            let name = servers
+                .iter()
+                .find(|name| checks.get(*name).is_none_or(|check| check.as_of < time))?;
+            if Instant::now() >= deadline || !self.apply_failures().is_empty() {
+                return Some(format!("the tables of {name} could not be checked for migrations"));
+            }
+            sleep(CUT_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the replica has applied the decisions so far, or all that it can without an operator.
+    async fn until_applied(&self, deadline: Instant) -> Result<(), Problem> {
+        let target = self.query(|coordinator, _| {
+            let state = coordinator.state();
+            state.safe?;
+            match state.holds.current() {
+                Some(hold) => (!hold.is_rebuild).then_some(hold.at),
+                None => Some(coordinator.durable()),
+            }
+        });
+        let Some(target) = target.await.map_err(leader_problem)? else { return Ok(()) };
+        let is_stuck = || {
+            self.apply_failures().iter().any(|failure| {
+                match failure.cause.kind {
+                    _ if failure.stopped => true,
+                    Kind::ReplicaUnavailable => false,
+                    // It may be transient, and otherwise becomes a risk in the report.
+                    Kind::Other => Instant::now() + CUT_POLL_INTERVAL >= deadline,
+                    _ => true,
+                }
+            })
+        };
+        while !self.is_visible(target) && !is_stuck() {
+            pause(deadline, "applying the last transactions").await?;
+        }
+        Ok(())
+    }
+
+    /// Keeps the replica informed of the sources' sequences. Runs for as long as it is polled.
+    pub(super) async fn watch_sequences(&self) {
+        let watch = |context: Arc<StreamContext>| async move {
+            let (Some(replica), Some(wal)) = (self.promotable(), context.source.wal()) else {
+                return;
+            };
+            let (mut read_at, mut recorded) = (None, Vec::new());
+            loop {
+                let refresh = async {
+                    let head = self.head(&context).await?;
+                    if head != read_at && context.opened().is_some() {
+                        let values = wal.sequences().await.map_err(SourceError::into_problem)?;
+                        if values != recorded {
+                            replica.record_sequences(&context.name, &values).await?;
+                        }
+                        (read_at, recorded) = (head, values);
+                    }
+                    Ok::<_, Problem>(())
+                };
+                sleep(SEQUENCES_READ_EVERY).await;
+                // The stream or the replica reports a lasting cause, and a promotion's margin grows.
+                if let Err(cause) = refresh.await {
+                    debug!(stream = context.name, %cause, "could not record the sequences");
+                }
+            }
+        };
+        join_all(self.streams.iter().map(watch)).await;
+        std::future::pending().await
+    }
+}
+
+/// `read` are the servers that were read to the end of their WAL.
+fn received(coordinator: &Coordinator, read: &[String], mut report: Report) -> Received {
+    let state = coordinator.state();
+    for record in state.streams.iter().filter(|record| !record.left) {
+        let (name, is_read_to_end) = (record.name.clone(), read.contains(&record.name));
+        let head = coordinator.head(&name).filter(|_| record.joining.is_none()).unwrap_or_default();
+        if !is_read_to_end {
+            report
+                .risks
+                .push(format!("{name} was not read to its end, so its last commits are unknown"));
+        }
+        let copying = record.copies.iter().find(|copy| !copy.is_complete());
+        if record.joining.is_some() || copying.is_some() {
+            let what = copying.map_or("everything", |copy| &copy.table);
+            report.risks.push(format!("the copy of {what} from {name} is unfinished"));
+        }
+        report.sources.push(PromotedSource {
+            name,
+            complete_through: head.last_complete_term(),
+            is_read_to_end,
+        });
+    }
+    let finished = [TransactionStatus::Applied, TransactionStatus::Aborted];
+    let open = state.transactions.iter().filter(|t| !t.doomed && !finished.contains(&t.status()));
+    let copies = state.streams.iter().flat_map(|record| &record.copies);
+    // An empty copy stands for a new table, whose rows are all in the stream.
+    let copies =
+        copies.filter(|copy| !matches!(copy.state, CopyState::Done { snapshot: OpId::ZERO, .. }));
+    let last_copy =
+        copies.max_by_key(|copy| copy.visible_at).map(|copy| (copy.visible_at, copy.table.clone()));
+    Received {
+        transactions: open.cloned().collect(),
+        last_copy,
+        sources: Sources::of(state),
+        report,
+    }
+}

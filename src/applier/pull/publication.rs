@@ -1,0 +1,222 @@
+//! Reports a stream's publication to the transaction leader, which responds with the tables to copy.
+//!
+//! That happens periodically, and before the stream sends changes that the last report does not
+//! explain. So a new table is visible before its first row arrives, and a hold begins before the
+//! first row with new columns.
+
+use super::copier::Copier;
+use crate::exit::{ExitReason, SessionError};
+use crate::limits::{PUBLICATION_POLL_MS, PUBLICATION_WAIT};
+use futures::FutureExt;
+use futures::future::try_join_all;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout, timeout_at};
+use tracing::{debug, info};
+use untorn_api::leader::{CopyFinished, StreamOpened};
+use untorn_api::source::SourceError;
+use untorn_api::tablet::CopyBatch;
+use untorn_core::coordinator::{CommitOrder, PublishedTable};
+use untorn_core::definition::TableDefinition;
+use untorn_core::record::{Column, OpId, XidSnapshot};
+
+/// What a stream and its copier share about these reports.
+#[derive(Default)]
+pub(super) struct PublicationReports {
+    /// Locked during a report, so that an older reading never follows a newer one.
+    lock: tokio::sync::Mutex<()>,
+    last: Mutex<Reported>,
+    /// The number of reports that the stream has requested, and how many of those have ended.
+    requested: watch::Sender<u64>,
+    served: watch::Sender<u64>,
+    /// The request that the stream waits for, and its deadline. The stream's calls are cancelled and
+    /// repeated, and must not request another report each time.
+    wait: Mutex<Option<(u64, Instant)>>,
+}
+
+#[derive(Default)]
+struct Reported {
+    at: Option<Instant>,
+    definitions: Arc<[TableDefinition]>,
+    /// Each table's OID, and its index in `definitions`.
+    tables: HashMap<String, (u32, usize)>,
+}
+
+impl PublicationReports {
+    /// Waits for a new report, unless the last one had the table as the stream describes it.
+    pub(super) async fn wait_if_unknown(&self, name: &str, relation: u32, columns: &[Column]) {
+        if self.wait.lock().is_none() && self.last.lock().has(name, relation, columns) {
+            return;
+        }
+        let (request, deadline) = *self.wait.lock().get_or_insert_with(|| {
+            self.requested.send_modify(|count| *count += 1);
+            (*self.requested.borrow(), Instant::now() + PUBLICATION_WAIT)
+        });
+        timeout_at(deadline, self.served.subscribe().wait_for(|served| *served >= request))
+            .await
+            .ok();
+    }
+
+    pub(super) fn end_wait(&self) {
+        *self.wait.lock() = None;
+    }
+}
+
+impl Reported {
+    fn has(&self, name: &str, relation: u32, columns: &[Column]) -> bool {
+        let found = self.tables.get(name).filter(|(known, _)| *known == relation);
+        found.and_then(|(_, index)| self.definitions.get(*index)).is_some_and(|definition| {
+            let known = definition.logged_columns().map(|column| (&column.name, &column.type_name));
+            known.eq(columns.iter().map(|column| (&column.name, &column.type_name)))
+        })
+    }
+}
+
+impl Copier {
+    /// Reports the publication when the stream requests it, and when the copier has not done so for
+    /// a while, because it is busy or waits after an error. Returns only if the applier must exit.
+    pub(super) async fn report_publication_meanwhile(&self) -> ExitReason {
+        let (reports, every) = (&self.context.reports, Duration::from_millis(PUBLICATION_POLL_MS));
+        let mut requests = reports.requested.subscribe();
+        loop {
+            let is_requested = timeout(every, requests.changed()).await.is_ok();
+            let request = *requests.borrow_and_update();
+            let is_late = reports.last.lock().at.is_none_or(|at| at.elapsed() > every + every / 2);
+            let opened = self.context.opened().filter(|opened| {
+                opened.slot_exists && opened.commit_order != CommitOrder::CommonClock
+            });
+            if let Some(opened) = opened.filter(|_| is_requested || is_late) {
+                match self.report_publication(&opened).await {
+                    Err(SessionError::Exit(exit)) => return exit,
+                    Ok(Some(tables)) => {
+                        let copy = self.context.progress().copy;
+                        let is_known = |table| {
+                            copy.tables.contains_key(table) || copy.interrupted.contains(table)
+                        };
+                        // A failed snapshot names no table, and is retried at its own pace.
+                        let lacks_snapshot = copy.cause.is_some() && copy.interrupted.is_empty();
+                        if !lacks_snapshot && !tables.iter().all(is_known) {
+                            self.context.wake_copier();
+                        }
+                    }
+                    // The copier's next round reports the error.
+                    Ok(None) | Err(_) => {}
+                }
+            }
+            reports.served.send_replace(request);
+        }
+    }
+
+    /// Returns the tables that may be copied now, or `None` if the source has no publication.
+    pub(super) async fn report_publication(
+        &self,
+        opened: &StreamOpened,
+    ) -> Result<Option<Vec<String>>, SessionError> {
+        let _lock = self.context.reports.lock.lock().await;
+        let read_at = self.clock.now();
+        let (tables, flushed) = match self.context.source.publication().await {
+            Ok(Some(published)) => published,
+            Ok(None) => return Ok(None),
+            // For example, tables that cannot be told apart. The stream itself may continue.
+            Err(error @ SourceError::Stop(_)) => return Err(error.into()),
+            Err(error) => {
+                // The stream's own connection reports the same error as a warning.
+                debug!(parent: None, stream = %self.context.name, %error, "could not read the publication");
+                self.context.update_progress(|progress| {
+                    progress.publication_error = Some(error.into_problem())
+                });
+                return Ok(Some(Vec::new()));
+            }
+        };
+        let definitions = self.context.source.tables().and_then(|source| source.last_definitions());
+        let is_changed =
+            |now: &Arc<[_]>| !Arc::ptr_eq(now, &self.context.reports.last.lock().definitions);
+        let changed = definitions.clone().filter(is_changed);
+        for replica in self.tablets.named().iter().filter_map(|tablet| tablet.leader.schema()) {
+            changed.iter().for_each(|definitions| replica.define(definitions));
+        }
+        let requested = self.call_leader(opened.stream, |leader, puller| {
+            let tables = tables.clone();
+            async move { leader.published(puller, flushed, tables).await }.boxed()
+        });
+        let mut requested = requested.await?;
+        let is_new = |definition: &&TableDefinition| {
+            requested.contains(&definition.name)
+                && tables.iter().any(|table| table.is_new && table.name == definition.name)
+        };
+        let has_new = tables.iter().any(|table| table.is_new);
+        let new: Vec<_> = definitions
+            .iter()
+            .filter(|_| has_new)
+            .flat_map(|all| all.iter())
+            .filter(is_new)
+            .collect();
+        for definition in new {
+            self.copy_empty(opened, definition).await?;
+            requested.retain(|table| *table != definition.name);
+        }
+        self.note_reported(&tables, changed);
+        self.context.record_publication_read(read_at);
+        Ok(Some(requested))
+    }
+
+    fn note_reported(&self, tables: &[PublishedTable], changed: Option<Arc<[TableDefinition]>>) {
+        let mut last = self.context.reports.last.lock();
+        last.at = Some(Instant::now());
+        if let Some(definitions) = changed {
+            let both = tables.iter().zip(definitions.iter()).enumerate();
+            let same = both.filter(|(_, (table, definition))| table.name == definition.name);
+            last.tables = same
+                .map(|(index, (table, _))| (table.name.clone(), (table.relation, index)))
+                .collect();
+            last.definitions = definitions;
+        }
+    }
+
+    /// Makes the copy of a new table, whose rows all come from the stream. It needs no snapshot, and
+    /// so waits for no transaction at the source.
+    async fn copy_empty(
+        &self,
+        opened: &StreamOpened,
+        definition: &TableDefinition,
+    ) -> Result<(), SessionError> {
+        let (StreamOpened { stream, owner, map, .. }, table) = (opened, &definition.name);
+        let base = self.call_leader(*stream, |leader, puller| {
+            let tables = vec![table.clone()];
+            async move { leader.copy_begun(puller, tables).await }.boxed()
+        });
+        let base = base.await?;
+        let columns = definition.logged_columns().cloned().collect();
+        let batch = CopyBatch {
+            stream: *stream,
+            owner: *owner,
+            base,
+            at_source_time: false,
+            last: true,
+            follows: Some(0),
+            seen: XidSnapshot::default(),
+            schema: self.leader.table(*stream, table, columns, None).await?,
+            rows: Vec::new(),
+        };
+        let tablets = self.tablets.resolve(map).map_err(SessionError::Stop)?;
+        let ends = tablets.iter().map(|tablet| async {
+            tablet
+                .leader
+                .copy_rows(batch.clone())
+                .await
+                .map_err(|error| tablet.session_error(&error))
+        });
+        try_join_all(ends).await?;
+        let done = CopyFinished { table: table.clone(), base, snapshot: OpId::ZERO, rows: 0 };
+        let reported = self.call_leader(*stream, |leader, puller| {
+            let done = done.clone();
+            async move { leader.copied(puller, done).await }.boxed()
+        });
+        reported.await?;
+        info!(parent: None, stream = %self.context.name, table, "replicating a new table");
+        Ok(())
+    }
+}

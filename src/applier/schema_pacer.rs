@@ -1,0 +1,144 @@
+//! Decides when the replica's schema may catch up with the sources': once the rows have. Until then,
+//! rows may arrive that need the old columns, or violate the new constraints.
+
+use crate::host::Clock;
+use crate::inspector::LeaderView;
+use crate::limits::{SCHEMA_FAST_POLL, SCHEMA_PENDING_MAX};
+use crate::pull::StreamContext;
+use futures::TryFutureExt;
+use futures::future::try_join_all;
+use std::sync::Arc;
+use untorn_api::source::SourceError;
+use untorn_api::tablet::schema::SchemaFollower;
+use untorn_core::coordinator::{Coordinator, SourcePositions, TableCopy};
+use untorn_core::definition::TableDefinition;
+use untorn_core::problem::Problem;
+use untorn_core::record::{HybridTime, LogPosition};
+
+/// The tables of all streams, and the time of the oldest reading.
+pub(super) struct Publications {
+    pub(super) tables: Vec<Arc<[TableDefinition]>>,
+    pub(super) as_of: HybridTime,
+}
+
+/// A version of the sources' schemas.
+struct Version {
+    number: u64,
+    seen_at: HybridTime,
+    /// The end of each server's WAL after that time.
+    wal: SourcePositions,
+    /// The first position of the log that is known to include that WAL.
+    position: Option<LogPosition>,
+}
+
+impl Version {
+    async fn new(
+        number: u64,
+        streams: &[Arc<StreamContext>],
+        clock: &Clock,
+    ) -> Result<Self, Problem> {
+        let seen_at = clock.now();
+        streams.iter().for_each(|context| context.wake_copier());
+        let mut ends = Vec::new();
+        for context in streams {
+            ends.extend(
+                context
+                    .source
+                    .wal()
+                    .map(|wal| wal.flush().map_ok(|end| (context.name.clone(), end))),
+            );
+        }
+        let wal =
+            try_join_all(ends).await.map_err(SourceError::into_problem)?.into_iter().collect();
+        Ok(Self { number, seen_at, wal, position: None })
+    }
+
+    /// Whether the replica has all rows of this version, and the copies that it causes.
+    async fn is_visible(
+        &mut self,
+        view: &LeaderView,
+        publications: &Publications,
+    ) -> Result<bool, Problem> {
+        let found = view
+            .leader
+            .query(|coordinator, _| coordinator.source_positions().zip(last_copy(coordinator)));
+        let Some(((point, reached), copied)) = found.await.map_err(|error| error.to_string())?
+        else {
+            return Ok(false);
+        };
+        Ok(publications.as_of > self.seen_at
+            && self.wal.iter().all(|(server, end)| reached.get(server) >= Some(end))
+            && view.reader.is_visible(copied.max(*self.position.get_or_insert(point.position))))
+    }
+}
+
+#[derive(Default)]
+pub(super) struct SchemaPacer {
+    version: Option<Version>,
+    /// Set while the replica's schema is behind.
+    pending_since: Option<HybridTime>,
+    /// Whether a migration has run since then.
+    has_migrated: bool,
+    error: Option<Problem>,
+}
+
+/// Returns the position of the last copy, unless a copy or hold is under way.
+fn last_copy(coordinator: &Coordinator) -> Option<LogPosition> {
+    let state = coordinator.state();
+    let live = || state.streams.iter().filter(|record| !record.left);
+    let is_settled = state.holds.awaited.is_empty()
+        && live().all(|record| {
+            record.joining.is_none() && record.copies.iter().all(TableCopy::is_complete)
+        });
+    let last_copy = live().flat_map(|record| &record.copies).map(|copy| copy.visible_at).max();
+    is_settled.then(|| last_copy.unwrap_or_default())
+}
+
+impl SchemaPacer {
+    /// Whether the next step should not wait for the next reading of the publications.
+    pub(super) fn polls_fast(&self, now: HybridTime) -> bool {
+        self.pending_since
+            .is_some_and(|since| since.seconds_behind(now) < SCHEMA_FAST_POLL.as_secs_f64())
+    }
+
+    /// Whether differences between the tables are about to disappear, and need no report.
+    pub(super) fn is_migrating(&self, now: HybridTime) -> bool {
+        self.pending_since
+            .is_some_and(|since| since.seconds_behind(now) < SCHEMA_PENDING_MAX.as_secs_f64())
+    }
+
+    pub(super) fn warning(&self, now: HybridTime) -> Option<String> {
+        let error = self.error.as_ref().filter(|_| !self.is_migrating(now))?;
+        Some(format!("the replica's schema may be behind: {}", error.sentence()))
+    }
+
+    pub(super) async fn step(
+        &mut self,
+        follower: &dyn SchemaFollower,
+        view: &LeaderView,
+        streams: &[Arc<StreamContext>],
+        publications: &Publications,
+        clock: &Clock,
+    ) {
+        self.pending_since.get_or_insert_with(|| clock.now());
+        let step = async {
+            let Some(number) = follower.pending_version().await? else {
+                (self.pending_since, self.has_migrated) = (None, false);
+                return Ok(());
+            };
+            let version = match self.version.take().filter(|known| known.number == number) {
+                Some(known) => known,
+                None => Version::new(number, streams, clock).await?,
+            };
+            if self.version.insert(version).is_visible(view, publications).await? {
+                follower.catch_up(number, &publications.tables).await?;
+                // The rows may have taken long. But frequent DDL must not postpone the checks forever.
+                if !std::mem::replace(&mut self.has_migrated, true) {
+                    self.pending_since = Some(clock.now());
+                }
+            }
+            Ok(())
+        };
+        self.error = step.await.err();
+    }
+}

@@ -1,0 +1,352 @@
+//! One server, and the statements that it needs.
+
+use super::dump::Schemas;
+use super::{CommandError, Files};
+use std::collections::{BTreeMap, BTreeSet};
+use untorn_pg_client::parameters::Parameters;
+use untorn_pg_client::{Sql, Target, literal, quote};
+use untorn_schema::{SourceSchemas, Watch};
+
+/// The fix for each table whose updates and deletes a publication would make fail.
+const WITHOUT_IDENTITY: &str = "
+    SELECT pg_catalog.format('ALTER TABLE %s REPLICA IDENTITY FULL;', oid::regclass)
+    FROM pg_catalog.pg_class c
+    WHERE relkind = 'r' AND relpersistence = 'p' AND oid >= 16384 AND relreplident <> 'f'
+        AND NOT EXISTS (SELECT FROM pg_catalog.pg_index WHERE indrelid = c.oid AND indisvalid
+            AND indimmediate AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END)
+    ORDER BY 1";
+/// The roles that the database's owners, privileges and policies name.
+const NAMED_ROLES: &str = "
+    SELECT rolname FROM pg_catalog.pg_roles WHERE oid = 10 OR oid IN (
+        SELECT refobjid FROM pg_catalog.pg_shdepend JOIN pg_catalog.pg_database d ON d.oid = dbid
+        WHERE datname = pg_catalog.current_database())";
+const SCHEMAS: &str = "
+    SELECT DISTINCT nspname FROM pg_catalog.pg_namespace
+    WHERE nspname !~ '^pg_' AND nspname NOT IN ('information_schema', 'untorn')";
+
+/// The source sends the effects of its triggers, so they must not fire again.
+const ORDINARY_TRIGGERS: &str = "
+    SELECT pg_catalog.format('ALTER TABLE %s %s TRIGGER %I;', tgrelid::regclass,
+        CASE tgenabled WHEN 'A' THEN 'ENABLE' ELSE 'DISABLE' END, tgname)
+    FROM pg_catalog.pg_trigger WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal";
+
+/// The database's settings, as `name=value`, except those that would keep untorn from writing.
+const SETTINGS: &str = "
+    SELECT setting FROM pg_catalog.pg_db_role_setting JOIN pg_catalog.pg_database d ON d.oid = setdatabase,
+        pg_catalog.unnest(setconfig) AS setting
+    WHERE setrole = 0 AND datname = pg_catalog.current_database()
+        AND setting !~ '^(default_transaction_read_only|role|default_tablespace|temp_tablespaces)='";
+
+pub(super) struct Server {
+    pub(super) target: Target,
+    url: String,
+    sql: Sql,
+    /// Equal for the databases of one server.
+    pub(super) cluster: Vec<String>,
+    /// The role with which untorn will log in.
+    pub(super) role: String,
+    creates_role: bool,
+    /// The schemas that the plan creates here.
+    followed: SourceSchemas,
+    pub(super) plan: Vec<String>,
+}
+
+fn percent_encode(text: &str) -> String {
+    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || b"_-.".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    text.bytes().map(encode).collect()
+}
+
+/// Returns a valid URL with this user and database, and without a password.
+fn with_login(url: &str, user: &str, database: &str) -> String {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let login = rest.split('/').next().and_then(|authority| authority.find('@'));
+    let rest = &rest[login.map_or(0, |at| at + 1)..];
+    let (hosts, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let is_kept = |pair: &&str| {
+        !["", "user", "password", "passfile", "dbname"]
+            .contains(&pair.split('=').next().unwrap_or_default())
+    };
+    let query = query.split('&').filter(is_kept).collect::<Vec<_>>().join("&");
+    let (hosts, mark) =
+        (hosts.split('/').next().unwrap_or_default(), if query.is_empty() { "" } else { "?" });
+    format!("postgres://{}@{hosts}/{}{mark}{query}", percent_encode(user), percent_encode(database))
+}
+
+impl Server {
+    /// `argument` is `URL` or `NAME=URL`.
+    pub(super) async fn connect(
+        argument: &str,
+        default_name: &str,
+        role: String,
+    ) -> Result<Self, CommandError> {
+        let named = argument.split_once('=').filter(|(name, _)| !name.contains(':'));
+        let (name, url) = named.unwrap_or((default_name, argument));
+        let target = Target::parse(name, url, None)
+            .map_err(|error| CommandError::of(format!("{name}: {error}")))?;
+        let sql = target.sql_with(&[("search_path", ""), ("lock_timeout", "10s")]).await;
+        let sql = sql.map_err(|failure| {
+            CommandError::of(format!("{}: {}", target.label(), failure.message))
+        })?;
+        let mut server = Self {
+            target,
+            url: url.to_owned(),
+            sql,
+            cluster: Vec::new(),
+            role,
+            creates_role: false,
+            followed: SourceSchemas::new(),
+            plan: Vec::new(),
+        };
+        if server
+            .has("SELECT true WHERE pg_catalog.current_setting('server_version_num')::int < 150000")
+            .await?
+        {
+            return Err(server.error("PostgreSQL 15 or newer is required"));
+        }
+        server.cluster =
+            server.column("SELECT pg_catalog.pg_postmaster_start_time(); SHOW port").await?;
+        Ok(server)
+    }
+
+    pub(super) fn error(&self, message: &str) -> CommandError {
+        CommandError::of(format!("{}: {message}", self.target.label()))
+    }
+
+    pub(super) fn url_as(&self, user: &str) -> String {
+        with_login(&self.url, user, self.target.database())
+    }
+
+    /// Returns the parameters of the administrator's URL.
+    pub(super) fn parameters(&self) -> Parameters {
+        Parameters::from_url(&self.url, &|name| std::env::var(name).ok()).unwrap_or_default()
+    }
+
+    async fn column(&mut self, query: &str) -> Result<Vec<String>, CommandError> {
+        let rows = self.sql.rows(query).await.map_err(|failure| self.error(&failure.message))?;
+        Ok(rows.into_iter().flatten().flatten().collect())
+    }
+
+    async fn has(&mut self, query: &str) -> Result<bool, CommandError> {
+        Ok(!self.column(query).await?.is_empty())
+    }
+
+    /// Plans a statement, unless the role exists and meets a condition on `pg_roles`.
+    async fn plan_unless(
+        &mut self,
+        condition: &str,
+        statement: String,
+    ) -> Result<(), CommandError> {
+        let query = format!(
+            "SELECT true FROM pg_catalog.pg_roles WHERE rolname = {} AND {condition}",
+            literal(&self.role)
+        );
+        if !self.has(&query).await? {
+            self.plan.push(statement);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn plan_role(&mut self, files: &Files) -> Result<(), CommandError> {
+        let (role, file) = (self.role.clone(), files.password_file(&self.role));
+        self.plan_unless(
+            "true",
+            format!("CREATE ROLE {role} LOGIN;  -- with the password in {file:?}"),
+        )
+        .await?;
+        self.creates_role = !self.plan.is_empty();
+        if !self.creates_role && !file.exists() {
+            return Err(self.error(&format!(
+                "role {role} exists; put its password in {}, or choose other names with --prefix",
+                file.display()
+            )));
+        }
+        Ok(())
+    }
+
+    async fn plan_connect(&mut self) -> Result<(), CommandError> {
+        let grant = format!(
+            "GRANT CONNECT ON DATABASE {} TO {};",
+            quote(self.target.database()),
+            self.role
+        );
+        self.plan_unless(
+            "pg_catalog.has_database_privilege(oid, pg_catalog.current_database(), 'CONNECT')",
+            grant,
+        )
+        .await
+    }
+
+    /// Returns what an administrator must do first.
+    pub(super) async fn plan_source(
+        &mut self,
+        publication: &str,
+    ) -> Result<Vec<String>, CommandError> {
+        let (label, role, mut obstacles) = (self.target.label(), self.role.clone(), Vec::new());
+        if self.column("SHOW wal_level").await? != ["logical"] {
+            obstacles.push(format!(
+                "{label}: logical decoding is off; run this, and restart the server:\n\
+                 ALTER SYSTEM SET wal_level = logical;"
+            ));
+        }
+        self.plan_connect().await?;
+        self.plan_unless("rolreplication", format!("ALTER ROLE {role} REPLICATION;")).await?;
+        // It covers future tables, and reveals nothing that a replication connection does not.
+        self.plan_unless(
+            "pg_catalog.pg_has_role(oid, 'pg_read_all_data', 'USAGE')",
+            format!("GRANT pg_read_all_data TO {role};"),
+        )
+        .await?;
+        self.plan_unless("rolbypassrls", format!("ALTER ROLE {role} BYPASSRLS;")).await?;
+        if !self
+            .has(&format!(
+                "SELECT true FROM pg_catalog.pg_publication WHERE pubname = {}",
+                literal(publication)
+            ))
+            .await?
+        {
+            let fixes = self.column(WITHOUT_IDENTITY).await?.join("\n");
+            let obstacle = format!(
+                "{label}: once these tables are published, the server would reject their updates \
+                 and deletes; give each a primary key, or run:\n{fixes}"
+            );
+            obstacles.extend((!fixes.is_empty()).then_some(obstacle));
+            self.plan.push(
+                "-- From now on, a table needs a primary key or a replica identity to be updated."
+                    .to_owned(),
+            );
+            self.plan.push(format!("CREATE PUBLICATION {} FOR ALL TABLES;", quote(publication)));
+        }
+        Ok(obstacles)
+    }
+
+    pub(super) async fn plan_replica(&mut self, sources: &mut [Self]) -> Result<(), CommandError> {
+        let role = self.role.clone();
+        let query =
+            "SELECT nspowner::regrole FROM pg_catalog.pg_namespace WHERE nspname = 'untorn'";
+        match self.column(query).await?.first() {
+            Some(owner) if *owner == role => return Ok(()),
+            Some(owner) => {
+                return Err(self.error(&format!(
+                    "schema untorn exists and belongs to {owner}; use a database that is not a \
+                     replica yet"
+                )));
+            }
+            None => {}
+        }
+        self.plan_connect().await?;
+        let mut known =
+            BTreeSet::from_iter(self.column("SELECT rolname FROM pg_catalog.pg_roles").await?);
+        known.insert(role.clone());
+        let (mut schemas, mut last) = (Schemas::beyond(self)?, BTreeSet::new());
+        let (mut owners, mut settings) =
+            (BTreeSet::from([self.target.user().to_owned()]), BTreeMap::new());
+        for source in sources {
+            for name in source.column(NAMED_ROLES).await? {
+                self.plan.extend(
+                    known
+                        .insert(name.clone())
+                        .then(|| format!("CREATE ROLE {} NOLOGIN;", quote(&name))),
+                );
+                owners.insert(name);
+            }
+            for (name, value) in
+                source.column(SETTINGS).await?.iter().filter_map(|setting| setting.split_once('='))
+            {
+                settings.entry(name.to_owned()).or_insert_with(|| literal(value));
+            }
+            self.plan.extend(schemas.add(source)?);
+            last.extend(source.column(ORDINARY_TRIGGERS).await?);
+            let schema = Watch::new(source.target.clone()).read().await;
+            let schema = schema.map_err(|failure| source.error(&failure.message))?;
+            last.extend(schema.ownership_sql(&role));
+            last.extend(schema.ordinary_owners().map(|owner| format!("GRANT {owner} TO {role};")));
+            self.followed.insert(source.target.name().to_owned(), schema);
+            last.extend(source.column(SCHEMAS).await?.iter().map(|schema| quote(schema)).map(
+                |schema| {
+                    format!(
+                        "GRANT USAGE ON SCHEMA {schema} TO {role};\n\
+                 GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {schema} TO {role};\n\
+                 GRANT SELECT, UPDATE ON ALL SEQUENCES IN SCHEMA {schema} TO {role};"
+                    )
+                },
+            ));
+        }
+        self.plan.push(format!(
+            "-- To follow the schema, {role} owns the objects of superusers, and acts as the \
+             other owners.\nGRANT CREATE ON DATABASE {} TO {role};\nALTER ROLE {role} BYPASSRLS;",
+            quote(self.target.database())
+        ));
+        self.plan.extend(last);
+        let owners = owners.iter().map(|owner| quote(owner)).collect::<Vec<_>>().join(", ");
+        for privileges in [
+            "USAGE ON SCHEMAS",
+            "SELECT, INSERT, UPDATE, DELETE ON TABLES",
+            "SELECT, UPDATE ON SEQUENCES",
+        ] {
+            self.plan.push(format!(
+                "ALTER DEFAULT PRIVILEGES FOR ROLE {owners} GRANT {privileges} TO {role};"
+            ));
+        }
+        self.plan.push(format!("GRANT SET ON PARAMETER session_replication_role TO {role};"));
+        self.plan.push(format!("CREATE SCHEMA untorn AUTHORIZATION {role};"));
+        // FROM CURRENT keeps the quoting of lists such as `search_path`.
+        for (name, value) in settings {
+            let (database, setting) = (quote(self.target.database()), quote(&name));
+            self.plan.push(format!(
+                "SELECT pg_catalog.set_config({}, {value}, true);\n\
+                 ALTER DATABASE {database} SET {setting} FROM CURRENT;",
+                literal(&name)
+            ));
+        }
+        Ok(())
+    }
+
+    /// Runs the plan in one transaction.
+    pub(super) async fn apply(&mut self, files: &Files) -> Result<(), CommandError> {
+        if self.creates_role {
+            // A verifier keeps the password out of the server's log.
+            let verifier =
+                postgres_protocol::password::scram_sha_256(files.password(&self.role)?.as_bytes());
+            self.plan.push(format!("ALTER ROLE {} PASSWORD {};", self.role, literal(&verifier)));
+        }
+        let result = async {
+            self.sql.text(&format!("BEGIN; {}", self.plan.join("\n"))).await?;
+            if !self.followed.is_empty() {
+                untorn_schema::adopt(&mut self.sql, &self.followed).await?;
+                self.sql
+                    .text(&format!("ALTER TABLE untorn.schema_ledger OWNER TO {}", self.role))
+                    .await?;
+            }
+            self.sql.text("COMMIT").await
+        }
+        .await;
+        result.map(drop).map_err(|failure| {
+            self.error(&format!(
+                "{}; this server is unchanged, so fix that and run the command again",
+                failure.message
+            ))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::with_login;
+
+    #[test]
+    fn the_administrators_login_is_replaced() {
+        for (url, expected) in [
+            (
+                "postgresql://root:p%40?@h:1,[::1]:2/x?sslmode=require",
+                "h:1,[::1]:2/a%20b?sslmode=require",
+            ),
+            ("postgres://h?password=p&user=root", "h/a%20b"),
+            ("postgres:///x?host=/tmp&dbname=y", "/a%20b?host=/tmp"),
+        ] {
+            assert_eq!(with_login(url, "u", "a b"), format!("postgres://u@{expected}"));
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! `untorn promote`: ends replication for good, and says what is missing.
+
+use super::{AdminArgs, CommandError, Format, duration};
+use clap::Args;
+use serde_json::json;
+use std::io::{self, Write};
+use std::time::Duration;
+use untorn_api::promotion::{PromoteAction, PromotedSequence, PromotedSource, Report};
+use untorn_core::pg_text::lsn::lsn;
+use untorn_daemon::admin::client::AdminClient;
+
+/// The number of sequences that the text lists.
+const SEQUENCES_LISTED: usize = 10;
+
+/// `untorn promote`.
+#[derive(Args, Debug)]
+pub struct PromoteArgs {
+    /// Only report what a promotion would lose or lack right now
+    #[arg(long, group = "action")]
+    check: bool,
+    /// Promote although transactions are missing, or may be
+    #[arg(long, group = "action")]
+    accept_loss: bool,
+    /// After a promotion: complete untorn.missing from the source servers that have returned
+    #[arg(long, group = "action")]
+    update_missing: bool,
+    /// How long to wait for the backlog to be read, and to be applied, such as 30s or 5m
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Output format: text, or one JSON object
+    #[arg(long, value_enum, default_value = "text")]
+    format: Format,
+}
+
+pub(super) async fn promote(
+    args: &PromoteArgs,
+    out: &mut (impl Write + Send),
+) -> Result<(), CommandError> {
+    let action = match args {
+        PromoteArgs { check: true, .. } => PromoteAction::Check,
+        PromoteArgs { accept_loss: true, .. } => PromoteAction::AcceptLoss,
+        PromoteArgs { update_missing: true, .. } => PromoteAction::UpdateMissing,
+        _ => PromoteAction::WithoutLoss,
+    };
+    let report =
+        AdminClient::connect(args.admin.address()?).await?.promote(action, args.timeout).await?;
+    match args.format {
+        Format::Text => write_text(&report, out)?,
+        Format::Json => writeln!(out, "{}", to_json(&report))?,
+    }
+    out.flush()?;
+    if report.promoted_at.is_empty() && !args.check {
+        return Err(CommandError::of(
+            "the replica was not promoted, because transactions may be lost; remove the causes \
+             above, or run `untorn promote --accept-loss`",
+        ));
+    }
+    Ok(())
+}
+
+fn write_text(report: &Report, out: &mut impl Write) -> io::Result<()> {
+    let Report { promoted_at, missing_committed, missing_prepared, .. } = report;
+    let (state, listed) = match &promoted_at[..] {
+        "" => ("not promoted".to_owned(), ""),
+        at => (format!("promoted at {at}"), " (see untorn.missing)"),
+    };
+    match report.is_lossless() {
+        true => writeln!(out, "{state}; no transaction is missing")?,
+        false => writeln!(
+            out,
+            "{state}; transactions received and not applied: {missing_committed} committed, \
+             {missing_prepared} only prepared{listed}"
+        )?,
+    }
+    for PromotedSource { name, complete_through, is_read_to_end } in &report.sources {
+        match (complete_through, is_read_to_end) {
+            (0, _) => writeln!(out, "{name}: its position is unknown")?,
+            (&at, true) => {
+                writeln!(out, "{name}: accounted for up to {}, the end of its WAL", lsn(at))?
+            }
+            (&at, false) => writeln!(out, "{name}: accounted for up to {}", lsn(at))?,
+        }
+    }
+    for PromotedSequence { name, value, margin } in report.sequences.iter().take(SEQUENCES_LISTED) {
+        writeln!(out, "sequence {name}: continues after {value}, with a margin of {margin}")?;
+    }
+    if report.sequences.len() > SEQUENCES_LISTED {
+        writeln!(out, "--format json lists all {} sequences", report.sequences.len())?;
+    }
+    report.risks.iter().try_for_each(|risk| writeln!(out, "risk: {risk}"))?;
+    report.warnings.iter().try_for_each(|warning| writeln!(out, "warning: {warning}"))
+}
+
+fn to_json(report: &Report) -> serde_json::Value {
+    let source = |PromotedSource { name, complete_through, is_read_to_end }: &PromotedSource| {
+        let through = (*complete_through > 0).then(|| lsn(*complete_through));
+        json!({ "name": name, "complete_through": through, "is_read_to_end": is_read_to_end })
+    };
+    let sequence = |PromotedSequence { name, value, margin }: &PromotedSequence| json!({ "name": name, "value": value, "margin": margin });
+    json!({
+        "promoted_at": Some(&report.promoted_at).filter(|at| !at.is_empty()),
+        "is_lossless": report.is_lossless(),
+        "missing_committed": report.missing_committed,
+        "missing_prepared": report.missing_prepared,
+        "sources": Vec::from_iter(report.sources.iter().map(source)),
+        "sequences": Vec::from_iter(report.sequences.iter().map(sequence)),
+        "risks": report.risks,
+        "warnings": report.warnings,
+    })
+}

@@ -1,0 +1,52 @@
+//! `untorn verify --schema`.
+
+use crate::cli::components::source_targets;
+use crate::cli::{CommandError, Format, VerifyArgs};
+use std::io::Write;
+use std::path::Path;
+use untorn_daemon::config::{self, Configuration, ReplicaConfig};
+use untorn_pg_client::{Failure, Target};
+use untorn_schema::{SourceSchemas, Watch, differences};
+
+/// Returns whether the replica has everything that the sources have.
+pub(super) async fn verify(
+    args: &VerifyArgs,
+    out: &mut (impl Write + Send),
+) -> Result<bool, CommandError> {
+    let file = args.config.as_deref().unwrap_or(Path::new("untorn.toml"));
+    let config = Configuration::load(file, &config::process_vars())?.daemon()?;
+    let unsupported = || CommandError::of("--schema needs a replica that is one PostgreSQL server");
+    let ReplicaConfig::Postgres(replica) = &config.replica else { return Err(unsupported()) };
+    let [server] = &replica.servers[..] else { return Err(unsupported()) };
+    let failed = |target: &Target, failure: Failure| {
+        CommandError::of(format!(
+            "{}: could not read the schema: {}",
+            target.label(),
+            failure.message
+        ))
+    };
+    let mut sources = SourceSchemas::new();
+    for target in source_targets(&config)? {
+        let schema = Watch::new(target.clone()).read().await;
+        sources
+            .insert(target.name().to_owned(), schema.map_err(|failure| failed(&target, failure))?);
+    }
+    let target = Target::parse(&server.name, server.url.expose(), server.password_file.clone())
+        .map_err(CommandError::of)?;
+    let found = differences(&target, &sources, replica.follow_schema).await;
+    let found = found.map_err(|failure| failed(&target, failure))?;
+    let count = found.iter().filter(|difference| !difference.harmless).count();
+    if args.format == Format::Json {
+        writeln!(out, "{}", serde_json::json!({ "equal": count == 0, "differences": found }))?;
+        return Ok(count == 0);
+    }
+    for difference in &found {
+        writeln!(out, "{}{difference}", if difference.harmless { "note: " } else { "" })?;
+        difference.sql.iter().try_for_each(|sql| writeln!(out, "    {sql}"))?;
+    }
+    match count {
+        0 => writeln!(out, "the replica has the schemas of its sources")?,
+        _ => writeln!(out, "differences: {count}")?,
+    }
+    Ok(count == 0)
+}

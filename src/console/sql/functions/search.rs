@@ -1,0 +1,116 @@
+//! Searches with a compiled regular expression. The library's own searches cannot be canceled, so
+//! these step through its automata.
+
+use crate::error::Result;
+use crate::limits::{SQL_PATTERN_CACHE_BYTES, SQL_TICK_WORK};
+use crate::sql::account;
+use crate::sql::errors::internal;
+use crate::sql::run::Budget;
+use regex_automata::Input;
+use regex_automata::hybrid::dfa::{Cache, DFA};
+use regex_automata::nfa::thompson::{NFA, State};
+use std::ops::Range;
+
+pub(super) struct Regex {
+    dfa: DFA,
+    cache: Cache,
+    /// For each state of the NFA, the last step that reached it.
+    reached: Vec<u64>,
+    step: u64,
+    _budget: Option<Budget>,
+}
+
+/// The start and end of a match, and of each of its groups. A value has less than 4 GiB.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Groups([u32; 20]);
+
+impl Groups {
+    pub(super) fn get(&self, index: usize) -> Range<usize> {
+        self.0[2 * index] as usize..self.0[2 * index + 1] as usize
+    }
+}
+
+impl Regex {
+    pub(super) fn new(nfa: NFA) -> Result<Self> {
+        let (states, mut budget) = (nfa.states().len(), account::budget());
+        // `find` may have each state in two lists, which grow by doubling.
+        let bytes = nfa.memory_usage() + SQL_PATTERN_CACHE_BYTES + 5 * size_of::<Groups>() * states;
+        budget.as_mut().map_or(Ok(()), |budget| budget.add(bytes))?;
+        let config =
+            DFA::config().cache_capacity(SQL_PATTERN_CACHE_BYTES).skip_cache_capacity_check(true);
+        let dfa = DFA::builder().configure(config).build_from_nfa(nfa).map_err(internal)?;
+        Ok(Self {
+            cache: dfa.create_cache(),
+            dfa,
+            reached: vec![0; states],
+            step: 0,
+            _budget: budget,
+        })
+    }
+
+    pub(super) fn has_groups(&self) -> bool {
+        self.dfa.get_nfa().group_info().slot_len() > 2
+    }
+
+    pub(super) fn is_match(&mut self, text: &str) -> Result<bool> {
+        let Self { dfa, cache, reached, .. } = self;
+        let mut state = dfa.start_state_forward(cache, &Input::new(text)).map_err(internal)?;
+        // A byte whose transition is not cached may visit every state of the NFA.
+        for block in text.as_bytes().chunks(SQL_TICK_WORK.div_ceil(reached.len())) {
+            account::work(block.len() * reached.len())?;
+            for byte in block {
+                state = dfa.next_state(cache, state, *byte).map_err(internal)?;
+                if state.is_match() || state.is_dead() {
+                    return Ok(state.is_match());
+                }
+            }
+        }
+        Ok(dfa.next_eoi_state(cache, state).map_err(internal)?.is_match())
+    }
+
+    /// Returns the first match at or after `from`, by following all paths through the NFA at once.
+    pub(super) fn find(&mut self, text: &str, from: usize) -> Result<Option<Groups>> {
+        let (nfa, text, mut found) = (self.dfa.get_nfa(), text.as_bytes(), None);
+        // The preferred path is the last of `paths`, and the first of `next`.
+        let (mut paths, mut next) = (vec![(nfa.start_unanchored(), Groups::default())], Vec::new());
+        for at in from..=text.len() {
+            self.step += 1;
+            while let Some((id, mut groups)) = paths.pop() {
+                if std::mem::replace(&mut self.reached[id.as_usize()], self.step) == self.step {
+                    continue;
+                }
+                let to = move |id| (id, groups);
+                match nfa.state(id) {
+                    State::ByteRange { trans } => {
+                        next.extend(trans.matches(text, at).then(|| to(trans.next)))
+                    }
+                    State::Sparse(ranges) => next.extend(ranges.matches(text, at).map(to)),
+                    State::Dense(table) => next.extend(table.matches(text, at).map(to)),
+                    State::Look { look, next } => {
+                        paths
+                            .extend(nfa.look_matcher().matches(*look, text, at).then(|| to(*next)));
+                    }
+                    State::Union { alternates } => {
+                        paths.extend(alternates.iter().rev().copied().map(to))
+                    }
+                    State::BinaryUnion { alt1, alt2 } => paths.extend([*alt2, *alt1].map(to)),
+                    State::Capture { next, slot, .. } => {
+                        groups.0[slot.as_usize()] = at as u32;
+                        paths.push((*next, groups));
+                    }
+                    State::Match { .. } => {
+                        found = Some(groups);
+                        paths.clear();
+                    }
+                    State::Fail => {}
+                }
+                account::work(1)?;
+            }
+            if next.is_empty() {
+                break;
+            }
+            paths.extend(next.drain(..).rev());
+        }
+        Ok(found)
+    }
+}

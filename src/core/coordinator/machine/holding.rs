@@ -1,0 +1,72 @@
+//! Ending holds, and beginning those for joining servers and rebuilds. `state/hold.rs` has the
+//! rule. Holds for tables begin where their parts are hidden or requested.
+
+use super::recopying::RecopiedTables;
+use super::{Coordinator, Promise};
+use crate::coordinator::{Awaited, CommitOrder, Fact, HoldItem, Involvement, Item, Report};
+use crate::record::{Epoch, HybridTime};
+
+impl Coordinator {
+    /// Holds readers if the report commits a transaction that may have a part on a joining server.
+    /// Ordinary commits cannot, so a replica that has only those stays current during the copy.
+    pub(super) fn hold_for_joining(&mut self, now: HybridTime, report: &Report) {
+        let joining = self.state().live_streams().filter(|record| record.joining.is_some());
+        let names: Vec<_> = joining.map(|record| record.name.clone()).collect();
+        let spans_servers = |fact: &Fact| {
+            matches!(
+                fact,
+                Fact::Commit { involved: Involvement::Discovered, .. } | Fact::Marked { .. }
+            )
+        };
+        if !names.is_empty() && report.facts.iter().any(spans_servers) {
+            names.into_iter().for_each(|name| self.log.hold_for(now, Awaited::Server(name)));
+        }
+    }
+
+    /// Ends the hold once everything that it awaits is visible, or holds have been disabled.
+    pub(super) fn end_hold(&mut self, now: HybridTime) {
+        let (state, hold) = (self.state(), self.state().holds.current());
+        let is_active = hold.is_some() || !state.holds.awaited.is_empty();
+        let is_disabled = !self.settings.holds && hold.is_some_and(|hold| !hold.is_rebuild);
+        if is_disabled || is_active && state.still_awaited().next().is_none() {
+            self.log.add(now, Item::Hold(HoldItem::Ended));
+        }
+    }
+
+    /// Copies every table again with new slots, and replaces all replicated rows in one step.
+    /// Returns the known table parts.
+    ///
+    /// # Errors
+    /// There is no source.
+    pub fn handle_rebuild(&mut self, now: HybridTime) -> Result<Promise<RecopiedTables>, String> {
+        let streams: Vec<_> =
+            self.state().live_streams().map(|s| (s.stream, s.name.clone())).collect();
+        let Some((_, first)) = streams.first() else {
+            return Err("no source server is configured".to_owned());
+        };
+        if self.state().commit_order == CommitOrder::CommonClock {
+            return self.handle_recopy(now, Some(first), None);
+        }
+        self.log.begin_hold(now);
+        for stream in self.state().removals.leaving.keys().copied().collect::<Vec<_>>() {
+            self.finish_removal(now, stream);
+        }
+        let mut tables = Vec::new();
+        for (stream, name) in streams {
+            let copies = self.state().copies(stream);
+            tables.extend(copies.iter().map(|copy| (name.clone(), copy.table.clone())));
+            self.log.hold_for(now, Awaited::Server(name.clone()));
+            if !self.may_have_slot(&name) {
+                // This claims the slot that a lost transaction log left behind.
+                self.log.add(now, Item::PullerOpened { stream, epoch: Epoch(1) });
+            }
+            self.rejoin(now, stream);
+        }
+        // Last, because the items above may span several entries, and a crash between them must
+        // not make the replica replace its rows with only some servers' copies.
+        let column = self.source_column_change();
+        self.log.add_together(now, [Item::Hold(HoldItem::Rebuild)].into_iter().chain(column));
+        self.settle(now);
+        Ok(self.log.promise(tables))
+    }
+}

@@ -1,0 +1,43 @@
+//! Deciding what can still be decided when a promotion finds that source servers do not respond.
+
+use super::{Coordinator, Promise};
+use crate::coordinator::{Item, StartPhase, Transaction};
+use crate::record::{HybridTime, TransactionId};
+
+impl Coordinator {
+    /// Returns the committed transactions that wait for a discovery round.
+    #[must_use]
+    pub fn undiscovered(&self) -> Vec<TransactionId> {
+        let state = self.state();
+        let committed = state.undecided.iter().filter_map(|(_, id)| state.transactions.get(*id));
+        let waits = |t: &&Transaction| t.commit.as_ref().is_some_and(|commit| !commit.discovered);
+        committed.filter(waits).map(|t| t.id).collect()
+    }
+
+    /// Completes discovery without a round. The servers in `passed` were read to the end of their WAL
+    /// after these transactions had committed. Every other server must already have sent its branch.
+    pub fn handle_last_round(
+        &mut self,
+        now: HybridTime,
+        mut committed: Vec<TransactionId>,
+        passed: &[String],
+    ) -> Promise<()> {
+        let state = self.state();
+        let is_complete = |t: &Transaction| {
+            let mut unread = state.live_streams().filter(|record| !passed.contains(&record.name));
+            // A gid is unique on its server, but branches with gids of their own may be several.
+            unread.all(|record| {
+                t.branches
+                    .iter()
+                    .any(|b| b.stream == record.stream && b.applying && b.label().is_none())
+            })
+        };
+        committed.retain(|id| {
+            state.start == StartPhase::Complete
+                && state.transactions.get(*id).is_some_and(is_complete)
+        });
+        committed.into_iter().for_each(|id| self.log.add(now, Item::Discovered(id)));
+        self.settle(now);
+        self.log.promise(())
+    }
+}

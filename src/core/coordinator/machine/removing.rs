@@ -1,0 +1,123 @@
+//! Removing source servers, and protecting the rows that they leave behind. `state/removal.rs` has
+//! the rule.
+
+use super::Coordinator;
+use super::distributed::{self, Hide};
+use crate::coordinator::{Item, RemovalItem};
+use crate::problem::{Kind, Problem, REBUILD, command};
+use crate::record::{HybridTime, SourceTabletId, matches_table};
+use std::collections::BTreeMap;
+
+impl Coordinator {
+    pub(super) fn begin_removal(&mut self, now: HybridTime, stream: SourceTabletId) {
+        let has_joined = self.state().stream(stream).is_some_and(|record| record.joining.is_none());
+        distributed::hide_tables_with_shards_on(&mut self.log, now, stream);
+        let keeps_rows = self.settings.read_directly && self.state().safe.is_some();
+        self.log.add(now, Item::Removal(RemovalItem::Began { stream, keeps_rows }));
+        // The branches do not matter if the rows are deleted, or if nobody has seen them.
+        if !has_joined || !keeps_rows || self.state().delays_removal(stream).is_none() {
+            self.finish_removal(now, stream);
+        }
+    }
+
+    pub(super) fn finish_removals(&mut self, now: HybridTime) {
+        for stream in self.state().removals.leaving.keys().copied().collect::<Vec<_>>() {
+            if self.state().delays_removal(stream).is_none() {
+                self.finish_removal(now, stream);
+            }
+        }
+    }
+
+    pub(super) fn finish_removal(&mut self, now: HybridTime, stream: SourceTabletId) {
+        self.remove_stream(now, stream, Hide::Permanently);
+    }
+
+    /// Returns the item that makes [`super::Settings::source_column`] take effect, unless it has.
+    pub(super) fn source_column_change(&self) -> Option<Item> {
+        let wanted = self.settings.source_column;
+        (wanted != self.state().removals.has_source_column)
+            .then_some(Item::Removal(RemovalItem::SourceColumn(wanted)))
+    }
+
+    /// Allows copies of a table, or of all tables for `*`, to delete the rows of removed servers.
+    /// Returns the tables that have such rows.
+    pub fn handle_may_delete(&mut self, now: HybridTime, name: &str) -> Vec<String> {
+        let kept = self.state().removals.kept_rows.iter().map(|(table, _)| table);
+        let mut tables: Vec<_> =
+            kept.filter(|table| name == "*" || matches_table(name, table)).cloned().collect();
+        tables.dedup();
+        for table in &tables {
+            self.log.add(now, Item::Removal(RemovalItem::MayDelete { table: table.clone() }));
+        }
+        tables
+    }
+
+    /// Returns the removals that have not finished, and the copies that wait for permission to
+    /// delete rows.
+    #[must_use]
+    pub fn removal_problems(&self) -> Vec<Problem> {
+        let state = self.state();
+        let leaving = state.removals.leaving.keys().map(|stream| {
+            let name = state.stream_name(*stream);
+            let problem =
+                Problem::new(Kind::ServerRemoval, format!("source server {name} is being removed"));
+            let Some(transaction) = state.delays_removal(*stream) else { return problem };
+            let id = transaction.source.to_string();
+            let message = format!("{}, but transaction {id} has a part on it", problem.message);
+            let remedy = format!(
+                "wait until the other servers have ended it; `{}` shows which",
+                command("explain", &id)
+            );
+            problem.with_message(message).with_remedy(remedy)
+        });
+        let blocked = state.removals.kept_rows.iter().filter(|(table, _)| {
+            self.replacement_rules().would_delete_kept_rows(table)
+                && state
+                    .live_streams()
+                    .any(|record| state.table_copy(record.stream, table).is_some())
+        });
+        let blocked = blocked.map(|(table, server)| {
+            let message = format!(
+                "table {table} needs a new copy, which would delete the rows of the removed source \
+                 server {server}"
+            );
+            Problem::new(Kind::ServerRemoval, message)
+                .with_table(table)
+                .with_remedy("save the rows that you need in another table, then allow it")
+                .with_command(command("skip --table", table))
+        });
+        leaving.chain(blocked).collect()
+    }
+
+    /// Returns a warning for each removed server whose rows remain, and for a setting
+    /// that is not in effect.
+    #[must_use]
+    pub fn removal_warnings(&self) -> Vec<String> {
+        let mut tables: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (table, server) in &self.state().removals.kept_rows {
+            tables.entry(server).or_default().push(table);
+        }
+        let warning = |(server, tables): (&str, Vec<&str>)| {
+            let tables = match tables[..] {
+                [table] => table.to_owned(),
+                _ => format!("{} tables", tables.len()),
+            };
+            if self.state().removals.has_source_column {
+                return format!(
+                    "the rows of the removed source server {server} remain in {tables}, until you \
+                     delete them by their untorn_source or run `{REBUILD}`; `untorn skip --table '*'` \
+                     ends this warning"
+                );
+            }
+            format!(
+                "the rows of the removed source server {server} remain in {tables}; `untorn \
+                 recopy` deletes them, and automatic copies wait until `untorn skip --table '*'` \
+                 allows that"
+            )
+        };
+        let pending = self.source_column_change().map(|_| {
+            format!("the new value of replica.source_column takes effect with `{REBUILD}`")
+        });
+        tables.into_iter().map(warning).chain(pending).collect()
+    }
+}

@@ -1,0 +1,159 @@
+//! Holds: readers stay at the last consistent point while a copy is needed to reach the next one.
+//!
+//! A transaction that writes to a hidden table part, or has a branch on a server that is still
+//! joining, is incomplete until that copy is visible. It is decided and applied anyway, because
+//! copies depend on decisions, and waiting transactions cost memory. But a hold begins first, and
+//! no read point is offered until everything [`Awaited`] is visible. The built-in store keeps the
+//! old row versions for its readers. A replica that is read directly is sent [`HoldChange`]s, and
+//! applies all decisions between them as one transaction.
+
+use super::{HoldChange, StartPhase, State, StreamRecord, TableCopy, WorkItem};
+use crate::coordinator::{Awaited, HoldItem};
+use crate::limits::HOLDS_KEPT;
+use crate::record::{HybridTime, LogPosition, TransactionId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+#[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    /// The last entry that readers see during the hold.
+    pub at: LogPosition,
+    /// The newest time in the log at that entry.
+    pub time: HybridTime,
+    /// The entry that ended the hold, and the newest time in the log then.
+    pub end: Option<(LogPosition, HybridTime)>,
+    read_directly: bool,
+    pub is_rebuild: bool,
+}
+
+#[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
+pub struct Holds {
+    /// Also tracked if holds are disabled, so that status can say that reads may be incomplete.
+    pub awaited: BTreeSet<Awaited>,
+    /// When the first of them was awaited, by the leader's clock.
+    pub since: HybridTime,
+    /// Oldest first. Only the last one may be in progress.
+    all: VecDeque<Hold>,
+    /// The tables that were visible when the last hold began, and since which entry.
+    readable: BTreeMap<String, LogPosition>,
+}
+
+impl Holds {
+    /// Returns the newest hold, which may have ended.
+    #[must_use]
+    pub fn last(&self) -> Option<&Hold> {
+        self.all.back()
+    }
+
+    #[must_use]
+    pub fn current(&self) -> Option<&Hold> {
+        self.last().filter(|hold| hold.end.is_none())
+    }
+
+    /// Returns the hold that is in progress at this entry.
+    pub(crate) fn at(&self, position: LogPosition) -> Option<&Hold> {
+        let hold = self.all.iter().rfind(|hold| hold.at < position)?;
+        hold.end.is_none_or(|(end, _)| position < end).then_some(hold)
+    }
+
+    /// Returns the times between which the replica was held, if this time is between them.
+    #[must_use]
+    pub fn around(&self, time: HybridTime) -> Option<(HybridTime, HybridTime)> {
+        let hold = self.all.iter().rfind(|hold| hold.time < time)?;
+        let (_, until) = hold.end?;
+        (time < until).then_some((hold.time, until))
+    }
+
+    /// Whether the table is visible at a position before the last hold, whatever happened to it
+    /// since.
+    pub(crate) fn was_readable(&self, table: &str, position: LogPosition) -> bool {
+        let range = self.readable.get(table).zip(self.last());
+        range.is_some_and(|(since, hold)| (*since..=hold.at).contains(&position))
+    }
+}
+
+impl State {
+    pub(super) fn apply_hold(&mut self, item: &HoldItem) {
+        let change = match item {
+            HoldItem::Began { read_directly } => self.begin_hold(*read_directly),
+            HoldItem::Awaits(awaited) => {
+                if self.holds.awaited.is_empty() {
+                    self.holds.since = self.time;
+                }
+                self.holds.awaited.insert(awaited.clone());
+                return;
+            }
+            HoldItem::Rebuild => {
+                // The new copies contain whatever these transactions commit.
+                let mut all: Vec<TransactionId> = self.transactions.iter().map(|t| t.id).collect();
+                all.sort_unstable();
+                all.into_iter().for_each(|id| self.doom(id));
+                self.removals.kept_rows.clear();
+                self.incidents.partial = None;
+                HoldChange::Rebuild
+            }
+            HoldItem::Ended => {
+                self.holds.awaited.clear();
+                self.removals.dropped.keys().for_each(|table| self.agenda.schema_changed(*table));
+                HoldChange::End
+            }
+        };
+        let Some(hold) = self.holds.all.back_mut().filter(|hold| hold.end.is_none()) else {
+            return;
+        };
+        hold.is_rebuild |= change == HoldChange::Rebuild;
+        if change == HoldChange::End {
+            hold.end = Some((self.position, self.last_time));
+        }
+        if hold.read_directly {
+            self.work.push(self.position, WorkItem::Hold(change));
+        }
+    }
+
+    fn begin_hold(&mut self, read_directly: bool) -> HoldChange {
+        let mut readable = BTreeMap::new();
+        let copies = self.live_streams().flat_map(|record| &record.copies);
+        for copy in copies.filter(|copy| copy.visible_base.is_some()) {
+            let since = readable.entry(copy.table.clone()).or_insert(copy.visible_at);
+            *since = copy.visible_at.min(*since);
+        }
+        let Holds { all, .. } = &mut self.holds;
+        // Merging the two oldest rejects reads between them, which is safe.
+        if all.len() >= HOLDS_KEPT
+            && let (Some(oldest), Some(next)) = (all.pop_front(), all.front_mut())
+        {
+            (next.at, next.time) = (oldest.at, oldest.time);
+        }
+        let (at, time) = (LogPosition(self.position.0.saturating_sub(1)), self.last_time);
+        all.push_back(Hold { at, time, end: None, read_directly, is_rebuild: false });
+        self.holds.readable = readable;
+        HoldChange::Begin
+    }
+
+    /// Returns what is awaited and not visible yet.
+    pub fn still_awaited(&self) -> impl Iterator<Item = &Awaited> {
+        let is_visible = |record: &StreamRecord| {
+            record.joining.is_none()
+                && self.start == StartPhase::Complete
+                && (self.safe.is_some() || record.copies.iter().all(TableCopy::is_complete))
+        };
+        self.holds.awaited.iter().filter(move |awaited| match awaited {
+            Awaited::Server(name) => {
+                self.live_streams().any(|record| record.name == *name && !is_visible(record))
+            }
+            Awaited::Table(table) => {
+                let joined = self.live_streams().filter(|record| record.joining.is_none());
+                let mut parts = joined.filter_map(|record| self.table_copy(record.stream, table));
+                parts.any(|copy| !copy.is_complete())
+            }
+        })
+    }
+
+    /// Returns the entry of the last rebuild that the replica has not durably received.
+    #[must_use]
+    pub fn pending_rebuild(&self) -> Option<LogPosition> {
+        self.holds.all.iter().find(|hold| hold.is_rebuild)?;
+        let is_rebuild = |(_, item): &&(_, WorkItem)| *item == WorkItem::Hold(HoldChange::Rebuild);
+        self.work.all().iter().rfind(is_rebuild).map(|(position, _)| *position)
+    }
+}

@@ -1,0 +1,129 @@
+//! Source servers that are removed from the configuration, and tables that no server has any more.
+//!
+//! If the replica keeps its rows, a server is removed in two steps, so that no transaction is torn
+//! whose parts have all arrived.
+//! First nothing waits for its stream any more, but its prepared branches are kept, and its rows
+//! stay visible. The other streams then show which of those branches commit. After that the stream
+//! leaves, and its remaining branches are discarded.
+
+use super::{Branch, State, Transaction};
+use crate::coordinator::RemovalItem;
+use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId, TableId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Clone, Debug, Hash, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Leaving {
+    since: LogPosition,
+    /// The positions of a round that began later. Once the other streams have passed them, they
+    /// have carried the other branches of whatever this server had prepared.
+    upto: Option<Vec<(SourceTabletId, OpId)>>,
+}
+
+#[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
+pub struct Removals {
+    pub(crate) leaving: BTreeMap<SourceTabletId, Leaving>,
+    /// Pairs of a table and a removed server whose rows are still in it. A copy would delete them,
+    /// and they may exist nowhere else.
+    pub(crate) kept_rows: BTreeSet<(String, String)>,
+    /// The tables whose last part was removed, with the entry and time of that.
+    pub(crate) dropped: BTreeMap<TableId, (LogPosition, HybridTime)>,
+    /// Whether the replica's rows record their source server, so that one server's can be deleted.
+    pub has_source_column: bool,
+}
+
+impl Removals {
+    pub(crate) fn needs_round(&self) -> bool {
+        self.leaving.values().any(|leaving| leaving.upto.is_none())
+    }
+
+    pub(super) fn add_round(&mut self, begun_after: LogPosition, at: &[(SourceTabletId, OpId)]) {
+        for leaving in self.leaving.values_mut().filter(|leaving| leaving.since <= begun_after) {
+            leaving.upto.get_or_insert_with(|| at.to_vec());
+        }
+    }
+
+    /// Returns the removed servers that have rows in a table.
+    pub(crate) fn servers_with_rows(&self, table: &str) -> impl Iterator<Item = &str> {
+        let rows = self.kept_rows.range((table.to_owned(), String::new())..);
+        rows.take_while(move |(of, _)| of == table).map(|(_, server)| server.as_str())
+    }
+}
+
+impl State {
+    pub(super) fn apply_removal(&mut self, item: &RemovalItem) {
+        match item {
+            RemovalItem::Began { stream, keeps_rows } => {
+                let name = self.stream_name(*stream).to_owned();
+
+                let of_name =
+                    self.streams.iter().filter(|record| *keeps_rows && record.name == name);
+                let copies = of_name.flat_map(|record| &record.copies);
+                let visible = copies.filter(|copy| copy.visible_at > LogPosition(0));
+                self.removals
+                    .kept_rows
+                    .extend(visible.map(|copy| (copy.table.clone(), name.clone())));
+                self.removals.leaving.insert(*stream, Leaving { since: self.position, upto: None });
+                self.detach(*stream, |branch| !branch.applying, true);
+            }
+            RemovalItem::SourceColumn(has) => self.removals.has_source_column = *has,
+            RemovalItem::MayDelete { table } => {
+                self.removals.kept_rows.retain(|(of, _)| of != table)
+            }
+        }
+    }
+
+    /// Returns a transaction that may still commit a branch of a stream that is being removed.
+    pub(crate) fn delays_removal(&self, stream: SourceTabletId) -> Option<&Transaction> {
+        let is_passed = |(other, at): &(_, OpId)| self.head(*other).is_none_or(|head| head >= *at);
+        let upto = self.removals.leaving.get(&stream)?.upto.as_ref();
+        let are_branches_known = upto.is_some_and(|upto| upto.iter().all(is_passed));
+        let is_live = |branch: &Branch| self.head(branch.stream).is_some();
+        let undecided = self.transactions.iter().filter(|t| t.decision.is_none());
+        undecided
+            .filter(|t| t.branches.iter().any(|branch| branch.stream == stream))
+            .filter(|t| !are_branches_known || t.commit.is_some() || t.branches.iter().any(is_live))
+            .min_by_key(|t| t.id)
+    }
+
+    /// Returns the committed transactions that may have a branch on this stream's server which
+    /// has not arrived completely, oldest first.
+    pub fn may_lack_branch(&self, stream: SourceTabletId) -> impl Iterator<Item = &Transaction> {
+        let committed = self.undecided.iter().filter_map(|(_, id)| self.transactions.get(*id));
+        committed.filter(move |t| {
+            t.commit.as_ref().is_some_and(|commit| !commit.discovered)
+                && !t.branches.iter().any(|branch| branch.stream == stream && branch.applying)
+        })
+    }
+
+    /// Records that a table was dropped, unless some stream still has a part of it.
+    pub(super) fn note_dropped(&mut self, table: &str, time: HybridTime) {
+        let has_rows =
+            |stream| self.head(stream).is_some() || self.removals.leaving.contains_key(&stream);
+        let mut streams = self.streams.iter().map(|record| record.stream);
+        if !streams.any(|stream| has_rows(stream) && self.table_copy(stream, table).is_some())
+            && let Some((id, _)) = self.tables.find(table)
+        {
+            self.removals.dropped.insert(id, (self.position, time));
+            self.agenda.schema_changed(id);
+        }
+    }
+
+    /// Records that a stream has a part of a table, which may have been dropped before.
+    pub(super) fn note_created(&mut self, table: &str) {
+        if !self.removals.dropped.is_empty()
+            && let Some((id, _)) = self.tables.find(table)
+            && self.removals.dropped.remove(&id).is_some()
+        {
+            self.agenda.schema_changed(id);
+        }
+    }
+
+    /// Whether readers at this position and time see a table as dropped.
+    #[must_use]
+    pub fn is_dropped(&self, table: &str, position: LogPosition, time: HybridTime) -> bool {
+        let is_before = |(at, since): &(LogPosition, HybridTime)| *at <= position && *since <= time;
+        let mut dropped = self.removals.dropped.iter().filter(|(_, at)| is_before(at));
+        dropped.any(|(id, _)| self.tables.get(*id).is_some_and(|known| known.name == table))
+    }
+}

@@ -1,0 +1,65 @@
+//! `/summary` on the metrics listener: the state of replication in one sentence. Unlike `/status`,
+//! it quotes no error message, because those may contain rows.
+
+use super::health::Health;
+use super::replication::{ProblemSummary, Replication, ReplicationState};
+use crate::http;
+use crate::limits::SUMMARY_TIMEOUT;
+use axum::body::Body;
+use axum::http::{Request, StatusCode, Uri};
+use futures::future::join_all;
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Summary {
+    pub version: String,
+    /// `None` for a tablet server, and for a daemon that is starting or draining.
+    pub state: Option<ReplicationState>,
+    pub headline: String,
+    /// Each problem's kind and server.
+    pub problems: Vec<String>,
+}
+
+impl Summary {
+    pub(super) async fn of(health: &Health) -> Self {
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        let Some(inspect) = health.inspect() else {
+            let headline = health.readiness().await.unwrap_or_else(|text| text).trim().to_owned();
+            return Self { version, state: None, headline, problems: Vec::new() };
+        };
+        let Replication { state, headline, troubles } = Replication::of(&inspect.status().await);
+        let describe = |problem: &ProblemSummary| match &problem.server {
+            Some(server) => format!("{} at {server}", problem.kind.name()),
+            None => problem.kind.name().to_owned(),
+        };
+        let problems = troubles.iter().map(describe).collect();
+        Self { version, state: Some(state), headline, problems }
+    }
+
+    /// Asks every address that the URL's host has. Returns the responses, with `None` for a version
+    /// of untorn that has no summary.
+    ///
+    /// # Errors
+    /// No process responds.
+    pub async fn fetch_all(url: &Uri) -> Result<Vec<Option<Self>>, String> {
+        let authority = url.authority().map_or("", |authority| authority.as_str());
+        let addresses = tokio::time::timeout(SUMMARY_TIMEOUT, tokio::net::lookup_host(authority));
+        let addresses = addresses.await.map_err(|elapsed| elapsed.to_string())?;
+        let results =
+            join_all(addresses.map_err(|error| error.to_string())?.map(Self::fetch)).await;
+        match results.first() {
+            Some(Err(cause)) if results.iter().all(Result::is_err) => Err(cause.clone()),
+            _ => Ok(results.into_iter().flatten().collect()),
+        }
+    }
+
+    async fn fetch(address: SocketAddr) -> Result<Option<Self>, String> {
+        let request = Request::get(format!("http://{address}/summary")).body(Body::empty());
+        let request = request.map_err(|error| error.to_string())?;
+        match http::send(request, None, SUMMARY_TIMEOUT).await? {
+            (StatusCode::NOT_FOUND, _) => Ok(None),
+            (_, body) => serde_json::from_slice(&body).map_err(|error| error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! The file `slots.json` in the data directory. It contains no password.
+
+use crate::config::{DaemonConfig, PostgresTabletConfig, SourceConfig};
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use untorn_core::problem::{Kind, Problem, Server};
+use untorn_pg_client::literal;
+use untorn_source::limits::SLOT_LOCK_TIMEOUT;
+use untorn_source::postgres::{GidPattern, GidWatch, PostgresSource, SourceOptions};
+
+const FILE: &str = "slots.json";
+
+/// A slot that is or was configured, and how to reach its server.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedSlot {
+    pub server: String,
+    pub slot: String,
+    url: String,
+    password_file: Option<PathBuf>,
+}
+
+impl ListedSlot {
+    /// Returns the slots of a configuration.
+    pub(super) fn configured(config: &DaemonConfig) -> Vec<Self> {
+        let SourceConfig::Postgres(source) = &config.source else { return Vec::new() };
+        let listed = |server: &PostgresTabletConfig| Self {
+            server: server.name.clone(),
+            slot: server.slot.clone(),
+            url: server.url.expose().to_owned(),
+            password_file: server.password_file.clone(),
+        };
+        source.tablets.iter().map(listed).collect()
+    }
+
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        (&self.server, &self.slot) == (&other.server, &other.slot)
+    }
+
+    pub(super) fn source(&self) -> Result<PostgresSource, String> {
+        PostgresSource::new(SourceOptions {
+            name: self.server.clone(),
+            url: self.url.clone(),
+            password_file: self.password_file.clone(),
+            publication: String::new(),
+            slot: self.slot.clone(),
+            tables: Arc::default(),
+            gids: GidPattern::default(),
+            gid_watch: GidWatch::default(),
+            slot_lock_timeout: SLOT_LOCK_TIMEOUT,
+        })
+    }
+
+    /// Returns the problem that this slot was not dropped, with the SQL that drops it.
+    #[must_use]
+    pub fn left(&self, cause: &str) -> Problem {
+        let message = format!("slot {:?} was not dropped, and retains WAL: {cause}", self.slot);
+        Server::named(&self.server)
+            .problem(Kind::SlotLeft, message)
+            .with_sql(format!("SELECT pg_drop_replication_slot({});", literal(&self.slot)))
+    }
+}
+
+/// The contents of the file.
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SlotList {
+    /// The shared transaction log that this installation's tablets belong to. Another installation
+    /// may be configured with the same log by mistake.
+    pub(super) log_id: Option<String>,
+    pub slots: Vec<ListedSlot>,
+}
+
+impl SlotList {
+    /// Reads the list. A missing file is an empty list.
+    ///
+    /// # Errors
+    /// The file is unreadable.
+    pub fn read(data_dir: &Path) -> Result<Self, String> {
+        let file = data_dir.join(FILE);
+        let list = match fs::read(&file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
+            read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+        };
+        list.map_err(|error| format!("could not read {}: {error}", file.display()))
+    }
+
+    /// Changes the list durably, and returns whether that made a difference.
+    ///
+    /// # Errors
+    /// The file cannot be read or written.
+    pub(super) fn update(data_dir: &Path, change: impl FnOnce(&mut Self)) -> Result<bool, String> {
+        let file = data_dir.join(FILE);
+        let failed = |error: io::Error| format!("could not write {}: {error}", file.display());
+        // `untorn source forget` changes the list while the daemon runs.
+        let lock = File::create(file.with_extension("lock")).map_err(failed)?;
+        lock.lock().map_err(failed)?;
+        let old = Self::read(data_dir)?;
+        let mut new = old.clone();
+        change(&mut new);
+        if new == old {
+            return Ok(false);
+        }
+        let write = || {
+            let temporary = file.with_extension("new");
+            let mut out = File::create(&temporary)?;
+            out.write_all(&serde_json::to_vec_pretty(&new)?)?;
+            out.sync_all()?;
+            fs::rename(temporary, &file)?;
+            File::open(data_dir)?.sync_all()
+        };
+        write().map(|()| true).map_err(failed)
+    }
+
+    /// Takes a removed server's slots off the list.
+    ///
+    /// # Errors
+    /// It has none, or the file cannot be changed.
+    pub fn forget(config: &DaemonConfig, server: &str) -> Result<(), String> {
+        let configured = ListedSlot::configured(config);
+        let is_kept = |slot: &ListedSlot| {
+            slot.server != server || configured.iter().any(|other| other.is_same(slot))
+        };
+        match Self::update(&config.data_dir, |list| list.slots.retain(is_kept))? {
+            true => Ok(()),
+            false => Err(format!("{server:?} is not a removed server whose slot may remain")),
+        }
+    }
+
+    /// Adds these slots, or updates their addresses.
+    pub(super) fn add(&mut self, slots: &[ListedSlot]) {
+        self.slots.retain(|old| !slots.iter().any(|new| new.is_same(old)));
+        let stored =
+            |new: &ListedSlot| ListedSlot { url: without_password(&new.url), ..new.clone() };
+        self.slots.extend(slots.iter().map(stored));
+    }
+
+    /// Returns the listed slots that are not among `configured`.
+    pub(super) fn removed(mut self, configured: &[ListedSlot]) -> Vec<ListedSlot> {
+        self.slots.retain(|old| !configured.iter().any(|new| new.is_same(old)));
+        self.slots
+    }
+}
+
+/// Removes the passwords from a valid PostgreSQL URL, which it divides as libpq does.
+fn without_password(url: &str) -> String {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("postgres", url));
+    let (user, rest) = match rest.split_once('@').filter(|(user, _)| !user.contains('/')) {
+        Some((user, rest)) => (format!("{}@", user.split(':').next().unwrap_or_default()), rest),
+        None => (String::new(), rest),
+    };
+    let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let is_public =
+        |pair: &&str| pair.split('=').next().is_some_and(|name| !name.ends_with("password"));
+    let query = query.split('&').filter(is_public).collect::<Vec<_>>().join("&");
+    format!("{scheme}://{user}{address}{}{query}", if query.is_empty() { "" } else { "?" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passwords_are_not_stored() {
+        for (url, stored) in [
+            ("postgres://u:a?b:c@h:5/d", "postgres://u@h:5/d"),
+            ("postgresql://h/d?password=a@b&sslmode=require", "postgresql://h/d?sslmode=require"),
+            ("postgres://u@h/d?sslpassword=a", "postgres://u@h/d"),
+        ] {
+            assert_eq!(without_password(url), stored);
+        }
+    }
+}

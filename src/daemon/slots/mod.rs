@@ -1,0 +1,15 @@
+//! Drops the replication slots that this installation created, and no others.
+//!
+//! The transaction log proves which slots those are (`claim`). The [`SlotList`] in the data
+//! directory adds what the log lacks: the addresses of servers that are no longer configured, and
+//! which shared log belongs to this installation. A running daemon drops the slots of removed
+//! servers (`removed`), and [`retire()`] drops all slots after the last daemon has exited.
+
+mod claim;
+mod list;
+mod removed;
+mod retire;
+
+pub use list::{ListedSlot, SlotList};
+pub use removed::RemovedServers;
+pub use retire::{Outcome, retire};

@@ -1,0 +1,79 @@
+//! Ends a session whose server is silent and has been replaced by another host of the URL.
+//!
+//! The kernel of a frozen server still acknowledges packets, and a statement may rightly take
+//! hours, so no timeout can end such a session. Instead, a session that has waited for some time
+//! finds out where a new session would go.
+
+use super::connect::Target;
+use super::limits::FAILOVER_CHECK_INTERVAL;
+use super::sql::Sql;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use std::io;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Waker};
+use tokio::sync::Mutex;
+
+/// The timeline in hexadecimal, with a fixed width. Every promotion increases it.
+pub const TIMELINE: &str =
+    "SELECT pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8)";
+
+/// The waker of a caller that only looks whether an idle session is open, and waits for nothing.
+pub(crate) static IDLE: &Waker = Waker::noop();
+
+/// Where a session has logged in.
+pub(crate) struct Place {
+    pub(crate) target: Target,
+    pub(crate) host: usize,
+    /// `None` if the server does not tell.
+    pub(crate) timeline: Option<String>,
+}
+
+#[derive(Default)]
+pub(crate) struct FailoverWatch {
+    /// Set after the login, if the URL has several hosts.
+    pub(crate) place: Arc<OnceLock<Place>>,
+    /// Runs while the server is silent. The mutex only makes it `Sync`.
+    search: Option<Mutex<BoxFuture<'static, io::Error>>>,
+    has_received: bool,
+}
+
+impl FailoverWatch {
+    pub(crate) fn on_received(&mut self) {
+        (self.search, self.has_received) = (None, true);
+    }
+
+    /// The wait begins with the first request after a response, not while the session is idle.
+    pub(crate) fn on_sending(&mut self) {
+        if std::mem::take(&mut self.has_received) {
+            self.search = None;
+        }
+    }
+
+    /// Called while the server is awaited. Returns the error with which the session ends.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
+        if self.place.get().is_none() || cx.waker().will_wake(IDLE) {
+            return Poll::Pending;
+        }
+        let search =
+            self.search.get_or_insert_with(|| successor(self.place.clone()).boxed().into());
+        let error = std::task::ready!(search.get_mut().poll_unpin(cx));
+        self.search = None;
+        Poll::Ready(error)
+    }
+}
+
+async fn successor(place: Arc<OnceLock<Place>>) -> io::Error {
+    loop {
+        tokio::time::sleep(FAILOVER_CHECK_INTERVAL).await;
+        let Some(Place { target, host, timeline }) = place.get() else { continue };
+        let Ok((found, opened)) = target.search::<Sql>(*host).await else { continue };
+        // A former primary that has woken up also accepts writes.
+        if found != *host && opened.timeline >= *timeline {
+            target.last_host.store(found, Ordering::Relaxed);
+            let (old, new) = (&target.hosts[*host], &target.hosts[found]);
+            return io::Error::other(format!("{old} does not respond, and {new} accepts writes"));
+        }
+    }
+}

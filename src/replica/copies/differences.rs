@@ -1,0 +1,213 @@
+//! Replaces a table's rows with a copy by writing only those that differ.
+//!
+//! The copy is loaded into an UNLOGGED table, which writes no WAL, and the server compares the two.
+//! This is only an optimization: if the server rejects anything, the table is emptied instead, and
+//! loading it in the usual way finds the cause.
+
+use crate::error::{ReplicaError, StatementError, is_refusal};
+use crate::limits::{COMPARED_ROWS_MIN, COMPARED_TABLES_MAX};
+use crate::sessions::all_servers::Sessions;
+use crate::state::PostgresReplica;
+use crate::statements::source_column::{COLUMN, CURRENT, Scope};
+use crate::tables::find::MissingPolicy;
+use crate::tables::info::TableInfo;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use untorn_api::limits::PAGE_BYTES;
+use untorn_api::tablet::{ReadPoint, ReadRequest};
+use untorn_core::record::{HybridTime, LogPosition, SourceTabletId};
+use untorn_store::store::Store;
+
+/// Exists only within the transaction.
+const COPY: &str = "untorn.copied_rows";
+
+impl<S: Store> PostgresReplica<S> {
+    /// Removes the old rows in `scope`, in the open transaction. Returns whether it has also written the
+    /// rows that are staged at a position: those of each of these streams, or of all for `None`.
+    pub(super) async fn replace_rows(
+        &self,
+        session: &mut Sessions,
+        info: &TableInfo,
+        position: LogPosition,
+        streams: &[Option<SourceTabletId>],
+        scope: &Scope,
+        missing: MissingPolicy,
+    ) -> Result<bool, ReplicaError> {
+        let (table, servers) = (info.schema.table, info.sharding.servers());
+        let mut writers = None;
+        if is_worth_comparing(session, info).await? {
+            session.run_on_all("SAVEPOINT compared").await?;
+            writers = match self
+                .write_differences(session, info, position, streams, scope, missing)
+                .await
+            {
+                Err(ReplicaError::Server(error)) if is_refusal(&error.failure) => None,
+                result => result?,
+            };
+            if writers.is_none() {
+                session.run_on_all("ROLLBACK TO compared").await?;
+                self.clear_table_cache();
+            }
+            session.run_on_all("RELEASE compared").await?;
+        }
+        for &server in servers {
+            let replica = session.at(server);
+            let mut kept = replica.all_writers_of(table).await?;
+            kept.retain(|writer| !scope.includes(info, *writer));
+            replica.clear_writers_of(table).await?;
+            replica
+                .note_writers(info, &kept.iter().chain(writers.iter().flatten()).copied().collect())
+                .await?;
+            replica.forget_displaced(info, scope).await?;
+            if writers.is_none() {
+                replica.delete_scope(info, scope).await?;
+            }
+        }
+        Ok(writers.is_some())
+    }
+
+    /// Returns the streams that write to the table, or `None` if the copy has no rows or rows with
+    /// different columns.
+    async fn write_differences(
+        &self,
+        session: &mut Sessions,
+        info: &TableInfo,
+        position: LogPosition,
+        streams: &[Option<SourceTabletId>],
+        scope: &Scope,
+        missing: MissingPolicy,
+    ) -> Result<Option<BTreeSet<SourceTabletId>>, ReplicaError> {
+        let (table, at) = (info.schema.table, ReadPoint { position, time: HybridTime::MAX });
+        let mut writers: BTreeSet<_> = streams.iter().flatten().copied().collect();
+        let mut copied: Option<Arc<TableInfo>> = None;
+        for &only in streams {
+            let mut after = None;
+            loop {
+                let request = ReadRequest {
+                    table,
+                    at,
+                    key: None,
+                    after,
+                    history: false,
+                    max_bytes: PAGE_BYTES,
+                };
+                let page = self.staging.read_copied(request, only).await?;
+                let rows: Vec<_> = page
+                    .rows
+                    .iter()
+                    .filter_map(|found| Some((found, found.row.as_ref()?)))
+                    .collect();
+                if let (None, Some((_, first))) = (&copied, rows.first()) {
+                    let info =
+                        self.table_info(session, table, first.schema_version, missing).await?;
+                    let (columns, from) = (column_list(&info, ""), &info.relation_expr);
+                    let mut create = format!(
+                        "CREATE UNLOGGED TABLE {COPY} AS SELECT {columns} FROM {from} WITH NO DATA"
+                    );
+                    if info.sources.is_some() {
+                        create +=
+                            &format!("; ALTER TABLE {COPY} ALTER {COLUMN} SET DEFAULT {CURRENT}");
+                    }
+                    run_at_servers(session, copied.insert(Arc::clone(&info)), &create).await?;
+                }
+                if let Some(info) = &copied {
+                    if rows.iter().any(|(_, row)| row.schema_version != info.schema.version) {
+                        return Ok(None);
+                    }
+                    writers.extend(rows.iter().map(|(found, _)| found.stream));
+                    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+                    for (found, row) in rows {
+                        let server =
+                            info.sharding.servers()[info.sharding.shard_of_key(&found.key.0)];
+                        groups.entry((server, found.stream)).or_default().push(row);
+                    }
+                    for ((server, stream), rows) in groups {
+                        session.at(server).set_source(info, stream).await?;
+                        session.at(server).copy_rows(info, COPY, rows.into_iter()).await?;
+                    }
+                }
+                after = page.more_after;
+                if after.is_none() {
+                    break;
+                }
+            }
+        }
+        let Some(info) = copied else { return Ok(None) };
+        run_at_servers(session, &info, &statements(&info, scope)).await?;
+        Ok(Some(writers))
+    }
+}
+
+async fn is_worth_comparing(
+    session: &mut Sessions,
+    info: &TableInfo,
+) -> Result<bool, ReplicaError> {
+    // Citus cannot match rows by `ctid`, and rules are not allowed in a WITH query.
+    let Some(&server) =
+        info.sharding.servers().first().filter(|_| !info.has_citus && !info.is_order_sensitive)
+    else {
+        return Ok(false);
+    };
+    let replica = session.at(server);
+    let has_many =
+        format!("SELECT true FROM {} OFFSET {COMPARED_ROWS_MIN} LIMIT 1", info.relation_expr);
+    let is_worth = replica.compared_tables < COMPARED_TABLES_MAX
+        && replica.sql.text(&has_many).await?.is_some();
+    replica.compared_tables += usize::from(is_worth);
+    Ok(is_worth)
+}
+
+async fn run_at_servers(
+    session: &mut Sessions,
+    info: &TableInfo,
+    statement: &str,
+) -> Result<(), StatementError> {
+    for &server in info.sharding.servers() {
+        let result = session.at(server).sql.text(statement).await;
+        result.map_err(|failure| StatementError { failure, statement: statement.to_owned() })?;
+    }
+    Ok(())
+}
+
+fn column_list(info: &TableInfo, prefix: &str) -> String {
+    let names = info
+        .columns
+        .iter()
+        .map(|column| &*column.name)
+        .chain(info.sources.as_ref().map(|_| COLUMN));
+    let names: Vec<_> = names.map(|name| format!("{prefix}{name}")).collect();
+    names.join(", ")
+}
+
+/// Builds the statements that make the table equal to the copy. Rows are compared by their text,
+/// because not every type has `=`. Identical rows are numbered, and paired by their numbers. The
+/// INSERT depends on the DELETE's result, so that the old row of a key is gone first.
+fn statements(info: &TableInfo, scope: &Scope) -> String {
+    let (names, values) = (column_list(info, ""), column_list(info, "t."));
+    let (table, name, scope) = (&info.relation_expr, &info.quoted, scope.condition());
+    let numbered = |from: &str| {
+        format!(
+            "SELECT *, row_number() OVER (PARTITION BY digest) AS nth FROM (
+                 SELECT t.tableoid AS part, t.ctid AS at,
+                        pg_catalog.sha256(pg_catalog.textsend(ROW({values})::text)) AS digest
+                 FROM {from} AS t WHERE {scope}) AS t"
+        )
+    };
+    let (old, new) = (numbered(table), numbered(COPY));
+    format!(
+        "SET LOCAL enable_seqscan = on;
+         WITH different AS MATERIALIZED (
+                  SELECT o.part, o.at AS old_at, n.at AS new_at
+                  FROM ({old}) AS o FULL JOIN ({new}) AS n USING (digest, nth)
+                  WHERE o.at IS NULL OR n.at IS NULL),
+              deleted AS (
+                  DELETE FROM {table} AS t USING different AS d
+                  WHERE t.tableoid = d.part AND t.ctid = d.old_at RETURNING 1)
+         INSERT INTO {name} ({names}) OVERRIDING SYSTEM VALUE
+         SELECT {values} FROM {COPY} AS t JOIN different AS d ON t.ctid = d.new_at
+         WHERE (SELECT pg_catalog.count(*) FROM deleted) >= 0;
+         DROP TABLE {COPY};
+         SET LOCAL enable_seqscan = off"
+    )
+}

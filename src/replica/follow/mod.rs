@@ -1,0 +1,320 @@
+//! `replica.follow_schema`: runs the migrations of [`untorn_schema`] between the rows.
+//!
+//! `rows` changes only what the rows at hand need. This file changes everything else, once the rows
+//! have caught up with the sources' catalogs.
+
+mod rows;
+
+pub(crate) use rows::Copies;
+
+use crate::error::problem;
+use crate::limits::{SCHEMA_READ_TIMEOUT, SCHEMA_RETRY_AFTER, SEQUENCES_ADVANCE_EVERY};
+use crate::promotion::sequences;
+use crate::sessions::session::ReplicaSession;
+use crate::sessions::take_over::{Owner, to_bigint};
+use crate::state::{PostgresReplica, ServerState};
+use crate::tables::names::quoted;
+use async_trait::async_trait;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Instant;
+use tokio::sync::{Notify, watch};
+use tracing::{debug, info};
+use untorn_api::tablet::TabletError;
+use untorn_api::tablet::schema::{ReplicaSchema, SchemaFollower};
+use untorn_core::definition::{ColumnDefinition, TableDefinition};
+use untorn_core::problem::{Kind, Problem};
+use untorn_pg_client::{Failure, Target, literal, quote};
+use untorn_schema::{Build, Outcome, Published, Schema, SourceSchemas, Stage, Watch, migrate};
+use untorn_store::store::Store;
+
+pub(crate) struct Follower {
+    target: Target,
+    sources: tokio::sync::Mutex<Vec<Watch>>,
+    replica: tokio::sync::Mutex<Watch>,
+    state: Mutex<State>,
+    /// Emptied when they are finished.
+    builds: watch::Sender<Vec<Build>>,
+    pub(crate) sequences_changed: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    /// The last reading of each source, and how often any of them has changed.
+    sources: SourceSchemas,
+    version: u64,
+    published: Arc<Published>,
+    /// The columns of each published table, from the source that reported it last.
+    columns: BTreeMap<String, Vec<ColumnDefinition>>,
+    settled: Option<Settled>,
+    warning: Option<String>,
+    /// The server's reason for the last rejection.
+    rejection: Option<Failure>,
+    /// The columns that must accept any value until the rows have caught up, by table.
+    as_text: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// The schemas with which the last migration began. Another would do the same.
+struct Settled {
+    version: u64,
+    replica: Arc<Schema>,
+    at: Instant,
+}
+
+fn add_published(published: &mut Published, table: &TableDefinition) {
+    let entry = published.entry(quoted(&table.name)).or_default();
+    entry.columns.extend(table.logged_columns().map(|column| quote(&column.name)));
+    let key: BTreeSet<_> = table
+        .logged_columns()
+        .filter(|column| column.key)
+        .map(|column| quote(&column.name))
+        .collect();
+    entry.keys.extend(Some(key).filter(|key| !key.is_empty()));
+}
+
+impl Follower {
+    pub(crate) fn new(target: Target, sources: Vec<Target>) -> Self {
+        Self {
+            sources: sources.into_iter().map(Watch::new).collect::<Vec<_>>().into(),
+            replica: Watch::new(target.clone()).into(),
+            target,
+            state: Mutex::default(),
+            builds: watch::Sender::default(),
+            sequences_changed: Notify::new(),
+        }
+    }
+
+    pub(crate) fn define(&self, tables: &[TableDefinition]) {
+        let mut state = self.state.lock();
+        for table in tables {
+            add_published(Arc::make_mut(&mut state.published), table);
+            state.columns.insert(table.name.clone(), table.columns.clone());
+        }
+    }
+
+    fn problem(&self, failure: &Failure) -> Problem {
+        problem(failure, &self.target.label(), self.target.user())
+    }
+
+    /// Returns the version of the sources' schemas. After an error, the others are still updated.
+    async fn read_sources(&self) -> Result<u64, Problem> {
+        let mut watches = self.sources.lock().await;
+        let results = join_all(
+            watches.iter_mut().map(|watch| tokio::time::timeout(SCHEMA_READ_TIMEOUT, watch.read())),
+        )
+        .await;
+        let (mut state, mut error) = (self.state.lock(), None);
+        for (Watch { target, .. }, result) in watches.iter().zip(results) {
+            match result.unwrap_or_else(|_| Err(Failure::connection("timed out"))) {
+                Ok(schema) => {
+                    let before =
+                        state.sources.insert(target.name().to_owned(), Arc::clone(&schema));
+                    state.version +=
+                        u64::from(before.is_none_or(|before| !Arc::ptr_eq(&before, &schema)));
+                }
+                Err(Failure { message, .. }) => {
+                    error = Some(target.label().problem(
+                        Kind::SourceError,
+                        format!("could not read the schema: {message}"),
+                    ))
+                }
+            }
+        }
+        error.map_or(Ok(state.version), Err)
+    }
+
+    async fn read_replica(&self) -> Result<Arc<Schema>, Problem> {
+        self.replica.lock().await.read().await.map_err(|failure| self.problem(&failure))
+    }
+
+    /// Migrates in the session's open transaction.
+    async fn migrate(
+        &self,
+        session: &mut ReplicaSession,
+        sources: &SourceSchemas,
+        stage: &Stage,
+    ) -> Result<Outcome, Failure> {
+        let published = Arc::clone(&self.state.lock().published);
+        session.forget_statements();
+        Box::pin(migrate(&mut session.sql, sources, &published, stage)).await
+    }
+
+    async fn summarize(&self) -> Result<(), Failure> {
+        let sources = self.state.lock().sources.clone();
+        let mut found = untorn_schema::differences(&self.target, &sources, true).await?;
+        found.retain(|difference| !difference.harmless);
+        self.state.lock().warning = found.first().map(|first| {
+            format!(
+                "schema differences: {}, such as {first}; see `untorn verify --schema`",
+                found.len()
+            )
+        });
+        Ok(())
+    }
+
+    /// Builds indexes and advances sequences, for as long as it is polled.
+    pub(crate) async fn run(&self) {
+        tokio::join!(self.run_builds(), self.keep_sequences_ahead());
+    }
+
+    async fn run_builds(&self) {
+        let mut requests = self.builds.subscribe();
+        while let Ok(builds) =
+            requests.wait_for(|builds| !builds.is_empty()).await.map(|builds| builds.clone())
+        {
+            let built = async {
+                // Otherwise the build would continue after untorn is killed.
+                let mut sql =
+                    self.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
+                untorn_schema::build(&mut sql, &builds).await?;
+                self.summarize().await
+            };
+            if let Err(failure) = built.await {
+                debug!(cause = failure.message, "a build was interrupted");
+                self.state.lock().settled = None;
+            }
+            self.builds.send_replace(Vec::new());
+        }
+    }
+
+    async fn keep_sequences_ahead(&self) {
+        loop {
+            self.sequences_changed.notified().await;
+            if let Err(cause) = sequences::keep_ahead(&self.target).await {
+                // `untorn promote --check` reports a lasting cause.
+                debug!(?cause, "could not advance the sequences");
+                self.sequences_changed.notify_one();
+            }
+            tokio::time::sleep(SEQUENCES_ADVANCE_EVERY).await;
+        }
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Migrates in a transaction of its own, if this process still owns the server.
+    async fn migrate(
+        &self,
+        follower: &Follower,
+        server: &mut ServerState,
+        sources: &SourceSchemas,
+        stage: &Stage,
+    ) -> Result<Outcome, TabletError> {
+        let Owner { log_id, epoch, .. } = server.owner()?;
+        let mut session = self.take_sessions(server).await?;
+        // Readers queue behind a statement that waits for a lock.
+        let begin = format!(
+            "BEGIN; SET LOCAL lock_timeout = '500ms'; SET LOCAL synchronous_commit = on;
+             SELECT true FROM untorn.progress WHERE log_id = {} AND epoch = {} FOR UPDATE",
+            literal(&log_id),
+            to_bigint(epoch.0)
+        );
+        self.large_transactions.clear();
+        let migrated = async {
+            let replica = session.first();
+            replica
+                .sql
+                .text(&begin)
+                .await?
+                .ok_or_else(|| Failure::connection("another process owns the server"))?;
+            let outcome = follower.migrate(replica, sources, stage).await?;
+            replica.commit().await.map(|()| outcome)
+        };
+        let result = migrated.await.map_err(|failure| session.tablet_error(&failure));
+        self.clear_table_cache();
+        if result.is_ok() || session.roll_back().await.is_ok() {
+            server.session = Some(session);
+        }
+        result
+    }
+}
+
+#[async_trait]
+impl<S: Store> SchemaFollower for PostgresReplica<S> {
+    async fn pending_version(&self) -> Result<Option<u64>, Problem> {
+        let Some(follower) = &self.follower else { return Ok(None) };
+        if let count @ 1.. = follower.builds.borrow().len() {
+            return Err(format!("indexes and constraints are being built: {count}").into());
+        }
+        let (version, replica) = (follower.read_sources().await?, follower.read_replica().await?);
+        let state = follower.state.lock();
+        let is_settled = state.settled.as_ref().is_some_and(|settled| {
+            settled.version == version
+                && Arc::ptr_eq(&settled.replica, &replica)
+                && (state.warning.is_none() || settled.at.elapsed() < SCHEMA_RETRY_AFTER)
+        });
+        Ok((!is_settled).then_some(version))
+    }
+
+    async fn catch_up(
+        &self,
+        version: u64,
+        tables: &[Arc<[TableDefinition]>],
+    ) -> Result<(), Problem> {
+        let Some(follower) = &self.follower else { return Ok(()) };
+        let replica = follower.read_replica().await?;
+        let mut server = self.server.lock().await;
+        // No rows are applied now, so if the version is unchanged, none is newer than it.
+        if follower.read_sources().await? != version || server.is_held() {
+            return Ok(());
+        }
+        let mut published = Published::new();
+        tables
+            .iter()
+            .flat_map(|tables| tables.iter())
+            .for_each(|table| add_published(&mut published, table));
+        let sources = {
+            let mut state = follower.state.lock();
+            state.columns.retain(|table, _| published.contains_key(&quoted(table)));
+            state.as_text.clear();
+            state.published = Arc::new(published);
+            state.sources.clone()
+        };
+        let migrated = self.migrate(follower, &mut server, &sources, &Stage::CaughtUp).await;
+        drop(server);
+        let Outcome { has_changed, builds, refusal } =
+            migrated.map_err(|error| error.problem(follower.target.name()))?;
+        if has_changed {
+            // That causes another migration, which finds what remains.
+            info!(parent: None, "migrated the replica's schema");
+            follower.sequences_changed.notify_one();
+        } else if let Some(cause) = refusal {
+            follower.state.lock().warning = Some(format!("the schema is not followed: {cause}"));
+        } else if builds.is_empty() {
+            follower.summarize().await.map_err(|failure| follower.problem(&failure))?;
+        }
+        follower.state.lock().settled = Some(Settled { version, replica, at: Instant::now() });
+        follower.builds.send_replace(builds);
+        Ok(())
+    }
+
+    async fn delete_leftover_rows(&self, table: &str, source: &str) -> Result<(), Problem> {
+        let found = self.leftover_rows(table, source).await?;
+        let (Some(follower), Some(delete)) =
+            (&self.follower, found.and_then(|problem| problem.sql.clone()))
+        else {
+            return Ok(());
+        };
+        let mut server = self.server.lock().await;
+        let schemas = self.staging.known_schemas().await.map_err(|error| error.problem(source))?;
+        let (hidden, sources) = (self.incomplete.hidden(), self.sources());
+        // The source may have created the table again meanwhile.
+        let is_part = |(id, stream): &(_, _)| {
+            sources.live.contains(stream)
+                && sources.names[stream] == source
+                && schemas.iter().any(|schema| schema.table == *id && schema.name == table)
+        };
+        if hidden.iter().any(is_part) {
+            let mut session =
+                self.take_sessions(&mut server).await.map_err(|error| error.problem(source))?;
+            session.run_on_all(&delete).await.map_err(|failure| follower.problem(&failure))?;
+            server.session = Some(session);
+        }
+        Ok(())
+    }
+
+    fn warning(&self) -> Option<String> {
+        self.follower.as_ref()?.state.lock().warning.clone()
+    }
+}

@@ -1,0 +1,193 @@
+//! The migrations that rows need: before a copy is written, and after the server has rejected rows.
+
+use super::Follower;
+use crate::error::{ReplicaError, sql_state};
+use crate::limits::{SCHEMA_ADAPTATIONS_MAX, SCHEMA_READ_TIMEOUT};
+use crate::sessions::all_servers::Sessions;
+use crate::state::{PostgresReplica, ServerState};
+use crate::tables::names::quoted;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
+use tracing::info;
+use untorn_api::tablet::TabletError;
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{Column, SourceTabletId, TableId, TableSchema};
+use untorn_pg_client::{Failure, quote};
+use untorn_schema::{CopiedTable, SourceSchemas, Stage};
+use untorn_store::store::Store;
+
+/// The copies that a transaction is about to write.
+pub(crate) enum Copies<'a> {
+    First(&'a BTreeSet<TableId>),
+    Rebuild(&'a BTreeSet<TableId>),
+    Parts(&'a BTreeMap<TableId, Vec<Option<SourceTabletId>>>),
+}
+
+impl Follower {
+    /// Returns the sources' schemas. Rows do not wait long for one that is locked or unreachable.
+    async fn recent_sources(&self) -> SourceSchemas {
+        let started_at = Instant::now();
+        while self.read_sources().await.is_err() && started_at.elapsed() < SCHEMA_READ_TIMEOUT / 10
+        {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        self.state.lock().sources.clone()
+    }
+
+    pub(crate) fn note_rejection(&self, failure: Option<Failure>) {
+        self.state.lock().rejection = failure;
+    }
+
+    /// Returns the SQL types for those of a table's columns whose types are known exactly.
+    pub(crate) fn column_types(&self, schema: &TableSchema) -> BTreeMap<String, String> {
+        let state = self.state.lock();
+        let defined = state.columns.get(&schema.name).into_iter().flatten();
+        let exact = defined.filter(|defined| {
+            schema.columns.contains(&defined.column) && !defined.exact.sql.is_empty()
+        });
+        let as_text = state.as_text.get(&schema.name).into_iter().flatten();
+        exact
+            .map(|defined| (defined.column.name.clone(), defined.exact.sql.clone()))
+            .chain(as_text.map(|name| (name.clone(), "text".to_owned())))
+            .collect()
+    }
+}
+
+/// Returns the columns whose types may have caused a rejection.
+fn suspected_columns(
+    problem: &Problem,
+    failure: Option<&Failure>,
+    versions: &[&TableSchema],
+) -> BTreeSet<String> {
+    let (state, routine) =
+        (failure.map(sql_state), failure.map(|failure| &*failure.origin.routine));
+    let is_too_large = matches!(
+        state,
+        Some(SqlState::STRING_DATA_RIGHT_TRUNCATION | SqlState::NUMERIC_VALUE_OUT_OF_RANGE)
+    );
+    let is_custom =
+        problem.kind == Kind::TypeMissing || matches!(routine, Some("enum_in" | "record_in"));
+    let built_in: Vec<Type> = (0..10_000).filter_map(Type::from_oid).collect();
+    let all = || versions.iter().flat_map(|schema| &schema.columns);
+    let is_suspected = |Column { name, type_name, .. }: &&Column| {
+        is_custom && built_in.iter().all(|known| known.name() != type_name)
+            || is_too_large
+                && ["varchar", "bpchar", "numeric"].contains(&type_name.trim_start_matches('_'))
+            || (problem.kind == Kind::ColumnType
+                || is_too_large
+                || state == Some(SqlState::INVALID_TEXT_REPRESENTATION))
+                && all().any(|other| other.name == *name && other.type_name != *type_name)
+    };
+    all().filter(is_suspected).map(|column| column.name.clone()).collect()
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Gives tables their sources' definitions, in the transaction that writes their copies. So a
+    /// rename or a new type becomes visible together with the rows.
+    pub(crate) async fn migrate_for_copies(
+        &self,
+        session: &mut Sessions,
+        copies: Copies<'_>,
+    ) -> Result<(), ReplicaError> {
+        let Some(follower) = &self.follower else { return Ok(()) };
+        let (mut tables, mut writers, mut replaced) =
+            (BTreeMap::new(), BTreeMap::new(), Vec::new());
+        for TableSchema { table, name, columns, .. } in self.staging.known_schemas().await? {
+            let written: BTreeSet<u32> = session
+                .first()
+                .all_writers_of(table)
+                .await?
+                .iter()
+                .map(|stream| stream.0)
+                .collect();
+            let streams: Option<BTreeSet<u32>> = match copies {
+                Copies::First(all) | Copies::Rebuild(all) => {
+                    all.contains(&table).then(BTreeSet::new)
+                }
+                Copies::Parts(parts) => parts
+                    .get(&table)
+                    .map(|streams| streams.iter().flatten().map(|stream| stream.0).collect()),
+            };
+            if !written.is_empty() || matches!(copies, Copies::Rebuild(_)) {
+                writers.insert(quoted(&name), written.clone());
+            }
+            if let Some(streams) =
+                streams.filter(|_| !follower.state.lock().as_text.contains_key(&name))
+            {
+                replaced.extend(written.is_subset(&streams).then(|| name.clone()));
+                let copy = tables
+                    .entry(quoted(&name))
+                    .or_insert(CopiedTable { versions: Vec::new(), streams });
+                copy.versions.push(
+                    columns
+                        .into_iter()
+                        .map(|column| (quote(&column.name), column.type_name))
+                        .collect(),
+                );
+            }
+        }
+        let stage = Stage::Copies { tables, writers, is_first: matches!(copies, Copies::First(_)) };
+        if follower
+            .migrate(session.first(), &follower.recent_sources().await, &stage)
+            .await?
+            .has_changed
+        {
+            // Otherwise the change would cause another copy.
+            session
+                .first()
+                .execute("DELETE FROM untorn.layouts WHERE name = ANY ($1)", &[&replaced])
+                .await?;
+            self.clear_table_cache();
+        }
+        Ok(())
+    }
+
+    /// Changes the schema so that rejected rows may fit. Returns whether they are worth another try.
+    pub(crate) async fn migrate_for_rejected(
+        &self,
+        server: &mut ServerState,
+        error: &TabletError,
+    ) -> Result<bool, TabletError> {
+        let Some(follower) = &self.follower else { return Ok(false) };
+        let problem = error.problem(follower.target.name());
+        if !problem.kind.is_table_mismatch()
+            || problem.kind == Kind::TableNotEmpty
+            || server.adaptations >= SCHEMA_ADAPTATIONS_MAX
+        {
+            server.adaptations = 0;
+            return Ok(false);
+        }
+        server.adaptations += 1;
+        let sources = follower.recent_sources().await;
+        // These remedies change no rows.
+        let is_safe =
+            matches!(problem.kind, Kind::RowRefused | Kind::KeyMissing | Kind::TableDefinition);
+        let remedy = problem.sql.clone().filter(|_| is_safe).map(Stage::Remedy);
+        for stage in [Stage::Rejected].into_iter().chain(remedy) {
+            if self.migrate(follower, server, &sources, &stage).await?.has_changed {
+                info!(parent: None, cause = problem.message, "adapted the replica's schema to its rows");
+                return Ok(true);
+            }
+        }
+        let Some(table) = &problem.table else { return Ok(false) };
+        let schemas = self.staging.known_schemas().await?;
+        let versions: Vec<_> = schemas.iter().filter(|schema| schema.name == *table).collect();
+        let columns =
+            suspected_columns(&problem, follower.state.lock().rejection.as_ref(), &versions);
+        if columns.is_subset(follower.state.lock().as_text.get(table).unwrap_or(&BTreeSet::new())) {
+            return Ok(false);
+        }
+        let stage = Stage::AsText {
+            table: quoted(table),
+            columns: columns.iter().map(|name| quote(name)).collect(),
+        };
+        if self.migrate(follower, server, &sources, &stage).await?.refusal.is_some() {
+            return Ok(false);
+        }
+        info!(parent: None, table, ?columns, "storing columns as text until the schema has caught up");
+        follower.state.lock().as_text.entry(table.clone()).or_default().extend(columns);
+        Ok(true)
+    }
+}

@@ -1,0 +1,302 @@
+//! Promotes the servers. One transaction on each fences every untorn out and moves the [`sequences`].
+//! The first server's also stores the [`missing`] transactions and the report. It commits last, so an
+//! interrupted promotion is simply repeated.
+//!
+//! It uses sessions of its own, because it must also work if the server belongs to a transaction log
+//! that is lost.
+
+mod guard;
+mod missing;
+pub(crate) mod sequences;
+mod statement;
+
+use crate::error::{ReplicaError, problem};
+use crate::sessions::take_over::{
+    FORMAT, LOCK_TIMEOUT, OWNER_BACKEND, PROMOTED_FORMAT, create_tables, from_bigint,
+};
+use crate::state::{PostgresReplica, ServerState};
+use crate::tables::create::CREATED_COMMENT;
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use prost::Message;
+use std::collections::BTreeMap;
+use untorn_api::promotion::{Promotable, PromoteAction, Received, Report, SequenceValue};
+use untorn_api::tablet::TabletLeader;
+use untorn_core::pg_text::lsn::{lsn, parse_lsn};
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::LogPosition;
+use untorn_pg_client::{Failure, Sql, Target};
+use untorn_store::store::Store;
+
+/// What the applications may expect of a server and not find.
+const WARNINGS: &str = "
+    SELECT pg_catalog.format(text, pg_catalog.count(*), pg_catalog.min(c.oid::regclass::text))
+    FROM pg_catalog.pg_class c, LATERAL (VALUES
+        (relkind = 'm', 'materialized views need a refresh: %s, such as %s'),
+        (relkind = 'r' AND relpersistence = 'u', 'unlogged tables may be empty: %s, such as %s'),
+        (relkind = 'r' AND NOT relispartition AND pg_catalog.obj_description(c.oid, 'pg_class') = $1,
+            'tables that untorn created lack defaults, constraints and indexes: %s, such as %s')
+    ) AS w (applies, text)
+    WHERE applies AND relnamespace <> 'untorn'::regnamespace GROUP BY text ORDER BY text";
+
+/// A session on one server.
+struct Session<'a> {
+    target: &'a Target,
+    sql: Sql,
+}
+
+/// A server's `untorn.progress`.
+#[derive(PartialEq)]
+struct Progress {
+    log_id: String,
+    /// `None` before the first cut, also that of a rebuild.
+    position: Option<LogPosition>,
+    streams: BTreeMap<String, String>,
+}
+
+fn problem_at(target: &Target, error: impl Into<ReplicaError>) -> Problem {
+    match error.into() {
+        ReplicaError::Tablet(error) => error.problem(target.name()),
+        ReplicaError::Server(error) => problem(&error.failure, &target.label(), target.user()),
+        ReplicaError::Copy(_) | ReplicaError::ProgressMoved => {
+            target.label().problem(Kind::Other, "untorn has not replicated to this server")
+        }
+    }
+}
+
+impl<'a> Session<'a> {
+    async fn open(target: &'a Target) -> Result<Self, Problem> {
+        let sql = target
+            .sql_with(&[
+                ("lock_timeout", LOCK_TIMEOUT),
+                ("synchronous_commit", "on"),
+                ("row_security", "off"),
+            ])
+            .await;
+        Ok(Self { target, sql: sql.map_err(|failure| problem_at(target, failure))? })
+    }
+
+    /// Attributes an error to this server.
+    fn check<T>(&mut self, result: Result<T, impl Into<ReplicaError>>) -> Result<T, Problem> {
+        result.map_err(|error| problem_at(self.target, error))
+    }
+
+    async fn text(&mut self, statements: &str) -> Result<Option<String>, Problem> {
+        let result = self.sql.text(statements).await;
+        self.check(result)
+    }
+
+    async fn stored_report(&mut self) -> Result<Option<Report>, Problem> {
+        if self.text("SELECT pg_catalog.to_regclass('untorn.promotion')").await?.is_none() {
+            return Ok(None);
+        }
+        let rows = self.sql.query("SELECT report FROM untorn.promotion", &[]).await;
+        let report = self.check(rows)?.first().map(|row| Report::decode(row.get::<_, &[u8]>(0)));
+        report.transpose().map_err(|error| {
+            self.target
+                .label()
+                .problem(Kind::Other, format!("untorn.promotion is damaged: {error}"))
+        })
+    }
+}
+
+/// Starts a transaction, during which nothing is applied.
+async fn lock_progress(sql: &mut Sql) -> Result<Progress, ReplicaError> {
+    create_tables(sql).await?;
+    sql.text("BEGIN").await?;
+    let query = "SELECT log_id, started, position, streams::text FROM untorn.progress FOR UPDATE";
+    let row = sql.query(query, &[]).await?.pop().ok_or(ReplicaError::ProgressMoved)?;
+    let position = row.get::<_, bool>(1).then(|| LogPosition(from_bigint(row.get(2))));
+    Ok(Progress {
+        log_id: row.get(0),
+        position,
+        streams: serde_json::from_str(row.get(3)).unwrap_or_default(),
+    })
+}
+
+/// Starts a transaction that blocks a promotion, but not replication. Returns whether the server has
+/// not been promoted.
+async fn begin_before_promotion(sql: &mut Sql) -> Result<bool, Failure> {
+    let lock =
+        format!("BEGIN; SELECT true FROM untorn.progress WHERE format = {FORMAT} FOR KEY SHARE");
+    Ok(sql.text(&lock).await?.is_some())
+}
+
+async fn store_report(sql: &mut Sql, report: &Report) -> Result<(), Failure> {
+    sql.text("DELETE FROM untorn.promotion; DELETE FROM untorn.missing_sources").await?;
+    for source in &report.sources {
+        let insert =
+            "INSERT INTO untorn.missing_sources VALUES ($1, NULLIF($2::text, '0/0')::pg_lsn, $3)";
+        let through = lsn(source.complete_through);
+        sql.query(insert, &[&source.name, &through, &source.is_read_to_end]).await?;
+    }
+    let insert = "INSERT INTO untorn.promotion VALUES ($1::text::timestamptz, $2)";
+    sql.query(insert, &[&report.promoted_at, &report.encode_to_vec()]).await.map(drop)
+}
+
+#[async_trait]
+impl<S: Store> Promotable for PostgresReplica<S> {
+    async fn record_sequences(
+        &self,
+        source: &str,
+        values: &[SequenceValue],
+    ) -> Result<(), Problem> {
+        for catalog in self.catalogs.lock().await.iter_mut() {
+            let mut sql =
+                catalog.take_session().await.map_err(|failure| catalog.problem(&failure))?;
+            sequences::record(&mut sql, source, values)
+                .await
+                .map_err(|failure| catalog.problem(&failure))?;
+            catalog.sql = Some(sql);
+        }
+        self.follower.iter().for_each(|follower| follower.sequences_changed.notify_one());
+        Ok(())
+    }
+
+    async fn promotion(&self) -> Result<Option<Report>, Problem> {
+        let Some(first) = self.servers.targets().next() else { return Ok(None) };
+        Session::open(first).await?.stored_report().await
+    }
+
+    async fn promote(
+        &self,
+        action: PromoteAction,
+        received: BoxFuture<'_, Result<Received, Problem>>,
+    ) -> Result<Report, Problem> {
+        let mut server = self.server.lock().await;
+        let (mut sessions, progress) = self.lock_servers().await?;
+        let first = &mut sessions[0];
+        let earlier = first.stored_report().await?;
+        let Received { transactions, sources, last_copy, mut report } = received.await?;
+        let listed_after = self.listed_after(first, &progress).await?;
+        match (earlier, listed_after) {
+            (None, _) => {}
+            (Some(earlier), Some(_)) if action == PromoteAction::UpdateMissing => {
+                (report.promoted_at, report.sequences) = (earlier.promoted_at, earlier.sequences);
+            }
+            (Some(_), None) if action == PromoteAction::UpdateMissing => {
+                return Err(UNLISTED.into());
+            }
+            (Some(earlier), _) => return Ok(earlier),
+        }
+        let missing = listed_after.map(|after| missing::Missing {
+            staging: &self.staging,
+            after,
+            transactions,
+            sources,
+        });
+        if let Some(missing) = &missing {
+            first.check(missing.count(&mut report).await)?;
+            if let Some((_, table)) = last_copy.filter(|(at, _)| *at > missing.after) {
+                report.risks.push(format!("table {table} needs a copy, whose rows are not listed"));
+            }
+        } else {
+            report.risks.push(UNLISTED.to_owned());
+            for source in &mut report.sources {
+                let applied = progress.streams.get(&source.name).and_then(|at| parse_lsn(at));
+                (source.complete_through, source.is_read_to_end) = (applied.unwrap_or(0), false);
+            }
+        }
+        if action != PromoteAction::UpdateMissing
+            && !prepare(&mut sessions, action, &mut report).await?
+        {
+            return Ok(report);
+        }
+        let first = &mut sessions[0];
+        first.text(include_str!("tables.sql")).await?;
+        if let Some(missing) = &missing {
+            let stored = missing.store(&mut first.sql).await;
+            first.check(stored)?;
+        }
+        let stored = store_report(&mut first.sql, &report).await;
+        first.check(stored)?;
+        // The next announcement finds out whether the commits took effect.
+        *server = ServerState::default();
+        self.large_transactions.clear();
+        let fence = format!(
+            "UPDATE untorn.progress SET format = {PROMOTED_FORMAT}, epoch = {}; COMMIT",
+            i64::MAX
+        );
+        for session in sessions.iter_mut().rev() {
+            let switch = guard::switch_sql(&mut session.sql, false).await;
+            let switch = session.check(switch)?.unwrap_or_default();
+            session.text(&format!("{switch}; {fence}")).await?;
+        }
+        Ok(report)
+    }
+}
+
+const UNLISTED: &str = "the missing transactions cannot be listed, because a rebuild has begun, or \
+     this data directory does not continue where the replica is";
+
+impl<S: Store> PostgresReplica<S> {
+    /// Returns a session for each server, of which there is at least one, and their common progress.
+    async fn lock_servers(&self) -> Result<(Vec<Session<'_>>, Progress), Problem> {
+        let (mut sessions, mut common) = (Vec::new(), None);
+        for target in self.servers.targets() {
+            let mut session = Session::open(target).await?;
+            let progress = lock_progress(&mut session.sql).await;
+            let progress = session.check(progress)?;
+            if common.as_ref().is_some_and(|common| *common != progress) {
+                let message =
+                    "it is not at the same point as the replica's other servers; see untorn status";
+                return Err(target.label().problem(Kind::ReplicaLost, message));
+            }
+            common = Some(progress);
+            sessions.push(session);
+        }
+        Ok((sessions, common.ok_or("the replica has no server")?))
+    }
+
+    /// Returns the servers' position, if everything after it is still staged here.
+    async fn listed_after(
+        &self,
+        first: &mut Session<'_>,
+        progress: &Progress,
+    ) -> Result<Option<LogPosition>, Problem> {
+        let binding = first.check(self.staging.binding().await)?;
+        if binding.is_none_or(|binding| binding.log_id != progress.log_id) {
+            let Some(pid) = first.text(OWNER_BACKEND).await? else { return Ok(None) };
+            let message = format!(
+                "another untorn is connected as process {pid}; promote there, or end that session \
+                 if its machine is gone"
+            );
+            return Err(first.target.label().problem(Kind::ReplicaForeign, message));
+        }
+        let rebuild_at = first.check(self.staging.hold_state().await)?.rebuild_at;
+        if progress.position.is_none() && rebuild_at == LogPosition(0) {
+            return Err("the initial copy has not finished, so the replica has no rows".into());
+        }
+        let applied = first.check(self.staging.applied_at_server().await)?;
+        Ok(progress.position.filter(|position| *position >= applied.max(rebuild_at)))
+    }
+}
+
+/// Completes the report. If the promotion goes ahead, moves the sequences and returns true.
+async fn prepare(
+    sessions: &mut [Session<'_>],
+    action: PromoteAction,
+    report: &mut Report,
+) -> Result<bool, Problem> {
+    let mut plans = Vec::new();
+    for session in &mut *sessions {
+        let warnings = session.sql.query(WARNINGS, &[&CREATED_COMMENT]).await;
+        report.warnings.extend(session.check(warnings)?.iter().map(|row| row.get::<_, String>(0)));
+        let plan = sequences::plan(&mut session.sql, session.target, Some(report)).await;
+        plans.push(session.check(plan)?);
+    }
+    report.sequences = plans.concat();
+    report.sequences.sort_by(|one, other| one.name.cmp(&other.name));
+    report.sequences.dedup();
+    if action == PromoteAction::Check
+        || action == PromoteAction::WithoutLoss && !report.is_lossless()
+    {
+        return Ok(false);
+    }
+    for (session, plan) in sessions.iter_mut().zip(plans) {
+        let moved = sequences::advance(&mut session.sql, &plan).await;
+        session.check(moved)?;
+        report.promoted_at = session.text("SELECT pg_catalog.now()").await?.unwrap_or_default();
+    }
+    Ok(true)
+}

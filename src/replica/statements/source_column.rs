@@ -1,0 +1,354 @@
+//! Rows that record their source server (`replica.source_column`).
+//!
+//! The column's default reads a session variable, so the ordinary statements fill it without naming
+//! it. Each server's changes are applied separately.
+//!
+//! While a row moves, two servers have its key, and their streams arrive in any order. The table can
+//! store only one of the rows, so the other is *displaced* to `untorn.displaced_rows`. Before a server's
+//! changes are applied, it *claims* their keys: other servers' rows are displaced, and its own return.
+//! After a delete, a displaced row takes the free key. No order of the streams loses a row.
+
+use super::change::not_locked;
+use super::sql::{KeyJoin, key_condition, key_join, parameters};
+use crate::error::{ReplicaError, StatementError};
+use crate::rows::changes::{ColumnarRows, TableChanges};
+use crate::sessions::session::ReplicaSession;
+use crate::tables::find::MissingPolicy;
+use crate::tables::info::TableInfo;
+use crate::tables::names::quoted;
+use untorn_api::tablet::schema::TableProblems;
+use untorn_api::tablet::{Sources, TabletError};
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::SourceTabletId;
+use untorn_pg_client::{Failure, literal, quote};
+
+pub(crate) const COLUMN: &str = "untorn_source";
+/// The server whose changes the session is applying. NULL in the sessions of other clients.
+pub(crate) const CURRENT: &str = "NULLIF(pg_catalog.current_setting('untorn.source', true), '')";
+
+/// Some of a table's rows.
+pub(crate) enum Scope {
+    All,
+    /// Those of these servers. The empty name selects the rows that untorn did not write.
+    Servers(Vec<String>),
+}
+
+impl Scope {
+    pub(crate) fn of(info: &TableInfo, stream: SourceTabletId) -> Result<Self, StatementError> {
+        Ok(Self::Servers(vec![server_name(info, stream)?.to_owned()]))
+    }
+
+    fn live(sources: &Sources) -> Self {
+        Self::Servers(sources.live_names().map(str::to_owned).collect())
+    }
+
+    pub(crate) fn includes(&self, info: &TableInfo, stream: SourceTabletId) -> bool {
+        let Self::Servers(names) = self else { return true };
+        server_name(info, stream).is_ok_and(|name| names.iter().any(|other| other == name))
+    }
+
+    /// Returns the condition on an expression for a row's server.
+    fn condition_on(&self, server: &str) -> String {
+        let Self::Servers(names) = self else { return "true".to_owned() };
+        let names: Vec<String> = names.iter().map(|name| literal(name)).collect();
+        format!("{server} = ANY (ARRAY[{}]::text[])", names.join(", "))
+    }
+
+    /// Returns the condition on a replicated table.
+    pub(crate) fn condition(&self) -> String {
+        self.condition_on(&format!("coalesce({COLUMN}, '')"))
+    }
+
+    /// Returns the condition on `untorn.displaced_rows AS d`.
+    fn displaced(&self, info: &TableInfo) -> String {
+        format!(
+            "d.table_name = {} AND {}",
+            literal(&info.schema.name),
+            self.condition_on("d.source")
+        )
+    }
+}
+
+pub(crate) fn server_name(
+    info: &TableInfo,
+    stream: SourceTabletId,
+) -> Result<&str, StatementError> {
+    // The retry begins with an announcement, which describes the sources again.
+    let unknown = || Failure::connection(format!("the server of stream {stream} is not known yet"));
+    let name = info.sources.as_ref().and_then(|sources| sources.names.get(&stream));
+    name.map(String::as_str).ok_or_else(unknown).map_err(StatementError::at(COLUMN))
+}
+
+fn key_hash(values: &[String]) -> String {
+    format!("pg_catalog.sha256(pg_catalog.textsend(ROW({})::text))", values.join(", "))
+}
+
+fn displaced_value(column: &str, type_name: &str) -> String {
+    format!("(d.columns ->> {})::{type_name}", literal(column))
+}
+
+impl ReplicaSession {
+    /// Adds the column or its default, if the table lacks it.
+    pub(crate) async fn ensure_source_column(
+        &mut self,
+        info: &TableInfo,
+        missing: MissingPolicy,
+    ) -> Result<(), ReplicaError> {
+        let (table, label) = (&info.quoted, self.label().clone());
+        let problem = |kind, what: &str| {
+            label.problem(kind, format!("table {table} {what}")).with_table(&info.schema.name)
+        };
+        let refuse = |problem| Err(TabletError::Refused(problem).into());
+        if info.has_citus || info.schema.columns.iter().any(|column| column.name == COLUMN) {
+            let why = if info.has_citus { "the replica has Citus" } else { "the source sends it" };
+            let remedy =
+                "set replica.source_column = false, restart, and run `untorn recopy --all`";
+            return refuse(
+                problem(
+                    Kind::TableDefinition,
+                    &format!("cannot get the column {COLUMN}, because {why}"),
+                )
+                .with_remedy(remedy),
+            );
+        }
+        // A partition has the columns of its root.
+        let root = info.ancestors.last().map_or_else(|| table.clone(), |root| quoted(root));
+        let query = "SELECT EXISTS (
+                SELECT FROM pg_catalog.pg_attrdef
+                JOIN pg_catalog.pg_attribute ON attrelid = adrelid AND attnum = adnum
+                WHERE adrelid = pg_catalog.to_regclass($1) AND attname = $3
+                    AND pg_catalog.pg_get_expr(adbin, adrelid) LIKE '%untorn.source%'),
+                pg_catalog.pg_has_role(relowner, 'USAGE')
+            FROM pg_catalog.pg_class WHERE oid = pg_catalog.to_regclass($2)";
+        let found = self.query(query, &[table, &root, &COLUMN]).await?;
+        let (exists, is_owned) =
+            found.first().map_or((false, false), |row| (row.get(0), row.get(1)));
+        if exists {
+            return Ok(());
+        }
+        let alter = format!(
+            "ALTER TABLE {root} ADD COLUMN IF NOT EXISTS {COLUMN} text;\n\
+             ALTER TABLE {root} ALTER COLUMN {COLUMN} SET DEFAULT {CURRENT};"
+        );
+        let lacks = problem(Kind::ColumnMissing, "lacks the column for replica.source_column")
+            .with_sql(&alter);
+        if !missing.is_full_copy && self.has_writers(info.schema.table).await? {
+            return refuse(lacks.with_recopy(&info.schema.name));
+        }
+        if !is_owned || self.is_early {
+            return refuse(lacks);
+        }
+        self.sql.text(&alter).await?;
+        Ok(())
+    }
+
+    /// Attributes the rows that are inserted next to a stream's server, if rows record that.
+    pub(crate) async fn set_source(
+        &mut self,
+        info: &TableInfo,
+        stream: SourceTabletId,
+    ) -> Result<(), StatementError> {
+        if info.sources.is_some() {
+            let set = "SELECT pg_catalog.set_config('untorn.source', $1, true)";
+            self.run(set, &[&server_name(info, stream)?]).await?;
+        }
+        Ok(())
+    }
+
+    /// Prepares for a stream's changes to these rows: afterward their keys have only its server's rows.
+    pub(crate) async fn claim(
+        &mut self,
+        info: &TableInfo,
+        stream: SourceTabletId,
+        all: Vec<&ColumnarRows>,
+    ) -> Result<(), StatementError> {
+        if all.is_empty() {
+            return Ok(());
+        }
+        self.set_source(info, stream).await?;
+        let writers = self
+            .all_writers_of(info.schema.table)
+            .await
+            .map_err(StatementError::at("untorn.writers"))?;
+        if writers.iter().all(|writer| *writer == stream) {
+            return Ok(());
+        }
+        if self.is_early {
+            return Err(not_locked(COLUMN.to_owned()));
+        }
+        let own = Scope::of(info, stream)?;
+        for rows in all.into_iter().filter(|rows| !rows.info.key.is_empty()) {
+            self.displace(rows, &own).await?;
+            self.restore(&rows.info, Some(rows), &own).await?;
+        }
+        Ok(())
+    }
+
+    /// Displaces the rows with these keys, except those in `own`.
+    async fn displace(&mut self, rows: &ColumnarRows, own: &Scope) -> Result<(), StatementError> {
+        let (info, KeyJoin { from, condition, .. }) = (&rows.info, key_join(rows));
+        let (table, keys) = (&info.relation_expr, parameters(rows, info.key.iter().copied()));
+        let foreign = format!("{from} WHERE {condition} AND NOT {}", own.condition());
+        if self.run(&format!("SELECT FROM {table} AS t, {foreign}"), &keys).await? == 0 {
+            return Ok(());
+        }
+        let stored = self.stored_columns(info).await?;
+        let pairs: Vec<String> = stored
+            .iter()
+            .map(|(name, _)| format!("{}, t.{}::text", literal(name), quote(name)))
+            .collect();
+        let key: Vec<String> =
+            info.key.iter().map(|&index| format!("t.{}", info.columns[index].name)).collect();
+        let (name, hash, key, pairs) =
+            (literal(&info.schema.name), key_hash(&key), key.join(", "), pairs.join(", "));
+        // Not one statement, because a table with rules cannot be changed in a WITH query.
+        let save = format!(
+            "INSERT INTO untorn.displaced_rows
+             SELECT {name}, {hash}, coalesce(t.{COLUMN}, ''), ROW({key})::text,
+                 pg_catalog.jsonb_object(ARRAY[{pairs}])
+             FROM {table} AS t, {foreign}
+             ON CONFLICT (table_name, source, key_hash) DO UPDATE SET columns = excluded.columns"
+        );
+        self.are_overlaps_known = false;
+        self.run(&save, &keys).await?;
+        self.run(&format!("DELETE FROM {table} AS t USING {foreign}"), &keys).await.map(drop)
+    }
+
+    /// Gives the keys that these changes have freed to displaced rows.
+    pub(crate) async fn restore_after(
+        &mut self,
+        changes: &TableChanges,
+    ) -> Result<(), StatementError> {
+        match (&changes.info.sources, &changes.deletes) {
+            _ if changes.truncated => self.restore_all(&changes.info).await,
+            (Some(sources), Some(keys)) => {
+                // An equal key with another text has another hash.
+                let hashed = keys.info.ambiguous_keys.is_empty().then_some(keys);
+                self.restore(&keys.info, hashed, &Scope::live(sources)).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives all free keys to displaced rows. Those of removed servers stay where they are.
+    pub(crate) async fn restore_all(&mut self, info: &TableInfo) -> Result<(), StatementError> {
+        let Some(sources) = &info.sources else { return Ok(()) };
+        self.restore(info, None, &Scope::live(sources)).await
+    }
+
+    /// Returns displaced rows to the table if their keys are free, and are among `keys` if given.
+    async fn restore(
+        &mut self,
+        info: &TableInfo,
+        keys: Option<&ColumnarRows>,
+        scope: &Scope,
+    ) -> Result<(), StatementError> {
+        let mut wanted = scope.displaced(info);
+        let any = format!("SELECT FROM untorn.displaced_rows AS d WHERE {wanted} LIMIT 1");
+        if info.key.is_empty() || self.run(&any, &[]).await? == 0 {
+            return Ok(());
+        }
+        if let Some(KeyJoin { from, values, .. }) = keys.map(key_join) {
+            wanted +=
+                &format!(" AND d.key_hash = ANY (ARRAY(SELECT {} FROM {from}))", key_hash(&values));
+        }
+        let key = info.key.iter().map(|&index| {
+            (
+                index,
+                displaced_value(&info.schema.columns[index].name, &info.columns[index].type_name),
+            )
+        });
+        let has_key = format!(
+            "SELECT FROM {} AS t WHERE {}",
+            info.relation_expr,
+            key_condition(info, &key.collect::<Vec<_>>())
+        );
+        let stored = self.stored_columns(info).await?;
+        let (names, values): (Vec<_>, Vec<_>) =
+            stored.iter().map(|(name, value)| (quote(name), value.as_str())).unzip();
+        let (table, names, values) = (&info.quoted, names.join(", "), values.join(", "));
+        let insert = format!(
+            "INSERT INTO {table} ({names}) OVERRIDING SYSTEM VALUE
+             SELECT DISTINCT ON (d.key_hash) {values} FROM untorn.displaced_rows AS d
+             WHERE {wanted} AND NOT EXISTS ({has_key})"
+        );
+        let forget = format!(
+            "DELETE FROM untorn.displaced_rows AS d
+             WHERE {wanted} AND EXISTS ({has_key} AND t.{COLUMN} = d.source)"
+        );
+        let keys = keys.map(|keys| parameters(keys, info.key.iter().copied())).unwrap_or_default();
+        if self.run(&insert, &keys).await? > 0 {
+            self.are_overlaps_known = false;
+            self.run(&forget, &keys).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns each column that is not generated, with the expression for its value in a displaced row.
+    /// Another server may have more columns than `info`, and the table may gain some meanwhile.
+    async fn stored_columns(
+        &mut self,
+        info: &TableInfo,
+    ) -> Result<Vec<(String, String)>, StatementError> {
+        let query = "SELECT attname::text, pg_catalog.format(
+                'CASE WHEN d.columns ? %1$L THEN (d.columns ->> %1$L)::%2$s ELSE (%3$s)::%2$s END',
+                attname, pg_catalog.format_type(atttypid, atttypmod),
+                coalesce(pg_catalog.pg_get_expr(adbin, adrelid), pg_catalog.format('d.columns ->> %L', attname)))
+            FROM pg_catalog.pg_attribute
+            LEFT JOIN pg_catalog.pg_attrdef ON adrelid = attrelid AND adnum = attnum
+            WHERE attrelid = pg_catalog.to_regclass($1)
+                AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum";
+        let rows = self.query(query, &[&info.quoted]).await.map_err(StatementError::at(query))?;
+        Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+    }
+
+    pub(crate) async fn delete_scope(
+        &mut self,
+        info: &TableInfo,
+        scope: &Scope,
+    ) -> Result<(), StatementError> {
+        let delete = format!("DELETE FROM {} WHERE {}", info.relation_expr, scope.condition());
+        self.run(&delete, &[]).await.map(drop)
+    }
+
+    pub(crate) async fn forget_displaced(
+        &mut self,
+        info: &TableInfo,
+        scope: &Scope,
+    ) -> Result<(), StatementError> {
+        let delete =
+            format!("DELETE FROM untorn.displaced_rows AS d WHERE {}", scope.displaced(info));
+        self.are_overlaps_known = false;
+        self.run(&delete, &[]).await.map(drop)
+    }
+
+    /// Returns a problem for each table that lacks a row because it is displaced.
+    pub(crate) async fn displaced_problems(
+        &mut self,
+        sources: &Sources,
+    ) -> Result<TableProblems, Failure> {
+        // Steps from one table to the next in the index, because a table may have millions.
+        let query = "WITH RECURSIVE tables(name) AS (
+                SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows
+                UNION ALL SELECT (SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows
+                    WHERE table_name > name) FROM tables WHERE name IS NOT NULL)
+            SELECT name, source, pg_catalog.left(key, 200) FROM tables, LATERAL (
+                SELECT source, key FROM untorn.displaced_rows
+                WHERE table_name = name AND source = ANY ($1) LIMIT 1) AS d";
+        let rows = self.query(query, &[&sources.live_names().collect::<Vec<_>>()]).await?;
+        let problem = |row: &tokio_postgres::Row| {
+            let (table, server, key): (&str, &str, &str) = (row.get(0), row.get(1), row.get(2));
+            let message = format!(
+                "table {table} lacks the row {key} of {server}, because another source server has \
+                 the same key"
+            );
+            let remedy = "delete one of the rows at its source; until then, untorn.displaced_rows \
+                 keeps the row";
+            (
+                table.to_owned(),
+                Problem::new(Kind::KeyOverlap, message).with_table(table).with_remedy(remedy),
+            )
+        };
+        Ok(rows.iter().map(problem).collect())
+    }
+}

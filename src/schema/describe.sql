@@ -1,0 +1,243 @@
+-- One row for each object: see `Object` in object.rs. It runs with an empty search_path, and with
+-- quote_all_identifiers.
+WITH RECURSIVE members AS MATERIALIZED (
+    SELECT classid, objid FROM pg_depend WHERE deptype IN ('e', 'i') AND objsubid = 0),
+schemas AS (
+    SELECT *, quote_ident(nspname) AS name,
+        CASE nspowner WHEN 'pg_database_owner'::regrole
+            THEN (SELECT datdba FROM pg_database WHERE datname = current_database())
+            ELSE nspowner END AS owner
+    FROM pg_namespace WHERE nspname !~ '^pg_' AND nspname NOT IN ('information_schema', 'untorn')),
+relations AS MATERIALIZED (
+    SELECT *, oid::regclass::text AS name,
+        CASE relkind WHEN 'v' THEN 'VIEW' WHEN 'm' THEN 'MATERIALIZED VIEW' WHEN 'S' THEN 'SEQUENCE'
+            ELSE 'TABLE' END AS class
+    FROM pg_class WHERE relkind IN ('r', 'p', 'v', 'm', 'S') AND relnamespace IN (SELECT oid FROM schemas)
+        AND (tableoid, oid) NOT IN (TABLE members)),
+types AS (
+    SELECT *, format_type(oid, NULL) AS name FROM pg_type
+    WHERE typtype IN ('e', 'c', 'd', 'r') AND typnamespace IN (SELECT oid FROM schemas)
+        AND (tableoid, oid) NOT IN (TABLE members)),
+bases (domain, typname, next) AS (
+    SELECT oid, typname, typbasetype FROM pg_type WHERE typtype = 'd'
+    UNION ALL SELECT domain, t.typname, typbasetype FROM bases JOIN pg_type t ON t.oid = next),
+routines AS (
+    SELECT *, oid::regprocedure::text AS name FROM pg_proc
+    WHERE prokind <> 'a' AND pronamespace IN (SELECT oid FROM schemas)
+        AND (tableoid, oid) NOT IN (TABLE members)),
+columns AS MATERIALIZED (
+    SELECT a.*, r.name AS parent, quote_ident(attname) AS name, relowner, relkind,
+        relreplident, typname, typbasetype, typstorage, attrelid || '.' || attnum AS origin,
+        format_type(atttypid, atttypmod) AS type,
+        coalesce(' COLLATE ' || nullif(attcollation, typcollation)::regcollation, '') AS collated,
+        format('ALTER TABLE %s ALTER %I ', r.name, attname) AS altered,
+        (SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE (adrelid, adnum) = (attrelid, attnum)) AS expression
+    FROM relations r JOIN pg_attribute a ON attrelid = r.oid JOIN pg_type t ON t.oid = atttypid
+    WHERE attnum > 0 AND NOT attisdropped AND attname <> 'untorn_source' AND relkind <> 'S'),
+sequences AS NOT MATERIALIZED (
+    SELECT seqrelid, seqtypid, refobjid, refobjsubid, deptype,
+        format('START %s INCREMENT %s MINVALUE %s MAXVALUE %s CACHE %s %sCYCLE', seqstart, seqincrement,
+            seqmin, seqmax, seqcache, CASE WHEN NOT seqcycle THEN 'NO ' END) AS options
+    FROM pg_sequence LEFT JOIN pg_depend ON classid = 'pg_class'::regclass AND objid = seqrelid
+        AND refclassid = classid AND refobjsubid > 0),
+indexes AS MATERIALIZED (
+    SELECT i.*, r.name AS parent, quote_ident(c.relname) AS name, r.relowner,
+        substr(pg_get_indexdef(c.oid), length(format('CREATE %sINDEX %I ON %s%s  ',
+            CASE WHEN indisunique THEN 'UNIQUE ' END, c.relname,
+            CASE c.relkind WHEN 'I' THEN 'ONLY ' END, r.name))) AS method,
+        CASE WHEN indisunique AND indimmediate AND indpred IS NULL AND indexprs IS NULL THEN ARRAY(
+            SELECT quote_ident(attname) FROM pg_attribute
+            WHERE attrelid = r.oid AND attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1]) ORDER BY attname)
+        END AS key
+    FROM relations r JOIN pg_index i ON indrelid = r.oid JOIN pg_class c ON c.oid = indexrelid),
+owned (catalog, oid, class, name, owner, acl) AS MATERIALIZED (
+    SELECT 'pg_namespace'::regclass, oid, 'SCHEMA', name, owner, nspacl FROM schemas
+    WHERE ('pg_namespace'::regclass::oid, oid) NOT IN (TABLE members)
+    UNION ALL SELECT 'pg_class', oid, class, name, relowner, relacl FROM relations
+    UNION ALL SELECT 'pg_type', oid, 'TYPE', name, typowner, coalesce(typacl, acldefault('T', typowner)) FROM types
+    UNION ALL SELECT 'pg_proc', oid, 'ROUTINE', name, proowner, coalesce(proacl, acldefault('f', proowner)) FROM routines),
+-- Triggers that would fire for untorn's own writes are described as ordinary or disabled ones.
+attached (catalog, oid, relation, class, name, definition, is_disabled) AS (
+    SELECT tableoid, oid, tgrelid, 'TRIGGER', tgname, pg_get_triggerdef(oid), tgenabled IN ('D', 'R')
+    FROM pg_trigger WHERE NOT tgisinternal AND tgparentid = 0 AND tgname <> 'untorn_guard'
+        AND tgrelid IN (SELECT oid FROM relations)
+    UNION ALL SELECT tableoid, oid, ev_class, 'RULE', rulename, pg_get_ruledef(oid), ev_enabled IN ('D', 'R')
+    FROM pg_rewrite WHERE ev_type <> '1' AND ev_class IN (SELECT oid FROM relations)
+    UNION ALL SELECT tableoid, oid, polrelid, 'POLICY', polname,
+        format('CREATE POLICY %I ON %s AS %s FOR %s TO %s%s%s', polname, polrelid::regclass,
+            CASE WHEN polpermissive THEN 'PERMISSIVE' ELSE 'RESTRICTIVE' END,
+            CASE polcmd WHEN 'r' THEN 'SELECT' WHEN 'a' THEN 'INSERT' WHEN 'w' THEN 'UPDATE'
+                WHEN 'd' THEN 'DELETE' ELSE 'ALL' END,
+            coalesce((SELECT string_agg(quote_ident(rolname), ', ' ORDER BY rolname) FROM pg_roles r
+                WHERE r.oid = ANY (polroles)), 'PUBLIC'),
+            ' USING (' || pg_get_expr(polqual, polrelid) || ')',
+            ' WITH CHECK (' || pg_get_expr(polwithcheck, polrelid) || ')'), false
+    FROM pg_policy WHERE polrelid IN (SELECT oid FROM relations)),
+objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS (
+    SELECT 'role', '', quote_ident(rolname) COLLATE "C", '' COLLATE "C", '' COLLATE "C",
+        array_remove(ARRAY[CASE WHEN rolsuper THEN 'superuser' END,
+            CASE WHEN pg_has_role(oid, 'USAGE') THEN 'inherited' END,
+            CASE WHEN pg_has_role(oid, 'MEMBER') THEN 'member' END], NULL) COLLATE "C",
+        oid, oid::text, 0::int8
+    FROM pg_roles
+    UNION ALL SELECT 'schema', '', name, 'CREATE SCHEMA ' || name, 'DROP SCHEMA ' || name, NULL, owner, oid::text, 0
+    FROM owned WHERE class = 'SCHEMA'
+    UNION ALL SELECT 'extension', '', quote_ident(extname),
+        format('CREATE EXTENSION %I SCHEMA %s CASCADE', extname, extnamespace::regnamespace),
+        format('DROP EXTENSION %I', extname), NULL, extowner, oid::text, oid::int8
+    FROM pg_extension WHERE oid >= 16384
+    UNION ALL SELECT 'type', '', 'collation ' || oid::regcollation,
+        format('CREATE COLLATION %s (provider = %s, deterministic = %s, %s%s)', oid::regcollation,
+            CASE collprovider WHEN 'i' THEN 'icu' WHEN 'b' THEN 'builtin' ELSE 'libc' END, collisdeterministic::text,
+            coalesce('locale = ' || quote_literal(coalesce(j ->> 'colllocale', j ->> 'colliculocale')),
+                format('lc_collate = %L, lc_ctype = %L', collcollate, collctype)),
+            ', rules = ' || quote_literal(j ->> 'collicurules')),
+        'DROP COLLATION ' || oid::regcollation, NULL, collowner, oid::text, oid::int8
+    FROM pg_collation c, to_jsonb(c) j
+    WHERE oid >= 16384 AND collnamespace IN (SELECT oid FROM schemas) AND (c.tableoid, oid) NOT IN (TABLE members)
+    UNION ALL SELECT 'type', '', name, CASE typtype
+            WHEN 'e' THEN 'ENUM'
+            WHEN 'd' THEN format('CREATE DOMAIN %s AS %s%s', name, format_type(typbasetype, typtypmod),
+                (SELECT ' COLLATE ' || nullif(t.typcollation, b.typcollation)::regcollation
+                 FROM pg_type b WHERE b.oid = t.typbasetype))
+            WHEN 'r' THEN (SELECT format('CREATE TYPE %s AS RANGE (subtype = %s, multirange_type_name = %s%s)', name,
+                    rngsubtype::regtype, rngmultitypid::regtype, ', subtype_diff = ' || nullif(rngsubdiff::oid, 0)::regproc)
+                FROM pg_range WHERE rngtypid = t.oid)
+            ELSE (SELECT format('CREATE TYPE %s AS (%s)', name,
+                    string_agg(format('%I %s', attname, format_type(atttypid, atttypmod)), ', ' ORDER BY attnum))
+                FROM pg_attribute WHERE attrelid = typrelid AND NOT attisdropped) END,
+        format('DROP TYPE %s CASCADE', name),
+        ARRAY(SELECT quote_literal(enumlabel) FROM pg_enum WHERE enumtypid = t.oid ORDER BY enumsortorder),
+        typowner, oid::text, oid::int8
+    FROM types t
+    UNION ALL SELECT p.kind, name, p.what, format('ALTER DOMAIN %s %s', name, p.added),
+        format('ALTER DOMAIN %s DROP %s', name, p.what), NULL, typowner, t.oid || p.what, 0
+    FROM types t, LATERAL (
+        SELECT 'default', 'DEFAULT', 'SET DEFAULT ' || pg_get_expr(typdefaultbin, 0) WHERE typdefaultbin IS NOT NULL
+        UNION ALL SELECT 'restriction', 'NOT NULL', 'SET NOT NULL' WHERE typnotnull
+        UNION ALL SELECT 'restriction', format('CONSTRAINT %I', conname),
+            format('ADD CONSTRAINT %I %s', conname, pg_get_constraintdef(k.oid))
+        FROM pg_constraint k WHERE contypid = t.oid AND contype = 'c') p (kind, what, added)
+    UNION ALL SELECT 'sequence', '', name, format('AS %s %s', seqtypid::regtype, options),
+        format('DROP SEQUENCE %s CASCADE', name), NULL, relowner, oid::text, 0
+    FROM relations JOIN sequences ON seqrelid = oid
+    UNION ALL SELECT 'property', r.name, 'OWNED BY', format('ALTER SEQUENCE %s OWNED BY %s.%I', r.name, attrelid::regclass, attname),
+        format('ALTER SEQUENCE %s OWNED BY NONE', r.name), NULL, r.relowner, r.oid || 'OWNED BY', 0
+    FROM relations r JOIN sequences ON seqrelid = r.oid JOIN pg_attribute ON (attrelid, attnum) = (refobjid, refobjsubid)
+    UNION ALL SELECT 'function', '', name, pg_get_functiondef(oid), format('DROP ROUTINE %s CASCADE', name), NULL,
+        proowner, oid::text, oid::int8
+    FROM routines
+    UNION ALL SELECT CASE relkind WHEN 'v' THEN 'view' WHEN 'm' THEN 'materialized view' ELSE 'table' END, '', name,
+        CASE relkind WHEN 'r' THEN '' WHEN 'p' THEN 'PARTITION BY ' || pg_get_partkeydef(oid)
+            WHEN 'v' THEN format('CREATE OR REPLACE VIEW %s%s AS', name,
+                ' WITH (' || array_to_string(reloptions, ', ') || ')') || pg_get_viewdef(oid)
+            ELSE 'CREATE MATERIALIZED VIEW ' || name || ' AS' || rtrim(pg_get_viewdef(oid), ';') || ' WITH NO DATA' END,
+        format('DROP %s %s CASCADE', class, name),
+        CASE WHEN relkind IN ('r', 'p') THEN ARRAY[relnamespace::regnamespace::text, quote_ident(relname)] END,
+        relowner, oid::text, oid::int8
+    FROM relations WHERE relkind <> 'S'
+    UNION ALL SELECT CASE attgenerated WHEN '' THEN 'column' ELSE 'generated column' END, parent, name,
+        type || CASE attgenerated WHEN '' THEN '' ELSE collated || ' GENERATED ALWAYS AS (' || expression
+            || CASE attgenerated WHEN 's' THEN ') STORED' ELSE ') VIRTUAL' END END,
+        format('ALTER TABLE %s DROP %s CASCADE', parent, name),
+        CASE attgenerated WHEN '' THEN ARRAY[collated, typname::text, CASE typbasetype WHEN 0 THEN typname::text
+            ELSE (SELECT b.typname::text FROM bases b WHERE b.domain = atttypid AND b.next = 0) END] END,
+        relowner, origin, attnum
+    FROM columns WHERE relkind IN ('r', 'p')
+    UNION ALL SELECT p.kind, parent, p.what || ' of ' || name, altered || p.added, altered || p.removed, NULL,
+        relowner, origin || p.what, 0
+    FROM columns, LATERAL (VALUES
+        (attnotnull, 'restriction', 'NOT NULL', 'SET NOT NULL', 'DROP NOT NULL'),
+        (atthasdef AND attgenerated = '', 'default', 'DEFAULT', 'SET DEFAULT ' || expression, 'DROP DEFAULT'),
+        (attstattarget >= 0, 'property', 'STATISTICS', 'SET STATISTICS ' || attstattarget, 'SET STATISTICS -1'),
+        (attcompression = 'l', 'property', 'COMPRESSION', 'SET COMPRESSION lz4', 'SET COMPRESSION default'),
+        (attstorage <> typstorage, 'property', 'STORAGE',
+            'SET STORAGE ' || (ARRAY['plain', 'external', 'extended', 'main'])[strpos('pexm', attstorage::text)],
+            'SET STORAGE ' || (ARRAY['plain', 'external', 'extended', 'main'])[strpos('pexm', typstorage::text)])
+        ) p (applies, kind, what, added, removed)
+    WHERE applies
+    -- UPDATE cannot write a column that is GENERATED ALWAYS, so only key columns may be.
+    UNION ALL SELECT 'default', parent, 'IDENTITY of ' || name,
+        format('%sADD GENERATED %s AS IDENTITY (SEQUENCE NAME %s %s)', altered,
+            CASE WHEN attidentity = 'a' AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid
+                AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END AND attnum <> ALL (indkey))
+            THEN 'ALWAYS' ELSE 'BY DEFAULT' END, seqrelid::regclass, options),
+        altered || 'DROP IDENTITY', NULL, relowner, origin || 'IDENTITY', 0
+    FROM columns JOIN sequences ON (refobjid, refobjsubid, deptype) = (attrelid, attnum, 'i')
+    UNION ALL SELECT CASE contype WHEN 'c' THEN 'check' WHEN 'f' THEN 'foreign key' ELSE 'key' END, r.name,
+        quote_ident(conname), pg_get_constraintdef(k.oid),
+        format('ALTER TABLE %s DROP CONSTRAINT %I CASCADE', r.name, conname), i.key, r.relowner, k.oid::text, k.oid::int8
+    FROM relations r JOIN pg_constraint k ON conrelid = r.oid LEFT JOIN indexes i ON indexrelid = conindid AND contype <> 'f'
+    WHERE contype IN ('c', 'p', 'u', 'x') OR contype = 'f' AND conparentid = 0
+    UNION ALL SELECT CASE WHEN indisunique THEN 'unique index' ELSE 'index' END, parent, name,
+        CASE WHEN indisvalid THEN method ELSE 'INVALID' END, format('DROP INDEX %s CASCADE', indexrelid::regclass),
+        key, relowner, indexrelid::text, indexrelid::int8
+    FROM indexes WHERE ('pg_class'::regclass::oid, indexrelid) NOT IN (TABLE members)
+    UNION ALL SELECT 'parent', name, inhparent::regclass::text,
+        CASE WHEN relispartition
+            THEN format('ALTER TABLE %s ATTACH PARTITION %s %s', inhparent::regclass, name, pg_get_expr(relpartbound, 0))
+            ELSE format('ALTER TABLE %s INHERIT %s', name, inhparent::regclass) END,
+        CASE WHEN relispartition THEN format('ALTER TABLE %s DETACH PARTITION %s', inhparent::regclass, name)
+            ELSE format('ALTER TABLE %s NO INHERIT %s', name, inhparent::regclass) END,
+        NULL, relowner, oid || '.' || inhparent, inhseqno
+    FROM relations JOIN pg_inherits ON inhrelid = oid
+    UNION ALL SELECT lower(a.class), r.name, quote_ident(a.name),
+        definition || CASE WHEN is_disabled THEN format('; ALTER TABLE %s DISABLE %s %I', r.name, a.class, a.name) ELSE '' END,
+        format('DROP %s %I ON %s', a.class, a.name, r.name),
+        ARRAY(SELECT 'restrictive' FROM pg_policy p WHERE (p.tableoid, p.oid) = (catalog, a.oid) AND NOT polpermissive),
+        relowner, a.oid::text, 0
+    FROM attached a JOIN relations r ON r.oid = relation
+    UNION ALL SELECT 'property', name, format('STATISTICS %I', stxname), pg_get_statisticsobjdef(s.oid),
+        format('DROP STATISTICS %s.%I', stxnamespace::regnamespace, stxname), NULL, relowner, s.oid::text, 0
+    FROM pg_statistic_ext s JOIN relations r ON r.oid = stxrelid
+    UNION ALL SELECT 'property', name, what, format('ALTER %s %s %s', class, name, added),
+        format('ALTER %s %s %s', class, name, removed), NULL, relowner, oid || what, 0
+    FROM relations r, LATERAL (
+        VALUES (relrowsecurity, 'ROW LEVEL SECURITY', 'ENABLE ROW LEVEL SECURITY', 'DISABLE ROW LEVEL SECURITY'),
+            (relforcerowsecurity, 'FORCE ROW LEVEL SECURITY', 'FORCE ROW LEVEL SECURITY', 'NO FORCE ROW LEVEL SECURITY'),
+            (relpersistence = 'u', 'UNLOGGED', 'SET UNLOGGED', 'SET LOGGED'),
+            (relreplident <> 'd', 'REPLICA IDENTITY', 'REPLICA IDENTITY ' || CASE relreplident WHEN 'f' THEN 'FULL'
+                ELSE coalesce((SELECT 'USING INDEX ' || quote_ident(c.relname) FROM pg_index
+                    JOIN pg_class c ON c.oid = indexrelid WHERE indrelid = r.oid AND indisreplident), 'NOTHING') END,
+                'REPLICA IDENTITY DEFAULT')
+        UNION ALL SELECT true, option_name, format('SET (%I = %L)', option_name, option_value), format('RESET (%I)', option_name)
+        FROM pg_options_to_table(reloptions)) p (applies, what, added, removed)
+    WHERE applies AND relkind IN ('r', 'p')
+    UNION ALL SELECT 'owner', name, 'OWNER', format('ALTER %s %s OWNER TO %s', class, name, owner::regrole),
+        format('ALTER %s %s OWNER TO CURRENT_USER', class, name), NULL, owner, oid::text, 0
+    FROM owned WHERE owner NOT IN (SELECT oid FROM pg_roles WHERE rolname = current_user AND NOT rolsuper)
+    -- New types and functions have privileges for PUBLIC, so their absence is described too.
+    UNION ALL SELECT 'privileges', name, 'for ' || role, revoked || coalesce(granted, ''), revoked, NULL, owner, oid || role, 0
+    FROM owned o, regexp_replace(class, '.*VIEW', 'TABLE') AS word, LATERAL (
+        SELECT role, format('REVOKE ALL ON %s %s FROM %s CASCADE', word, name, role), string_agg(DISTINCT
+            '; GRANT ' || privilege || format(' ON %s %s TO %s%s', word, name, role,
+                CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) COLLATE "C", '')
+        FROM (SELECT grantee, privilege_type, is_grantable FROM aclexplode(acl)
+            UNION ALL SELECT grantee, format('%s (%I)', privilege_type, attname), is_grantable
+            FROM pg_attribute, aclexplode(attacl) WHERE attrelid = o.oid AND word = 'TABLE' AND NOT attisdropped
+            UNION ALL SELECT 0, NULL, false WHERE class IN ('TYPE', 'ROUTINE')) g (grantee, privilege, is_grantable),
+            coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') AS role
+        WHERE grantee NOT IN (owner, 'pg_database_owner'::regrole) AND role <> quote_ident(current_user)
+        GROUP BY role) g (role, revoked, granted)
+    UNION ALL SELECT 'property', parent, 'COMMENT' || what, format('COMMENT ON %s IS %L', target, description),
+        format('COMMENT ON %s IS NULL', target), ARRAY[description], owner, objoid || '.' || objsubid, 0
+    FROM pg_description JOIN (
+        SELECT catalog::oid, oid, 0, name, '', class || ' ' || name, owner FROM owned
+        UNION ALL SELECT 'pg_class'::regclass, attrelid, attnum, parent, ' on ' || name,
+            format('COLUMN %s.%s', parent, name), relowner FROM columns
+        UNION ALL SELECT 'pg_class'::regclass, indexrelid, 0, parent, ' on INDEX ' || name,
+            'INDEX ' || indexrelid::regclass, relowner FROM indexes
+        UNION ALL SELECT catalog, a.oid, 0, r.name, format(' on %s %I', a.class, a.name),
+            format('%s %I ON %s', a.class, a.name, r.name), relowner
+        FROM (SELECT catalog, oid, relation, class, name FROM attached
+            UNION ALL SELECT tableoid, oid, conrelid, 'CONSTRAINT', conname FROM pg_constraint) a
+        JOIN relations r ON r.oid = relation
+        ) t (classoid, objoid, objsubid, parent, what, target, owner) USING (classoid, objoid, objsubid)
+    UNION ALL SELECT 'other', '', pg_describe_object(catalog, oid, 0), '', '', NULL, 10, oid::text, 0
+    FROM (SELECT tableoid, oid FROM pg_proc WHERE prokind = 'a' UNION ALL SELECT tableoid, oid FROM pg_operator
+        UNION ALL SELECT tableoid, oid FROM pg_cast UNION ALL SELECT tableoid, oid FROM pg_opclass
+        UNION ALL SELECT tableoid, oid FROM pg_ts_config UNION ALL SELECT tableoid, oid FROM pg_ts_dict
+        UNION ALL SELECT tableoid, oid FROM pg_class WHERE relkind = 'f') o (catalog, oid)
+    WHERE oid >= 16384 AND (catalog, oid) NOT IN (TABLE members))
+SELECT kind, parent, name, definition, removal, coalesce(parts, '{}') AS parts, owner::regrole::text, origin, rank
+FROM objects

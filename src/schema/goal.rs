@@ -1,0 +1,316 @@
+//! Chooses the schema that the replica may have at each stage of its rows.
+
+use crate::ledger::{Ledger, PROVISIONAL_PREFIX};
+use crate::merge::{Merged, SourceSchemas, as_text, stores, with_labels_of};
+use crate::object::{ENUM, Id, Kind, Object, Schema};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The tables whose rows are replicated. All names in this module's types are quoted.
+pub type Published = BTreeMap<String, PublishedTable>;
+
+#[derive(Clone, PartialEq, Default)]
+pub struct PublishedTable {
+    pub columns: BTreeSet<String>,
+    /// The columns of the key, at each source.
+    pub keys: BTreeSet<BTreeSet<String>>,
+}
+
+/// A table whose copy the same transaction will write.
+pub struct CopiedTable {
+    /// The columns that its rows may have, each with the `typname` of its base type.
+    pub versions: Vec<BTreeMap<String, String>>,
+    /// The streams whose rows the copy has.
+    pub streams: BTreeSet<u32>,
+}
+
+pub enum Stage {
+    /// The replica has every row that was written before the sources' last migration.
+    CaughtUp,
+    /// Copies are about to be written. `writers` has the streams whose rows each table contains.
+    Copies {
+        tables: BTreeMap<String, CopiedTable>,
+        writers: BTreeMap<String, BTreeSet<u32>>,
+        is_first: bool,
+    },
+    /// The replica has rejected rows, perhaps from after a migration.
+    Rejected,
+    /// It still rejects them, and these statements would help.
+    Remedy(String),
+    /// Nothing else helps, so these columns must accept any value for now.
+    AsText { table: String, columns: Vec<String> },
+}
+
+pub(crate) struct Goal {
+    pub(crate) schema: Schema,
+    /// The tables whose rows may be deleted.
+    pub(crate) disposable: BTreeSet<String>,
+    /// The tables that may be dropped and created again, because their rows are in partitions.
+    pub(crate) replaceable: BTreeSet<String>,
+}
+
+impl Goal {
+    pub(crate) fn unchanged(replica: &Schema) -> Self {
+        Self { schema: replica.clone(), disposable: BTreeSet::new(), replaceable: BTreeSet::new() }
+    }
+
+    pub(crate) fn may_replace(&self, table: &str) -> bool {
+        self.disposable.contains(table) || self.replaceable.contains(table)
+    }
+}
+
+pub(crate) struct Situation<'a> {
+    pub(crate) sources: &'a SourceSchemas,
+    pub(crate) merged: &'a Merged,
+    pub(crate) replica: &'a Schema,
+    pub(crate) ledger: &'a Ledger,
+    pub(crate) published: &'a Published,
+    /// The columns that somebody else has dropped at the replica.
+    pub(crate) lost: &'a BTreeSet<Id>,
+}
+
+impl Situation<'_> {
+    pub(crate) fn goal(&self, stage: &Stage) -> Goal {
+        let mut goal = Goal::unchanged(self.replica);
+        match stage {
+            Stage::CaughtUp => self.catch_up(&mut goal),
+            Stage::Copies { tables, writers, is_first } => {
+                self.add_prerequisites(&mut goal.schema);
+                for (name, copy) in tables {
+                    let writers = writers.get(name);
+                    if self.is_current(name, copy)
+                        && writers.is_none_or(|all| all.is_subset(&copy.streams))
+                    {
+                        self.redefine(&mut goal.schema, name);
+                        goal.disposable.extend(writers.map(|_| name.clone()));
+                    }
+                }
+                let lineages: BTreeSet<_> =
+                    tables.keys().flat_map(|name| self.replica.lineage(name)).collect();
+                for table in lineages {
+                    self.widen(&mut goal.schema, table, as_text);
+                }
+                // It is faster to build indexes afterward.
+                goal.schema.0.retain(|id, _| {
+                    !(*is_first && id.kind == Kind::Index && self.merged.wanted.has(id))
+                });
+            }
+            Stage::Rejected => self.loosen(&mut goal.schema),
+            Stage::Remedy(_) => {}
+            Stage::AsText { table, columns } => {
+                for table in self.replica.lineage(table) {
+                    for (id, column) in self
+                        .replica
+                        .of_kind(table, Kind::Column)
+                        .filter(|(id, _)| columns.contains(&id.name))
+                    {
+                        goal.schema.put((id, &as_text(column)));
+                    }
+                }
+            }
+        }
+        goal
+    }
+
+    /// Returns the old and new IDs of the tables or columns that every source has renamed. Rows
+    /// never depend on this, because a rename at a source causes a copy.
+    pub(crate) fn renames(&self, kind: Kind, stage: &Stage) -> Vec<(Id, Id)> {
+        let obsolete = self
+            .ledger
+            .0
+            .iter()
+            .filter(|(id, _)| id.kind == kind && self.replica.has(id) && self.is_obsolete(id));
+        let by_origin: BTreeMap<_, _> = obsolete
+            .flat_map(|(id, entry)| entry.origins.iter().map(move |origin| (origin, id)))
+            .collect();
+        let former = |new: &Id| {
+            let old = self.sources.iter().find_map(|(server, schema)| {
+                by_origin.get(&(server, &schema.0.get(new)?.origin))
+            })?;
+            (old.parent == new.parent && self.may_rename(old, new, stage))
+                .then(|| ((*old).clone(), new.clone()))
+        };
+        self.merged
+            .wanted
+            .0
+            .keys()
+            .filter(|id| id.kind == kind && !self.replica.has(id))
+            .filter_map(former)
+            .collect()
+    }
+
+    fn may_rename(&self, old: &Id, new: &Id, stage: &Stage) -> bool {
+        // It would also rename the column of a partition that the sources have detached.
+        let is_detached = |id: &Id| {
+            id.kind == Kind::Parent
+                && self.merged.wanted.has_named(&id.parent)
+                && self.is_obsolete(id)
+                && self.replica.lineage(&id.name).contains(&&*new.parent)
+        };
+        if self.replica.0.keys().any(is_detached) {
+            return false;
+        }
+        let Stage::Copies { tables, writers, .. } = stage else {
+            return matches!(stage, Stage::CaughtUp) && !self.is_published(new);
+        };
+        if new.kind == Kind::Table {
+            let replaces = |copy: &CopiedTable| {
+                writers.get(&old.name).is_none_or(|all| all.is_subset(&copy.streams))
+            };
+            return tables.get(&new.name).is_some_and(replaces);
+        }
+        tables.iter().any(|(name, copy)| {
+            self.replica.lineage(name).contains(&&*new.parent) && self.is_current(name, copy)
+        })
+    }
+
+    /// Whether the object came from a source, and is no longer wanted.
+    fn is_obsolete(&self, id: &Id) -> bool {
+        let Merged { wanted, untrusted } = self.merged;
+        self.ledger.follows(id, self.sources)
+            && !wanted.has(id)
+            && !untrusted.has(id)
+            && !untrusted.has_named(&id.parent)
+    }
+
+    fn is_outdated(&self, id: &Id, object: &Object) -> bool {
+        self.is_obsolete(id)
+            || self.merged.wanted.0.get(id).is_some_and(|wanted| !wanted.is_like(object))
+    }
+
+    fn is_published(&self, id: &Id) -> bool {
+        match id.kind {
+            Kind::Table => self.published.contains_key(&id.name),
+            Kind::Column | Kind::Generated => {
+                self.published.get(&id.parent).is_some_and(|table| table.columns.contains(&id.name))
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether a copy may have exactly the columns that the sources have now.
+    fn is_current(&self, table: &str, copy: &CopiedTable) -> bool {
+        let columns = self.merged.wanted.of_kind(table, Kind::Column);
+        copy.versions.contains(
+            &columns
+                .map(|(id, column)| (id.name.clone(), column.base_type_name().to_owned()))
+                .collect(),
+        )
+    }
+
+    /// Whether a source's rows are found by this index, and by none that is wanted.
+    fn is_last_key(&self, id: &Id, object: &Object) -> bool {
+        let is_key = |id: &Id| matches!(id.kind, Kind::Key | Kind::UniqueIndex);
+        // The rows would bring a provisional index back if its successor cannot be created.
+        let is_ready =
+            |other: &Id| !id.name.contains(PROVISIONAL_PREFIX) || self.replica.has(other);
+        is_key(id)
+            && self
+                .published
+                .get(&id.parent)
+                .is_some_and(|table| table.keys.contains(&object.parts.iter().cloned().collect()))
+            && !self
+                .merged
+                .wanted
+                .children(&id.parent)
+                .any(|(id, other)| is_key(id) && other.parts == object.parts && is_ready(id))
+    }
+
+    fn catch_up(&self, goal: &mut Goal) {
+        goal.schema.0.retain(|id, object| {
+            !self.is_obsolete(id) || self.is_published(id) || self.is_last_key(id, object)
+        });
+        // Only a copy may create these, or they would look complete without their values.
+        let needs_copy = |id: &Id| {
+            !self.replica.has(id)
+                && self.is_published(id)
+                && (id.kind == Kind::Table || self.lost.contains(id))
+        };
+        self.merged
+            .wanted
+            .0
+            .iter()
+            .filter(|(id, _)| !needs_copy(id))
+            .for_each(|object| goal.schema.put(object));
+
+        let tables = self.replica.of_kind("", Kind::Table).filter(|(id, table)| {
+            self.is_outdated(id, table)
+                && self.merged.wanted.is_partitioned(&id.name)
+                && !self.is_published(id)
+        });
+        goal.replaceable.extend(tables.map(|(id, _)| id.name.clone()));
+    }
+
+    /// Adds the missing objects that tables may need. Readers do not notice them.
+    fn add_prerequisites(&self, goal: &mut Schema) {
+        let wanted = &self.merged.wanted;
+        for (id, object) in
+            wanted.children("").filter(|(id, _)| id.kind.precedes_tables() && !self.replica.has(id))
+        {
+            goal.put((id, object));
+            wanted
+                .children(&id.name)
+                .filter(|(id, _)| !id.kind.is_constraint())
+                .for_each(|child| goal.put(child));
+        }
+    }
+
+    /// Gives a table its wanted definition, and adds its missing ancestors. New constraints wait,
+    /// because they may be newer than the rows, except those that a key or a partition needs.
+    fn redefine(&self, goal: &mut Schema, table: &str) {
+        let wanted = &self.merged.wanted;
+        let lineage = wanted.lineage(table);
+        for name in lineage.iter().filter(|name| **name == table || !self.replica.has_named(name)) {
+            for (id, _) in
+                self.replica.children(name).filter(|(id, object)| self.is_outdated(id, object))
+            {
+                goal.0.remove(id);
+            }
+            let is_needed = |(id, object): &(&Id, &Object)| match id.kind {
+                Kind::Key => object.definition.starts_with("PRIMARY KEY"),
+                Kind::Check | Kind::Restriction => lineage.len() > 1,
+                kind => !kind.examines_rows() || kind == Kind::Generated,
+            };
+            let own = wanted.0.get_key_value(&Id::table(name));
+            wanted.children(name).filter(is_needed).chain(own).for_each(|object| goal.put(object));
+        }
+    }
+
+    /// Widens a table's columns to their wanted types. `otherwise` handles an unrelated type.
+    fn widen(&self, goal: &mut Schema, table: &str, otherwise: fn(&Object) -> Object) {
+        for (id, wanted) in self.merged.wanted.of_kind(table, Kind::Column) {
+            if let Some(column) = goal.0.get_mut(id).filter(|column| !stores(column, wanted)) {
+                *column = if stores(wanted, column) { wanted.clone() } else { otherwise(column) };
+            }
+        }
+    }
+
+    /// Makes the changes after which both older and newer rows are accepted.
+    fn loosen(&self, goal: &mut Schema) {
+        let wanted = &self.merged.wanted;
+        self.add_prerequisites(goal);
+        goal.0.retain(|id, object| {
+            !(id.kind.examines_rows()
+                && wanted.has_named(&id.parent)
+                && self.is_outdated(id, object))
+                || self.is_last_key(id, object)
+        });
+        for (id, object) in wanted.children("") {
+            match (id.kind, self.replica.0.get(id)) {
+                (Kind::Type, Some(known)) if known.definition == ENUM => {
+                    goal.put((id, &with_labels_of(known, object)))
+                }
+                (Kind::Function, Some(_)) => goal.put((id, object)),
+                (Kind::Table, Some(_)) => self.widen(goal, &id.name, Object::clone),
+                // A partition whose rows are sent under an ancestor's name.
+                (Kind::Table, None)
+                    if wanted.lineage(&id.name)[1..].iter().any(|name| {
+                        wanted.is_partitioned(name) && self.published.contains_key(*name)
+                    }) =>
+                {
+                    self.redefine(goal, &id.name)
+                }
+                _ => {}
+            }
+        }
+    }
+}

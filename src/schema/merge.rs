@@ -1,0 +1,207 @@
+//! Merges the sources' schemas into one that accepts the rows of all of them.
+//!
+//! - An object is added with the first server, and dropped with the last.
+//! - A constraint or default is added with the last server that has its table, and dropped with the
+//!   first.
+//! - A column has the widest of its types, or `text` if none can store the others' values.
+//! - Any other definition changes with the last server.
+
+use crate::object::{ENUM, INVALID, Id, Kind, Object, Schema};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// By server name.
+pub type SourceSchemas = BTreeMap<String, Arc<Schema>>;
+
+/// An object as each server that has it defines it.
+pub(crate) type Variants<'a> = Vec<(&'a str, &'a Object)>;
+
+#[derive(Default)]
+pub(crate) struct Merged {
+    pub(crate) wanted: Schema,
+    /// The objects that are left alone, because untorn's role at the replica is not a member of
+    /// their owner. Their expressions would run with that role's privileges.
+    pub(crate) untrusted: Schema,
+}
+
+pub(crate) fn variants(sources: &SourceSchemas) -> BTreeMap<&Id, Variants<'_>> {
+    let mut all: BTreeMap<_, Variants<'_>> = BTreeMap::new();
+    for (server, schema) in sources {
+        for (id, object) in &schema.0 {
+            // A superuser's objects belong to untorn's role at the replica.
+            let is_superuser = id.kind == Kind::Owner && schema.role_is(&object.owner, "superuser");
+            if id.kind != Kind::Role && object.definition != INVALID && !is_superuser {
+                all.entry(id).or_default().push((server, object));
+            }
+        }
+    }
+    all
+}
+
+pub(crate) fn merge(sources: &SourceSchemas, replica: &Schema) -> Merged {
+    let is_trusted = |&(server, Object { owner, .. }): &(&str, &Object)| {
+        sources[server].role_is(owner, "superuser") || replica.role_is(owner, "inherited")
+    };
+    let mut merged = Merged::default();
+    for (id, variants) in variants(sources) {
+        if let Some((_, object)) = variants.iter().find(|variant| !is_trusted(variant)) {
+            merged.untrusted.put((id, object));
+        } else if let Some(object) = choose(id, &variants, sources, replica) {
+            merged.wanted.0.insert(id.clone(), object);
+        }
+    }
+    merged
+}
+
+fn choose(
+    id: &Id,
+    variants: &Variants<'_>,
+    sources: &SourceSchemas,
+    replica: &Schema,
+) -> Option<Object> {
+    let (objects, (_, first)) = (|| variants.iter().map(|(_, object)| *object), variants.first()?);
+    if id.kind == Kind::Column {
+        let widest = objects().find(|wide| objects().all(|other| stores(wide, other)));
+        return Some(widest.cloned().unwrap_or_else(|| as_text(first)));
+    }
+    if objects().all(|object| object.definition == ENUM) {
+        return objects().cloned().reduce(|all, next| with_labels_of(&all, &next));
+    }
+    let with_parent = || sources.values().filter(|schema| schema.has_named(&id.parent)).count();
+    if (id.kind.is_constraint() || id.kind == Kind::Default) && variants.len() < with_parent() {
+        return None;
+    }
+    if id.kind.is_constraint() && !objects().all(|object| object.is_like(first)) {
+        return None;
+    }
+    Some(objects().find(|object| replica.has_like(id, object)).unwrap_or(first).clone())
+}
+
+/// Adds to an enum the labels that it lacks, each before its successor in `other`.
+pub(crate) fn with_labels_of(object: &Object, other: &Object) -> Object {
+    let mut parts = object.parts.clone();
+    let mut successor = parts.len();
+    for label in other.parts.iter().rev() {
+        match parts.iter().position(|known| known == label) {
+            Some(position) => successor = position,
+            None => parts.insert(successor, label.clone()),
+        }
+    }
+    Object { parts, ..object.clone() }
+}
+
+const TEXT: &str = "\"text\"";
+
+pub(crate) fn as_text(column: &Object) -> Object {
+    Object {
+        definition: TEXT.into(),
+        parts: ["", "text", "text"].map(String::from).into(),
+        ..column.clone()
+    }
+}
+
+pub(crate) fn is_string(column: &Object) -> bool {
+    column.definition == TEXT || column.type_name() == "varchar"
+}
+
+/// Whether one column can store every value of another unchanged.
+pub(crate) fn stores(wide: &Object, narrow: &Object) -> bool {
+    let modifiers = |column: &Object| -> Vec<i32> {
+        let list = column.definition.split(['(', ')']).nth(1).unwrap_or_default();
+        list.split(',').filter_map(|number| number.parse().ok()).collect()
+    };
+    match (wide.type_name(), narrow.type_name(), &modifiers(wide)[..], &modifiers(narrow)[..]) {
+        _ if wide.definition == narrow.definition || wide.definition == TEXT => true,
+        ("int4", "int2", ..) | ("int8", "int2" | "int4", ..) => true,
+        ("numeric", "int2" | "int4" | "int8" | "numeric", [], _)
+        | ("varchar", "varchar" | "text", [], _) => true,
+        ("varchar", "varchar", [long], [short]) => long >= short,
+        ("numeric", "numeric", [digits, scale], [fewer_digits, smaller_scale]) => {
+            scale >= smaller_scale && digits - scale >= fewer_digits - smaller_scale
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::sample::{select, subsequence};
+
+    const TYPES: [(&str, &str); 8] = [
+        ("integer", "int4"),
+        ("bigint", "int8"),
+        ("numeric", "numeric"),
+        ("numeric(5,2)", "numeric"),
+        ("numeric(6,4)", "numeric"),
+        ("character varying(9)", "varchar"),
+        ("boolean", "bool"),
+        (TEXT, "text"),
+    ];
+
+    fn object(definition: &str, parts: &[&str]) -> Object {
+        let parts = parts.iter().map(|part| (*part).to_owned()).collect();
+        Object { definition: definition.into(), parts, owner: "root".into(), ..Object::default() }
+    }
+
+    fn schemas() -> impl Strategy<Value = Schema> {
+        let names = || (select(&["t", "u"][..]), select(&["a", "b"][..]));
+        let columns = vec((names(), select(&TYPES[..])), 0..5);
+        let checks = vec((names(), select(&["x", "y"][..])), 0..5);
+        (columns, checks, subsequence(vec!["p", "q", "r", "s"], 0..4)).prop_map(
+            |(columns, checks, labels)| {
+                let mut all = BTreeMap::from([
+                    (Id::new("", Kind::Role, "root"), object("", &["superuser"])),
+                    (Id::new("", Kind::Type, "e"), object(ENUM, &labels)),
+                ]);
+                let columns = columns
+                    .into_iter()
+                    .map(|(names, (sql, name))| (names, Kind::Column, object(sql, &["", name])));
+                let checks = checks
+                    .into_iter()
+                    .map(|(names, check)| (names, Kind::Check, object(check, &[])));
+                for ((table, name), kind, child) in columns.chain(checks) {
+                    all.extend([
+                        (Id::table(table), object("", &[])),
+                        (Id::new(table, kind, name), child),
+                    ]);
+                }
+                Schema(all)
+            },
+        )
+    }
+
+    fn named(schemas: Vec<Schema>) -> SourceSchemas {
+        (0..).map(|number: u8| number.to_string()).zip(schemas.into_iter().map(Arc::new)).collect()
+    }
+
+    proptest! {
+        #[test]
+        fn the_result_accepts_every_servers_rows_and_is_stable(sources in vec(schemas(), 1..4), replica in schemas()) {
+            let sources = named(sources);
+            let wanted = merge(&sources, &replica).wanted;
+            for schema in sources.values() {
+                for (id, object) in &schema.0 {
+                    prop_assert!(match id.kind {
+                        Kind::Column => stores(&wanted.0[id], object),
+                        Kind::Type => object.parts.iter().all(|label| wanted.0[id].has_part(label)),
+                        Kind::Table => wanted
+                            .of_kind(&id.name, Kind::Check)
+                            .all(|(id, check)| schema.has_like(id, check)),
+                        _ => true,
+                    }, "{id}");
+                }
+            }
+            prop_assert_eq!(&merge(&sources, &wanted).wanted, &wanted);
+        }
+
+        #[test]
+        fn servers_that_agree_give_their_schema(mut schema in schemas(), replica in schemas()) {
+            let wanted = merge(&named(vec![schema.clone(); 3]), &replica).wanted;
+            schema.0.retain(|id, _| id.kind != Kind::Role);
+            prop_assert_eq!(wanted, schema);
+        }
+    }
+}

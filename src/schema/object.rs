@@ -1,0 +1,283 @@
+//! A schema as a set of objects, each of which is created and dropped separately. All names are
+//! quoted, and qualified where SQL allows it.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// In the order of creation.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Kind {
+    /// Never followed. Its parts say how the session's role is related to it.
+    Role,
+    Schema,
+    Extension,
+    /// The parts are the labels of an enum.
+    Type,
+    Sequence,
+    Function,
+    /// The definition is its partition key. The parts are its schema and its unqualified name.
+    Table,
+    /// The definition is its type. The parts are its COLLATE clause, its type's `typname`, and that
+    /// of its base type.
+    Column,
+    #[serde(rename = "generated column")]
+    Generated,
+    /// NOT NULL, or a domain's constraint.
+    Restriction,
+    /// A default or an identity.
+    Default,
+    Check,
+    /// A constraint with an index. The parts are its columns, if they can identify a row.
+    Key,
+    /// With the same parts as a key.
+    #[serde(rename = "unique index")]
+    UniqueIndex,
+    Index,
+    /// That a table is a partition or a child of the named table.
+    Parent,
+    #[serde(rename = "foreign key")]
+    ForeignKey,
+    View,
+    #[serde(rename = "materialized view")]
+    MaterializedView,
+    Trigger,
+    Rule,
+    /// It has a part if it is restrictive.
+    Policy,
+    Owner,
+    /// A setting or a comment.
+    Property,
+    Privileges,
+    /// An object whose definition untorn cannot read.
+    Other,
+}
+
+impl Kind {
+    /// Whether rows can violate it.
+    pub(crate) fn is_constraint(self) -> bool {
+        matches!(
+            self,
+            Self::Restriction | Self::Check | Self::Key | Self::UniqueIndex | Self::ForeignKey
+        )
+    }
+
+    /// Whether writing a row can fail because of it.
+    pub(crate) fn examines_rows(self) -> bool {
+        self.is_constraint() || matches!(self, Self::Index | Self::Generated)
+    }
+
+    /// Whether a table's definition can need it.
+    pub(crate) fn precedes_tables(self) -> bool {
+        self < Self::Table
+    }
+
+    pub(crate) fn stores_values(self) -> bool {
+        matches!(self, Self::Table | Self::Column)
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct Id {
+    /// The name of the object that this one belongs to, or empty.
+    pub(crate) parent: String,
+    pub(crate) kind: Kind,
+    pub(crate) name: String,
+}
+
+impl Id {
+    pub(crate) fn new(parent: &str, kind: Kind, name: &str) -> Self {
+        Self { parent: parent.to_owned(), kind, name: name.to_owned() }
+    }
+
+    /// The name of the parent, or of the object if it has none.
+    pub(crate) fn top_name(&self) -> &str {
+        if self.parent.is_empty() { &self.name } else { &self.parent }
+    }
+
+    pub(crate) fn table(name: &str) -> Self {
+        Self::new("", Kind::Table, name)
+    }
+}
+
+impl fmt::Display for Id {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The names of these say what they are.
+        if !matches!(
+            self.kind,
+            Kind::Restriction | Kind::Default | Kind::Owner | Kind::Property | Kind::Other
+        ) {
+            self.kind.serialize(&mut *f)?;
+            f.write_str(" ")?;
+        }
+        f.write_str(&self.name)?;
+        if self.parent.is_empty() { Ok(()) } else { write!(f, " of {}", self.parent) }
+    }
+}
+
+/// The definition of every enum.
+pub(crate) const ENUM: &str = "ENUM";
+/// The definition of an index whose concurrent build has failed or is not finished.
+pub(crate) const INVALID: &str = "INVALID";
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Object {
+    /// The statement that creates it, or the clause from which `steps` builds that.
+    pub(crate) definition: String,
+    /// The statement that drops it.
+    pub(crate) removal: String,
+    /// See [`Kind`].
+    pub(crate) parts: Vec<String>,
+    /// The owner of the object or of its parent.
+    pub(crate) owner: String,
+    /// Identifies it on its own server, among those of its kind, even after a rename.
+    pub(crate) origin: String,
+    /// Orders the objects of one kind.
+    pub(crate) rank: i64,
+}
+
+impl Object {
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
+        (&self.definition, &self.parts) == (&other.definition, &other.parts)
+    }
+
+    /// A table's schema.
+    pub(crate) fn namespace(&self) -> &str {
+        self.part(0)
+    }
+
+    /// A table's unqualified name.
+    pub(crate) fn relation_name(&self) -> &str {
+        self.part(1)
+    }
+
+    /// A column's COLLATE clause, or an empty string.
+    pub(crate) fn collate_clause(&self) -> &str {
+        self.part(0)
+    }
+
+    /// The `typname` of a column's type.
+    pub(crate) fn type_name(&self) -> &str {
+        self.part(1)
+    }
+
+    /// The same, with domains resolved.
+    pub(crate) fn base_type_name(&self) -> &str {
+        self.part(2)
+    }
+
+    fn part(&self, index: usize) -> &str {
+        self.parts.get(index).map_or("", String::as_str)
+    }
+
+    pub(crate) fn has_part(&self, part: &str) -> bool {
+        self.parts.iter().any(|known| known == part)
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Schema(pub(crate) BTreeMap<Id, Object>);
+
+impl Schema {
+    pub(crate) fn has(&self, id: &Id) -> bool {
+        self.0.contains_key(id)
+    }
+
+    pub(crate) fn has_like(&self, id: &Id, object: &Object) -> bool {
+        self.0.get(id).is_some_and(|own| own.is_like(object))
+    }
+
+    /// Whether an object of this name exists that can have others belonging to it.
+    pub(crate) fn has_named(&self, name: &str) -> bool {
+        use Kind::{Function, MaterializedView, Schema, Sequence, Table, Type, View};
+        [Table, View, MaterializedView, Function, Sequence, Type, Schema]
+            .into_iter()
+            .any(|kind| self.has(&Id::new("", kind, name)))
+    }
+
+    /// Whether the object's parent exists, or it needs none.
+    pub(crate) fn has_parent_of(&self, id: &Id) -> bool {
+        id.parent.is_empty() || self.has_named(&id.parent)
+    }
+
+    pub(crate) fn children<'a>(
+        &'a self,
+        parent: &'a str,
+    ) -> impl Iterator<Item = (&'a Id, &'a Object)> {
+        self.0
+            .range(Id::new(parent, Kind::Role, "")..)
+            .take_while(move |(id, _)| id.parent == parent)
+    }
+
+    pub(crate) fn of_kind<'a>(
+        &'a self,
+        parent: &'a str,
+        kind: Kind,
+    ) -> impl Iterator<Item = (&'a Id, &'a Object)> {
+        self.0
+            .range(Id::new(parent, kind, "")..)
+            .take_while(move |(id, _)| id.kind == kind && id.parent == parent)
+    }
+
+    /// Returns a table's columns in order, with the generated ones.
+    pub(crate) fn columns<'a>(&'a self, table: &'a str) -> Vec<(&'a Id, &'a Object)> {
+        let mut columns: Vec<_> =
+            self.of_kind(table, Kind::Column).chain(self.of_kind(table, Kind::Generated)).collect();
+        columns.sort_by_key(|(_, column)| column.rank);
+        columns
+    }
+
+    /// Returns a table, followed by its ancestors.
+    pub(crate) fn lineage<'a>(&'a self, table: &'a str) -> Vec<&'a str> {
+        let mut found = vec![table];
+        // Servers that disagree may form a cycle.
+        while let Some((parent, _)) =
+            found.last().and_then(|last| self.of_kind(last, Kind::Parent).next())
+            && !found.contains(&&*parent.name)
+        {
+            found.push(&parent.name);
+        }
+        found
+    }
+
+    pub(crate) fn is_partitioned(&self, table: &str) -> bool {
+        self.0.get(&Id::table(table)).is_some_and(|found| !found.definition.is_empty())
+    }
+
+    pub(crate) fn delete_sql(&self, table: &str) -> String {
+        format!("DELETE FROM {}{table}", if self.is_partitioned(table) { "" } else { "ONLY " })
+    }
+
+    pub(crate) fn role_is(&self, role: &str, what: &str) -> bool {
+        self.0.get(&Id::new("", Kind::Role, role)).is_some_and(|role| role.has_part(what))
+    }
+
+    pub(crate) fn put(&mut self, (id, object): (&Id, &Object)) {
+        self.0.insert(id.clone(), object.clone());
+    }
+
+    /// Returns the statements that give each object its owner, or `role` instead of a superuser.
+    /// Only those that a dump of this schema lacks are returned.
+    #[must_use]
+    pub fn ownership_sql(&self, role: &str) -> Vec<String> {
+        let is_linked = |id: &Id| self.has(&Id::new(&id.parent, Kind::Property, "OWNED BY"));
+        let owners = self.0.iter().filter(|(id, _)| id.kind == Kind::Owner && !is_linked(id));
+        let statement =
+            |(id, object): (&Id, &Object)| match self.role_is(&object.owner, "superuser") {
+                true => Some(format!("{}{role};", object.definition.strip_suffix(&object.owner)?)),
+                false => (id.parent == "\"public\"").then(|| format!("{};", object.definition)),
+            };
+        owners.filter_map(statement).collect()
+    }
+
+    /// Returns the owners that are not superusers, with repetitions.
+    pub fn ordinary_owners(&self) -> impl Iterator<Item = &str> {
+        let owners = self
+            .0
+            .iter()
+            .filter(|(id, _)| id.kind == Kind::Owner)
+            .map(|(_, object)| &*object.owner);
+        owners.filter(|owner| !self.role_is(owner, "superuser"))
+    }
+}

@@ -1,0 +1,331 @@
+//! Writes the statements that lead from one schema toward another.
+//!
+//! Dependencies are left to the server. A statement that comes too early fails and is tried again
+//! in the next pass, and that pass also restores what a `CASCADE` has dropped.
+
+use crate::goal::Goal;
+use crate::ledger::PROVISIONAL_PREFIX;
+use crate::merge::{is_string, stores};
+use crate::object::{ENUM, Id, Kind, Object, Schema};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use untorn_pg_client::literal;
+
+/// The parts of a pass. The replica is described again after each.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Phase {
+    /// Renames indexes and constraints, which saves building them again.
+    Rename,
+    Drop,
+    Create,
+    /// Drops what the old definitions of tables needed.
+    CleanUp,
+}
+
+/// A change to one object.
+pub(crate) struct Step {
+    pub(crate) id: Id,
+    /// Alternatives, beginning with the one that disturbs the least.
+    pub(crate) attempts: Vec<String>,
+}
+
+/// An index or constraint of a large table, which is created without blocking writes.
+#[derive(Clone)]
+pub struct Build {
+    pub(crate) id: Id,
+    pub(crate) object: Object,
+    /// Each is a transaction of its own.
+    pub(crate) statements: Vec<String>,
+    /// Removes what remains after a failure.
+    pub(crate) cleanup: String,
+}
+
+pub(crate) struct Planner<'a> {
+    pub(crate) goal: &'a Goal,
+    pub(crate) replica: &'a Schema,
+    /// The replica before the first pass. What the server has since added by itself is kept.
+    pub(crate) initial: &'a Schema,
+    pub(crate) large_tables: &'a BTreeSet<String>,
+}
+
+impl Planner<'_> {
+    pub(crate) fn steps(&self, phase: Phase) -> Vec<Step> {
+        let step = |id: &Id, attempts| Step { id: id.clone(), attempts };
+        match phase {
+            Phase::Rename => self
+                .unmet()
+                .into_iter()
+                .filter_map(|(id, object)| Some(step(id, vec![self.rename(id, object)?])))
+                .collect(),
+            Phase::Create => {
+                let built: BTreeSet<_> = self.builds().into_iter().map(|build| build.id).collect();
+                // On a partitioned table, it would not wait for those of the partitions.
+                let awaits_builds = |id: &Id| {
+                    id.kind.examines_rows()
+                        && !built.is_empty()
+                        && self.replica.is_partitioned(&id.parent)
+                };
+                let now = self
+                    .unmet()
+                    .into_iter()
+                    .filter(|(id, _)| !built.contains(id) && !awaits_builds(id));
+                now.map(|(id, object)| step(id, self.attempts(id, object))).collect()
+            }
+            Phase::Drop | Phase::CleanUp => {
+                let is_due = |id: &Id| id.kind.precedes_tables() == (phase == Phase::CleanUp);
+                let surplus = self.replica.0.iter().filter(|(id, object)| {
+                    is_due(id) && !object.removal.is_empty() && self.is_surplus(id)
+                });
+                let mut steps: Vec<_> =
+                    surplus.map(|(id, object)| step(id, vec![object.removal.clone()])).collect();
+                steps.sort_by_key(|step| Reverse(step.id.kind));
+                steps
+            }
+        }
+    }
+
+    pub(crate) fn builds(&self) -> Vec<Build> {
+        let is_large =
+            |table| self.large_tables.contains(table) && !self.goal.disposable.contains(table);
+        let large = self.unmet().into_iter().filter(|(id, _)| is_large(&id.parent));
+        large.filter_map(|(id, object)| self.build(id, object)).collect()
+    }
+
+    /// Returns the objects that are missing or different, in the order of creation.
+    fn unmet(&self) -> Vec<(&Id, &Object)> {
+        let goal = &self.goal.schema;
+        let has_parent = |id: &Id| goal.has_parent_of(id) && self.replica.has_parent_of(id);
+        let unmet = goal.0.iter().filter(|(id, object)| !self.replica.has_like(id, object));
+        let mut unmet: Vec<_> = unmet
+            .filter(|(id, _)| {
+                !matches!(id.kind, Kind::Role | Kind::Other)
+                    && has_parent(id)
+                    && !self.is_inherited(id)
+            })
+            .collect();
+        // A partitioned table's index adopts those of its partitions, so they come first.
+        unmet.sort_by_cached_key(|(id, object)| {
+            let kind = if id.kind == Kind::Generated { Kind::Column } else { id.kind };
+            let depth = goal.lineage(&id.parent).len() as i64;
+            (kind, if kind >= Kind::Key { -depth } else { depth }, object.rank)
+        });
+        unmet
+    }
+
+    fn is_inherited(&self, id: &Id) -> bool {
+        let parent_has = |(parent, _): (&Id, _)| {
+            let column = Id::new(&parent.name, id.kind, &id.name);
+            self.replica.has(&column) || self.goal.schema.has(&column)
+        };
+        matches!(id.kind, Kind::Column | Kind::Generated)
+            && self.replica.of_kind(&id.parent, Kind::Parent).any(parent_has)
+    }
+
+    fn is_surplus(&self, id: &Id) -> bool {
+        // CASCADE would drop the columns that have the type.
+        let is_used = || {
+            let mut users =
+                self.replica.0.iter().filter(|(user, _)| {
+                    matches!(user.kind, Kind::Column | Kind::Type) && *user != id
+                });
+            users.any(|(_, user)| user.definition.contains(&id.name))
+        };
+        !self.goal.schema.has(id)
+            && (self.initial.has(id) || id.name.contains(PROVISIONAL_PREFIX))
+            && self.goal.schema.has_parent_of(id)
+            && !self.is_inherited(id)
+            && !(id.kind == Kind::Type && is_used())
+    }
+
+    /// Returns the qualified name of a table's index.
+    fn index_name(&self, id: &Id) -> Option<String> {
+        Some(format!("{}.{}", self.replica.0.get(&Id::table(&id.parent))?.namespace(), id.name))
+    }
+
+    fn rename(&self, id: &Id, object: &Object) -> Option<String> {
+        let mut siblings = self.replica.of_kind(&id.parent, id.kind);
+        let mut find = || {
+            siblings
+                .find(|(old, known)| known.is_like(object) && !self.goal.schema.has(old))
+                .map(|(old, _)| old)
+        };
+        match id.kind {
+            Kind::Index | Kind::UniqueIndex => {
+                Some(format!("ALTER INDEX {} RENAME TO {}", self.index_name(find()?)?, id.name))
+            }
+            Kind::Key | Kind::Check | Kind::ForeignKey => Some(format!(
+                "ALTER TABLE {} RENAME CONSTRAINT {} TO {}",
+                id.parent,
+                find()?.name,
+                id.name
+            )),
+            _ => None,
+        }
+    }
+
+    fn attempts(&self, id: &Id, object: &Object) -> Vec<String> {
+        let (Id { parent, name, .. }, create) = (id, create_sql(&self.goal.schema, id, object));
+        let is_disposable = self.goal.disposable.contains(parent);
+        let after_delete = |sql: &str| format!("{}; {sql}", self.replica.delete_sql(parent));
+        let Some(known) = self.replica.0.get(id) else {
+            let emptied = (is_disposable && id.kind == Kind::Key).then(|| after_delete(&create));
+            return [create].into_iter().chain(emptied).collect();
+        };
+        let replace = format!("{}; {create}", known.removal);
+        match id.kind {
+            Kind::Table if self.goal.disposable.contains(name) => vec![replace],
+            Kind::Table if self.goal.may_replace(name) => {
+                let links = self
+                    .replica
+                    .0
+                    .iter()
+                    .filter(|(link, _)| link.kind == Kind::Parent && link.name == *name);
+                vec![
+                    links.map(|(_, link)| format!("{}; ", link.removal)).chain([replace]).collect(),
+                ]
+            }
+            Kind::Table => Vec::new(),
+            Kind::Column if is_disposable && !stores(object, known) => {
+                retype(id, known, object).iter().map(|sql| after_delete(sql)).collect()
+            }
+            Kind::Column => retype(id, known, object),
+            // The next pass converts the columns that have the old type.
+            Kind::Type => vec![add_labels(name, known, object).unwrap_or_else(|| {
+                format!(
+                    "ALTER TYPE {name} RENAME TO {PROVISIONAL_PREFIX}{}; {create}",
+                    known.origin
+                )
+            })],
+            Kind::Sequence => ["", " RESTART"]
+                .map(|more| format!("ALTER SEQUENCE {name} {}{more}", object.definition))
+                .into(),
+            _ => vec![create, replace],
+        }
+    }
+
+    fn build(&self, id: &Id, object: &Object) -> Option<Build> {
+        let (Id { parent, name, .. }, definition) = (id, &object.definition);
+        let index = |unique: &str, method: &str| {
+            format!("CREATE {unique}INDEX CONCURRENTLY {name} ON {parent} {method}")
+        };
+        let add = |clause: &str| format!("ALTER TABLE {parent} ADD CONSTRAINT {name} {clause}");
+        let statements = match id.kind {
+            Kind::Index => vec![index("", definition)],
+            Kind::UniqueIndex => vec![index("UNIQUE ", definition)],
+            Kind::Key if definition.starts_with("UNIQUE (") && definition.ends_with(')') => vec![
+                index("UNIQUE ", definition.trim_start_matches("UNIQUE ")),
+                add(&format!("UNIQUE USING INDEX {name}")),
+            ],
+            Kind::Check | Kind::ForeignKey if !definition.ends_with("NOT VALID") => vec![
+                add(&format!("{definition} NOT VALID")),
+                format!("ALTER TABLE {parent} VALIDATE CONSTRAINT {name}"),
+            ],
+            _ => return None,
+        };
+        let cleanup = match id.kind {
+            Kind::Check | Kind::ForeignKey => object.removal.clone(),
+            _ => format!("DROP INDEX CONCURRENTLY {}", self.index_name(id)?),
+        };
+        // An interrupted build of a key leaves its index.
+        let old = self
+            .replica
+            .0
+            .get(id)
+            .or_else(|| self.replica.0.get(&Id::new(parent, Kind::UniqueIndex, name)));
+        let statements = old.map(|old| old.removal.clone()).into_iter().chain(statements).collect();
+        Some(Build { id: id.clone(), object: object.clone(), statements, cleanup })
+    }
+}
+
+pub(crate) fn create_sql(schema: &Schema, id: &Id, object: &Object) -> String {
+    let (Id { parent, name, .. }, definition) = (id, &object.definition);
+    let column = |(id, column): (&Id, &Object)| {
+        format!("{} {}{}", id.name, column.definition, column.collate_clause())
+    };
+    match id.kind {
+        Kind::Type if definition == ENUM => {
+            format!("CREATE TYPE {name} AS ENUM ({})", object.parts.join(", "))
+        }
+        Kind::Sequence => format!("CREATE SEQUENCE {name} {definition}"),
+        Kind::Table => {
+            let columns: Vec<_> = schema.columns(name).into_iter().map(column).collect();
+            format!("CREATE TABLE {name} ({}) {definition}", columns.join(", "))
+        }
+        Kind::Column | Kind::Generated => {
+            format!("ALTER TABLE {parent} ADD {}", column((id, object)))
+        }
+        Kind::Check | Kind::Key | Kind::ForeignKey => {
+            format!("ALTER TABLE {parent} ADD CONSTRAINT {name} {definition}")
+        }
+        Kind::UniqueIndex => format!("CREATE UNIQUE INDEX {name} ON {parent} {definition}"),
+        Kind::Index => format!("CREATE INDEX {name} ON {parent} {definition}"),
+        _ => definition.clone(),
+    }
+}
+
+/// Returns the statements that rename a column, or a table that has the definition `known`.
+pub(crate) fn rename_sql((old, known): (&Id, &Object), (new, wanted): (&Id, &Object)) -> String {
+    if old.kind == Kind::Column {
+        return format!("ALTER TABLE {} RENAME {} TO {}", old.parent, old.name, new.name);
+    }
+    let (schema, name) = (wanted.namespace(), wanted.relation_name());
+    let moved = (known.namespace() != schema).then(|| {
+        format!(
+            "CREATE SCHEMA IF NOT EXISTS {schema}; ALTER TABLE {} SET SCHEMA {schema};",
+            old.name
+        )
+    });
+    let renamed = (known.relation_name() != name)
+        .then(|| format!("ALTER TABLE {schema}.{} RENAME TO {name}", known.relation_name()));
+    moved.into_iter().chain(renamed).collect()
+}
+
+/// Returns `None` unless the types are enums that differ only by additional labels.
+fn add_labels(name: &str, known: &Object, wanted: &Object) -> Option<String> {
+    let kept = wanted.parts.iter().filter(|label| known.has_part(label));
+    if known.definition != ENUM || wanted.definition != ENUM || !kept.eq(&known.parts) {
+        return None;
+    }
+    let add = |(index, label): (usize, &String)| {
+        let before = wanted.parts.get(index + 1).map(|next| format!(" BEFORE {next}"));
+        format!("ALTER TYPE {name} ADD VALUE {label}{};", before.unwrap_or_default())
+    };
+    Some(
+        wanted
+            .parts
+            .iter()
+            .enumerate()
+            .rev()
+            .filter(|(_, label)| !known.has_part(label))
+            .map(add)
+            .collect(),
+    )
+}
+
+fn retype(Id { parent, name, .. }: &Id, known: &Object, wanted: &Object) -> Vec<String> {
+    let (to, collation) = (&wanted.definition, wanted.collate_clause());
+    let mut alter = format!("ALTER TABLE {parent} ALTER {name} TYPE {to}{collation}");
+    let has_exact_cast = if is_string(wanted) { is_string(known) } else { stores(wanted, known) };
+    if !has_exact_cast {
+        // `concat` uses the output function, as the stream does. A cast to text may differ.
+        alter += &format!(
+            " USING (CASE pg_catalog.num_nulls({name}) WHEN 0 THEN pg_catalog.concat({name}) END)::{to}"
+        );
+    }
+    let after_dropping = |catalogs: &str| {
+        let block = format!(
+            include_str!("drop_dependents.sql"),
+            table = literal(parent),
+            column = literal(name),
+            catalogs = catalogs
+        );
+        format!("DO {}; {alter}", literal(&block))
+    };
+    // The server refuses to change a column that these use. It adapts the others if it can.
+    let blockers = "pg_rewrite,pg_policy,pg_trigger,pg_proc,pg_attrdef";
+    vec![
+        alter.clone(),
+        after_dropping(blockers),
+        after_dropping(&format!("{blockers},pg_constraint,pg_class")),
+    ]
+}

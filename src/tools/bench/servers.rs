@@ -1,0 +1,274 @@
+//! Replicates several servers into one, with subscriptions and with untorn, both at their defaults.
+//! Only one of them runs at a time, and they take turns in going first.
+
+use super::CommonArgs;
+use super::daemon::{Daemon, write_config};
+use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
+use super::transfers::{TELLERS, start_sources, transfers};
+use super::wait::{TIMEOUT, percentile, until_true};
+use clap::{Args, value_parser};
+use futures::future::try_join_all;
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use untorn_daemon::admin::Format;
+
+/// `untorn bench servers`.
+#[derive(Args, Debug)]
+pub struct ServersArgs {
+    /// Numbers of source servers; each value is one run
+    #[arg(long, value_delimiter = ',', default_values_t = [2, 4, 20])]
+    #[arg(value_parser = value_parser!(u16).range(2..=20))]
+    pub servers: Vec<u16>,
+    /// Rows to copy from all servers together, about 110 bytes each
+    #[arg(long, value_name = "N", default_value_t = 1_000_000)]
+    pub rows: u32,
+    /// Two-phase transfers in the backlog
+    #[arg(long, value_name = "N", default_value_t = 20_000)]
+    pub transfers: u64,
+    /// How often to repeat each measurement
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..))]
+    pub turns: u16,
+    /// Directory that contains initdb and postgres
+    #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
+    pub pg_bin: PathBuf,
+    /// Working directory and output format.
+    #[command(flatten)]
+    pub output: CommonArgs,
+}
+
+const TABLES: &str = "CREATE TABLE items (id int8 PRIMARY KEY, n int, body text);
+    CREATE TABLE marks (id int8 PRIMARY KEY)";
+/// Subscriptions get enough workers, and their launcher does not pause between starting them.
+const REPLICA_SETTINGS: [&str; 4] = [
+    "max_logical_replication_workers=70",
+    "max_worker_processes=80",
+    "max_replication_slots=100",
+    "wal_retrieve_retry_interval=50ms",
+];
+const LONE_COMMITS: usize = 100;
+
+/// The milliseconds of each turn, by measure: those of the subscriptions, and those of untorn.
+type Samples = BTreeMap<&'static str, [Vec<f64>; 2]>;
+
+struct Site<'a> {
+    sources: Vec<BenchServer>,
+    sessions: Vec<BenchSession>,
+    replica: BenchServer,
+    dir: &'a Path,
+    last_mark: Cell<u64>,
+}
+
+struct Competitor {
+    is_untorn: bool,
+    database: String,
+    session: BenchSession,
+    daemon: Option<Daemon>,
+}
+
+fn milliseconds_since(start: Instant) -> f64 {
+    start.elapsed().as_secs_f64() * 1e3
+}
+
+/// # Errors
+/// Fails if a server or a competitor fails, or if rows differ.
+pub async fn servers(args: &ServersArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
+    for &servers in &args.servers {
+        let dir = args.output.scratch_dir("servers");
+        let (site, mut samples) = (Site::start(args, servers, &dir.path).await?, Samples::new());
+        for turn in 0..args.turns {
+            site.turn(args, turn, &mut samples).await?;
+        }
+        for (measure, both) in samples {
+            let [native, untorn] =
+                both.map(|mut all| [0.5, 0.0, 1.0].map(|at| percentile(&mut all, at)));
+            let speed = native[0] / untorn[0];
+            if args.output.format == Format::Json {
+                let line = serde_json::json!({
+                    "servers": servers, "measure": measure, "speed": speed,
+                    "untorn_ms": untorn[0], "subscriptions_ms": native[0],
+                });
+                writeln!(out, "{line}")?;
+            } else {
+                let [native, untorn] = [native, untorn].map(|[median, least, most]| {
+                    format!("{median:.1} ms ({least:.1} to {most:.1})")
+                });
+                writeln!(
+                    out,
+                    "{servers} servers, {measure}: untorn {untorn}, subscriptions {native}; speed \
+                     {speed:.2}"
+                )?;
+            }
+        }
+        out.flush()?;
+    }
+    Ok(())
+}
+
+impl<'a> Site<'a> {
+    async fn start(args: &ServersArgs, servers: u16, dir: &'a Path) -> io::Result<Self> {
+        let sources = start_sources(&args.pg_bin, servers, dir).await?;
+        let sessions =
+            try_join_all(sources.iter().map(|source| source.connect("postgres"))).await?;
+        let each = u64::from(args.rows) / u64::from(servers);
+        for (index, session) in (0..).zip(&sessions) {
+            let rows = format!("SELECT {index} * {each}::int8 + n, 0, repeat(md5(n::text), 3)");
+            session
+                .run(&format!(
+                    "{TABLES}; INSERT INTO items {rows} FROM generate_series(1, {each}) n"
+                ))
+                .await?;
+            session.run("VACUUM ANALYZE").await?;
+        }
+        let mut settings = [&PUBLISHER_SETTINGS[..], &REPLICA_SETTINGS].concat();
+        if sessions[0].version().await? >= 180_000 {
+            settings.push("max_active_replication_origins=100");
+        }
+        let replica = BenchServer::start(&args.pg_bin, &dir.join("replica"), &settings).await?;
+        Ok(Self { sources, sessions, replica, dir, last_mark: Cell::new(0) })
+    }
+
+    async fn turn(&self, args: &ServersArgs, turn: u16, samples: &mut Samples) -> io::Result<()> {
+        let mut record = |measure, is_untorn, value| {
+            samples.entry(measure).or_default()[usize::from(is_untorn)].push(value)
+        };
+        let mut competitors = Vec::new();
+        for is_untorn in [turn % 2 == 1, turn % 2 != 1] {
+            let mut competitor = self.prepare(is_untorn, turn).await?;
+            record("first copy", is_untorn, self.catch_up(&mut competitor).await?);
+            let mut delays = self.lone_commits(&competitor).await?;
+            record("lone commit, median", is_untorn, percentile(&mut delays, 0.5));
+            record("lone commit, 99th percentile", is_untorn, percentile(&mut delays, 0.99));
+            self.set_running(&mut competitor, false).await?;
+            competitors.push(competitor);
+        }
+        let count = Cell::new(0);
+        try_join_all((0..TELLERS).map(|teller| {
+            transfers(&self.sources, teller, async || count.get() < args.transfers, &count)
+        }))
+        .await?;
+        for mut competitor in competitors {
+            record(
+                "backlog of transfers",
+                competitor.is_untorn,
+                self.catch_up(&mut competitor).await?,
+            );
+            self.set_running(&mut competitor, false).await?;
+            if hash(&self.sessions).await?
+                != hash(std::slice::from_ref(&competitor.session)).await?
+            {
+                return Err(io::Error::other(format!(
+                    "{} differs from its sources",
+                    competitor.database
+                )));
+            }
+            self.for_subscriptions(&competitor, |name, _| format!("DROP SUBSCRIPTION {name}"))
+                .await?;
+        }
+        for session in &self.sessions {
+            session
+                .run("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn prepare(&self, is_untorn: bool, turn: u16) -> io::Result<Competitor> {
+        let database = format!("{}_{turn}", if is_untorn { "untorn" } else { "native" });
+        self.replica.connect("postgres").await?.run(&format!("CREATE DATABASE {database}")).await?;
+        let session = self.replica.connect(&database).await?;
+        session.run(TABLES).await?;
+        session.run("CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL)").await?;
+        write_config(&database, true, &self.sources, &self.replica, self.dir)?;
+        let competitor = Competitor { is_untorn, database, session, daemon: None };
+        let create = |name: &str, source: &str| {
+            format!(
+                "CREATE SUBSCRIPTION {name} CONNECTION '{source}' PUBLICATION untorn \
+                 WITH (enabled = false)"
+            )
+        };
+        self.for_subscriptions(&competitor, create).await?;
+        Ok(competitor)
+    }
+
+    async fn for_subscriptions(
+        &self,
+        competitor: &Competitor,
+        statement: impl Fn(&str, &str) -> String,
+    ) -> io::Result<()> {
+        for (index, source) in self.sources.iter().enumerate().filter(|_| !competitor.is_untorn) {
+            competitor
+                .session
+                .run(&statement(&format!("native_{index}"), &source.conninfo("postgres")))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn set_running(&self, competitor: &mut Competitor, runs: bool) -> io::Result<()> {
+        let action = if runs { "ENABLE" } else { "DISABLE" };
+        self.for_subscriptions(competitor, |name, _| format!("ALTER SUBSCRIPTION {name} {action}"))
+            .await?;
+        if runs {
+            competitor.daemon = competitor
+                .is_untorn
+                .then(|| Daemon::start(&competitor.database, self.dir))
+                .transpose()?;
+            return Ok(());
+        }
+        competitor.daemon.take().map_or(Ok(()), |mut daemon| daemon.stop())?;
+        for session in &self.sessions {
+            until_true(session, "SELECT NOT bool_or(active) FROM pg_replication_slots").await?;
+        }
+        Ok(())
+    }
+
+    /// Commits a row, and returns the query for whether it and all earlier marks are visible.
+    async fn mark(&self, source: &BenchSession) -> io::Result<String> {
+        self.last_mark.update(|mark| mark + 1);
+        source.run(&format!("INSERT INTO marks VALUES ({})", self.last_mark.get())).await?;
+        Ok(format!("SELECT count(*) = {} FROM marks", self.last_mark.get()))
+    }
+
+    /// Starts a competitor, and returns the milliseconds until all rows are visible.
+    async fn catch_up(&self, competitor: &mut Competitor) -> io::Result<f64> {
+        let mut visible = String::new();
+        for session in &self.sessions {
+            visible = self.mark(session).await?;
+        }
+        competitor.session.run("CHECKPOINT").await?;
+        let started_at = Instant::now();
+        self.set_running(competitor, true).await?;
+        until_true(&competitor.session, &visible).await?;
+        let copied = "SELECT count(*) = 0 FROM pg_subscription_rel WHERE srsubstate IN ('i', 'd')";
+        until_true(&competitor.session, copied).await?;
+        Ok(milliseconds_since(started_at))
+    }
+
+    async fn lone_commits(&self, competitor: &Competitor) -> io::Result<Vec<f64>> {
+        // Both clean up after a copy.
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let mut delays = Vec::new();
+        for _ in 0..LONE_COMMITS {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            let (visible, committed_at) = (self.mark(&self.sessions[0]).await?, Instant::now());
+            while competitor.session.run(&visible).await?.as_deref() != Some("t") {
+                if committed_at.elapsed() > TIMEOUT {
+                    return Err(io::Error::other("a commit did not become visible"));
+                }
+            }
+            delays.push(milliseconds_since(committed_at));
+        }
+        Ok(delays)
+    }
+}
+
+/// Returns an order-independent hash of the rows in several databases.
+async fn hash(sessions: &[BenchSession]) -> io::Result<i128> {
+    let query = "SELECT sum(hashtextextended(text, 0))
+        FROM (SELECT a::text FROM accounts a UNION ALL SELECT i::text FROM items i) AS rows (text)";
+    let sums = try_join_all(sessions.iter().map(|session| session.run(query))).await?;
+    sums.iter().flatten().map(|sum| sum.parse::<i128>().map_err(io::Error::other)).sum()
+}

@@ -1,0 +1,122 @@
+//! An object store's error responses. The library reduces most of them to text, so the HTTP client
+//! turns them into a typed error before the library sees them.
+
+use crate::shared::connection::AttemptError;
+use crate::shared::store::{connection_error, find_cause, unavailable};
+use object_store::Error;
+use std::{fmt, io};
+use untorn_api::proto::transport::with_causes;
+use untorn_api::txn_log::LogError;
+
+pub(super) const NO_CONDITIONAL_PUT: &str = "the store does not support conditional put \
+    (If-None-Match), so two daemons could both commit; use one that does, or another log.kind";
+
+pub(super) const ALLOW_REMEDY: &str =
+    "allow untorn to list, read, write and delete in that directory";
+
+/// S3, Google and Azure all describe an error in XML with these two elements. The rest of it may
+/// include the request's signature.
+#[derive(Debug)]
+pub(super) struct Refusal {
+    status: u16,
+    code: String,
+    message: String,
+}
+
+#[derive(PartialEq)]
+enum Cause {
+    Unsupported,
+    NoBucket,
+    WrongKey,
+    Denied,
+    Full,
+    RateLimit,
+    Other,
+}
+
+impl Refusal {
+    /// Returns `None` for a success, and for a missing or existing object.
+    pub(super) fn of(status: u16, body: &[u8]) -> Option<Self> {
+        let body = String::from_utf8_lossy(body);
+        let element = |tag| Some(body.split_once(tag)?.1.split_once("</")?.0.to_owned());
+        let [code, message] = ["<Code>", "<Message>"].map(|tag| element(tag).unwrap_or_default());
+        let refusal = Self { status, code, message };
+        (!matches!(status, ..400 | 404 | 409 | 412) || refusal.cause() != Cause::Other)
+            .then_some(refusal)
+    }
+
+    fn cause(&self) -> Cause {
+        match (self.status, &*self.code) {
+            (501, _) | (_, "NotImplemented") => Cause::Unsupported,
+            (_, "NoSuchBucket" | "ContainerNotFound") => Cause::NoBucket,
+            (401, _) | (_, "SignatureDoesNotMatch" | "InvalidAccessKeyId") => Cause::WrongKey,
+            (507, _) | (_, "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded") => Cause::Full,
+            // The response to a batch of deletions has status 200, and a code for each object.
+            (403, _) | (_, "AccessDenied") => Cause::Denied,
+            (429, _) | (_, "SlowDown" | "ServerBusy") => Cause::RateLimit,
+            _ => Cause::Other,
+        }
+    }
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "HTTP status {}", self.status)?;
+        let mut parts = [&self.code, &self.message].into_iter().filter(|part| !part.is_empty());
+        parts.try_for_each(|part| write!(f, ": {part}"))
+    }
+}
+
+impl std::error::Error for Refusal {}
+
+fn cause(error: &Error) -> Cause {
+    use io::ErrorKind::{PermissionDenied, QuotaExceeded, StorageFull};
+    match (error, find_cause::<io::Error>(error).map(io::Error::kind)) {
+        (Error::NotImplemented { .. }, _) => Cause::Unsupported,
+        (Error::PermissionDenied { .. }, _) | (_, Some(PermissionDenied)) => Cause::Denied,
+        (_, Some(StorageFull | QuotaExceeded)) => Cause::Full,
+        _ => find_cause(error).map_or(Cause::Other, Refusal::cause),
+    }
+}
+
+/// Turns a lack of permission into `None`.
+pub(super) fn if_allowed<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    result
+        .map(Some)
+        .or_else(|error| if cause(&error) == Cause::Denied { Ok(None) } else { Err(error) })
+}
+
+pub(super) fn classify(error: &Error) -> AttemptError {
+    let refusal = find_cause::<Refusal>(error).map(Refusal::to_string);
+    let with = |remedy| {
+        let full_text = || with_causes(error.to_string(), std::error::Error::source(error));
+        format!("{}; {remedy}", refusal.clone().unwrap_or_else(full_text))
+    };
+    match cause(error) {
+        Cause::Unsupported => LogError::Unusable(NO_CONDITIONAL_PUT.into()).into(),
+        Cause::NoBucket => unavailable(with("create the bucket, or correct log.url")).into(),
+        Cause::WrongKey => unavailable(with("check log.user and log.password_file")).into(),
+        Cause::Denied => unavailable(with(ALLOW_REMEDY)).into(),
+        Cause::Full => unavailable(with("free some space in the store")).into(),
+        Cause::RateLimit => AttemptError::Transient(with("raise log.heartbeat_interval")),
+        Cause::Other => AttemptError::Transient(refusal.unwrap_or_else(|| connection_error(error))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_is_judged_by_its_status_and_code_and_not_by_its_message() {
+        let cause = |status, code: &str| {
+            let body = format!("<Code>{code}</Code><Message>Forbidden Quota SlowDown</Message>");
+            Refusal::of(status, body.as_bytes()).map(|refusal| refusal.cause())
+        };
+        assert!(cause(404, "NoSuchKey").is_none() && cause(412, "PreconditionFailed").is_none());
+        assert!(cause(404, "NoSuchBucket") == Some(Cause::NoBucket));
+        assert!(cause(200, "AccessDenied") == Some(Cause::Denied));
+        assert!(cause(403, "SignatureDoesNotMatch") == Some(Cause::WrongKey));
+        assert!(cause(500, "InternalError") == Some(Cause::Other));
+    }
+}

@@ -1,0 +1,218 @@
+//! `replica.follow_schema`: migrations at the sources need nobody at the replica.
+
+use crate::cdc_source::output_text;
+use crate::init::{init_command, schema};
+use serde_json::Value;
+use untorn_support::daemon::{Daemon, binary};
+use untorn_support::postgres::Postgres;
+
+struct Site {
+    daemon: Daemon,
+    sources: Vec<Postgres>,
+    replica: Postgres,
+}
+
+/// Returns the report of `verify --schema`, unless a migration holds a lock.
+fn verify(daemon: &Daemon) -> Option<Value> {
+    let mut verify = binary();
+    verify.args(["verify", "--schema", "--format=json", "--config"]).arg(daemon.config());
+    serde_json::from_slice(&verify.output().unwrap().stdout).ok()
+}
+
+async fn until_green(daemon: &Daemon) {
+    daemon.until("the daemon responds", || daemon.status()).await;
+    let waited = daemon.admin_command(&["status", "--wait", "--timeout=120s"]);
+    assert!(waited.status.success(), "{}\n{}", output_text(&waited), daemon.log());
+}
+
+pub async fn until_followed(daemon: &Daemon) {
+    until_green(daemon).await;
+    daemon.until("equal schemas", || verify(daemon).filter(|report| report["equal"] == true)).await;
+    until_green(daemon).await;
+}
+
+impl Site {
+    async fn start(count: usize, tables: &str) -> Self {
+        let mut sources = futures::future::join_all((0..=count).map(|_| Postgres::start())).await;
+        let (replica, mut daemon) = (sources.pop().unwrap(), Daemon::new(""));
+        for source in &sources {
+            source.execute(tables).await;
+        }
+        let config = daemon.config().with_file_name("written.toml");
+        let output = init_command(&sources, &replica, &config).arg("--yes").output().unwrap();
+        assert!(output.status.success(), "{}", output_text(&output));
+        daemon.reconfigure(std::fs::read_to_string(&config).unwrap().split_once('\n').unwrap().1);
+        daemon.start();
+        until_followed(&daemon).await;
+        Self { daemon, sources, replica }
+    }
+
+    /// Asserts that the replica has each source's rows under that source's names, and no others.
+    async fn assert_rows(&self, case: &str) {
+        let queries = "SELECT format('SELECT ROW(%s)::text FROM ONLY %s',
+                string_agg(quote_ident(attname), ', '), c.oid::regclass), c.oid::regclass
+            FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+            WHERE relkind = 'r' AND c.oid >= 16384 GROUP BY c.oid";
+        let mut surplus = std::collections::BTreeMap::new();
+        for source in &self.sources {
+            for line in source.execute(queries).await {
+                let (query, table) = line.split_once('|').unwrap();
+                let (expected, mut found) =
+                    (source.execute(query).await, self.replica.execute(query).await);
+                found.sort();
+                assert!(
+                    expected.iter().all(|row| found.binary_search(row).is_ok()),
+                    "{case}: {query}: {found:?}"
+                );
+                *surplus.entry(table.to_owned()).or_insert(found.len()) -= expected.len();
+            }
+        }
+        assert!(surplus.values().all(|count| *count == 0), "{case}: {surplus:?}");
+    }
+
+    async fn until_warning(&self, phrase: &str) {
+        self.daemon
+            .until_status(phrase, |status| status["warnings"].to_string().contains(phrase))
+            .await;
+    }
+}
+
+fn migrations() -> impl Iterator<Item = &'static str> {
+    include_str!("migrations.sql").split("\n\n")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_migration_arrives() {
+    let site = Site::start(1, migrations().next().unwrap()).await;
+    for migration in migrations().skip(1) {
+        site.sources[0].execute(migration).await;
+        until_followed(&site.daemon).await;
+        site.assert_rows(migration).await;
+    }
+    assert_eq!(schema(&site.replica), schema(&site.sources[0]));
+    assert!(!site.daemon.log().contains("the stream stopped"), "{}", site.daemon.log());
+    crate::green::until_true(&site.replica, "SELECT last_value > 1000000 FROM sales.orders_id_seq")
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn migrations_arrive_together_after_a_kill() {
+    let mut site = Site::start(1, migrations().next().unwrap()).await;
+    site.daemon.kill();
+    for migration in migrations().skip(1) {
+        site.sources[0].execute(migration).await;
+    }
+    site.daemon.start();
+    until_followed(&site.daemon).await;
+    site.assert_rows("all").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_migrate_at_different_times() {
+    let tables = "CREATE TABLE t (id int PRIMARY KEY, a boolean, b int NOT NULL); CREATE TABLE u (id int PRIMARY KEY)";
+    let site = Site::start(2, tables).await;
+    for (id, source) in (1..).zip(&site.sources) {
+        source
+            .execute(&format!("INSERT INTO t VALUES ({id}, true, 5); INSERT INTO u VALUES ({id})"))
+            .await;
+    }
+    let migration = "ALTER TABLE t ALTER a TYPE int USING a::int, ALTER id TYPE bigint,
+            ADD c int NOT NULL DEFAULT 7, ADD CHECK (id < 100);
+        ALTER TABLE t RENAME b TO d; DROP TABLE u";
+    site.sources[0].execute(migration).await;
+    site.until_warning("differs between source-1 and source-2").await;
+    site.sources[0].execute("INSERT INTO t VALUES (3, 9, 9)").await;
+    site.sources[1].execute("INSERT INTO t VALUES (100, false, 6)").await;
+    until_green(&site.daemon).await;
+    site.assert_rows("one has migrated").await;
+
+    site.sources[1].execute(&format!("DELETE FROM t WHERE id = 100; {migration}")).await;
+    until_followed(&site.daemon).await;
+    site.assert_rows("both have").await;
+
+    for source in &site.sources {
+        source.execute("ALTER TABLE t ADD code int UNIQUE").await;
+    }
+    until_followed(&site.daemon).await;
+    for source in &site.sources {
+        source.execute("UPDATE t SET code = 1 WHERE id < 3").await;
+    }
+    site.until_warning("could not create unique index").await;
+    until_green(&site.daemon).await;
+    site.assert_rows("unique on each server only").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_owner_must_be_trusted_and_the_replicas_own_objects_are_kept() {
+    let site = Site::start(
+        1,
+        "CREATE TABLE t (id int PRIMARY KEY, a int, b int); INSERT INTO t VALUES (1, 2, 3)",
+    )
+    .await;
+    let (source, replica) = (&site.sources[0], &site.replica);
+    source
+        .execute(
+            "CREATE ROLE guest; GRANT CREATE ON SCHEMA public TO guest; SET LOCAL ROLE guest;
+             CREATE FUNCTION f() RETURNS boolean RETURN true;
+             CREATE TABLE g (id int PRIMARY KEY CHECK (f())); INSERT INTO g VALUES (1)",
+        )
+        .await;
+    site.until_warning("not a member of its owner").await;
+    site.assert_rows("an untrusted owner").await;
+    assert_eq!(replica.execute("SELECT to_regproc('f') IS NULL").await, ["t"]);
+    let report = site.daemon.until("the report", || verify(&site.daemon)).await;
+    replica.execute(report["differences"][0]["sql"].as_str().unwrap()).await;
+    until_followed(&site.daemon).await;
+    assert_eq!(schema(replica), schema(source));
+
+    replica.execute("CREATE VIEW report AS SELECT a FROM t; CREATE INDEX own ON t (b)").await;
+    source.execute("ALTER TABLE t DROP a").await;
+    site.until_warning("would drop the replica's view").await;
+    replica.execute("DROP VIEW report").await;
+    until_followed(&site.daemon).await;
+    assert_eq!(replica.execute("SELECT to_regclass('own')").await, ["own"]);
+
+    replica.execute("CREATE TABLE notes AS SELECT 'own' AS what").await;
+    for migration in [
+        "CREATE UNLOGGED TABLE notes (what text); CREATE VIEW v AS SELECT",
+        "DROP TABLE notes; DROP VIEW v",
+    ] {
+        source.execute(&format!("{migration}; ALTER TABLE IF EXISTS g OWNER TO postgres")).await;
+        until_green(&site.daemon).await;
+    }
+    until_followed(&site.daemon).await;
+    assert_eq!(
+        replica
+            .execute("SELECT what, has_table_privilege('guest', 'g', 'SELECT') FROM notes")
+            .await,
+        ["own|f"]
+    );
+
+    // A column must not return without its values.
+    replica.execute("ALTER TABLE t DROP b").await;
+    site.until_warning("is missing at the replica").await;
+    site.daemon
+        .until_status("the problem", |status| {
+            status["replication"]["troubles"][0]["kind"] == "column-missing"
+        })
+        .await;
+
+    replica.execute("ALTER ROLE untorn_writer SUPERUSER").await;
+    site.until_warning("untorn's role is a superuser").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_policy_or_owner_reveals_no_rows() {
+    let site = Site::start(1, "CREATE ROLE app; CREATE ROLE analyst; CREATE SCHEMA app AUTHORIZATION app;
+         CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2); GRANT USAGE ON SCHEMA app TO analyst").await;
+    site.sources[0].execute("CREATE ROLE later; ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE POLICY a ON t USING (true);
+             CREATE POLICY b ON t AS RESTRICTIVE TO analyst, later USING (id = 1);
+             CREATE VIEW v AS TABLE t; ALTER VIEW v OWNER TO app; GRANT SELECT ON t, v TO analyst").await;
+    let visible =
+        "SET LOCAL ROLE analyst; SELECT count(*), has_table_privilege('v', 'SELECT') FROM t";
+    site.until_warning("does not exist").await;
+    assert_eq!(site.replica.execute(visible).await, ["0|f"]);
+    site.replica.execute("CREATE ROLE later; GRANT CREATE ON SCHEMA public TO app").await;
+    until_followed(&site.daemon).await;
+    assert_eq!(site.replica.execute(visible).await, ["1|t"]);
+}

@@ -1,0 +1,384 @@
+//! No read is torn or short while tables and servers change.
+
+use super::setup::{Replica, Setup};
+use super::site::{Site, until_true};
+use serde_json::Value;
+use untorn_support::legs::{self, Reader};
+use untorn_support::postgres::Postgres;
+
+/// The source's role, whose privileges decide whether a copy can finish.
+const ROLE: &str = "CREATE ROLE replicator LOGIN REPLICATION;
+    ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO replicator";
+const BLOCK_COPY: &str = "REVOKE SELECT ON gate FROM replicator";
+const ALLOW_COPY: &str = "GRANT SELECT ON gate TO replicator";
+
+/// Two replicating sources, and a reader.
+struct Bank {
+    reader: Reader,
+    site: Site,
+    transfers: u64,
+}
+
+fn schema() -> String {
+    format!("{} CREATE TABLE gate (id int PRIMARY KEY)", legs::schema())
+}
+
+async fn set_up(source: &Postgres, published: &str) {
+    source
+        .execute(&format!("{ROLE}; {}; CREATE PUBLICATION untorn FOR {published}", schema()))
+        .await;
+}
+
+impl Bank {
+    async fn new(replica: Replica) -> Self {
+        Self::with(Setup::new(replica), "ALL TABLES").await
+    }
+
+    async fn with(setup: Setup, published: &str) -> Self {
+        let setup = Setup { sources: 2, source_role: "replicator", follows_schema: true, ..setup };
+        let mut site = Site::new(setup).await;
+        site.at_replica(&schema()).await;
+        for source in &site.sources {
+            set_up(source, published).await;
+        }
+        site.start();
+        let tables = vec!["legs_1".to_owned(), "legs_2".to_owned()];
+        let reader = Reader::start(&site.daemon, site.replica_server(), tables);
+        let mut bank = Self { reader, site, transfers: 0 };
+        bank.transfer(0, 1).await;
+        bank.settle("the first copy").await;
+        bank
+    }
+
+    /// Prepares a transfer between the sources with these indexes, and returns its number.
+    async fn prepare(&mut self, from: usize, to: usize) -> u64 {
+        self.transfers += 1;
+        let transfer = self.transfers;
+        for (at, other) in [(from, to), (to, from)] {
+            let legs = legs::write(transfer, at as u64 + 1, other as u64 + 1);
+            let sql = format!("BEGIN; {legs}; PREPARE TRANSACTION 'transfer-{transfer}'");
+            self.site.sources[at].execute(&sql).await;
+        }
+        transfer
+    }
+
+    async fn end(&self, at: usize, verb: &str, transfer: u64) {
+        self.site.sources[at].execute(&format!("{verb} PREPARED 'transfer-{transfer}'")).await;
+    }
+
+    async fn transfer(&mut self, from: usize, to: usize) -> u64 {
+        let transfer = self.prepare(from, to).await;
+        self.end(from, "COMMIT", transfer).await;
+        self.end(to, "COMMIT", transfer).await;
+        transfer
+    }
+
+    /// Waits for a read that begins after now, and returns whether it found a transfer.
+    async fn sees(&self, transfer: u64) -> bool {
+        let reads = self.reader.reads();
+        self.site.daemon.until("a read", || (self.reader.reads() > reads + 1).then_some(())).await;
+        assert_eq!(self.reader.violation(), None);
+        self.reader.visible().contains(&transfer)
+    }
+
+    async fn settle(&self, case: &str) {
+        self.site.green(case).await;
+        assert!(self.sees(self.transfers).await, "{case}");
+    }
+
+    async fn until_hold(&self) -> Value {
+        self.site.until("a hold", |status| status.get("hold").cloned()).await
+    }
+
+    /// Adds a third source, whose copy cannot finish yet.
+    async fn add_blocked_server(&mut self) {
+        let source = Postgres::start().await;
+        set_up(&source, "ALL TABLES").await;
+        source.execute(BLOCK_COPY).await;
+        self.site.sources.push(source);
+        self.site.restart();
+        self.site.until("three streams", |status| status["streams"].get(2).map(drop)).await;
+    }
+
+    async fn allow_copy(&self, at: usize) {
+        self.site.sources[at].execute(ALLOW_COPY).await;
+        self.site.run(&["retry"]);
+    }
+
+    async fn drop_slot(&self, at: usize) {
+        let source = &self.site.sources[at];
+        until_true(source, "SELECT NOT bool_or(active) FROM pg_replication_slots").await;
+        source
+            .execute("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
+            .await;
+    }
+}
+
+on_both_replicas!(a_new_table_or_partition_needs_no_copy);
+async fn a_new_table_or_partition_needs_no_copy(replica: Replica) {
+    let mut bank = Bank::new(replica).await;
+    // Without this privilege, a copy would fail.
+    bank.site.at_sources("ALTER DEFAULT PRIVILEGES REVOKE SELECT ON TABLES FROM replicator").await;
+    let partition = "CREATE TABLE legs_1 PARTITION OF legs FOR VALUES IN (1)".to_owned();
+    for sql in [partition, format!("CREATE TABLE legs_2 ({})", legs::COLUMNS)] {
+        for at in 0..2 {
+            bank.site.sources[at].execute(&sql).await;
+            bank.transfer(0, 1).await;
+        }
+        bank.settle(&sql).await;
+    }
+    if let Some(replica) = bank.site.replica_server() {
+        until_true(replica, "SELECT relispartition FROM pg_class WHERE relname = 'legs_1'").await;
+    }
+}
+
+// In each case, rows are written before the publication covers the table, in the same transaction.
+on_both_replicas!(a_table_that_was_filled_before_it_was_published_is_copied);
+async fn a_table_that_was_filled_before_it_was_published_is_copied(replica: Replica) {
+    let mut site = Site::new(Setup { follows_schema: true, ..Setup::new(replica) }).await;
+    site.everywhere("CREATE SCHEMA app; CREATE SCHEMA attic").await;
+    site.everywhere("CREATE TABLE parent (id int PRIMARY KEY) PARTITION BY LIST (id)").await;
+    site.at_source(
+        "CREATE TABLE app.first (id int PRIMARY KEY);
+         CREATE PUBLICATION untorn FOR TABLE parent, TABLES IN SCHEMA app",
+    )
+    .await;
+    site.start();
+    site.green("the first copy").await;
+    for (table, publish) in [
+        ("listed", "ALTER PUBLICATION untorn ADD TABLE listed"),
+        ("attic.moved", "ALTER TABLE attic.moved SET SCHEMA app"),
+        ("attached", "ALTER TABLE parent ATTACH PARTITION attached FOR VALUES IN (1, 2)"),
+    ] {
+        site.at_source(&format!(
+            "CREATE TABLE {table} (id int PRIMARY KEY); INSERT INTO {table} VALUES (1); {publish}"
+        ))
+        .await;
+        site.green(publish).await;
+    }
+    site.at_source(
+        "CREATE UNLOGGED TABLE app.logged (id int PRIMARY KEY); INSERT INTO app.logged VALUES (1);
+         ALTER TABLE app.logged SET LOGGED; CREATE TABLE app.selected AS SELECT 1 AS id;
+         ALTER TABLE app.selected ADD PRIMARY KEY (id)",
+    )
+    .await;
+    site.green("SET LOGGED, and CREATE TABLE AS").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_was_filled_under_an_excluded_name_is_copied() {
+    let mut site =
+        Site::new(Setup { excluded: Some("public.draft"), ..Setup::new(Replica::Embedded) }).await;
+    site.at_source(
+        "CREATE TABLE first (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES",
+    )
+    .await;
+    site.start();
+    site.green("the first copy").await;
+    site.at_source("CREATE TABLE draft (id int PRIMARY KEY); INSERT INTO draft VALUES (1); ALTER TABLE draft RENAME TO final").await;
+    site.green("the renamed table").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebuild_is_refused_while_another_untorn_runs() {
+    let mut bank = Bank::new(Replica::Postgres).await;
+    let sources = untorn_support::daemon::source_of(&bank.site.sources);
+    let replica = untorn_support::daemon::postgres_replica(bank.site.replica());
+    let other_slots = sources.replace("shard_", "other_").replace("shard-", "other-");
+    for (sections, conflict, refusal) in [
+        (sources, "was not created by this untorn", "another process is reading the slot"),
+        (
+            format!("{other_slots}[replica]\n{replica}"),
+            "belongs to another untorn",
+            "that untorn is connected",
+        ),
+    ] {
+        let mut second = untorn_support::daemon::Daemon::new(&sections);
+        second.start();
+        second.until("the conflict", || second.log().contains(conflict).then_some(())).await;
+        let output = second.admin_command(&["recopy", "--all"]);
+        assert!(String::from_utf8_lossy(&output.stderr).contains(refusal), "{output:?}");
+        bank.site.restart();
+        bank.transfer(0, 1).await;
+        bank.settle(refusal).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_added_table_appears_from_all_servers_at_once() {
+    let bank = Bank::with(Setup::new(Replica::Postgres), "TABLE legs").await;
+    let site = &bank.site;
+    for (source, id) in site.sources.iter().zip(1..) {
+        source.execute(&format!("INSERT INTO gate VALUES ({id})")).await;
+    }
+    site.sources[1].execute(BLOCK_COPY).await;
+    site.at_sources("ALTER PUBLICATION untorn ADD TABLE gate").await;
+    site.until_problem("copy-waits", None).await;
+    assert_eq!(site.replica().execute("SELECT count(*) FROM gate").await, ["0"]);
+    bank.allow_copy(1).await;
+    bank.settle("both parts are copied").await;
+}
+
+on_both_replicas!(readers_are_held_while_a_server_joins);
+async fn readers_are_held_while_a_server_joins(replica: Replica) {
+    let mut bank = Bank::new(replica).await;
+    bank.add_blocked_server().await;
+    let transfer = bank.transfer(0, 2).await;
+    bank.transfer(0, 1).await;
+    let hold = bank.until_hold().await;
+    assert_eq!(hold["is_held"], true);
+    assert!(hold["awaited"].to_string().contains("shard-c"), "{hold}");
+    assert!(!bank.sees(transfer).await && bank.sees(1).await);
+    let is_counted =
+        |line: &str| line.strip_prefix("untorn_hold_seconds ").is_some_and(|n| n != "0");
+    let metric = || bank.site.daemon.metrics().lines().any(is_counted).then_some(());
+    bank.site.daemon.until("the metric", metric).await;
+
+    bank.site.daemon.kill();
+    bank.transfer(1, 2).await;
+    bank.site.start();
+    bank.until_hold().await;
+    assert!(!bank.sees(transfer).await && bank.sees(1).await);
+    bank.allow_copy(2).await;
+    bank.settle("the server has joined").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_holds_the_status_says_that_reads_may_be_incomplete() {
+    let setup = Setup { replica_keys: "hold = false", ..Setup::new(Replica::Postgres) };
+    let mut bank = Bank::with(setup, "ALL TABLES").await;
+    bank.add_blocked_server().await;
+    let transfer = bank.transfer(0, 2).await;
+    until_true(bank.site.replica(), &format!("SELECT count(*) = 2 FROM legs WHERE n = {transfer}"))
+        .await;
+    assert_eq!(bank.until_hold().await["is_held"], false);
+    let text = String::from_utf8(bank.site.daemon.admin_command(&["status"]).stdout).unwrap();
+    assert!(text.contains("reads may be incomplete"), "{text}");
+    bank.site.daemon.until("the torn read", || bank.reader.violation()).await;
+    bank.allow_copy(2).await;
+    bank.site.green("the server has joined").await;
+}
+
+on_both_replicas!(a_lost_slot_is_replaced_in_one_step);
+async fn a_lost_slot_is_replaced_in_one_step(replica: Replica) {
+    let mut bank = Bank::new(replica).await;
+    bank.site.stop();
+    bank.drop_slot(1).await;
+    let transfer = bank.transfer(0, 1).await;
+    bank.site.sources[1].execute(BLOCK_COPY).await;
+    bank.site.start();
+    let problem = bank.site.until_problem("slot-lost", None).await;
+    bank.site.apply_remedy(&problem).await;
+    bank.transfer(1, 0).await;
+    bank.until_hold().await;
+    assert!(!bank.sees(transfer).await && bank.sees(1).await);
+    bank.allow_copy(1).await;
+    bank.settle("the server is copied again").await;
+}
+
+on_both_replicas!(a_rebuild_survives_a_kill);
+async fn a_rebuild_survives_a_kill(replica: Replica) {
+    let mut bank = Bank::new(replica).await;
+    bank.site.at_replica("INSERT INTO gate VALUES (404)").await;
+    bank.site.sources[1].execute(BLOCK_COPY).await;
+    bank.site.run(&["recopy", "--all"]);
+    bank.until_hold().await;
+    let transfer = bank.transfer(0, 1).await;
+    bank.site.daemon.kill();
+    bank.site.start();
+    bank.until_hold().await;
+    assert!(!bank.sees(transfer).await && bank.sees(1).await);
+    bank.allow_copy(1).await;
+    bank.settle("the rebuild").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebuild_recovers_from_a_lost_data_directory_and_writes_only_differences() {
+    let mut bank = Bank::new(Replica::Postgres).await;
+    bank.site.at_source("INSERT INTO gate SELECT generate_series(1, 5000)").await;
+    bank.settle("the rows").await;
+    let versions = "SELECT string_agg(xmin || ' ' || ctid, ',' ORDER BY id) FROM gate WHERE id BETWEEN 11 AND 5000";
+    let before = bank.site.replica().execute(versions).await;
+
+    bank.site.daemon.kill();
+    std::fs::remove_dir_all(bank.site.daemon.data()).unwrap();
+    bank.site.at_source("UPDATE gate SET id = id + 5000 WHERE id <= 10").await;
+    let transfer = bank.transfer(0, 1).await;
+    bank.site.start();
+    let rebuilds = |problem: &&Value| problem["commands"][0] == "untorn recopy --all";
+    let find = |status: &Value| super::status::problems(status).iter().find(rebuilds).cloned();
+    let problem = bank.site.until("the remedy", find).await;
+    assert!(!bank.sees(transfer).await && bank.sees(1).await, "a rebuild never begins unasked");
+    bank.site.apply_remedy(&problem).await;
+    bank.settle("the rebuild").await;
+    assert!(before == bank.site.replica().execute(versions).await, "equal rows were rewritten");
+
+    bank.transfer(0, 1).await;
+    bank.site.restart();
+    bank.settle("after the rebuild").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removing_a_dead_server_tears_nothing_and_deletes_nothing() {
+    let mut bank = Bank::new(Replica::Postgres).await;
+    bank.site.sources[1].execute("INSERT INTO gate VALUES (2)").await;
+    let (committed, aborted) = (bank.prepare(0, 1).await, bank.prepare(0, 1).await);
+    let explained =
+        || (!bank.site.daemon.explain(&format!("transfer-{aborted}")).is_empty()).then_some(());
+    bank.site.daemon.until("the prepared branches", explained).await;
+    bank.site.sources[1].execute("INSERT INTO gate VALUES (3)").await;
+    until_true(bank.site.replica(), "SELECT count(*) = 2 FROM gate").await;
+    bank.site.stop();
+    bank.site.sources.pop().unwrap().kill();
+    bank.end(0, "COMMIT", committed).await;
+    bank.end(0, "ROLLBACK", aborted).await;
+
+    bank.site.start();
+    bank.site.daemon.until_ready().await;
+    bank.site.run(&["status", "--wait", "--timeout", "120s"]);
+    assert!(bank.sees(committed).await && !bank.sees(aborted).await);
+
+    // A rewrite needs a copy, which would delete the rows of the removed server.
+    bank.site.at_source("ALTER TABLE gate ADD COLUMN ratio float8 DEFAULT random(); INSERT INTO gate VALUES (1)").await;
+    let problem = bank.site.until_problem("server-removal", Some("public.gate")).await;
+    until_true(bank.site.replica(), "SELECT count(*) = 2 FROM gate WHERE id > 1").await;
+    bank.site.apply_remedy(&problem).await;
+    until_true(bank.site.replica(), "SELECT array_agg(id) = '{1}' FROM gate").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dropped_or_renamed_table_is_gone_from_embedded_tablets() {
+    let mut site = Site::new(Setup::new(Replica::Embedded)).await;
+    for table in ["dropped", "old"] {
+        site.at_source(&format!(
+            "CREATE TABLE {table} (id int PRIMARY KEY); INSERT INTO {table} VALUES (1)"
+        ))
+        .await;
+    }
+    site.at_source("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.start();
+    site.green("the first copy").await;
+    let before = site.daemon.safe_time();
+    site.at_source("DROP TABLE dropped; ALTER TABLE old RENAME TO new").await;
+    site.green("the migration").await;
+    for table in ["public.dropped", "public.old"] {
+        let refusal = || site.daemon.scan(table, "latest", "csv").err();
+        let refusal = site.daemon.until("the table is gone", refusal).await;
+        assert!(refusal.contains("has no table"), "{refusal}");
+        assert_eq!(site.daemon.scan(table, &before, "csv").unwrap(), "1\n");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_data_directory_has_a_remedy_although_one_server_has_no_slot() {
+    let mut bank = Bank::new(Replica::Embedded).await;
+    bank.site.stop();
+    std::fs::remove_dir_all(bank.site.daemon.data()).unwrap();
+    bank.drop_slot(1).await;
+    bank.site.start();
+    until_true(&bank.site.sources[1], "SELECT count(*) > 0 FROM pg_replication_slots").await;
+    bank.site.restart();
+    let problem = bank.site.until_problem("slot-foreign", None).await;
+    bank.site.apply_remedy(&problem).await;
+    bank.settle("the rebuild").await;
+}

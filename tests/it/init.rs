@@ -1,0 +1,114 @@
+//! `untorn init`, from URLs to a replica with the sources' schema.
+
+use std::path::Path;
+use std::process::Command;
+use untorn_support::daemon::{Daemon, binary, free_port};
+use untorn_support::postgres::{Postgres, program};
+use untorn_support::replica::until_equal;
+
+const SCHEMA: &str = r#"CREATE ROLE app; CREATE SCHEMA "Sh op" AUTHORIZATION app; CREATE EXTENSION citext;
+    CREATE TYPE state AS ENUM ('new', 'paid');
+    CREATE TABLE "Sh op".users (id bigserial PRIMARY KEY, mail citext UNIQUE);
+    CREATE TABLE orders (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, s state DEFAULT 'new',
+        buyer bigint REFERENCES "Sh op".users, n int CHECK (n > 0)) PARTITION BY HASH (id);
+    CREATE TABLE orders_0 PARTITION OF orders FOR VALUES WITH (MODULUS 1, REMAINDER 0);
+    CREATE INDEX ON orders (buyer); CREATE VIEW paid AS SELECT * FROM orders WHERE s = 'paid';
+    CREATE TABLE audit (what text);
+    CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO audit VALUES (NEW.mail); RETURN NULL; END';
+    CREATE TRIGGER note AFTER INSERT ON "Sh op".users FOR EACH ROW EXECUTE FUNCTION note();
+    ALTER TABLE "Sh op".users OWNER TO app, ENABLE ROW LEVEL SECURITY;
+    CREATE POLICY own ON "Sh op".users TO app USING (id = 1);
+    ALTER DATABASE postgres SET search_path = public, "Sh op";
+    GRANT SELECT ON paid TO app; COMMENT ON TABLE orders IS E'Zoë\n\\restrict x'"#;
+
+/// Returns the lines of a server's schema, without what is only there for untorn.
+pub fn schema(server: &Postgres) -> Vec<String> {
+    let mut dump = Command::new(program("pg_dump"));
+    let output = dump
+        .args(["-s", "--no-publications", "-N", "untorn"])
+        .arg(server.url("postgres"))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let is_kept = |line: &&str| {
+        let is_untorns = line.contains("untorn_writer") || line.ends_with("OWNER TO postgres;");
+        !(line.is_empty() || line.starts_with(['-', '\\']) || is_untorns)
+    };
+    String::from_utf8(output.stdout).unwrap().lines().filter(is_kept).map(str::to_owned).collect()
+}
+
+pub fn init_command(sources: &[Postgres], replica: &Postgres, config: &Path) -> Command {
+    let mut init = binary();
+    init.arg("init").args(sources.iter().map(|source| source.url("postgres")));
+    init.arg("--to")
+        .arg(format!("reports={}", replica.url("postgres")))
+        .arg("--config")
+        .arg(config);
+    for listener in ["ADMIN", "METRICS"] {
+        init.env(format!("UNTORN__{listener}__LISTEN"), format!("127.0.0.1:{}", free_port()));
+    }
+    init.env("PATH", program("pg_dump").parent().unwrap());
+    init
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn it_sets_up_a_replica_with_the_schemas_of_all_sources() {
+    let (a, b, replica) = tokio::join!(Postgres::start(), Postgres::start(), Postgres::start());
+    let sources = [a, b];
+    for (id, source) in (1..).zip(&sources) {
+        source.execute(SCHEMA).await;
+        source
+            .execute(&format!(r#"INSERT INTO "Sh op".users VALUES ({id}, '{id}@example.com')"#))
+            .await;
+    }
+    sources[1]
+        .execute("CREATE DOMAIN code AS text; CREATE TABLE extra (id code PRIMARY KEY)")
+        .await;
+    let mut daemon = Daemon::new("");
+    let config = daemon.config().with_file_name("written.toml");
+    let init = |options: &[&str], code, phrase: &str| {
+        let output = init_command(&sources, &replica, &config).args(options).output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(output.status.code() == Some(code) && text.contains(phrase), "{text}");
+        text
+    };
+
+    let fix = "ALTER TABLE public.audit REPLICA IDENTITY FULL;";
+    init(&["--yes"], 1, fix);
+    for source in &sources {
+        source.execute(fix).await;
+    }
+    init(&["--dry-run"], 0, "CREATE TABLE public.extra");
+    init(&[], 1, "confirm with --yes");
+    let roles = "SELECT rolname FROM pg_roles WHERE rolname ~ 'untorn'";
+    assert!(!config.exists() && sources[0].execute(roles).await.is_empty());
+
+    let printed = init(&["--yes"], 0, "to start: untorn run");
+    let password = config.with_file_name("untorn_reader.password");
+    assert!(!printed.contains(&std::fs::read_to_string(&password).unwrap()));
+    assert_eq!(schema(&replica), schema(&sources[1]));
+    init(&[], 0, "nothing to change");
+
+    let written = std::fs::read_to_string(&config).unwrap();
+    daemon.reconfigure(written.split_once('\n').unwrap().1);
+    daemon.start();
+    daemon.until_ready().await;
+    for server in &sources {
+        server.execute("CREATE TABLE later (id serial PRIMARY KEY)").await;
+    }
+    sources[0].execute("INSERT INTO later DEFAULT VALUES").await;
+    sources[0].execute("INSERT INTO orders (buyer) VALUES (1)").await;
+    crate::follow_schema::until_followed(&daemon).await;
+    until_equal(&daemon, &replica, &sources, &["users", "orders", "audit", "later"]).await;
+    let promoted = daemon.admin_command(&["promote", "--accept-loss"]);
+    assert!(promoted.status.success(), "{promoted:?}");
+    assert_eq!(
+        replica.execute("INSERT INTO orders DEFAULT VALUES RETURNING id > 1, s").await,
+        ["t|new"]
+    );
+
+    std::fs::remove_file(password).unwrap();
+    init(&["--yes"], 1, "role untorn_reader exists");
+    std::fs::write(&config, "").unwrap();
+    init(&["--yes"], 1, "does not have this server");
+}
