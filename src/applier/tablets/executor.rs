@@ -4,7 +4,7 @@ use super::{ApplyFailure, ApplyQueue, QueuedDecisions, Tablet};
 use crate::exit::{ExitReason, SessionError};
 use crate::host::{Clock, Host, retry_backoff};
 use crate::leader::{LeaderCommand, LeaderHandle};
-use crate::limits::{ANNOUNCE_AGAIN_MS, SYNC_AFTER_MS, SYNC_AT_LEAST_EVERY_MS};
+use crate::limits::{ANNOUNCE_AGAIN_MS, RETRY_FIRST_MS, SYNC_AFTER_MS, SYNC_AT_LEAST_EVERY_MS};
 use ::metrics::histogram;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -147,6 +147,10 @@ impl Executor {
             self.queue.set_undelivered(self.pending.len() - self.pending_through(self.received));
             // After a refused first cut the replica has received every entry, but needs a retry.
             if queued.through > self.received || self.refused.is_some() {
+                if queued.through <= self.received {
+                    // A tablet that neither accepts nor refuses must not cause a busy loop.
+                    sleep(Duration::from_millis(RETRY_FIRST_MS)).await;
+                }
                 if self.apply(&queued, backoff).await? {
                     synced_at = Instant::now();
                 }
