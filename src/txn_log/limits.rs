@@ -35,6 +35,8 @@ pub const LOG_HEARTBEAT_TABLE_BYTES: i64 = 128 << 10;
 pub const LOG_OLD_SNAPSHOT_AGE: i32 = 300;
 /// Revisions after which etcd should have been compacted once: over an hour of heartbeats.
 pub const LOG_ETCD_REVISIONS_MAX: i64 = 20_000;
+/// Retained revisions that show that compaction has stopped: over a day of heartbeats.
+pub const LOG_ETCD_RETAINED_MAX: i64 = 500_000;
 /// Maximum size of a response from Kafka. A larger length means another protocol.
 pub const LOG_KAFKA_RESPONSE_BYTES: usize = 100 << 20;
 /// The longest wait for a broker's throttle time, in case it is absurd.

@@ -193,6 +193,39 @@ async fn a_former_primary_is_not_used_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_write_whose_wait_for_the_standby_is_cancelled_is_not_confirmed() {
+    let primary = Postgres::start().await;
+    let mut standby = primary.standby().await;
+    let section = format!("[log]\nkind = 'postgres'\nurl = '{}'", primary.url("postgres"));
+    primary.until_rows("SELECT 1 FROM pg_stat_replication WHERE state = 'streaming'").await;
+    assert_contains(&hazards(&section).await, "warning: the primary has no synchronous standby");
+    let (mut log, epoch) = opened(&section).await;
+    primary.execute("ALTER SYSTEM SET synchronous_standby_names = '*'").await;
+    primary.execute("SELECT pg_reload_conf()").await;
+    primary.execute("CHECKPOINT").await;
+    standby.stop();
+
+    let cancel = async {
+        loop {
+            primary.until_rows("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'").await;
+        }
+    };
+    let write = async {
+        // The second attempt finds the first one's row.
+        for _ in 0..2 {
+            let result = log.append(LogPosition(1), epoch, "entry".into()).await;
+            assert!(matches!(result, Err(LogError::Indeterminate(_))), "{result:?}");
+        }
+        log.read(LogPosition(1), usize::MAX).await.unwrap_err();
+        log.open("successor").await.unwrap_err();
+    };
+    tokio::select! { () = write => {}, () = cancel => {} }
+    standby.start_server().await;
+    primary.until_rows("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'").await;
+    assert_eq!(log.read(LogPosition(1), usize::MAX).await.unwrap()[0].entry, "entry");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn postgresql_commits_synchronously_and_its_hazards_are_named() {
     let server = LogServer::start(LogKind::Postgres).await;
     let (postgres, section) = (server.postgres.as_ref().unwrap(), server.section("log"));

@@ -10,7 +10,9 @@ mod wire;
 
 use super::format::{Manifest, decode, encode};
 use super::store::{LogStore, unavailable};
-use crate::limits::{HEARTBEAT_EXPIRES_AFTER, LOG_ETCD_REVISIONS_MAX, LOG_HEARTBEATS_KEPT};
+use crate::limits::{
+    HEARTBEAT_EXPIRES_AFTER, LOG_ETCD_RETAINED_MAX, LOG_ETCD_REVISIONS_MAX, LOG_HEARTBEATS_KEPT,
+};
 use crate::{EtcdConfig, Hazard, Observed, SharedConfig};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -141,11 +143,13 @@ impl EtcdStore {
         }
         // This updates `revision`.
         self.load().await?;
-        let oldest = KeySpan { revision: 1, ..self.key(MANIFEST).into() };
+        let revision = (self.revision - LOG_ETCD_RETAINED_MAX).max(1);
+        let oldest = KeySpan { revision, ..self.key(MANIFEST).into() };
         let is_compacted = self.client.attempt(RANGE, oldest).await? == Code::OutOfRange;
         Ok((!is_compacted && self.revision > LOG_ETCD_REVISIONS_MAX).then(|| {
             Hazard::warning(
-                "etcd's history has never been compacted, and heartbeats will fill it",
+                "etcd's history has never been compacted, or not for a long time, and heartbeats \
+                 will fill it",
                 "run etcd with --auto-compaction-retention=1h, or set log.compact = true",
             )
         }))

@@ -132,10 +132,8 @@ impl KafkaStore {
 #[async_trait]
 impl LogStore for KafkaStore {
     async fn load(&mut self) -> Result<(Option<Manifest>, LogPosition), LogError> {
-        // A first read that ends early would look like a log that has lost entries.
-        if self.log.next.is_none() {
-            self.log.until_current().await?;
-        }
+        // A read that ends early, as a new partition leader's may, would miss entries.
+        self.log.until_current().await?;
         self.catch_up(|| true).await?;
         Ok((self.state.manifest.clone(), self.state.last))
     }

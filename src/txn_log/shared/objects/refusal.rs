@@ -31,6 +31,8 @@ enum Cause {
     Denied,
     Full,
     RateLimit,
+    /// A conditional put overlapped another request. The object need not exist.
+    Conflict,
     Other,
 }
 
@@ -54,6 +56,7 @@ impl Refusal {
             // The response to a batch of deletions has status 200, and a code for each object.
             (403, _) | (_, "AccessDenied") => Cause::Denied,
             (429, _) | (_, "SlowDown" | "ServerBusy") => Cause::RateLimit,
+            (409, "ConditionalRequestConflict" | "OperationAborted") => Cause::Conflict,
             _ => Cause::Other,
         }
     }
@@ -99,7 +102,9 @@ pub(super) fn classify(error: &Error) -> AttemptError {
         Cause::Denied => unavailable(with(ALLOW_REMEDY)).into(),
         Cause::Full => unavailable(with("free some space in the store")).into(),
         Cause::RateLimit => AttemptError::Transient(with("raise log.heartbeat_interval")),
-        Cause::Other => AttemptError::Transient(refusal.unwrap_or_else(|| connection_error(error))),
+        Cause::Conflict | Cause::Other => {
+            AttemptError::Transient(refusal.unwrap_or_else(|| connection_error(error)))
+        }
     }
 }
 
@@ -117,6 +122,8 @@ mod tests {
         assert!(cause(404, "NoSuchBucket") == Some(Cause::NoBucket));
         assert!(cause(200, "AccessDenied") == Some(Cause::Denied));
         assert!(cause(403, "SignatureDoesNotMatch") == Some(Cause::WrongKey));
+        assert!(cause(409, "BlobAlreadyExists").is_none());
+        assert!(cause(409, "ConditionalRequestConflict") == Some(Cause::Conflict));
         assert!(cause(500, "InternalError") == Some(Cause::Other));
     }
 }

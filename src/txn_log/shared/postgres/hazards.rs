@@ -8,7 +8,10 @@ use untorn_api::txn_log::LogError;
 
 const SETTINGS: &str = "
     SELECT current_setting('fsync') = 'off', current_setting('synchronous_standby_names') = '',
-           current_setting('default_transaction_read_only') = 'on'";
+           current_setting('default_transaction_read_only') = 'on',
+           EXISTS (SELECT FROM pg_stat_replication r
+                   WHERE pid NOT IN (SELECT active_pid FROM pg_replication_slots WHERE slot_type = 'logical' AND active)
+                     AND application_name NOT IN ('untorn', 'pg_basebackup', 'pg_receivewal'))";
 
 /// Whether the user may create the tables, in the schema or together with it.
 const MAY_CREATE: &str = "
@@ -45,7 +48,8 @@ impl PostgresStore {
                 "set fsync = on",
             ));
         }
-        if self.has_several_hosts && column(&settings, 1)? {
+        // One host name may lead to whichever server is the primary.
+        if (self.has_several_hosts || column(&settings, 3)?) && column(&settings, 1)? {
             found.push(Hazard::warning(
                 "the primary has no synchronous standby, so a failover loses the log",
                 "set synchronous_standby_names",

@@ -45,11 +45,17 @@ const APPEND: &str = "
     WHERE $1 - 1 = $4::bigint OR EXISTS (SELECT FROM entry WHERE position = $1 - 1)
     ON CONFLICT DO NOTHING RETURNING true";
 
+/// A row lock is logged, so its commit waits until the synchronous standby has every earlier one.
+const AWAIT_STANDBY: &str = "SELECT FROM head FOR SHARE";
+
 pub(super) struct PostgresStore {
     connection: Connection<Hosts>,
     schema: String,
     has_several_hosts: bool,
     has_tables: bool,
+    /// Whether the last write was not confirmed. An attempt of it may then be visible on the
+    /// primary before the standby has it.
+    is_in_doubt: bool,
 }
 
 impl PostgresStore {
@@ -60,7 +66,7 @@ impl PostgresStore {
         let has_several_hosts = targets.len() > 1;
         let hosts = Hosts { targets, schema: schema.clone(), observed: config.observed.clone() };
         let connection = Connection::new(hosts, config);
-        Ok(Self { connection, schema, has_several_hosts, has_tables: false })
+        Ok(Self { connection, schema, has_several_hosts, has_tables: false, is_in_doubt: false })
     }
 
     async fn query(
@@ -74,6 +80,22 @@ impl PostgresStore {
             .await;
         self.has_tables &= result.is_ok();
         result
+    }
+
+    /// Runs a conditional write, and returns whether it took effect.
+    async fn write(
+        &mut self,
+        text: &'static str,
+        parameters: Arguments<'_>,
+    ) -> Result<bool, LogError> {
+        self.is_in_doubt = true;
+        let result = self
+            .connection
+            .request(parameters, |session, parameters| session.write(text, parameters).boxed())
+            .await;
+        self.has_tables &= result.is_ok();
+        self.is_in_doubt = result?.is_empty();
+        Ok(!self.is_in_doubt)
     }
 
     async fn query_row(
@@ -131,23 +153,27 @@ impl LogStore for PostgresStore {
         let load = "SELECT (SELECT manifest FROM head WHERE id = 1), \
                     coalesce((SELECT max(position) FROM entry), 0)";
         let row = self.query_row(load, &[]).await?;
+        if self.is_in_doubt {
+            self.write(AWAIT_STANDBY, &[]).await?;
+            // An abandoned attempt may still arrive.
+            self.is_in_doubt = true;
+        }
         let manifest = column::<Option<&[u8]>>(&row, 0)?.map(decode).transpose()?;
         Ok((manifest, LogPosition(column::<i64>(&row, 1)?.cast_unsigned())))
     }
 
     async fn swap(&mut self, old: &Manifest, new: &Manifest) -> Result<bool, LogError> {
         let (epoch, before, after) = (new.epoch.0.cast_signed(), encode(old)?, encode(new)?);
-        let rows = if old.is_empty() {
+        if old.is_empty() {
             self.create_tables().await?;
             let insert =
                 "INSERT INTO head VALUES (1, $1, $2, $3) ON CONFLICT DO NOTHING RETURNING true";
-            self.query(insert, &[&epoch, &new.owner, &&after[..]]).await?
+            self.write(insert, &[&epoch, &new.owner, &&after[..]]).await
         } else {
             let update = "UPDATE head SET epoch = $1, owner = $2, manifest = $3 \
                           WHERE id = 1 AND manifest = $4 RETURNING true";
-            self.query(update, &[&epoch, &new.owner, &&after[..], &&before[..]]).await?
-        };
-        Ok(!rows.is_empty())
+            self.write(update, &[&epoch, &new.owner, &&after[..], &&before[..]]).await
+        }
     }
 
     async fn append(
@@ -158,7 +184,7 @@ impl LogStore for PostgresStore {
     ) -> Result<bool, LogError> {
         let (position, trimmed, owned) =
             (position.0.cast_signed(), manifest.trimmed.0.cast_signed(), encode(manifest)?);
-        Ok(!self.query(APPEND, &[&position, &&value[..], &&owned[..], &trimmed]).await?.is_empty())
+        self.write(APPEND, &[&position, &&value[..], &&owned[..], &trimmed]).await
     }
 
     async fn entries(&mut self, positions: RangeInclusive<u64>) -> Result<Vec<Bytes>, LogError> {

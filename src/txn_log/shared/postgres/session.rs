@@ -46,6 +46,7 @@ impl Connector for Hosts {
         let settings = [
             ("search_path", path.as_str()),
             ("synchronous_commit", "on"),
+            ("client_min_messages", "warning"),
             ("lock_timeout", &lock),
             ("statement_timeout", &statement),
             // A plan created for a freshly trimmed table must also suit a full one.
@@ -102,6 +103,23 @@ impl LogSession {
             };
         }
         self.query_once(text, parameters).await.map_err(classify)
+    }
+
+    /// Like [`Self::query`], for a write that must survive a failover. If its wait for a synchronous
+    /// standby is cancelled, the server reports success, with only a warning.
+    pub(super) async fn write(
+        &mut self,
+        text: &'static str,
+        parameters: Arguments<'_>,
+    ) -> Result<Vec<Row>, AttemptError> {
+        let warnings = self.sql.warnings();
+        let rows = self.query(text, parameters).await?;
+        if self.sql.warnings() != warnings {
+            let cause = "the server committed with a warning, so its synchronous standby may lack \
+                         the write; see the server's log";
+            return Err(AttemptError::Transient(cause.into()));
+        }
+        Ok(rows)
     }
 
     pub(super) async fn run_script(&mut self, script: &str) -> Result<(), AttemptError> {
