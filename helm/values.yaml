@@ -78,8 +78,8 @@ config:
     #     servers: [reports, archive]
   log:
     kind: sled
-    # With `shape: tablets`, the transaction log can be on a server, which allows a second applier
-    # as a standby (docs/standby.md):
+    # With `shape: tablets` or `replica.staging: log`, the transaction log can be on a server,
+    # which allows a second applier as a standby (docs/standby.md):
     # kind: etcd                                      # or postgres, object-store, kafka
     # url: https://etcd-0.etcd:2379,etcd-1.etcd:2379,etcd-2.etcd:2379
     # caSecret: { name: etcd-client, key: ca.crt }

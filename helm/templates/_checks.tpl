@@ -16,7 +16,7 @@ Environment variables may override the connection settings. Only untorn can chec
 {{- end -}}
 {{- $hasFiles := not (not (or .Values.extraVolumeMounts .Values.applier.extraVolumeMounts)) -}}
 {{- if (.Values.config.log).url -}}
-{{- with include "untorn.check.log" (dict "server" .Values.config.log "fromEnv" $fromEnv "hasFiles" $hasFiles "shape" .Values.shape) -}}
+{{- with include "untorn.check.log" (dict "server" .Values.config.log "fromEnv" $fromEnv "hasFiles" $hasFiles "isShared" (or (eq .Values.shape "tablets") (include "untorn.diskless" .))) -}}
 {{- fail (printf "config.log: %s" .) -}}
 {{- end -}}
 {{- include "untorn.check.secrets" (dict "server" .Values.config.log "at" "config.log") -}}
@@ -67,6 +67,9 @@ Environment variables may override the connection settings. Only untorn can chec
 {{- fail (printf "config.%s.%s: applies only to %s" (first $rule) . (last $rule)) -}}
 {{- end -}}
 {{- end -}}
+{{- end -}}
+{{- if and (include "untorn.diskless" .) (or (ne (toString $log.kind) "postgres") (eq .Values.shape "sidecar")) -}}
+{{- fail "config.replica.staging: log requires config.log.kind: postgres and shape: standalone" -}}
 {{- end -}}
 {{- if and .Values.config.tablet (ne .Values.shape "tablets") -}}{{- fail "config.tablet: requires shape: tablets" -}}{{- end -}}
 {{- range $section := list "admin" "metrics" "leader" "console" -}}
@@ -143,8 +146,8 @@ Environment variables may override the connection settings. Only untorn can chec
 {{/* The error, if any, in the settings of a transaction log on a server. */}}
 {{- define "untorn.check.log" -}}
 {{- $urls := printf "%s %s" .server.url (.server.endpoint | default "") -}}
-{{- if ne .shape "tablets" -}}
-a transaction log on a server requires shape: tablets; otherwise the replica needs the pod's volume, so no other pod could take over
+{{- if not .isShared -}}
+a transaction log on a server requires shape: tablets or config.replica.staging: log; otherwise the replica needs the pod's volume, so no other pod could take over
 {{- else if eq .server.kind "postgres" -}}
 {{- include "untorn.check.postgres" . -}}
 {{- else if contains "@" $urls -}}

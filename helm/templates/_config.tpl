@@ -38,6 +38,10 @@
 {{- fail (printf "config: duplicate server name: %s" (join ", " $names)) -}}
 {{- end -}}
 {{- end -}}
+{{- /* Without volumes, only its log distinguishes a release from another with the same values. */ -}}
+{{- if and (include "untorn.diskless" .) $config.log (not ($config.log).name) -}}
+{{- $_ := set $config.log "name" (printf "untorn_%s" (printf "%s/%s" .Release.Namespace .Release.Name | sha256sum | trunc 12)) -}}
+{{- end -}}
 {{- include "untorn.log.config" ($config.log | default dict) -}}
 {{- if not $config.source -}}{{- $_ := unset $config "source" -}}{{- end -}}
 {{- if eq .Values.shape "tablets" -}}

@@ -95,6 +95,9 @@ httpGet: { path: {{ last . }}, port: metrics }
 {{- define "untorn.env" -}}
 {{- $name := include "untorn.fullname" . -}}
 - { name: UNTORN_DROP_REMOVED_SLOTS, value: "true" }
+{{- if include "untorn.diskless" . }}
+- { name: UNTORN_REMOVED_SLOTS, value: {{ include "untorn.removedSlots" . | toJson }} }
+{{- end }}
 - { name: UNTORN_MEMORY_LIMIT, valueFrom: { resourceFieldRef: { resource: limits.memory, divisor: "1" } } }
 {{- if and (eq .Values.shape "tablets") (not (.Values.config.metrics).tls) }}
 - { name: UNTORN_AFTER_TABLETS, value: "http://{{ $name }}-tablet:{{ .Values.metrics.port }}" }
@@ -229,6 +232,9 @@ terminationGracePeriodSeconds: {{ .part.terminationGracePeriodSeconds }}
 containers:
   - {{- include "untorn.container" . | nindent 4 }}
 volumes:
+  {{- if include "untorn.diskless" .root }}
+  - { name: data, emptyDir: {} }
+  {{- end }}
   {{- include "untorn.volumes" . | nindent 2 }}
 {{- end -}}
 

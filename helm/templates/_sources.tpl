@@ -58,8 +58,27 @@ them to drop a removed source's slot. A removed source is remembered until its S
 {{- end -}}
 {{- range $given -}}
 {{- $_ := set $sources .name (dict "files" (include "untorn.secretFiles" . | fromJsonArray) "ports" (include "untorn.portsOf" . | fromJsonArray)) -}}
+{{- if include "untorn.diskless" $ -}}
+{{- $server := deepCopy . -}}
+{{- include "untorn.secrets.config" $server -}}
+{{- $_ := set (get $sources .name) "slot" (set (pick $server "slot" "url" "password_file") "server" .name) -}}
+{{- end -}}
 {{- end -}}
 {{- toJson $sources -}}
+{{- end -}}
+
+{{/* Non-empty if the appliers have only scratch space. */}}
+{{- define "untorn.diskless" -}}
+{{- if eq (toString (.Values.config.replica).staging) "log" -}}true{{- end -}}
+{{- end -}}
+
+{{/* The slots of removed sources as JSON, for pods that cannot remember them. */}}
+{{- define "untorn.removedSlots" -}}
+{{- $sources := include "untorn.sources" . | fromJson -}}
+{{- range include "untorn.servers" .Values.config.source | fromJsonArray -}}{{- $_ := unset $sources .name -}}{{- end -}}
+{{- $slots := list -}}
+{{- range $sources -}}{{- if (.slot).slot -}}{{- $slots = append $slots .slot -}}{{- end -}}{{- end -}}
+{{- toJson $slots -}}
 {{- end -}}
 
 {{/* Every Secret file of the applier, each with whether it is required, as JSON. */}}

@@ -46,7 +46,7 @@ containers:
       {{- include "untorn.mounts" $files | nindent 6 }}
 volumes:
   - name: data
-    {{- if .claim }}
+    {{- if and .claim (not (include "untorn.diskless" .root)) }}
     persistentVolumeClaim: { claimName: {{ .claim | quote }} }
     {{- else }}
     emptyDir: {}

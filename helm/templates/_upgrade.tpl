@@ -17,7 +17,7 @@
 {{- end -}}
 {{- end -}}
 {{- $claim := printf "%sdata-%s-0" (ternary "untorn-" "" (eq $.Values.shape "sidecar")) (include "untorn.statefulSet" $) -}}
-{{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim -}}
+{{- if or (contains "staging = \"log\"" $old) (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim) -}}
 {{- $was := include "untorn.fixed" (dict "root" $ "toml" $old) | fromJson -}}
 {{- range $key, $value := include "untorn.fixed" (dict "root" $ "toml" $new) | fromJson -}}
 {{- if and (hasKey $was $key) (ne (get $was $key) $value) -}}
@@ -32,7 +32,7 @@
 {{- define "untorn.fixed" -}}
 {{- $replica := regexFind "(?m)^\\[replica\\]\n(.+\n?)*" .toml -}}
 {{- $kind := regexFind "(?m)^kind = .*" $replica | trimPrefix "kind = " | trimAll "\"" | default "embedded" -}}
-{{- $fixed := dict "shape or config.replica.kind" $kind -}}
+{{- $fixed := dict "shape or config.replica.kind" $kind "config.replica.staging" (ternary "log" "directory" (contains "staging = \"log\"" $replica)) -}}
 {{- if eq $kind "embedded" -}}
 {{- $_ := set $fixed "config.replica.tablet_count" (regexFind "tablet_count = .*" $replica | trimPrefix "tablet_count = " | default "3") -}}
 {{- else if eq .root.Values.shape "tablets" -}}

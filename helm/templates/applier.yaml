@@ -27,6 +27,8 @@ spec:
       {{- $ready := ternary "/readyz" "/livez" (eq .Values.probes.readiness "ready") }}
       {{- include "untorn.podSpec" (dict "root" . "name" "untorn" "command" "run" "part" $applier
             "env" $applier.env "ready" $ready "startup" true "prefix" "") | nindent 6 }}
+  {{- if not (include "untorn.diskless" .) }}
   volumeClaimTemplates:
     - {{- include "untorn.claim" (dict "name" "data" "part" $applier) | nindent 6 }}
+  {{- end }}
 {{- end }}

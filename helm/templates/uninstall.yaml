@@ -46,5 +46,7 @@ spec:
       {{- include "untorn.task.metadata" . | nindent 6 }}
     spec:
       {{- $claim := printf "%sdata-%s-0" (ternary "untorn-" "" $sidecar) (include "untorn.statefulSet" .) }}
-      {{- include "untorn.task" (dict "root" . "claim" $claim "args" (list "source" "retire")) | nindent 6 }}
+      {{- $args := list "source" "retire" }}
+      {{- if include "untorn.diskless" . }}{{ $args = concat $args (list "--removed-slots" (include "untorn.removedSlots" .)) }}{{ end }}
+      {{- include "untorn.task" (dict "root" . "claim" $claim "args" $args) | nindent 6 }}
 {{- end }}

@@ -180,10 +180,10 @@ impl Applier {
             let inspector = inspector.clone();
             pullers.spawn(async move {
                 tokio::select! {
-                () = checker.run() => Ok(()),
-                () = inspector.watch_sequences() => Ok(()),
-                                    () = drain_requested(&mut drain) => Ok(()),
-                                }
+                    () = checker.run() => Ok(()),
+                    () = inspector.watch_sequences() => Ok(()),
+                    () = drain_requested(&mut drain) => Ok(()),
+                }
             });
         }
         Ok(Self { leader, local_leader, inspector, draining, pullers })

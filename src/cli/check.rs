@@ -211,7 +211,9 @@ impl CheckFindings {
         else {
             return;
         };
-        if !connect && matches!(config.replica, ReplicaConfig::Grpc(_)) {
+        if !connect
+            && (matches!(config.replica, ReplicaConfig::Grpc(_)) || config.staging.is_some())
+        {
             return;
         }
         match shared_log::read(config, log, self.running_daemon.is_some()).await {
@@ -220,6 +222,13 @@ impl CheckFindings {
         }
         if connect {
             self.check_log_server(log).await;
+        }
+        if let Some(journal) = config.staging.as_ref().filter(|_| !self.errors.has("log")) {
+            // The server's settings have been reported already.
+            let hazards = untorn_txn_log::hazards(journal).await.into_iter().flatten();
+            for Hazard { what, remedy, .. } in hazards.filter(|hazard| hazard.is_error) {
+                self.errors.push("replica.staging", format!("{journal}: {what}"), remedy);
+            }
         }
         // A leader advances the slots past the state that was read here.
         self.log.take_if(|log| !log.state().streams.is_empty());

@@ -1,7 +1,7 @@
 //! Builds an applier's components from the configuration.
 
-use super::CommandError;
 use super::data_dir::absolute;
+use super::{CommandError, staging};
 use rand::{RngCore, SeedableRng};
 use std::io;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use untorn_replica::servers::Servers;
 use untorn_replica::{self as replica, PostgresReplica};
 use untorn_source::limits::SLOT_LOCK_TIMEOUT;
 use untorn_source::postgres::{GidPattern, GidWatch, PostgresSource, SourceOptions};
-use untorn_store::embedded;
+use untorn_store::embedded::{self, Storage};
 use untorn_store::engine::{TabletOptions, Worker};
 use untorn_store::grpc::GrpcTablet;
 use untorn_txn_log as txn_log;
@@ -51,11 +51,15 @@ pub(super) fn candidacy(
     keys: &mut Keyring,
     spawn: &impl Fn(Worker) -> io::Result<()>,
 ) -> Result<CandidateConfig, CommandError> {
-    let tablets = tablets(config, keys, spawn)?;
+    let open_replica = staging::for_each_term(config)?;
+    let tablets = match open_replica {
+        Some(_) => Tablets::new([], false),
+        None => tablets(config, keys, spawn)?,
+    };
     let components = {
-        let (config, tablets) = (config.clone(), tablets.clone());
-        move |leadership| {
-            assemble(&config, tablets.clone(), leadership, &mut Keyring::default())
+        let config = config.clone();
+        move |leadership, tablets| {
+            assemble(&config, tablets, leadership, &mut Keyring::default())
                 .map_err(|error| error.to_string())
         }
     };
@@ -64,6 +68,8 @@ pub(super) fn candidacy(
         log: log.clone(),
         settings: settings(config),
         tablets,
+        partitioning: tablet_names(config),
+        open_replica,
         sources: sources(config, keys)?,
         removed,
         components: Box::new(components),
@@ -206,7 +212,10 @@ pub(super) fn tablets(
             });
             Ok(Tablets::new(tablets.collect::<Vec<_>>(), true))
         }
-        ReplicaConfig::Postgres(server) => postgres_replica(config, server, spawn),
+        ReplicaConfig::Postgres(server) => {
+            let storage = staging::open(config, server, Arc::default())?;
+            postgres_replica(config, server, storage, spawn)
+        }
         ReplicaConfig::Grpc(tablets) => {
             let remote =
                 tablets.iter().zip(tablet_names(config)).map(|(tablet, (name, from_key))| {
@@ -237,31 +246,37 @@ pub(super) fn tablet_options(history_retention: Duration, read_cache: u64) -> Ta
     }
 }
 
-/// Builds the single replica tablet that stands for the PostgreSQL replica servers. The writes to
-/// apply are staged in the data directory.
-fn postgres_replica(
-    config: &DaemonConfig,
-    replica: &PostgresReplicaConfig,
-    spawn: &impl Fn(Worker) -> io::Result<()>,
-) -> Result<Tablets, CommandError> {
+pub(super) fn replica_servers(replica: &PostgresReplicaConfig) -> Result<Servers, CommandError> {
     let targets = replica.servers.iter().enumerate().map(|(i, server)| {
         let target = Target::parse(&server.name, server.url.expose(), server.password_file.clone());
         target.map_err(|error| CommandError::Failed(format!("{}[{i}].url: {error}", replica.key)))
     });
-    let servers = Servers::new(targets.collect::<Result<_, CommandError>>()?, replica.placement());
+    Ok(Servers::new(targets.collect::<Result<_, CommandError>>()?, replica.placement()))
+}
+
+fn replica_options(replica: &PostgresReplicaConfig) -> replica::ReplicaOptions {
     let missing = replica::MissingPolicy {
         create_tables: replica.create_tables,
         add_columns: replica.add_columns,
+        adopts_rows: replica.adopts_rows,
         ..Default::default()
     };
-    let options = replica::ReplicaOptions {
+    replica::ReplicaOptions {
         synchronous_commit: replica.synchronous_commit,
         missing,
         rejects_writes: replica.reject_writes,
-    };
-    let name = replica.name();
-    let opened =
-        embedded::open(&config.data_dir.join("tablets"), &[&name], TabletOptions::default());
+    }
+}
+
+/// Builds the single replica tablet that stands for the PostgreSQL replica servers.
+pub(super) fn postgres_replica(
+    config: &DaemonConfig,
+    replica: &PostgresReplicaConfig,
+    staging: Storage,
+    spawn: &impl Fn(Worker) -> io::Result<()>,
+) -> Result<Tablets, CommandError> {
+    let (name, servers) = (replica.name(), replica_servers(replica)?);
+    let opened = embedded::start_on([(&*name, staging)], TabletOptions::default());
     let (engines, workers) = opened.map_err(CommandError::of)?;
     for worker in workers {
         spawn(worker).map_err(|error| {
@@ -270,7 +285,7 @@ fn postgres_replica(
     }
     let sources = source_targets(config)?;
     let tablets = engines.into_iter().map(|engine| {
-        let tablet = PostgresReplica::new(engine, servers.clone(), options);
+        let tablet = PostgresReplica::new(engine, servers.clone(), replica_options(replica));
         let leader: Arc<dyn TabletLeader> = Arc::new(if replica.follow_schema {
             tablet.following(sources.clone())
         } else {

@@ -32,6 +32,9 @@ pub struct InitArgs {
     /// The name of the publication, and the prefix of the roles and slots
     #[arg(long, value_name = "NAME", default_value = "untorn", value_parser = prefix)]
     prefix: String,
+    /// Keep the transaction log and the staged rows in the data directory, not on the replica's server
+    #[arg(long)]
+    local_log: bool,
     /// Only print the SQL and the configuration
     #[arg(long)]
     dry_run: bool,
@@ -66,6 +69,15 @@ pub(super) async fn init(
         }
         None => None,
     };
+    // On a source's server, the log's own WAL would keep the stream busy.
+    let is_apart =
+        |replica: &Server| sources.iter().all(|source| source.cluster != replica.cluster);
+    if let Some(replica) = replica.as_mut().filter(|replica| is_apart(replica))
+        && cfg!(feature = "postgres")
+        && !args.local_log
+    {
+        replica.plan_log(&format!("{}_log", args.prefix), &args.config).await?;
+    }
     let files = Files::plan(args, &sources, replica.as_ref())?;
     let (mut databases, mut roles) = (BTreeSet::new(), BTreeSet::new());
     for server in sources.iter_mut().chain(&mut replica) {
@@ -92,9 +104,9 @@ pub(super) async fn init(
     }
 
     let mut changed: Vec<_> =
-        sources.into_iter().chain(replica).filter(|server| !server.plan.is_empty()).collect();
+        sources.into_iter().chain(replica).filter(|server| !server.script().is_empty()).collect();
     for server in &changed {
-        writeln!(out, "-- On {}:\n{}\n", server.target.label(), server.plan.join("\n"))?;
+        writeln!(out, "-- On {}:\n{}\n", server.target.label(), server.script())?;
     }
     files.describe(out)?;
     if changed.is_empty() && files.exist() {

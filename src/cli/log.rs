@@ -12,7 +12,7 @@ use untorn_api::txn_log::{LogError, LogRecord, TransactionLog};
 use untorn_applier::{RecoveryError, ReplayedLog};
 use untorn_core::coordinator::{Coordinator, Entry, Settings, invariants};
 use untorn_core::pg_text::timestamp;
-use untorn_daemon::config::{self, Configuration, LeaderConfig};
+use untorn_daemon::config::{self, Configuration, DaemonConfig, LeaderConfig};
 use untorn_txn_log::EngineConfig;
 use untorn_txn_log::limits::LOG_RACE_ATTEMPTS;
 
@@ -49,6 +49,7 @@ impl From<RecoveryError> for CommandError {
 
 /// The transaction log that a configuration file specifies.
 struct ConfiguredLog {
+    config: DaemonConfig,
     location: EngineConfig,
     engine: Box<dyn TransactionLog>,
     settings: Settings,
@@ -74,6 +75,7 @@ impl ConfiguredLog {
                 location: log.clone(),
                 engine: log_engine(log)?,
                 settings: settings(&config),
+                config,
             }),
             _ => Err(CommandError::Failed(format!(
                 "{} does not configure a persistent transaction log; use the leader's \

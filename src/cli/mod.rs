@@ -20,6 +20,8 @@ mod remote;
 mod run;
 mod signals;
 mod source;
+mod staging;
+mod switchover;
 mod tablet;
 mod verify;
 mod version;
@@ -108,6 +110,8 @@ pub enum Command {
     Cut(cut::CutArgs),
     /// End replication for good, so that applications can write to the PostgreSQL replica
     Promote(promote::PromoteArgs),
+    /// Promote the PostgreSQL replica without loss, and prepare replication back to its sources
+    Switchover(switchover::SwitchoverArgs),
     /// Print, verify or move the transaction log
     #[command(subcommand)]
     Log(log::LogTool),
@@ -234,6 +238,9 @@ pub struct RunArgs {
     /// Remember the source servers, and drop a server's slot once it is no longer configured
     #[arg(long, env = "UNTORN_DROP_REMOVED_SLOTS")]
     pub drop_removed_slots: bool,
+    /// For the Helm chart without volumes: the slots of removed servers, as in slots.json
+    #[arg(long, value_name = "JSON", env = "UNTORN_REMOVED_SLOTS", hide = true)]
+    pub removed_slots: Option<String>,
     /// Do not start while a tablet server behind this metrics address runs an older version
     #[arg(long, value_name = "URL", env = "UNTORN_AFTER_TABLETS", value_parser = http_url)]
     pub after_tablets: Option<Uri>,
@@ -445,6 +452,9 @@ pub struct SourceDropArgs {
 /// `untorn source retire`.
 #[derive(Args, Debug)]
 pub struct SourceRetireArgs {
+    /// For the Helm chart without volumes: the slots of removed servers, as in slots.json
+    #[arg(long, value_name = "JSON", env = "UNTORN_REMOVED_SLOTS", hide = true)]
+    pub removed_slots: Option<String>,
     #[command(flatten)]
     pub config: ConfigArgs,
     /// How long to wait until the daemons and their sessions have ended
@@ -499,6 +509,12 @@ pub enum CommandError {
     /// Any other failure.
     #[error("{0}")]
     Failed(String),
+}
+
+impl From<untorn_core::problem::Problem> for CommandError {
+    fn from(problem: untorn_core::problem::Problem) -> Self {
+        Self::of(problem)
+    }
 }
 
 impl CommandError {

@@ -75,6 +75,10 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
         Command::Scan(args) => runtime()?.block_on(super::scan(&args, &mut out))?,
         Command::Cut(args) => runtime()?.block_on(super::cut::cut(&args, &mut out))?,
         Command::Promote(args) => runtime()?.block_on(super::promote::promote(&args, &mut out))?,
+        Command::Switchover(args) => {
+            start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into()))?;
+            runtime()?.block_on(super::switchover::switchover(&args, &mut out))?;
+        }
         Command::Recopy(args) => runtime()?.block_on(super::recopy(&args, &mut out))?,
         Command::Log(tool) => {
             start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into()))?;
@@ -122,7 +126,7 @@ async fn run_bench(bench: Bench, out: &mut (impl io::Write + Send)) -> io::Resul
 }
 
 /// Runs a storage worker on its own thread.
-fn spawn_worker(worker: Worker) -> io::Result<()> {
+pub(super) fn spawn_worker(worker: Worker) -> io::Result<()> {
     std::thread::Builder::new().name(worker.name()).spawn(|| worker.run()).map(|_| ())
 }
 

@@ -60,7 +60,7 @@ pub(super) async fn promote(
     Ok(())
 }
 
-fn write_text(report: &Report, out: &mut impl Write) -> io::Result<()> {
+pub(super) fn write_text(report: &Report, out: &mut impl Write) -> io::Result<()> {
     let Report { promoted_at, missing_committed, missing_prepared, .. } = report;
     let (state, listed) = match &promoted_at[..] {
         "" => ("not promoted".to_owned(), ""),

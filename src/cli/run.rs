@@ -29,7 +29,7 @@ use untorn_daemon::admin::notices::Notices;
 use untorn_daemon::admin::server;
 use untorn_daemon::config::{ConfigErrors, DaemonConfig, LeaderConfig, Listen, SourceConfig};
 use untorn_daemon::kubernetes::{self, LeaderService};
-use untorn_daemon::slots::RemovedServers;
+use untorn_daemon::slots::{RemovedServers, SlotList};
 use untorn_store::engine::Worker;
 use untorn_store::limits::DRAIN_MS;
 
@@ -56,6 +56,9 @@ pub async fn run(
     let mut tasks = JoinSet::new();
     tasks.spawn(data_dir.report_space());
     certificates::watch(&config, &mut keys);
+    if let Some(slots) = &args.removed_slots {
+        SlotList::restore(&config.data_dir, slots).map_err(CommandError::Failed)?;
+    }
     // Only the transaction log's owner knows which slots it created.
     let has_log = matches!(config.leader, LeaderConfig::InProcess { .. });
     let removed = RemovedServers::open(&config, args.drop_removed_slots && has_log);

@@ -22,7 +22,8 @@
 //! 1. **Staged** ([`untorn_store::engine`]). Provisional records, chunks and the rows of initial
 //!    copies are stored in the data directory, with the same rules, formats and syncs as in an
 //!    embedded tablet. A write that was acknowledged to the source is therefore durable here, and
-//!    an unavailable server costs disk space, not memory.
+//!    an unavailable server costs disk space, not memory. With a
+//!    [journal](untorn_store::journal), the directory is only scratch space.
 //! 2. **Decided.** Decisions arrive in log order. Before the first cut they are applied in
 //!    the staging store, on top of the copied rows. That cut (`copies`) then transfers the
 //!    result in one transaction, so no reader sees a partial copy.
@@ -64,8 +65,8 @@
 //! changes nothing (rule "fencing"). A server that is bound to another log is rejected with an
 //! explicit error.
 //!
-//! **Losing the data directory requires a rebuild**, because it contains the staged records and, by
-//! default, the transaction log, and the source does not resend what was acknowledged. A rebuild
+//! **Losing the staged records or the transaction log requires a rebuild**, because the source does
+//! not resend what was acknowledged. A rebuild
 //! returns the progress row to its state before the first cut, and leaves the rows as they are.
 //! The next first cut replaces them.
 //!
@@ -115,6 +116,7 @@ mod statements;
 mod tables;
 
 pub use checks::check::check;
+pub use promotion::way_back;
 pub use state::{PostgresReplica, ReplicaOptions};
 pub use tables::find::MissingPolicy;
 pub use tables::types::{Types, types};

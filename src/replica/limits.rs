@@ -42,3 +42,5 @@ pub const SCHEMA_READ_TIMEOUT: Duration = Duration::from_secs(20);
 pub const SCHEMA_RETRY_AFTER: Duration = Duration::from_secs(600);
 /// How often in a row the schema is adapted to rejected rows before the rejection is reported.
 pub const SCHEMA_ADAPTATIONS_MAX: u32 = 100;
+/// Rows of each table and server that a switchover compares with the sharding rule.
+pub const PLACEMENT_SAMPLE_ROWS: usize = 10_000;

@@ -5,6 +5,7 @@
 
 use super::engine::{Engine, TabletOptions, Worker, start};
 use super::fragments::{FragmentSizes, FragmentedStore};
+use super::journal::Journaled;
 use super::store::{Read, Scanned, Space, Store, StoreBatch, StoreFailed};
 use crate::limits::{
     RECLAIM_BUSY_BYTES, RECLAIM_BYTES, STORE_CACHE_BYTES, STORE_JOURNAL_BYTES,
@@ -20,10 +21,11 @@ use fjall::{
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use untorn_api::limits::OWNER_WAIT_MS;
 use untorn_api::tablet::TabletError;
+use untorn_api::txn_log::TransactionLog;
 
 /// How often a write that waits for table files polls. Short compared to the time it takes to write
 /// one.
@@ -370,8 +372,10 @@ impl Store for LsmStore {
     }
 }
 
+/// The storage of one tablet.
+pub type Storage = Journaled<LsmStore>;
 /// The tablets of one directory.
-pub type Engines = Vec<Engine<FragmentedStore<LsmStore>>>;
+pub type Engines = Vec<Engine<FragmentedStore<Storage>>>;
 
 /// Opens the named tablets in a directory, creating whatever is missing. Also returns the workers,
 /// which the caller runs on dedicated threads. The directory is unlocked once the engines are
@@ -384,8 +388,44 @@ pub fn open(
     names: &[&str],
     options: TabletOptions,
 ) -> Result<(Engines, Vec<Worker>), TabletError> {
-    let with_path =
-        |error: StoreFailed| TabletError::Poisoned(format!("{}: {error}", directory.display()));
+    start_on(names.iter().copied().zip(open_storage(directory, names)?), options)
+}
+
+/// Starts named tablets, as [`open`] does.
+pub fn start_on<'a>(
+    tablets: impl IntoIterator<Item = (&'a str, Storage)>,
+    options: TabletOptions,
+) -> Result<(Engines, Vec<Worker>), TabletError> {
+    let stores = tablets
+        .into_iter()
+        .map(|(name, store)| Ok((name.to_owned(), FragmentedStore::open(store, FRAGMENT_SIZES)?)));
+    start(stores.collect::<Result<_, StoreFailed>>()?, options)
+}
+
+/// Opens the storage of the named tablets in a directory.
+pub fn open_storage(directory: &Path, names: &[&str]) -> Result<Vec<Storage>, StoreFailed> {
+    Ok(open_stores(directory, names)?.into_iter().map(Journaled::without_journal).collect())
+}
+
+/// Takes over a [journal](super::journal), and replays it into an empty directory, which is dropped
+/// once it is no longer used. Must not be called on an asynchronous runtime's thread.
+pub fn open_journaled(
+    scratch: impl AsRef<Path> + Send + 'static,
+    journal: Box<dyn TransactionLog>,
+    is_fenced: Arc<AtomicBool>,
+) -> Result<Storage, StoreFailed> {
+    let store = open_stores(scratch.as_ref(), &["staging"])?.swap_remove(0);
+    let store = Journaled::replay(store, journal, is_fenced)?;
+    let compact = store.compactor();
+    let thread = std::thread::Builder::new().name("journal".into()).spawn(move || {
+        compact();
+        drop(scratch);
+    });
+    thread.map(|_| store).map_err(|error| StoreFailed(format!("could not start a thread: {error}")))
+}
+
+fn open_stores(directory: &Path, names: &[&str]) -> Result<Vec<LsmStore>, StoreFailed> {
+    let with_path = |error: StoreFailed| StoreFailed(format!("{}: {error}", directory.display()));
     let database = open_database(directory).map_err(with_path)?;
     let memtable_bytes = memtable_bytes(names.len());
     // The limit must not be less than what all memtables can hold before any of them is full.
@@ -393,19 +433,16 @@ pub fn open(
     let unflushed_bytes_max = STORE_UNWRITTEN_BYTES_MAX.max(memtables_bytes);
     let (shared, written_bytes): (Arc<Path>, _) = (directory.into(), Arc::default());
     let store = |(index, name): (usize, &&str)| {
-        let store = LsmStore::open(
+        LsmStore::open(
             &shared,
             &database,
             (index, name),
             memtable_bytes,
             unflushed_bytes_max,
             &written_bytes,
-        )?;
-        Ok(((*name).to_owned(), FragmentedStore::open(store, FRAGMENT_SIZES)?))
+        )
     };
-    let stores =
-        names.iter().enumerate().map(store).collect::<Result<Vec<_>, _>>().map_err(with_path)?;
-    start(stores, options)
+    names.iter().enumerate().map(store).collect::<Result<_, _>>().map_err(with_path)
 }
 
 /// The names of a tablet's keyspaces, each of which has its own memtable.

@@ -5,8 +5,8 @@
 //! the tablet [`server`] with its client ([`grpc`]), and the [`cdc_service`] for downstream
 //! replicas. A PostgreSQL replica stages its provisional records in this engine, too.
 //!
-//! **Uses** `untorn-core` and `untorn-api`. It knows nothing about the sources or the transaction
-//! log.
+//! **Uses** `untorn-core` and `untorn-api`. It knows nothing about the sources or the contents of
+//! the transaction log.
 
 pub mod cdc_service;
 #[cfg(test)]
@@ -16,6 +16,7 @@ pub mod engine;
 pub mod format;
 pub mod fragments;
 pub mod grpc;
+pub mod journal;
 pub mod keys;
 pub mod limits;
 pub mod memory;

@@ -109,3 +109,11 @@ pub const READER_INACTIVE_TICKS: u32 = 600;
 /// Default of `replica.history` and `tablet.history`: how long a scan may take, and how far back a
 /// reader may read.
 pub const HISTORY_RETENTION: Duration = Duration::from_secs(600);
+/// Unsynced bytes from which a journal appends an entry. It then usually takes one request.
+pub const JOURNAL_ENTRY_BYTES: usize = 512 << 10;
+/// Size from which a journal is compacted. A takeover replays about this much, besides live data.
+pub const JOURNAL_COMPACT_BYTES: usize = 8 << 20;
+/// Bytes that one request deletes from a journal, while writes wait.
+pub const JOURNAL_TRIM_BYTES: usize = 32 << 20;
+/// Bytes of a journal that a replay merges in memory.
+pub const JOURNAL_REPLAY_BYTES: usize = 16 << 20;

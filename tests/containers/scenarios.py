@@ -174,6 +174,33 @@ def standby(trial):
     trial.uninstall()
 
 
+def diskless(trial):
+    """Two appliers without volumes, whose state is on the server of their PostgreSQL replica."""
+    trial.reports = trial.add(servers.replica())
+    trial.reports.sql("GRANT CREATE ON DATABASE app TO untorn")
+    trial.start_two_sources()
+    config = {"replica": {**REPORTS["replica"], "staging": "log"}, "log": {"kind": "postgres", **access("reports", "untorn")}}
+    values = dict(service={"leader": True}, applier={"replicas": 2, **SMALL}, config=config)
+    write_values(*BOTH, **values)
+    sh(f"{INSTALL} --wait")
+    trial.replicates()
+    assert not get("pvc")["items"]
+    for pod in "untorn-0", "untorn-1":
+        kill(pod)
+        trial.replicates()
+    sh("kubectl delete pods --all")
+    trial.replicates()
+
+    c = trial.add(servers.source("shard-c", 200, 0))
+    c.sql("DELETE FROM accounts")
+    for names in (*BOTH, "shard-c"), BOTH:
+        write_values(*names, **values)
+        sh(f"{UPGRADE} --wait; kubectl rollout status statefulset/untorn")
+        trial.until("its slot follows", lambda: bool(c.slots()) == ("shard-c" in names))
+        trial.replicates()
+    trial.uninstall()
+
+
 def upgrade(trial):
     """From each released chart, with the values file and with --reuse-values."""
     trial.start_two_sources()
@@ -294,7 +321,7 @@ def shell(trial):
 
 
 def main(names):
-    default = [manual, standalone, sources, sidecar, tablets, standby, upgrade, mistakes, drain]
+    default = [manual, standalone, sources, sidecar, tablets, standby, diskless, upgrade, mistakes, drain]
     known = {scenario.__name__: scenario for scenario in [*default, memory]}
     if "--shell" in names:
         shell(Trial("shell"))

@@ -24,6 +24,7 @@ mod coordinator_props;
 mod damaged_rows;
 mod dashboards;
 mod demo;
+mod diskless;
 mod docs;
 mod every_row;
 mod examples;
@@ -85,4 +86,5 @@ mod source_life;
 mod source_postgres;
 #[cfg(feature = "full")]
 mod standby;
+mod switchover;
 mod tls;

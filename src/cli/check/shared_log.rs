@@ -3,6 +3,7 @@
 
 use crate::cli::components::{settings, tablets};
 use untorn_api::access::Keyring;
+use untorn_applier::RecoveryError;
 use untorn_applier::limits::PEER_WAIT;
 use untorn_core::coordinator::Coordinator;
 use untorn_daemon::config::{ConfigErrors, DaemonConfig, ReplicaConfig};
@@ -45,9 +46,16 @@ async fn compare(
         };
         return follower.compare(&tablets, PEER_WAIT).await.map(drop);
     }
-    let lacks_replica = follower.replayed.as_ref().is_some_and(|replayed| replayed.has_replica())
-        && !config.data_dir.join("tablets").exists();
-    let other = match is_running {
+    let has_rows = match &config.staging {
+        Some(journal) => {
+            let opened = async { untorn_txn_log::engine(journal.clone())?.inspect().await };
+            opened.await.map_err(RecoveryError::from)?.is_some_and(|opened| opened.last.0 > 0)
+        }
+        None => config.data_dir.join("tablets").exists(),
+    };
+    let lacks_replica =
+        !has_rows && follower.replayed.as_ref().is_some_and(|replayed| replayed.has_replica());
+    let other = match is_running || config.staging.is_some() {
         true => None,
         false => {
             running_daemon(log).await.map_err(|error| FollowError::Unreadable(error.into()))?

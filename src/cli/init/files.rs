@@ -52,8 +52,10 @@ impl Files {
         }
         text.extend(replica.map(|replica| {
             format!(
-                "\n[replica]\nkind = \"postgres\"\nfollow_schema = true\n{}",
-                entry("replica", replica)
+                "\n[replica]\nkind = \"postgres\"\nfollow_schema = true\n{}{}{}",
+                if replica.log.is_some() { "staging = \"log\"\n" } else { "" },
+                entry("replica", replica),
+                replica.log.as_deref().unwrap_or_default()
             )
         }));
         let existing = fs::read_to_string(&args.config).unwrap_or_else(|_| text.clone());

@@ -3,6 +3,8 @@
 use super::dump::Schemas;
 use super::{CommandError, Files};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use untorn_daemon::config::pgdog::string;
 use untorn_pg_client::parameters::Parameters;
 use untorn_pg_client::{Sql, Target, literal, quote};
 use untorn_schema::{SourceSchemas, Watch};
@@ -48,7 +50,11 @@ pub(super) struct Server {
     creates_role: bool,
     /// The schemas that the plan creates here.
     followed: SourceSchemas,
-    pub(super) plan: Vec<String>,
+    plan: Vec<String>,
+    /// The `[log]` section, if the transaction log is on this server.
+    pub(super) log: Option<String>,
+    /// Cannot be part of the plan's transaction.
+    create_database: Option<String>,
 }
 
 fn percent_encode(text: &str) -> String {
@@ -99,6 +105,8 @@ impl Server {
             creates_role: false,
             followed: SourceSchemas::new(),
             plan: Vec::new(),
+            log: None,
+            create_database: None,
         };
         if server
             .has("SELECT true WHERE pg_catalog.current_setting('server_version_num')::int < 150000")
@@ -304,6 +312,43 @@ impl Server {
         Ok(())
     }
 
+    /// Plans a database for the transaction log, if the user may create it and an existing
+    /// configuration does not say otherwise. There, long queries on the replica do not block vacuum.
+    pub(super) async fn plan_log(
+        &mut self,
+        database: &str,
+        config: &Path,
+    ) -> Result<(), CommandError> {
+        let (role, url) = (self.role.clone(), with_login(&self.url, &self.role, database));
+        let owner = format!(
+            "SELECT datdba::regrole FROM pg_catalog.pg_database WHERE datname = '{database}'"
+        );
+        let owner = self.column(&owner).await?.pop();
+        let is_usable = match &owner {
+            Some(owner) => *owner == role,
+            None => self.column("SHOW is_superuser").await? == ["on"],
+        };
+        if !is_usable || std::fs::read_to_string(config).is_ok_and(|text| !text.contains(&url)) {
+            return Ok(());
+        }
+        self.create_database = owner
+            .is_none()
+            .then(|| format!("CREATE DATABASE {database} OWNER {role} TEMPLATE template0;"));
+        // Another replica on this server, or one that was dropped, has another OID.
+        let oid =
+            "SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()";
+        let (oid, url) = (self.column(oid).await?.concat(), string(&url));
+        self.log = Some(format!(
+            "\n[log]\nkind = \"postgres\"\nurl = {url}\npassword_file = \"{role}.password\"\n\
+             name = \"replica_{oid}\"\n"
+        ));
+        Ok(())
+    }
+
+    pub(super) fn script(&self) -> String {
+        [&self.plan, self.create_database.as_slice()].concat().join("\n")
+    }
+
     /// Runs the plan in one transaction.
     pub(super) async fn apply(&mut self, files: &Files) -> Result<(), CommandError> {
         if self.creates_role {
@@ -323,12 +368,16 @@ impl Server {
             self.sql.text("COMMIT").await
         }
         .await;
-        result.map(drop).map_err(|failure| {
+        result.map_err(|failure| {
             self.error(&format!(
                 "{}; this server is unchanged, so fix that and run the command again",
                 failure.message
             ))
-        })
+        })?;
+        match self.create_database.take() {
+            Some(statement) => self.column(&statement).await.map(drop),
+            None => Ok(()),
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 //! new location) before the new one exists, so the two never accept appends at the same time.
 
 use super::ConfiguredLog;
-use crate::cli::CommandError;
+use crate::cli::{CommandError, staging};
 use clap::Args;
 use std::io::Write;
 use std::path::PathBuf;
@@ -30,6 +30,14 @@ pub(super) async fn copy(args: &CopyLogArgs, out: &mut impl Write) -> Result<(),
     let (mut from, mut to) =
         (ConfiguredLog::of(&args.from)?, ConfiguredLog::destination(&args.to)?);
     let (mut replay, destination) = (from.verified().await?, to.location.to_string());
+    let moves_rows = from.config.staging.is_some() || to.config.staging.is_some();
+    if moves_rows && from.config.staging.is_none() && !from.config.data_dir.join("tablets").exists()
+    {
+        let dir = from.config.data_dir.display();
+        return Err(CommandError::of(format!(
+            "{dir} has no staged rows; run this where the daemon ran"
+        )));
+    }
     match (to.engine.inspect().await.map_err(CommandError::of)?, &replay.moved) {
         (Some(existing), Some(seal))
             if existing.log_id == replay.opened.log_id
@@ -56,6 +64,11 @@ pub(super) async fn copy(args: &CopyLogArgs, out: &mut impl Write) -> Result<(),
             try_writing(&to).await.map_err(CommandError::of)?;
             replay = Box::pin(seal(&mut from, replay, &destination)).await?;
         }
+    }
+    if moves_rows {
+        staging::copy(&from.config, &to.config).await.map_err(|error| {
+            CommandError::of(format!("{error}; the old log is sealed, so run the command again"))
+        })?;
     }
     let (position, state) = replay.coordinator.snapshot().map_err(CommandError::of)?;
     let (id, epoch) = (&replay.opened.log_id, replay.opened.epoch);

@@ -18,14 +18,19 @@ use untorn_daemon::slots::{self, Outcome, SlotList};
 pub async fn retire(args: &SourceRetireArgs, out: &mut impl Write) -> Result<(), CommandError> {
     let (file, vars) = (&args.config.config, config::process_vars());
     let data_dir = Configuration::data_dir(file, &vars)?;
+    if let Some(slots) = &args.removed_slots {
+        SlotList::restore(&data_dir, slots).map_err(CommandError::Failed)?;
+    }
     // A daemon that never started, perhaps for lack of a password file, has created nothing.
-    if !data_dir.try_exists().map_err(CommandError::of)? {
+    let config = Configuration::load(file, &vars).and_then(Configuration::daemon);
+    let is_scratch = config.as_ref().is_ok_and(|config| config.staging.is_some());
+    if !is_scratch && !data_dir.try_exists().map_err(CommandError::of)? {
         let data_dir = data_dir.display();
         return Ok(writeln!(out, "nothing to drop: untorn never ran in {data_dir}")?);
     }
     let deadline = Instant::now() + args.timeout.min(Duration::from_secs(86_400));
     let outcomes = async {
-        let config = Configuration::load(file, &vars)?.daemon()?;
+        let config = config?;
         while let Some(owner) = DataDirOwner::of(&data_dir) {
             if Instant::now() >= deadline {
                 return Err(CommandError::of(format!("untorn is running{owner}; stop it first")));

@@ -315,6 +315,7 @@ impl ConnectReport {
         let missing = MissingPolicy {
             create_tables: config.create_tables,
             add_columns: config.add_columns,
+            adopts_rows: config.adopts_rows,
             ..Default::default()
         };
         let placement = config.placement();

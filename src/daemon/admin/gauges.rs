@@ -13,7 +13,7 @@ use untorn_api::metrics::{
     STREAM, STREAM_CHECKPOINTED, STREAM_COPY_FAILING, STREAM_DURABLE, STREAM_LAG, STREAM_RECEIVED,
     STREAM_STATE, TABLES, TRANSACTIONS, WITHDRAWN,
 };
-use untorn_api::metrics::{HOLD, INCOMPLETE};
+use untorn_api::metrics::{HOLD, INCOMPLETE, PROMOTION_GAPS};
 use untorn_core::problem::Kind;
 
 /// The gauges whose labels can change. Remembers which were last reported, in order to clear those
@@ -78,6 +78,15 @@ pub fn set(status: &Status) {
         ("committed", counts.committed_not_applied),
     ] {
         gauge!(TRANSACTIONS, STATUS => label).set(count as f64);
+    }
+    let tables = status.streams.iter().flat_map(|stream| &stream.tables);
+    let unread = status.streams.iter().filter(|stream| stream.state != StreamHealth::Running);
+    for (kind, count) in [
+        ("transactions", counts.waiting_to_commit as f64),
+        ("tables", tables.filter(|table| table.state != TableState::Running).count() as f64),
+        ("servers", unread.count() as f64),
+    ] {
+        gauge!(PROMOTION_GAPS, KIND => kind).set(lag(count));
     }
     gauge!(OLDEST_WAITING).set(counts.oldest_waiting_seconds);
     gauge!(SAFE_TIME).set(status.safe_time.map_or(0.0, |time| time.micros() as f64 / 1e6));

@@ -97,6 +97,7 @@ impl ConfigBuilder<'_> {
         }
         DaemonConfig {
             file: None,
+            staging: self.staging(&root.section("replica"), &leader),
             memory_budget: self.memory_budget(root),
             source,
             poll,

@@ -217,6 +217,13 @@ pub const KEYS: &[ConfigKey] = &[
         "Whether a trigger rejects other clients' writes until promotion (postgres)",
     ),
     key(
+        "replica.staging",
+        Word,
+        "directory",
+        "Where rows wait until they are applied: `directory`, or \
+         [beside the `log`](standby.md#without-a-data-directory) (postgres)",
+    ),
+    key(
         "replica.source_column",
         Flag,
         "false",
@@ -262,6 +269,12 @@ pub const KEYS: &[ConfigKey] = &[
         Names,
         "sharded by hash",
         "Ascending lower bounds of that column for all servers but the first (postgres)",
+    ),
+    key(
+        "replica.sharded[].hash",
+        Word,
+        "sha256",
+        "`sha256`, or `postgres` as in hash partitioning (postgres)",
     ),
     key("replica.tablets[].tls.ca", Path, "required with https", CA),
     key("replica.tablets[].tls.cert", Path, "required with https", CONNECT_CERT),

@@ -67,6 +67,8 @@ pub struct DaemonConfig {
     pub local: untorn_core::coordinator::LocalSettings,
     /// Where the transaction leader runs.
     pub leader: LeaderConfig,
+    /// The journal of a PostgreSQL replica's staged rows. With it, `data_dir` is only scratch space.
+    pub staging: Option<EngineConfig>,
     /// Where status, explain and scan are served.
     pub admin: Listen,
     /// Where metrics are served.
@@ -294,6 +296,8 @@ pub struct PostgresReplicaConfig {
     pub follow_schema: bool,
     /// Whether other clients are kept from writing until a promotion.
     pub reject_writes: bool,
+    /// Whether the tables have the sources' rows already. No key sets it: only a switchover can know.
+    pub adopts_rows: bool,
 }
 
 /// One server of a PostgreSQL replica.

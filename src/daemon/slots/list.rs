@@ -114,6 +114,17 @@ impl SlotList {
         write().map(|()| true).map_err(failed)
     }
 
+    /// Lists slots, given in JSON, that were listed in scratch space which is now lost.
+    ///
+    /// # Errors
+    /// The text is invalid, or the file cannot be changed.
+    pub fn restore(data_dir: &Path, slots: &str) -> Result<(), String> {
+        let slots: Vec<ListedSlot> =
+            serde_json::from_str(slots).map_err(|error| format!("--removed-slots: {error}"))?;
+        fs::create_dir_all(data_dir).map_err(|error| format!("{}: {error}", data_dir.display()))?;
+        Self::update(data_dir, |list| list.add(&slots)).map(drop)
+    }
+
     /// Takes a removed server's slots off the list.
     ///
     /// # Errors

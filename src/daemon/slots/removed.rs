@@ -59,7 +59,7 @@ impl RemovedServers {
 
     /// Records which shared log the tablets belong to, as soon as they belong to one.
     pub(crate) async fn record_log(self: Arc<Self>, tablets: Tablets) {
-        loop {
+        while !tablets.named().is_empty() {
             let bindings = tablets.named().iter().map(|tablet| async {
                 timeout(TAKEOVER_TABLET_TIMEOUT, tablet.leader.binding()).await.ok()?.ok()?
             });

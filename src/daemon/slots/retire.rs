@@ -80,8 +80,10 @@ async fn own_log(
         return Err("this process only pulls; use the leader's configuration".into());
     };
     let unreadable = |error: &dyn std::fmt::Display| format!("the transaction log: {error}");
+    // Without a data directory, the log is all that identifies an installation.
+    let may_be_foreign = log.is_shared() && config.staging.is_none();
     if log.is_shared() {
-        if list.log_id.is_none() {
+        if may_be_foreign && list.log_id.is_none() {
             return Ok(None);
         }
         while let Some(daemon) = running_daemon(log).await.map_err(|error| unreadable(&error))? {
@@ -93,7 +95,7 @@ async fn own_log(
     let mut follower = Follower::new(log.clone(), settings);
     follower.catch_up().await.map_err(|error| unreadable(&error))?;
     let found = follower.replayed.as_ref().map(|replayed| &replayed.opened.log_id);
-    Ok((!log.is_shared() || found == list.log_id.as_ref()).then_some(follower))
+    Ok((!may_be_foreign || found == list.log_id.as_ref()).then_some(follower))
 }
 
 /// Asks the server until it has noticed that the slot's reader is gone. The session is not

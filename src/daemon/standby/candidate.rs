@@ -9,7 +9,9 @@ use super::rounds;
 use crate::limits::{TAKEOVER_ROUNDS_MIN, TAKEOVER_TABLET_TIMEOUT};
 use crate::slots::RemovedServers;
 use ::metrics::counter;
+use futures::future::BoxFuture;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -29,17 +31,27 @@ use untorn_core::record::Epoch;
 use untorn_txn_log as txn_log;
 use untorn_txn_log::{EngineConfig, Observed, SharedConfig};
 
+/// Takes over the journal of a replica's staged rows, which fences its previous owner. The flag is
+/// set when the replica fails because this has happened again.
+pub type OpenReplica =
+    Box<dyn Fn(Arc<AtomicBool>) -> BoxFuture<'static, Result<Tablets, String>> + Send + Sync>;
+type BuildComponents = Box<dyn Fn(Leadership, Tablets) -> Result<Components, String> + Send + Sync>;
+
 /// Everything that is needed to start a candidate.
 pub struct CandidateConfig {
     pub profile: Profile,
     pub log: EngineConfig,
     pub settings: Settings,
+    /// The names and first keys of the configured tablets.
+    pub partitioning: Vec<(String, Option<Vec<u8>>)>,
+    /// Empty if each term calls `open_replica` instead.
     pub tablets: Tablets,
+    pub open_replica: Option<OpenReplica>,
     /// Used only to check whether the sources respond.
     pub sources: Vec<Arc<dyn Source>>,
     pub removed: Arc<RemovedServers>,
     /// Builds an applier's components. Each term starts with new sources, as a new process would.
-    pub components: Box<dyn Fn(Leadership) -> Result<Components, String> + Send + Sync>,
+    pub components: BuildComponents,
 }
 
 /// A read-only view of a candidate. Clones are cheap.
@@ -117,7 +129,7 @@ impl Candidate {
     pub async fn start(config: CandidateConfig) -> Result<Self, StartError> {
         let mut follower = Follower::new(config.log.clone(), config.settings.clone());
         follower.compare(&config.tablets, PEER_WAIT).await?;
-        check_map(&follower, &config.tablets)?;
+        check_map(&follower, &config)?;
         let shared = rounds::shared(&config.log).map_err(RecoveryError::from)?.clone();
         let election = watch::Sender::new(Election::new(config.profile.clone(), shared.timing));
         let (mut checks, (found, hazards)) = (JoinSet::new(), watch::channel(Vec::new()));
@@ -282,7 +294,7 @@ impl Candidate {
             cause = round_error => return Err(StartError::Heartbeat(cause)),
             read = read => read?,
         }
-        check_map(follower, tablets)?;
+        check_map(&self.follower, &self.config)?;
         if let Some(replayed) = &self.follower.replayed {
             self.config.removed.follow(&replayed.coordinator);
         }
@@ -312,10 +324,19 @@ impl Candidate {
     /// Takes over the log and runs an applier until it exits.
     async fn lead(&mut self, after: Option<Epoch>) -> Result<ExitReason, StartError> {
         let CandidateConfig { profile, log, settings, components, .. } = &self.config;
+        let (mut tablets, is_fenced) = (self.config.tablets.clone(), Arc::default());
+        // Before the log: whatever the previous leader has reported is then in the journal, and it can
+        // store nothing more. If another daemon wins the log, that one's next write ends its term.
+        if let Some(open) = &self.config.open_replica {
+            tablets = open(Arc::clone(&is_fenced)).await.map_err(StartError::NotYet)?;
+            self.follower.compare(&tablets, PEER_WAIT).await?;
+        }
         let log = txn_log::engine(log.clone()).map_err(RecoveryError::from)?;
         let succession = Box::new(Succession { after, replayed: self.follower.replayed.take() });
-        let components =
-            components(Leadership::Elected { log, settings: settings.clone(), succession });
+        let components = components(
+            Leadership::Elected { log, settings: settings.clone(), succession },
+            tablets,
+        );
         let components =
             Components { owner: profile.name.clone(), ..components.map_err(StartError::Sources)? };
         let applier = self.applier.insert(Applier::start(components).await?);
@@ -328,7 +349,12 @@ impl Candidate {
         self.known_leader = Some(profile.name.clone());
         self.inspector.send_replace(Some(applier.inspector()));
         self.leader.send_replace(Some(applier.leader()));
-        Ok(applier.wait().await)
+        Ok(match applier.wait().await {
+            ExitReason::Failed(cause) if is_fenced.load(Ordering::SeqCst) => {
+                ExitReason::Fenced(cause)
+            }
+            exit => exit,
+        })
     }
 
     /// Logs the leader when it changes.
@@ -377,11 +403,11 @@ impl From<FollowError> for StartError {
 }
 
 /// Rejects a configuration that does not match the log now, rather than when the leader has died.
-fn check_map(follower: &Follower, tablets: &Tablets) -> Result<(), StartError> {
+fn check_map(follower: &Follower, config: &CandidateConfig) -> Result<(), StartError> {
     let mut mismatches = follower
         .replayed
         .iter()
-        .flat_map(|replayed| replayed.coordinator.config_mismatches(&tablets.partitioning()));
+        .flat_map(|replayed| replayed.coordinator.config_mismatches(&config.partitioning));
     mismatches.next().map_or(Ok(()), |mismatch| Err(StartError::Configuration(mismatch)))
 }
 

@@ -80,7 +80,8 @@ impl Follower {
             }
         }))
         .await;
-        let are_empty = results.iter().all(|result| matches!(result, Ok(None)));
+        let are_empty =
+            !results.is_empty() && results.iter().all(|result| matches!(result, Ok(None)));
         if let Some(replayed) =
             self.replayed.as_ref().filter(|replayed| are_empty && replayed.has_replica())
         {

@@ -8,7 +8,8 @@ use untorn_applier::ReplayedLog;
 
 /// The remedy for a setup that does not allow a second daemon.
 const ONE_DAEMON: &str = "run a single daemon with that data directory, or store the replica on \
-     tablet servers (replica.kind = \"grpc\"); a different replica needs its own location in [log]";
+     tablet servers (replica.kind = \"grpc\"), or move a PostgreSQL replica to replica.staging = \
+     \"log\" with `untorn log copy`; a different replica needs its own location in [log]";
 
 const OWN_LOG: &str = "specify this replica's own transaction log in [log], or reinitialize with \
      empty tablets and an empty log location";

@@ -52,7 +52,7 @@ mod mismatch;
 mod roster;
 mod rounds;
 
-pub use candidate::{Candidate, CandidateConfig, CandidateView};
+pub use candidate::{Candidate, CandidateConfig, CandidateView, OpenReplica};
 pub use follower::{FollowError, Follower};
 pub use heartbeat::Profile;
 pub(crate) use heartbeat::version_numbers;

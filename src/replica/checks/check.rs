@@ -155,13 +155,20 @@ impl ServerCheck<'_> {
                 grant,
             );
         }
-        let progress = self.check_progress(sql).await?;
+        let progress = self.check_progress(sql, missing).await?;
         let mut existing = 0;
         // The table lookups below must not create anything.
         sql.text("BEGIN READ ONLY").await?;
         for table in tables {
             existing += usize::from(
-                self.check_table(sql, table, tables, missing, progress.is_none()).await?,
+                self.check_table(
+                    sql,
+                    table,
+                    tables,
+                    missing,
+                    progress.is_none() && !missing.adopts_rows,
+                )
+                .await?,
             );
         }
         sql.text("ROLLBACK").await?;
@@ -175,7 +182,11 @@ impl ServerCheck<'_> {
     }
 
     /// Checks untorn's own schema, and describes the server's progress if replication has started.
-    async fn check_progress(&mut self, sql: &mut Sql) -> Result<Option<String>, Failure> {
+    async fn check_progress(
+        &mut self,
+        sql: &mut Sql,
+        missing: MissingPolicy,
+    ) -> Result<Option<String>, Failure> {
         let schema = "SELECT CASE WHEN pg_catalog.to_regnamespace('untorn') IS NOT NULL
                                   THEN pg_catalog.has_schema_privilege('untorn', 'USAGE')
                                        AND pg_catalog.has_schema_privilege('untorn', 'CREATE')
@@ -215,6 +226,12 @@ impl ServerCheck<'_> {
         let Some(row) = rows.first() else { return Ok(None) };
         let (format, log, epoch): (i32, String, i64) = (row.get(0), row.get(1), row.get(2));
         let (started, position): (bool, i64) = (row.get(3), row.get(4));
+        if missing.adopts_rows {
+            if format != PROMOTED_FORMAT {
+                self.add_error(format!("it is a replica of transaction log {log}"), "");
+            }
+            return Ok(None);
+        }
         self.source_tablets = row.get(5);
         if format == PROMOTED_FORMAT {
             self.add_problem(&promoted(&Server::named(self.server)));

@@ -75,6 +75,9 @@ impl<S: Store> PostgresReplica<S> {
                     continue;
                 }
             }
+            if missing.adopts_rows && is_needed {
+                self.adopt_rows(session, table, missing).await?;
+            }
             self.transfer_rows(session, table, to, None, missing, PutMode::Merge).await?;
             // A table without rows has not been looked up, and so not created or altered, yet.
             if (missing.create_tables || self.sources().has_column)
@@ -85,6 +88,22 @@ impl<S: Store> PostgresReplica<S> {
             }
         }
         session.commit(&owner, to).await
+    }
+
+    /// Records that a table's existing rows count as replicated.
+    async fn adopt_rows(
+        &self,
+        session: &mut Sessions,
+        table: TableId,
+        missing: MissingPolicy,
+    ) -> Result<(), ReplicaError> {
+        let parts = self.staging.switches().into_iter();
+        let streams = parts.filter_map(|(of, stream, _)| (of == table).then_some(stream)).collect();
+        let info = self.table_info(session, table, 0, missing).await?;
+        for &server in info.sharding.servers() {
+            session.at(server).note_writers(&info, &streams).await?;
+        }
+        Ok(())
     }
 
     /// Sorts the items into the order in which their tables can be filled: see

@@ -9,6 +9,7 @@ mod guard;
 mod missing;
 pub(crate) mod sequences;
 mod statement;
+pub mod way_back;
 
 use crate::error::{ReplicaError, problem};
 use crate::sessions::take_over::{
@@ -168,6 +169,7 @@ impl<S: Store> Promotable for PostgresReplica<S> {
         let first = &mut sessions[0];
         let earlier = first.stored_report().await?;
         let Received { transactions, sources, last_copy, mut report } = received.await?;
+        report.log_id.clone_from(&progress.log_id);
         let listed_after = self.listed_after(first, &progress).await?;
         match (earlier, listed_after) {
             (None, _) => {}
@@ -278,15 +280,22 @@ async fn prepare(
     action: PromoteAction,
     report: &mut Report,
 ) -> Result<bool, Problem> {
-    let mut plans = Vec::new();
+    let (mut plans, is_shard) = (Vec::new(), sessions.len() > 1);
     for session in &mut *sessions {
         let warnings = session.sql.query(WARNINGS, &[&CREATED_COMMENT]).await;
         report.warnings.extend(session.check(warnings)?.iter().map(|row| row.get::<_, String>(0)));
-        let plan = sequences::plan(&mut session.sql, session.target, Some(report)).await;
+        let plan = sequences::plan(&mut session.sql, session.target, Some(report), is_shard).await;
         plans.push(session.check(plan)?);
     }
     report.sequences = plans.concat();
-    report.sequences.sort_by(|one, other| one.name.cmp(&other.name));
+    report.sequences.sort_by(|one, other| (&one.name, one.value).cmp(&(&other.name, other.value)));
+    if let Some([shared, _]) = report.sequences.windows(2).find(|pair| pair[0] == pair[1]) {
+        report.warnings.push(format!(
+            "sequences such as {} will return the same values on several servers; give each its \
+             own MINVALUE and MAXVALUE, or INCREMENT and START",
+            shared.name
+        ));
+    }
     report.sequences.dedup();
     if action == PromoteAction::Check
         || action == PromoteAction::WithoutLoss && !report.is_lossless()

@@ -85,10 +85,12 @@ fn margin(used: i128, limit: i128, growth: f64) -> i128 {
 
 /// Returns the values to which a promotion moves the sequences, and adds warnings to the report.
 /// Without a report, it does not look at the tables.
+/// On a shard, a sequence keeps its own series of values, such as the odd numbers.
 pub(super) async fn plan(
     sql: &mut Sql,
     target: &Target,
     report: Option<&mut Report>,
+    is_shard: bool,
 ) -> Result<Vec<PromotedSequence>, ReplicaError> {
     let (mut plan, mut grants, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
     for row in sql.query(SEQUENCES, &[]).await? {
@@ -128,6 +130,9 @@ pub(super) async fn plan(
         // It may already be ahead.
         let current = row.get::<_, Option<i64>>("current").map(mirror);
         let margin = current.map_or(margin, |current| margin.max(current - used));
+        let own = current.unwrap_or_else(|| mirror(row.get("seqstart")));
+        let to_own = if is_shard { (own - used - margin).rem_euclid(mirror(step)) } else { 0 };
+        let margin = margin + to_own.min((limit - used - margin).max(0));
         let value = ((used + margin) * mirror(1)) as i64;
         plan.push(PromotedSequence { name, value, margin: margin as u64 });
     }
@@ -151,7 +156,7 @@ pub(super) async fn plan(
 /// promotion. After one, it changes nothing.
 pub(crate) async fn keep_ahead(target: &Target) -> Result<(), ReplicaError> {
     let mut sql = target.sql_with(&[("lock_timeout", LOCK_TIMEOUT)]).await?;
-    let plan = plan(&mut sql, target, None).await?;
+    let plan = plan(&mut sql, target, None, false).await?;
     if begin_before_promotion(&mut sql).await? {
         advance(&mut sql, &plan).await?;
     }

@@ -1,8 +1,9 @@
 //! The servers of a replica, and the placement of tables on them.
 
+mod partition_hash;
 pub mod sharding;
 
-use sharding::Sharding;
+use sharding::{HashKind, Sharding};
 use untorn_api::tablet::TabletError;
 use untorn_core::record::{TableSchema, split_table_name, table_name};
 use untorn_pg_client::Target;
@@ -26,6 +27,7 @@ pub struct Sharded {
     /// For each server but the first, the lowest value of the first key column. Empty means
     /// sharding by hash.
     pub from_keys: Vec<String>,
+    pub hash: HashKind,
 }
 
 /// The configured placement of tables on servers.
@@ -82,16 +84,16 @@ impl Placement {
     }
 
     fn sharded(&self, index: usize, schema: &TableSchema) -> Result<Sharding, PlacementError> {
-        let Sharded { servers, from_keys, .. } = &self.sharded[index];
+        let Sharded { servers, from_keys, hash, .. } = &self.sharded[index];
         let name =
             |server: usize| self.servers.get(server).map(|(name, _)| (server, name.as_str()));
         let servers: Vec<(usize, &str)> =
             servers.iter().filter_map(|server| name(*server)).collect();
-        Sharding::sharded(schema, &servers, from_keys).map_err(|(what, remedy)| {
+        Sharding::sharded(schema, &servers, from_keys, *hash).map_err(|(what, remedy)| {
             let keyless = schema.columns.iter().all(|column| !column.key);
             let key = format!(
                 "replica.sharded[{index}].{}",
-                if keyless { "tables" } else { "from_keys" }
+                if keyless || from_keys.is_empty() { "tables" } else { "from_keys" }
             );
             PlacementError { key, what, remedy: remedy.into() }
         })
@@ -152,6 +154,7 @@ mod tests {
         let sharded = |tables: &[&str], from_keys: &[&str]| Sharded {
             tables: tables.iter().map(|&table| table.to_owned()).collect(),
             servers: vec![1, 2],
+            hash: HashKind::Sha256,
             from_keys: from_keys.iter().map(|&from| from.to_owned()).collect(),
         };
         let servers = [

@@ -7,6 +7,7 @@
 //! bound is at or below the value. Tables that are sharded identically over the same servers keep
 //! rows with equal first columns together, so joins on that column work on each server.
 
+use super::partition_hash::HashedType;
 use sha2::{Digest, Sha256};
 use untorn_core::record::TableSchema;
 
@@ -16,6 +17,14 @@ const INTEGER_TYPES: [&str; 3] = ["int2", "int4", "int8"];
 /// COLLATE "C".
 const TEXT_ORDERED_TYPES: [&str; 7] =
     ["text", "varchar", "bpchar", "uuid", "date", "timestamp", "timestamptz"];
+
+/// How rows are sharded in the absence of ranges.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HashKind {
+    Sha256,
+    /// A server's index is the remainder of a hash partition.
+    Postgres,
+}
 
 /// The distribution of one table's rows over the servers.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -30,6 +39,7 @@ enum ShardRule {
     /// The table is on one server.
     Unsharded,
     Hash,
+    PartitionHash(HashedType),
     /// Integer ranges: the lower bound of each server but the first.
     IntegerRanges(Vec<i64>),
     /// Text ranges: the lower bound of each server but the first.
@@ -58,6 +68,7 @@ impl Sharding {
         schema: &TableSchema,
         servers: &[(usize, &str)],
         from_keys: &[String],
+        hash: HashKind,
     ) -> Result<Self, (String, &'static str)> {
         let name = &schema.name;
         let Some(column) = schema.columns.iter().find(|column| column.key) else {
@@ -65,7 +76,15 @@ impl Sharding {
             return Err((message, "list it in `tables` of one server"));
         };
         let (key, type_name) = (&column.name, column.type_name.as_str());
-        let by = if from_keys.is_empty() {
+        let by = if hash == HashKind::Postgres {
+            let unsupported = || {
+                (
+                    format!("column {key} of table {name} has type {type_name}"),
+                    "hash = \"postgres\" requires an integer, text, varchar or uuid",
+                )
+            };
+            ShardRule::PartitionHash(HashedType::named(type_name).ok_or_else(unsupported)?)
+        } else if from_keys.is_empty() {
             ShardRule::Hash
         } else if INTEGER_TYPES.contains(&type_name) {
             let numbers: Result<Vec<i64>, _> = from_keys.iter().map(|from| from.parse()).collect();
@@ -88,7 +107,7 @@ impl Sharding {
         let is_ascending = match &by {
             ShardRule::IntegerRanges(from) => from.is_sorted_by(|a, b| a < b),
             ShardRule::TextRanges(from) => from.is_sorted_by(|a, b| a < b),
-            ShardRule::Unsharded | ShardRule::Hash => true,
+            ShardRule::Unsharded | ShardRule::Hash | ShardRule::PartitionHash(_) => true,
         };
         if !is_ascending {
             let message = format!(
@@ -101,7 +120,9 @@ impl Sharding {
             ));
         }
         let names: Vec<&str> = servers.iter().map(|(_, name)| *name).collect();
-        let rule = if from_keys.is_empty() {
+        let rule = if hash == HashKind::Postgres {
+            format!("by PostgreSQL's hash over {}", names.join(", "))
+        } else if from_keys.is_empty() {
             format!("by hash over {}", names.join(", "))
         } else {
             let later = names
@@ -147,6 +168,9 @@ impl Sharding {
     pub fn shard_of_value(&self, text: &[u8]) -> usize {
         match &self.by {
             ShardRule::Unsharded => 0,
+            ShardRule::PartitionHash(hashed) => {
+                (hashed.hash(text) % self.servers.len() as u64) as usize
+            }
             ShardRule::Hash => {
                 let hash = Sha256::digest(text);
                 let first =
@@ -189,7 +213,8 @@ mod tests {
         let servers = [(2, "east"), (0, "west"), (1, "north")];
         let servers =
             if from_keys.is_empty() { &servers[..] } else { &servers[..=from_keys.len()] };
-        Sharding::sharded(&schema(type_name, true), servers, &from_keys).map_err(|(what, _)| what)
+        Sharding::sharded(&schema(type_name, true), servers, &from_keys, HashKind::Sha256)
+            .map_err(|(what, _)| what)
     }
 
     fn server_of(sharding: &Sharding, id: &str) -> usize {
@@ -235,7 +260,12 @@ mod tests {
         assert!(error(sharded("int4", &["m"])).contains("not all integers"));
         assert!(error(sharded("text", &["9", "100"])).contains("are not ascending"));
         assert!(error(sharded("jsonb", &["9"])).contains("cannot be sharded by range"));
-        let keyless = Sharding::sharded(&schema("int4", false), &[(0, "east"), (1, "west")], &[]);
+        let keyless = Sharding::sharded(
+            &schema("int4", false),
+            &[(0, "east"), (1, "west")],
+            &[],
+            HashKind::Sha256,
+        );
         assert!(keyless.unwrap_err().0.contains("has no primary key"));
     }
 }

@@ -256,9 +256,17 @@ async fn check_owner(
         );
         let other = label.problem(Kind::ReplicaForeign, message);
         let other = match connected {
-Some(pid) => other.with_remedy(format!("that untorn is connected as process {pid}: stop one of the two, or end that \
-                 session if its machine is gone")),
-None => other.with_remedy("start that untorn with its data directory; if that is lost, rebuild the replica").with_command(REBUILD.to_owned()), };
+            Some(pid) => other.with_remedy(format!(
+                "that untorn is connected as process {pid}: stop one of the two, or end that \
+                 session if its machine is gone"
+            )),
+            None => other
+                .with_remedy(
+                    "start that untorn with its data directory; if that is lost, rebuild the \
+                     replica",
+                )
+                .with_command(REBUILD.to_owned()),
+        };
         return Err(TabletError::Refused(other).into());
     }
     if from_bigint(epoch) > owner.epoch.0 {
@@ -294,7 +302,7 @@ async fn reset(sql: &mut Sql, owner: &Owner, progress: &Row) -> Result<(), Failu
         "UPDATE untorn.progress
          SET log_id = {log_id}, tablet = {tablet}, epoch = {epoch}, started = false, position = 0, streams = '{{}}' WHERE format = {FORMAT};
          DELETE FROM untorn.writers; DELETE FROM untorn.relations; DELETE FROM untorn.sharded;
-         DELETE FROM untorn.unlogged; DELETE FROM untorn.skipped; DELETE FROM untorn.key_overlaps;
+         DELETE FROM untorn.unlogged; TRUNCATE untorn.skipped; DELETE FROM untorn.key_overlaps;
          DELETE FROM untorn.displaced_rows"
     ))
     .await

@@ -53,6 +53,9 @@ pub struct MissingPolicy {
     pub replaces_rows: bool,
     /// Whether the rows of removed source servers outlast even a full copy.
     pub keeps_rows: bool,
+    /// Whether the tables are known to have the sources' rows before the first cut, as after a
+    /// switchover.
+    pub adopts_rows: bool,
 }
 
 /// Why a table lookup failed.

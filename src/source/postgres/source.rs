@@ -98,6 +98,7 @@ pub struct PostgresSource {
     pub(super) publication_watch: PublicationWatch,
     definitions: Mutex<Option<Arc<[TableDefinition]>>>,
     flushes: Mutex<FlushHistory>,
+    omits_first_copy: bool,
 }
 
 impl PostgresSource {
@@ -122,7 +123,14 @@ impl PostgresSource {
             publication_watch: PublicationWatch::default(),
             definitions: Mutex::default(),
             flushes: Mutex::default(),
+            omits_first_copy: false,
         })
+    }
+
+    /// Makes the copy that belongs to a new slot empty, for a replica that has its rows already.
+    #[must_use]
+    pub fn without_first_copy(self) -> Self {
+        Self { omits_first_copy: true, ..self }
     }
 
     pub(super) fn source_error(&self, failure: &Failure) -> SourceError {
@@ -203,7 +211,7 @@ impl PostgresSource {
         &self,
         session: Sql,
         position: u64,
-    ) -> Result<Box<dyn SourceSnapshot>, SourceError> {
+    ) -> Result<Box<PostgresSnapshot>, SourceError> {
         let SourceOptions { publication, tables, .. } = &self.options;
         let (target, rules) = (self.target.clone(), Arc::clone(tables));
         Ok(Box::new(PostgresSnapshot::new(target, session, publication, rules, position).await?))
@@ -314,11 +322,14 @@ impl Source for PostgresSource {
         .await?;
         self.follow(ServerIdentity::parse(&created.identity));
         let (start, session) = (created.start, created.snapshot);
-        let snapshot = Some(self.wrap_snapshot(session, start).await?);
+        let mut snapshot = self.wrap_snapshot(session, start).await?;
+        if self.omits_first_copy {
+            snapshot.omit_rows();
+        }
         Ok(NewSlot {
             start: OpId::end_of_term(start),
             identity: created.identity,
-            snapshot,
+            snapshot: Some(snapshot),
             creation_guard,
         })
     }
@@ -328,7 +339,7 @@ impl Source for PostgresSource {
         let slot = format!("untorn_copy_{:016x}", rand::rngs::SmallRng::from_os_rng().next_u64());
         let created = slot::snapshot(&self.target, &slot, &self.creation_timeout).await?;
         self.check_followed(&ServerIdentity::parse(&created.identity))?;
-        self.wrap_snapshot(created.snapshot, created.start).await
+        Ok(self.wrap_snapshot(created.snapshot, created.start).await?)
     }
 
     async fn publication(&self) -> Result<Option<(Vec<PublishedTable>, OpId)>, SourceError> {

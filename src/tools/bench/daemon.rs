@@ -31,6 +31,17 @@ pub fn write_config(
     write(database, &urls, &replica, dir).map(|_| ())
 }
 
+/// Changes a configuration, before its first use, to one that needs no data directory.
+pub(super) fn move_to_server(database: &str, replica: &BenchServer, dir: &Path) -> io::Result<()> {
+    let (file, url) = (config_file(database, dir), replica.url("postgres"));
+    let text =
+        std::fs::read_to_string(&file)?.replace("[replica]\n", "[replica]\nstaging = 'log'\n");
+    std::fs::write(
+        file,
+        format!("{text}[log]\nkind = 'postgres'\nurl = {url:?}\nname = '{database}'"),
+    )
+}
+
 /// Writes a configuration that replicates `sources` into embedded tablets. Returns the admin
 /// address.
 ///

@@ -4,7 +4,7 @@
 //! Each competitor has its own database on one replica server, and its slot is created before the
 //! workload runs. All of them therefore drain the same WAL, one after the other.
 
-use super::daemon::{Daemon, write_config};
+use super::daemon::{Daemon, move_to_server, write_config};
 use super::latency;
 use super::process::{cpu_seconds, memory_bytes};
 use super::report::{Drain, Latency, latency_table, table};
@@ -93,7 +93,7 @@ async fn run_point(
     at_source.run(&initial_rows()).await?;
     at_source.run("CREATE PUBLICATION untorn FOR ALL TABLES").await?;
     for competitor in COMPETITORS {
-        prepare(competitor, &source, &replica, dir).await?;
+        prepare(args, competitor, &source, &replica, dir).await?;
     }
     at_source.run(&create_slot(ceiling::SLOT)).await?;
     at_source.run("SET synchronous_commit = off").await?;
@@ -105,7 +105,13 @@ async fn run_point(
     for competitor in COMPETITORS {
         let at_replica = replica.connect(competitor.database).await?;
         at_replica.run("CHECKPOINT").await?;
+        let wal_end = async || {
+            let bytes = at_replica.run("SELECT pg_current_wal_insert_lsn() - '0/0'").await?;
+            bytes.unwrap_or_default().parse::<u64>().map_err(io::Error::other)
+        };
+        let wal_start = wal_end().await?;
         let mut drain = drain(args, point, competitor, &source, &replica, dir).await?;
+        drain.wal_bytes = wal_end().await? - wal_start;
         drain.equal = hash(&at_replica).await? == expected;
         let native = drains.iter().find(|_| competitor.untorn).and(drains.last());
         drain.times_native = native.map(|native| drain.rows_per_second / native.rows_per_second);
@@ -145,6 +151,7 @@ async fn run_point(
 
 /// Creates a competitor's database and slot.
 async fn prepare(
+    args: &RaceArgs,
     competitor: Competitor,
     source: &BenchServer,
     replica: &BenchServer,
@@ -156,6 +163,9 @@ async fn prepare(
     at_replica.run(TABLES).await?;
     if untorn {
         write_config(database, durable, std::slice::from_ref(source), replica, dir)?;
+        if args.no_data_dir {
+            move_to_server(database, replica, dir)?;
+        }
         let mut daemon = Daemon::start(database, dir)?;
         until(async || Ok(count(&at_replica, "race").await? > 0)).await?;
         return daemon.stop();
@@ -229,6 +239,7 @@ async fn drain(
         cpu_seconds_per_million_rows: cpu * 1e6 / rows as f64,
         peak_memory_bytes: peak,
         equal: false,
+        wal_bytes: 0,
         times_native: None,
         times_source: 0.0,
     })

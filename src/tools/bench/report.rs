@@ -20,6 +20,8 @@ pub struct Drain {
     pub cpu_seconds_per_million_rows: f64,
     /// The peak combined private memory of the applying processes.
     pub peak_memory_bytes: u64,
+    /// The WAL that the replica's server wrote.
+    pub wal_bytes: u64,
     /// Whether the replica's rows match the source's by count and hash. The timing is valid only if
     /// they do.
     pub equal: bool,
@@ -74,7 +76,7 @@ pub fn latency_table(latencies: &[Latency]) -> String {
 #[must_use]
 pub fn table(drains: &[Drain]) -> String {
     let mut out = format!(
-        "{:<8} {:<14} {:>10} {:>12} {:>9} {:>9} {:>14} {:>9}  {}\n",
+        "{:<8} {:<14} {:>10} {:>12} {:>9} {:>9} {:>14} {:>9} {:>8}  {}\n",
         "workload",
         "system",
         "txn/s",
@@ -83,6 +85,7 @@ pub fn table(drains: &[Drain]) -> String {
         "× source",
         "CPU s/M rows",
         "peak MiB",
+        "WAL MiB",
         "equal"
     );
     for drain in drains {
@@ -90,7 +93,7 @@ pub fn table(drains: &[Drain]) -> String {
         // Writing to a string cannot fail.
         let _ = writeln!(
             out,
-            "{:<8} {:<14} {:>10.0} {:>12.0} {:>9} {:>9.2} {:>14.1} {:>9.1}  {}",
+            "{:<8} {:<14} {:>10.0} {:>12.0} {:>9} {:>9.2} {:>14.1} {:>9.1} {:>8}  {}",
             drain.point,
             drain.competitor,
             drain.transactions_per_second,
@@ -99,6 +102,7 @@ pub fn table(drains: &[Drain]) -> String {
             drain.times_source,
             drain.cpu_seconds_per_million_rows,
             drain.peak_memory_bytes as f64 / f64::from(1 << 20),
+            drain.wal_bytes >> 20,
             drain.equal
         );
     }

@@ -38,6 +38,8 @@ pub struct Setup {
     /// Rows record their source server.
     pub source_column: bool,
     pub follow_schema: bool,
+    /// Whether the transaction log and the staged rows are on the replica's server.
+    pub is_diskless: bool,
 }
 
 /// Selects sources. An index is taken modulo the number of sources that exist at the time.
@@ -117,6 +119,7 @@ impl Schedule {
             slow_copies: seed % 4 == 2,
             source_column: replica != Replica::Embedded && matches!(seed % 5, 0 | 3 | 4),
             follow_schema: replica == Replica::PostgresCreating && seed % 8 >= 4,
+            is_diskless: replica != Replica::Embedded && seed % 7 >= 4,
         };
         let mut events = Vec::new();
         let mut draw = Draw::new(SmallRng::seed_from_u64(rng.random()), setup);
@@ -165,13 +168,15 @@ impl Display for Schedule {
             subject => format!("{}({subject})", event.kind),
         };
         let names: Vec<String> = self.events.iter().map(name).collect();
-        let Setup { replica, publication, slow_copies, source_column, follow_schema } = self.setup;
+        let Setup { replica, publication, slow_copies, source_column, follow_schema, is_diskless } =
+            self.setup;
         write!(
             f,
-            "{replica:?}, {publication:?}{}{}{}: {}",
+            "{replica:?}, {publication:?}{}{}{}{}: {}",
             if slow_copies { ", slow copies" } else { "" },
             if source_column { ", source column" } else { "" },
             if follow_schema { ", schema follows" } else { "" },
+            if is_diskless { ", no data directory" } else { "" },
             names.join(", ")
         )
     }

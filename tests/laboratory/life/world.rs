@@ -45,6 +45,9 @@ impl World {
         if setup.replica != Replica::Embedded {
             replica.insert(source::start_server().await).execute(&schema::replica(setup)).await;
         }
+        if let Some(replica) = replica.as_ref().filter(|_| setup.is_diskless) {
+            replica.execute("CREATE DATABASE log OWNER untorn").await;
+        }
         let untorn = Untorn::new("");
         let tables = schedule.events.iter().map(|event| event.subject.clone());
         let tables = tables.filter(|table| table.starts_with("legs_")).collect();
@@ -85,6 +88,10 @@ impl World {
             }
             let url =
                 format!("postgres://untorn@127.0.0.1:{}/postgres?sslmode=disable", replica.port());
+            if self.setup.is_diskless {
+                let url = url.replace("/postgres?", "/log?");
+                text += &format!("staging = 'log'\n[log]\nkind = 'postgres'\nurl = '{url}'\n");
+            }
             text += &format!("[[replica.servers]]\nname = '{REPLICA}'\nurl = '{url}'\n");
         }
         self.untorn.reconfigure(&text);

@@ -27,6 +27,9 @@ pub struct PromoteResponse {
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, repeated, tag = "7")]
     pub sequences: ::prost::alloc::vec::Vec<PromotedSequence>,
+    /// The transaction log that the replica belongs to.
+    #[prost(string, tag = "8")]
+    pub log_id: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromotedSource {

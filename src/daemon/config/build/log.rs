@@ -103,6 +103,35 @@ impl ConfigBuilder<'_> {
         }
     }
 
+    /// Returns the journal for `replica.staging = "log"`: a second schema in the log's database.
+    pub(super) fn staging(
+        &mut self,
+        replica: &Section<'_>,
+        leader: &LeaderConfig,
+    ) -> Option<EngineConfig> {
+        if !self.one_of(replica, "staging", &[("directory", false), ("log", true)]) {
+            return None;
+        }
+        if let LeaderConfig::InProcess { log: EngineConfig::Shared(log), .. } = leader
+            && let mut journal = log.clone()
+            && let ServerConfig::Postgres(server) = &mut journal.server
+        {
+            server.schema += "_staging";
+            // PostgreSQL would truncate it, perhaps to the log's own name.
+            if server.schema.len() > 63 {
+                self.errors.push(
+                    "log.name",
+                    "is too long for replica.staging",
+                    "use at most 55 characters",
+                );
+            }
+            return Some(EngineConfig::Shared(journal));
+        }
+        let remedy = "set it, with a separate database on the replica's server in log.url";
+        self.errors.push("replica.staging", "requires log.kind = \"postgres\"", remedy);
+        None
+    }
+
     fn log_kind(&mut self, section: &Section<'_>) -> Option<&'static str> {
         let (key, configured) = (section.key("kind"), section.text("kind").unwrap_or("sled"));
         let Some((kind, is_built)) = KINDS.into_iter().find(|(kind, _)| *kind == configured) else {

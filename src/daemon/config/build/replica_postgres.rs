@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use toml::Value;
 use untorn_core::record::split_table_name;
+use untorn_replica::servers::sharding::HashKind;
 use untorn_replica::servers::{ServerTables, Sharded};
 
 impl ConfigBuilder<'_> {
@@ -41,6 +42,7 @@ impl ConfigBuilder<'_> {
             ),
             follow_schema: is_set("follow_schema"),
             reject_writes: is_set("reject_writes"),
+            adopts_rows: false,
             source_column: is_set("source_column"),
             add_columns: self.one_of(section, "missing_columns", &[("stop", false), ("add", true)]),
         };
@@ -202,7 +204,15 @@ impl ConfigBuilder<'_> {
                  with COLLATE \"C\"";
             self.errors.push(&key, "is not in ascending order", remedy);
         }
-        Sharded { tables, servers: indexes, from_keys }
+        if !from_keys.is_empty() {
+            self.reject_keys(entry, &["hash"], "sharding without from_keys");
+        }
+        let hash = self.one_of(
+            entry,
+            "hash",
+            &[("sha256", HashKind::Sha256), ("postgres", HashKind::Postgres)],
+        );
+        Sharded { tables, servers: indexes, from_keys, hash }
     }
 
     /// Returns a list of names that must not be missing or empty.

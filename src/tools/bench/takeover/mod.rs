@@ -67,6 +67,9 @@ pub struct TakeoverArgs {
     /// Number of times to kill, freeze or cut off a member of that cluster
     #[arg(long, value_name = "N", default_value_t = 45, requires = "cluster")]
     pub member_faults: usize,
+    /// Replicate into PostgreSQL without data directories, instead of into a tablet server
+    #[arg(long)]
+    pub postgres_replica: bool,
     /// Selects the order and timing of the faults
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
@@ -112,15 +115,20 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
         Some(kind) => Some(Cluster::start(kind, &args.pg_bin, &dir.path.join("log")).await?),
         None => None,
     };
-    let (log, _server) = match (&args.log, &cluster) {
-        (Some(file), _) => (std::fs::read_to_string(file)?, None),
-        (None, Some(cluster)) => (cluster.section(), None),
-        (None, None) => {
-            let server = BenchServer::start(&args.pg_bin, &dir.path.join("log"), &[]).await?;
-            (format!("[log]\nkind = 'postgres'\nurl = {:?}", server.url("postgres")), Some(server))
-        }
-    };
-    let pair = Pair::prepare(&sources, &log, &dir.path).await?;
+    let mut log = args
+        .log
+        .as_ref()
+        .map(std::fs::read_to_string)
+        .transpose()?
+        .or(cluster.as_ref().map(Cluster::section));
+    let (mut server, mut replica) = (None, None);
+    if log.is_none() || args.postgres_replica {
+        let server =
+            server.insert(BenchServer::start(&args.pg_bin, &dir.path.join("server"), &[]).await?);
+        log.get_or_insert(format!("[log]\nkind = 'postgres'\nurl = {:?}", server.url("postgres")));
+        replica = Some(&*server).filter(|_| args.postgres_replica);
+    }
+    let pair = Pair::prepare(&sources, replica, &log.unwrap_or_default(), &dir.path).await?;
     if pair.links[0].is_empty() && args.cuts > 0 {
         return Err(io::Error::other(
             "cannot disconnect a leader from this transaction log; add --cuts 0",

@@ -1,9 +1,9 @@
-//! Two daemons that share a transaction log and a tablet server. Each reaches the log through a
+//! Two daemons that share a transaction log and a replica. Each reaches the log through a
 //! separate proxy.
 
 use super::link::{Link, free_ports};
 use crate::bench::daemon::{Daemon, config_file};
-use crate::bench::server::BenchServer;
+use crate::bench::server::{BenchServer, BenchSession};
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -20,13 +20,15 @@ pub(super) struct Pair {
     admins: Vec<String>,
     /// Each daemon's proxies. Empty if the log's server is not on this machine, or is Kafka.
     pub(super) links: [Vec<Link>; 2],
-    _tablets: Daemon,
+    replica: Option<BenchSession>,
+    _tablets: Option<Daemon>,
 }
 
 impl Pair {
-    /// Starts the tablet server, and writes the daemons' configurations.
+    /// Sets up the replica, and writes the daemons' configurations.
     pub(super) async fn prepare(
         sources: &[BenchServer],
+        postgres: Option<&BenchServer>,
         log: &str,
         dir: &Path,
     ) -> io::Result<Self> {
@@ -50,6 +52,16 @@ impl Pair {
         let replica = ["r0", "r1"]
             .map(|name| format!("[[replica.tablets]]\nname = '{name}'\nurl = 'http://{tablets}'\n"))
             .concat();
+        let (mut replica, mut session) = (format!("kind = 'grpc'\n{replica}"), None);
+        if let Some(server) = postgres {
+            server.connect("postgres").await?.run("CREATE DATABASE replica").await?;
+            session = Some(server.connect("replica").await?);
+            replica = format!(
+                "kind = 'postgres'\nstaging = 'log'\nmissing_tables = 'create'\n\
+                 [[replica.servers]]\nname = 'r'\nurl = {:?}\n",
+                server.url("replica")
+            );
+        }
         let server =
             regex::Regex::new(r"(127\.0\.0\.1|localhost):[0-9]+").map_err(io::Error::other)?;
         // A Kafka broker advertises its own address, so clients would bypass the proxy.
@@ -57,7 +69,11 @@ impl Pair {
         let mut pair = Self {
             admins: Vec::new(),
             links: Default::default(),
-            _tablets: Daemon::start_as("tablet", "tablets", dir)?,
+            replica: session,
+            _tablets: postgres
+                .is_none()
+                .then(|| Daemon::start_as("tablet", "tablets", dir))
+                .transpose()?,
         };
         for (index, name) in NAMES.into_iter().enumerate() {
             let (admin, mut log) = (address(), log.to_owned());
@@ -70,7 +86,7 @@ impl Pair {
                 name,
                 format!(
                     "admin.listen = '{admin}'\n[source]\nkind = 'postgres'\n{sources}[replica]\n\
-                     kind = 'grpc'\n{replica}{log}"
+                     {replica}{log}"
                 ),
             )?;
             pair.admins.push(format!("http://{admin}"));
@@ -98,6 +114,14 @@ impl Pair {
 
     /// The sum of a table's second column, if this daemon serves it.
     pub(super) async fn sum(&self, daemon: usize, table: &str) -> Option<i64> {
+        if let Some(replica) = &self.replica {
+            return replica
+                .run(&format!("SELECT sum(value) FROM {table} AS t (id, value)"))
+                .await
+                .ok()??
+                .parse()
+                .ok();
+        }
         let scanned = async {
             let mut rows = AdminClient::connect(self.admins[daemon].as_str())
                 .await

@@ -1,0 +1,174 @@
+//! What a switchover does on the servers, so that the former sources can become the replica without
+//! a copy. That is correct only if no row changes between the last applied commit and the first cut
+//! of the opposite direction. A [`Standstill`] proves it.
+
+use super::Session;
+use crate::limits::PLACEMENT_SAMPLE_ROWS;
+use crate::servers::Servers;
+use crate::sessions::take_over::PROMOTED_FORMAT;
+use crate::tables::names::quoted;
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::TableSchema;
+use untorn_pg_client::{Target, literal, quote};
+use untorn_schema::{SourceSchemas, Watch};
+
+/// Returns a text that is equal for all addresses and users of a database.
+pub async fn database_id(target: &Target) -> Result<String, Problem> {
+    let query = "SELECT (extract(epoch FROM pg_catalog.pg_postmaster_start_time()),
+                         pg_catalog.current_setting('port'), pg_catalog.current_database())";
+    Ok(Session::open(target).await?.text(query).await?.unwrap_or_default())
+}
+
+/// Returns the transaction log that a replica's server belongs to.
+pub async fn log_id(target: &Target) -> Result<Option<String>, Problem> {
+    Session::open(target).await?.text("SELECT log_id FROM untorn.progress").await
+}
+
+/// Refuses a publication under which both sides need not have the same rows.
+pub async fn require_all_rows(target: &Target, publication: &str) -> Result<(), Problem> {
+    let query = format!(
+        "SELECT true FROM pg_catalog.pg_publication p WHERE pubname = {}
+         AND (NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate) OR EXISTS (
+             SELECT FROM pg_catalog.pg_publication_rel
+             WHERE prpubid = p.oid AND (prqual IS NOT NULL OR prattrs IS NOT NULL)))",
+        literal(publication)
+    );
+    match Session::open(target).await?.text(&query).await? {
+        None => Ok(()),
+        Some(_) => Err(target
+            .label()
+            .problem(
+                Kind::Other,
+                format!("publication {publication:?} omits rows, columns or changes"),
+            )
+            .with_remedy("use `untorn promote` instead")),
+    }
+}
+
+/// Checks that the existing rows are where the configuration would put them. Of a sharded table it
+/// reads the first rows in storage, and the lowest and highest key.
+pub async fn check_placement(servers: &Servers, tables: &[TableSchema]) -> Result<(), Problem> {
+    for (index, target) in servers.targets().enumerate() {
+        let mut session = Session::open(target).await?;
+        for table in tables {
+            let (name, sharding) = (quoted(&table.name), session.check(servers.sharding(table))?);
+            let exists = format!("SELECT pg_catalog.to_regclass({})", literal(&name));
+            if sharding.servers() == [index] || session.text(&exists).await?.is_none() {
+                continue;
+            }
+            let query = match table.columns.iter().find(|column| column.key) {
+                Some(key) if sharding.rule().is_some() => {
+                    let select = format!("SELECT {} FROM {name}", quote(&key.name));
+                    format!(
+                        "({select} LIMIT {PLACEMENT_SAMPLE_ROWS})
+                         UNION ALL ({select} ORDER BY 1 LIMIT 1)
+                         UNION ALL ({select} ORDER BY 1 DESC LIMIT 1)"
+                    )
+                }
+                _ => format!("SELECT 'any' FROM {name} LIMIT 1"),
+            };
+            let rows = session.sql.rows(&query).await;
+            let mut keys = session.check(rows)?.into_iter().flatten().flatten();
+            if let Some(key) = keys
+                .find(|key| sharding.servers()[sharding.shard_of_value(key.as_bytes())] != index)
+            {
+                let message = format!(
+                    "table {name} has a row here (key: {key}) that the configuration places on \
+                     another server"
+                );
+                let problem = target.label().problem(Kind::TableDefinition, message);
+                return Err(
+                    problem.with_remedy("state the application's rule in [[replica.sharded]]")
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Lets a server that was once promoted become a replica again. `untorn.missing` stays.
+pub async fn forget_promotion(target: &Target) -> Result<(), Problem> {
+    let forget = format!(
+        "DO $$ BEGIN IF pg_catalog.to_regclass('untorn.progress') IS NOT NULL THEN
+             DELETE FROM untorn.progress WHERE format = {PROMOTED_FORMAT};
+             IF FOUND THEN
+                 DROP TABLE IF EXISTS untorn.promotion;
+                 TRUNCATE untorn.writers, untorn.sharded, untorn.relations, untorn.layouts, untorn.key_overlaps,
+                     untorn.displaced_rows, untorn.sequences, untorn.unlogged, untorn.skipped;
+             END IF;
+         END IF; END $$");
+    Session::open(target).await?.text(&forget).await.map(drop)
+}
+
+/// Makes the server's objects follow those of the same names on the sources.
+pub async fn adopt_schema(target: &Target, sources: &[Target]) -> Result<(), Problem> {
+    let mut schemas = SourceSchemas::new();
+    for source in sources {
+        let schema = Watch::new(source.clone()).read().await;
+        schemas.insert(
+            source.name().to_owned(),
+            schema.map_err(|failure| super::problem_at(source, failure))?,
+        );
+    }
+    let mut session = Session::open(target).await?;
+    session.text("BEGIN; SET LOCAL search_path = ''").await?;
+    let adopted = untorn_schema::adopt(&mut session.sql, &schemas).await;
+    session.check(adopted)?;
+    session.text("COMMIT").await.map(drop)
+}
+
+/// A time in which no published row of a server changes. A temporary slot watches its first part,
+/// because locks would block the promotion.
+pub struct Standstill<'a> {
+    reader: Session<'a>,
+    writer: Session<'a>,
+}
+
+const SLOT: &str = "('untorn_switchover_' || pg_catalog.pg_backend_pid())::name";
+
+impl<'a> Standstill<'a> {
+    /// Takes one database, as a user who may replicate and as one who may write.
+    pub async fn begin(reader: &'a Target, writer: &'a Target) -> Result<Self, Problem> {
+        let (mut reader, writer) = (Session::open(reader).await?, Session::open(writer).await?);
+        reader
+            .text(&format!(
+                "SELECT pg_catalog.pg_create_logical_replication_slot({SLOT}, 'pgoutput', true)"
+            ))
+            .await?;
+        Ok(Self { reader, writer })
+    }
+
+    /// Makes writers wait, and fails if one has been faster.
+    pub async fn lock(&mut self, publication: &str, tables: &[TableSchema]) -> Result<(), Problem> {
+        let locks: String = tables
+            .iter()
+            .map(|table| format!("LOCK {} IN SHARE MODE;", quoted(&table.name)))
+            .collect();
+        self.writer.text(&format!("BEGIN; {locks}")).await?;
+        // This flushes earlier asynchronous commits, which the slot would not see yet.
+        self.reader.text("SELECT pg_catalog.pg_logical_emit_message(true, 'untorn', '')").await?;
+        // A Relation message, with the schema's name at byte 6, precedes a table's first change.
+        let changes = format!(
+            r"SELECT true FROM pg_catalog.pg_logical_slot_peek_binary_changes({SLOT}, NULL, NULL,
+                  'proto_version', '1', 'publication_names', {})
+              WHERE substring(data FOR 1) = 'R' AND substring(data FROM 6 FOR 7) <> E'untorn\\000'",
+            literal(&quote(publication))
+        );
+        if self.reader.text(&changes).await?.is_some() {
+            return Err(self
+                .reader
+                .target
+                .label()
+                .problem(Kind::Other, "rows were written during the switchover"));
+        }
+        self.reader
+            .text(&format!("SELECT pg_catalog.pg_drop_replication_slot({SLOT})"))
+            .await
+            .map(drop)
+    }
+
+    /// Lets writers continue. Succeeds only if the locks have lasted until now.
+    pub async fn end(mut self) -> Result<(), Problem> {
+        self.writer.text("COMMIT").await.map(drop)
+    }
+}

@@ -1,0 +1,74 @@
+//! The hash of PostgreSQL's `PARTITION BY HASH` on one column, as little-endian servers compute it:
+//! Bob Jenkins's lookup3, with PostgreSQL's seeds.
+
+const SEED: [u32; 3] = [0x7A5B_2236, 0x7996_DCFD, 0];
+/// Added when the hashes of a partition key's columns are combined.
+const COMBINED: u64 = 0x49A0_F4DD_15E5_A8E3;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum HashedType {
+    Integer,
+    /// In UTF-8, with a deterministic collation.
+    Text,
+    Uuid,
+}
+
+impl HashedType {
+    pub(super) fn named(name: &str) -> Option<Self> {
+        match name {
+            "int2" | "int4" | "int8" => Some(Self::Integer),
+            "text" | "varchar" => Some(Self::Text),
+            "uuid" => Some(Self::Uuid),
+            _ => None,
+        }
+    }
+
+    /// Hashes a value in its text format.
+    pub(super) fn hash(self, text: &[u8]) -> u64 {
+        let hash = match self {
+            Self::Text => lookup3(text),
+            Self::Integer => {
+                let value: i64 = String::from_utf8_lossy(text).parse().unwrap_or_default();
+                // All integer types hash equal values alike.
+                let high = if value < 0 { !value } else { value } >> 32;
+                lookup3(&((value ^ high) as u32).to_le_bytes())
+            }
+            Self::Uuid => {
+                let digits = text.iter().filter_map(|byte| char::from(*byte).to_digit(16));
+                lookup3(
+                    &digits
+                        .fold(0, |value: u128, digit| value << 4 | u128::from(digit))
+                        .to_be_bytes(),
+                )
+            }
+        };
+        hash.wrapping_add(COMBINED)
+    }
+}
+
+fn words(bytes: &[u8]) -> [u32; 3] {
+    let mut words = [0; 3];
+    for (index, byte) in bytes.iter().enumerate() {
+        words[index / 4] |= u32::from(*byte) << (8 * (index % 4));
+    }
+    words
+}
+
+fn lookup3(bytes: &[u8]) -> u64 {
+    let add =
+        |state: [u32; 3], words: [u32; 3]| [0, 1, 2].map(|at| state[at].wrapping_add(words[at]));
+    let mut state = [(0x9E37_79B9_u32 + 3_923_095).wrapping_add(bytes.len() as u32); 3];
+    let blocks = bytes.chunks_exact(12);
+    let mut tail = words(blocks.remainder());
+    tail[2] <<= 8;
+    for block in std::iter::once(SEED).chain(blocks.map(words)) {
+        state = [4, 6, 8, 16, 19, 4].into_iter().fold(add(state, block), |[a, b, c], bits| {
+            [b, c.wrapping_add(b), a.wrapping_sub(c) ^ c.rotate_left(bits)]
+        });
+    }
+    let [b, c, _] =
+        [14, 11, 25, 16, 4, 14, 24].into_iter().fold(add(state, tail), |[a, b, c], bits| {
+            [b, (c ^ b).wrapping_sub(b.rotate_left(bits)), a]
+        });
+    u64::from(b) << 32 | u64::from(c)
+}

@@ -1,0 +1,41 @@
+//! A journal entry: an LZ4 block of changes, followed by the format number. A change is its space,
+//! its key and its value. Each of the last two follows its 32-bit length, and a deletion has the
+//! highest length.
+
+use crate::store::{Space, StoreBatch};
+use bytes::{Buf, BufMut, Bytes};
+
+const FORMAT: u8 = 1;
+const DELETED: u32 = u32::MAX;
+/// By their numbers.
+pub(super) const SPACES: [Space; 3] = [Space::Undecided, Space::Versions, Space::Wal];
+
+pub(super) type Change<'a> = (Space, &'a [u8], Option<&'a [u8]>);
+
+pub(super) fn push(changes: &mut Vec<u8>, (space, key, value): Change<'_>) {
+    changes.put_u8(space as u8);
+    for bytes in [Some(key), value] {
+        changes.put_u32(bytes.map_or(DELETED, |bytes| bytes.len() as u32));
+        changes.extend_from_slice(bytes.unwrap_or_default());
+    }
+}
+
+pub(super) fn encode(changes: &[u8]) -> Bytes {
+    let mut entry = lz4_flex::compress_prepend_size(changes);
+    entry.push(FORMAT);
+    entry.into()
+}
+
+pub(super) fn decode(entry: &[u8]) -> Option<StoreBatch> {
+    let changes = lz4_flex::decompress_size_prepended(entry.strip_suffix(&[FORMAT])?).ok()?;
+    let (mut rest, mut batch) = (&changes[..], StoreBatch::default());
+    while let Ok(number) = rest.try_get_u8() {
+        let (space, length) = (*SPACES.get(usize::from(number))?, rest.try_get_u32().ok()?);
+        let key = rest.split_off(..length as usize)?.to_vec();
+        match rest.try_get_u32().ok()? {
+            DELETED => batch.delete(space, key),
+            length => batch.put(space, key, rest.split_off(..length as usize)?.to_vec()),
+        }
+    }
+    Some(batch)
+}

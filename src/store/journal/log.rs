@@ -1,0 +1,158 @@
+//! Blocking calls to the journal's server, which wait out its outages.
+
+use super::format::{self, Change};
+use crate::limits::{JOURNAL_ENTRY_BYTES, JOURNAL_TRIM_BYTES};
+use crate::store::{StoreBatch, StoreFailed};
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
+use untorn_api::txn_log::{AppendOutcome, LogError, Snapshot, TransactionLog, read_back};
+use untorn_core::flow::Backoff;
+use untorn_core::record::{Epoch, LogPosition};
+
+pub(super) struct Journal {
+    log: Box<dyn TransactionLog>,
+    /// Taken only when the journal is dropped.
+    runtime: Option<Runtime>,
+    epoch: Epoch,
+    last: LogPosition,
+    /// Complete batches that have not been appended.
+    pending: Vec<u8>,
+    /// The uncompressed size of the entries since the last compaction began.
+    pub(super) bytes: usize,
+    /// Positions about [`JOURNAL_TRIM_BYTES`] apart.
+    trim_points: VecDeque<LogPosition>,
+    failure: Option<StoreFailed>,
+    is_fenced: Arc<AtomicBool>,
+}
+
+fn failed(cause: impl std::fmt::Display) -> StoreFailed {
+    StoreFailed(format!("the staged rows: {cause}"))
+}
+
+impl Journal {
+    /// Fences the previous owner, and passes the stored batches to `replay`.
+    pub(super) fn open(
+        log: Box<dyn TransactionLog>,
+        is_fenced: Arc<AtomicBool>,
+        mut replay: impl FnMut(StoreBatch) -> Result<(), StoreFailed>,
+    ) -> Result<Self, StoreFailed> {
+        let runtime = Some(Builder::new_current_thread().enable_all().build().map_err(failed)?);
+        let (epoch, last, pending, bytes, trim_points, failure) = Default::default();
+        let mut journal =
+            Self { log, runtime, epoch, last, pending, bytes, trim_points, failure, is_fenced };
+        // Not repeated: after an outage, it might fence a daemon that was elected meanwhile.
+        let opened = journal.call(async |log| Ok(log.open("staging").await))?.map_err(failed)?;
+        let start = journal.call(async |log| log.read_snapshot().await)?;
+        (journal.epoch, journal.last) =
+            (opened.epoch, start.map(|start| start.position).unwrap_or_default());
+        while journal.last < opened.last {
+            let next = journal.last.next();
+            for record in journal.call(async |log| log.read(next, JOURNAL_ENTRY_BYTES).await)? {
+                let unreadable = || {
+                    failed(format!("entry {} is damaged, or needs a newer untorn", record.position))
+                };
+                let batch = format::decode(&record.entry).ok_or_else(unreadable)?;
+                journal.count_entry(batch.bytes);
+                replay(batch)?;
+            }
+        }
+        Ok(journal)
+    }
+
+    /// Makes every later call fail (rule "failed barrier").
+    pub(super) fn fail(&mut self, failure: StoreFailed) {
+        self.failure.get_or_insert(failure);
+    }
+
+    /// Repeats a request until its outcome is known.
+    fn call<T>(
+        &mut self,
+        request: impl AsyncFn(&mut dyn TransactionLog) -> Result<T, LogError>,
+    ) -> Result<T, StoreFailed> {
+        let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_secs(1), 0);
+        while let (None, Some(runtime)) = (&self.failure, &self.runtime) {
+            match runtime.block_on(request(self.log.as_mut())) {
+                Ok(response) => return Ok(response),
+                Err(LogError::Unavailable(cause) | LogError::Indeterminate(cause)) => {
+                    tracing::warn!(cause, "could not reach the staged rows; retrying");
+                    std::thread::sleep(backoff.next_wait());
+                }
+                Err(error) => {
+                    let is_fenced =
+                        matches!(error, LogError::Fenced { .. } | LogError::Conflict { .. });
+                    self.is_fenced.store(is_fenced, Ordering::SeqCst);
+                    self.fail(failed(error));
+                }
+            }
+        }
+        Err(self.failure.clone().unwrap_or_else(|| failed("closed")))
+    }
+
+    fn count_entry(&mut self, bytes: usize) {
+        let before = self.bytes / JOURNAL_TRIM_BYTES;
+        (self.last, self.bytes) =
+            (self.last.next(), self.bytes + bytes + self.log.entry_overhead());
+        self.trim_points.extend((self.bytes / JOURNAL_TRIM_BYTES > before).then_some(self.last));
+    }
+
+    /// Adds changes, which become durable together.
+    pub(super) fn add<'a>(
+        &mut self,
+        batch: impl IntoIterator<Item = Change<'a>>,
+    ) -> Result<(), StoreFailed> {
+        batch.into_iter().for_each(|change| format::push(&mut self.pending, change));
+        if self.pending.len() < JOURNAL_ENTRY_BYTES { Ok(()) } else { self.flush() }
+    }
+
+    pub(super) fn flush(&mut self) -> Result<(), StoreFailed> {
+        let changes = std::mem::take(&mut self.pending);
+        if changes.is_empty() {
+            return self.failure.clone().map_or(Ok(()), Err);
+        }
+        let (position, epoch, entry) = (self.last.next(), self.epoch, format::encode(&changes));
+        self.call(async |log| match log.append(position, epoch, entry.clone()).await {
+            Err(LogError::Conflict { .. })
+                if matches!(
+                    read_back(log, position, epoch, &entry).await?,
+                    AppendOutcome::Stored
+                ) =>
+            {
+                Ok(position)
+            }
+            result => result,
+        })?;
+        self.count_entry(changes.len());
+        Ok(())
+    }
+
+    /// Returns the position of the last batch so far.
+    pub(super) fn begin_compaction(&mut self) -> Result<LogPosition, StoreFailed> {
+        self.flush()?;
+        self.bytes = 0;
+        Ok(self.last)
+    }
+
+    pub(super) fn start_replays_after(&mut self, position: LogPosition) -> Result<(), StoreFailed> {
+        self.flush()?;
+        let (epoch, snapshot) = (self.epoch, Snapshot { position, state: Bytes::new() });
+        self.call(async |log| log.write_snapshot(epoch, snapshot.clone()).await)
+    }
+
+    /// Deletes some entries, and returns whether more remain up to `end`.
+    pub(super) fn trim_toward(&mut self, end: LogPosition) -> Result<bool, StoreFailed> {
+        let (epoch, point) = (self.epoch, self.trim_points.pop_front_if(|point| *point < end));
+        self.call(async |log| log.trim(epoch, point.unwrap_or(end)).await)?;
+        Ok(point.is_some())
+    }
+}
+
+impl Drop for Journal {
+    /// Dropping a runtime would panic on another runtime's thread.
+    fn drop(&mut self) {
+        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}

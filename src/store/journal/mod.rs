@@ -1,0 +1,229 @@
+//! A store whose durable copy is a journal on a server, so that its directory is only scratch space.
+//!
+//! Every batch is written to the local store and appended to the journal, and a sync waits for the
+//! journal alone. A new owner replays the journal into an empty store. It then has a prefix of the
+//! batches that includes all synced ones, exactly as after a crash with a directory.
+//!
+//! The journal is a second [`TransactionLog`], which provides fencing and known outcomes. To compact
+//! it, the current value of every live key is appended again, between the other batches. Those
+//! appends change nothing, so a crash during them is harmless. Afterward, a replay may start where
+//! the compaction began, and an empty snapshot records that position.
+
+mod format;
+mod log;
+#[cfg(test)]
+mod tests;
+
+use crate::limits::{JOURNAL_COMPACT_BYTES, JOURNAL_ENTRY_BYTES, JOURNAL_REPLAY_BYTES};
+use crate::store::{Read, Scanned, Space, Store, StoreBatch, StoreFailed};
+use format::SPACES;
+use log::Journal;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+use untorn_api::txn_log::TransactionLog;
+
+/// Above every key, because the first byte is a [`crate::keys::KeyKind`].
+const END: &[u8] = &[u8::MAX];
+const COMPACT_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a search for garbage, as a multiple of the time that it took.
+const PAUSE_FACTOR: u32 = 10;
+
+/// A store with or without a journal. One type serves both, so the engine is compiled once.
+#[derive(Clone)]
+pub struct Journaled<S> {
+    store: S,
+    journal: Option<Arc<Mutex<Journal>>>,
+}
+
+impl<S: Store> Journaled<S> {
+    pub(crate) fn without_journal(store: S) -> Self {
+        Self { store, journal: None }
+    }
+
+    /// Takes the journal over, and replays it into an empty store. `is_fenced` is set when a write
+    /// fails because another process has done the same. Every call blocks.
+    pub(crate) fn replay(
+        store: S,
+        log: Box<dyn TransactionLog>,
+        is_fenced: Arc<AtomicBool>,
+    ) -> Result<Self, StoreFailed> {
+        // Most keys are deleted soon after they were written, and never reach the store.
+        let (mut changes, mut bytes, mut is_empty) = (BTreeMap::new(), 0, true);
+        let write = |changes: BTreeMap<_, _>, bytes| {
+            let changes = changes.into_iter().map(|((space, key), value)| (space, key, value));
+            store.write(StoreBatch { changes: changes.collect(), bytes })
+        };
+        let journal = Journal::open(log, is_fenced, |batch| {
+            bytes += batch.bytes;
+            for (space, key, value) in batch.changes {
+                match value {
+                    None if is_empty => changes.remove(&(space, key)),
+                    value => changes.insert((space, key), value),
+                };
+            }
+            if bytes >= JOURNAL_REPLAY_BYTES {
+                is_empty = false;
+                write(std::mem::take(&mut changes), std::mem::take(&mut bytes))?;
+            }
+            Ok(())
+        })?;
+        write(changes, bytes)?;
+        Ok(Self { store, journal: Some(Arc::new(Mutex::new(journal))) })
+    }
+
+    /// Returns a loop that compacts the journal until this store and its clones are dropped.
+    pub(crate) fn compactor(&self) -> impl FnOnce() + use<S> {
+        let (store, journal) = (self.store.clone(), self.journal.as_ref().map(Arc::downgrade));
+        move || {
+            let mut due = Instant::now();
+            while let Some(journal) = journal.as_ref().and_then(Weak::upgrade) {
+                let started_at = Instant::now();
+                if started_at >= due {
+                    let is_needed = is_mostly_garbage(&store, &journal);
+                    due = Instant::now() + started_at.elapsed() * PAUSE_FACTOR;
+                    let result = is_needed.and_then(|is_needed| {
+                        if is_needed { compact(&store, &journal) } else { Ok(()) }
+                    });
+                    if let Err(failure) = result {
+                        journal.lock().fail(failure);
+                    }
+                }
+                drop(journal);
+                std::thread::sleep(COMPACT_INTERVAL);
+            }
+        }
+    }
+
+    /// Durably replaces the contents with those of another store. Not atomic.
+    pub fn replace_with(&self, other: &Self) -> Result<(), StoreFailed> {
+        let mut batch = StoreBatch::default();
+        for space in SPACES {
+            for (store, is_kept) in [(&self.store, false), (&other.store, true)] {
+                for entry in store.scan(space, &[], END) {
+                    let (key, value) = entry?;
+                    match is_kept {
+                        true => batch.put(space, key.as_ref().into(), value.as_ref().into()),
+                        false => batch.delete(space, key.as_ref().into()),
+                    }
+                    if batch.bytes >= JOURNAL_ENTRY_BYTES {
+                        self.write(std::mem::take(&mut batch))?;
+                    }
+                }
+                self.write(std::mem::take(&mut batch))?;
+            }
+        }
+        self.sync()
+    }
+}
+
+/// Whether a compaction would write less than a quarter of what it frees.
+fn is_mostly_garbage(store: &impl Store, journal: &Mutex<Journal>) -> Result<bool, StoreFailed> {
+    let (total, mut live) = (journal.lock().bytes, 0);
+    if total < JOURNAL_COMPACT_BYTES {
+        return Ok(false);
+    }
+    for entry in SPACES.into_iter().flat_map(|space| store.scan(space, &[], END)) {
+        let (key, value) = entry?;
+        live += key.as_ref().len() + value.as_ref().len();
+        if live > total / 4 {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn compact(store: &impl Store, journal: &Mutex<Journal>) -> Result<(), StoreFailed> {
+    let start = journal.lock().begin_compaction()?;
+    for space in SPACES {
+        for entry in store.scan(space, &[], END) {
+            let key = entry?.0;
+            // The scan runs without the lock, so its value may be outdated.
+            let mut journal = journal.lock();
+            if let Some(value) = store.get(space, key.as_ref())? {
+                journal.add([(space, key.as_ref(), Some(value.as_ref()))])?;
+            }
+        }
+    }
+    journal.lock().start_replays_after(start)?;
+    while journal.lock().trim_toward(start)? {}
+    Ok(())
+}
+
+impl<S: Store> Read for Journaled<S> {
+    type Slice = S::Slice;
+
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<S::Slice>, StoreFailed> {
+        self.store.get(space, key)
+    }
+
+    fn scan<'a>(
+        &'a self,
+        space: Space,
+        from: &[u8],
+        below: &[u8],
+    ) -> impl Iterator<Item = Scanned<Self>> + use<'a, S> {
+        self.store.scan(space, from, below)
+    }
+}
+
+impl<S: Store> Store for Journaled<S> {
+    type View = S::View;
+
+    fn view(&self) -> S::View {
+        self.store.view()
+    }
+
+    fn write(&self, batch: StoreBatch) -> Result<(), StoreFailed> {
+        // Locked until the store has the batch too, or a compaction could append an older value.
+        let mut journal = self.journal.as_deref().map(Mutex::lock);
+        if let Some(journal) = &mut journal {
+            journal.add(
+                batch
+                    .changes
+                    .iter()
+                    .map(|(space, key, value)| (*space, &key[..], value.as_deref())),
+            )?;
+        }
+        self.store.write(batch).inspect_err(|failure| {
+            journal.iter_mut().for_each(|journal| journal.fail(failure.clone()))
+        })
+    }
+
+    fn run_bytes_in_memory(&self) -> usize {
+        self.store.run_bytes_in_memory()
+    }
+
+    fn load_bytes(&self) -> usize {
+        self.store.load_bytes()
+    }
+
+    fn load(&self, space: Space, entries: &[(&[u8], &[u8])]) -> Result<(), StoreFailed> {
+        let mut journal = self.journal.as_deref().map(Mutex::lock);
+        if let Some(journal) = &mut journal {
+            entries
+                .iter()
+                .try_for_each(|&(key, value)| journal.add([(space, key, Some(value))]))?;
+        }
+        self.store.load(space, entries).inspect_err(|failure| {
+            journal.iter_mut().for_each(|journal| journal.fail(failure.clone()))
+        })
+    }
+
+    fn sync(&self) -> Result<(), StoreFailed> {
+        match &self.journal {
+            Some(journal) => journal.lock().flush(),
+            None => self.store.sync(),
+        }
+    }
+
+    fn reclaim_space(&self) -> Result<(), StoreFailed> {
+        self.store.reclaim_space()
+    }
+
+    fn bytes(&self) -> u64 {
+        self.store.bytes()
+    }
+}

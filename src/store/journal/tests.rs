@@ -1,0 +1,85 @@
+use super::*;
+use crate::memory::MemoryStore;
+use bytes::Bytes;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use std::sync::atomic::Ordering;
+use untorn_txn_log::MemoryLog;
+
+fn open(log: &MemoryLog) -> (Journaled<MemoryStore>, Arc<AtomicBool>) {
+    let is_fenced = Arc::default();
+    let store =
+        Journaled::replay(MemoryStore::default(), Box::new(log.clone()), Arc::clone(&is_fenced));
+    (store.unwrap(), is_fenced)
+}
+
+fn contents(store: &Journaled<MemoryStore>) -> [Vec<(Bytes, Bytes)>; 3] {
+    SPACES.map(|space| store.scan(space, &[], END).map(Result::unwrap).collect())
+}
+
+fn random_batch(random: &mut SmallRng) -> StoreBatch {
+    let mut batch = StoreBatch::default();
+    for _ in 0..random.random_range(1..5) {
+        let (space, key) = (SPACES[random.random_range(0..3)], vec![random.random_range(0..10)]);
+        match random.random_range(0..3) {
+            0 => batch.delete(space, key),
+            _ => batch.put(space, key, vec![random.random(); random.random_range(0..3) * 30_000]),
+        }
+    }
+    batch
+}
+
+#[test]
+fn a_successor_finds_whole_batches_and_all_that_were_synced() {
+    let (log, mut random) = (MemoryLog::default(), SmallRng::seed_from_u64(1));
+    let (mut store, mut is_fenced) = open(&log);
+    for _ in 0..50 {
+        let (old, mut allowed) = (store.clone(), vec![contents(&store)]);
+        let compactions =
+            std::thread::spawn(
+                move || while compact(&old.store, old.journal.as_ref().unwrap()).is_ok() {},
+            );
+        for _ in 0..random.random_range(1..30) {
+            store.write(random_batch(&mut random)).unwrap();
+            if random.random_bool(0.2) {
+                store.sync().unwrap();
+                allowed.clear();
+            }
+            allowed.push(contents(&store));
+        }
+        let successor = open(&log);
+        assert!(allowed.contains(&contents(&successor.0)));
+        store.write(random_batch(&mut random)).and_then(|()| store.sync()).unwrap_err();
+        assert!(is_fenced.load(Ordering::SeqCst));
+        compactions.join().unwrap();
+        (store, is_fenced) = successor;
+    }
+}
+
+#[test]
+fn only_a_journal_of_mostly_deleted_values_is_compacted() {
+    let (log, value) = (MemoryLog::default(), vec![7; JOURNAL_REPLAY_BYTES]);
+    let (store, small) = (open(&log).0, open(&MemoryLog::default()).0);
+    store.load(Space::Versions, &[(b"a", &value)]).unwrap();
+    assert!(!is_mostly_garbage(&store, store.journal.as_ref().unwrap()).unwrap());
+    small.load(Space::Undecided, &[(b"b", b"")]).unwrap();
+    store.replace_with(&small).unwrap();
+
+    let store = open(&log).0;
+    let journal = store.journal.as_ref().unwrap();
+    assert!(is_mostly_garbage(&store, journal).unwrap());
+    compact(&store, journal).unwrap();
+    let store = open(&log).0;
+    assert_eq!(contents(&store), contents(&small));
+    assert_eq!(store.journal.unwrap().lock().bytes, 1);
+}
+
+#[test]
+fn the_format_is_stable_and_a_truncated_entry_is_refused() {
+    let stored = b"\x01\0\0\0\x01k\0\0\0\x01v\0\0\0\0\x01d\xff\xff\xff\xff";
+    let changes = |length| Some(format::decode(&format::encode(&stored[..length]))?.changes);
+    let expected =
+        [(Space::Versions, b"k".into(), Some(b"v".into())), (Space::Undecided, b"d".into(), None)];
+    assert_eq!(changes(stored.len()).unwrap(), expected);
+    assert_eq!(Vec::from_iter((1..stored.len()).filter(|length| changes(*length).is_some())), [11]);
+}

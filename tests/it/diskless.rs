@@ -1,0 +1,129 @@
+//! `replica.staging = "log"`: daemons whose directories are only scratch space.
+
+use crate::cdc_source::output_text;
+use crate::green::until_true;
+use tokio::task::block_in_place;
+use untorn_support::bank::{ACCOUNTS, Tellers, bank};
+use untorn_support::daemon::{Daemon, binary, json_lines};
+use untorn_support::postgres::Postgres;
+use untorn_support::replica::{Auditor, empty_bank, into, until_equal};
+
+const TABLES: &[&str] = &["accounts", "legs", "filler"];
+
+async fn diskless(replica: &Postgres, sources: &[Postgres]) -> String {
+    replica.execute("CREATE DATABASE log").await;
+    let (sections, url) = (into(replica, sources, "staging = 'log'\n"), replica.url("log"));
+    format!("{sections}[log]\nkind = 'postgres'\nurl = '{url}'\n")
+}
+
+fn lose_machine(daemon: &mut Daemon) {
+    daemon.kill();
+    std::fs::remove_dir_all(daemon.data()).ok();
+    daemon.start();
+}
+
+async fn until_more_transfers(replica: &Postgres) {
+    let count = &replica.execute("SELECT count(*) FROM legs").await[0];
+    until_true(replica, &format!("SELECT count(*) > {count} + 20 FROM legs")).await;
+}
+
+/// Prepares a row, and waits until the source has been told that it need not send it again.
+async fn stage_row(source: &Postgres, id: i32) {
+    source
+        .execute(&format!("BEGIN; INSERT INTO filler VALUES ({id}); PREPARE TRANSACTION 'row'"))
+        .await;
+    let end = &source.execute("SELECT pg_current_wal_flush_lsn()").await[0];
+    until_true(source, &format!("SELECT confirmed_flush_lsn >= '{end}' FROM pg_replication_slots"))
+        .await;
+}
+
+#[test]
+fn the_standby_takes_over_from_a_killed_frozen_or_disconnected_leader() {
+    let arguments = "bench takeover --postgres-replica --kills 1 --freezes 1 --cuts 1 \
+                     --rest-ms 300 --steady-seconds 0 --format json";
+    let output = binary().args(arguments.split(' ')).output().unwrap();
+    assert!(output.status.success(), "{}", output_text(&output));
+    assert!(json_lines(&output)[4]["whole_reads"].as_u64() > Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_lost_with_the_machine_in_a_copy_or_when_the_server_crashes() {
+    let (sources, mut replica) = tokio::join!(bank(2, 3_000), empty_bank(&[]));
+    let mut daemon = Daemon::new(&diskless(&replica, &sources).await);
+    let (tellers, auditor) =
+        (Tellers::start(&sources, 1), Auditor::start(replica.url("postgres"), 2 * ACCOUNTS));
+    daemon.start();
+    sources[0].until_rows("SELECT 1 FROM pg_replication_slots").await;
+    lose_machine(&mut daemon);
+    until_more_transfers(&replica).await;
+
+    // The log says that this copy is visible, but the replica has not got it.
+    let blocker = replica.connect().await;
+    blocker
+        .batch_execute("DELETE FROM filler; COMMIT; BEGIN; LOCK filler IN SHARE MODE")
+        .await
+        .unwrap();
+    assert!(daemon.admin_command(&["recopy", "--table", "public.filler"]).status.success());
+    replica
+        .until_rows("SELECT 1 FROM pg_locks WHERE NOT granted AND relation = 'filler'::regclass")
+        .await;
+    lose_machine(&mut daemon);
+    drop(blocker);
+    until_more_transfers(&replica).await;
+    assert!(auditor.stop().await > 0);
+
+    replica.kill();
+    replica.start_server().await;
+    until_more_transfers(&replica).await;
+    tellers.stop().await;
+    until_equal(&daemon, &replica, &sources, TABLES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn staged_rows_move_to_the_server_outlast_compaction_and_are_listed_by_a_promotion() {
+    let (mut sources, replica) = tokio::join!(bank(1, 10), empty_bank(&[]));
+    let (mut old, mut new) = (
+        Daemon::new(&into(&replica, &sources, "")),
+        Daemon::new(&diskless(&replica, &sources).await),
+    );
+    old.start();
+    old.until_ready().await;
+    stage_row(&sources[0], -1).await;
+    old.kill();
+    let log = replica.connect_to("log").await;
+    // The second time, as if the first had been interrupted before its last step.
+    for _ in 0..2 {
+        log.batch_execute("DROP SCHEMA IF EXISTS untorn_log CASCADE").await.unwrap();
+        let copied = block_in_place(|| {
+            binary().args(["log", "copy"]).args([old.config(), new.config()]).output().unwrap()
+        });
+        assert!(copied.status.success(), "{}", output_text(&copied));
+    }
+    let checked = new.config_command(&["check", "--connect"]);
+    assert!(checked.status.success(), "{}", output_text(&checked));
+    new.start();
+    sources[0].execute("UPDATE filler SET body = repeat('x', 1000000)").await;
+    let first = "SELECT FROM untorn_log_staging.entry WHERE position = 1";
+    let is_trimmed = || {
+        block_in_place(|| futures::executor::block_on(log.query(first, &[])))
+            .unwrap()
+            .is_empty()
+            .then_some(())
+    };
+    new.until("a compaction", is_trimmed).await;
+    lose_machine(&mut new);
+    sources[0].execute("COMMIT PREPARED 'row'").await;
+    until_equal(&new, &replica, &sources, TABLES).await;
+
+    stage_row(&sources[0], -2).await;
+    sources[0].kill();
+    lose_machine(&mut new);
+    new.until("a promotion", || {
+        new.admin_command(&["promote", "--accept-loss"]).status.success().then_some(())
+    })
+    .await;
+    assert_eq!(
+        replica.execute("SELECT state, columns ->> 'id' FROM untorn.missing").await,
+        ["prepared|-2"]
+    );
+}
