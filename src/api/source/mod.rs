@@ -113,6 +113,9 @@ pub trait Catalog: Send + Sync {
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, SourceError>;
 
+    /// Waits until the transaction leader knows the source's current definitions.
+    async fn refresh(&self) {}
+
     /// Requests permission to omit unreplicable changes of a table. Their transaction ends at
     /// `end`, or is only prepared (`None`). They may be omitted if a copy that includes them has
     /// been requested, or is requested by this call (`requests_copy`). The table is then hidden

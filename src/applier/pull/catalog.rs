@@ -39,6 +39,13 @@ impl Catalog for LeaderCatalog {
         schema.map_err(to_source_error)
     }
 
+    async fn refresh(&self) {
+        if self.context.progress().publication_error.is_none() {
+            self.context.reports.wait_for_new().await;
+        }
+        self.context.reports.end_wait();
+    }
+
     async fn leave_out(
         &self,
         table: &str,

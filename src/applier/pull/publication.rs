@@ -48,9 +48,12 @@ struct Reported {
 impl PublicationReports {
     /// Waits for a new report, unless the last one had the table as the stream describes it.
     pub(super) async fn wait_if_unknown(&self, name: &str, relation: u32, columns: &[Column]) {
-        if self.wait.lock().is_none() && self.last.lock().has(name, relation, columns) {
-            return;
+        if self.wait.lock().is_some() || !self.last.lock().has(name, relation, columns) {
+            self.wait_for_new().await;
         }
+    }
+
+    pub(super) async fn wait_for_new(&self) {
         let (request, deadline) = *self.wait.lock().get_or_insert_with(|| {
             self.requested.send_modify(|count| *count += 1);
             (*self.requested.borrow(), Instant::now() + PUBLICATION_WAIT)

@@ -128,3 +128,29 @@ async fn a_migration_is_run_at_the_replica_afterwards() {
     }
     assert_eq!(site.replica().execute(written_by).await, before, "the table was copied again");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyless_row_is_never_read_twice_after_its_type_has_changed() {
+    let mut site = Site::new(Setup::new(Replica::Embedded)).await;
+    site.at_source(
+        "CREATE TYPE pair AS (a int); CREATE TYPE mood AS ENUM ('sad');
+         CREATE TABLE t (n text, p pair, m mood[]); ALTER TABLE t REPLICA IDENTITY FULL;
+         INSERT INTO t VALUES ('row', '(1)', '{sad}'); CREATE PUBLICATION untorn FOR ALL TABLES",
+    )
+    .await;
+    site.start();
+    for (step, change) in
+        ["pair ADD ATTRIBUTE b int", "mood RENAME VALUE 'sad' TO 'glad'"].iter().enumerate()
+    {
+        site.green(change).await;
+        site.at_source(&format!("ALTER TYPE {change}; COMMIT; UPDATE t SET n = 'row{step}'")).await;
+        let updated = || {
+            site.daemon
+                .scan("public.t", "latest", "csv")
+                .ok()
+                .filter(|rows| rows.contains(&format!("row{step}")))
+        };
+        let rows = site.daemon.until("the update", updated).await;
+        assert_eq!(rows.matches("row").count(), 1, "{rows}");
+    }
+}

@@ -18,10 +18,11 @@ use crate::postgres::tables::column_watch::ColumnWatch;
 use crate::postgres::tables::new_tables::NewTables;
 use crate::postgres::tables::relation::Relation;
 use crate::postgres::tables::rules::TableRules;
+use crate::postgres::tables::type_parts::FIRST_USER_OID;
 use async_trait::async_trait;
 use bytes::Bytes;
 use pg_walstream::protocol::LogicalReplicationMessage;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
@@ -84,6 +85,12 @@ pub struct DecodeState {
     /// A change whose binary values must first be converted to text.
     binary_row: Option<HeldMessage>,
     converter: TextConverter,
+    /// The tables without a key that have user-defined types. `ALTER TYPE` silently changes the text
+    /// by which their rows are found, so the catalog is checked before a removal is delivered.
+    identified_by_types: BTreeSet<u32>,
+    needs_refresh: bool,
+    /// The event that waits for that check.
+    unchecked: Option<StreamEvent>,
     /// Present while values arrive in binary format. The flag is cleared once that is no longer
     /// needed.
     in_binary: Option<Arc<AtomicBool>>,
@@ -106,6 +113,9 @@ impl DecodeState {
             missing: None,
             binary_row: None,
             converter: TextConverter::default(),
+            identified_by_types: BTreeSet::new(),
+            needs_refresh: false,
+            unchecked: None,
             in_binary,
             text_from: None,
             failed: None,
@@ -143,6 +153,12 @@ impl PostgresStream {
                 | LogicalReplicationMessage::StreamPrepare { gid, .. } = &*message
                 {
                     self.gid_watch.observe(&self.gids, self.target.name(), gid);
+                }
+                if let LogicalReplicationMessage::Update { relation_id, .. }
+                | LogicalReplicationMessage::Delete { relation_id, .. } = &*message
+                {
+                    self.state.needs_refresh |=
+                        self.state.identified_by_types.contains(relation_id);
                 }
                 let is_row = matches!(
                     &*message,
@@ -254,6 +270,7 @@ impl PostgresStream {
             return Ok(());
         }
         self.columns.note_streamed(&relation);
+        let has_user_type = relation.columns.iter().any(|column| column.type_id >= FIRST_USER_OID);
         let server = target.label();
         let session = match sql {
             Some(session) => session,
@@ -270,6 +287,10 @@ impl PostgresStream {
         // The session may be unusable after an error.
         let layout = layout.inspect_err(|_| *sql = None)?;
         self.new_tables.note_streamed(id, &layout.schema.name);
+        match has_user_type && layout.is_keyless() {
+            true => self.state.identified_by_types.insert(id),
+            false => self.state.identified_by_types.remove(&id),
+        };
         self.assembler.relation(id, Arc::new(layout));
         self.state.relation = None;
         Ok(())
@@ -325,14 +346,11 @@ impl PostgresStream {
             self.positions.set_logged(processed.term);
         }
     }
-}
 
-#[async_trait]
-impl Stream for PostgresStream {
-    async fn next(&mut self) -> Result<StreamEvent, SourceError> {
+    async fn assemble_next(&mut self) -> Result<StreamEvent, SourceError> {
         loop {
             if let Some(event) = self.assembler.poll(false) {
-                return Ok(self.deliver(event));
+                return Ok(event);
             }
             if self.state.has_pending() && self.state.failed.is_none() {
                 match self.resolve_pending().await {
@@ -359,13 +377,29 @@ impl Stream for PostgresStream {
             }
             // No more frames are available, so emit the partial batch.
             if let Some(event) = self.assembler.poll(true) {
-                return Ok(self.deliver(event));
+                return Ok(event);
             }
             if let Some(error) = &self.state.failed {
                 return Err(error.clone());
             }
             let group = self.groups.recv().await;
             self.on_received(group);
+        }
+    }
+}
+
+#[async_trait]
+impl Stream for PostgresStream {
+    async fn next(&mut self) -> Result<StreamEvent, SourceError> {
+        loop {
+            if self.state.unchecked.is_some() && self.state.needs_refresh {
+                self.catalog.refresh().await;
+                self.state.needs_refresh = false;
+            }
+            match self.state.unchecked.take() {
+                Some(event) => return Ok(self.deliver(event)),
+                None => self.state.unchecked = Some(self.assemble_next().await?),
+            }
         }
     }
 

@@ -14,5 +14,5 @@ mod row_identity;
 pub mod rules;
 pub mod shards;
 mod traces;
-mod type_parts;
+pub mod type_parts;
 pub mod unpublished;

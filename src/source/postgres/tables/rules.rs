@@ -198,6 +198,10 @@ pub struct RenamingCatalog {
 
 #[async_trait]
 impl Catalog for RenamingCatalog {
+    async fn refresh(&self) {
+        self.catalog.refresh().await;
+    }
+
     async fn table(
         &self,
         name: &str,

@@ -8,7 +8,7 @@ use untorn_core::coordinator::{KEY, NAMES, NOW, RENAMES};
 use untorn_pg_client::{Failure, Sql};
 
 /// The first OID of a user-defined type.
-const FIRST_USER_OID: u32 = 16_384;
+pub const FIRST_USER_OID: u32 = 16_384;
 
 /// A kind of catalog object whose names are the text form of values.
 struct ObjectKind {
