@@ -21,7 +21,7 @@
 {{- $was := include "untorn.fixed" (dict "root" $ "toml" $old) | fromJson -}}
 {{- range $key, $value := include "untorn.fixed" (dict "root" $ "toml" $new) | fromJson -}}
 {{- if and (hasKey $was $key) (ne (get $was $key) $value) -}}
-{{- fail (printf "%s: cannot change from %s to %s, because the existing data depends on it; keep it, or uninstall and delete the volumes" $key (get $was $key) $value) -}}
+{{- fail (printf "%s: cannot change from %s to %s, because the existing data depends on it; keep it, or uninstall and delete the volumes and any transaction log on a server" $key (get $was $key) $value) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

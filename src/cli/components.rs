@@ -70,6 +70,12 @@ pub(super) fn candidacy(
         tablets,
         partitioning: tablet_names(config),
         open_replica,
+        replica_servers: match &config.replica {
+            ReplicaConfig::Postgres(replica) => {
+                replica_servers(replica)?.targets().cloned().collect()
+            }
+            _ => Vec::new(),
+        },
         sources: sources(config, keys)?,
         removed,
         components: Box::new(components),

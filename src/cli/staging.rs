@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use tokio::sync::oneshot;
+use untorn_api::txn_log::LogError;
 use untorn_daemon::config::{DaemonConfig, PostgresReplicaConfig, ReplicaConfig};
 use untorn_daemon::standby::OpenReplica;
 use untorn_store::embedded::{self, Storage};
@@ -48,6 +49,17 @@ pub(super) fn open(
     let dir = fs::create_dir_all(&parent).and_then(|()| tempfile::tempdir_in(&parent));
     embedded::open_journaled(dir.map_err(failed(&parent))?, log_engine(journal)?, is_fenced)
         .map_err(CommandError::of)
+}
+
+/// Whether anything has been stored where this configuration has its tablets or staged rows.
+pub(super) async fn exists(config: &DaemonConfig) -> Result<bool, LogError> {
+    let Some(journal) = &config.staging else {
+        return Ok(config.data_dir.join("tablets").exists());
+    };
+    Ok(untorn_txn_log::engine(journal.clone())?
+        .inspect()
+        .await?
+        .is_some_and(|opened| opened.last.0 > 0))
 }
 
 /// Locks the scratch space, and deletes what earlier processes have left there.

@@ -17,8 +17,8 @@ use futures::future::try_join_all;
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
 use untorn_api::access::{Keyring, audit};
 use untorn_api::leader::StreamState;
 use untorn_api::promotion::{PromoteAction, Report};
@@ -66,16 +66,15 @@ pub(super) async fn switchover(
     back.require_opposite_servers(&forward)?;
     let mut daemon = AdminClient::connect(args.admin.address()?).await?;
     let report = daemon.promote(PromoteAction::Check, args.timeout).await?;
-    let logs = try_join_all(forward.writers.values().map(way_back::log_id)).await?;
-    if logs.iter().any(|log| log.as_ref() != Some(&report.log_id)) {
+    if !forward.belongs_to(&report.log_id).await? {
         return Err(CommandError::of(format!(
             "the daemon does not run {}; correct --admin",
             forward.file
         )));
     }
-    let has_log = log_engine(&back.log)?.inspect().await.map_err(CommandError::of)?.is_some();
-    match (report.promoted_at.is_empty(), has_log) {
-        (true, false) => {
+    let log = log_engine(&back.log)?.inspect().await.map_err(CommandError::of)?;
+    match (report.promoted_at.is_empty(), log) {
+        (true, None) => {
             back.check_way_back(&forward).await?;
             writeln!(out, "{} can replicate back without a copy", back.file)?;
             if args.check {
@@ -83,28 +82,33 @@ pub(super) async fn switchover(
             }
             Box::pin(reverse(&forward, &back, &mut daemon, args.timeout, out)).await?;
         }
-        (true, true) => {
+        (false, _) if args.check => return Ok(write_text(&report, out)?),
+        // An earlier run has done everything but its last step.
+        (false, Some(log))
+            if back.belongs_to(&log.log_id).await? && !back.is_promoted().await? => {}
+        (_, Some(_)) => {
             return Err(CommandError::of(format!(
                 "{} has a transaction log; use a new data_dir or log.name in {}",
                 back.log, back.file
             )));
         }
-        (false, _) if args.check => return Ok(write_text(&report, out)?),
-        (false, false) => {
+
+        (false, None) => {
             try_join_all(back.writers.values().map(way_back::forget_promotion)).await?;
             return Err(needs_rebuild(&back, "rows may have changed since"));
         }
-        (false, true) => {}
     }
-    drop_slots(&forward, &mut daemon, args.timeout).await?;
+    let report = daemon.promote(PromoteAction::UpdateMissing, args.timeout).await?;
+    report.risks.iter().try_for_each(|risk| writeln!(out, "warning: {risk}"))?;
+    drop_slots(&forward, &report).await?;
     Ok(writeln!(out, "stop the old daemon, and start: {}", command("run --config", &back.file))?)
 }
 
 fn needs_rebuild(back: &Direction, cause: impl std::fmt::Display) -> CommandError {
     CommandError::of(format!(
         "the replica is promoted and usable, but the way back needs a rebuild: {cause}\n\
-         see \"When a source returns\" in docs/disaster-recovery.md; then start `{}`, and run \
-         `untorn recopy --all` there",
+         review `untorn promote --update-missing`, stop the old daemon, and run `untorn source \
+         drop` for it; then start `{}`, and run `untorn recopy --all` there",
         command("run --config", &back.file)
     ))
 }
@@ -137,6 +141,9 @@ async fn until_lossless(
 
 fn not_promoted(report: &Report, out: &mut impl Write) -> CommandError {
     match write_text(report, out).and_then(|()| out.flush()) {
+        Ok(()) if !report.promoted_at.is_empty() => {
+            CommandError::of("somebody else has promoted the replica; run this command again")
+        }
         Ok(()) => CommandError::of("nothing was changed; remove the causes above, and try again"),
         Err(error) => error.into(),
     }
@@ -176,14 +183,15 @@ async fn reverse(
         return Err(not_promoted(&report, out));
     }
     let prepared = async {
+        let deadline = Instant::now() + SWITCHOVER_LOCK_TIMEOUT;
         let locks = standstills.iter_mut().zip(back.readers.values());
-        let locked = try_join_all(
-            locks.map(|(standstill, reader)| standstill.lock(&reader.publication, &reader.tables)),
-        )
+        let locked = try_join_all(locks.map(|(standstill, reader)| {
+            standstill.lock(&reader.publication, &reader.tables, deadline)
+        }))
         .await;
         try_join_all(back.writers.values().map(way_back::forget_promotion)).await?;
         locked?;
-        first_cut(components).await?;
+        first_cut(components, deadline).await?;
         try_join_all(standstills.into_iter().map(Standstill::end)).await?;
         write_text(&report, out)?;
         writeln!(
@@ -209,9 +217,9 @@ async fn reverse(
 }
 
 /// Runs an applier until its first cut is durable.
-async fn first_cut(components: Components) -> Result<(), CommandError> {
+async fn first_cut(components: Components, deadline: Instant) -> Result<(), CommandError> {
     let mut applier = Applier::start(components).await.map_err(CommandError::of)?;
-    let (inspector, started_at) = (applier.inspector(), Instant::now());
+    let inspector = applier.inspector();
     while !inspector.is_visible(LogPosition(1)) {
         // Writers are waiting, so no error is worth a retry.
         if let Some(failure) = inspector.apply_failures().pop() {
@@ -222,7 +230,7 @@ async fn first_cut(components: Components) -> Result<(), CommandError> {
                 return Err(cause.into());
             }
         }
-        if started_at.elapsed() >= SWITCHOVER_LOCK_TIMEOUT {
+        if Instant::now() >= deadline {
             return Err(CommandError::of("timed out creating its slots"));
         }
         if let Ok(exit) = tokio::time::timeout(SWITCHOVER_POLL_INTERVAL, applier.wait()).await {
@@ -236,12 +244,7 @@ async fn first_cut(components: Components) -> Result<(), CommandError> {
 }
 
 /// Drops the old direction's slots, unless they reveal a writer that has returned.
-async fn drop_slots(
-    forward: &Direction,
-    daemon: &mut AdminClient,
-    timeout: Duration,
-) -> Result<(), CommandError> {
-    let report = daemon.promote(PromoteAction::UpdateMissing, timeout).await?;
+async fn drop_slots(forward: &Direction, report: &Report) -> Result<(), CommandError> {
     if report.missing_committed + report.missing_prepared > 0 {
         return Err(CommandError::of(
             "the old sources have been written to since the promotion, so their slots are kept; \
@@ -249,6 +252,15 @@ async fn drop_slots(
         ));
     }
     for source in postgres(&forward.source)? {
+        let is_read =
+            report.sources.iter().any(|read| read.name == source.name() && read.is_read_to_end);
+        if !is_read && source.describe_slot().await.map_err(CommandError::of)?.is_some() {
+            return Err(CommandError::of(format!(
+                "{} was not read to its end, so its slot is kept; see `untorn status`, and run \
+                 this command again",
+                source.name()
+            )));
+        }
         let outcome = source.drop_slot(true).await;
         audit(
             None,

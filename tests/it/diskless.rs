@@ -127,3 +127,43 @@ async fn staged_rows_move_to_the_server_outlast_compaction_and_are_listed_by_a_p
         ["prepared|-2"]
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_log_database_is_refused_and_a_rebuild_recovers() {
+    let (sources, replica) = tokio::join!(bank(1, 10), empty_bank(&[]));
+    let sections = diskless(&replica, &sources).await;
+    let mut daemon = Daemon::new(&sections);
+    for backup in ["older", "newest"] {
+        sources[0].execute("UPDATE accounts SET balance = balance + 1").await;
+        daemon.start();
+        until_equal(&daemon, &replica, &sources, TABLES).await;
+        assert!(daemon.terminate().success());
+        replica.execute(&format!("CREATE DATABASE {backup} TEMPLATE log")).await;
+    }
+    replica
+        .connect_to("newest")
+        .await
+        .batch_execute("DROP SCHEMA untorn_log_staging CASCADE")
+        .await
+        .unwrap();
+    for (database, refusal) in [("older", "is an older copy"), ("newest", "no rows are staged")] {
+        daemon.reconfigure(&sections.replace(&replica.url("log"), &replica.url(database)));
+        daemon.start();
+        assert!(!daemon.until_exit().await.success());
+        assert!(daemon.log().contains(refusal), "{}", daemon.log());
+    }
+    // The refused daemon has left nothing that could pass for staged rows.
+    assert!(
+        output_text(&daemon.config_command(&["check", "--connect"])).contains("no rows are staged")
+    );
+
+    sources[0].execute("DELETE FROM filler").await;
+    daemon.reconfigure(&format!("{sections}name = 'new'\n"));
+    daemon.start();
+    daemon
+        .until("a rebuild", || {
+            daemon.admin_command(&["recopy", "--all"]).status.success().then_some(())
+        })
+        .await;
+    until_equal(&daemon, &replica, &sources, TABLES).await;
+}

@@ -116,7 +116,7 @@ async fn after_an_interruption_the_way_back_is_rebuilt() {
     let mut standstill = Standstill::begin(&target, &target).await.unwrap();
     run(&forward, &["promote", "--accept-loss"], 0);
     primary[0].execute("SET synchronous_commit = off; DELETE FROM accounts WHERE id < 10").await;
-    let refusal = standstill.lock("untorn", &[]).await.unwrap_err();
+    let refusal = standstill.lock("untorn", &[], std::time::Instant::now()).await.unwrap_err();
     assert_eq!(refusal.message, "rows were written during the switchover");
     drop(standstill);
 

@@ -2,6 +2,7 @@
 //! only read, not taken over.
 
 use crate::cli::components::{settings, tablets};
+use crate::cli::staging;
 use untorn_api::access::Keyring;
 use untorn_applier::RecoveryError;
 use untorn_applier::limits::PEER_WAIT;
@@ -46,13 +47,7 @@ async fn compare(
         };
         return follower.compare(&tablets, PEER_WAIT).await.map(drop);
     }
-    let has_rows = match &config.staging {
-        Some(journal) => {
-            let opened = async { untorn_txn_log::engine(journal.clone())?.inspect().await };
-            opened.await.map_err(RecoveryError::from)?.is_some_and(|opened| opened.last.0 > 0)
-        }
-        None => config.data_dir.join("tablets").exists(),
-    };
+    let has_rows = staging::exists(config).await.map_err(RecoveryError::from)?;
     let lacks_replica =
         !has_rows && follower.replayed.as_ref().is_some_and(|replayed| replayed.has_replica());
     let other = match is_running || config.staging.is_some() {
@@ -63,6 +58,9 @@ async fn compare(
     };
     match other {
         Some(first) => Err(Mismatch::second_daemon(&first.name).into()),
+        None if lacks_replica && config.staging.is_some() => {
+            Err(Mismatch::of_empty_journal().into())
+        }
         None if lacks_replica => Err(Mismatch::second_daemon("the first daemon").into()),
         None => Ok(()),
     }

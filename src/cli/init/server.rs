@@ -14,6 +14,7 @@ const WITHOUT_IDENTITY: &str = "
     SELECT pg_catalog.format('ALTER TABLE %s REPLICA IDENTITY FULL;', oid::regclass)
     FROM pg_catalog.pg_class c
     WHERE relkind = 'r' AND relpersistence = 'p' AND oid >= 16384 AND relreplident <> 'f'
+        AND relnamespace::regnamespace::text <> 'untorn'
         AND NOT EXISTS (SELECT FROM pg_catalog.pg_index WHERE indrelid = c.oid AND indisvalid
             AND indimmediate AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END)
     ORDER BY 1";

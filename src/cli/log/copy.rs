@@ -31,11 +31,10 @@ pub(super) async fn copy(args: &CopyLogArgs, out: &mut impl Write) -> Result<(),
         (ConfiguredLog::of(&args.from)?, ConfiguredLog::destination(&args.to)?);
     let (mut replay, destination) = (from.verified().await?, to.location.to_string());
     let moves_rows = from.config.staging.is_some() || to.config.staging.is_some();
-    if moves_rows && from.config.staging.is_none() && !from.config.data_dir.join("tablets").exists()
-    {
-        let dir = from.config.data_dir.display();
+    if moves_rows && !staging::exists(&from.config).await.map_err(CommandError::of)? {
         return Err(CommandError::of(format!(
-            "{dir} has no staged rows; run this where the daemon ran"
+            "{} has no staged rows; use the configuration and the machine of the last leader",
+            args.from.display()
         )));
     }
     match (to.engine.inspect().await.map_err(CommandError::of)?, &replay.moved) {

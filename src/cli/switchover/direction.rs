@@ -3,6 +3,7 @@
 use crate::cli::CommandError;
 use crate::cli::components::{postgres, replica_servers, settings, source_targets};
 use crate::cli::data_dir::DataDirOwner;
+use futures::future::try_join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use untorn_core::coordinator::Coordinator;
@@ -83,6 +84,16 @@ impl Direction {
         DaemonConfig { replica: ReplicaConfig::Postgres(replica), ..self.config.clone() }
     }
 
+    /// Whether all of the replica's servers belong to this transaction log.
+    pub(super) async fn belongs_to(&self, log_id: &str) -> Result<bool, CommandError> {
+        let found = try_join_all(self.writers.values().map(way_back::progress)).await?;
+        Ok(found.iter().all(|found| found.as_ref().is_some_and(|(id, _)| id == log_id)))
+    }
+
+    pub(super) async fn is_promoted(&self) -> Result<bool, CommandError> {
+        Ok(try_join_all(self.writers.values().map(way_back::is_promoted)).await?.contains(&true))
+    }
+
     fn tables(&self) -> impl Iterator<Item = &TableSchema> {
         self.readers.values().flat_map(|reader| &reader.tables)
     }
@@ -123,6 +134,9 @@ impl Direction {
             if let Some(hazard) = hazards.iter().find(|hazard| hazard.is_error) {
                 return refuse(format!("{log}: {hazard}"));
             }
+        }
+        for target in forward.writers.values() {
+            way_back::require_none_skipped(target).await?;
         }
         let empty_log =
             Coordinator::restore(settings(&self.config), None).map_err(CommandError::of)?;

@@ -10,6 +10,7 @@ use crate::limits::{TAKEOVER_ROUNDS_MIN, TAKEOVER_TABLET_TIMEOUT};
 use crate::slots::RemovedServers;
 use ::metrics::counter;
 use futures::future::BoxFuture;
+use futures::future::try_join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{oneshot, watch};
@@ -28,6 +29,8 @@ use untorn_applier::{
 };
 use untorn_core::coordinator::Settings;
 use untorn_core::record::Epoch;
+use untorn_pg_client::Target;
+use untorn_replica::way_back;
 use untorn_txn_log as txn_log;
 use untorn_txn_log::{EngineConfig, Observed, SharedConfig};
 
@@ -47,6 +50,8 @@ pub struct CandidateConfig {
     /// Empty if each term calls `open_replica` instead.
     pub tablets: Tablets,
     pub open_replica: Option<OpenReplica>,
+    /// The servers of the replica that `open_replica` opens.
+    pub replica_servers: Vec<Target>,
     /// Used only to check whether the sources respond.
     pub sources: Vec<Arc<dyn Source>>,
     pub removed: Arc<RemovedServers>,
@@ -321,16 +326,23 @@ impl Candidate {
         }
     }
 
+    /// Returns a term's tablets. A journal is taken over before the log: it then has whatever the
+    /// previous leader has reported. If another daemon wins the log, its next write ends its term.
+    async fn open_tablets(&mut self, is_fenced: Arc<AtomicBool>) -> Result<Tablets, StartError> {
+        let Some(open) = &self.config.open_replica else { return Ok(self.config.tablets.clone()) };
+        let applied =
+            try_join_all(self.config.replica_servers.iter().map(way_back::progress)).await;
+        let applied = applied.map_err(|problem| StartError::NotYet(problem.to_string()))?;
+        let tablets = open(is_fenced).await.map_err(StartError::NotYet)?;
+        self.follower.compare_staged(&tablets, applied.iter().flatten()).await?;
+        Ok(tablets)
+    }
+
     /// Takes over the log and runs an applier until it exits.
     async fn lead(&mut self, after: Option<Epoch>) -> Result<ExitReason, StartError> {
+        let is_fenced = Arc::default();
+        let tablets = self.open_tablets(Arc::clone(&is_fenced)).await?;
         let CandidateConfig { profile, log, settings, components, .. } = &self.config;
-        let (mut tablets, is_fenced) = (self.config.tablets.clone(), Arc::default());
-        // Before the log: whatever the previous leader has reported is then in the journal, and it can
-        // store nothing more. If another daemon wins the log, that one's next write ends its term.
-        if let Some(open) = &self.config.open_replica {
-            tablets = open(Arc::clone(&is_fenced)).await.map_err(StartError::NotYet)?;
-            self.follower.compare(&tablets, PEER_WAIT).await?;
-        }
         let log = txn_log::engine(log.clone()).map_err(RecoveryError::from)?;
         let succession = Box::new(Succession { after, replayed: self.follower.replayed.take() });
         let components = components(

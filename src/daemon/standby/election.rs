@@ -204,6 +204,7 @@ impl Election {
     /// wall-clock time, for display.
     pub(super) fn handle_claimed(&mut self, after: Option<Epoch>, since: u64) {
         self.own.leads_since = Some(since);
+        self.own.claimed = Epoch(after.unwrap_or_default().0 + 1);
         self.term = Some(Term {
             after,
             is_confirmed: false,
@@ -215,6 +216,7 @@ impl Election {
     /// Records that this daemon's applier has stopped or never started.
     pub(super) fn handle_resigned(&mut self) {
         (self.term, self.is_stale) = (None, true);
+        self.own.claimed = Epoch(0);
     }
 
     /// Records that this daemon's process is exiting.
@@ -225,7 +227,11 @@ impl Election {
     /// Whether this daemon should take over the log now, succeeding [`Self::epoch`].
     pub(super) fn is_elected(&self) -> bool {
         let is_next = self.successor().is_some_and(|next| next.profile.name == self.name());
-        is_next && self.term.is_none() && !self.is_stale && self.leader().is_none()
+        let is_claimed = self.peers.values().any(|peer| {
+            peer.may_be_alive(&self.timing)
+                && peer.heartbeat.claimed.0 == self.epoch().unwrap_or_default().0 + 1
+        });
+        is_next && !is_claimed && self.term.is_none() && !self.is_stale && self.leader().is_none()
     }
 
     /// Whether a recent round has shown who owns the log. If not, a successor may already be

@@ -7,8 +7,10 @@ use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::timeout;
 use untorn_api::txn_log::{LogError, TransactionLog};
+use untorn_applier::limits::PEER_WAIT;
 use untorn_applier::{RecoveryError, ReplayedLog, Tablets};
 use untorn_core::coordinator::Settings;
+use untorn_core::record::LogPosition;
 use untorn_txn_log as txn_log;
 use untorn_txn_log::EngineConfig;
 
@@ -59,6 +61,24 @@ impl Follower {
         }
         self.log = Some(log);
         Ok(())
+    }
+
+    /// Compares the log with rows that are staged beside it, and with what the replica has applied.
+    pub(super) async fn compare_staged(
+        &mut self,
+        tablets: &Tablets,
+        mut applied: impl Iterator<Item = &(String, LogPosition)>,
+    ) -> Result<(), FollowError> {
+        let has_replica = self.replayed.as_ref().is_some_and(ReplayedLog::has_replica);
+        for tablet in tablets.named() {
+            if has_replica && matches!(tablet.leader.binding().await, Ok(None)) {
+                return Err(Mismatch::of_empty_journal().into());
+            }
+        }
+        self.compare(tablets, PEER_WAIT).await?;
+        let older = applied
+            .find_map(|applied| Mismatch::of_server(applied, &self.replayed.as_ref()?.opened));
+        older.map_or(Ok(()), |mismatch| Err(mismatch.into()))
     }
 
     /// Replays new entries, and compares the log with the tablets that respond in time, since a

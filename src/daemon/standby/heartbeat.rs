@@ -69,6 +69,8 @@ pub(super) struct Heartbeat {
     pub(super) takeover_after: Option<Duration>,
     /// When the daemon last took over the log, in microseconds since 1970. For display only.
     pub(super) leads_since: Option<u64>,
+    /// The epoch that the daemon is about to open, or has opened, in its current term.
+    pub(super) claimed: Epoch,
     /// The daemon does not lead under this epoch or any lower one.
     pub(super) resigned: Epoch,
     /// The daemon's process is exiting.

@@ -5,6 +5,7 @@
 use untorn_api::tablet::LogBinding;
 use untorn_api::txn_log::Opened;
 use untorn_applier::ReplayedLog;
+use untorn_core::record::LogPosition;
 
 /// The remedy for a setup that does not allow a second daemon.
 const ONE_DAEMON: &str = "run a single daemon with that data directory, or store the replica on \
@@ -31,6 +32,35 @@ impl Mismatch {
              could not access them"
         );
         Self { what, remedy: ONE_DAEMON }
+    }
+
+    /// The log has had a replica, but the journal of staged rows is empty.
+    #[must_use]
+    pub fn of_empty_journal() -> Self {
+        Self {
+            what: "replica.staging is \"log\", but no rows are staged beside this transaction log"
+                .into(),
+            remedy: "if they are in a data directory, restore that configuration, and run `untorn \
+                 log copy` to one with a new log.name; if they are lost, set a new log.name, and \
+                 run `untorn recopy --all` or `untorn promote --accept-loss`",
+        }
+    }
+
+    /// Compares the log with a replica's server, which must have been read first. The staged rows prove
+    /// nothing if they were restored together with the log.
+    pub(super) fn of_server(
+        (log_id, applied): &(String, LogPosition),
+        log: &Opened,
+    ) -> Option<Self> {
+        (*log_id == log.log_id && *applied > log.last).then(|| Self {
+            what: format!(
+                "the transaction log is an older copy: it ends at entry {}, but the replica has \
+                 applied entry {}",
+                log.last.0, applied.0
+            ),
+            remedy: "set a new log.name, and run `untorn recopy --all` or `untorn promote \
+                 --accept-loss`",
+        })
     }
 
     /// The log has had a replica, but every tablet is empty.

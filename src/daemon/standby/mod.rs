@@ -25,7 +25,8 @@
 //!    all daemons can read what it writes; then the fewest unreachable servers; then one that has
 //!    not just resigned; then by name.
 //! 5. The successor takes over a vacant log if the epoch is still the one that it saw. If two
-//!    daemons both consider themselves the successor, only one succeeds.
+//!    daemons both consider themselves the successor, only one succeeds. It waits for a live daemon
+//!    that has begun to take over, which may need long to read the staged rows.
 //! 6. A leader **resigns** when it sees another owner, when it has a standby and the log has not
 //!    responded for `resign_after`, or when its successor has reached more servers for
 //!    [`HAND_OVER_AFTER`]. It drops its applier, which releases its slots, and becomes a standby.

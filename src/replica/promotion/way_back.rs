@@ -3,11 +3,15 @@
 //! of the opposite direction. A [`Standstill`] proves it.
 
 use super::Session;
+use crate::error::sql_state;
 use crate::limits::PLACEMENT_SAMPLE_ROWS;
 use crate::servers::Servers;
-use crate::sessions::take_over::PROMOTED_FORMAT;
+use crate::sessions::take_over::{PROMOTED_FORMAT, from_bigint};
 use crate::tables::names::quoted;
+use std::time::Instant;
+use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::LogPosition;
 use untorn_core::record::TableSchema;
 use untorn_pg_client::{Target, literal, quote};
 use untorn_schema::{SourceSchemas, Watch};
@@ -19,9 +23,31 @@ pub async fn database_id(target: &Target) -> Result<String, Problem> {
     Ok(Session::open(target).await?.text(query).await?.unwrap_or_default())
 }
 
-/// Returns the transaction log that a replica's server belongs to.
-pub async fn log_id(target: &Target) -> Result<Option<String>, Problem> {
-    Session::open(target).await?.text("SELECT log_id FROM untorn.progress").await
+/// Returns the transaction log that a server belongs to, if any, and the last entry that it applied.
+pub async fn progress(target: &Target) -> Result<Option<(String, LogPosition)>, Problem> {
+    let mut session = Session::open(target).await?;
+    if session.text("SELECT pg_catalog.to_regclass('untorn.progress')").await?.is_none() {
+        return Ok(None);
+    }
+    let rows = session.sql.query("SELECT log_id, position FROM untorn.progress", &[]).await;
+    Ok(session.check(rows)?.first().map(|row| (row.get(0), LogPosition(from_bigint(row.get(1))))))
+}
+
+pub async fn is_promoted(target: &Target) -> Result<bool, Problem> {
+    let query = format!("SELECT true FROM untorn.progress WHERE format = {PROMOTED_FORMAT}");
+    Ok(Session::open(target).await?.text(&query).await?.is_some())
+}
+
+/// Refuses a replica that may lack transactions on purpose.
+pub async fn require_none_skipped(target: &Target) -> Result<(), Problem> {
+    match Session::open(target).await?.text("SELECT true FROM untorn.skipped LIMIT 1").await? {
+        None => Ok(()),
+        Some(_) => Err(target
+            .label()
+            .problem(Kind::Other, "transactions have been skipped")
+            .with_remedy("once `untorn verify` finds no difference, clear the list")
+            .with_sql("TRUNCATE untorn.skipped;")),
+    }
 }
 
 /// Refuses a publication under which both sides need not have the same rows.
@@ -139,12 +165,23 @@ impl<'a> Standstill<'a> {
     }
 
     /// Makes writers wait, and fails if one has been faster.
-    pub async fn lock(&mut self, publication: &str, tables: &[TableSchema]) -> Result<(), Problem> {
+    pub async fn lock(
+        &mut self,
+        publication: &str,
+        tables: &[TableSchema],
+        deadline: Instant,
+    ) -> Result<(), Problem> {
         let locks: String = tables
             .iter()
             .map(|table| format!("LOCK {} IN SHARE MODE;", quoted(&table.name)))
             .collect();
-        self.writer.text(&format!("BEGIN; {locks}")).await?;
+        // A vacuum may hold a conflicting lock. The slot keeps watching meanwhile.
+        while let Err(failure) = self.writer.sql.text(&format!("BEGIN; {locks}")).await {
+            if sql_state(&failure) != SqlState::LOCK_NOT_AVAILABLE || Instant::now() >= deadline {
+                return self.writer.check(Err(failure));
+            }
+            self.writer.text("ROLLBACK").await?;
+        }
         // This flushes earlier asynchronous commits, which the slot would not see yet.
         self.reader.text("SELECT pg_catalog.pg_logical_emit_message(true, 'untorn', '')").await?;
         // A Relation message, with the schema's name at byte 6, precedes a table's first change.
