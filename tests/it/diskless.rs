@@ -73,6 +73,11 @@ async fn nothing_is_lost_with_the_machine_in_a_copy_or_when_the_server_crashes()
     assert!(auditor.stop().await > 0);
 
     replica.kill();
+    daemon
+        .until_status("a warning", |status| {
+            status["log_warnings"].to_string().contains("shard-b retains")
+        })
+        .await;
     replica.start_server().await;
     until_more_transfers(&replica).await;
     tellers.stop().await;

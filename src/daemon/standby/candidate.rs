@@ -5,7 +5,7 @@ use super::follower::{FollowError, Follower};
 use super::heartbeat::Profile;
 use super::mismatch::Mismatch;
 use super::roster::Roster;
-use super::rounds;
+use super::{backlog, rounds};
 use crate::limits::{TAKEOVER_ROUNDS_MIN, TAKEOVER_TABLET_TIMEOUT};
 use crate::slots::RemovedServers;
 use ::metrics::counter;
@@ -65,6 +65,7 @@ pub struct CandidateView {
     election: watch::Receiver<Election>,
     inspector: watch::Receiver<Option<Inspector>>,
     hazards: watch::Receiver<Vec<String>>,
+    backlog: watch::Receiver<Vec<String>>,
     observed: Observed,
     started: Instant,
 }
@@ -95,7 +96,8 @@ impl CandidateView {
         let outage = self.election.borrow().round_error().map(str::to_owned);
         let outage = outage.filter(|_| self.inspector.borrow().is_some());
         let hazards = self.hazards.borrow().clone();
-        outage.into_iter().chain(hazards).chain(self.observed.failures()).collect()
+        let backlog = self.backlog.borrow().clone();
+        outage.into_iter().chain(backlog).chain(hazards).chain(self.observed.failures()).collect()
     }
 
     /// Returns the applier's inspector while this daemon leads.
@@ -110,6 +112,7 @@ pub struct Candidate {
     config: CandidateConfig,
     shared: SharedConfig,
     hazards: watch::Receiver<Vec<String>>,
+    backlog: watch::Receiver<Vec<String>>,
     election: watch::Sender<Election>,
     /// The instant from which the election measures time.
     started: Instant,
@@ -141,6 +144,8 @@ impl Candidate {
         checks.spawn(rounds::check_sources(config.sources.clone(), election.clone()));
         checks.spawn(rounds::check_hazards(config.log.clone(), found));
         checks.spawn(Arc::clone(&config.removed).record_log(config.tablets.clone()));
+        let (found, backlog) = watch::channel(Vec::new());
+        checks.spawn(backlog::report(config.sources.clone(), election.clone(), found));
         let started = Instant::now();
         let rounds = start_rounds(&config.log, shared.clone(), election.clone(), started)?;
         let (inspector, leader) = Default::default();
@@ -148,6 +153,7 @@ impl Candidate {
             config,
             shared,
             hazards,
+            backlog,
             election,
             started,
             follower,
@@ -173,6 +179,7 @@ impl Candidate {
             election: self.election.subscribe(),
             inspector: self.inspector.subscribe(),
             hazards: self.hazards.clone(),
+            backlog: self.backlog.clone(),
             observed: self.shared.observed.clone(),
             started: self.started,
         }

@@ -37,7 +37,7 @@
 //! |---|---|
 //! | these rules, without clock or I/O | `election` |
 //! | what a daemon reports to other daemons, and to users | `heartbeat`, `roster` |
-//! | rounds, and checks of the source servers and the log's server | `rounds` |
+//! | rounds, and checks of the source servers and the log's server | `rounds`, `backlog` |
 //! | a standby's replay of the log, and its check against the tablets | `follower`, `mismatch` |
 //! | the main loop: watch, lead, resign | `candidate` |
 //!
@@ -45,6 +45,7 @@
 //! [`HEARTBEAT_EXPIRES_AFTER`]: untorn_txn_log::limits::HEARTBEAT_EXPIRES_AFTER
 //! [`HAND_OVER_AFTER`]: crate::limits::HAND_OVER_AFTER
 
+mod backlog;
 mod candidate;
 mod election;
 mod follower;

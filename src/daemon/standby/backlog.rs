@@ -1,0 +1,69 @@
+//! While the transaction log's server is down, no stream advances and there may be no leader to say
+//! so. Every daemon then reports for how long the sources can retain their WAL.
+
+use super::candidate::until;
+use super::election::Election;
+use crate::limits::SOURCE_CHECK_INTERVAL;
+use futures::future::join_all;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use untorn_api::source::Source;
+use untorn_core::flow::Retention;
+
+pub(super) async fn report(
+    sources: Vec<Arc<dyn Source>>,
+    election: watch::Sender<Election>,
+    warnings: watch::Sender<Vec<String>>,
+) {
+    loop {
+        until(&election, |election| election.round_error().map(drop)).await;
+        let mut first = BTreeMap::new();
+        while election.borrow().round_error().is_some() {
+            let found = join_all(sources.iter().map(|source| source.retention())).await;
+            let lines = sources.iter().zip(found).filter_map(|(source, found)| {
+                let now = found.ok()??;
+                let (since, before) =
+                    *first.entry(source.name()).or_insert((Instant::now(), now.retained));
+                Some(describe(
+                    source.name(),
+                    &now,
+                    now.retained.saturating_sub(before),
+                    since.elapsed(),
+                ))
+            });
+            warnings.send_replace(lines.collect());
+            sleep(SOURCE_CHECK_INTERVAL).await;
+        }
+        warnings.send_replace(Vec::new());
+    }
+}
+
+fn describe(server: &str, now: &Retention, growth: u64, during: Duration) -> String {
+    let room = match now.safe {
+        None => "only its disk limits that".to_owned(),
+        Some(safe) if growth == 0 => format!("has room for {} MiB more", safe >> 20),
+        Some(safe) => {
+            let minutes = safe as f64 / growth as f64 * during.as_secs_f64() / 60.0;
+            format!("loses its slot in {minutes:.0} min at this rate")
+        }
+    };
+    format!("meanwhile {server} retains {} MiB of WAL, and {room}", now.retained >> 20)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_remaining_time_follows_from_the_growth_so_far() {
+        let now =
+            Retention { retained: 3 << 20, safe: Some(60 << 20), prepared_oldest_seconds: 0.0 };
+        assert_eq!(
+            describe("a", &now, 2 << 20, Duration::from_secs(10)),
+            "meanwhile a retains 3 MiB of WAL, and loses its slot in 5 min at this rate"
+        );
+    }
+}
