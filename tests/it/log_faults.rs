@@ -306,10 +306,12 @@ async fn the_hazards_of_etcd_are_named() {
     // The keys from `log/` to `log0`.
     let grant = r#"{"name": "reader", "perm": {"permType": "READ", "key": "bG9nLw==", "range_end": "bG9nMA=="}}"#;
     post(&server, "auth/role/grant", grant).await;
-    post(&server, "auth/enable", "{}").await;
+
     let file = server.dir.path().join("password");
     std::fs::write(&file, "secret").unwrap();
     let login = |user: &str| format!("{section}user = '{user}'\npassword_file = {file:?}");
+    assert_eq!(hazards(&login("reader")).await, "");
+    post(&server, "auth/enable", "{}").await;
     assert_eq!(hazards(&login("root")).await, "");
     assert_contains(&hazards(&login("reader")).await, "error: the user cannot write");
 }
@@ -446,6 +448,18 @@ async fn the_log_follows_its_topic_from_broker_to_broker() {
         change(format!("up {old}"));
     }
     assert_eq!(entries(&section, 1).await, ["1", "2", "3", "4", "5", "6"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deposed_kafka_leader_is_not_used_again() {
+    let mut broker = LogServer::start_broker();
+    let (mut log, epoch) = opened(&broker.fresh().await).await;
+    broker.ask_mock("epoch=4");
+    broker.ask_mock("swallow=next");
+    let refusal = log.append(LogPosition(1), epoch, "entry".into()).await.unwrap_err();
+    assert_contains(&refusal.to_string(), "names a former leader");
+    broker.ask_mock("epoch=6");
+    assert_eq!(log.inspect().await.unwrap().unwrap().last, LogPosition(1));
 }
 
 fn has_warning(status: &serde_json::Value, expected: &str) -> bool {

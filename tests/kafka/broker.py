@@ -26,6 +26,7 @@ options = {
     "throttle": "0",  # milliseconds, for every produce and every other fetch
     "swallow": "",  # stores the next record without a response
     "replicas": "3",
+    "epoch": "5",  # of the partition's leader
     "lagging": "0",  # for this many requests, the leader is new and hides the last record
 }
 settings = {
@@ -37,7 +38,7 @@ settings = {
     "min.insync.replicas": "2",
     "unclean.leader.election.enable": "false",
 }
-UNKNOWN_TOPIC, OUT_OF_RANGE, NO_LEADER, DENIED, BAD_LOGIN = 3, 1, 5, 29, 58
+UNKNOWN_TOPIC, OUT_OF_RANGE, NO_LEADER, TIMED_OUT, DENIED, BAD_LOGIN = 3, 1, 5, 7, 29, 58
 lock = threading.Lock()
 
 
@@ -130,7 +131,7 @@ class Session(socketserver.BaseRequestHandler):
     def describe(self, request):
         assert not request.allow_auto_topic_creation
         name, (host, port) = request.topics[0].name, server.server_address
-        partition = Message(replica_nodes=list(range(int(options["replicas"]))), isr_nodes=[0], offline_replicas=[])
+        partition = Message(leader_epoch=int(options["epoch"]), replica_nodes=list(range(int(options["replicas"]))), isr_nodes=[0], offline_replicas=[])
         topic = Message(
             name=name,
             error_code=0 if name in topics else UNKNOWN_TOPIC,
@@ -187,6 +188,8 @@ class Session(socketserver.BaseRequestHandler):
         code = DENIED if options["denied"] == "delete" else 0
         if not code:
             topics[name].delete_before(wanted.offset)
+            # The followers have not deleted them yet.
+            code = 0 if request.timeout_ms else TIMED_OUT
         return {"topics": [Message(name=name, partitions=[Message(error_code=code)])]}
 
     def configs(self, request):

@@ -123,8 +123,14 @@ impl Connector for EtcdConfig {
                 name: credentials.user.clone(),
                 password: credentials.password().map_err(unavailable)?,
             };
-            let AuthenticateResponse { token } = session.call(AUTHENTICATE, login).await?;
-            session.metadata.insert("token", token.parse().map_err(unavailable)?);
+            match session.send(AUTHENTICATE, login).await {
+                Ok(AuthenticateResponse { token }) => {
+                    session.metadata.insert("token", token.parse().map_err(unavailable)?);
+                }
+                // Authentication is not enabled yet.
+                Err(status) if status.code() == Code::FailedPrecondition => {}
+                Err(status) => return Err(classify(AUTHENTICATE, &status)),
+            }
         }
         if members.len() > 1 {
             // A linearizable read succeeds only on a member that is part of a quorum.

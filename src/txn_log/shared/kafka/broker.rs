@@ -15,6 +15,7 @@ use rsasl::prelude::{Mechname, SASLClient, SASLConfig};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, Ordering};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -35,6 +36,7 @@ const MAY_WRITE: i32 = 1 << 4;
 
 pub(super) const OFFSET_OUT_OF_RANGE: i16 = 1;
 const UNKNOWN_TOPIC: i16 = 3;
+pub(super) const REQUEST_TIMED_OUT: i16 = 7;
 const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
 const UNSUPPORTED_VERSION: i16 = 35;
 
@@ -44,6 +46,8 @@ pub(super) const GRANT_REMEDY: &str =
 pub(super) struct Brokers {
     pub(super) config: KafkaConfig,
     pub(super) topic: String,
+    /// The highest epoch of the partition's leader so far.
+    pub(super) leader_epoch: AtomicI32,
 }
 
 #[async_trait]
@@ -58,6 +62,15 @@ impl Connector for Brokers {
         let address = &self.config.brokers[index];
         let mut broker = Broker::open(&self.config, address).await?;
         let (leader, topic) = broker.find_leader(&self.topic).await?;
+        // On a deposed leader, the log would appear to have gone backward.
+        let highest = self.leader_epoch.fetch_max(topic.leader_epoch, Ordering::Relaxed);
+        if (0..highest).contains(&topic.leader_epoch) {
+            return Err(AttemptError::Transient(
+                "the broker names a former leader; reconnect it to its cluster, or restart untorn \
+                 if the topic was recreated"
+                    .into(),
+            ));
+        }
         if leader != *address {
             // The cluster needs some seconds to notice that a leader has died.
             broker =
@@ -81,6 +94,8 @@ pub(in crate::shared) struct Broker {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Description {
     pub(super) replicas: i32,
+    /// Negative if the broker does not say.
+    leader_epoch: i32,
     /// Whether the broker says that the user's ACLs do not allow writing.
     pub(super) is_read_only: bool,
 }
@@ -140,11 +155,13 @@ impl Broker {
     async fn read_versions(&mut self) -> Result<(), AttemptError> {
         // Version 3 has compact strings and empty lists of tagged fields.
         let mut response = self.call((API_VERSIONS, 3), b"\0\x07untorn\x021\0").await?;
-        let (count, tag_bytes) = if response.try_get_i16()? == UNSUPPORTED_VERSION {
+        let code = response.try_get_i16()?;
+        let (count, tag_bytes) = if code == UNSUPPORTED_VERSION {
             response = self.call((API_VERSIONS, 0), &[]).await?;
             check(response.try_get_i16()?)?;
             (response.try_get_u32()?.into(), 0)
         } else {
+            check(code)?;
             let count = prost::encoding::decode_varint(&mut response).map_err(|_| malformed())?;
             (count.saturating_sub(1), 1)
         };
@@ -230,8 +247,8 @@ impl Broker {
             for _ in 0..response.try_get_i32()? {
                 let _code_and_index = response.bytes_of(6)?;
                 let leader = response.try_get_i32()?;
-                let _leader_epoch = response.bytes_of(since(7, 4))?;
-                leaders.push((leader, response.clone().try_get_i32()?));
+                let epoch = if version >= 7 { response.try_get_i32()? } else { -1 };
+                leaders.push((leader, epoch, response.clone().try_get_i32()?));
                 // All replicas, those in sync, and those offline.
                 (0..2 + since(5, 1)).try_for_each(|_| response.skip_array(4))?;
             }
@@ -240,7 +257,7 @@ impl Broker {
                 continue;
             }
             check(code)?;
-            let [(leader, replicas)] = leaders[..] else {
+            let [(leader, leader_epoch, replicas)] = leaders[..] else {
                 return Err(LogError::Unusable(format!(
                     "topic {topic} has {} partitions, but a total order requires exactly one; \
                      recreate it: {create}",
@@ -252,7 +269,7 @@ impl Broker {
                 AttemptError::Transient(format!("topic {topic} has no leader; {BROKERS_REMEDY}"))
             })?;
             let is_read_only = operations.is_some_and(|bits| bits > 0 && bits & MAY_WRITE == 0);
-            return Ok((leader, Description { replicas, is_read_only }));
+            return Ok((leader, Description { replicas, leader_epoch, is_read_only }));
         }
         Err(unavailable(format!(
             "topic {topic} does not exist, or the user cannot access it; create it: {create}"
@@ -271,9 +288,12 @@ pub(super) fn check(code: i16) -> Result<(), AttemptError> {
         UNKNOWN_TOPIC | 5 | 6 | 9 | 74 | 75 | 78 => {
             return transient("the topic's leader is changing");
         }
-        7 | 8 | 13 | 56 => return transient("the broker could not complete the request"),
+        2 | REQUEST_TIMED_OUT | 8 | 13 | 56 => {
+            return transient("the broker could not complete the request");
+        }
         19 | 20 => return transient("fewer replicas than min.insync.replicas are in sync"),
-        10 | 18 => "the record is too large; raise the topic's max.message.bytes to 1 MB".into(),
+        18 => "the record is too large; raise the topic's segment.bytes".into(),
+        10 => "the record is too large; raise the topic's max.message.bytes to 1 MB".into(),
         TOPIC_AUTHORIZATION_FAILED | 31 => format!("authorization failed; {GRANT_REMEDY}"),
         32 => "the record's timestamp is out of range; synchronize the clocks".into(),
         44 | 87 => "the topic's policy forbids the request; set cleanup.policy=delete".into(),

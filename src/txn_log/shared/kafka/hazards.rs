@@ -3,7 +3,7 @@
 use super::broker::GRANT_REMEDY;
 use super::topic::Topic;
 use crate::Hazard;
-use crate::limits::LOG_PART_BYTES;
+use crate::limits::{LOG_ENTRY_OVERHEAD_BYTES, LOG_PART_BYTES};
 use untorn_api::txn_log::LogError;
 
 /// Checks one topic. Heartbeats may be lost, so most settings matter only if it `holds_log`.
@@ -50,7 +50,7 @@ fn judge(topic: &str, key: &str, value: &str, holds_log: bool) -> Option<Hazard>
         "unclean.leader.election.enable" if value == "true" => {
             ("a change of leader can lose the log", "false")
         }
-        "max.message.bytes" if number <= LOG_PART_BYTES as i64 => {
+        "max.message.bytes" if number <= (LOG_PART_BYTES + LOG_ENTRY_OVERHEAD_BYTES) as i64 => {
             ("snapshots do not fit", "1048588")
         }
         "min.insync.replicas" if number < 2 => ("one broker's failure can lose the log", "2"),

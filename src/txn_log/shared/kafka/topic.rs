@@ -1,6 +1,6 @@
 //! A single-partition topic, and the read position in it.
 
-use super::broker::{Api, Brokers, Description, OFFSET_OUT_OF_RANGE, check};
+use super::broker::{Api, Brokers, Description, OFFSET_OUT_OF_RANGE, REQUEST_TIMED_OUT, check};
 use super::wire::{Reader, Record, Writer, decode_batches, encode_batch, malformed};
 use crate::limits::{LOG_KAFKA_THROTTLE_MAX, LOG_PART_BYTES, LOG_RACE_ATTEMPTS, LOG_REQUEST_MAX};
 use crate::shared::connection::{AttemptError, Connection};
@@ -51,7 +51,8 @@ enum FetchResponse {
 
 impl Topic {
     pub(super) fn new(kafka: &KafkaConfig, name: String, config: &SharedConfig) -> Self {
-        let brokers = Brokers { config: kafka.clone(), topic: name.clone() };
+        let brokers =
+            Brokers { config: kafka.clone(), topic: name.clone(), leader_epoch: 0.into() };
         let (connection, observed) = (Connection::new(brokers, config), config.observed.clone());
         Self { name, connection, observed, throttled_until: None, next: None }
     }
@@ -80,17 +81,18 @@ impl Topic {
     }
 
     pub(super) async fn fetch(&mut self) -> Result<Fetched, LogError> {
-        let mut next = self.next;
+        let (mut next, mut bytes) = (self.next, FETCH_BYTES);
         for _ in 0..LOG_RACE_ATTEMPTS {
             let from = match next {
                 Some(next) => next,
                 None => self.first_offset().await?,
             };
             // A consumer that does not wait, and reads uncommitted records.
-            let request = Writer::default().i32(-1).i32(0).i32(1).i32(FETCH_BYTES).i8(0);
-            let request = request.partition(&self.name).i64(from).i32(FETCH_BYTES);
+            let request = Writer::default().i32(-1).i32(0).i32(1).i32(bytes).i8(0);
+            let request = request.partition(&self.name).i64(from).i32(bytes);
             match self.request(FETCH, request, parse_fetch).await? {
-                FetchResponse::Throttled => {}
+                // A response that exceeds the quota is never sent.
+                FetchResponse::Throttled => bytes /= 2,
                 FetchResponse::OutOfRange => next = None,
                 FetchResponse::Records(mut records, end) => {
                     records.retain(|record| record.offset >= from);
@@ -105,7 +107,10 @@ impl Topic {
                 }
             }
         }
-        Err(contended())
+        Err(match bytes {
+            FETCH_BYTES => contended(),
+            _ => unavailable("the broker's quota admits no record; raise consumer_byte_rate"),
+        })
     }
 
     /// Returns the offset of the oldest record that the topic retains.
@@ -132,12 +137,16 @@ impl Topic {
         .await
     }
 
+    /// Does not wait for the followers, because even one that is out of sync would delay commits.
     pub(super) async fn delete_before(&mut self, offset: i64) -> Result<(), LogError> {
-        let request = Writer::default().partition(&self.name).i64(offset).i32(BROKER_TIMEOUT_MS);
+        let request = Writer::default().partition(&self.name).i64(offset).i32(0);
         self.request(DELETE_RECORDS, request, |response| {
             let (throttle_ms, _) = (response.try_get_i32()?, response.partition()?);
             let _first_offset = response.try_get_i64()?;
-            check(response.try_get_i16()?).map(|()| (throttle_ms, ()))
+            match response.try_get_i16()? {
+                REQUEST_TIMED_OUT => Ok((throttle_ms, ())),
+                code => check(code).map(|()| (throttle_ms, ())),
+            }
         })
         .await
     }
