@@ -175,7 +175,10 @@ impl Inspector {
     /// A migration may change rows without sending them. Waits until these servers' tables have been
     /// checked again, and returns a risk if they are not.
     async fn unchecked_since(&self, servers: &[String], time: HybridTime) -> Option<String> {
-        let deadline = Instant::now() + PROMOTION_CHECK_TIMEOUT;
+        // Without all servers a check may never finish, and the loss must be accepted anyway.
+        let has_all = servers.len() == self.streams.iter().count();
+        let deadline =
+            Instant::now() + if has_all { PROMOTION_CHECK_TIMEOUT } else { Duration::ZERO };
         loop {
             let checks = self.table_checks().streams;
             let name = servers

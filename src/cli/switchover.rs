@@ -78,7 +78,7 @@ pub(super) async fn switchover(
             back.check_way_back(&forward).await?;
             writeln!(out, "{} can replicate back without a copy", back.file)?;
             if args.check {
-                return Ok(());
+                return Ok(write_text(&report, out)?);
             }
             Box::pin(reverse(&forward, &back, &mut daemon, args.timeout, out)).await?;
         }
@@ -193,13 +193,6 @@ async fn reverse(
         locked?;
         first_cut(components, deadline).await?;
         try_join_all(standstills.into_iter().map(Standstill::end)).await?;
-        write_text(&report, out)?;
-        writeln!(
-            out,
-            "applications can write to the new primary, after {:.2?}",
-            stopped_at.elapsed()
-        )?;
-        out.flush()?;
 
         for target in back.writers.values().filter(|_| back.replica.follow_schema) {
             way_back::adopt_schema(target, &source_targets(&back.config)?).await?;
@@ -213,7 +206,10 @@ async fn reverse(
             .await
             .map_err(CommandError::of)
     };
-    Box::pin(prepared).await.map_err(|error| needs_rebuild(back, error))
+    Box::pin(prepared).await.map_err(|error| needs_rebuild(back, error))?;
+    write_text(&report, out)?;
+    writeln!(out, "applications can write to the new primary, after {:.2?}", stopped_at.elapsed())?;
+    Ok(out.flush()?)
 }
 
 /// Runs an applier until its first cut is durable.

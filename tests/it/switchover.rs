@@ -81,7 +81,7 @@ async fn the_direction_is_reversed_twice_without_a_copy() {
         .await;
     switch(&forward, &back, "--timeout=120s", 0, "applications can write");
     assert!(shards[0].execute("SELECT 1 FROM pg_replication_slots").await.is_empty());
-    forward.kill();
+    assert!(forward.terminate().success() && !forward.log().contains("draining timed out"));
 
     primary[0]
         .execute(
@@ -98,6 +98,9 @@ async fn the_direction_is_reversed_twice_without_a_copy() {
     primary[0].execute("CREATE DATABASE log").await;
     let log = format!("[log]\nkind = 'postgres'\nurl = '{}'\n", primary[0].url("log"));
     let mut forward = Daemon::new(&(into(&primary[0], &shards, "staging = 'log'\n") + &log));
+    shards[0].execute("ALTER SEQUENCE ids INCREMENT 1").await;
+    switch(&back, &forward, "--check", 1, "same values on several servers: public.ids");
+    shards[0].execute("ALTER SEQUENCE ids INCREMENT 2").await;
     switch(&back, &forward, "--timeout=120s", 0, "applications can write");
     back.kill();
     for (index, shard) in shards.iter().enumerate() {

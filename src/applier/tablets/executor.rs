@@ -19,7 +19,7 @@ use untorn_api::tablet::{Applied, ApplyBatch, RefusedWrite, TabletError};
 use untorn_core::coordinator::{CommitOrder, Coordinator, Decided, Work};
 use untorn_core::flow::Backoff;
 use untorn_core::planted::{Bug, planted};
-use untorn_core::problem::{Problem, Server};
+use untorn_core::problem::{Kind, Problem, Server};
 use untorn_core::record::{Epoch, LogPosition, OpId, SourceTabletId, TableId, TransactionId};
 
 /// Sends every decision to one replica tablet in log order, one batch at a time, while the next
@@ -103,7 +103,15 @@ impl Executor {
         // Errors that need an operator are retried too, so that the tablet resumes by itself once
         // they are fixed.
         while let Err(error) = self.session(&mut backoff).await {
+            let is_promoted = matches!(&error, SessionError::Stop(cause) | SessionError::Blocked(cause) if cause.kind == Kind::ReplicaPromoted);
             self.publish_failure(error)?;
+            if is_promoted {
+                // There is nothing to retry, and nothing for a drain to wait for.
+                while !self.queue.take_into(&mut self.pending).closing {
+                    self.queue.changed().await;
+                }
+                break;
+            }
             tokio::select! {
                 () = sleep(backoff.next_wait()) => {}
                 () = self.queue.retry_requested() => {}

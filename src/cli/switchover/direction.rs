@@ -36,8 +36,9 @@ pub(super) struct Publisher {
 
 impl Direction {
     pub(super) async fn load(file: &Path, vars: &Vars) -> Result<Self, CommandError> {
-        let (config, file) =
-            (Configuration::load(file, vars)?.daemon()?, file.display().to_string());
+        let (config, file) = (Configuration::load(file, vars), file.display().to_string());
+        let config =
+            config.and_then(Configuration::daemon).inspect_err(|_| eprintln!("{file}:"))?;
         let (
             SourceConfig::Postgres(source),
             ReplicaConfig::Postgres(replica),
@@ -152,6 +153,9 @@ impl Direction {
                 "column {column} of table {table} is replicated in only one direction; correct \
                  the publication or source.exclude"
             ));
+        }
+        for target in self.writers.values().filter(|_| self.replica.follow_schema) {
+            way_back::require_schema_privileges(target).await?;
         }
         let tables = Vec::from_iter(self.tables().cloned());
         Ok(way_back::check_placement(&replica_servers(&self.replica)?, &tables).await?)

@@ -154,8 +154,10 @@ pub(crate) async fn not_empty(
             "BEGIN; SET LOCAL session_replication_role = replica; DELETE FROM {relation}; COMMIT;"
         ),
     };
-    let message =
-        format!("table {quoted} already contains rows, but must be empty for the initial copy");
+    let message = format!(
+        "table {quoted} already contains rows, but must be empty for the initial copy, unless \
+         you rebuild the replica in place (untorn recopy --all)"
+    );
     Ok(Problem::new(Kind::TableNotEmpty, message).with_sql(fix))
 }
 

@@ -20,7 +20,7 @@ use crate::tables::create::CREATED_COMMENT;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use prost::Message;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::promotion::{Promotable, PromoteAction, Received, Report, SequenceValue};
 use untorn_api::tablet::TabletLeader;
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
@@ -287,16 +287,27 @@ async fn prepare(
         let plan = sequences::plan(&mut session.sql, session.target, Some(report), is_shard).await;
         plans.push(session.check(plan)?);
     }
-    report.sequences = plans.concat();
-    report.sequences.sort_by(|one, other| (&one.name, one.value).cmp(&(&other.name, other.value)));
-    if let Some([shared, _]) = report.sequences.windows(2).find(|pair| pair[0] == pair[1]) {
-        report.warnings.push(format!(
-            "sequences such as {} will return the same values on several servers; give each its \
-             own MINVALUE and MAXVALUE, or INCREMENT and START",
-            shared.name
-        ));
+    let mut all = Vec::from_iter(plans.iter().flatten());
+    all.sort_by_key(|planned| (&planned.sequence.name, planned.sequence.value));
+    let collides = |at: &usize| {
+        all[at + 1..].iter().take(plans.len()).any(|other| all[*at].collides_with(other))
+    };
+    let shared =
+        BTreeSet::from_iter((0..all.len()).filter(collides).map(|at| &*all[at].sequence.name));
+    if !shared.is_empty() {
+        let message = format!(
+            "these sequences would return the same values on several servers: {}; give each server \
+             its own MINVALUE and MAXVALUE, or its own remainder of INCREMENT",
+            Vec::from_iter(shared).join(", ")
+        );
+        if action != PromoteAction::AcceptLoss {
+            return Err(message.into());
+        }
+        report.warnings.push(message);
     }
+    report.sequences = all.iter().map(|planned| planned.sequence.clone()).collect();
     report.sequences.dedup();
+    report.warnings.dedup();
     if action == PromoteAction::Check
         || action == PromoteAction::WithoutLoss && !report.is_lossless()
     {

@@ -83,6 +83,29 @@ fn margin(used: i128, limit: i128, growth: f64) -> i128 {
     least.max((growth * SEQUENCE_RATE_FACTOR) as i128).min((limit - used).max(0) / 4)
 }
 
+/// Where a server's sequence continues, and which values it can return.
+pub(super) struct Planned {
+    pub(super) sequence: PromotedSequence,
+    min: i64,
+    max: i64,
+    step: i64,
+    /// Whether a column of a table that is replicated to this server uses it.
+    fills_column: bool,
+}
+
+impl Planned {
+    /// Whether this and another server's sequence can give two rows the same value.
+    pub(super) fn collides_with(&self, other: &Self) -> bool {
+        let (mut divisor, mut rest) = (self.step.unsigned_abs(), other.step.unsigned_abs());
+        while rest > 0 {
+            (divisor, rest) = (rest, divisor % rest);
+        }
+        (&self.sequence.name, self.fills_column) == (&other.sequence.name, other.fills_column)
+            && self.min.max(other.min) <= self.max.min(other.max)
+            && self.sequence.value.abs_diff(other.sequence.value).is_multiple_of(divisor)
+    }
+}
+
 /// Returns the values to which a promotion moves the sequences, and adds warnings to the report.
 /// Without a report, it does not look at the tables.
 /// On a shard, a sequence keeps its own series of values, such as the odd numbers.
@@ -91,7 +114,7 @@ pub(super) async fn plan(
     target: &Target,
     report: Option<&mut Report>,
     is_shard: bool,
-) -> Result<Vec<PromotedSequence>, ReplicaError> {
+) -> Result<Vec<Planned>, ReplicaError> {
     let (mut plan, mut grants, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
     for row in sql.query(SEQUENCES, &[]).await? {
         let (name, min, max): (String, i64, i64) =
@@ -134,7 +157,9 @@ pub(super) async fn plan(
         let to_own = if is_shard { (own - used - margin).rem_euclid(mirror(step)) } else { 0 };
         let margin = margin + to_own.min((limit - used - margin).max(0));
         let value = ((used + margin) * mirror(1)) as i64;
-        plan.push(PromotedSequence { name, value, margin: margin as u64 });
+        let sequence = PromotedSequence { name, value, margin: margin as u64 };
+        let fills_column = !row.get::<_, Vec<&str>>("tables").is_empty();
+        plan.push(Planned { sequence, min, max, step, fills_column });
     }
     if let Some((first, report)) = unknown.first().zip(report) {
         report.warnings.push(format!(
@@ -164,9 +189,9 @@ pub(crate) async fn keep_ahead(target: &Target) -> Result<(), ReplicaError> {
 }
 
 /// Moves sequences forward only. So it does no harm that a rollback does not undo this.
-pub(super) async fn advance(sql: &mut Sql, plan: &[PromotedSequence]) -> Result<(), Failure> {
+pub(super) async fn advance(sql: &mut Sql, plan: &[Planned]) -> Result<(), Failure> {
     let (names, values): (Vec<_>, Vec<_>) =
-        plan.iter().map(|sequence| (&sequence.name, sequence.value)).unzip();
+        plan.iter().map(|Planned { sequence, .. }| (&sequence.name, sequence.value)).unzip();
     let advance = "SELECT pg_catalog.setval(seqrelid, CASE WHEN seqincrement > 0
             THEN greatest(value, pg_catalog.pg_sequence_last_value(seqrelid))
             ELSE least(value, pg_catalog.pg_sequence_last_value(seqrelid)) END)

@@ -126,6 +126,23 @@ pub async fn forget_promotion(target: &Target) -> Result<(), Problem> {
     Session::open(target).await?.text(&forget).await.map(drop)
 }
 
+/// Refuses a server on which the role could not run the sources' migrations.
+pub async fn require_schema_privileges(target: &Target) -> Result<(), Problem> {
+    let query = "SELECT pg_catalog.string_agg(DISTINCT fix, E'\\n') FROM pg_catalog.pg_roles me, LATERAL (
+            SELECT pg_catalog.format('ALTER ROLE %I BYPASSRLS;', me.rolname) WHERE NOT me.rolbypassrls
+            UNION SELECT pg_catalog.format('GRANT CREATE ON DATABASE %I TO %I;', current_database(), me.rolname)
+            WHERE NOT pg_catalog.has_database_privilege(current_database(), 'CREATE')
+            UNION SELECT CASE WHEN o.rolsuper THEN pg_catalog.format('ALTER TABLE %s OWNER TO %I;', c.oid::regclass, me.rolname)
+                ELSE pg_catalog.format('GRANT %I TO %I;', o.rolname, me.rolname) END
+            FROM pg_catalog.pg_class c JOIN pg_catalog.pg_roles o ON o.oid = relowner
+            WHERE c.oid >= 16384 AND relkind IN ('r', 'p') AND pg_catalog.has_table_privilege(c.oid, 'INSERT')
+                AND NOT pg_catalog.pg_has_role(relowner, 'USAGE')
+        ) AS fixes (fix) WHERE me.rolname = current_user";
+    let Some(fixes) = Session::open(target).await?.text(query).await? else { return Ok(()) };
+    let message = "the role lacks privileges that replica.follow_schema needs";
+    Err(target.label().problem(Kind::ReplicaPrivilege, message).with_sql(fixes))
+}
+
 /// Makes the server's objects follow those of the same names on the sources.
 pub async fn adopt_schema(target: &Target, sources: &[Target]) -> Result<(), Problem> {
     let mut schemas = SourceSchemas::new();

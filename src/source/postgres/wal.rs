@@ -41,7 +41,7 @@ impl Wal for PostgresSource {
             SELECT pg_catalog.format('unpublished tables: %s, such as %s',
                 pg_catalog.count(*), pg_catalog.min(oid::regclass::text))
             FROM pg_catalog.pg_class WHERE relkind = 'r' AND relpersistence <> 't' AND oid >= 16384
-                AND oid NOT IN (TABLE published)
+                AND oid NOT IN (TABLE published) AND relnamespace::regnamespace::text <> 'untorn'
                 AND coalesce(pg_catalog.pg_partition_root(oid), 0) NOT IN (TABLE published)
             HAVING pg_catalog.count(*) > 0
             UNION ALL (SELECT 'large objects' FROM pg_catalog.pg_largeobject_metadata LIMIT 1)";
