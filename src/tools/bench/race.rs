@@ -85,7 +85,8 @@ async fn run_point(
     let replica = BenchServer::start(
         &args.pg_bin,
         &dir.join("replica"),
-        &["autovacuum=off", "max_wal_size=16GB"],
+        // Otherwise the launcher may wait 5 s before it starts the second subscription.
+        &["autovacuum=off", "max_wal_size=16GB", "wal_retrieve_retry_interval=50ms"],
     )
     .await?;
     let at_source = source.connect("postgres").await?;
