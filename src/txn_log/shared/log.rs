@@ -18,8 +18,8 @@ use untorn_api::txn_log::{
 };
 use untorn_core::record::{Epoch, LogPosition};
 
-const RESTORE_REMEDY: &str =
-    "restore the server's newest data, or reinitialize with an empty log and an empty replica";
+const RESTORE_REMEDY: &str = "restore the server's newest data, or reinitialize with an empty log and an empty replica \
+     (`untorn recopy --all` rebuilds a PostgreSQL replica in place)";
 
 pub(crate) struct SharedLog {
     store: Box<dyn LogStore>,
