@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 use tracing::debug;
-use untorn_core::coordinator::{Fence, Output, State};
+use untorn_core::coordinator::{Coordinator, Fence, Output};
 use untorn_core::record::{LogPosition, OpId, SourceTabletId, SourceTransactionId};
 
 /// Runs probes in the background. The coordinator requests one round and one fence at a time, so
@@ -27,12 +27,12 @@ impl Probes {
     /// because a stream that rejoins gets a new ID. The server's identity comes from the
     /// transaction log, because another process may pull the stream and this one may never have
     /// opened it.
-    pub(crate) fn run(&mut self, output: Output, state: &State) {
+    pub(crate) fn run(&mut self, output: Output, coordinator: &Coordinator) {
         while self.running.try_join_next().is_some() {}
         let inputs = self.inputs.clone();
         let streams = |of: &[SourceTabletId]| -> Streams {
             let context = |stream: &SourceTabletId| {
-                let record = state.stream(*stream)?;
+                let record = coordinator.state().stream(*stream)?;
                 let context = self.streams.iter().find(|context| context.name == record.name)?;
                 context.source.set_expected_identity(&record.identity);
                 Some((*stream, Arc::clone(context)))
@@ -41,7 +41,14 @@ impl Probes {
         };
         let probe: BoxFuture<'static, ()> = match output {
             Output::TakeRound { begun_after, streams: of } => {
-                Box::pin(take_round(streams(&of), inputs, begun_after))
+                let streams = streams(&of);
+                let heads = streams
+                    .iter()
+                    .filter_map(|(stream, context)| {
+                        Some((*stream, coordinator.head(&context.name)?))
+                    })
+                    .collect();
+                Box::pin(take_round(streams, heads, inputs, begun_after))
             }
             Output::TakeFence { streams: of } => Box::pin(take_fence(streams(&of), inputs)),
             Output::CheckPrepared { stream, transactions } => {
@@ -67,8 +74,19 @@ async fn flushed(streams: &Streams) -> Option<Vec<(SourceTabletId, OpId)>> {
     Some(results?.into_iter().flatten().collect())
 }
 
-async fn take_round(streams: Streams, inputs: LeaderHandle, started_after: LogPosition) {
-    let positions = flushed(&streams).await;
+/// `heads` are the positions that the streams had reached before the round began.
+async fn take_round(
+    streams: Streams,
+    heads: BTreeMap<SourceTabletId, OpId>,
+    inputs: LeaderHandle,
+    started_after: LogPosition,
+) {
+    // Only a server that went back in time is behind its stream. The stream would seem to have
+    // passed its new branches.
+    let is_rewound = |(stream, flushed): &(SourceTabletId, OpId)| {
+        heads.get(stream).is_some_and(|head| flushed.term < head.term)
+    };
+    let positions = flushed(&streams).await.filter(|positions| !positions.iter().any(is_rewound));
     inputs.send(LeaderCommand::Round { started_after, positions }).await;
 }
 

@@ -242,7 +242,7 @@ impl LeaderTask {
                 // The stream's puller does the check, whichever process it runs in.
                 self.to_check.insert(stream, transactions);
             }
-            probe => self.probes.run(probe, self.coordinator.state()),
+            probe => self.probes.run(probe, &self.coordinator),
         }
     }
 

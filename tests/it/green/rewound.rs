@@ -175,3 +175,34 @@ async fn two_promotions_choose_the_same_timeline() {
     site.start();
     assert_copied_again(&mut site).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rewound_server_proves_nothing_about_a_two_phase_commit() {
+    let mut site = Site::new(Setup { sources: 2, ..Setup::new(Replica::Postgres) }).await;
+    site.everywhere("CREATE TABLE entries (id int PRIMARY KEY)").await;
+    site.at_sources(
+        "CREATE TABLE unpublished (filler text); CREATE PUBLICATION untorn FOR TABLE entries",
+    )
+    .await;
+    site.start();
+    site.green("the first copy").await;
+    take_image(&mut site.sources[0]).await;
+    write_filler(&site.sources[0]).await;
+    site.at_source("INSERT INTO entries VALUES (2)").await;
+    site.green("a commit that will be lost").await;
+    restore_image(&mut site.sources[0]).await;
+    site.until_problem("source-rewound", None).await;
+
+    for (id, source) in (10..).zip(&site.sources) {
+        source
+            .execute(&format!(
+                "BEGIN; INSERT INTO entries VALUES ({id}); PREPARE TRANSACTION 'both'"
+            ))
+            .await;
+    }
+    site.at_sources("COMMIT PREPARED 'both'").await;
+    // A slow machine can only make this pass, never fail.
+    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    assert_eq!(site.replica().execute("TABLE entries").await, ["2"]);
+    assert_copied_again(&mut site).await;
+}
