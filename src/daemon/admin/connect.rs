@@ -75,9 +75,18 @@ pub async fn check_servers(config: &DaemonConfig, log: Option<&Coordinator>) -> 
             );
         }
         let visible_sources = report.check_replica(server, &mut tables, &types).await;
-        for PostgresTabletConfig { name, slot, .. } in
+        for tablet @ PostgresTabletConfig { name, slot, .. } in
             slotless.into_iter().filter(|tablet| visible_sources.contains(&tablet.name))
         {
+            // A daemon that has just started may have created it since.
+            if let SourceConfig::Postgres(source) = &config.source
+                && let Ok(now) =
+                    Box::pin(check_postgres_source(source, tablet, GidWatch::default())).await
+                && !now.lacks_slot
+            {
+                continue;
+            }
+
             let what = format!(
                 "slot {slot:?} no longer exists, but the replica contains transactions from \
                  {name:?}: later changes cannot be resent"
