@@ -8,6 +8,7 @@
 //! **Uses** `untorn-core`.
 
 pub mod access;
+pub mod direct_copy;
 pub mod leader;
 pub mod limits;
 pub mod metrics;

@@ -135,3 +135,5 @@ pub const SCHEMA_FAST_POLL: Duration = Duration::from_secs(5);
 /// How long the results of table checks are withheld while the replica's schema catches up. It is
 /// below the age at which a result expires.
 pub const SCHEMA_PENDING_MAX: Duration = Duration::from_secs(20);
+/// The least size of the ranges in which a table is read over several connections.
+pub const COPY_RANGE_BYTES_MIN: u64 = 16 << 20;

@@ -213,7 +213,11 @@ impl Inspector {
                 }
             })
         };
-        while !self.is_visible(target) && !is_stuck() {
+        // The source of a lost copy may be gone. The report names the table.
+        let tablets = self.leader_view()?.reader.tablets.named();
+        let lost = tablets.first().and_then(|only| Some(only.leader.direct_copies()?.lost()));
+        let lacks_copy = || lost.as_ref().is_some_and(|lost| !lost.borrow().is_empty());
+        while !self.is_visible(target) && !is_stuck() && !lacks_copy() {
             pause(deadline, "applying the last transactions").await?;
         }
         Ok(())

@@ -49,7 +49,7 @@ pub enum NotReady {
     /// A crash of the replica server emptied UNLOGGED tables.
     #[error(
         "{tablet} lost the rows of {tables} in a crash of its server, because they are UNLOGGED \
-         there; they are being copied again"
+         there, or their copies were; they are being copied again"
     )]
     Emptied { tablet: String, tables: String },
     /// The replica stores no old versions, so it cannot be read at a past time.

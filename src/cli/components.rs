@@ -271,6 +271,7 @@ fn replica_options(replica: &PostgresReplicaConfig) -> replica::ReplicaOptions {
         synchronous_commit: replica.synchronous_commit,
         missing,
         rejects_writes: replica.reject_writes,
+        direct_copy_from: replica.direct_copy_from,
     }
 }
 

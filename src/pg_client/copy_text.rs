@@ -3,6 +3,11 @@
 use bytes::{Bytes, BytesMut};
 use untorn_core::record::Cell;
 
+/// The header of the binary format: the signature, no flags and no extension.
+pub const BINARY_HEADER: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
+/// The trailer of the binary format, which takes the place of a row's column count.
+pub const BINARY_TRAILER: &[u8] = &[0xff, 0xff];
+
 /// Splits `COPY` data into complete lines without their terminators, and leaves an incomplete last
 /// line in `partial`. Newlines within values are escaped in this format.
 pub fn lines(partial: &mut BytesMut, mut fragment: Bytes) -> Vec<Bytes> {

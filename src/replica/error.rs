@@ -25,7 +25,7 @@ pub(crate) fn sql_state(failure: &Failure) -> SqlState {
 
 /// Whether the error is temporary or has to be fixed on the server. Such a statement is retried
 /// indefinitely.
-fn is_transient(failure: &Failure) -> bool {
+pub(crate) fn is_transient(failure: &Failure) -> bool {
     match sql_state(failure) {
         SqlState::READ_ONLY_SQL_TRANSACTION
         | SqlState::LOCK_NOT_AVAILABLE

@@ -23,7 +23,8 @@
 //!    copies are stored in the data directory, with the same rules, formats and syncs as in an
 //!    embedded tablet. A write that was acknowledged to the source is therefore durable here, and
 //!    an unavailable server costs disk space, not memory. With a
-//!    [journal](untorn_store::journal), the directory is only scratch space.
+//!    [journal](untorn_store::journal), the directory is only scratch space. Large tables are
+//!    copied directly to the server instead (`copies::direct`).
 //! 2. **Decided.** Decisions arrive in log order. Before the first cut they are applied in
 //!    the staging store, on top of the copied rows. That cut (`copies`) then transfers the
 //!    result in one transaction, so no reader sees a partial copy.
@@ -116,6 +117,7 @@ mod statements;
 mod tables;
 
 pub use checks::check::check;
+pub use limits::DIRECT_COPY_FROM_BYTES;
 pub use promotion::way_back;
 pub use state::{PostgresReplica, ReplicaOptions};
 pub use tables::find::MissingPolicy;
@@ -128,6 +130,7 @@ use sessions::take_over::Owner;
 use state::ServerState;
 use state::large_transactions::adoptions;
 use std::sync::Arc;
+use untorn_api::direct_copy::DirectCopies;
 use untorn_api::promotion::Promotable;
 use untorn_api::tablet::Sources;
 use untorn_api::tablet::positions::PositionTable;
@@ -153,6 +156,7 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         owner: Epoch,
     ) -> Result<Announced, TabletError> {
         let announced = self.staging.announce(log_id, tablet, owner).await?;
+        self.staging.mark_staging().await?;
         let mut server = self.server.lock().await;
         let owner = Owner { log_id: log_id.to_owned(), tablet, epoch: owner, resets: false };
         if server.owner.as_ref() != Some(&owner) {
@@ -304,6 +308,7 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         if self.staging.record_rebuild(position).await?.needs_reset {
             *server = ServerState::default();
             self.incomplete.clear();
+            self.lost_copies.send_modify(|lost| lost.clear());
             self.visible.send_replace(LogPosition::default());
         }
         Ok(())
@@ -344,6 +349,10 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         Some(self)
     }
 
+    fn direct_copies(&self) -> Option<&dyn DirectCopies> {
+        Some(self)
+    }
+
     fn keeps_versions(&self) -> bool {
         false
     }
@@ -353,7 +362,10 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
     }
 
     fn emptied_tables(&self) -> Vec<String> {
-        self.incomplete.emptied().into_values().collect()
+        let mut tables: Vec<_> = self.incomplete.emptied().into_values().collect();
+        tables.extend(self.lost_copies.borrow().iter().map(|(table, _)| table.clone()));
+        tables.dedup();
+        tables
     }
 
     async fn wait_for_emptied_change(&self, known: &[String]) -> Vec<String> {

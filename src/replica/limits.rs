@@ -44,3 +44,10 @@ pub const SCHEMA_RETRY_AFTER: Duration = Duration::from_secs(600);
 pub const SCHEMA_ADAPTATIONS_MAX: u32 = 100;
 /// Rows of each table and server that a switchover compares with the sharding rule.
 pub const PLACEMENT_SAMPLE_ROWS: usize = 10_000;
+
+/// Default of `replica.direct_copy_from`. A smaller table is staged in less time than it takes to create one.
+pub const DIRECT_COPY_FROM_BYTES: u64 = 1 << 20;
+/// That size doubles with every this many copy tables, because one transaction may lock them all.
+pub const COPY_TABLES_PER_DOUBLING: usize = 40;
+/// Sessions that load copy tables, for all sources together.
+pub const COPY_SESSIONS_MAX: usize = 8;

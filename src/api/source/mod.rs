@@ -8,6 +8,7 @@
 pub mod tables;
 pub mod wal;
 
+use crate::direct_copy::RawCopy;
 use async_trait::async_trait;
 use std::any::Any;
 use std::future::Future;
@@ -187,6 +188,21 @@ pub trait SourceSnapshot: Send + Sync {
 
     /// The publication's tables as of the snapshot.
     fn tables(&self) -> &[SnapshotTable];
+
+    /// A table's approximate size on disk, or zero if it is unknown.
+    fn bytes(&self, _table: &str) -> u64 {
+        0
+    }
+
+    /// Starts reading a table in up to this many ranges. Returns `None` if its rows must be decoded.
+    async fn read_raw(
+        &self,
+        _table: &str,
+        _catalog: Arc<dyn Catalog>,
+        _ranges: u64,
+    ) -> Result<Option<RawCopy>, SourceError> {
+        Ok(None)
+    }
 
     /// Starts reading a table over a dedicated connection.
     async fn read(

@@ -18,6 +18,7 @@ pub mod positions;
 pub mod schema;
 mod sources;
 
+use crate::direct_copy::DirectCopies;
 use crate::promotion::Promotable;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -381,6 +382,11 @@ pub trait TabletLeader: Send + Sync {
     /// batch, which restarts the copy. If the sender does not count rows, a loss would go
     /// unnoticed, so each batch is durable when its call returns.
     async fn copy_rows(&self, batch: CopyBatch) -> Result<(), TabletError>;
+
+    /// Returns the interface for direct copies, if this tablet is a whole PostgreSQL replica.
+    fn direct_copies(&self) -> Option<&dyn DirectCopies> {
+        None
+    }
 
     /// Applies decisions. Idempotent per transaction: a branch that no longer exists has been
     /// applied. The returned position may be before the end of the batch, in which case the caller

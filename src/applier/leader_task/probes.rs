@@ -35,20 +35,14 @@ impl Probes {
                 let record = coordinator.state().stream(*stream)?;
                 let context = self.streams.iter().find(|context| context.name == record.name)?;
                 context.source.set_expected_identity(&record.identity);
-                Some((*stream, Arc::clone(context)))
+                let head = coordinator.head(&context.name).unwrap_or_default();
+                Some((*stream, Probed { context: Arc::clone(context), head }))
             };
             of.iter().filter_map(context).collect()
         };
         let probe: BoxFuture<'static, ()> = match output {
             Output::TakeRound { begun_after, streams: of } => {
-                let streams = streams(&of);
-                let heads = streams
-                    .iter()
-                    .filter_map(|(stream, context)| {
-                        Some((*stream, coordinator.head(&context.name)?))
-                    })
-                    .collect();
-                Box::pin(take_round(streams, heads, inputs, begun_after))
+                Box::pin(take_round(streams(&of), inputs, begun_after))
             }
             Output::TakeFence { streams: of } => Box::pin(take_fence(streams(&of), inputs)),
             Output::CheckPrepared { stream, transactions } => {
@@ -62,31 +56,29 @@ impl Probes {
 }
 
 /// The streams to probe, limited to those that this process has a source for.
-type Streams = BTreeMap<SourceTabletId, Arc<StreamContext>>;
+type Streams = BTreeMap<SourceTabletId, Probed>;
+
+struct Probed {
+    context: Arc<StreamContext>,
+    /// The position that the stream had reached before the probe began.
+    head: OpId,
+}
 
 /// Reads every server's flush position concurrently. Sources with a common clock have none.
 async fn flushed(streams: &Streams) -> Option<Vec<(SourceTabletId, OpId)>> {
-    let requests = streams.iter().map(|(&stream, context)| async move {
+    let requests = streams.iter().map(|(&stream, Probed { context, head })| async move {
         let position = probe_source(context, "flush position", context.source.flushed()).await?;
-        Some(position.map(|position| (stream, position)))
+        // Only a server that went back in time is behind its stream. The stream would seem to have
+        // passed its new branches.
+        let is_rewound = position.is_some_and(|flushed| flushed.term < head.term);
+        (!is_rewound).then(|| position.map(|position| (stream, position)))
     });
     let results: Option<Vec<_>> = join_all(requests).await.into_iter().collect();
     Some(results?.into_iter().flatten().collect())
 }
 
-/// `heads` are the positions that the streams had reached before the round began.
-async fn take_round(
-    streams: Streams,
-    heads: BTreeMap<SourceTabletId, OpId>,
-    inputs: LeaderHandle,
-    started_after: LogPosition,
-) {
-    // Only a server that went back in time is behind its stream. The stream would seem to have
-    // passed its new branches.
-    let is_rewound = |(stream, flushed): &(SourceTabletId, OpId)| {
-        heads.get(stream).is_some_and(|head| flushed.term < head.term)
-    };
-    let positions = flushed(&streams).await.filter(|positions| !positions.iter().any(is_rewound));
+async fn take_round(streams: Streams, inputs: LeaderHandle, started_after: LogPosition) {
+    let positions = flushed(&streams).await;
     inputs.send(LeaderCommand::Round { started_after, positions }).await;
 }
 
@@ -99,7 +91,7 @@ async fn take_fence(streams: Streams, inputs: LeaderHandle) {
 /// position.
 async fn fence(streams: &Streams) -> Option<Fence> {
     let before = flushed(streams).await?;
-    let requests = streams.iter().map(|(&stream, context)| async move {
+    let requests = streams.iter().map(|(&stream, Probed { context, .. })| async move {
         let prepared =
             probe_source(context, "prepared transactions", context.source.prepared()).await?;
         Some(prepared.into_iter().map(move |prepared| (stream, prepared.transaction)))
@@ -115,7 +107,7 @@ async fn check_prepared(
     stream: SourceTabletId,
     transactions: Vec<SourceTransactionId>,
 ) {
-    let Some(context) = streams.get(&stream) else { return };
+    let Some(Probed { context, .. }) = streams.get(&stream) else { return };
     let request = async {
         let prepared =
             probe_source(context, "prepared transactions", context.source.prepared()).await?;
@@ -126,9 +118,7 @@ async fn check_prepared(
         // before it.
         Some((
             resolved,
-            probe_source(context, "flush position", context.source.flushed())
-                .await?
-                .unwrap_or(OpId::ZERO),
+            flushed(&streams).await?.pop().map_or(OpId::ZERO, |(_, position)| position),
         ))
     };
     // An empty result must be sent too, so that the coordinator asks again.
@@ -137,7 +127,7 @@ async fn check_prepared(
 }
 
 async fn nudge(streams: Streams, stream: SourceTabletId) {
-    let Some(context) = streams.get(&stream) else { return };
+    let Some(Probed { context, .. }) = streams.get(&stream) else { return };
     if let Err(cause) = with_probe_timeout(context.source.nudge()).await {
         debug!(stream = %context.name, %cause, "could not nudge the stream");
     }

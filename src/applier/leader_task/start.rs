@@ -26,6 +26,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{Instrument, warn};
+use untorn_api::direct_copy::LostCopies;
 use untorn_api::tablet::TabletLeader;
 use untorn_api::txn_log::{Opened, TransactionLog};
 use untorn_core::coordinator::{Coordinator, Settings};
@@ -279,32 +280,39 @@ fn pullers_at_start(coordinator: &Coordinator, now: HybridTime) -> PullerStates 
 
 /// Requests new copies of tables that a crash of the replica server emptied. Runs for as long as it
 /// is polled.
-async fn copy_emptied(leader: Arc<dyn TabletLeader>, leader_handle: LeaderHandle) {
-    let mut known = Vec::new();
-    loop {
-        let emptied = leader.wait_for_emptied_change(&known).await;
-        for table in emptied.iter().filter(|table| !known.contains(table)) {
-            let result = leader_handle
-                .request(|reply| LeaderCommand::Recopy {
-                    stream: None,
-                    table: Some(table.clone()),
-                    reply,
-                })
-                .await;
-            match result {
-                Ok(Ok(_)) => warn!(
-                    table,
-                    "a crash of the replica server emptied this UNLOGGED table; copying it again"
-                ),
-                Ok(Err(why)) => warn!(
-                    table,
-                    why,
-                    "a crash of the replica server emptied this table, and it cannot be copied \
-                     again"
-                ),
-                Err(_) => return,
+async fn copy_emptied(tablet: Arc<dyn TabletLeader>, leader: LeaderHandle) {
+    let unlogged = async {
+        let mut known = Vec::new();
+        loop {
+            let emptied = tablet.wait_for_emptied_change(&known).await;
+            for table in emptied.iter().filter(|table| !known.contains(table)) {
+                recopy(&leader, table, "emptied this UNLOGGED table").await;
             }
+            known = emptied;
         }
-        known = emptied;
+    };
+    let direct = async {
+        let Some(mut lost) = tablet.direct_copies().map(|direct| direct.lost()) else { return };
+        let mut known = LostCopies::new();
+        while let Ok(now) = lost.wait_for(|now| *now != known).await.map(|now| now.clone()) {
+            for (table, _) in now.difference(&known) {
+                recopy(&leader, table, "discarded the copy of this table").await;
+            }
+            known = now;
+        }
+    };
+    tokio::join!(unlogged, direct);
+}
+
+async fn recopy(leader: &LeaderHandle, table: &str, what: &str) {
+    let request =
+        |reply| LeaderCommand::Recopy { stream: None, table: Some(table.to_owned()), reply };
+    match leader.request(request).await {
+        Ok(Ok(_)) => warn!(table, "a crash of the replica server {what}; copying it again"),
+        Ok(Err(why)) => {
+            warn!(table, why, "a crash of the replica server {what}, and it cannot be copied again")
+        }
+        // The leader has stopped, and the next one finds the table again.
+        Err(_) => {}
     }
 }

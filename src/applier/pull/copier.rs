@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 use untorn_api::leader::{CopyFinished, LeaderError, PullerId, StreamOpened, TransactionLeader};
@@ -36,7 +36,7 @@ use untorn_core::router::Router;
 pub struct CopyOptions {
     /// Maximum bytes per second read from one server; `None` means unlimited.
     pub rate: Option<u64>,
-    /// Tables of one server that are read concurrently.
+    /// Connections that read from one server.
     pub parallel: usize,
 }
 
@@ -62,12 +62,14 @@ enum NextRound {
 }
 
 /// Tables that are copied from one snapshot.
-struct SnapshotCopy<'a> {
+pub(super) struct SnapshotCopy<'a> {
     copier: &'a Copier,
-    snapshot: Box<dyn SourceSnapshot>,
+    pub(super) snapshot: Box<dyn SourceSnapshot>,
     base: HybridTime,
     opened: Arc<StreamOpened>,
-    tablets: Vec<Tablet>,
+    pub(super) tablets: Vec<Tablet>,
+    pub(super) parallel: usize,
+    pub(super) connections: Semaphore,
     router: Router,
     pace: Mutex<RateLimiter>,
     started_at: Instant,
@@ -231,7 +233,10 @@ impl Copier {
         snapshot: Box<dyn SourceSnapshot>,
         tables: Vec<String>,
     ) -> Result<NextRound, SessionError> {
+        let parallel = self.options.parallel.max(1);
         let copy = SnapshotCopy {
+            parallel,
+            connections: Semaphore::new(parallel),
             copier: self,
             base,
             tablets: self.tablets.resolve(&opened.map).map_err(SessionError::Stop)?,
@@ -257,8 +262,7 @@ impl Copier {
             })
         };
         let copies: Vec<_> = tables.iter().map(|name| table(name).boxed()).collect();
-        let results: Vec<_> =
-            stream::iter(copies).buffer_unordered(self.options.parallel.max(1)).collect().await;
+        let results: Vec<_> = stream::iter(copies).buffer_unordered(parallel).collect().await;
         let errors: Vec<SessionError> = results.into_iter().filter_map(Result::err).collect();
         let is_fatal = |error: &SessionError| matches!(error, SessionError::Exit(_));
         let first = errors.iter().find(|error| is_fatal(error)).or(errors.first());
@@ -276,14 +280,27 @@ async fn read_page(reader: &mut dyn CopyReader) -> Result<CopiedPage, SourceErro
 }
 
 impl SnapshotCopy<'_> {
-    async fn table(&self, table: &str) -> Result<(), SessionError> {
+    pub(super) fn catalog(&self) -> Arc<LeaderCatalog> {
         let Copier { context, leader, .. } = self.copier;
-        let catalog = LeaderCatalog {
+        Arc::new(LeaderCatalog {
             leader: Arc::clone(leader),
             puller: puller_id(&self.opened),
             context: Arc::clone(context),
-        };
-        let mut reader = self.snapshot.read(table, Arc::new(catalog)).await?;
+        })
+    }
+
+    pub(super) async fn throttle(&self, bytes: usize) {
+        let wait = self.pace.lock().consume(bytes, self.started_at.elapsed());
+        // Even a timer of zero waits for the next tick.
+        if !wait.is_zero() {
+            sleep(wait).await;
+        }
+    }
+
+    /// Sends a table's decoded rows to their tablets, and returns their number.
+    async fn copy_rows(&self, table: &str) -> Result<u64, SessionError> {
+        let _connection = self.connections.acquire().await;
+        let mut reader = self.snapshot.read(table, self.catalog()).await?;
         let schema = reader.schema().clone();
         for other in reader.other_schemas().to_vec() {
             try_join_all(
@@ -295,8 +312,7 @@ impl SnapshotCopy<'_> {
         let (ahead, mut pages) = mpsc::channel(COPY_PAGES_AHEAD);
         let read = async move {
             while let Some((rows, bytes)) = read_page(reader.as_mut()).await? {
-                let wait = self.pace.lock().consume(bytes, self.started_at.elapsed());
-                sleep(wait).await;
+                self.throttle(bytes).await;
                 if ahead.send(rows).await.is_err() {
                     break;
                 }
@@ -314,8 +330,6 @@ impl SnapshotCopy<'_> {
         let store = async {
             let mut sent = vec![0; self.tablets.len()];
             while let Some(rows) = pages.recv().await {
-                counter!(STREAM_COPIED_ROWS, STREAM => context.name.clone())
-                    .increment(rows.len() as u64);
                 self.add_rows(table, rows.len() as u64);
                 self.send_rows(&schema, rows, &mut sent).await?;
             }
@@ -323,7 +337,14 @@ impl SnapshotCopy<'_> {
         };
         let ((), sent) = tokio::try_join!(read, store)?;
         self.send_end(&schema, &sent).await?;
-        let copied = sent.iter().sum();
+        Ok(sent.iter().sum())
+    }
+
+    async fn table(&self, table: &str) -> Result<(), SessionError> {
+        let copied = match self.copy_directly(table).await? {
+            Some(rows) => rows,
+            None => self.copy_rows(table).await?,
+        };
         let snapshot: OpId = self.snapshot.position();
         let done =
             CopyFinished { table: table.to_owned(), base: self.base, snapshot, rows: copied };
@@ -334,7 +355,7 @@ impl SnapshotCopy<'_> {
         reported.await?;
         info!(
             parent: None,
-            stream = %context.name,
+            stream = %self.copier.context.name,
             table,
             rows = copied,
             "finished copying a table"
@@ -343,8 +364,9 @@ impl SnapshotCopy<'_> {
     }
 
     /// Counts copied rows of a table, and periodically logs the progress of all copies.
-    fn add_rows(&self, table: &str, rows: u64) {
+    pub(super) fn add_rows(&self, table: &str, rows: u64) {
         let name = &self.copier.context.name;
+        counter!(STREAM_COPIED_ROWS, STREAM => name.clone()).increment(rows);
         let mut progress = self.copier.context.copy_progress();
         progress.add_rows(table, rows, self.started_at.elapsed());
         if progress.take_log_due(self.started_at.elapsed()) {
@@ -405,7 +427,7 @@ impl SnapshotCopy<'_> {
     }
 
     /// Returns a batch without rows, for a tablet that has been sent `follows` rows.
-    fn empty_batch(&self, schema: &TableSchema, follows: u64) -> CopyBatch {
+    pub(super) fn empty_batch(&self, schema: &TableSchema, follows: u64) -> CopyBatch {
         CopyBatch {
             stream: self.opened.stream,
             owner: self.opened.owner,
@@ -420,20 +442,20 @@ impl SnapshotCopy<'_> {
     }
 
     async fn send(&self, tablet: &Tablet, batch: CopyBatch) -> Result<(), SessionError> {
+        tablet.leader.copy_rows(batch).await.map_err(|error| self.tablet_error(tablet, &error))
+    }
+
+    pub(super) fn tablet_error(&self, tablet: &Tablet, error: &TabletError) -> SessionError {
         let stream = self.opened.stream;
-        tablet.leader.copy_rows(batch).await.map_err(|error| {
-            let is_same_stream = |now: Arc<StreamOpened>| now.stream == stream;
-            if matches!(error, TabletError::Fenced { .. })
-                && self.copier.context.opened().is_some_and(is_same_stream)
-            {
-                // A stream with nothing to store would not notice the new owner by itself. This
-                // does not apply to a stream that has left, or to another one that has since joined
-                // under its name.
-                self.copier
-                    .context
-                    .request_reopen(format!("replica tablet {}: {error}", tablet.name));
-            }
-            tablet.session_error(&error)
-        })
+        let is_same_stream = |now: Arc<StreamOpened>| now.stream == stream;
+        if matches!(error, TabletError::Fenced { .. })
+            && self.copier.context.opened().is_some_and(is_same_stream)
+        {
+            // A stream with nothing to store would not notice the new owner by itself. This
+            // does not apply to a stream that has left, or to another one that has since joined
+            // under its name.
+            self.copier.context.request_reopen(format!("replica tablet {}: {error}", tablet.name));
+        }
+        tablet.session_error(error)
     }
 }

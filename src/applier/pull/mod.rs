@@ -10,6 +10,7 @@ mod budget;
 mod catalog;
 mod context;
 mod copier;
+mod direct_copy;
 mod heartbeat;
 mod pacing;
 mod progress;

@@ -79,6 +79,7 @@ impl Direction {
             create_tables: false,
             add_columns: false,
             reject_writes: false,
+            direct_copy_from: untorn_replica::DIRECT_COPY_FROM_BYTES,
             synchronous_commit: true,
             ..self.replica.clone()
         };

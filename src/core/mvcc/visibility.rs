@@ -167,6 +167,12 @@ impl Truncations {
         })
     }
 
+    /// Returns the streams whose parts of a table have switches.
+    pub fn streams_of(&self, table: TableId) -> impl Iterator<Item = SourceTabletId> {
+        let parts = (table, SourceTabletId(0))..=(table, SourceTabletId(u32::MAX));
+        self.switches.range(parts).map(|((_, stream), _)| *stream)
+    }
+
     /// Whether a switch of the table part is known at or after this position and time.
     #[must_use]
     pub fn has_switched(

@@ -125,7 +125,7 @@ pub const KEYS: &[ConfigKey] = &[
         "no limit",
         "Maximum bytes per second copied from each server, such as `20MiB` (postgres)",
     ),
-    key("source.copy_parallel", Integer, "2", "Tables copied concurrently per server (postgres)"),
+    key("source.copy_parallel", Integer, "2", "Connections that copy from each server (postgres)"),
     key("source.poll", Names, "all", "Streams that this process pulls"),
     key("source.servers[].name", Text, "required", "Stream name: letters, digits, `_`, `-`, `.`"),
     key(
@@ -209,6 +209,12 @@ pub const KEYS: &[ConfigKey] = &[
         Flag,
         "false",
         "Whether the [schema follows](schema.md) the sources' (postgres)",
+    ),
+    key(
+        "replica.direct_copy_from",
+        Text,
+        "`1MiB`",
+        "Table size from which [copies](postgresql-replica.md#copies) are not staged (postgres)",
     ),
     key(
         "replica.reject_writes",

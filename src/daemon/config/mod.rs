@@ -296,6 +296,7 @@ pub struct PostgresReplicaConfig {
     pub follow_schema: bool,
     /// Whether other clients are kept from writing until a promotion.
     pub reject_writes: bool,
+    pub direct_copy_from: u64,
     /// Whether the tables have the sources' rows already. No key sets it: only a switchover can know.
     pub adopts_rows: bool,
 }

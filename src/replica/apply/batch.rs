@@ -28,7 +28,11 @@ impl<S: Store> PostgresReplica<S> {
         }
         let ApplyBatch { through, mut work, .. } = batch;
         self.apply_to_copies(server, &work).await?;
-        if server.is_held() || work.iter().any(|decided| matches!(decided.work, Work::Hold(_))) {
+        // A direct copy may turn out to be lost, and then what follows it must be queued.
+        if server.is_held()
+            || work.iter().any(|decided| matches!(decided.work, Work::Hold(_)))
+            || self.shows_direct_copy(&work).await?
+        {
             return Box::pin(self.apply_held(server, work, through)).await;
         }
         let mut parts = part_switches(&work);

@@ -5,6 +5,7 @@ use crate::sessions::take_over::ProgressRow;
 use crate::state::{PostgresReplica, ServerState};
 use untorn_api::tablet::{ApplyBatch, TabletError, TabletLeader};
 use untorn_core::coordinator::{Decided, ReadPoint, Work};
+use untorn_core::record::LogPosition;
 use untorn_store::store::Store;
 
 impl<S: Store> PostgresReplica<S> {
@@ -40,15 +41,27 @@ impl<S: Store> PostgresReplica<S> {
         if received < batch.through {
             // If an earlier cut failed after this step, its decisions are resent.
             batch.work.retain(|decided| decided.position > received);
-            server.cleaned_up =
-                self.staging.apply(ApplyBatch { follows: received, ..batch }).await?.applied;
+
+            // A safe point would start garbage collection, but a direct copy needs the deletes.
+            server.cleaned_up = self
+                .staging
+                .apply(ApplyBatch { follows: received, safe: None, ..batch })
+                .await?
+                .applied;
         }
         let Some(safe) = safe else { return Ok(()) };
         let to = self.staging.received();
-        if server.hold.is_held || to < server.hold.changed_at {
+        if server.hold.is_held
+            || to < server.hold.changed_at
+            || self.staging.is_replacing_visible().await?
+        {
             return Ok(());
         }
         let mut session = self.take_sessions(server).await?;
+        if self.check_copy_tables(&mut session, LogPosition(0), to).await?.is_none() {
+            server.session = Some(session);
+            return Ok(());
+        }
         // Record this before the server commits, not after: if the response is lost or this process
         // exits, this code does not run again. It has no visible effect until the server has
         // committed.

@@ -47,7 +47,13 @@ impl<S: Store> PostgresReplica<S> {
     /// Deletes the staged rows of copies that are durable on the server. Runs for as long as it is
     /// polled.
     pub(crate) async fn clean_up_copies(&self) {
-        tokio::join!(self.drop_durable_copies(), self.staging.run_background_work());
+        let copy_tables = async {
+            loop {
+                sleep(IDLE_SYNC_AFTER).await;
+                Box::pin(self.clean_up_copy_tables()).await;
+            }
+        };
+        tokio::join!(copy_tables, self.drop_durable_copies(), self.staging.run_background_work());
     }
 
     async fn drop_durable_copies(&self) {

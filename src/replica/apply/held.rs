@@ -12,9 +12,10 @@ use crate::sessions::all_servers::Sessions;
 use crate::state::group_size::GroupSize;
 use crate::state::table_parts::part_switches;
 use crate::state::{PostgresReplica, ServerState};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_api::tablet::{Decided, TabletError, Work};
-use untorn_core::record::LogPosition;
+use untorn_core::record::{LogPosition, TableId};
 use untorn_store::store::Store;
 
 impl<S: Store> PostgresReplica<S> {
@@ -50,6 +51,12 @@ impl<S: Store> PostgresReplica<S> {
     /// Applies the queue up to `to` in one transaction.
     async fn release(&self, server: &mut ServerState, to: LogPosition) -> Result<(), TabletError> {
         let mut session = self.take_sessions(server).await?;
+        let Some(omitted) =
+            self.check_copy_tables(&mut session, server.progress.position, to).await?
+        else {
+            server.session = Some(session);
+            return Ok(());
+        };
         // The groups record their progress here, because none of it counts before the commit.
         let mut trial = ServerState {
             owner: server.owner.clone(),
@@ -61,7 +68,9 @@ impl<S: Store> PostgresReplica<S> {
             ..ServerState::default()
         };
         let mut attempted = [].into();
-        if let Err(error) = self.write_held(&mut trial, &mut session, &mut attempted).await {
+        if let Err(error) =
+            self.write_held(&mut trial, &mut session, &omitted, &mut attempted).await
+        {
             // Dropping the session with `trial` rolls back the earlier groups.
             let error = self.handle_failure(&mut trial, session, &attempted, error).await;
             server.refused = trial.refused;
@@ -78,6 +87,7 @@ impl<S: Store> PostgresReplica<S> {
         &self,
         trial: &mut ServerState,
         session: &mut Sessions,
+        omitted: &BTreeSet<(TableId, LogPosition)>,
         attempted: &mut Arc<[Decided]>,
     ) -> Result<(), ReplicaError> {
         let to = trial.releasing_to;
@@ -89,7 +99,11 @@ impl<S: Store> PostgresReplica<S> {
                 .held_decisions(trial.progress.position, to, HELD_GROUP_DECISIONS)
                 .await?;
             let last = work.last().filter(|_| work.len() >= HELD_GROUP_DECISIONS);
-            let (through, parts) = (last.map_or(to, |last| last.position), part_switches(&work));
+            let (through, mut parts) =
+                (last.map_or(to, |last| last.position), part_switches(&work));
+            parts.retain(|part| {
+                !(part.is_visible && omitted.contains(&(part.table, part.position)))
+            });
             work.retain(|decided| !matches!(decided.work, Work::TableSwitch { .. }));
             self.discard_skipped(trial, &mut work);
             let batch = DecisionBatch { work: &work.into(), parts: &parts, through };

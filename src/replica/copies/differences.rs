@@ -4,19 +4,19 @@
 //! This is only an optimization: if the server rejects anything, the table is emptied instead, and
 //! loading it in the usual way finds the cause.
 
+use super::direct::CopyTable;
+use super::transfer::Transfer;
 use crate::error::{ReplicaError, StatementError, is_refusal};
 use crate::limits::{COMPARED_ROWS_MIN, COMPARED_TABLES_MAX};
 use crate::sessions::all_servers::Sessions;
 use crate::state::PostgresReplica;
 use crate::statements::source_column::{COLUMN, CURRENT, Scope};
-use crate::tables::find::MissingPolicy;
 use crate::tables::info::TableInfo;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use untorn_api::limits::PAGE_BYTES;
-use untorn_api::tablet::{ReadPoint, ReadRequest};
-use untorn_core::record::{HybridTime, LogPosition, SourceTabletId};
+use untorn_api::tablet::VersionedRow;
+use untorn_core::record::SourceTabletId;
 use untorn_store::store::Store;
 
 /// Exists only within the transaction.
@@ -29,22 +29,19 @@ impl<S: Store> PostgresReplica<S> {
         &self,
         session: &mut Sessions,
         info: &TableInfo,
-        position: LogPosition,
+        transfer: &Transfer,
         streams: &[Option<SourceTabletId>],
         scope: &Scope,
-        missing: MissingPolicy,
     ) -> Result<bool, ReplicaError> {
         let (table, servers) = (info.schema.table, info.sharding.servers());
         let mut writers = None;
         if is_worth_comparing(session, info).await? {
             session.run_on_all("SAVEPOINT compared").await?;
-            writers = match self
-                .write_differences(session, info, position, streams, scope, missing)
-                .await
-            {
-                Err(ReplicaError::Server(error)) if is_refusal(&error.failure) => None,
-                result => result?,
-            };
+            writers =
+                match Box::pin(self.write_differences(session, transfer, streams, scope)).await {
+                    Err(ReplicaError::Server(error)) if is_refusal(&error.failure) => None,
+                    result => result?,
+                };
             if writers.is_none() {
                 session.run_on_all("ROLLBACK TO compared").await?;
                 self.clear_table_cache();
@@ -72,70 +69,100 @@ impl<S: Store> PostgresReplica<S> {
     async fn write_differences(
         &self,
         session: &mut Sessions,
-        info: &TableInfo,
-        position: LogPosition,
+        transfer: &Transfer,
         streams: &[Option<SourceTabletId>],
         scope: &Scope,
-        missing: MissingPolicy,
     ) -> Result<Option<BTreeSet<SourceTabletId>>, ReplicaError> {
-        let (table, at) = (info.schema.table, ReadPoint { position, time: HybridTime::MAX });
-        let mut writers: BTreeSet<_> = streams.iter().flatten().copied().collect();
-        let mut copied: Option<Arc<TableInfo>> = None;
+        let mut loaded =
+            Loaded { info: None, writers: streams.iter().flatten().copied().collect() };
+        let mut parts = Vec::new();
         for &only in streams {
-            let mut after = None;
-            loop {
-                let request = ReadRequest {
-                    table,
-                    at,
-                    key: None,
-                    after,
-                    history: false,
-                    max_bytes: PAGE_BYTES,
-                };
-                let page = self.staging.read_copied(request, only).await?;
-                let rows: Vec<_> = page
-                    .rows
-                    .iter()
-                    .filter_map(|found| Some((found, found.row.as_ref()?)))
-                    .collect();
-                if let (None, Some((_, first))) = (&copied, rows.first()) {
-                    let info =
-                        self.table_info(session, table, first.schema_version, missing).await?;
-                    let (columns, from) = (column_list(&info, ""), &info.relation_expr);
-                    let mut create = format!(
-                        "CREATE UNLOGGED TABLE {COPY} AS SELECT {columns} FROM {from} WITH NO DATA"
-                    );
-                    if info.sources.is_some() {
-                        create +=
-                            &format!("; ALTER TABLE {COPY} ALTER {COLUMN} SET DEFAULT {CURRENT}");
-                    }
-                    run_at_servers(session, copied.insert(Arc::clone(&info)), &create).await?;
+            parts.extend(self.parts(transfer, only).await?);
+        }
+        for part in parts {
+            let mut copy = self.open_copy_table(session, transfer, &part).await?;
+            if let Some(copy) = &copy {
+                if !loaded.prepare(session, &copy.info, copy.id.stream).await? {
+                    return Ok(None);
                 }
-                if let Some(info) = &copied {
-                    if rows.iter().any(|(_, row)| row.schema_version != info.schema.version) {
+                copy.insert_into(session.first(), COPY).await?;
+            }
+            let mut next = Some(transfer.request(None));
+            while let Some(request) = next {
+                let mut page = self.staging.read_copied(request, part.stream).await?;
+                while !page.rows.is_empty() {
+                    let rows = CopyTable::take_filled(
+                        copy.as_mut(),
+                        &mut session.first().sql,
+                        &mut page.rows,
+                    )
+                    .await?;
+                    if !self.load_page(session, transfer, &rows, &mut loaded).await? {
                         return Ok(None);
                     }
-                    writers.extend(rows.iter().map(|(found, _)| found.stream));
-                    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-                    for (found, row) in rows {
-                        let server =
-                            info.sharding.servers()[info.sharding.shard_of_key(&found.key.0)];
-                        groups.entry((server, found.stream)).or_default().push(row);
-                    }
-                    for ((server, stream), rows) in groups {
-                        session.at(server).set_source(info, stream).await?;
-                        session.at(server).copy_rows(info, COPY, rows.into_iter()).await?;
-                    }
                 }
-                after = page.more_after;
-                if after.is_none() {
-                    break;
-                }
+                next = page.more_after.map(|after| transfer.request(Some(after)));
             }
         }
-        let Some(info) = copied else { return Ok(None) };
+        let Some(info) = loaded.info else { return Ok(None) };
         run_at_servers(session, &info, &statements(&info, scope)).await?;
-        Ok(Some(writers))
+        Ok(Some(loaded.writers))
+    }
+
+    /// Returns whether all rows so far have the same columns.
+    async fn load_page(
+        &self,
+        session: &mut Sessions,
+        transfer: &Transfer,
+        page: &[VersionedRow],
+        loaded: &mut Loaded,
+    ) -> Result<bool, ReplicaError> {
+        let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (found, row) in page.iter().filter_map(|found| Some((found, found.row.as_ref()?))) {
+            groups.entry((found.stream, row.schema_version)).or_default().push((&found.key, row));
+        }
+        for ((stream, version), rows) in groups {
+            let info = self.table_info(session, transfer.table, version, transfer.missing).await?;
+            if !loaded.prepare(session, &info, stream).await? {
+                return Ok(false);
+            }
+            for (shard, &server) in info.sharding.servers().iter().enumerate() {
+                let rows =
+                    rows.iter().filter(|(key, _)| info.sharding.shard_of_key(&key.0) == shard);
+                let rows: Vec<_> = rows.map(|(_, row)| *row).collect();
+                session.at(server).set_source(&info, stream).await?;
+                session.at(server).copy_rows(&info, COPY, rows.into_iter()).await?;
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// What [`COPY`] contains.
+struct Loaded {
+    info: Option<Arc<TableInfo>>,
+    writers: BTreeSet<SourceTabletId>,
+}
+
+impl Loaded {
+    /// Creates the table for the first rows. Returns whether it has the columns of these.
+    async fn prepare(
+        &mut self,
+        session: &mut Sessions,
+        info: &Arc<TableInfo>,
+        stream: SourceTabletId,
+    ) -> Result<bool, StatementError> {
+        self.writers.insert(stream);
+        if let Some(first) = &self.info {
+            return Ok(first.schema.version == info.schema.version);
+        }
+        let (columns, from) = (column_list(info, ""), &info.relation_expr);
+        let mut create =
+            format!("CREATE UNLOGGED TABLE {COPY} AS SELECT {columns} FROM {from} WITH NO DATA");
+        if info.sources.is_some() {
+            create += &format!("; ALTER TABLE {COPY} ALTER {COLUMN} SET DEFAULT {CURRENT}");
+        }
+        run_at_servers(session, self.info.insert(Arc::clone(info)), &create).await.map(|()| true)
     }
 }
 

@@ -5,7 +5,9 @@
 //! crash that emptied a table ([`unlogged`]).
 
 mod differences;
+pub mod direct;
 pub mod first_cut;
 pub mod missing_rows;
 pub mod swap_in;
+mod transfer;
 pub mod unlogged;

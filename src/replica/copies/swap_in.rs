@@ -21,6 +21,7 @@
 //! refused. If two parts that replace a table have the same key, the later row wins and the overlap
 //! is recorded.
 
+use super::transfer::Transfer;
 use crate::error::ReplicaError;
 use crate::follow::Copies;
 use crate::sessions::all_servers::Sessions;
@@ -179,8 +180,9 @@ impl<S: Store> PostgresReplica<S> {
             }
         }
         let scope = replaced_scope(info, streams, has_other_rows);
-        let is_written = has_old_rows
-            && self.replace_rows(session, info, position, streams, &scope, missing).await?;
+        let transfer = Transfer { table, position, missing, put_mode };
+        let is_written =
+            has_old_rows && self.replace_rows(session, info, &transfer, streams, &scope).await?;
         // Another server's part must not delete these rows again, so the parts are written together.
         let (streams, swapped) = match &info.sources {
             _ if is_written => (&[][..], Swapped::AllParts),
@@ -193,7 +195,7 @@ impl<S: Store> PostgresReplica<S> {
             }
             // Everything that the same log entry decided, before or after the switch, becomes visible
             // with the copy.
-            self.transfer_rows(session, table, position, Some(stream), missing, put_mode).await?;
+            Box::pin(self.transfer_rows(session, transfer, Some(stream))).await?;
         }
         for &server in info.sharding.servers() {
             session.at(server).restore_all(info).await?;

@@ -1,10 +1,7 @@
 //! Rows in the two formats that COPY reads: text, and binary, which costs the server a third less.
 
 use bytes::BufMut;
-/// The header of the binary format: the signature, no flags and no extension.
-pub const BINARY_HEADER: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
-/// The trailer of the binary format, which takes the place of a row's column count.
-pub const BINARY_TRAILER: &[u8] = &[0xff, 0xff];
+pub use untorn_pg_client::copy_text::{BINARY_HEADER, BINARY_TRAILER};
 
 /// Appends a row in binary format. Each value is NULL or encoded as in an array of its type.
 pub fn tuple<'a>(columns: i16, values: impl Iterator<Item = Option<&'a [u8]>>, out: &mut Vec<u8>) {

@@ -7,7 +7,9 @@ pub mod large_transactions;
 pub mod table_cache;
 pub mod table_parts;
 
+use crate::copies::direct::Loader;
 use crate::follow::Follower;
+use crate::limits::DIRECT_COPY_FROM_BYTES;
 use crate::servers::Servers;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::{Owner, ProgressRow};
@@ -23,6 +25,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
+use untorn_api::direct_copy::LostCopies;
 use untorn_api::limits::APPLY_BATCH_DECISIONS;
 use untorn_api::tablet::Sources;
 use untorn_api::tablet::{Applied, JointCommitLog, TabletError};
@@ -51,11 +54,18 @@ pub struct ReplicaOptions {
     pub missing: MissingPolicy,
     /// Whether other clients are kept from writing to the tables until a promotion.
     pub rejects_writes: bool,
+    /// The size in bytes from which a table is copied directly.
+    pub direct_copy_from: u64,
 }
 
 impl Default for ReplicaOptions {
     fn default() -> Self {
-        Self { synchronous_commit: true, missing: MissingPolicy::default(), rejects_writes: false }
+        Self {
+            synchronous_commit: true,
+            missing: MissingPolicy::default(),
+            rejects_writes: false,
+            direct_copy_from: DIRECT_COPY_FROM_BYTES,
+        }
     }
 }
 
@@ -67,6 +77,9 @@ pub struct PostgresReplica<S: Store> {
     pub(super) sources: Mutex<Arc<Sources>>,
     pub(super) options: ReplicaOptions,
     pub(super) follower: Option<Follower>,
+    /// `None` with several servers.
+    pub(super) loader: Option<Loader>,
+    pub(super) lost_copies: watch::Sender<LostCopies>,
     table_cache: Mutex<TableCache>,
     pub(super) catalogs: tokio::sync::Mutex<Vec<CatalogWatch>>,
     /// The statements that create the sources' types, keyed by their names in the transaction log.
@@ -189,11 +202,14 @@ impl<S: Store> PostgresReplica<S> {
     pub fn new(staging: Engine<S>, servers: Servers, options: ReplicaOptions) -> Self {
         // A joint commit uses prepared transactions, which are always durable.
         let synchronous_commit = options.synchronous_commit || servers.targets().count() > 1;
+        let only = servers.targets().next().filter(|_| servers.targets().count() == 1).cloned();
         Self {
             staging,
             catalogs: servers.targets().cloned().map(CatalogWatch::new).collect::<Vec<_>>().into(),
             create_types: Mutex::default(),
             partitions: Mutex::default(),
+            loader: only.map(Loader::new),
+            lost_copies: watch::Sender::default(),
             servers,
             commit_log: Mutex::default(),
             follower: None,

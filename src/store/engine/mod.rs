@@ -38,7 +38,8 @@ pub use crate::format::HoldState;
 pub use changes::TabletWals;
 pub use handle::Engine;
 pub use parts::chunks::StreamedTransaction;
-pub use staging::{Cursor, StagedWrites, WrittenChunks};
+pub use parts::placeholder;
+pub use staging::{CopyId, Cursor, StagedWrites, WrittenChunks};
 pub use state::TabletOptions;
 pub use worker::Worker;
 

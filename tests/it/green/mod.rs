@@ -22,6 +22,7 @@ macro_rules! on_both_replicas {
 
 mod column_types;
 mod commands;
+mod direct_copies;
 mod equality;
 mod functions;
 mod holds;

@@ -38,6 +38,12 @@ impl Site {
         self.replica.as_ref()
     }
 
+    pub async fn crash_replica(&mut self) {
+        let replica = self.replica.as_mut().expect("the replica should be a PostgreSQL server");
+        replica.kill();
+        replica.start_server().await;
+    }
+
     /// Runs SQL at the first source.
     pub async fn at_source(&self, sql: &str) {
         self.sources[0].execute(sql).await;

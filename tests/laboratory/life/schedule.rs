@@ -40,6 +40,8 @@ pub struct Setup {
     pub follow_schema: bool,
     /// Whether the transaction log and the staged rows are on the replica's server.
     pub is_diskless: bool,
+    /// Whether even the smallest tables are copied directly.
+    pub direct_copies: bool,
 }
 
 /// Selects sources. An index is taken modulo the number of sources that exist at the time.
@@ -120,6 +122,7 @@ impl Schedule {
             source_column: replica != Replica::Embedded && matches!(seed % 5, 0 | 3 | 4),
             follow_schema: replica == Replica::PostgresCreating && seed % 8 >= 4,
             is_diskless: replica != Replica::Embedded && seed % 7 >= 4,
+            direct_copies: replica != Replica::Embedded && seed % 11 >= 3,
         };
         let mut events = Vec::new();
         let mut draw = Draw::new(SmallRng::seed_from_u64(rng.random()), setup);
@@ -168,15 +171,23 @@ impl Display for Schedule {
             subject => format!("{}({subject})", event.kind),
         };
         let names: Vec<String> = self.events.iter().map(name).collect();
-        let Setup { replica, publication, slow_copies, source_column, follow_schema, is_diskless } =
-            self.setup;
+        let Setup {
+            replica,
+            publication,
+            slow_copies,
+            source_column,
+            follow_schema,
+            is_diskless,
+            direct_copies,
+        } = self.setup;
         write!(
             f,
-            "{replica:?}, {publication:?}{}{}{}{}: {}",
+            "{replica:?}, {publication:?}{}{}{}{}{}: {}",
             if slow_copies { ", slow copies" } else { "" },
             if source_column { ", source column" } else { "" },
             if follow_schema { ", schema follows" } else { "" },
             if is_diskless { ", no data directory" } else { "" },
+            if direct_copies { ", direct copies" } else { "" },
             names.join(", ")
         )
     }

@@ -78,6 +78,9 @@ impl World {
         text.extend(self.sources.iter().map(Source::entry));
         if let Some(replica) = &self.replica {
             text += "[replica]\nkind = 'postgres'\n";
+            if self.setup.direct_copies {
+                text += "direct_copy_from = '0'\n";
+            }
             if self.setup.source_column {
                 text += "source_column = true\n";
             }

@@ -42,6 +42,11 @@ impl ConfigBuilder<'_> {
             ),
             follow_schema: is_set("follow_schema"),
             reject_writes: is_set("reject_writes"),
+            direct_copy_from: self.size(
+                section,
+                "direct_copy_from",
+                untorn_replica::DIRECT_COPY_FROM_BYTES,
+            ),
             adopts_rows: false,
             source_column: is_set("source_column"),
             add_columns: self.one_of(section, "missing_columns", &[("stop", false), ("add", true)]),

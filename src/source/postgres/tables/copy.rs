@@ -1,21 +1,23 @@
 //! Copies the publication's tables from a snapshot that creating a slot exported.
 
-use super::privileges;
 use super::relation::{self, PublishedRelation, RelationColumn};
 use super::rules::{RenamingCatalog, TableRules};
+use super::{privileges, raw_copy};
 use crate::postgres::decoding::charset::{Charset, ENCODING_REMEDY, is_unencodable};
 use crate::postgres::decoding::long_values::is_too_long;
 use crate::postgres::decoding::tuple::{ROW_VALUE_BYTES_MAX, TableLayout};
 use crate::postgres::error::{SourceFailure, fatal, transient};
 use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio_postgres::CopyOutStream;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
+use untorn_api::direct_copy::RawCopy;
 use untorn_api::limits::COPY_PAGE_BYTES;
 use untorn_api::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
 use untorn_core::problem::Kind;
@@ -26,7 +28,7 @@ use untorn_pg_client::{Failure, Sql, Target, literal, quote};
 /// The snapshot from creating a slot: a transaction that sees exactly what had committed at the
 /// slot's position. Each reader imports it into its own session.
 pub struct PostgresSnapshot {
-    target: Target,
+    pub(super) target: Target,
     position: u64,
     visible_xids: XidSnapshot,
     /// The name by which other sessions import the snapshot while the exporting transaction is
@@ -35,6 +37,7 @@ pub struct PostgresSnapshot {
     rules: Arc<TableRules>,
     published: Vec<PublishedRelation>,
     tables: Vec<SnapshotTable>,
+    sizes: HashMap<String, u64>,
     _exporter: Mutex<Sql>,
 }
 
@@ -66,6 +69,7 @@ impl PostgresSnapshot {
         });
         let tables = tables.collect();
         Ok(Self {
+            sizes: raw_copy::sizes(&mut exporter, &published).await.map_err(to_error)?,
             target,
             position,
             visible_xids,
@@ -102,15 +106,41 @@ impl SourceSnapshot for PostgresSnapshot {
         table: &str,
         catalog: Arc<dyn Catalog>,
     ) -> Result<Box<dyn CopyReader>, SourceError> {
-        let label = self.target.label();
+        let (table, catalog) =
+            (self.find(table)?, RenamingCatalog { catalog, rules: Arc::clone(&self.rules) });
+        let sql = self.session(table).await?;
+        Ok(Box::new(TableReader::begin(self.target.clone(), sql, table.clone(), &catalog).await?))
+    }
+
+    fn bytes(&self, table: &str) -> u64 {
+        self.sizes.get(table).copied().unwrap_or_default()
+    }
+
+    async fn read_raw(
+        &self,
+        table: &str,
+        catalog: Arc<dyn Catalog>,
+        ranges: u64,
+    ) -> Result<Option<RawCopy>, SourceError> {
+        let catalog = RenamingCatalog { catalog, rules: Arc::clone(&self.rules) };
+        self.read_ranges(self.find(table)?, &catalog, ranges).await
+    }
+}
+
+impl PostgresSnapshot {
+    fn find(&self, table: &str) -> Result<&PublishedRelation, SourceError> {
         let found = self.published.iter().find(|published| published.name == table);
-        let Some(published) = found else {
-            return Err(transient(
-                &label,
+        found.ok_or_else(|| {
+            transient(
+                &self.target.label(),
                 format!("table {table} is no longer in the publication"),
-            ));
-        };
-        let mut sql = self.target.session().await?;
+            )
+        })
+    }
+
+    /// Opens a session that sees the snapshot, to read this table.
+    pub(super) async fn session(&self, published: &PublishedRelation) -> Result<Sql, SourceError> {
+        let (label, mut sql) = (self.target.label(), self.target.session().await?);
         let begin = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}",
             literal(&self.name)
@@ -125,10 +155,7 @@ impl SourceSnapshot for PostgresSnapshot {
                 Err(failure) => return Err(read_error(&self.target, published, failure).await),
             }
         }
-        let catalog = RenamingCatalog { catalog, rules: Arc::clone(&self.rules) };
-        Ok(Box::new(
-            TableReader::begin(self.target.clone(), sql, published.clone(), &catalog).await?,
-        ))
+        Ok(sql)
     }
 }
 
@@ -157,7 +184,11 @@ async fn privilege_error(
 }
 
 /// Converts a failure to read a table.
-async fn read_error(target: &Target, table: &PublishedRelation, failure: Failure) -> SourceError {
+pub(super) async fn read_error(
+    target: &Target,
+    table: &PublishedRelation,
+    failure: Failure,
+) -> SourceError {
     let (label, name) = (target.label(), table.relation.quoted());
     // Undefined table, schema or column: the retry reads the publication again and finds its
     // current tables.
@@ -271,21 +302,32 @@ pub struct TableReader {
     target: Target,
     sql: Sql,
     table: PublishedRelation,
-    layout: TableLayout,
+    pub(super) layout: TableLayout,
     /// `None` after the last row.
     rows: Option<Pin<Box<CopyOutStream>>>,
     /// The start of an incomplete line.
     partial: BytesMut,
-    count: u64,
+    pub(super) count: u64,
     /// The row count of the last page, as an estimate for the next.
     page_rows: usize,
     /// Set if text arrives in the database's encoding.
-    charset: Option<Charset>,
+    pub(super) charset: Option<Charset>,
 }
 
 impl TableReader {
     /// Starts the statement, which reads what the session's transaction currently sees.
     pub async fn begin(
+        target: Target,
+        sql: Sql,
+        table: PublishedRelation,
+        catalog: &dyn Catalog,
+    ) -> Result<Self, SourceError> {
+        let mut reader = Self::new(target, sql, table, catalog).await?;
+        reader.start(if reader.charset.is_some() { " (ENCODING 'SQL_ASCII')" } else { "" }).await?;
+        Ok(reader)
+    }
+
+    pub(super) async fn new(
         target: Target,
         mut sql: Sql,
         table: PublishedRelation,
@@ -301,25 +343,44 @@ impl TableReader {
             .map_err(|failure| failure.to_source_error(&label))?;
         let layout = table.relation.clone().layout(&mut sql, &label, catalog, None).await?;
         let charset = Charset::load(&target, &mut sql).await?;
-        let raw = if charset.is_some() { " (ENCODING 'SQL_ASCII')" } else { "" };
-        let source = copy_source(&mut sql, &table)
-            .await
-            .map_err(|failure| failure.to_source_error(&label))?;
-        let rows = match sql.copy_out(&format!("COPY {source} TO STDOUT{raw}")).await {
-            Ok(rows) => rows,
-            Err(failure) => return Err(read_error(&target, &table, failure).await),
-        };
         Ok(Self {
             target,
             sql,
             table,
             layout,
-            rows: Some(rows),
+            rows: None,
             partial: BytesMut::new(),
             count: 0,
             page_rows: 0,
             charset,
         })
+    }
+
+    pub(super) async fn start(&mut self, options: &str) -> Result<(), SourceError> {
+        let source = copy_source(&mut self.sql, &self.table).await;
+        let source = source.map_err(|failure| failure.to_source_error(&self.target.label()))?;
+        match self.sql.copy_out(&format!("COPY {source} TO STDOUT{options}")).await {
+            Ok(rows) => self.rows = Some(rows),
+            Err(failure) => return Err(read_error(&self.target, &self.table, failure).await),
+        }
+        Ok(())
+    }
+
+    pub(super) async fn next_message(&mut self) -> Result<Option<Bytes>, SourceError> {
+        let Some(rows) = &mut self.rows else { return Ok(None) };
+        // The rare paths are boxed, because this future is created for every row.
+        match self.sql.next_copy_data(rows).await {
+            Ok(Some(data)) => Ok(Some(data)),
+            Ok(None) => {
+                self.rows = None;
+                Box::pin(self.check_complete()).await.map(|()| None)
+            }
+            Err(failure) if is_too_long(&failure) => {
+                Err(Box::pin(self.long_value_error(&failure)).await)
+            }
+            Err(failure) if is_unencodable(&failure) => Err(self.on_unencodable(&failure)),
+            Err(failure) => Err(failure.to_source_error(&self.target.label())),
+        }
     }
 
     /// Returns the error for a value that is too long for the text format. It names the row, if
@@ -416,23 +477,9 @@ impl CopyReader for TableReader {
     async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {
         let label = self.target.label();
         let (mut page, mut bytes) = (Vec::with_capacity(self.page_rows), 0);
-        while let Some(rows) =
-            self.rows.as_mut().filter(|_| bytes < COPY_PAGE_BYTES || page.is_empty())
+        while (bytes < COPY_PAGE_BYTES || page.is_empty())
+            && let Some(fragment) = self.next_message().await?
         {
-            let fragment = match self.sql.next_copy_data(rows).await {
-                Err(failure) if is_too_long(&failure) => {
-                    return Err(self.long_value_error(&failure).await);
-                }
-                Err(failure) if is_unencodable(&failure) => {
-                    return Err(self.on_unencodable(&failure));
-                }
-                fragment => fragment.map_err(|failure| failure.to_source_error(&label))?,
-            };
-            let Some(fragment) = fragment else {
-                self.rows = None;
-                self.check_complete().await?;
-                break;
-            };
             bytes += fragment.len();
             for line in lines(&mut self.partial, fragment) {
                 let line = match &self.charset {

@@ -9,6 +9,7 @@ pub mod definitions;
 pub mod new_tables;
 pub mod privileges;
 pub mod publication_watch;
+mod raw_copy;
 pub mod relation;
 mod row_identity;
 pub mod rules;

@@ -7,7 +7,9 @@
 //! ([`LookupView::Visible`]). The new copy may be newer than the write, so readers at the times in
 //! between would otherwise see a later transaction's values.
 
-use super::lookup::{Lookup, LookupView};
+use super::copies::TablePart;
+use super::lookup::{EarlierRow, Lookup, LookupView};
+use super::placeholder;
 use super::schemas::MissingColumn;
 use super::step::FillContext;
 use crate::format::{StoredOp, StoredWrite, decode_row, encode_row};
@@ -75,6 +77,26 @@ impl<S: Store> Lookup<'_, S> {
         Ok(filled.map(|filled| filled.row))
     }
 
+    /// Returns references to a key's row, if the part's newest copy is direct and complete.
+    fn direct_row(
+        &self,
+        time: HybridTime,
+        part: TablePart,
+        key: &[u8],
+    ) -> Result<Option<EarlierRow>> {
+        if !self.copies.is_staging() {
+            return Ok(None);
+        }
+        let found =
+            self.newest_write(LookupView::Copy, time, None, part, &placeholder::key(part.1).0)?;
+        let is_newest =
+            |found: &EarlierRow| self.copies.base(part).is_none_or(|base| base == found.time);
+        let Some(found) = found.filter(is_newest) else { return Ok(None) };
+        let mut row = decode_row(&found.row)?;
+        placeholder::refer_to(&mut row, key);
+        Ok(Some(EarlierRow { row: encode_row(&row)?, ..found }))
+    }
+
     /// Returns a write's row with its unchanged cells filled, or `None` if the row to fill from may
     /// still arrive.
     pub(crate) fn fill(
@@ -88,7 +110,9 @@ impl<S: Store> Lookup<'_, S> {
         let StoredOp::Fill { row, from } = write.op else { return Ok(None) };
         let (table, key) = (write.table, from.unwrap_or(write.key).0);
         let part = (table, stream);
-        let Some(base) = self.newest_write(view, time, filling, part, key)? else {
+        let rows =
+            [self.direct_row(time, part, key)?, self.newest_write(view, time, filling, part, key)?];
+        let Some(base) = rows.into_iter().flatten().max_by_key(|row| row.time) else {
             return if self.expects_copy(part) {
                 Ok(None)
             } else {

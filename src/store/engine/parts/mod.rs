@@ -32,6 +32,7 @@ pub(super) mod local_gc;
 pub(super) mod local_read;
 pub(super) mod lookup;
 pub(super) mod page_cache;
+pub mod placeholder;
 pub(super) mod read;
 pub(super) mod read_history;
 pub(super) mod removals;

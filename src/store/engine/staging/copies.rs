@@ -52,6 +52,30 @@ impl<S: Store> Engine<S> {
         self.call(ReplyWhen::Now, |state| Ok(state.copies.running().next().is_some())).await
     }
 
+    /// Records that readers never see this store's rows.
+    pub async fn mark_staging(&self) -> Result {
+        self.call(ReplyWhen::Now, |state| {
+            state.copies.mark_staging();
+            Ok(())
+        })
+        .await
+    }
+
+    /// Whether a visible part is being copied again. Its rows here then lack the writes that the new copy has.
+    pub async fn is_replacing_visible(&self) -> Result<bool> {
+        let check = |state: &mut TabletState<S>| {
+            let known = state.shared.truncations();
+            Ok(state.copies.running().any(|(table, stream)| known.is_visible(table, stream)))
+        };
+        self.call(ReplyWhen::Now, check).await
+    }
+
+    /// Returns the streams that have ever had a part of this table.
+    #[must_use]
+    pub fn streams_of(&self, table: TableId) -> Vec<SourceTabletId> {
+        self.shared.truncations().streams_of(table).collect()
+    }
+
     /// Returns every received switch, by table and stream, oldest first.
     #[must_use]
     pub fn switches(&self) -> Vec<PartSwitchAt> {

@@ -3,9 +3,11 @@
 //! server has them durably.
 
 mod copies;
+mod direct;
 mod held;
 mod large_transactions;
 
+pub use direct::CopyId;
 pub use large_transactions::WrittenChunks;
 
 use super::handle::Engine;

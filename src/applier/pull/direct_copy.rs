@@ -1,0 +1,47 @@
+//! Passes a table from the source's COPY to the replica's, in several ranges if it is large.
+
+use super::copier::SnapshotCopy;
+use crate::exit::SessionError;
+use crate::limits::COPY_RANGE_BYTES_MIN;
+use futures::future::try_join_all;
+use untorn_api::direct_copy::{RawCopy, RawReader, RawWriter};
+
+impl SnapshotCopy<'_> {
+    /// Returns the number of rows, or `None` if the table must be copied in the ordinary way.
+    pub(super) async fn copy_directly(&self, table: &str) -> Result<Option<u64>, SessionError> {
+        let Some(direct) = self.tablets.first().and_then(|only| only.leader.direct_copies()) else {
+            return Ok(None);
+        };
+        let bytes = self.snapshot.bytes(table);
+        if !direct.accepts(table, bytes).await {
+            return Ok(None);
+        }
+        let count = (bytes / COPY_RANGE_BYTES_MIN).clamp(1, self.parallel as u64);
+        let _connections = self.connections.acquire_many(count as u32).await;
+        let raw = self.snapshot.read_raw(table, self.catalog(), count).await?;
+        let Some(RawCopy { schema, format, ranges }) = raw else { return Ok(None) };
+        let to_error = |error| self.tablet_error(&self.tablets[0], &error);
+        let writer = direct.begin(self.empty_batch(&schema, 0), format).await.map_err(to_error)?;
+        let ranges = ranges.into_iter().map(|range| self.copy_range(table, range, &*writer));
+        let rows = try_join_all(ranges).await?.into_iter().sum();
+        writer.finish(rows).await.map_err(to_error)?;
+        Ok(Some(rows))
+    }
+
+    async fn copy_range(
+        &self,
+        table: &str,
+        mut range: Box<dyn RawReader>,
+        writer: &dyn RawWriter,
+    ) -> Result<u64, SessionError> {
+        let (mut total, mut next) = (0, range.next_raw().await?);
+        while let Some(page) = next {
+            self.throttle(page.len()).await;
+            let (written, read) = tokio::join!(writer.write(page), range.next_raw());
+            let rows = written.map_err(|error| self.tablet_error(&self.tablets[0], &error))?;
+            self.add_rows(table, rows);
+            (total, next) = (total + rows, read?);
+        }
+        Ok(total)
+    }
+}

@@ -1,0 +1,280 @@
+//! The statements that read a copy table, in the transaction that makes it visible.
+
+use super::table_name;
+use crate::error::ReplicaError;
+use crate::rows::narrow_columns::length_limits;
+use crate::sessions::session::ReplicaSession;
+use crate::tables::info::TableInfo;
+use bytes::Bytes;
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use untorn_api::limits::PAGE_BYTES;
+use untorn_api::tablet::VersionedRow;
+use untorn_core::record::{Cell, Key, LogPosition, Row};
+use untorn_pg_client::{Failure, Sql};
+use untorn_store::engine::{CopyId, Engine, placeholder};
+use untorn_store::store::Store;
+
+/// The keys whose copied rows are outdated, and those rows' locations once they are needed.
+const CHANGED_KEYS: &str = "
+    CREATE UNLOGGED TABLE IF NOT EXISTS untorn.changed_keys (key bytea, at tid);
+    CREATE INDEX IF NOT EXISTS changed_keys_key ON untorn.changed_keys USING hash (key);
+    TRUNCATE untorn.changed_keys";
+const TYPES: &str = "
+    SELECT 'pg_catalog.' || pg_catalog.quote_ident(typname) FROM pg_catalog.pg_attribute
+    JOIN pg_catalog.pg_type t ON t.oid = atttypid WHERE attrelid = $1::text::regclass AND attnum > 0 ORDER BY attnum";
+/// The rows that one statement looks up.
+const LOOKUP_ROWS: usize = 4096;
+
+pub(crate) struct CopyTable {
+    pub(crate) id: CopyId,
+    pub(crate) info: Arc<TableInfo>,
+    name: String,
+    types: Vec<String>,
+    has_changed_keys: bool,
+    are_keys_located: bool,
+    /// The locations and sizes that the cursor has returned, if it is open.
+    unread: Option<VecDeque<(String, usize)>>,
+}
+
+/// Runs a statement that reads whole tables, which have no statistics.
+async fn scan(sql: &mut Sql, statement: &str) -> Result<(), Failure> {
+    let plans = |scans, others| {
+        format!(
+            "SET LOCAL enable_seqscan = {scans}; SET LOCAL enable_nestloop = {others}; SET LOCAL enable_mergejoin = {others}"
+        )
+    };
+    sql.text(&format!("{}; {statement}; {}", plans("on", "off"), plans("off", "DEFAULT")))
+        .await
+        .map(drop)
+}
+
+fn references(found: &VersionedRow) -> impl Iterator<Item = &[u8]> {
+    found
+        .row
+        .iter()
+        .flat_map(|row| &row.cells)
+        .filter_map(placeholder::reference)
+        .map(|(key, _)| key)
+}
+
+/// Returns how many of these sizes make a page.
+fn page_len(sizes: impl Iterator<Item = usize>) -> usize {
+    let before = sizes.scan(0, |total, size| Some(std::mem::replace(total, *total + size)));
+    before.take_while(|total| *total < PAGE_BYTES).count()
+}
+
+fn location(row: &tokio_postgres::Row) -> (String, usize) {
+    (row.get(0), usize::try_from(row.get::<_, i64>(1)).unwrap_or_default())
+}
+
+impl CopyTable {
+    /// Only one may be in use at a time.
+    pub(super) async fn open(
+        sql: &mut Sql,
+        staging: &Engine<impl Store>,
+        (id, position): (CopyId, LogPosition),
+        info: Arc<TableInfo>,
+    ) -> Result<Self, ReplicaError> {
+        let name = table_name(id);
+        let types = sql.query(TYPES, &[&name]).await?.iter().map(|row| row.get(0)).collect();
+        let mut keys = staging.changed_keys(id, position, None).await?;
+        let has_changed_keys = !keys.is_empty();
+        if has_changed_keys {
+            sql.text(CHANGED_KEYS).await?;
+        }
+        while !keys.is_empty() {
+            sql.query(
+                "INSERT INTO untorn.changed_keys SELECT pg_catalog.unnest($1::bytea[])",
+                &[&keys],
+            )
+            .await?;
+            keys = staging.changed_keys(id, position, keys.pop()).await?;
+        }
+        Ok(Self { id, info, name, types, has_changed_keys, are_keys_located: false, unread: None })
+    }
+
+    /// A column as the stream would send it. Two types' casts differ from their output functions.
+    fn text(&self, index: usize) -> String {
+        match self.types.get(index).map(String::as_str) {
+            Some("pg_catalog.bool" | "pg_catalog.bpchar") => {
+                format!("(CASE WHEN c{index} IS NOT NULL THEN pg_catalog.concat(c{index}) END)")
+            }
+            _ => format!("c{index}::text"),
+        }
+    }
+
+    /// A row's key in the encoding of [`Key`].
+    fn key(&self) -> String {
+        let column =
+            |&index| format!("pg_catalog.textsend({}) || '\\x0001'::bytea", self.text(index));
+        self.info.key.iter().map(column).collect::<Vec<_>>().join(" || ")
+    }
+
+    fn each_column(&self, separator: &str, expression: impl Fn(usize) -> String) -> String {
+        (0..self.types.len()).map(expression).collect::<Vec<_>>().join(separator)
+    }
+
+    fn location_and_size(&self) -> String {
+        let sizes = self.each_column(" + ", |index| {
+            format!("coalesce(pg_catalog.pg_column_size(c{index}), 1)")
+        });
+        format!("t.ctid::text, 0::int8 + {sizes}")
+    }
+
+    fn unchanged_rows(&self) -> String {
+        match self.has_changed_keys {
+            true => format!(
+                "{} t WHERE NOT EXISTS (SELECT FROM untorn.changed_keys WHERE key = {})",
+                self.name,
+                self.key()
+            ),
+            false => format!("{} t", self.name),
+        }
+    }
+
+    /// Inserts the unchanged rows with one statement.
+    pub(crate) async fn insert_into(
+        &self,
+        session: &mut ReplicaSession,
+        table: &str,
+    ) -> Result<(), ReplicaError> {
+        let (columns, limits) =
+            (&self.info.columns, HashMap::<_, _>::from_iter(length_limits(&self.info)));
+        let names = self.each_column(", ", |index| columns[index].name.clone());
+        let values = self.each_column(", ", |index| {
+            let (text, wanted) = (self.text(index), &columns[index].type_name);
+            match limits.get(&index) {
+                // Excess spaces must cause an error too.
+                Some(limit) => format!("CASE WHEN pg_catalog.length({text}) > {limit} THEN {text} || '.' ELSE {text} END"),
+                None if *wanted == self.types[index] => format!("c{index}"),
+                None => format!("{text}::{wanted}"),
+            }
+        });
+        session.set_source(&self.info, self.id.stream).await?;
+        let insert = format!(
+            "INSERT INTO {table} ({names}) OVERRIDING SYSTEM VALUE SELECT {values} FROM {}",
+            self.unchanged_rows()
+        );
+        Ok(scan(&mut session.sql, &insert).await?)
+    }
+
+    /// Returns the next unchanged rows, or `None` at the end.
+    pub(super) async fn next_page(
+        &mut self,
+        sql: &mut Sql,
+    ) -> Result<Option<Vec<VersionedRow>>, Failure> {
+        if self.unread.is_none() {
+            let rows =
+                format!("SELECT {} FROM {}", self.location_and_size(), self.unchanged_rows());
+            scan(sql, &format!("DECLARE copied NO SCROLL CURSOR FOR {rows}")).await?;
+        }
+        let unread = self.unread.get_or_insert_default();
+        if unread.is_empty() {
+            unread.extend(
+                sql.query(&format!("FETCH {LOOKUP_ROWS} FROM copied"), &[])
+                    .await?
+                    .iter()
+                    .map(location),
+            );
+        }
+        if unread.is_empty() {
+            return sql.text("CLOSE copied").await.map(|_| None);
+        }
+        let count = page_len(unread.iter().map(|(_, size)| *size));
+        let locations = unread.drain(..count).map(|(at, _)| at).collect();
+        let CopyId { stream, base: time, .. } = self.id;
+        let version = |(key, row)| VersionedRow {
+            key,
+            row: Some(row),
+            time,
+            position: LogPosition(0),
+            stream,
+        };
+        Ok(Some(self.fetch(sql, locations).await?.into_iter().map(version).collect()))
+    }
+
+    async fn fetch(
+        &self,
+        sql: &mut Sql,
+        locations: Vec<String>,
+    ) -> Result<Vec<(Key, Row)>, Failure> {
+        let cells =
+            self.each_column(", ", |index| format!("pg_catalog.textsend({})", self.text(index)));
+        let query = format!(
+            "SELECT {}, {cells} FROM {} WHERE ctid = ANY ($1::text[]::tid[])",
+            self.key(),
+            self.name
+        );
+        let decode = |row: tokio_postgres::Row| {
+            let bytes = |index| row.get::<_, Option<&[u8]>>(index).map(Bytes::copy_from_slice);
+            let cells =
+                (1..row.len()).map(|index| bytes(index).map_or(Cell::Null, Cell::Text)).collect();
+            (
+                Key(bytes(0).unwrap_or_default()),
+                Row { schema_version: self.info.schema.version, cells },
+            )
+        };
+        Ok(sql.query(&query, &[&locations]).await?.into_iter().map(decode).collect())
+    }
+
+    /// Takes the first of these staged rows, and replaces their references with the copied values.
+    pub(crate) async fn take_filled(
+        copy: Option<&mut Self>,
+        sql: &mut Sql,
+        rows: &mut Vec<VersionedRow>,
+    ) -> Result<Vec<VersionedRow>, Failure> {
+        let (mut count, mut copied) = (rows.len(), HashMap::new());
+        if let Some(copy) = copy {
+            let placeholder = placeholder::key(copy.id.stream);
+            rows.retain(|row| row.key != placeholder);
+            let first = &rows[..rows.len().min(LOOKUP_ROWS)];
+            let found = copy.locate(sql, first.iter().flat_map(references).collect()).await?;
+            let of = |row| references(row).filter_map(|key| found.get(key));
+            count = page_len(first.iter().map(|row| of(row).map(|(_, size)| size).sum()));
+            let locations = first[..count].iter().flat_map(of).map(|(at, _)| at.clone()).collect();
+            copied.extend(
+                copy.fetch(sql, locations).await?.into_iter().map(|(key, row)| (key.0, row.cells)),
+            );
+        }
+        // As in the staging store, a change to a row that the copy lacks has no effect.
+        let fill = |mut found: VersionedRow| {
+            for cell in &mut found.row.as_mut()?.cells {
+                if let Some((key, index)) = placeholder::reference(cell) {
+                    *cell = copied.get(key)?.get(index)?.clone();
+                }
+            }
+            Some(found)
+        };
+        Ok(rows.drain(..count).filter_map(fill).collect())
+    }
+
+    async fn locate(
+        &mut self,
+        sql: &mut Sql,
+        keys: Vec<&[u8]>,
+    ) -> Result<HashMap<Vec<u8>, (String, usize)>, Failure> {
+        if keys.is_empty() {
+            return Ok(HashMap::new());
+        }
+        let (name, key, columns) = (&self.name, self.key(), self.location_and_size());
+        if !std::mem::replace(&mut self.are_keys_located, true) {
+            scan(
+                sql,
+                &format!(
+                    "UPDATE untorn.changed_keys SET at = t.ctid FROM {name} t WHERE key = {key}"
+                ),
+            )
+            .await?;
+        }
+        let query = format!(
+            "SELECT {columns}, key FROM untorn.changed_keys JOIN {name} t ON t.ctid = at WHERE key = ANY ($1)"
+        );
+        Ok(sql
+            .query(&query, &[&keys])
+            .await?
+            .iter()
+            .map(|row| (row.get(2), location(row)))
+            .collect())
+    }
+}

@@ -1,0 +1,238 @@
+//! Creates, fills and drops copy tables.
+
+use super::{parse_table_name, table_name};
+use crate::error::{ReplicaError, is_transient, sql_state};
+use crate::limits::{COPY_SESSIONS_MAX, COPY_TABLES_PER_DOUBLING};
+use crate::sessions::take_over::{LOCK_TIMEOUT, settings, to_bigint};
+use crate::state::PostgresReplica;
+use async_trait::async_trait;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio_postgres::error::SqlState;
+use untorn_api::direct_copy::{DirectCopies, LostCopies, RawFormat, RawWriter};
+use untorn_api::tablet::{CopyBatch, Result, TabletError, TabletLeader};
+use untorn_core::problem::Kind;
+use untorn_pg_client::copy_text::BINARY_HEADER;
+use untorn_pg_client::{Failure, Sql, Target, quote};
+use untorn_store::engine::{CopyId, placeholder};
+use untorn_store::store::Store;
+
+const UNLOGGED_TABLES: &str = "SELECT relname::text FROM pg_catalog.pg_class
+    WHERE relnamespace = pg_catalog.to_regnamespace('untorn') AND relpersistence = 'u' AND relkind = 'r'";
+/// Citus may take any table under its management.
+const IS_USABLE: &str = "SELECT FROM untorn.progress WHERE log_id = $1 AND epoch = $2
+    AND NOT EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus')";
+
+type IdleSessions = Mutex<Vec<Sql>>;
+
+pub(crate) struct Loader {
+    target: Target,
+    permits: Semaphore,
+    /// Owned by the writers, so that the sessions close with the last copy.
+    idle: Mutex<Weak<IdleSessions>>,
+    /// The tables whose rows the server has rejected. Staging them leads to a better error, or none.
+    rejected: Mutex<BTreeSet<String>>,
+    may_have_tables: AtomicBool,
+}
+
+/// Dropping it closes the session, which may be in the middle of a statement.
+struct Lease<'a> {
+    sql: Sql,
+    _permit: Option<SemaphorePermit<'a>>,
+}
+
+impl Loader {
+    pub(crate) fn new(target: Target) -> Self {
+        let (idle, rejected) = Default::default();
+        Self {
+            target,
+            permits: Semaphore::new(COPY_SESSIONS_MAX),
+            idle,
+            rejected,
+            may_have_tables: true.into(),
+        }
+    }
+
+    async fn lease(&self) -> Result<Lease<'_>, Failure> {
+        let _permit = self.permits.acquire().await.ok();
+        let idle = self.idle.lock().upgrade().and_then(|idle| idle.lock().pop());
+        if let Some(sql) = idle.and_then(Sql::if_alive) {
+            return Ok(Lease { sql, _permit });
+        }
+        let mut sql = self.target.sql().await?;
+        sql.text(&settings(LOCK_TIMEOUT, false)).await?;
+        Ok(Lease { sql, _permit })
+    }
+
+    fn release(&self, lease: Lease<'_>) {
+        if let Some(idle) = self.idle.lock().upgrade() {
+            idle.lock().push(lease.sql);
+        }
+    }
+
+    async fn run(&self, statement: &str) -> Result<Option<String>, Failure> {
+        let mut lease = self.lease().await?;
+        lease.sql.text(statement).await.inspect(|_| self.release(lease))
+    }
+
+    fn keep_sessions(&self) -> Arc<IdleSessions> {
+        let mut weak = self.idle.lock();
+        let idle = weak.upgrade().unwrap_or_default();
+        *weak = Arc::downgrade(&idle);
+        idle
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Drops the copy tables that are no longer needed, if there may be any. Errors are left to the next call.
+    pub(crate) async fn clean_up_copy_tables(&self) {
+        if let Some(loader) = &self.loader
+            && loader.may_have_tables.swap(false, Relaxed)
+        {
+            let remaining = self.drop_copy_tables(loader).await;
+            loader.may_have_tables.fetch_or(!matches!(remaining, Ok((0, _))), Relaxed);
+        }
+    }
+
+    /// Returns how many remain, and whether this process may create more.
+    async fn drop_copy_tables(&self, loader: &Loader) -> Result<(usize, bool), ReplicaError> {
+        let mut lease = loader.lease().await?;
+        // Listed first, so that a newer owner's tables are not among them.
+        let rows = lease.sql.query(UNLOGGED_TABLES, &[]).await?;
+        let copies: Vec<_> = rows.iter().filter_map(|row| parse_table_name(row.get(0))).collect();
+        let mut remaining = copies.len();
+        let Some(bound) = self.staging.binding().await? else { return Ok((remaining, false)) };
+        if lease.sql.query(IS_USABLE, &[&bound.log_id, &to_bigint(bound.owner.0)]).await?.is_empty()
+        {
+            return Ok((remaining, false));
+        }
+        let through = *self.durable_copies.borrow();
+        for copy in copies {
+            if !self.staging.needs_copy(copy, through).await? {
+                // A backup may have locked it.
+                let drop =
+                    format!("SET LOCAL lock_timeout = '50ms'; DROP TABLE {}", table_name(copy));
+                remaining -= usize::from(lease.sql.text(&drop).await.is_ok());
+            }
+        }
+        loader.release(lease);
+        Ok((remaining, true))
+    }
+}
+
+#[async_trait]
+impl<S: Store> DirectCopies for PostgresReplica<S> {
+    async fn accepts(&self, table: &str, bytes: u64) -> bool {
+        let (Some(loader), least) = (&self.loader, self.options.direct_copy_from) else {
+            return false;
+        };
+        if bytes < least
+            || self.options.missing.adopts_rows
+            || loader.rejected.lock().contains(table)
+        {
+            return false;
+        }
+        for _ in 0..2 {
+            if let Ok((count, true)) = self.drop_copy_tables(loader).await {
+                return bytes >> (count / COPY_TABLES_PER_DOUBLING).min(63) >= least;
+            }
+            // The server may just be being taken over.
+            drop(self.server.lock().await);
+        }
+        false
+    }
+
+    async fn begin(&self, copy: CopyBatch, format: RawFormat) -> Result<Box<dyn RawWriter + '_>> {
+        let several = || TabletError::Refused("a direct copy needs a single replica server".into());
+        let loader = self.loader.as_ref().ok_or_else(several)?;
+        // From now on, the copy table counts as needed.
+        self.staging.copy_rows(copy.clone()).await?;
+        let name =
+            table_name(CopyId { table: copy.schema.table, stream: copy.stream, base: copy.base });
+        let column =
+            |(index, name): (usize, &String)| format!("c{index} pg_catalog.{}", quote(name));
+        let columns = format.types.iter().enumerate().map(column).collect::<Vec<_>>().join(", ");
+        let create = format!(
+            "CREATE UNLOGGED TABLE {name} ({columns}) USING heap WITH (autovacuum_enabled = off)"
+        );
+        let writer = Writer {
+            staging: &self.staging,
+            loader,
+            _idle: loader.keep_sessions(),
+            copy,
+            name,
+            is_binary: format.is_binary,
+        };
+        let created = loader.run(&create).await;
+        loader.may_have_tables.store(true, Relaxed);
+        created.map_err(|failure| writer.error(&failure))?;
+        Ok(Box::new(writer))
+    }
+
+    fn lost(&self) -> watch::Receiver<LostCopies> {
+        self.lost_copies.subscribe()
+    }
+}
+
+struct Writer<'a> {
+    staging: &'a dyn TabletLeader,
+    loader: &'a Loader,
+    _idle: Arc<IdleSessions>,
+    copy: CopyBatch,
+    name: String,
+    is_binary: bool,
+}
+
+impl Writer<'_> {
+    fn error(&self, failure: &Failure) -> TabletError {
+        let (Loader { target, rejected, .. }, table) = (self.loader, &self.copy.schema.name);
+        let is_lasting = match sql_state(failure) {
+            SqlState::DISK_FULL | SqlState::TOO_MANY_CONNECTIONS => true,
+            SqlState::UNDEFINED_TABLE => false,
+            _ => !is_transient(failure),
+        };
+        if is_lasting {
+            rejected.lock().insert(table.clone());
+        }
+        let cause = format!("could not load {table}: {}", failure.message);
+        TabletError::Indeterminate(target.label().problem(Kind::ReplicaUnavailable, cause))
+    }
+}
+
+#[async_trait]
+impl RawWriter for Writer<'_> {
+    /// Each call is a transaction, so any session can serve it, and none stays open for long.
+    async fn write(&self, rows: Bytes) -> Result<u64> {
+        let write = async {
+            let mut lease = self.loader.lease().await?;
+            let format = if self.is_binary { "binary" } else { "text" };
+            let mut copy = lease
+                .sql
+                .copy_in(&format!("COPY {} FROM STDIN (FORMAT {format})", self.name))
+                .await?;
+            if self.is_binary {
+                lease.sql.send_copy_data(&mut copy, Bytes::from_static(BINARY_HEADER)).await?;
+            }
+            lease.sql.send_copy_data(&mut copy, rows).await?;
+            lease.sql.finish_copy(&mut copy).await.inspect(|_| self.loader.release(lease))
+        };
+        write.await.map_err(|failure| self.error(&failure))
+    }
+
+    async fn finish(&self, rows: u64) -> Result {
+        let count =
+            self.loader.run(&format!("SELECT pg_catalog.count(*) FROM {}", self.name)).await;
+        if count.map_err(|failure| self.error(&failure))? != Some(rows.to_string()) {
+            return Err(
+                self.error(&Failure::connection("the server lost rows in a crash or failover"))
+            );
+        }
+        let placeholder = (placeholder::key(self.copy.stream), placeholder::row(&self.copy.schema));
+        let rows = Vec::from_iter((rows > 0).then_some(placeholder));
+        self.staging.copy_rows(CopyBatch { last: true, rows, ..self.copy.clone() }).await
+    }
+}

@@ -1,0 +1,68 @@
+//! Finds the copy tables that a crash or failover has emptied.
+
+use super::table_name;
+use crate::sessions::all_servers::Sessions;
+use crate::state::PostgresReplica;
+use std::collections::{BTreeMap, BTreeSet};
+use untorn_api::direct_copy::LostCopies;
+use untorn_api::tablet::{Decided, Result, TableSwitch, Work};
+use untorn_core::mvcc::SwitchAt;
+use untorn_core::record::{LogPosition, TableId};
+use untorn_pg_client::{Failure, Sql};
+use untorn_store::store::Store;
+
+async fn has_rows(sql: &mut Sql, table: &str) -> Result<bool, Failure> {
+    Ok(sql.text(&format!("SELECT pg_catalog.to_regclass('{table}')")).await?.is_some()
+        && sql.text(&format!("SELECT true FROM {table} LIMIT 1")).await?.is_some())
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Whether these decisions make a direct copy visible.
+    pub(crate) async fn shows_direct_copy(&self, work: &[Decided]) -> Result<bool> {
+        let switches = work.iter().filter_map(|&Decided { position, ref work }| match *work {
+            Work::TableSwitch { stream, table, switch: TableSwitch::Visible { base, time } } => {
+                Some((table, stream, SwitchAt { position, time, base: Some(base) }))
+            }
+            _ => None,
+        });
+        let switches: Vec<_> = switches.collect();
+        Ok(!switches.is_empty() && !self.staging.direct_copies_of(switches).await?.is_empty())
+    }
+
+    /// Returns `None` if the server cannot advance from one position to another, because a copy is
+    /// lost. Otherwise returns the swaps to omit: their copies are lost, but later ones replace them.
+    /// The result holds for as long as the session lasts.
+    pub(crate) async fn check_copy_tables(
+        &self,
+        session: &mut Sessions,
+        from: LogPosition,
+        to: LogPosition,
+    ) -> Result<Option<BTreeSet<(TableId, LogPosition)>>> {
+        let mut switches = self.staging.switches();
+        switches.retain(|(.., switch)| from < switch.position && switch.position <= to);
+        let last: BTreeMap<_, _> =
+            switches.iter().map(|(table, stream, switch)| ((*table, *stream), *switch)).collect();
+        let (mut omitted, mut needed) = (BTreeSet::new(), Vec::new());
+        for (copy, position) in self.staging.direct_copies_of(switches).await? {
+            let found = has_rows(&mut session.first().sql, &table_name(copy)).await;
+            if !found.map_err(|failure| session.tablet_error(&failure))? {
+                omitted.insert((copy.table, position));
+                // The parts of a table that become visible together are omitted together.
+                let is_needed = last.iter().any(|((table, _), switch)| {
+                    (*table, switch.position) == (copy.table, position) && switch.base.is_some()
+                });
+                needed.extend(is_needed.then_some(copy));
+            }
+        }
+        let schemas =
+            if needed.is_empty() { Vec::new() } else { self.staging.known_schemas().await? };
+        let lost = needed.iter().filter_map(|copy| {
+            Some((
+                schemas.iter().find(|schema| schema.table == copy.table)?.name.clone(),
+                copy.base,
+            ))
+        });
+        self.lost_copies.send_replace(LostCopies::from_iter(lost));
+        Ok(needed.is_empty().then_some(omitted))
+    }
+}

@@ -1,0 +1,157 @@
+//! Writes a table from its copy tables and the staged changes.
+//!
+//! The server first tries to move the rows by itself. If it rejects any, they are read back and
+//! written like staged rows, which resolves overlapping keys or finds the cause.
+
+use super::CopyTable;
+use crate::copies::transfer::Transfer;
+use crate::error::{ReplicaError, is_refusal};
+use crate::sessions::all_servers::Sessions;
+use crate::state::PostgresReplica;
+use crate::statements::change::PutMode;
+use crate::tables::info::TableInfo;
+use std::collections::BTreeSet;
+use untorn_api::tablet::{ReadRequest, Result};
+use untorn_core::record::SourceTabletId;
+use untorn_pg_client::{Failure, Sql};
+use untorn_store::engine::{CopyId, placeholder};
+use untorn_store::store::Store;
+
+/// A stream's part of a table.
+pub(crate) struct Part {
+    pub(crate) stream: Option<SourceTabletId>,
+    /// Its direct copy, and the schema version of that.
+    direct: Option<(CopyId, u32)>,
+}
+
+/// Drops indexes, unless the table is in use. Returns the statements that build them again, which is
+/// several times faster than maintaining them.
+async fn drop_indexes(sql: &mut Sql, info: &TableInfo) -> Result<String, Failure> {
+    let rows = sql.query(include_str!("indexes.sql"), &[&info.quoted]).await?;
+    if rows.is_empty() {
+        return Ok(String::new());
+    }
+    let [drop, create] = [0, 1]
+        .map(|column| rows.iter().map(|row| row.get(column)).collect::<Vec<&str>>().join("; "));
+    let timeout = sql.text("SAVEPOINT indexes; SHOW lock_timeout").await?.unwrap_or_default();
+    let drop = format!(
+        "SET LOCAL lock_timeout = '100ms'; {drop}; SET LOCAL lock_timeout = '{timeout}'; RELEASE indexes"
+    );
+    match sql.text(&drop).await {
+        Ok(_) => Ok(create),
+        Err(_) => sql.text("ROLLBACK TO indexes; RELEASE indexes").await.map(|_| String::new()),
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Returns the part of one stream, or those of all. Without direct copies, all count as one.
+    pub(crate) async fn parts(
+        &self,
+        transfer: &Transfer,
+        only: Option<SourceTabletId>,
+    ) -> Result<Vec<Part>> {
+        let (table, mut parts) = (transfer.table, Vec::new());
+        for stream in only.map_or_else(|| self.staging.streams_of(table), |only| vec![only]) {
+            let request =
+                ReadRequest { key: Some(placeholder::key(stream)), ..transfer.request(None) };
+            let found = self.staging.read_copied(request, Some(stream)).await?.rows.pop();
+            let direct = found.and_then(|found| {
+                Some((CopyId { table, stream, base: found.time }, found.row?.schema_version))
+            });
+            parts.push(Part { stream: Some(stream), direct });
+        }
+        let has_direct = parts.iter().any(|part| part.direct.is_some());
+        Ok(if has_direct { parts } else { vec![Part { stream: only, direct: None }] })
+    }
+
+    pub(crate) async fn open_copy_table(
+        &self,
+        session: &mut Sessions,
+        transfer: &Transfer,
+        part: &Part,
+    ) -> Result<Option<CopyTable>, ReplicaError> {
+        let Some((id, version)) = part.direct else { return Ok(None) };
+        let info = self.table_info(session, id.table, version, transfer.missing).await?;
+        CopyTable::open(&mut session.first().sql, &self.staging, (id, transfer.position), info)
+            .await
+            .map(Some)
+    }
+
+    /// Writes a table's copied rows: those of one stream, or of all into an empty table.
+    pub(crate) async fn transfer_rows(
+        &self,
+        session: &mut Sessions,
+        mut transfer: Transfer,
+        only: Option<SourceTabletId>,
+    ) -> Result<(), ReplicaError> {
+        let parts = self.parts(&transfer, only).await?;
+        let Some((_, version)) = parts.iter().find_map(|part| part.direct) else {
+            return self.transfer_staged(session, &transfer, only, None).await;
+        };
+        let info = self.table_info(session, transfer.table, version, transfer.missing).await?;
+        if only.is_none() {
+            session.first().ensure_empty(&info).await?;
+        }
+        // Rules act on INSERT, but not on COPY.
+        if transfer.put_mode == PutMode::Merge && !info.is_order_sensitive {
+            session.run_on_all("SAVEPOINT moved").await?;
+            let has_readers = only.is_some() || transfer.missing.replaces_rows;
+            match Box::pin(self.move_rows(
+                session,
+                &transfer,
+                &parts,
+                Some(&*info).filter(|_| !has_readers),
+            ))
+            .await
+            {
+                Ok(()) => return Ok(session.run_on_all("RELEASE moved").await?),
+                Err(ReplicaError::Server(error)) if is_refusal(&error.failure) => {}
+                Err(ReplicaError::Copy(copy)) if is_refusal(&copy.failure) => {}
+                Err(error) => return Err(error),
+            }
+            session.run_on_all("ROLLBACK TO moved; RELEASE moved").await?;
+            session.first().clear_caches();
+            self.clear_table_cache();
+        }
+        if parts.len() > 1 {
+            transfer.put_mode = PutMode::Replace;
+        }
+        for part in &parts {
+            let mut copy = self.open_copy_table(session, &transfer, part).await?;
+            while let Some(copy) = &mut copy
+                && let Some(rows) = copy.next_page(&mut session.first().sql).await?
+            {
+                self.transfer_page(session, &transfer, &rows, &mut false).await?;
+            }
+            self.transfer_staged(session, &transfer, part.stream, copy).await?;
+        }
+        Ok(())
+    }
+
+    /// `unread` is the table if nobody reads it yet, so that it may be locked.
+    async fn move_rows(
+        &self,
+        session: &mut Sessions,
+        transfer: &Transfer,
+        parts: &[Part],
+        unread: Option<&TableInfo>,
+    ) -> Result<(), ReplicaError> {
+        let mut create_indexes = String::new();
+        if let Some(info) = unread {
+            // Looking up another version of the table would need the key's index.
+            let schemas = self.staging.known_schemas().await?;
+            if schemas.iter().filter(|schema| schema.table == transfer.table).count() == 1 {
+                create_indexes = drop_indexes(&mut session.first().sql, info).await?;
+            }
+        }
+        for part in parts {
+            let copy = self.open_copy_table(session, transfer, part).await?;
+            if let Some(copy @ CopyTable { id, info, .. }) = &copy {
+                session.first().note_writers(info, &BTreeSet::from([id.stream])).await?;
+                copy.insert_into(session.first(), &info.quoted).await?;
+            }
+            self.transfer_staged(session, transfer, part.stream, copy).await?;
+        }
+        Ok(session.run_on_all(&create_indexes).await?)
+    }
+}

@@ -1,0 +1,31 @@
+//! Direct copies. A large table's rows bypass the staging store: several sessions `load` them into an
+//! UNLOGGED **copy table** on the server, which no reader sees and which writes no WAL. The staging
+//! store has only a [placeholder](untorn_store::engine::placeholder) for them, and the changes that
+//! arrive meanwhile. The transaction that makes the copy visible must `merge` the two.
+//!
+//! A copy table outlives this process, but not a crash or failover of the server. If it is `lost`,
+//! readers stay where they are until the table has been copied again.
+
+mod copy_table;
+mod load;
+mod lost;
+mod merge;
+
+pub(super) use copy_table::CopyTable;
+pub(crate) use load::Loader;
+
+use untorn_core::record::{HybridTime, SourceTabletId, TableId};
+use untorn_store::engine::CopyId;
+
+fn table_name(CopyId { table, stream, base }: CopyId) -> String {
+    format!("untorn.copy_{}_{}_{}", table.0, stream.0, base.to_u64())
+}
+
+fn parse_table_name(name: &str) -> Option<CopyId> {
+    let mut numbers = name.strip_prefix("copy_")?.splitn(3, '_');
+    Some(CopyId {
+        table: TableId(numbers.next()?.parse().ok()?),
+        stream: SourceTabletId(numbers.next()?.parse().ok()?),
+        base: HybridTime::from_u64(numbers.next()?.parse().ok()?),
+    })
+}

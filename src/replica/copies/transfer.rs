@@ -1,0 +1,238 @@
+//! Writes the rows of a copy from the staging store to the server.
+
+use super::direct::CopyTable;
+use crate::checks::remedy::not_empty;
+use crate::error::{RefusedCopy, ReplicaError, StatementError};
+use crate::rows::{copy_format, narrow_columns};
+use crate::sessions::all_servers::Sessions;
+use crate::sessions::session::ReplicaSession;
+use crate::state::PostgresReplica;
+use crate::statements::change::PutMode;
+use crate::tables::find::MissingPolicy;
+use crate::tables::info::{ColumnInfo, TableInfo};
+use crate::tables::types::{TypedValues, is_missing_label};
+use bytes::Bytes;
+use futures::future::OptionFuture;
+use std::collections::BTreeSet;
+use untorn_api::limits::PAGE_BYTES;
+use untorn_api::tablet::{ReadRequest, TabletError, VersionedRow};
+use untorn_core::coordinator::ReadPoint;
+use untorn_core::problem::Kind;
+use untorn_core::record::{Cell, HybridTime, Key, LogPosition, Row, SourceTabletId, TableId};
+use untorn_store::store::Store;
+
+/// A table whose rows are written as they are visible at a position.
+#[derive(Clone, Copy)]
+pub(crate) struct Transfer {
+    pub(crate) table: TableId,
+    pub(crate) position: LogPosition,
+    pub(crate) missing: MissingPolicy,
+    pub(crate) put_mode: PutMode,
+}
+
+impl Transfer {
+    pub(super) fn request(&self, after: Option<Key>) -> ReadRequest {
+        let at = ReadPoint { position: self.position, time: HybridTime::MAX };
+        ReadRequest {
+            table: self.table,
+            at,
+            key: None,
+            after,
+            history: false,
+            max_bytes: PAGE_BYTES,
+        }
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Writes the staged rows of one stream, or those of all into an empty table.
+    pub(super) async fn transfer_staged(
+        &self,
+        session: &mut Sessions,
+        transfer: &Transfer,
+        only: Option<SourceTabletId>,
+        mut copy: Option<CopyTable>,
+    ) -> Result<(), ReplicaError> {
+        let read = |after| self.staging.read_copied(transfer.request(after), only);
+        let (mut page, mut must_be_empty) = (read(None).await?, only.is_none());
+        loop {
+            // The next page is read while the server writes this one.
+            let next = OptionFuture::from(page.more_after.take().map(|after| read(Some(after))));
+            let write = async {
+                while !page.rows.is_empty() {
+                    let rows = CopyTable::take_filled(
+                        copy.as_mut(),
+                        &mut session.first().sql,
+                        &mut page.rows,
+                    )
+                    .await?;
+                    self.transfer_page(session, transfer, &rows, &mut must_be_empty).await?;
+                }
+                Ok::<_, ReplicaError>(())
+            };
+            let (next, written) = tokio::join!(next, write);
+            written?;
+            let Some(next) = next else { return Ok(()) };
+            page = next?;
+        }
+    }
+
+    pub(super) async fn transfer_page(
+        &self,
+        session: &mut Sessions,
+        &Transfer { table, missing, put_mode, .. }: &Transfer,
+        page: &[VersionedRow],
+        must_be_empty: &mut bool,
+    ) -> Result<(), ReplicaError> {
+        let rows =
+            || page.iter().filter_map(|versioned| Some((versioned, versioned.row.as_ref()?)));
+        let has_overlap = page.windows(2).any(|pair| pair[0].key == pair[1].key);
+        let groups: BTreeSet<_> =
+            rows().map(|(found, row)| (found.stream, row.schema_version)).collect();
+        for (stream, version) in groups {
+            let version_rows = || {
+                rows()
+                    .filter(|(found, row)| (found.stream, row.schema_version) == (stream, version))
+            };
+            let info = self.table_info(session, table, version, missing).await?;
+            let is_first = std::mem::take(must_be_empty);
+            for (shard, &server) in info.sharding.servers().iter().enumerate() {
+                let replica = session.at(server);
+                if is_first {
+                    replica.ensure_empty(&info).await?;
+                }
+                replica.note_writers(&info, &BTreeSet::from([stream])).await?;
+                replica.set_source(&info, stream).await?;
+                let shard_rows = version_rows()
+                    .filter(|(versioned, _)| info.sharding.shard_of_key(&versioned.key.0) == shard);
+                if put_mode == PutMode::Replace || has_overlap {
+                    replica
+                        .free_keys(
+                            &info,
+                            stream,
+                            shard_rows.clone().map(|(versioned, _)| &versioned.key),
+                        )
+                        .await?;
+                }
+                let copied =
+                    replica.copy_rows(&info, &info.quoted, shard_rows.map(|(_, row)| row)).await;
+                if let Err(StatementError { failure, .. }) = copied {
+                    let rows =
+                        version_rows().map(|(_, row)| row).filter(|_| is_missing_label(&failure));
+                    let values = custom_type_values(&info, rows);
+                    return Err(ReplicaError::Copy(Box::new(RefusedCopy {
+                        info,
+                        failure,
+                        values,
+                    })));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl ReplicaSession {
+    /// Refuses a copy into a table that contains rows which untorn did not write. Rows that it
+    /// replicated under a former table name are deleted.
+    pub(crate) async fn ensure_empty(&mut self, info: &TableInfo) -> Result<(), ReplicaError> {
+        let any = format!(
+            "SELECT xmin::text = pg_current_xact_id()::xid::text FROM {} LIMIT 1",
+            info.relation_expr
+        );
+        let any = self.sql.query(&any, &[]).await?;
+        let Some(any) = any.first() else { return Ok(()) };
+        if any.get(0) {
+            return Err(self.trigger_rows_error(info).await?);
+        }
+        if self.was_renamed(info).await? {
+            self.run(&format!("DELETE FROM {}", info.relation_expr), &[]).await?;
+            return Ok(());
+        }
+        let problem = not_empty(&mut self.sql, &info.quoted, &info.relation_expr).await?;
+        Err(TabletError::Refused(problem.at(self.label()).with_table(&info.schema.name)).into())
+    }
+
+    /// Returns the error for rows that this same transaction created: a trigger or rule on the
+    /// server must have written them.
+    async fn trigger_rows_error(&mut self, info: &TableInfo) -> Result<ReplicaError, ReplicaError> {
+        let fix = "SELECT pg_catalog.format('ALTER TABLE %s ENABLE TRIGGER %I;', tgrelid::regclass, tgname)
+                    FROM pg_catalog.pg_trigger WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal ORDER BY 1";
+        let fix: Vec<String> =
+            self.sql.query(fix, &[]).await?.iter().map(|row| row.get(0)).collect();
+        let message = format!(
+            "a trigger or rule on this server writes to table {} when another table is loaded, \
+             but the source also sends that table's rows",
+            info.quoted
+        );
+        let problem = (self
+            .label()
+            .problem(Kind::TableDefinition, message)
+            .with_table(&info.schema.name))
+        .with_remedy("stop it from firing on replicated changes; it is one of these triggers")
+        .with_sql(fix.join("\n"));
+        Ok(TabletError::Refused(problem).into())
+    }
+
+    /// Writes rows of one schema version with COPY.
+    pub(crate) async fn copy_rows<'a>(
+        &mut self,
+        info: &TableInfo,
+        into: &str,
+        rows: impl Iterator<Item = &'a Row>,
+    ) -> Result<(), StatementError> {
+        let names: Vec<&str> = info.columns.iter().map(|column| column.name.as_str()).collect();
+        let statement = format!("COPY {into} ({}) FROM STDIN", names.join(", "));
+        let refused = |failure| StatementError { failure, statement: statement.clone() };
+        let (mut text, limits) =
+            (Vec::with_capacity(PAGE_BYTES), narrow_columns::length_limits(info));
+        for row in rows {
+            for &(index, limit) in &limits {
+                if let Some(Cell::Text(value)) = row.cells.get(index) {
+                    narrow_columns::check_length(info, index, limit, value).map_err(refused)?;
+                }
+            }
+            line(&row.cells, &mut text);
+        }
+        let mut copy = self.sql.copy_in(&statement).await.map_err(refused)?;
+        self.sql.send_copy_data(&mut copy, Bytes::from(text)).await.map_err(refused)?;
+        self.sql.finish_copy(&mut copy).await.map_err(refused)?;
+        Ok(())
+    }
+}
+
+/// Returns the distinct values of the columns whose types are not built in, each with its type.
+fn custom_type_values<'a>(info: &TableInfo, rows: impl Iterator<Item = &'a Row>) -> TypedValues {
+    let cells = rows.flat_map(|row| info.columns.iter().zip(&row.cells));
+    let values = cells.filter_map(|(ColumnInfo { type_name, .. }, cell)| match cell {
+        Cell::Text(text) if !type_name.starts_with("pg_catalog.") => {
+            Some((type_name.clone(), String::from_utf8(text.to_vec()).ok()?))
+        }
+        _ => None,
+    });
+    values.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Appends a row in COPY's text format.
+fn line(cells: &[Cell], out: &mut Vec<u8>) {
+    copy_format::line(
+        cells.iter().map(|cell| match cell {
+            Cell::Text(text) => Some(&text[..]),
+            Cell::Null | Cell::Unchanged => None,
+        }),
+        out,
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_use_the_copy_text_format() {
+        let text = |text: &'static [u8]| Cell::Text(Bytes::from_static(text));
+        let mut out = Vec::new();
+        line(&[text(b"a\tb\\N\nc\r"), Cell::Null, text(b"")], &mut out);
+        assert_eq!(out, b"a\\tb\\\\N\\nc\\r\t\\N\t\n");
+    }
+}

@@ -1,0 +1,172 @@
+//! Reads a snapshot's table without decoding its rows.
+
+use super::copy::{PostgresSnapshot, TableReader, read_error};
+use super::relation::PublishedRelation;
+use async_trait::async_trait;
+use bytes::{Buf, Bytes};
+use std::collections::HashMap;
+use tokio_postgres::types::Type;
+use untorn_api::direct_copy::{RawCopy, RawFormat, RawReader};
+use untorn_api::limits::COPY_PAGE_BYTES;
+use untorn_api::source::{Catalog, SourceError};
+use untorn_pg_client::copy_text::{BINARY_HEADER, BINARY_TRAILER};
+use untorn_pg_client::{Failure, Sql};
+
+/// Types whose binary and text forms mean the same in every database and supported version.
+const PORTABLE_TYPES: [Type; 18] = [
+    Type::BOOL,
+    Type::INT2,
+    Type::INT4,
+    Type::INT8,
+    Type::FLOAT4,
+    Type::FLOAT8,
+    Type::NUMERIC,
+    Type::TEXT,
+    Type::VARCHAR,
+    Type::BPCHAR,
+    Type::BYTEA,
+    Type::UUID,
+    Type::DATE,
+    Type::TIME,
+    Type::TIMESTAMP,
+    Type::TIMESTAMPTZ,
+    Type::JSON,
+    Type::JSONB,
+];
+
+/// The number of blocks of a table that can be read in ranges.
+const BLOCKS: &str = "
+    SELECT pg_catalog.pg_relation_size(c.oid) / pg_catalog.current_setting('block_size')::int8
+    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_am m ON m.oid = relam AND amname = 'heap'
+    WHERE c.oid = $1 AND relkind = 'r' AND pg_catalog.has_table_privilege(c.oid, 'SELECT')";
+
+/// Returns the tables' sizes by name, in an open transaction. Measuring a table waits for its lock,
+/// so the planner's estimates are used if one is locked.
+pub(super) async fn sizes(
+    sql: &mut Sql,
+    tables: &[PublishedRelation],
+) -> Result<HashMap<String, u64>, Failure> {
+    let ids: Vec<u32> = tables.iter().map(|table| table.relation.id).collect();
+    let query = |size| {
+        format!(
+        "WITH RECURSIVE tree(part, nth) AS (
+             SELECT * FROM pg_catalog.unnest($1::oid[]) WITH ORDINALITY
+             UNION ALL SELECT inhrelid, nth FROM tree JOIN pg_catalog.pg_inherits ON inhparent = part)
+         SELECT coalesce(pg_catalog.sum({size}), 0)::int8
+         FROM tree LEFT JOIN pg_catalog.pg_class c ON c.oid = part GROUP BY nth ORDER BY nth")
+    };
+    sql.text("SAVEPOINT sizes; SET LOCAL lock_timeout = '100ms'; SET LOCAL jit = off").await?;
+    let measured = sql.query(&query("pg_catalog.pg_table_size(part)"), &[&ids]).await;
+    sql.text("ROLLBACK TO sizes; RELEASE sizes").await?;
+    let rows = match measured {
+        Ok(rows) => rows,
+        Err(_) => sql.query(&query("relpages * 8192::int8"), &[&ids]).await?,
+    };
+    let sizes = rows.iter().map(|row| u64::try_from(row.get::<_, i64>(0)).unwrap_or_default());
+    Ok(tables.iter().map(|table| table.name.clone()).zip(sizes).collect())
+}
+
+fn format_of(table: &PublishedRelation) -> RawFormat {
+    let portable = |id| PORTABLE_TYPES.into_iter().find(|known| known.oid() == id);
+    let types: Vec<_> =
+        table.relation.columns.iter().map(|column| portable(column.type_id)).collect();
+    RawFormat {
+        is_binary: types.iter().all(Option::is_some),
+        types: types
+            .into_iter()
+            .map(|found| found.unwrap_or(Type::TEXT).name().to_owned())
+            .collect(),
+    }
+}
+
+/// Returns a table restricted to one of `count` ranges. The last range has no end.
+fn range_of(table: &PublishedRelation, blocks: i64, index: i64, count: i64) -> PublishedRelation {
+    let bound = |operator, index| format!("ctid {operator} '({},0)'", blocks * index / count);
+    let conditions = [
+        table.filter.as_ref().map(|filter| format!("({filter})")),
+        (index > 0).then(|| bound(">=", index)),
+        (index + 1 < count).then(|| bound("<", index + 1)),
+    ];
+    let filter = conditions.into_iter().flatten().reduce(|all, next| format!("{all} AND {next}"));
+    PublishedRelation { filter, ..table.clone() }
+}
+
+impl PostgresSnapshot {
+    pub(super) async fn read_ranges(
+        &self,
+        table: &PublishedRelation,
+        catalog: &dyn Catalog,
+        count: u64,
+    ) -> Result<Option<RawCopy>, SourceError> {
+        let mut sessions = vec![self.session(table).await?];
+        let blocks = match self.add_sessions(&mut sessions, table, count).await {
+            Ok(blocks) => blocks,
+            Err(failure) => return Err(read_error(&self.target, table, failure).await),
+        };
+        let (format, count) = (format_of(table), sessions.len() as i64);
+        let (mut schema, mut ranges) = (None, Vec::<Box<dyn RawReader>>::new());
+        for (index, sql) in (0..).zip(sessions) {
+            let range = range_of(table, blocks, index, count);
+            let mut reader = TableReader::new(self.target.clone(), sql, range, catalog).await?;
+            // Changes find a row without a key by its decoded contents.
+            if reader.layout.is_keyless() || reader.charset.is_some() {
+                return Ok(None);
+            }
+            reader.start(if format.is_binary { " (FORMAT binary)" } else { "" }).await?;
+            schema = Some(reader.layout.schema.clone());
+            ranges.push(Box::new(Range { reader, is_binary: format.is_binary }));
+        }
+        Ok(schema.map(|schema| RawCopy { schema, format, ranges }))
+    }
+
+    /// Opens up to `count` sessions in total, and returns the table's blocks. All of them lock the
+    /// table before any reads it, because VACUUM FULL moves rows between ranges.
+    async fn add_sessions(
+        &self,
+        sessions: &mut Vec<Sql>,
+        table: &PublishedRelation,
+        count: u64,
+    ) -> Result<i64, Failure> {
+        if count < 2 || table.distributed.is_some() {
+            return Ok(0);
+        }
+        let rows = sessions[0].query(BLOCKS, &[&table.relation.id]).await?;
+        let Some(blocks) = rows.first().and_then(|row| row.get(0)) else { return Ok(0) };
+        let lock = format!("LOCK TABLE ONLY {} IN ACCESS SHARE MODE", table.relation.quoted());
+        sessions[0].text(&lock).await?;
+        for _ in 1..count {
+            // Waiting behind a migration that waits for the first session would never end.
+            if let Ok(mut sql) = self.session(table).await
+                && sql.text(&format!("{lock} NOWAIT")).await.is_ok()
+            {
+                sessions.push(sql);
+            }
+        }
+        Ok(blocks)
+    }
+}
+
+struct Range {
+    reader: TableReader,
+    is_binary: bool,
+}
+
+#[async_trait]
+impl RawReader for Range {
+    async fn next_raw(&mut self) -> Result<Option<Bytes>, SourceError> {
+        let mut page = Vec::with_capacity(COPY_PAGE_BYTES + COPY_PAGE_BYTES / 8);
+        // The server sends one message per row.
+        while page.len() < COPY_PAGE_BYTES
+            && let Some(mut row) = self.reader.next_message().await?
+        {
+            if self.is_binary && row.starts_with(BINARY_HEADER) {
+                row.advance(BINARY_HEADER.len());
+            }
+            if !self.is_binary || row.len() > BINARY_TRAILER.len() {
+                page.extend_from_slice(&row);
+                self.reader.count += 1;
+            }
+        }
+        Ok((!page.is_empty()).then(|| page.into()))
+    }
+}

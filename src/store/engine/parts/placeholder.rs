@@ -1,0 +1,32 @@
+//! The row that stands for all rows of a direct copy, which are stored on the replica's server.
+//!
+//! It is the copy's only row here, so switches, truncations and cleanup treat it as they would treat
+//! them. A cell that a write leaves unchanged is filled from it with a reference: a zero byte, which
+//! PostgreSQL's text never has, then the column's index, and the key of the copied row.
+
+use untorn_core::record::{Cell, Key, Row, SourceTabletId, TableSchema};
+
+#[must_use]
+pub fn key(stream: SourceTabletId) -> Key {
+    Key::from_columns([&b"\0untorn direct copy"[..], &stream.0.to_be_bytes()])
+}
+
+#[must_use]
+pub fn row(schema: &TableSchema) -> Row {
+    Row { schema_version: schema.version, cells: vec![Cell::Null; schema.columns.len()] }
+}
+
+/// Turns the placeholder into references to the copied row with this key.
+pub(crate) fn refer_to(placeholder: &mut Row, key: &[u8]) {
+    for (index, cell) in (0_u16..).zip(&mut placeholder.cells) {
+        *cell = Cell::Text([&[0], &index.to_be_bytes()[..], key].concat().into());
+    }
+}
+
+/// Returns the key and the column index that a cell refers to.
+#[must_use]
+pub fn reference(cell: &Cell) -> Option<(&[u8], usize)> {
+    let Cell::Text(text) = cell else { return None };
+    let (index, key) = text.strip_prefix(&[0])?.split_first_chunk()?;
+    Some((key, u16::from_be_bytes(*index).into()))
+}

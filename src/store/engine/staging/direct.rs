@@ -1,0 +1,98 @@
+//! What the staging store knows about direct copies. See [`placeholder`].
+
+use super::copies::PartSwitchAt;
+use crate::engine::handle::Engine;
+use crate::engine::parts::keyspace::version_key;
+use crate::engine::parts::placeholder;
+use crate::engine::state::TabletState;
+use crate::engine::worker::ReplyWhen;
+use crate::format::{StoredVersion, decode};
+use crate::keys;
+use crate::store::{Read, Space, Store};
+use std::sync::Arc;
+use untorn_api::limits::PAGE_BYTES;
+use untorn_api::tablet::{ReadPoint, Result};
+use untorn_core::mvcc::VersionStatus;
+use untorn_core::record::{HybridTime, LogPosition, SourceTabletId, TableId};
+
+/// One attempt to copy a table part.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CopyId {
+    pub table: TableId,
+    pub stream: SourceTabletId,
+    pub base: HybridTime,
+}
+
+impl<S: Store> Engine<S> {
+    /// Returns the direct copies that these switches make visible, each with that position.
+    pub async fn direct_copies_of(
+        &self,
+        switches: Vec<PartSwitchAt>,
+    ) -> Result<Vec<(CopyId, LogPosition)>> {
+        let shared = Arc::clone(&self.shared);
+        let read = move || {
+            let mut found = Vec::new();
+            for (table, stream, switch) in switches {
+                let Some(base) = switch.base else { continue };
+                let key = keys::version(table, &placeholder::key(stream).0, base, stream);
+                if shared.store.get(Space::Versions, &key)?.is_some() {
+                    found.push((CopyId { table, stream, base }, switch.position));
+                }
+            }
+            Ok(found)
+        };
+        self.queue.read(read).await
+    }
+
+    /// Whether a copy may still have to be written to its table, if the server is durably at `through`.
+    pub async fn needs_copy(
+        &self,
+        CopyId { table, stream, base }: CopyId,
+        through: LogPosition,
+    ) -> Result<bool> {
+        let check = move |state: &mut TabletState<S>| {
+            let known = state.shared.truncations();
+            Ok(known.snapshot(table, stream, base).is_some()
+                && !known.switched_since(table, stream, base, through)
+                && (known.is_past(table, stream, base)
+                    || state.fencing.check_not_removed(stream).is_ok()))
+        };
+        self.call(ReplyWhen::Now, check).await
+    }
+
+    /// Returns the next keys that were written or deleted on top of a visible copy, or none at the end.
+    pub async fn changed_keys(
+        &self,
+        CopyId { table, stream, .. }: CopyId,
+        position: LogPosition,
+        after: Option<Vec<u8>>,
+    ) -> Result<Vec<Vec<u8>>> {
+        let (shared, at) =
+            (Arc::clone(&self.shared), ReadPoint { position, time: HybridTime::MAX });
+        let (first, below) = keys::table_versions(table);
+        let from = after.map_or(first, |key| keys::past_row(table, &key));
+        let read = move || {
+            let (truncations, mut changed, mut bytes) = (shared.truncations(), Vec::new(), 0);
+            for entry in shared.store.scan(Space::Versions, &from, &below) {
+                let (key, value) = entry?;
+                let key = version_key(key.as_ref())?;
+                if key.stream != stream || changed.last().is_some_and(|last| *last == key.row) {
+                    continue;
+                }
+                let version = decode::<StoredVersion<'_>>("a version", value.as_ref())?
+                    .stamp(key.time, stream);
+                if (LogPosition(1)..=position).contains(&version.position)
+                    && truncations.status(table, &version, at) == VersionStatus::Valid
+                {
+                    bytes += key.row.len();
+                    changed.push(key.row.to_vec());
+                }
+                if bytes >= PAGE_BYTES {
+                    break;
+                }
+            }
+            Ok(changed)
+        };
+        self.queue.read(read).await
+    }
+}
