@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use tokio::sync::watch;
-use untorn_core::record::{HybridTime, TableSchema};
+use untorn_core::record::{LogPosition, TableSchema};
 
 #[derive(Clone)]
 pub struct RawFormat {
@@ -29,8 +29,8 @@ pub trait RawReader: Send {
     async fn next_raw(&mut self) -> Result<Option<Bytes>, SourceError>;
 }
 
-/// The table name and base of each finished copy whose rows were lost before they became visible.
-pub type LostCopies = BTreeSet<(String, HybridTime)>;
+/// The tables whose copies were lost, each with the position at which they were to become visible.
+pub type LostCopies = BTreeSet<(String, LogPosition)>;
 
 #[async_trait]
 pub trait DirectCopies: Send + Sync {

@@ -182,6 +182,11 @@ pub trait TransactionLeader: Send + Sync {
     /// Reports that every row of a table's copy is durable at the replica tablets.
     async fn copied(&self, puller: PullerId, copied: CopyFinished) -> Result<(), LeaderError>;
 
+    /// See [`crate::source::Catalog::schema_changed`]. A replica whose schema follows is in this process.
+    async fn schema_changed(&self) -> Result<(), LeaderError> {
+        Ok(())
+    }
+
     /// Succeeds if the changes may be omitted because a requested copy contains them; see
     /// [`crate::source::Catalog::leave_out`].
     async fn leave_out(&self, _puller: PullerId, left_out: LeftOut) -> Result<(), LeaderError> {

@@ -1,5 +1,8 @@
 //! Decides when the replica's schema may catch up with the sources': once the rows have. Until then,
 //! rows may arrive that need the old columns, or violate the new constraints.
+//!
+//! If an event trigger announced the change, readers are held, and it is enough that those rows are
+//! decided: the replica then applies them and the definitions in one transaction.
 
 use crate::host::Clock;
 use crate::inspector::LeaderView;
@@ -10,7 +13,7 @@ use futures::future::try_join_all;
 use std::sync::Arc;
 use untorn_api::source::SourceError;
 use untorn_api::tablet::schema::SchemaFollower;
-use untorn_core::coordinator::{Coordinator, SourcePositions, TableCopy};
+use untorn_core::coordinator::{Awaited, Coordinator, SourcePositions, TableCopy};
 use untorn_core::definition::TableDefinition;
 use untorn_core::problem::Problem;
 use untorn_core::record::{HybridTime, LogPosition};
@@ -24,6 +27,8 @@ pub(super) struct Publications {
 /// A version of the sources' schemas.
 struct Version {
     number: u64,
+    /// The change for which readers were held when it was read.
+    change: Option<u64>,
     seen_at: HybridTime,
     /// The end of each server's WAL after that time.
     wal: SourcePositions,
@@ -34,6 +39,7 @@ struct Version {
 impl Version {
     async fn new(
         number: u64,
+        change: Option<u64>,
         streams: &[Arc<StreamContext>],
         clock: &Clock,
     ) -> Result<Self, Problem> {
@@ -50,25 +56,29 @@ impl Version {
         }
         let wal =
             try_join_all(ends).await.map_err(SourceError::into_problem)?.into_iter().collect();
-        Ok(Self { number, seen_at, wal, position: None })
+        Ok(Self { number, change, seen_at, wal, position: None })
     }
 
-    /// Whether the replica has all rows of this version, and the copies that it causes.
-    async fn is_visible(
+    /// Returns a position of the log that has all rows of this version, and the copies that it causes.
+    async fn decided_at(
         &mut self,
         view: &LeaderView,
         publications: &Publications,
-    ) -> Result<bool, Problem> {
-        let found = view
-            .leader
-            .query(|coordinator, _| coordinator.source_positions().zip(last_copy(coordinator)));
-        let Some(((point, reached), copied)) = found.await.map_err(|error| error.to_string())?
+    ) -> Result<Option<LogPosition>, Problem> {
+        let found = view.leader.query(|coordinator, _| {
+            let state = coordinator.state();
+            state
+                .safe
+                .and(last_copy(coordinator))
+                .map(|copied| (state.position, coordinator.decided_positions(), copied))
+        });
+        let Some((position, reached, copied)) = found.await.map_err(|error| error.to_string())?
         else {
-            return Ok(false);
+            return Ok(None);
         };
-        Ok(publications.as_of > self.seen_at
-            && self.wal.iter().all(|(server, end)| reached.get(server) >= Some(end))
-            && view.reader.is_visible(copied.max(*self.position.get_or_insert(point.position))))
+        let is_decided = publications.as_of > self.seen_at
+            && self.wal.iter().all(|(server, end)| reached.get(server) >= Some(end));
+        Ok(is_decided.then(|| copied.max(*self.position.get_or_insert(position))))
     }
 }
 
@@ -82,16 +92,30 @@ pub(super) struct SchemaPacer {
     error: Option<Problem>,
 }
 
-/// Returns the position of the last copy, unless a copy or hold is under way.
+/// Returns the position of the last copy, unless a copy is under way.
 fn last_copy(coordinator: &Coordinator) -> Option<LogPosition> {
     let state = coordinator.state();
     let live = || state.streams.iter().filter(|record| !record.left);
-    let is_settled = state.holds.awaited.is_empty()
+    let is_settled = state.still_awaited().all(|awaited| *awaited == Awaited::Schema)
         && live().all(|record| {
             record.joining.is_none() && record.copies.iter().all(TableCopy::is_complete)
         });
     let last_copy = live().flat_map(|record| &record.copies).map(|copy| copy.visible_at).max();
     is_settled.then(|| last_copy.unwrap_or_default())
+}
+
+pub(super) async fn awaited_change(view: &LeaderView) -> Option<u64> {
+    view.reader.replica_schema()?.follower()?;
+    view.leader.query(|coordinator, _| coordinator.awaited_schema_change()).await.ok()?
+}
+
+async fn end_hold(view: &LeaderView, change: Option<u64>) {
+    if let Some(change) = change {
+        view.leader
+            .update(move |coordinator, now| coordinator.handle_schema_ready(now, change))
+            .await
+            .ok();
+    }
 }
 
 impl SchemaPacer {
@@ -122,15 +146,32 @@ impl SchemaPacer {
     ) {
         self.pending_since.get_or_insert_with(|| clock.now());
         let step = async {
-            let Some(number) = follower.pending_version().await? else {
+            let change = awaited_change(view).await;
+            if let count @ 1.. = follower.builds() {
+                end_hold(view, change).await;
+                return Err(format!("indexes and constraints are being built: {count}").into());
+            }
+            let (number, is_settled) = follower.version().await?;
+            // Even an unchanged schema may come with a rewritten table.
+            if is_settled && change.is_none() {
                 (self.pending_since, self.has_migrated) = (None, false);
                 return Ok(());
-            };
-            let version = match self.version.take().filter(|known| known.number == number) {
+            }
+            let version = match self.version.take().filter(|known| {
+                known.number == number && (change.is_none() || known.change == change)
+            }) {
                 Some(known) => known,
-                None => Version::new(number, streams, clock).await?,
+                None => Version::new(number, change, streams, clock).await?,
             };
-            if self.version.insert(version).is_visible(view, publications).await? {
+            let Some(position) =
+                self.version.insert(version).decided_at(view, publications).await?
+            else {
+                return Ok(());
+            };
+            if change.is_some() {
+                follower.catch_up_with_rows(position, number, &publications.tables);
+                end_hold(view, change).await;
+            } else if view.reader.is_visible(position) {
                 follower.catch_up(number, &publications.tables).await?;
                 // The rows may have taken long. But frequent DDL must not postpone the checks forever.
                 if !std::mem::replace(&mut self.has_migrated, true) {

@@ -11,7 +11,7 @@ use super::inspector::LeaderView;
 use super::leader::LeaderCommand;
 use super::pull::StreamContext;
 use crate::limits::{PUBLICATION_WAIT, TABLE_CHECK_TICK};
-use crate::schema_pacer::{Publications, SchemaPacer};
+use crate::schema_pacer::{Publications, SchemaPacer, awaited_change};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -172,6 +172,7 @@ impl TableChecker {
         };
 
         let is_due = self.pacer.polls_fast(self.clock.now())
+            || awaited_change(&self.view).await.is_some()
             || differs(|before, now| before.as_of == now.as_of);
         let is_redefined = differs(|before, now| Arc::ptr_eq(&before.tables, &now.tables));
         if !is_due && self.is_complete {

@@ -13,6 +13,7 @@ use untorn_api::txn_log::TransactionLog;
 use untorn_applier::leader::grpc::GrpcLeader;
 use untorn_applier::{Components, CopyOptions, Leadership, NamedTablet, Tablets};
 use untorn_core::coordinator::Settings;
+use untorn_core::limits::{APPLY_WINDOW, TRANSACTION_BUDGET_BYTES};
 use untorn_core::record::Key;
 use untorn_daemon::config::{
     CdcTabletConfig, DaemonConfig, LeaderConfig, PostgresReplicaConfig, PostgresSourceConfig,
@@ -152,6 +153,10 @@ pub(super) fn settings(config: &DaemonConfig) -> Settings {
         clock_skew_micros,
         parts_within: config.parts_within,
         holds: config.hold,
+        follows_schema: matches!(&config.replica, ReplicaConfig::Postgres(replica) if replica.follow_schema),
+        max_transactions: usize::try_from(config.memory_budget / TRANSACTION_BUDGET_BYTES)
+            .unwrap_or(usize::MAX)
+            .max(APPLY_WINDOW),
         source_column: matches!(&config.replica, ReplicaConfig::Postgres(replica) if replica.source_column),
         read_directly,
         is_without_source,

@@ -35,6 +35,9 @@ pub struct InitArgs {
     /// Keep the transaction log and the staged rows in the data directory, not on the replica's server
     #[arg(long)]
     local_log: bool,
+    /// Only poll the sources' schemas. Their changes may then become visible after their rows
+    #[arg(long)]
+    no_event_triggers: bool,
     /// Only print the SQL and the configuration
     #[arg(long)]
     dry_run: bool,
@@ -92,6 +95,9 @@ pub(super) async fn init(
     let mut obstacles = Vec::new();
     for source in &mut sources {
         obstacles.extend(source.plan_source(&args.prefix).await?);
+        if replica.is_some() && !args.no_event_triggers {
+            source.plan_event_triggers().await?;
+        }
     }
     if !obstacles.is_empty() {
         return Err(CommandError::of(format!(

@@ -68,6 +68,10 @@ pub async fn drop_slots(
         // Audit it, so that the record of what an operator did to a server outlives the terminal
         // session.
         audit(None, "source drop", &format!("slot {} of {tablet}", source.slot()), &outcome);
+        // A single slot is usually dropped to be created again.
+        if outcome.is_ok() && args.tablet.is_none() {
+            source.drop_event_triggers().await;
+        }
         let outcome_text = match &outcome {
             Ok(DropOutcome::Dropped) => "dropped",
             Ok(DropOutcome::NotFound) => "not there",

@@ -61,9 +61,11 @@ pub const LINGER_MAX: Duration = Duration::from_millis(60);
 /// Each takes about 200 bytes; later decisions are stored only once, in the coordinator's state.
 /// More than a tablet applies between two syncs.
 pub const APPLY_WINDOW: usize = 1 << 16;
-/// Number of transactions in memory above which streams that run ahead are paused. A record takes
-/// about 400 bytes.
+/// Default for the number of transactions in memory above which streams that run ahead are paused.
 pub const TRANSACTIONS_HELD: usize = 1 << 20;
+/// The part of the memory budget that allows for one more. A record takes about 600 bytes, and twice
+/// that during recovery.
+pub const TRANSACTION_BUDGET_BYTES: u64 = 2 << 10;
 /// Maximum waiting transactions in one response, oldest first: more than fit on a screen. The
 /// transactions blocked by each one are counted, so above `COUNTED_TRANSACTIONS` only the oldest
 /// is listed.
@@ -108,3 +110,5 @@ pub const LOCAL_HORIZON_EVERY: Duration = Duration::from_secs(1);
 /// How far ahead the transaction log reserves IDs: several times [`LOCAL_HORIZON_EVERY`], so that a
 /// busy leader never waits for a reservation.
 pub const LOCAL_IDS_AHEAD: Duration = Duration::from_secs(3);
+/// How long readers wait for a source's new definitions, before they get its rows without them.
+pub const SCHEMA_HOLD_MAX: Duration = Duration::from_secs(10);

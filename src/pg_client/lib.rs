@@ -17,6 +17,7 @@ pub mod failover;
 pub mod hosts;
 pub mod limits;
 pub mod login;
+pub mod notes;
 mod open_sql;
 pub mod parameters;
 mod password;

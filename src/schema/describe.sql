@@ -7,7 +7,7 @@ schemas AS (
         CASE nspowner WHEN 'pg_database_owner'::regrole
             THEN (SELECT datdba FROM pg_database WHERE datname = current_database())
             ELSE nspowner END AS owner
-    FROM pg_namespace WHERE nspname !~ '^pg_' AND nspname NOT IN ('information_schema', 'untorn')),
+    FROM pg_namespace WHERE nspname !~ '^(pg|untorn_notes)_' AND nspname NOT IN ('information_schema', 'untorn')),
 relations AS MATERIALIZED (
     SELECT *, oid::regclass::text AS name,
         CASE relkind WHEN 'v' THEN 'VIEW' WHEN 'm' THEN 'MATERIALIZED VIEW' WHEN 'S' THEN 'SEQUENCE'
@@ -77,6 +77,10 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
     SELECT 'role', '', quote_ident(rolname) COLLATE "C", '' COLLATE "C", '' COLLATE "C",
         array_remove(ARRAY[CASE WHEN rolsuper THEN 'superuser' END,
             CASE WHEN pg_has_role(oid, 'USAGE') THEN 'inherited' END,
+            (SELECT 'gets no notes' FROM pg_namespace n
+             WHERE rolname = current_user AND nspname = 'untorn_notes_' || rolname AND 2 > (
+                SELECT count(*) FROM pg_event_trigger JOIN pg_proc f ON f.oid = evtfoid AND pronamespace = n.oid
+                JOIN pg_class ON relnamespace = n.oid AND relispopulated WHERE evtenabled = 'A')),
             CASE WHEN pg_has_role(oid, 'MEMBER') THEN 'member' END], NULL) COLLATE "C",
         oid, oid::text, 0::int8
     FROM pg_roles
@@ -233,6 +237,11 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
             UNION ALL SELECT tableoid, oid, conrelid, 'CONSTRAINT', conname FROM pg_constraint) a
         JOIN relations r ON r.oid = relation
         ) t (classoid, objoid, objsubid, parent, what, target, owner) USING (classoid, objoid, objsubid)
+    UNION ALL SELECT 'other', '', format('%s, granting %s to %s', pg_describe_object(d.tableoid, d.oid, 0),
+        string_agg(privilege_type, ', ' ORDER BY privilege_type), role), '', '', NULL, 10, d.oid || role, 0
+    FROM pg_default_acl d, aclexplode(defaclacl), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') AS role
+    WHERE grantee <> defaclrole AND role <> quote_ident(current_user) AND privilege_type <> 'MAINTAIN'
+    GROUP BY d.tableoid, d.oid, role
     UNION ALL SELECT 'other', '', pg_describe_object(catalog, oid, 0), '', '', NULL, 10, oid::text, 0
     FROM (SELECT tableoid, oid FROM pg_proc WHERE prokind = 'a' UNION ALL SELECT tableoid, oid FROM pg_operator
         UNION ALL SELECT tableoid, oid FROM pg_cast UNION ALL SELECT tableoid, oid FROM pg_opclass

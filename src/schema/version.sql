@@ -20,6 +20,8 @@ FROM (
     UNION ALL SELECT oid, xmin FROM pg_enum
     UNION ALL SELECT oid, xmin FROM pg_proc
     UNION ALL SELECT oid, xmin FROM pg_extension
+    UNION ALL SELECT oid, xmin FROM pg_default_acl
+    UNION ALL SELECT oid, xmin FROM pg_event_trigger
     UNION ALL SELECT oid, xmin FROM pg_collation
     UNION ALL SELECT oid, xmin FROM pg_operator
     UNION ALL SELECT oid, xmin FROM pg_opclass

@@ -33,13 +33,21 @@ pub async fn until_followed(daemon: &Daemon) {
 
 impl Site {
     async fn start(count: usize, tables: &str) -> Self {
-        let mut sources = futures::future::join_all((0..=count).map(|_| Postgres::start())).await;
+        Self::start_with(count, tables, &[]).await
+    }
+
+    async fn start_with(count: usize, tables: &str, options: &[&str]) -> Self {
+        let mut sources = futures::future::join_all(
+            (0..=count).map(|_| Postgres::start_with(&["track_commit_timestamp=on"])),
+        )
+        .await;
         let (replica, mut daemon) = (sources.pop().unwrap(), Daemon::new(""));
         for source in &sources {
             source.execute(tables).await;
         }
         let config = daemon.config().with_file_name("written.toml");
-        let output = init_command(&sources, &replica, &config).arg("--yes").output().unwrap();
+        let output =
+            init_command(&sources, &replica, &config).arg("--yes").args(options).output().unwrap();
         assert!(output.status.success(), "{}", output_text(&output));
         daemon.reconfigure(std::fs::read_to_string(&config).unwrap().split_once('\n').unwrap().1);
         daemon.start();
@@ -82,8 +90,17 @@ fn migrations() -> impl Iterator<Item = &'static str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_migration_arrives() {
-    let site = Site::start(1, migrations().next().unwrap()).await;
+async fn each_migration_arrives_by_event_triggers() {
+    each_migration_arrives(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_migration_arrives_by_polling() {
+    each_migration_arrives(&["--no-event-triggers"]).await;
+}
+
+async fn each_migration_arrives(options: &[&str]) {
+    let site = Site::start_with(1, migrations().next().unwrap(), options).await;
     for migration in migrations().skip(1) {
         site.sources[0].execute(migration).await;
         until_followed(&site.daemon).await;
@@ -215,4 +232,61 @@ async fn a_missing_policy_or_owner_reveals_no_rows() {
     site.replica.execute("CREATE ROLE later; GRANT CREATE ON SCHEMA public TO app").await;
     until_followed(&site.daemon).await;
     assert_eq!(site.replica.execute(visible).await, ["1|t"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn event_triggers_make_definitions_visible_with_their_rows() {
+    let tables = "CREATE ROLE app; CREATE TABLE t (id int PRIMARY KEY, n int); CREATE TABLE log (id int PRIMARY KEY);
+        INSERT INTO t VALUES (1, 1); GRANT SELECT ON log TO app";
+    let mut site = Site::start(1, tables).await;
+    let (source, session) = (&site.sources[0], site.sources[0].connect().await);
+    let relation = |name| format!("pg_class WHERE relname = '{name}'");
+    let cases = [
+        ("REVOKE SELECT ON log FROM app", "COMMIT", relation("log")),
+        ("DO 'BEGIN CREATE VIEW v AS SELECT 1; END'", "PREPARE TRANSACTION 'p'", relation("v")),
+        (
+            "SAVEPOINT s; DROP VIEW v; ROLLBACK TO s; ALTER TABLE t ALTER n TYPE int USING n + 1",
+            "COMMIT",
+            "t WHERE n = 2".into(),
+        ),
+    ];
+    for (id, (ddl, end, changed)) in cases.into_iter().enumerate() {
+        session
+            .batch_execute(&format!("BEGIN; {ddl}; INSERT INTO log VALUES ({id}); {end}"))
+            .await
+            .unwrap();
+        if end != "COMMIT" {
+            source.execute("COMMIT PREPARED 'p'").await;
+        }
+        until_followed(&site.daemon).await;
+        // Subtransactions have their parent's commit time.
+        let committed = |from| format!("(SELECT pg_xact_commit_timestamp(xmin) FROM {from})");
+        let query = format!(
+            "SELECT {} = {}",
+            committed(changed),
+            committed(format!("log WHERE id = {id}"))
+        );
+        assert_eq!(site.replica.execute(&query).await, ["t"], "{ddl}\n{}", site.daemon.log());
+    }
+
+    let notes = || site.daemon.log().matches("a transaction changed the schema").count();
+    assert_eq!(notes(), 3);
+    source
+        .execute(
+            "SET ROLE app; CREATE TEMP TABLE scratch (id serial PRIMARY KEY); DROP TABLE scratch",
+        )
+        .await;
+    source.execute("SET ROLE app; SELECT pg_logical_emit_message(true, 'untorn_notes_untorn_reader', gen_random_uuid()::text)").await;
+    until_green(&site.daemon).await;
+    assert_eq!(notes(), 3);
+
+    source.execute("DROP MATERIALIZED VIEW untorn_notes_untorn_reader.secret; CREATE VIEW polled AS SELECT 1").await;
+    site.until_warning("event triggers at source-1").await;
+    site.replica.until_rows("SELECT 1 FROM pg_views WHERE viewname = 'polled'").await;
+    let config = site.daemon.config().with_file_name("written.toml");
+    assert!(site.daemon.terminate().success());
+    init_command(&site.sources, &site.replica, &config).arg("--yes").output().unwrap();
+    assert_eq!(verify(&site.daemon).unwrap()["equal"], true);
+    assert!(site.daemon.config_command(&["source", "drop"]).status.success());
+    assert_eq!(site.sources[0].execute("SELECT count(*) FROM pg_event_trigger").await, ["0"]);
 }

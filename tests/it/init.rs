@@ -25,13 +25,15 @@ const SCHEMA: &str = r#"CREATE ROLE app; CREATE SCHEMA "Sh op" AUTHORIZATION app
 pub fn schema(server: &Postgres) -> Vec<String> {
     let mut dump = Command::new(program("pg_dump"));
     let output = dump
-        .args(["-s", "--no-publications", "-N", "untorn"])
+        .args(["-s", "--no-publications", "-N", "untorn*"])
         .arg(server.url("postgres"))
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
     let is_kept = |line: &&str| {
-        let is_untorns = line.contains("untorn_writer") || line.ends_with("OWNER TO postgres;");
+        let is_untorns = line.contains("untorn_writer")
+            || line.contains("untorn_notes")
+            || line.ends_with("OWNER TO postgres;");
         !(line.is_empty() || line.starts_with(['-', '\\']) || is_untorns)
     };
     String::from_utf8(output.stdout).unwrap().lines().filter(is_kept).map(str::to_owned).collect()

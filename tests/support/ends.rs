@@ -28,6 +28,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum Kind {
     Embedded,
     Postgres,
+    /// A PostgreSQL replica whose schema follows, so the script does not touch it. It runs alone.
+    Following,
 }
 
 /// The result of a script on one replica.
@@ -66,6 +68,7 @@ impl ServerPair {
         let settings = [&high_limits, settings].concat();
         let (source, replica) =
             tokio::join!(Postgres::start_with(&settings), Postgres::start_with(&settings));
+        replica.execute("CREATE ROLE followers; GRANT SET ON PARAMETER session_replication_role TO followers").await;
         Self { source, replica, applies_remedies: false }
     }
 
@@ -117,6 +120,7 @@ struct ScriptRun<'a> {
     /// Whether the source accepted the previous statement or transaction.
     was_accepted: bool,
     sentinels: u32,
+    follows: bool,
 }
 
 impl<'a> ScriptRun<'a> {
@@ -137,6 +141,13 @@ impl<'a> ScriptRun<'a> {
         }
         let (source, replica) =
             (servers.source.connect_to(name).await, servers.replica.connect_to(name).await);
+        let follows = kinds.contains(&Kind::Following);
+        if follows {
+            let role = format!(
+                "CREATE ROLE {name} LOGIN BYPASSRLS IN ROLE followers; ALTER DATABASE {name} OWNER TO {name}; SET ROLE {name}"
+            );
+            replica.batch_execute(&role).await.expect("a role");
+        }
         for session in [&source, &replica] {
             session
                 .batch_execute("CREATE TABLE public.settled (mark int PRIMARY KEY)")
@@ -160,6 +171,7 @@ impl<'a> ScriptRun<'a> {
             in_transaction: false,
             was_accepted: true,
             sentinels: 0,
+            follows,
         }
     }
 
@@ -210,7 +222,9 @@ impl<'a> ScriptRun<'a> {
 
     /// A statement that the replica rejects shows up later as missing data.
     async fn at_replica(&mut self, sql: &str) {
-        if let Err(error) = self.replica.batch_execute(sql).await {
+        if !self.follows
+            && let Err(error) = self.replica.batch_execute(sql).await
+        {
             self.refused
                 .push((self.at, format!("at the replica: {sql}: {}", error_message(&error))));
         }
@@ -298,7 +312,7 @@ impl<'a> ScriptRun<'a> {
             Kind::Embedded => daemon
                 .scan("public.settled", "latest", "csv")
                 .is_ok_and(|rows| rows.lines().any(|row| row == sentinel.to_string())),
-            Kind::Postgres => {
+            Kind::Postgres | Kind::Following => {
                 let sql = format!("SELECT mark FROM public.settled WHERE mark = {sentinel}");
                 let messages = self.replica.simple_query(&sql).await.unwrap_or_default();
                 messages.iter().any(|message| matches!(message, SimpleQueryMessage::Row(_)))
@@ -351,6 +365,7 @@ impl<'a> ScriptRun<'a> {
             let ReplicaResult::Stopped(cause) = &result else { return result };
             remedies += 1;
             if !self.servers.applies_remedies
+                || self.follows
                 || remedies > REMEDIES_MAX
                 || !self.apply_remedy(cause, daemon, tables).await
             {
@@ -359,7 +374,7 @@ impl<'a> ScriptRun<'a> {
         }
         let started_at = Instant::now();
         loop {
-            let replica = matches!(kind, Kind::Postgres).then_some(&self.replica);
+            let replica = (kind != Kind::Embedded).then_some(&self.replica);
             let found = differences(&self.source, daemon, replica, tables).await;
             if found.is_empty() {
                 return ReplicaResult::Same;
@@ -429,13 +444,19 @@ impl<'a> ScriptRun<'a> {
 fn sections(servers: &ServerPair, name: &str, kind: Kind) -> String {
     let (letter, replica) = match kind {
         Kind::Embedded => ("e", String::new()),
-        Kind::Postgres => {
-            let url = servers.replica.url(name);
+        Kind::Postgres | Kind::Following => {
+            let follows = kind == Kind::Following;
+            let url = servers
+                .replica
+                .url(name)
+                .replace("postgres@", &format!("{}@", if follows { name } else { "postgres" }));
+            // Tables with rows and a TOAST table are copied directly, and the others are staged.
+            let keys =
+                format!("kind = 'postgres'\nfollow_schema = {follows}\ndirect_copy_from = '16kB'");
             (
                 "p",
                 format!(
-                    "[replica]\nkind = \"postgres\"\n[[replica.tablets]]\nname = \"reports\"\n\
-                     url = \"{url}\"\n"
+                    "[replica]\n{keys}\n[[replica.tablets]]\nname = 'reports'\nurl = '{url}'\n"
                 ),
             )
         }

@@ -117,6 +117,11 @@ pub trait Catalog: Send + Sync {
     /// Waits until the transaction leader knows the source's current definitions.
     async fn refresh(&self) {}
 
+    /// Announces that the next batch has a commit that changed the schema.
+    async fn schema_changed(&self) -> Result<(), SourceError> {
+        Ok(())
+    }
+
     /// Requests permission to omit unreplicable changes of a table. Their transaction ends at
     /// `end`, or is only prepared (`None`). They may be omitted if a copy that includes them has
     /// been requested, or is requested by this call (`requests_copy`). The table is then hidden

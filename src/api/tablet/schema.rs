@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_core::definition::TableDefinition;
 use untorn_core::problem::Problem;
-use untorn_core::record::TableId;
+use untorn_core::record::{LogPosition, TableId};
 
 /// Problems by table name.
 pub type TableProblems = BTreeMap<String, Problem>;
@@ -64,8 +64,19 @@ pub trait ReplicaSchema: Send + Sync {
 
 #[async_trait]
 pub trait SchemaFollower: Send + Sync {
-    /// Returns the version of the sources' schemas, unless the replica has been migrated to it.
-    async fn pending_version(&self) -> Result<Option<u64>, Problem>;
+    /// Returns the version of the sources' schemas, and whether the replica has been migrated to it.
+    async fn version(&self) -> Result<(u64, bool), Problem>;
+
+    /// The number of indexes and constraints that are being built. No migration can run meanwhile.
+    fn builds(&self) -> usize;
+
+    /// Like [`Self::catch_up`], but in the transaction that ends a hold at or after `position`.
+    fn catch_up_with_rows(
+        &self,
+        position: LogPosition,
+        version: u64,
+        published: &[Arc<[TableDefinition]>],
+    );
 
     /// Migrates the replica, unless the sources have changed again. Every row that was committed
     /// before this version was returned must be visible, and no copy may be due.

@@ -42,6 +42,10 @@ impl TransactionLeader for LeaderHandle {
         self.request(|reply| LeaderCommand::Table { name, columns, relation_info, reply }).await
     }
 
+    async fn schema_changed(&self) -> Result<(), LeaderError> {
+        self.update(|coordinator, now| coordinator.handle_schema_change(now)).await
+    }
+
     async fn slot(&self, puller: PullerId, slot: CreatedSlot) -> Result<HybridTime, LeaderError> {
         self.request(|reply| LeaderCommand::Slot { puller, slot, reply }).await
     }

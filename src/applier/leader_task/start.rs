@@ -286,7 +286,7 @@ async fn copy_emptied(tablet: Arc<dyn TabletLeader>, leader: LeaderHandle) {
         loop {
             let emptied = tablet.wait_for_emptied_change(&known).await;
             for table in emptied.iter().filter(|table| !known.contains(table)) {
-                recopy(&leader, table, "emptied this UNLOGGED table").await;
+                recopy(&leader, table).await;
             }
             known = emptied;
         }
@@ -295,8 +295,14 @@ async fn copy_emptied(tablet: Arc<dyn TabletLeader>, leader: LeaderHandle) {
         let Some(mut lost) = tablet.direct_copies().map(|direct| direct.lost()) else { return };
         let mut known = LostCopies::new();
         while let Ok(now) = lost.wait_for(|now| *now != known).await.map(|now| now.clone()) {
-            for (table, _) in now.difference(&known) {
-                recopy(&leader, table, "discarded the copy of this table").await;
+            for (table, position) in now.difference(&known).cloned() {
+                warn!(table, "a crash of the replica server discarded a copy; repeating it");
+                leader
+                    .update(move |coordinator, now| {
+                        coordinator.handle_lost_copy(now, &table, position)
+                    })
+                    .await
+                    .ok();
             }
             known = now;
         }
@@ -304,13 +310,20 @@ async fn copy_emptied(tablet: Arc<dyn TabletLeader>, leader: LeaderHandle) {
     tokio::join!(unlogged, direct);
 }
 
-async fn recopy(leader: &LeaderHandle, table: &str, what: &str) {
+async fn recopy(leader: &LeaderHandle, table: &str) {
     let request =
         |reply| LeaderCommand::Recopy { stream: None, table: Some(table.to_owned()), reply };
     match leader.request(request).await {
-        Ok(Ok(_)) => warn!(table, "a crash of the replica server {what}; copying it again"),
+        Ok(Ok(_)) => warn!(
+            table,
+            "a crash of the replica server emptied this UNLOGGED table; copying it again"
+        ),
         Ok(Err(why)) => {
-            warn!(table, why, "a crash of the replica server {what}, and it cannot be copied again")
+            warn!(
+                table,
+                why,
+                "a crash of the replica server emptied this table, and it cannot be copied again"
+            )
         }
         // The leader has stopped, and the next one finds the table again.
         Err(_) => {}

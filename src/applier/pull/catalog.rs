@@ -39,6 +39,12 @@ impl Catalog for LeaderCatalog {
         schema.map_err(to_source_error)
     }
 
+    async fn schema_changed(&self) -> Result<(), SourceError> {
+        self.leader.schema_changed().await.map_err(to_source_error)?;
+        tracing::info!(parent: None, stream = self.context.name, "a transaction changed the schema");
+        Ok(())
+    }
+
     async fn refresh(&self) {
         if self.context.progress().publication_error.is_none() {
             self.context.reports.wait_for_new().await;

@@ -42,7 +42,7 @@ impl Schemas {
             "--no-password",
             "--lock-wait-timeout=10s",
         ])
-        .args(["--no-publications", "--no-subscriptions", "--exclude-schema=untorn"])
+        .args(["--no-publications", "--no-subscriptions", "--exclude-schema=untorn|untorn_notes_*"])
         .envs(parameters.password().map(|password| ("PGPASSWORD", OsStr::from_bytes(password))))
         .envs(parameters.file("passfile").map(|file| ("PGPASSFILE", file)));
         run(server, dump.arg("--file").arg(&archive).arg(server.url_as(server.target.user())))?;

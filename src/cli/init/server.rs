@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use untorn_daemon::config::pgdog::string;
 use untorn_pg_client::parameters::Parameters;
-use untorn_pg_client::{Sql, Target, literal, quote};
+use untorn_pg_client::{Sql, Target, literal, notes, quote};
 use untorn_schema::{SourceSchemas, Watch};
 
 /// The fix for each table whose updates and deletes a publication would make fail.
@@ -18,6 +18,13 @@ const WITHOUT_IDENTITY: &str = "
         AND NOT EXISTS (SELECT FROM pg_catalog.pg_index WHERE indrelid = c.oid AND indisvalid
             AND indimmediate AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END)
     ORDER BY 1";
+/// Since version 18, the same happens if the identity has a generated column that is not published.
+const GENERATED_IDENTITY: &str = "
+    SELECT DISTINCT c.oid::regclass FROM pg_catalog.pg_class c JOIN pg_catalog.pg_attribute ON attrelid = c.oid
+    WHERE pg_catalog.current_setting('server_version_num')::int >= 180000
+        AND relkind = 'r' AND relpersistence = 'p' AND attgenerated <> '' AND (relreplident = 'f' OR EXISTS (
+            SELECT FROM pg_catalog.pg_index WHERE indrelid = c.oid AND attnum = ANY (indkey)
+                AND CASE relreplident WHEN 'd' THEN indisprimary ELSE indisreplident END))";
 /// The roles that the database's owners, privileges and policies name.
 const NAMED_ROLES: &str = "
     SELECT rolname FROM pg_catalog.pg_roles WHERE oid = 10 OR oid IN (
@@ -25,7 +32,7 @@ const NAMED_ROLES: &str = "
         WHERE datname = pg_catalog.current_database())";
 const SCHEMAS: &str = "
     SELECT DISTINCT nspname FROM pg_catalog.pg_namespace
-    WHERE nspname !~ '^pg_' AND nspname NOT IN ('information_schema', 'untorn')";
+    WHERE nspname !~ '^(pg|untorn_notes)_' AND nspname NOT IN ('information_schema', 'untorn')";
 
 /// The source sends the effects of its triggers, so they must not fire again.
 const ORDINARY_TRIGGERS: &str = "
@@ -222,6 +229,12 @@ impl Server {
                  and deletes; give each a primary key, or run:\n{fixes}"
             );
             obstacles.extend((!fixes.is_empty()).then_some(obstacle));
+            obstacles.extend(self.column(GENERATED_IDENTITY).await?.iter().map(|table| {
+                format!(
+                    "{label}: once {table} is published, the server would reject its updates and \
+                 deletes; give it a replica identity without generated columns"
+                )
+            }));
             self.plan.push(
                 "-- From now on, a table needs a primary key or a replica identity to be updated."
                     .to_owned(),
@@ -229,6 +242,22 @@ impl Server {
             self.plan.push(format!("CREATE PUBLICATION {} FOR ALL TABLES;", quote(publication)));
         }
         Ok(obstacles)
+    }
+
+    /// Plans the event triggers, if the user may create them. Citus would send their objects to its workers.
+    pub(super) async fn plan_event_triggers(&mut self) -> Result<(), CommandError> {
+        let (name, administrators) =
+            (format!("{}{}", notes::PREFIX, self.role), notes::ADMINISTRATORS);
+        let is_needed = format!(
+            "SELECT true FROM pg_catalog.pg_roles WHERE rolname = current_user AND oid IN ({administrators})
+                AND NOT EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus')
+                AND (SELECT pg_catalog.count(*) FROM pg_catalog.pg_event_trigger
+                     JOIN pg_catalog.pg_matviews ON schemaname = '{name}' AND ispopulated
+                     WHERE evtname IN ('{name}_ddl', '{name}_drop') AND evtenabled = 'A') < 2");
+        if self.has(&is_needed).await? {
+            self.plan.push(notes::install_sql(&self.role));
+        }
+        Ok(())
     }
 
     pub(super) async fn plan_replica(&mut self, sources: &mut [Self]) -> Result<(), CommandError> {

@@ -81,6 +81,7 @@ impl CoordinatorSnapshot {
         let awaited = coordinator.state().still_awaited().map(|awaited| match awaited {
             Awaited::Server(name) => format!("server {name}"),
             Awaited::Table(name) => format!("table {name}"),
+            Awaited::Schema => "the schema".to_owned(),
         });
         let must_stop =
             |view: &StreamView| Some((view.stream, coordinator.must_stop(view.stream)?));

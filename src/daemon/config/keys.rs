@@ -88,7 +88,7 @@ pub const KEYS: &[ConfigKey] = &[
         "memory_budget",
         Text,
         "512MiB",
-        "Memory limit for batches in flight, such as `2GiB`; does not apply to tablet servers",
+        "Memory limit for batches and waiting transactions; does not apply to tablet servers",
     ),
     key("source.kind", Word, "required with servers", "`postgres` or `cdc`"),
     key(

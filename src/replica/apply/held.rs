@@ -92,6 +92,7 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<(), ReplicaError> {
         let to = trial.releasing_to;
         self.refresh_hidden_parts(trial);
+        let due = Box::pin(self.due_migration(to)).await;
         session.begin_nesting().await?;
         while trial.progress.position < to {
             let mut work = self
@@ -111,6 +112,7 @@ impl<S: Store> PostgresReplica<S> {
             applied.inspect_err(|_| *attempted = batch.attempted(trial.progress.position))?;
             trial.awaiting_cleanup.clear();
         }
+        Box::pin(self.migrate_with_rows(session.first(), due)).await?;
         session.commit_nested(&trial.owner()?, to).await
     }
 }

@@ -8,6 +8,7 @@
 //! if it loses them. If the response to the cut is lost, the next session finds out whether it
 //! committed, before any further versions are written to the staging store.
 
+use super::direct::CopyTable;
 use super::transfer::Transfer;
 use crate::error::ReplicaError;
 use crate::follow::Copies;
@@ -75,6 +76,7 @@ impl<S: Store> PostgresReplica<S> {
                 self.look_up_tables(session, &[(table, 0)], missing).await?;
             }
         }
+        CopyTable::close_all(&mut session.first().sql).await?;
         session.commit(&owner, to).await
     }
 

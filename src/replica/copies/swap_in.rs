@@ -21,6 +21,7 @@
 //! refused. If two parts that replace a table have the same key, the later row wins and the overlap
 //! is recorded.
 
+use super::direct::CopyTable;
 use super::transfer::Transfer;
 use crate::error::ReplicaError;
 use crate::follow::Copies;
@@ -93,12 +94,13 @@ impl<S: Store> PostgresReplica<S> {
         mut parts: Vec<PartSwitch>,
         put_mode: PutMode,
     ) -> Result<(), ReplicaError> {
-        let mut hidden = TableParts::clone(&self.incomplete.hidden());
         parts.retain(|part| part.is_visible);
-        if !parts.is_empty() {
-            // A user may have changed a column's type and requested the recopy for that reason.
-            self.clear_table_cache();
+        if parts.is_empty() {
+            return Ok(());
         }
+        // A user may have changed a column's type and requested the recopy for that reason.
+        self.clear_table_cache();
+        let mut hidden = TableParts::clone(&self.incomplete.hidden());
         hidden.extend(parts.iter().map(|part| (part.table, part.stream)));
         let stored_schemas =
             if parts.len() > 1 { self.staging.known_schemas().await? } else { Vec::new() };
@@ -119,9 +121,7 @@ impl<S: Store> PostgresReplica<S> {
         parts
             .iter()
             .for_each(|part| streams.entry(part.table).or_default().push(Some(part.stream)));
-        if !streams.is_empty() {
-            Box::pin(self.migrate_for_copies(session, Copies::Parts(&streams))).await?;
-        }
+        Box::pin(self.migrate_for_copies(session, Copies::Parts(&streams))).await?;
         for part in parts {
             let put_mode = if replaced.contains(&part.table) || self.sources().has_column {
                 put_mode
@@ -140,7 +140,7 @@ impl<S: Store> PostgresReplica<S> {
             }
             hidden.remove(&(part.table, part.stream));
         }
-        Ok(())
+        Ok(CopyTable::close_all(&mut session.first().sql).await?)
     }
 
     /// Swaps in one part, or those of all these `streams` at once.

@@ -4,6 +4,7 @@
 //! have caught up with the sources' catalogs.
 
 mod rows;
+mod with_rows;
 
 pub(crate) use rows::Copies;
 
@@ -26,9 +27,11 @@ use untorn_api::tablet::TabletError;
 use untorn_api::tablet::schema::{ReplicaSchema, SchemaFollower};
 use untorn_core::definition::{ColumnDefinition, TableDefinition};
 use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Target, literal, quote};
 use untorn_schema::{Build, Outcome, Published, Schema, SourceSchemas, Stage, Watch, migrate};
 use untorn_store::store::Store;
+use with_rows::Due;
 
 pub(crate) struct Follower {
     target: Target,
@@ -49,6 +52,7 @@ struct State {
     /// The columns of each published table, from the source that reported it last.
     columns: BTreeMap<String, Vec<ColumnDefinition>>,
     settled: Option<Settled>,
+    due: Option<Due>,
     warning: Option<String>,
     /// The server's reason for the last rejection.
     rejection: Option<Failure>,
@@ -72,6 +76,21 @@ fn add_published(published: &mut Published, table: &TableDefinition) {
         .map(|column| quote(&column.name))
         .collect();
     entry.keys.extend(Some(key).filter(|key| !key.is_empty()));
+}
+
+impl State {
+    /// Forgets what only older rows needed, and returns the schemas to migrate to.
+    fn catch_up(&mut self, tables: &[Arc<[TableDefinition]>]) -> SourceSchemas {
+        let mut published = Published::new();
+        tables
+            .iter()
+            .flat_map(|tables| tables.iter())
+            .for_each(|table| add_published(&mut published, table));
+        self.columns.retain(|table, _| published.contains_key(&quoted(table)));
+        self.as_text.clear();
+        self.published = Arc::new(published);
+        self.sources.clone()
+    }
 }
 
 impl Follower {
@@ -232,11 +251,23 @@ impl<S: Store> PostgresReplica<S> {
 
 #[async_trait]
 impl<S: Store> SchemaFollower for PostgresReplica<S> {
-    async fn pending_version(&self) -> Result<Option<u64>, Problem> {
-        let Some(follower) = &self.follower else { return Ok(None) };
-        if let count @ 1.. = follower.builds.borrow().len() {
-            return Err(format!("indexes and constraints are being built: {count}").into());
+    fn builds(&self) -> usize {
+        self.follower.as_ref().map_or(0, |follower| follower.builds.borrow().len())
+    }
+
+    fn catch_up_with_rows(
+        &self,
+        position: LogPosition,
+        version: u64,
+        tables: &[Arc<[TableDefinition]>],
+    ) {
+        if let Some(follower) = &self.follower {
+            follower.state.lock().due = Some(Due { position, version, tables: tables.to_vec() });
         }
+    }
+
+    async fn version(&self) -> Result<(u64, bool), Problem> {
+        let Some(follower) = &self.follower else { return Ok((0, true)) };
         let (version, replica) = (follower.read_sources().await?, follower.read_replica().await?);
         let state = follower.state.lock();
         let is_settled = state.settled.as_ref().is_some_and(|settled| {
@@ -244,7 +275,7 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
                 && Arc::ptr_eq(&settled.replica, &replica)
                 && (state.warning.is_none() || settled.at.elapsed() < SCHEMA_RETRY_AFTER)
         });
-        Ok((!is_settled).then_some(version))
+        Ok((version, is_settled))
     }
 
     async fn catch_up(
@@ -259,18 +290,7 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
         if follower.read_sources().await? != version || server.is_held() {
             return Ok(());
         }
-        let mut published = Published::new();
-        tables
-            .iter()
-            .flat_map(|tables| tables.iter())
-            .for_each(|table| add_published(&mut published, table));
-        let sources = {
-            let mut state = follower.state.lock();
-            state.columns.retain(|table, _| published.contains_key(&quoted(table)));
-            state.as_text.clear();
-            state.published = Arc::new(published);
-            state.sources.clone()
-        };
+        let sources = follower.state.lock().catch_up(tables);
         let migrated = self.migrate(follower, &mut server, &sources, &Stage::CaughtUp).await;
         drop(server);
         let Outcome { has_changed, builds, refusal } =

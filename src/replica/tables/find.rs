@@ -201,7 +201,11 @@ fn table_info(
     let written = written_columns(schema, &quoted, table)?;
     let typed = |(column, stored): (&Column, &&CatalogColumn)| ColumnInfo {
         name: quote(&column.name),
-        type_name: stored.type_name.clone(),
+        // A cast to a domain would truncate a value to its length, whereas an assignment fails.
+        type_name: match (&*stored.base_type, stored.comparison_cast.strip_prefix("::")) {
+            ("varchar" | "bpchar" | "bit" | "varbit", Some(base)) => base.to_owned(),
+            _ => stored.type_name.clone(),
+        },
     };
     let columns = schema.columns.iter().zip(&written).map(typed).collect();
     let exact_types = written.iter().map(|stored| stored.exact_type.clone()).collect();

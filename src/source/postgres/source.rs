@@ -343,9 +343,19 @@ impl Source for PostgresSource {
     }
 
     async fn publication(&self) -> Result<Option<(Vec<PublishedTable>, OpId)>, SourceError> {
+        let new_tables = &self.publication_watch.new_tables;
+        if let Some(gid) =
+            self.query_followed(async |sql| new_tables.prepared_creator(sql).await).await?
+        {
+            let cause = format!(
+                "prepared transaction {gid:?} creates or renames a table that it writes to"
+            );
+            let problem = self.target.label().problem(Kind::SourceError, cause);
+            return Err(SourceError::Retry(problem.with_remedy("commit it or roll it back")));
+        }
         let mut tables = self.read_publication().await?.tables.to_vec();
         for table in &mut tables {
-            table.is_new = self.publication_watch.new_tables.take(table.relation, &table.name);
+            table.is_new = new_tables.take(table.relation, &table.name);
         }
         // The WAL may be flushed up to the middle of a record, which the stream cannot reach until
         // the rest is flushed.

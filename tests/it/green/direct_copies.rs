@@ -146,3 +146,43 @@ async fn a_large_table_is_read_in_ranges() {
         3
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_attempt_wins_over_older_staged_changes() {
+    let mut site = site("").await;
+    let lock = site.replica().connect().await;
+    lock.batch_execute("BEGIN; LOCK docs IN SHARE MODE").await.unwrap();
+    site.start();
+    until_copied(&site, 2).await;
+    site.at_source("UPDATE tagged SET tags = '{old}'").await;
+    open_gate(&site).await;
+    site.until_problem("replica-unavailable", None).await;
+    let slot = site.sources[0]
+        .execute("SELECT slot_name FROM pg_replication_slots WHERE NOT temporary")
+        .await
+        .concat();
+    // This update is in the second copy, and reaches the staging store after it.
+    site.sources[0].signal_walsender(&slot, "STOP").await;
+    site.at_source("UPDATE tagged SET tags = '{new}'").await;
+    site.crash_replica().await;
+    until_copied(&site, 4).await;
+    site.sources[0].signal_walsender(&slot, "CONT").await;
+    site.green("the second attempt").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_narrower_domain_truncates_nothing() {
+    let mut site = Site::new(Setup {
+        replica_keys: "direct_copy_from = '0'",
+        ..Setup::new(Replica::Postgres)
+    })
+    .await;
+    site.at_replica("CREATE DOMAIN code AS varchar(3)").await;
+    site.at_source("CREATE DOMAIN code AS varchar(9); CREATE PUBLICATION untorn FOR ALL TABLES")
+        .await;
+    site.everywhere("CREATE TABLE t (id int PRIMARY KEY, c code)").await;
+    site.at_source("INSERT INTO t VALUES (1, 'abcdef')").await;
+    site.start();
+    site.until("a rejection", |status| status.to_string().contains("value too long").then_some(()))
+        .await;
+}

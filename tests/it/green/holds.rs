@@ -382,3 +382,38 @@ async fn a_lost_data_directory_has_a_remedy_although_one_server_has_no_slot() {
     bank.site.apply_remedy(&problem).await;
     bank.settle("the rebuild").await;
 }
+
+on_both_replicas!(a_table_appears_with_the_transaction_that_creates_and_fills_it);
+async fn a_table_appears_with_the_transaction_that_creates_and_fills_it(replica: Replica) {
+    let mut site = Site::new(Setup { follows_schema: true, ..Setup::new(replica) }).await;
+    site.at_source("CREATE TABLE log (name text PRIMARY KEY); CREATE ROLE replicator LOGIN REPLICATION;
+        GRANT SELECT ON log TO replicator; ALTER ROLE replicator SET logical_decoding_work_mem = '64kB';
+        CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.setup.source_role = "replicator";
+    site.start();
+    site.green("the start").await;
+    let session = site.sources[0].connect().await;
+    for (name, created, rows, then, end) in [
+        ("prepared", "prepared", 1, "PREPARE TRANSACTION 'p'", "COMMIT PREPARED 'p'"),
+        ("streamed", "streamed", 3000, "", "COMMIT"),
+        ("renamed", "draft", 1, "ALTER TABLE draft RENAME TO renamed; COMMIT", ""),
+    ] {
+        let sql = format!(
+            "BEGIN; CREATE TABLE {created} (id int PRIMARY KEY); INSERT INTO log VALUES ('{name}');
+             INSERT INTO {created} SELECT generate_series(1, {rows}); {then}"
+        );
+        session.batch_execute(&sql).await.unwrap();
+        // The publication is read meanwhile, without the table.
+        tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+        session.batch_execute(end).await.unwrap();
+        // The table cannot be copied yet, so the other row must wait.
+        let problem = site.until_problem("source-privilege", Some(&format!("public.{name}"))).await;
+        let log = match site.replica_server() {
+            Some(server) => server.execute("TABLE log").await.concat(),
+            None => site.daemon.scan("public.log", "latest", "csv").unwrap(),
+        };
+        assert!(!log.contains(name), "{name}");
+        site.apply_remedy(&problem).await;
+        site.green(name).await;
+    }
+}

@@ -180,8 +180,7 @@ impl World {
             return;
         }
         let number = (self.sources.len() + self.removed.len() + 1) as u64;
-        let source =
-            Source::start(number, &self.sources[0].dump_schema(), self.setup.publication).await;
+        let source = Source::start(number, &self.sources[0].dump_schema(), self.setup).await;
         self.stop().await;
         self.note(format!(
             "{}: is added, with the schema of {}",

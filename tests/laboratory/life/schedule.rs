@@ -38,6 +38,7 @@ pub struct Setup {
     /// Rows record their source server.
     pub source_column: bool,
     pub follow_schema: bool,
+    pub event_triggers: bool,
     /// Whether the transaction log and the staged rows are on the replica's server.
     pub is_diskless: bool,
     /// Whether even the smallest tables are copied directly.
@@ -121,6 +122,7 @@ impl Schedule {
             slow_copies: seed % 4 == 2,
             source_column: replica != Replica::Embedded && matches!(seed % 5, 0 | 3 | 4),
             follow_schema: replica == Replica::PostgresCreating && seed % 8 >= 4,
+            event_triggers: replica == Replica::PostgresCreating && seed % 8 >= 4 && seed % 13 >= 4,
             is_diskless: replica != Replica::Embedded && seed % 7 >= 4,
             direct_copies: replica != Replica::Embedded && seed % 11 >= 3,
         };
@@ -179,13 +181,15 @@ impl Display for Schedule {
             follow_schema,
             is_diskless,
             direct_copies,
+            event_triggers,
         } = self.setup;
         write!(
             f,
-            "{replica:?}, {publication:?}{}{}{}{}{}: {}",
+            "{replica:?}, {publication:?}{}{}{}{}{}{}: {}",
             if slow_copies { ", slow copies" } else { "" },
             if source_column { ", source column" } else { "" },
             if follow_schema { ", schema follows" } else { "" },
+            if event_triggers { " by event triggers" } else { "" },
             if is_diskless { ", no data directory" } else { "" },
             if direct_copies { ", direct copies" } else { "" },
             names.join(", ")

@@ -1,6 +1,6 @@
 //! One source server, and the operations on it.
 
-use super::schedule::Publication;
+use super::schedule::Setup;
 use super::schema;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -32,10 +32,13 @@ pub struct Source {
 
 impl Source {
     /// Starts a server with this schema, its own rows, and a publication.
-    pub async fn start(number: u64, schema: &str, publication: Publication) -> Self {
+    pub async fn start(number: u64, schema: &str, setup: Setup) -> Self {
         let server = start_server().await;
-        for sql in [schema::SOURCE_ROLE, schema, &schema::populate(number, publication)] {
+        for sql in [schema::SOURCE_ROLE, schema, &schema::populate(number, setup.publication)] {
             server.execute(sql).await;
+        }
+        if setup.event_triggers {
+            server.execute(&untorn_pg_client::notes::install_sql("replicator")).await;
         }
         let name = char::from(b'a' + number as u8 - 1).to_string();
         Self { name, number, server, image: None, image_round: 0, migrations: Vec::new() }

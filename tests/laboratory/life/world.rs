@@ -39,7 +39,7 @@ impl World {
         let setup = schedule.setup;
         let mut sources = Vec::new();
         for number in 1..=2 {
-            sources.push(Source::start(number, &schema::source(), setup.publication).await);
+            sources.push(Source::start(number, &schema::source(), setup).await);
         }
         let mut replica = None;
         if setup.replica != Replica::Embedded {

@@ -36,6 +36,7 @@ pub fn run(options: &Options) -> Report {
     let kinds = match options.only.as_deref() {
         Some("embedded") => vec![Kind::Embedded],
         Some("postgres") => vec![Kind::Postgres],
+        Some("following") => vec![Kind::Following],
         _ => vec![Kind::Embedded, Kind::Postgres],
     };
     let runtime = tokio::runtime::Runtime::new().unwrap();

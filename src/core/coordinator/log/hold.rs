@@ -10,6 +10,8 @@ pub enum Awaited {
     Server(String),
     /// A table, until the copies of all its parts are visible.
     Table(String),
+    /// The sources' new definitions, until the replica can apply them.
+    Schema,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]

@@ -25,10 +25,17 @@ impl Coordinator {
 
     /// Ends the hold once everything that it awaits is visible, or holds have been disabled.
     pub(super) fn end_hold(&mut self, now: HybridTime) {
-        let (state, hold) = (self.state(), self.state().holds.current());
+        let (state, hold) = (self.log.state(), self.log.state().holds.current());
         let is_active = hold.is_some() || !state.holds.awaited.is_empty();
         let is_disabled = !self.settings.holds && hold.is_some_and(|hold| !hold.is_rebuild);
-        if is_disabled || is_active && state.still_awaited().next().is_none() {
+        // The schema sorts last.
+        let first = state.still_awaited().next();
+        let awaits_schema = first == Some(&Awaited::Schema);
+        let is_over = first.is_none() || awaits_schema && self.schema_hold.is_over(now);
+        if is_over || !awaits_schema {
+            self.schema_hold.since = None;
+        }
+        if is_disabled || is_active && is_over {
             self.log.add(now, Item::Hold(HoldItem::Ended));
         }
     }

@@ -52,6 +52,7 @@ mod reading;
 mod recopying;
 mod removing;
 mod replacing;
+mod schema_hold;
 mod skipping;
 mod source_positions;
 mod source_queries;
@@ -80,6 +81,7 @@ use pending_log::PendingLog;
 use pulling::Pullers;
 use reading::ReadPoints;
 use replacing::ReplacementRules;
+use schema_hold::SchemaHold;
 use source_queries::SourceQueries;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -111,6 +113,8 @@ pub struct Settings {
     /// Whether readers stay at the last consistent point while a copy is needed to reach the next one.
     /// Otherwise they see new transactions, possibly incomplete.
     pub holds: bool,
+    /// Whether the replica's schema follows the sources'.
+    pub follows_schema: bool,
     /// Whether no source is configured, here or in another process. A log that once had a source
     /// keeps its commit order.
     pub is_without_source: bool,
@@ -133,6 +137,7 @@ impl Default for Settings {
             read_directly: false,
             source_column: false,
             holds: true,
+            follows_schema: false,
             is_without_source: false,
             data_dir: String::new(),
             config_file: None,
@@ -169,6 +174,7 @@ pub struct Coordinator {
     blockers: Blockers,
     groups: Groups,
     backpressure: Backpressure,
+    schema_hold: SchemaHold,
 }
 
 impl Coordinator {
@@ -195,6 +201,7 @@ impl Coordinator {
             pullers: Pullers::default(),
             blockers: Blockers::default(),
             groups: Groups::default(),
+            schema_hold: SchemaHold::default(),
         })
     }
 

@@ -1,10 +1,11 @@
 //! Copies requested by an operator (`untorn recopy`).
 
 use super::copy_requests::OldRows;
+use super::replacing::parts;
 use super::{Coordinator, Promise};
 use crate::coordinator::log::CommitOrder;
 use crate::coordinator::state::StreamRecord;
-use crate::record::{HybridTime, OpId, SourceTabletId, matches_table};
+use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId, matches_table};
 
 /// Pairs of source tablet name and table name.
 pub(super) type RecopiedTables = Vec<(String, String)>;
@@ -61,6 +62,26 @@ impl Coordinator {
         self.settle(now);
         let named = |(stream, table)| (self.state().stream_name(stream).to_owned(), table);
         Ok(self.log.promise(requested.into_iter().map(named).collect()))
+    }
+
+    /// Requests new copies of a table that the replica could not make visible at a position. Parts
+    /// whose copies are already being repeated are left alone.
+    pub fn handle_lost_copy(
+        &mut self,
+        now: HybridTime,
+        table: &str,
+        position: LogPosition,
+    ) -> Promise<()> {
+        let lost = parts(self.state(), table)
+            .filter(|(_, copy)| copy.is_complete() && copy.visible_at <= position);
+        for (stream, after) in
+            lost.map(|(record, copy)| (record.stream, copy.after)).collect::<Vec<_>>()
+        {
+            self.copy_requests().request_other_parts(now, stream, table);
+            self.copy_requests().request_copy(now, stream, table, after, OldRows::Keep);
+        }
+        self.settle(now);
+        self.log.promise(())
     }
 
     /// Returns the error message for a request that matches no table part.

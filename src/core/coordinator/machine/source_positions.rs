@@ -16,6 +16,13 @@ impl Coordinator {
     pub fn source_positions(&self) -> Option<(ReadPoint, SourcePositions)> {
         let state = self.state();
         let (position, time) = state.safe.filter(|(_, time)| *time >= state.last_time)?;
+        Some((ReadPoint { position, time }, self.decided_positions()))
+    }
+
+    /// Returns the positions up to which every commit is decided, although readers may be held.
+    #[must_use]
+    pub fn decided_positions(&self) -> SourcePositions {
+        let state = self.state();
         let reached = |record: &StreamRecord| {
             let head =
                 self.head(&record.name).filter(|_| record.joining.is_none()).unwrap_or_default();
@@ -31,9 +38,6 @@ impl Coordinator {
             }
         }
         let live = state.streams.iter().zip(visible).filter(|(record, _)| !record.left);
-        Some((
-            ReadPoint { position, time },
-            live.map(|(record, lsn)| (record.name.clone(), lsn)).collect(),
-        ))
+        live.map(|(record, lsn)| (record.name.clone(), lsn)).collect()
     }
 }

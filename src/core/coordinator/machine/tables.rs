@@ -270,12 +270,20 @@ impl Coordinator {
         let published: BTreeSet<&str> = tables.iter().map(|table| table.name.as_str()).collect();
         let removed = known.iter().filter(|copy| !published.contains(copy.table.as_str()));
         let removed: Vec<_> = removed
-            .map(|copy| (copy.table.clone(), copy.published.relation, copy.visible_base.is_some()))
+            .map(|copy| {
+                let is_awaited =
+                    self.state().holds.awaited.contains(&Awaited::Table(copy.table.clone()));
+                (
+                    copy.table.clone(),
+                    [copy.published.relation, copy.relation_version.0],
+                    copy.visible_base.is_some() || is_awaited,
+                )
+            })
             .collect();
-        for (name, relation, is_visible) in removed {
+        for (name, relations, has_rows) in removed {
             // A renamed table keeps its old name for readers until its copy is visible under the new one.
             if let Some(renamed) =
-                tables.iter().find(|table| is_visible && table.relation == relation)
+                tables.iter().find(|table| has_rows && relations.contains(&table.relation))
             {
                 self.log.hold_for(now, Awaited::Table(renamed.name.clone()));
             }

@@ -138,6 +138,7 @@ impl State {
                 && (self.safe.is_some() || record.copies.iter().all(TableCopy::is_complete))
         };
         self.holds.awaited.iter().filter(move |awaited| match awaited {
+            Awaited::Schema => true,
             Awaited::Server(name) => {
                 self.live_streams().any(|record| record.name == *name && !is_visible(record))
             }

@@ -15,7 +15,7 @@ use untorn_pg_client::{Failure, Sql};
 use untorn_store::engine::{CopyId, Engine, placeholder};
 use untorn_store::store::Store;
 
-/// The keys whose copied rows are outdated, and those rows' locations once they are needed.
+/// The keys whose copied rows are outdated, and those rows' locations once they are needed. One table serves the whole transaction, to save locks.
 const CHANGED_KEYS: &str = "
     CREATE UNLOGGED TABLE IF NOT EXISTS untorn.changed_keys (key bytea, at tid);
     CREATE INDEX IF NOT EXISTS changed_keys_key ON untorn.changed_keys USING hash (key);
@@ -92,6 +92,14 @@ impl CopyTable {
             keys = staging.changed_keys(id, position, keys.pop()).await?;
         }
         Ok(Self { id, info, name, types, has_changed_keys, are_keys_located: false, unread: None })
+    }
+
+    /// Must precede the commit. Otherwise a backup could lock what the next merge truncates.
+    pub(crate) async fn close_all(sql: &mut Sql) -> Result<(), Failure> {
+        if sql.text("SELECT pg_catalog.to_regclass('untorn.changed_keys')").await?.is_some() {
+            sql.text("DROP TABLE untorn.changed_keys").await?;
+        }
+        Ok(())
     }
 
     /// A column as the stream would send it. Two types' casts differ from their output functions.

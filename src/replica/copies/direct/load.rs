@@ -3,7 +3,7 @@
 use super::{parse_table_name, table_name};
 use crate::error::{ReplicaError, is_transient, sql_state};
 use crate::limits::{COPY_SESSIONS_MAX, COPY_TABLES_PER_DOUBLING};
-use crate::sessions::take_over::{LOCK_TIMEOUT, settings, to_bigint};
+use crate::sessions::take_over::{LOCK_TIMEOUT, PROMOTED_FORMAT, settings, to_bigint};
 use crate::state::PostgresReplica;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -23,9 +23,9 @@ use untorn_store::store::Store;
 
 const UNLOGGED_TABLES: &str = "SELECT relname::text FROM pg_catalog.pg_class
     WHERE relnamespace = pg_catalog.to_regnamespace('untorn') AND relpersistence = 'u' AND relkind = 'r'";
-/// Citus may take any table under its management.
-const IS_USABLE: &str = "SELECT FROM untorn.progress WHERE log_id = $1 AND epoch = $2
-    AND NOT EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus')";
+/// Whether this owner may create copy tables, and the format of the progress row. Citus may take any table under its management.
+const OWNERSHIP: &str = "SELECT log_id = $1 AND epoch = $2
+    AND NOT EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus'), format FROM untorn.progress";
 
 type IdleSessions = Mutex<Vec<Sql>>;
 
@@ -106,13 +106,13 @@ impl<S: Store> PostgresReplica<S> {
         let copies: Vec<_> = rows.iter().filter_map(|row| parse_table_name(row.get(0))).collect();
         let mut remaining = copies.len();
         let Some(bound) = self.staging.binding().await? else { return Ok((remaining, false)) };
-        if lease.sql.query(IS_USABLE, &[&bound.log_id, &to_bigint(bound.owner.0)]).await?.is_empty()
-        {
-            return Ok((remaining, false));
-        }
+        let found = lease.sql.query(OWNERSHIP, &[&bound.log_id, &to_bigint(bound.owner.0)]).await?;
+        let (is_owned, format) = found.first().map_or((false, 0), |row| (row.get(0), row.get(1)));
         let through = *self.durable_copies.borrow();
         for copy in copies {
-            if !self.staging.needs_copy(copy, through).await? {
+            if format == PROMOTED_FORMAT
+                || is_owned && !self.staging.needs_copy(copy, through).await?
+            {
                 // A backup may have locked it.
                 let drop =
                     format!("SET LOCAL lock_timeout = '50ms'; DROP TABLE {}", table_name(copy));
@@ -120,7 +120,7 @@ impl<S: Store> PostgresReplica<S> {
             }
         }
         loader.release(lease);
-        Ok((remaining, true))
+        Ok((remaining, is_owned))
     }
 }
 

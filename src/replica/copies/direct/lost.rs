@@ -51,16 +51,13 @@ impl<S: Store> PostgresReplica<S> {
                 let is_needed = last.iter().any(|((table, _), switch)| {
                     (*table, switch.position) == (copy.table, position) && switch.base.is_some()
                 });
-                needed.extend(is_needed.then_some(copy));
+                needed.extend(is_needed.then_some((copy.table, position)));
             }
         }
         let schemas =
             if needed.is_empty() { Vec::new() } else { self.staging.known_schemas().await? };
-        let lost = needed.iter().filter_map(|copy| {
-            Some((
-                schemas.iter().find(|schema| schema.table == copy.table)?.name.clone(),
-                copy.base,
-            ))
+        let lost = needed.iter().filter_map(|(table, position)| {
+            Some((schemas.iter().find(|schema| schema.table == *table)?.name.clone(), *position))
         });
         self.lost_copies.send_replace(LostCopies::from_iter(lost));
         Ok(needed.is_empty().then_some(omitted))

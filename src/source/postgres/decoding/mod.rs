@@ -9,6 +9,7 @@ pub mod assemble;
 pub(super) mod charset;
 pub(super) mod commit_watch;
 pub mod confirm;
+pub(super) mod ddl_watch;
 pub mod frame;
 pub(super) mod gid;
 pub(super) mod gid_watch;

@@ -7,6 +7,7 @@ use crate::postgres::decoding::assemble::{Change, TransactionAssembler};
 use crate::postgres::decoding::charset::Charset;
 use crate::postgres::decoding::commit_watch::CommitWatch;
 use crate::postgres::decoding::confirm::ConfirmTracker;
+use crate::postgres::decoding::ddl_watch::DdlWatch;
 use crate::postgres::decoding::frame::{Decoder, Frame};
 use crate::postgres::decoding::gid::GidPattern;
 use crate::postgres::decoding::gid_watch::GidWatch;
@@ -30,7 +31,7 @@ use untorn_api::metrics::{CAUSE, MARKER_FAULTS};
 use untorn_api::source::{Catalog, SourceError, Stream, StreamEvent};
 use untorn_core::coordinator::MarkerError;
 use untorn_core::record::{HybridTime, OpId};
-use untorn_pg_client::{Failure, Sql, Target};
+use untorn_pg_client::{Failure, Sql, Target, notes};
 
 pub struct PostgresStream {
     pub target: Target,
@@ -89,7 +90,8 @@ pub struct DecodeState {
     /// by which their rows are found, so the catalog is checked before a removal is delivered.
     identified_by_types: BTreeSet<u32>,
     needs_refresh: bool,
-    /// The event that waits for that check.
+    ddl: DdlWatch,
+    /// The event that waits until the leader knows of those changes.
     unchecked: Option<StreamEvent>,
     /// Present while values arrive in binary format. The flag is cleared once that is no longer
     /// needed.
@@ -115,6 +117,7 @@ impl DecodeState {
             converter: TextConverter::default(),
             identified_by_types: BTreeSet::new(),
             needs_refresh: false,
+            ddl: DdlWatch::default(),
             unchecked: None,
             in_binary,
             text_from: None,
@@ -140,6 +143,7 @@ impl PostgresStream {
             }
             Frame::Message { sent_at, wal_at, sub_xid, mut message } => {
                 self.commits.observe(&message, sub_xid);
+                self.state.ddl.observe(&message, self.target.user());
                 let change = Change { wal_at, sub_xid };
                 match self.citus.message(change, &mut message, &mut self.assembler)? {
                     MessageAction::Forward => {}
@@ -280,6 +284,9 @@ impl PostgresStream {
             .load_key(session, publication)
             .await
             .map_err(|failure| failure.to_source_error(&server));
+        if relation_id == Some(id) && self.new_tables.note_described(&relation) {
+            state.ddl.add_unlisted(relation.clone());
+        }
         let layout = match loaded {
             Ok(()) => relation.layout(session, &server, catalog.as_ref(), relation_id).await,
             Err(error) => Err(error),
@@ -293,6 +300,33 @@ impl PostgresStream {
         };
         self.assembler.relation(id, Arc::new(layout));
         self.state.relation = None;
+        Ok(())
+    }
+
+    /// Tells the leader how the transactions that have ended changed the schema. May be canceled and repeated.
+    async fn announce_ddl(&mut self) -> Result<(), SourceError> {
+        let Self { target, catalog, sql, state: DecodeState { ddl, .. }, .. } = self;
+        let session = match sql {
+            Some(session) => session,
+            None => sql.insert(target.session().await?),
+        };
+        while let Some(relation) = ddl.relations.last().cloned() {
+            self.new_tables.note_described(&relation);
+            let id = Some(relation.id);
+            relation.layout(session, &target.label(), catalog.as_ref(), id).await?;
+            ddl.relations.pop();
+        }
+        match notes::secret(session).await {
+            Ok(Some(secret)) if ddl.notes.iter().any(|note| note == secret.as_bytes()) => {
+                catalog.schema_changed().await?
+            }
+            Err(failure) if failure.code.is_empty() => {
+                return Err(failure.to_source_error(&target.label()));
+            }
+            // Polling finds the change.
+            Ok(_) | Err(_) => *sql = sql.take().and_then(Sql::if_alive),
+        }
+        ddl.notes.clear();
         Ok(())
     }
 
@@ -395,6 +429,10 @@ impl Stream for PostgresStream {
             if self.state.unchecked.is_some() && self.state.needs_refresh {
                 self.catalog.refresh().await;
                 self.state.needs_refresh = false;
+            }
+            let DdlWatch { notes, relations, .. } = &self.state.ddl;
+            if self.state.unchecked.is_some() && !(notes.is_empty() && relations.is_empty()) {
+                Box::pin(self.announce_ddl()).await.inspect_err(|_| self.sql = None)?;
             }
             match self.state.unchecked.take() {
                 Some(event) => return Ok(self.deliver(event)),

@@ -5,7 +5,7 @@
 //! schema, or a partitioned table above it), and that rule is unchanged. A table for which this
 //! cannot be proved is copied.
 
-use super::relation::PublishedRelation;
+use super::relation::{PublishedRelation, Relation};
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -55,6 +55,16 @@ const CREATIONS: &str = "
       AND (NOT b.pubviaroot OR c.xmin = made.xmin)
       AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND (attisdropped OR atthasmissing))";
 
+/// A prepared transaction that has created or renamed one of these tables. With NULL: one that has
+/// created any table and written to it.
+const PREPARED_CREATOR: &str = "
+    WITH l AS MATERIALIZED (SELECT * FROM pg_catalog.pg_locks WHERE pid IS NULL)
+    SELECT gid FROM l JOIN l x USING (virtualtransaction)
+    JOIN pg_catalog.pg_prepared_xacts p ON p.transaction = x.transactionid AND p.database = pg_catalog.current_database()
+    WHERE CASE WHEN $1::oid[] IS NULL
+        THEN l.mode = 'RowExclusiveLock' AND l.relation NOT IN (SELECT oid FROM pg_catalog.pg_class)
+        ELSE l.mode = 'AccessExclusiveLock' AND l.relation = ANY ($1) END LIMIT 1";
+
 #[derive(Clone, Default)]
 pub struct NewTables(Arc<Mutex<State>>);
 
@@ -62,7 +72,11 @@ pub struct NewTables(Arc<Mutex<State>>);
 struct State {
     rules: HashMap<String, Rule>,
     /// The tables at the last reading of the publication, if there was one.
-    listed: Option<HashSet<u32>>,
+    listed: Option<HashMap<u32, String>>,
+    /// The tables that the stream has described under a name that was not listed.
+    unlisted: Vec<u32>,
+    /// Whether `unlisted` accounts for the transactions that earlier connections sent.
+    is_unlisted_complete: bool,
     /// The new tables that have not been reported.
     found: HashSet<u32>,
     /// The tables whose changes the stream has sent. A new table with the name of one of them cannot
@@ -117,7 +131,8 @@ impl NewTables {
             let State { listed, found, .. } = &*self.0.lock();
             ids()
                 .filter(|id| {
-                    found.contains(id) || !listed.as_ref().is_some_and(|listed| listed.contains(id))
+                    found.contains(id)
+                        || !listed.as_ref().is_some_and(|listed| listed.contains_key(id))
                 })
                 .collect()
         };
@@ -135,7 +150,10 @@ impl NewTables {
             names.iter().filter_map(|name| rules.get(*name)).any(|rule| rule.precedes(row.get(1)))
         };
         state.found = creations.iter().filter(is_covered).map(|row| row.get(0)).collect();
-        (state.rules, state.listed) = (rules, Some(ids().collect()));
+        (state.rules, state.listed) = (
+            rules,
+            Some(tables.iter().map(|table| (table.relation.id, table.relation.name())).collect()),
+        );
         Ok(())
     }
 
@@ -145,6 +163,39 @@ impl NewTables {
         let mut state = self.0.lock();
         state.streamed_ids.insert(id);
         state.streamed_names.insert(name.to_owned());
+    }
+
+    /// Records the stream's description of a table, and returns whether the last reading lacks it.
+    pub fn note_described(&self, relation: &Relation) -> bool {
+        let mut state = self.0.lock();
+        let is_unlisted = state
+            .listed
+            .as_ref()
+            .is_none_or(|listed| listed.get(&relation.id) != Some(&relation.name()));
+        state.unlisted.extend(is_unlisted.then_some(relation.id));
+        is_unlisted
+    }
+
+    /// Returns the gid of a prepared transaction whose rows belong to a table that the catalog does not show
+    /// yet. That table would be mistaken for a dropped one.
+    pub async fn prepared_creator(&self, sql: &mut Sql) -> Result<Option<String>, Failure> {
+        let (ids, is_complete) = {
+            let state = self.0.lock();
+            (state.unlisted.clone(), state.is_unlisted_complete)
+        };
+        for ids in [(!is_complete).then_some(None), (!ids.is_empty()).then_some(Some(&ids))]
+            .into_iter()
+            .flatten()
+        {
+            if let Some(row) = sql.query(PREPARED_CREATOR, &[&ids]).await?.first() {
+                return Ok(Some(row.try_get(0).unwrap_or_default()));
+            }
+        }
+        let mut state = self.0.lock();
+        let checked = ids.len().min(state.unlisted.len());
+        state.unlisted.drain(..checked);
+        state.is_unlisted_complete |= !is_complete;
+        Ok(None)
     }
 
     /// Whether a table is new. It is reported as new only once.

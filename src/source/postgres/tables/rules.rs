@@ -198,6 +198,10 @@ pub struct RenamingCatalog {
 
 #[async_trait]
 impl Catalog for RenamingCatalog {
+    async fn schema_changed(&self) -> Result<(), SourceError> {
+        self.catalog.schema_changed().await
+    }
+
     async fn refresh(&self) {
         self.catalog.refresh().await;
     }

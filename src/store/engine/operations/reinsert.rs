@@ -38,6 +38,10 @@ impl<S: Store> TabletState<S> {
         table: TableId,
         key: &[u8],
     ) -> Result<Option<Vec<u8>>> {
+        // Each stream's rows are read separately there, and those of a direct copy cannot be found.
+        if self.copies.is_staging() {
+            return Ok(None);
+        }
         self.write_step(step)?;
         let (lookup, part) = (self.lookup(), (table, stream));
         let view = lookup.view(part);
