@@ -54,7 +54,8 @@ pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem
         _ if code.is_empty() => unavailable("no connection: "),
         SqlState::READ_ONLY_SQL_TRANSACTION => unavailable("the server is read-only: "),
         SqlState::DISK_FULL => unavailable("the server's disk is full: "),
-        SqlState::LOCK_NOT_AVAILABLE => unavailable("another session holds a required lock: "),
+        SqlState::LOCK_NOT_AVAILABLE => unavailable("another session holds a required lock: ")
+            .with_remedy("wait for its transaction, or end it"),
         SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN | SqlState::CANNOT_CONNECT_NOW => {
             unavailable("the server is restarting: ")
         }

@@ -77,6 +77,8 @@ pub enum KeyKind {
     HeldDecision = 28,
     /// Writes of such a decision, by position, transaction and number.
     HeldWrites = 29,
+    /// The schema version of a copy's rows, by table, stream and base.
+    CopySchema = 30,
     /// A version, by table, key, time descending, stream.
     Version = 32,
     /// A record of the tablet's WAL, by index.
@@ -227,6 +229,14 @@ pub fn switch(table: TableId, stream: SourceTabletId, position: LogPosition) -> 
 #[must_use]
 pub fn copy_snapshot(table: TableId, stream: SourceTabletId, base: HybridTime) -> Vec<u8> {
     let mut out = part_prefix(KeyKind::CopySnapshot, table, stream, 8);
+    out.extend(base.to_u64().to_be_bytes());
+    out
+}
+
+/// See [`KeyKind::CopySchema`].
+#[must_use]
+pub fn copy_schema(table: TableId, stream: SourceTabletId, base: HybridTime) -> Vec<u8> {
+    let mut out = part_prefix(KeyKind::CopySchema, table, stream, 8);
     out.extend(base.to_u64().to_be_bytes());
     out
 }

@@ -290,3 +290,33 @@ async fn event_triggers_make_definitions_visible_with_their_rows() {
     assert!(site.daemon.config_command(&["source", "drop"]).status.success());
     assert_eq!(site.sources[0].execute("SELECT count(*) FROM pg_event_trigger").await, ["0"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_change_a_key_at_different_times() {
+    let site = Site::start(2, "CREATE TABLE t (a int PRIMARY KEY, b int NOT NULL); CREATE TABLE late (x int); ALTER TABLE late REPLICA IDENTITY FULL").await;
+    let both = async |first: &str, second: &str| {
+        tokio::join!(site.sources[0].execute(first), site.sources[1].execute(second));
+        until_green(&site.daemon).await;
+        site.assert_rows(&format!("{first}; {second}")).await;
+    };
+    // Each server's values of one key are the other's of the other.
+    both(
+        "INSERT INTO t VALUES (1, 4), (2, 5), (3, 6)",
+        "INSERT INTO t VALUES (4, 1), (5, 2), (6, 3)",
+    )
+    .await;
+    let migration = "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (b);
+        ALTER TABLE late ADD id uuid PRIMARY KEY DEFAULT gen_random_uuid()";
+    both(migration, "").await;
+    both(
+        "DELETE FROM t WHERE a = 1; INSERT INTO late VALUES (1)",
+        "DELETE FROM t WHERE a = 5; INSERT INTO late VALUES (2)",
+    )
+    .await;
+    both("CREATE TABLE new (x int, id int PRIMARY KEY); INSERT INTO new VALUES (1, 1)", "").await;
+    both("", "CREATE TABLE new (x int); INSERT INTO new VALUES (2)").await;
+    assert!(site.daemon.admin_command(&["recopy", "--all"]).status.success());
+    both("", "").await;
+    both("", &format!("{migration}; ALTER TABLE new ADD id int PRIMARY KEY DEFAULT 2; ALTER TABLE new ALTER id DROP DEFAULT")).await;
+    until_followed(&site.daemon).await;
+}

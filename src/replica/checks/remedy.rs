@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Details, Kind, Problem};
 use untorn_pg_client::{Failure, Sql, literal, quote};
+use untorn_schema::PROVISIONAL_PREFIX;
 
 /// The SQLSTATE class for values that a type does not accept.
 const DATA_EXCEPTION_CLASS: &str = "22";
@@ -38,6 +39,13 @@ const CONSTRAINT: &str = "
     FROM up LEFT JOIN pg_catalog.pg_constraint k ON k.oid = constraint_oid
     JOIN pg_catalog.pg_class c ON c.oid = coalesce(k.conrelid, index_oid) JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
     ORDER BY depth DESC LIMIT 1";
+
+/// The statements that turn a primary key into a unique index, if it has this column.
+const DEMOTE_KEY: &str = "
+    SELECT pg_catalog.format(E'CREATE UNIQUE INDEX %I ON %s (%s);\\nALTER TABLE %2$s DROP CONSTRAINT %4$I CASCADE;\\n',
+        $3::text || k.oid, $1::text, pg_catalog.string_agg(pg_catalog.quote_ident(attname), ', '), conname)
+    FROM pg_catalog.pg_constraint k JOIN pg_catalog.pg_attribute ON attrelid = conrelid AND attnum = ANY (conkey)
+    WHERE conrelid = $1::text::regclass AND contype = 'p' GROUP BY k.oid, conname HAVING pg_catalog.bool_or(attname = $2)";
 
 /// Adds a remedy to `problem`, derived from the error and the catalog. The session must not be in a
 /// failed transaction.
@@ -85,8 +93,13 @@ pub(crate) async fn advise(
     Ok(match sql_state(failure) {
         SqlState::NOT_NULL_VIOLATION if !origin.column.is_empty() => {
             let root = info.ancestors.last().map_or_else(|| table.clone(), |root| quoted(root));
-            let fix =
-                format!("ALTER TABLE {root} ALTER COLUMN {} DROP NOT NULL;", quote(&origin.column));
+            let demote =
+                sql.query(DEMOTE_KEY, &[&root, &origin.column, &PROVISIONAL_PREFIX]).await?;
+            let demote: &str = demote.first().map_or("", |row| row.get(0));
+            let fix = format!(
+                "{demote}ALTER TABLE {root} ALTER COLUMN {} DROP NOT NULL;",
+                quote(&origin.column)
+            );
             problem.with_remedy("the source has no value for that column").with_sql(fix)
         }
         SqlState::CHECK_VIOLATION if info.partitioned && origin.constraint.is_empty() => {

@@ -68,11 +68,14 @@ impl<S: Store> PostgresReplica<S> {
     /// Recomputes the hidden parts as of the server's position. Called when the server has passed a part
     /// switch, or may have done so before its session was opened.
     pub(crate) fn refresh_hidden_parts(&self, server: &ServerState) {
-        let mut hidden = TableParts::new();
+        let (mut hidden, mut bases) = (TableParts::new(), BTreeMap::new());
         for (table, stream, switch) in self.staging.switches() {
             let is_passed = switch.position <= server.progress.position;
             match switch.base {
-                Some(_) if is_passed => _ = hidden.remove(&(table, stream)),
+                Some(base) if is_passed => {
+                    hidden.remove(&(table, stream));
+                    bases.insert((table, stream), base);
+                }
                 None if is_passed => _ = hidden.insert((table, stream)),
                 // The same server transaction replaces the part, and its old table may reject the writes.
                 Some(_) if switch.position <= server.releasing_to => {
@@ -80,6 +83,11 @@ impl<S: Store> PostgresReplica<S> {
                 }
                 _ => {}
             }
+        }
+        bases.retain(|part, _| !hidden.contains(part));
+        if std::mem::replace(&mut *self.copied_bases.lock(), bases.clone()) != bases {
+            // A part may have another key now.
+            self.clear_table_cache();
         }
         // An early transaction may have written rows that are now hidden, or skipped rows that are
         // now visible.

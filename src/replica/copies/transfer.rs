@@ -102,6 +102,7 @@ impl<S: Store> PostgresReplica<S> {
                     replica.ensure_empty(&info).await?;
                 }
                 replica.note_writers(&info, &BTreeSet::from([stream])).await?;
+                replica.filled.insert(table);
                 replica.set_source(&info, stream).await?;
                 let shard_rows = version_rows()
                     .filter(|(versioned, _)| info.sharding.shard_of_key(&versioned.key.0) == shard);

@@ -5,7 +5,7 @@
 use super::array::Array;
 use super::binary;
 use super::coalesce::{CellRef, NetEffect, RowEffect, RowRef, RunError, TableEffect, decode_row};
-use crate::tables::info::{TableCache, TableInfo, newest};
+use crate::tables::info::{StreamKey, TableCache, TableInfo, newest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -337,6 +337,11 @@ fn info_for_keys<'a>(
     }
     // A delete names no version.
     let Some((key, _)) = table.keys.first() else { return Ok(newest) };
+    if let Some(wanted) = table.streams.first().and_then(|stream| newest.stream_keys.get(stream)) {
+        let mut cached = cache.range((id, 0)..=(id, u32::MAX)).map(|(_, info)| info);
+        let found = cached.rfind(|info| StreamKey::of(&info.schema).columns == wanted.columns);
+        return found.ok_or_else(|| RunError::UnknownTables(vec![(id, wanted.version)]));
+    }
     let length = columns(key)?.len();
     for version in (1..=newest.schema.version).rev() {
         let info = cache

@@ -195,7 +195,7 @@ impl<'a> TableEffect<'a> {
 /// The net effect of a run of writes, by table.
 #[derive(Default)]
 pub struct NetEffect<'a> {
-    /// If rows record their source server, each stream has an effect of its own.
+    /// If rows record their source server, or the sources' keys differ, each stream has an effect of its own.
     pub tables: BTreeMap<(TableId, Option<SourceTabletId>), TableEffect<'a>>,
     /// Effects on keyless tables under earlier schema versions, applied first and in order. Once a
     /// table is altered, the content of its rows is encoded differently.
@@ -334,6 +334,8 @@ impl<'a> NetEffect<'a> {
             .map(|info| info.schema.table)
             .collect();
         let by_source = cache.values().next().is_some_and(|info| info.sources.is_some());
+        let mixed = cache.values().filter(|info| info.has_mixed_keys());
+        let mixed: BTreeSet<TableId> = mixed.map(|info| info.schema.table).collect();
         for StagedWrites { decision, stream, writes } in staged {
             let (several, first) = (!by_source && is_multi_stream(*decision), net.row_by_row.len());
             if several {
@@ -343,15 +345,16 @@ impl<'a> NetEffect<'a> {
                 if hidden.contains(&(write.table, *stream)) {
                     continue;
                 }
+                let is_apart = by_source || mixed.contains(&write.table);
                 let table =
-                    net.tables.entry((write.table, by_source.then_some(*stream))).or_default();
+                    net.tables.entry((write.table, is_apart.then_some(*stream))).or_default();
                 if let Some(before) = table.change_version(*stream, write)? {
                     net.before.push((write.table, before));
                 }
                 if !table.streams.contains(stream) {
                     table.streams.insert(*stream);
                 }
-                if several && !writers.record_write(*stream, write) {
+                if several && !is_apart && !writers.record_write(*stream, write) {
                     continue;
                 }
                 // A transaction on several source servers may move a row between them, so its
@@ -475,6 +478,7 @@ mod tests {
             has_citus: false,
             sharding: Sharding::default(),
             sources: None,
+            stream_keys: BTreeMap::new(),
         };
         Arc::new(BTreeMap::from([((TABLE, 1), Arc::new(info))]))
     }

@@ -42,6 +42,8 @@ pub struct ReplicaSession {
     pub(crate) is_nested: bool,
     /// The number of tables that the open transaction has compared with their copies.
     pub(crate) compared_tables: usize,
+    /// The tables that have received copied rows in this group, and so must not be emptied.
+    pub(crate) filled: BTreeSet<TableId>,
     /// The number of savepoints that the early transaction has used.
     pub(crate) savepoints: u32,
     /// The tables that are known to be in `untorn.relations`. Cleared on rollback.
@@ -102,6 +104,7 @@ impl ReplicaSession {
             is_early: false,
             is_nested: false,
             compared_tables: 0,
+            filled: BTreeSet::new(),
             savepoints: 0,
             relations: BTreeSet::new(),
             triggers_checked: None,
@@ -175,6 +178,7 @@ impl ReplicaSession {
         to: LogPosition,
         source_progress: &str,
     ) -> Result<bool, Failure> {
+        self.filled.clear();
         let begin = if std::mem::take(&mut self.is_early) {
             self.clear_caches();
             format!("SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; ")

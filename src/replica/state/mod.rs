@@ -32,7 +32,7 @@ use untorn_api::tablet::{Applied, JointCommitLog, TabletError};
 use untorn_core::coordinator::Decided;
 use untorn_core::definition::{Partition, TableDefinition};
 use untorn_core::problem::Kind;
-use untorn_core::record::{Epoch, LogPosition, TransactionId};
+use untorn_core::record::{Epoch, HybridTime, LogPosition, SourceTabletId, TableId, TransactionId};
 use untorn_pg_client::Target;
 use untorn_store::engine::Engine;
 use untorn_store::engine::HoldState;
@@ -87,6 +87,8 @@ pub struct PostgresReplica<S: Store> {
     /// The definitions of the sources' partitions, keyed by table name.
     pub(super) partitions: Mutex<BTreeMap<String, Partition>>,
     pub(super) incomplete: IncompleteTables,
+    /// The base of the copy that the server has of each table part.
+    pub(super) copied_bases: Mutex<BTreeMap<(TableId, SourceTabletId), HybridTime>>,
     pub(super) server: tokio::sync::Mutex<ServerState>,
     pub(super) large_transactions: LargeTransactions,
     /// The position up to which copies are recorded as durable on the server, so that their staged
@@ -217,6 +219,7 @@ impl<S: Store> PostgresReplica<S> {
             options: ReplicaOptions { synchronous_commit, ..options },
             table_cache: Mutex::default(),
             incomplete: IncompleteTables::default(),
+            copied_bases: Mutex::default(),
             server: tokio::sync::Mutex::default(),
             large_transactions: LargeTransactions::default(),
             durable_copies: watch::Sender::default(),

@@ -5,10 +5,12 @@ use super::table_parts::visible_tables;
 use crate::error::ReplicaError;
 use crate::sessions::all_servers::Sessions;
 use crate::tables::find::{Lineage, MissingPolicy};
-use crate::tables::info::{TableCache, TableInfo, newest};
+use crate::tables::info::{StreamKey, TableCache, TableInfo, newest};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_api::tablet::TabletError;
-use untorn_core::record::{TableId, TableSchema};
+use untorn_core::record::{SourceTabletId, TableId, TableSchema};
+use untorn_store::engine::CopyId;
 use untorn_store::store::Store;
 
 impl<S: Store> PostgresReplica<S> {
@@ -72,6 +74,7 @@ impl<S: Store> PostgresReplica<S> {
             found
                 .check_not_partition_of(others)
                 .map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
+            found.stream_keys = self.stream_keys(&versions.clone().collect::<Vec<_>>()).await?;
             found.compare_with(versions);
             found.awaits_copy = self.incomplete.awaits_rows(table);
             found.sources = Some(self.sources()).filter(|sources| sources.has_column);
@@ -81,6 +84,30 @@ impl<S: Store> PostgresReplica<S> {
             self.cache_table(found);
         }
         Ok(())
+    }
+
+    /// See [`TableInfo::stream_keys`]. A stream's key is that of its copy, because a change causes another.
+    async fn stream_keys(
+        &self,
+        versions: &[&TableSchema],
+    ) -> Result<BTreeMap<SourceTabletId, StreamKey>, TabletError> {
+        let (all, mut keys) =
+            (Vec::from_iter(versions.iter().copied().map(StreamKey::of)), BTreeMap::new());
+        if all.iter().all(|key| key.columns == all[0].columns) {
+            return Ok(keys);
+        }
+        let table = versions[0].table;
+        for stream in self.staging.streams_of(table) {
+            let Some(base) = self.copied_bases.lock().get(&(table, stream)).copied() else {
+                continue;
+            };
+            let version = self.staging.schema_of_copy(CopyId { table, stream, base }).await?;
+            let copied = all.iter().find(|key| Some(key.version) == version);
+            let newest =
+                copied.and_then(|copied| all.iter().rfind(|key| key.columns == copied.columns));
+            keys.extend(newest.map(|key| (stream, key.clone())));
+        }
+        Ok(keys)
     }
 
     /// Returns the information about a table version, looking it up if it is not cached.

@@ -24,6 +24,7 @@ impl Sessions {
         let (sharding, mut missing) = (self.sharding(schema)?, missing);
         for server in 0..self.count() {
             let replica = self.at(server);
+            missing.keeps_rows |= replica.filled.contains(&schema.table);
             if !replica.has_writers(schema.table).await? {
                 continue;
             }

@@ -266,6 +266,7 @@ fn table_info(
         has_citus: table.has_citus,
         sharding: Sharding::default(),
         sources: None,
+        stream_keys: BTreeMap::new(),
     })
 }
 

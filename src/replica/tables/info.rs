@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_api::tablet::Sources;
 use untorn_core::problem::{Kind, Problem};
-use untorn_core::record::{TableId, TableSchema};
+use untorn_core::record::{SourceTabletId, TableId, TableSchema};
 
 /// A column, as statements refer to it.
 #[derive(PartialEq, Eq, Debug)]
@@ -15,6 +15,20 @@ pub struct ColumnInfo {
     pub name: String,
     /// The quoted type that the column's text is cast to.
     pub type_name: String,
+}
+
+/// The names of a key's columns, in order, and a schema version that has this key.
+#[derive(Clone, Debug)]
+pub struct StreamKey {
+    pub columns: Vec<String>,
+    pub version: u32,
+}
+
+impl StreamKey {
+    pub fn of(schema: &TableSchema) -> Self {
+        let key = schema.columns.iter().filter(|column| column.key);
+        Self { columns: key.map(|column| column.name.clone()).collect(), version: schema.version }
+    }
 }
 
 /// A replica table, as seen through one schema version of the source's table.
@@ -27,6 +41,8 @@ pub struct TableInfo {
     pub relation_expr: String,
     /// The indexes of the key columns, in key order. Empty for a table without a key.
     pub key: Vec<usize>,
+    /// The key with which each stream writes, if the table has had several. A delete does not say.
+    pub stream_keys: BTreeMap<SourceTabletId, StreamKey>,
     /// How to compare each key column for equality: a cast for both sides, if any, and the
     /// schema-qualified operator of the key's index.
     pub key_operators: Vec<(String, String)>,
@@ -88,6 +104,13 @@ impl TableInfo {
         );
         Err(Problem::new(Kind::TableDefinition, message)
             .with_sql(format!("ALTER TABLE {parent} DETACH PARTITION {partition};")))
+    }
+
+    /// Whether its sources currently identify rows by different columns.
+    #[must_use]
+    pub fn has_mixed_keys(&self) -> bool {
+        let keys = || self.stream_keys.values().map(|key| &key.columns);
+        keys().min() != keys().max()
     }
 
     /// Whether a missing row is acceptable.

@@ -5,9 +5,9 @@ use super::copy_requests::OldRows;
 use super::replacing::ReadyCopy;
 use super::replacing::{parts, was_visible};
 use super::{Coordinator, Promise, distributed};
-use crate::coordinator::StreamRecord;
 use crate::coordinator::log::{CommitOrder, CopyState, Item, PublishedTable, Scope};
 use crate::coordinator::state::Refused;
+use crate::coordinator::{Awaited, StreamRecord};
 use crate::planted::{Bug, planted};
 use crate::record::{Epoch, HybridTime, OpId, SourceTabletId};
 
@@ -204,7 +204,14 @@ impl Coordinator {
         if has_readers {
             eligible.sort_by_key(|copy| &copy.table);
         }
-        for parts in eligible.chunk_by(|one, next| one.table == next.table) {
+        // A replica whose schema follows examines all of it for each entry. Readers wait for the last table anyway.
+        let is_migration = self.settings.follows_schema && self.state().holds.current().is_some();
+        if is_migration && self.state().is_copying_awaited() {
+            eligible.retain(|copy| {
+                !self.state().holds.awaited.contains(&Awaited::Table(copy.table.clone()))
+            });
+        }
+        for parts in eligible.chunk_by(|one, next| is_migration || one.table == next.table) {
             let mut time = self.log.next_time(now);
             let to_item = |copy: &&ReadyCopy| {
                 let item = copy.visible_from(time);

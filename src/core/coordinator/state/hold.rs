@@ -8,7 +8,7 @@
 //! applies all decisions between them as one transaction.
 
 use super::{HoldChange, StartPhase, State, StreamRecord, TableCopy, WorkItem};
-use crate::coordinator::{Awaited, HoldItem};
+use crate::coordinator::{Awaited, CopyState, HoldItem};
 use crate::limits::HOLDS_KEPT;
 use crate::record::{HybridTime, LogPosition, TransactionId};
 use serde::{Deserialize, Serialize};
@@ -148,6 +148,16 @@ impl State {
                 parts.any(|copy| !copy.is_complete())
             }
         })
+    }
+
+    /// Whether the copy of an awaited table has begun and not finished.
+    pub(crate) fn is_copying_awaited(&self) -> bool {
+        let copies = self
+            .live_streams()
+            .filter(|record| record.joining.is_none())
+            .flat_map(|record| &record.copies);
+        let mut running = copies.filter(|copy| matches!(copy.state, CopyState::Running { .. }));
+        running.any(|copy| self.holds.awaited.contains(&Awaited::Table(copy.table.clone())))
     }
 
     /// Returns the entry of the last rebuild that the replica has not durably received.

@@ -148,6 +148,7 @@ impl<S: Store> PostgresReplica<S> {
             let copy = self.open_copy_table(session, transfer, part).await?;
             if let Some(copy @ CopyTable { id, info, .. }) = &copy {
                 session.first().note_writers(info, &BTreeSet::from([id.stream])).await?;
+                session.first().filled.insert(id.table);
                 copy.insert_into(session.first(), &info.quoted).await?;
             }
             self.transfer_staged(session, transfer, part.stream, copy).await?;

@@ -109,8 +109,12 @@ impl Relation {
     /// that has since been dropped is left unchanged.
     pub async fn load_key(&mut self, sql: &mut Sql, publication: &str) -> Result<(), Failure> {
         let sent = self.columns.iter().map(|column| column.name.as_str()).collect();
-        let identified =
-            identify(sql, &[SentColumns { table: self.id, sent }]).await?.remove(&self.id);
+        let identified = identify(
+            sql,
+            &[SentColumns { table: self.id, sent, was_full: self.replident == b'f' }],
+        )
+        .await?
+        .remove(&self.id);
         let Some(identified) = identified else { return Ok(()) };
         let flagged =
             |column: &RelationColumn| column.key == identified.declared.contains(&column.name);
@@ -392,6 +396,7 @@ pub async fn published(
         gather_shards(&mut tables, &node);
     }
     let requests = tables.iter().map(|PublishedRelation { relation, .. }| SentColumns {
+        was_full: false,
         table: relation.id,
         sent: relation.columns.iter().map(|column| column.name.as_str()).collect(),
     });

@@ -19,6 +19,8 @@ pub struct SentColumns<'a> {
     pub table: u32,
     /// The columns that are sent.
     pub sent: BTreeSet<&'a str>,
+    /// Whether it had REPLICA IDENTITY FULL when they were, whatever it has now.
+    pub was_full: bool,
 }
 
 /// How a table's rows are identified.
@@ -173,6 +175,13 @@ pub async fn identify(
         found.iter().filter(|(_, table)| table.is_partitioned).map(|(oid, _)| *oid).collect();
     if !partitioned.is_empty() {
         load_partitions(sql, &partitioned, &mut found).await?;
+    }
+    for request in requests.iter().filter(|request| request.was_full) {
+        found
+            .get_mut(&request.table)
+            .into_iter()
+            .filter(|table| !table.is_partitioned)
+            .for_each(|table| table.replident = b'f');
     }
     for table in found.values_mut().filter(|table| !table.is_partitioned) {
         let columns = if matches!(table.replident, b'd' | b'i') {

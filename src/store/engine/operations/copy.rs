@@ -49,6 +49,11 @@ impl<S: Store> TabletState<S> {
             self.copies.base((table, stream)).unwrap_or(HybridTime::MIN),
         );
         batch.put(Space::Undecided, keys::copy_snapshot(table, stream, base), encode(&copy.seen)?);
+        batch.put(
+            Space::Undecided,
+            keys::copy_schema(table, stream, base),
+            encode(&copy.schema.version)?,
+        );
         let snapshot = Arc::new(copy.seen.clone());
         self.shared.change_truncations(|truncations| {
             truncations.insert_snapshot(table, stream, base, snapshot)
@@ -67,6 +72,7 @@ impl<S: Store> TabletState<S> {
             truncations.remove_unused_snapshots(table, stream, below)
         }) {
             batch.delete(Space::Undecided, keys::copy_snapshot(table, stream, base));
+            batch.delete(Space::Undecided, keys::copy_schema(table, stream, base));
         }
     }
 

@@ -6,12 +6,14 @@
 //! Nothing here deletes provisional records, because the server needs them. A decision that is
 //! resent after a crash therefore still finds them, and produces the same versions again.
 
+use super::CopyId;
 use crate::engine::handle::Engine;
 use crate::engine::parts::keyspace::version_key;
 use crate::engine::parts::read;
 use crate::engine::parts::step::{ApplyContext, FillContext, Step};
 use crate::engine::state::TabletState;
 use crate::engine::worker::ReplyWhen;
+use crate::format::decode;
 use crate::keys::{self, VersionKey};
 use crate::limits::{APPLY_BYTES, DROPPED_AT_ONCE_BYTES};
 use crate::store::{Read, Space, Store};
@@ -68,6 +70,20 @@ impl<S: Store> Engine<S> {
             Ok(state.copies.running().any(|(table, stream)| known.is_visible(table, stream)))
         };
         self.call(ReplyWhen::Now, check).await
+    }
+
+    /// Returns the schema version of a copy, unless version 0.1.0 made it.
+    pub async fn schema_of_copy(
+        &self,
+        CopyId { table, stream, base }: CopyId,
+    ) -> Result<Option<u32>> {
+        let shared = Arc::clone(&self.shared);
+        let read = move || {
+            let value =
+                shared.store.get(Space::Undecided, &keys::copy_schema(table, stream, base))?;
+            value.map(|value| decode("a copy's schema version", value.as_ref())).transpose()
+        };
+        self.queue.read(read).await
     }
 
     /// Returns the streams that have ever had a part of this table.
