@@ -9,6 +9,7 @@ use crate::limits::{
     CUT_POLL_INTERVAL, PROMOTION_CHECK_TIMEOUT, PROMOTION_PROBE_TIMEOUT, SEQUENCES_READ_EVERY,
 };
 use crate::pull::StreamContext;
+use crate::schema_pacer::{awaited_change, end_hold};
 use futures::FutureExt;
 use futures::future::{join_all, try_join_all};
 use std::sync::Arc;
@@ -193,6 +194,15 @@ impl Inspector {
 
     /// Waits until the replica has applied the decisions so far, or all that it can without an operator.
     async fn until_applied(&self, deadline: Instant) -> Result<(), Problem> {
+        // New definitions cannot be read from a source that is gone, but its rows are complete.
+        let (view, started_at) = (self.leader_view()?, Instant::now());
+        while let Some(change) = awaited_change(view).await {
+            if started_at.elapsed() >= PROMOTION_PROBE_TIMEOUT {
+                end_hold(view, Some(change)).await;
+                break;
+            }
+            sleep(CUT_POLL_INTERVAL).await;
+        }
         let target = self.query(|coordinator, _| {
             let state = coordinator.state();
             state.safe?;
@@ -214,7 +224,7 @@ impl Inspector {
             })
         };
         // The source of a lost copy may be gone. The report names the table.
-        let tablets = self.leader_view()?.reader.tablets.named();
+        let tablets = view.reader.tablets.named();
         let lost = tablets.first().and_then(|only| Some(only.leader.direct_copies()?.lost()));
         let lacks_copy = || lost.as_ref().is_some_and(|lost| !lost.borrow().is_empty());
         while !self.is_visible(target) && !is_stuck() && !lacks_copy() {

@@ -109,7 +109,7 @@ pub(super) async fn awaited_change(view: &LeaderView) -> Option<u64> {
     view.leader.query(|coordinator, _| coordinator.awaited_schema_change()).await.ok()?
 }
 
-async fn end_hold(view: &LeaderView, change: Option<u64>) {
+pub(super) async fn end_hold(view: &LeaderView, change: Option<u64>) {
     if let Some(change) = change {
         view.leader
             .update(move |coordinator, now| coordinator.handle_schema_ready(now, change))

@@ -490,7 +490,11 @@ impl TableChecker {
         });
         let are_replaced = others.await?;
         if are_replaced.is_empty() {
-            return replica.leftover(table).await;
+            let problem = replica.leftover(table).await?;
+            return Ok(match replica.follower().filter(|_| problem.is_some()) {
+                Some(follower) if follower.empty_unpublished(table, stream).await? => None,
+                _ => problem,
+            });
         }
         if self.query(|coordinator, _| coordinator.state().removals.has_source_column).await? {
             if let Some(follower) = replica.follower() {

@@ -265,6 +265,7 @@ async fn drop_slots(forward: &Direction, report: &Report) -> Result<(), CommandE
             &outcome,
         );
         outcome.map_err(|error| CommandError::of(format!("{error}; run the command again")))?;
+        source.drop_event_triggers().await;
     }
     Ok(())
 }

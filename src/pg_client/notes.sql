@@ -19,7 +19,14 @@ EXCEPTION WHEN OTHERS THEN
 END $$;
 CREATE FUNCTION :schema.uninstall() RETURNS void LANGUAGE sql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s' AS 'DROP SCHEMA :schema CASCADE';
-REVOKE ALL ON ALL FUNCTIONS IN SCHEMA :schema FROM PUBLIC;
+DO $$ DECLARE grantees text := (  -- Undo any default privileges.
+    SELECT pg_catalog.concat_ws(', ', 'PUBLIC', pg_catalog.string_agg(DISTINCT grantee::regrole::text, ', '))
+    FROM pg_catalog.pg_default_acl, pg_catalog.aclexplode(defaclacl)
+    WHERE grantee <> 0 AND pg_catalog.pg_get_userbyid(grantee) <> current_user);
+BEGIN
+    EXECUTE pg_catalog.format('REVOKE ALL ON SCHEMA :schema FROM %1$s; REVOKE ALL ON :schema.secret FROM %1$s;
+        REVOKE ALL ON ALL FUNCTIONS IN SCHEMA :schema FROM %1$s', grantees);
+END $$;
 GRANT USAGE ON SCHEMA :schema TO :role;
 GRANT SELECT ON :schema.secret TO :role;
 GRANT EXECUTE ON FUNCTION :schema.uninstall() TO :role;

@@ -8,7 +8,7 @@ use super::sql::Sql;
 /// The settings for sources and replicas and for both kinds of session, so that copied, streamed
 /// and written rows have the same text form. Settings that a server's version does not have are
 /// skipped.
-const COMMON: [(&str, &str); 21] = [
+const COMMON: [(&str, &str); 22] = [
     // A fixed format for money: another locale reads 12,50 as 1250, without an error.
     ("lc_monetary", "C"),
     ("array_nulls", "on"),
@@ -28,6 +28,8 @@ const COMMON: [(&str, &str); 21] = [
     // Warnings carry information that is needed to read a stream.
     ("client_min_messages", "notice"),
     ("exit_on_error", "off"),
+    // The estimates for catalog queries are high enough to compile them, which takes far longer than they do.
+    ("jit", "off"),
     // Otherwise a GIN index scan may return only some of the matching rows.
     ("gin_fuzzy_search_limit", "0"),
     // A copy may take hours, in one transaction that sometimes waits for the replica. Code that

@@ -10,7 +10,7 @@ use untorn_pg_client::{Failure, Sql, Target};
 
 /// The catalog often has no statistics, and its plans must not depend on them.
 const SETTINGS: &str = "SET LOCAL search_path = ''; SET LOCAL quote_all_identifiers = on;
-    SET LOCAL jit = off; SET LOCAL enable_seqscan = on; SET LOCAL enable_nestloop = off;
+    SET LOCAL enable_seqscan = on; SET LOCAL enable_nestloop = off;
     SET LOCAL work_mem = '64MB'";
 
 /// Describes the schema, in an open transaction.
@@ -59,7 +59,7 @@ impl Watch {
     pub async fn read(&mut self) -> Result<Arc<Schema>, Failure> {
         // The lock timeout is below the default `deadlock_timeout`, so this session is canceled
         // before a migration can become a deadlock victim.
-        let settings = [("search_path", ""), ("lock_timeout", "300ms"), ("jit", "off")];
+        let settings = [("search_path", ""), ("lock_timeout", "300ms")];
         let mut sql = match self.sql.take().and_then(Sql::if_alive) {
             Some(sql) => sql,
             None => self.target.sql_with(&settings).await?,

@@ -189,7 +189,7 @@ impl Schema {
     }
 
     /// Whether an object of this name exists that can have others belonging to it.
-    pub(crate) fn has_named(&self, name: &str) -> bool {
+    pub fn has_named(&self, name: &str) -> bool {
         use Kind::{Function, MaterializedView, Schema, Sequence, Table, Type, View};
         [Table, View, MaterializedView, Function, Sequence, Type, Schema]
             .into_iter()

@@ -172,3 +172,49 @@ async fn a_restored_log_database_is_refused_and_a_rebuild_recovers() {
         .await;
     until_equal(&daemon, &replica, &sources, TABLES).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_blocked_group_causes_no_takeover_and_a_standby_outlasts_a_server_crash() {
+    let (sources, mut replica) = tokio::join!(bank(2, 10), empty_bank(&[]));
+    let sections = diskless(&replica, &sources).await;
+    let mut daemons = [Daemon::new(&sections), Daemon::new(&sections)];
+    let tellers = Tellers::start(&sources, 1);
+    daemons[0].start();
+    until_more_transfers(&replica).await;
+    daemons[1].start();
+    daemons[1].until("the standby responds", || daemons[1].status()).await;
+
+    let epoch = replica.execute("SELECT epoch FROM untorn.progress").await;
+    replica.execute("BEGIN; LOCK legs IN SHARE MODE; SELECT pg_sleep(7); COMMIT").await;
+    until_more_transfers(&replica).await;
+    assert_eq!(replica.execute("SELECT epoch FROM untorn.progress").await, epoch);
+
+    replica.kill();
+    daemons[0].kill();
+    replica.start_server().await;
+    until_more_transfers(&replica).await;
+    tellers.stop().await;
+    until_equal(&daemons[1], &replica, &sources, TABLES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_went_back_with_its_log_stops_until_a_rebuild() {
+    let (sources, replica) = tokio::join!(bank(1, 10), empty_bank(&[]));
+    let sections = diskless(&replica, &sources).await;
+    let mut daemon = Daemon::new(&sections);
+    daemon.start();
+    until_equal(&daemon, &replica, &sources, TABLES).await;
+    let older = replica.standby().await;
+    older.execute("SELECT pg_promote()").await;
+    stage_row(&sources[0], -1).await;
+    sources[0].execute("COMMIT PREPARED 'row'").await;
+    daemon.reconfigure(
+        &sections.replace(&format!(":{}/", replica.port()), &format!(":{}/", older.port())),
+    );
+    lose_machine(&mut daemon);
+    let status =
+        daemon.until_status("a stop", |status| status["streams"][0]["state"] == "stopped").await;
+    assert!(status["replication"].to_string().contains("untorn recopy"), "{status:#}");
+    assert!(daemon.admin_command(&["recopy", "--all"]).status.success());
+    until_equal(&daemon, &older, &sources, TABLES).await;
+}

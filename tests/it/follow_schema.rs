@@ -293,7 +293,7 @@ async fn event_triggers_make_definitions_visible_with_their_rows() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn servers_change_a_key_at_different_times() {
-    let site = Site::start(2, "CREATE TABLE t (a int PRIMARY KEY, b int NOT NULL); CREATE TABLE late (x int); ALTER TABLE late REPLICA IDENTITY FULL").await;
+    let site = Site::start(2, "CREATE TABLE t (a int PRIMARY KEY, b int NOT NULL, pad text); CREATE TABLE late (x int); ALTER TABLE late REPLICA IDENTITY FULL").await;
     let both = async |first: &str, second: &str| {
         tokio::join!(site.sources[0].execute(first), site.sources[1].execute(second));
         until_green(&site.daemon).await;
@@ -313,10 +313,40 @@ async fn servers_change_a_key_at_different_times() {
         "DELETE FROM t WHERE a = 5; INSERT INTO late VALUES (2)",
     )
     .await;
+    // A move that takes several runs, in both orders of the streams.
+    let insert = "INSERT INTO t SELECT i, -i, repeat('x', 1000000) FROM generate_series(10, 15) i";
+    both("", insert).await;
+    for (gid, to, from) in [("there", 0, 1), ("back", 1, 0)] {
+        for (at, sql) in [(to, insert), (from, "DELETE FROM t WHERE b < 0")] {
+            site.sources[at].execute(&format!("BEGIN; {sql}; PREPARE TRANSACTION '{gid}'")).await;
+        }
+        let commit = format!("COMMIT PREPARED '{gid}'");
+        both(&commit, &commit).await;
+    }
     both("CREATE TABLE new (x int, id int PRIMARY KEY); INSERT INTO new VALUES (1, 1)", "").await;
     both("", "CREATE TABLE new (x int); INSERT INTO new VALUES (2)").await;
     assert!(site.daemon.admin_command(&["recopy", "--all"]).status.success());
     both("", "").await;
     both("", &format!("{migration}; ALTER TABLE new ADD id int PRIMARY KEY DEFAULT 2; ALTER TABLE new ALTER id DROP DEFAULT")).await;
     until_followed(&site.daemon).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_dropped_first_at_the_only_server_that_publishes_it() {
+    let site = Site::start(2, "CREATE TABLE kept (id int PRIMARY KEY)").await;
+    site.sources[1].execute("CREATE UNLOGGED TABLE t (id int PRIMARY KEY)").await;
+    site.sources[0].execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await;
+    until_green(&site.daemon).await;
+    site.sources[0].execute("DROP TABLE t").await;
+    until_green(&site.daemon).await;
+    site.assert_rows("dropped at one").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_promotion_applies_the_rows_that_only_wait_for_definitions() {
+    let mut site = Site::start(2, "CREATE TABLE t (id int PRIMARY KEY)").await;
+    site.sources[1].kill();
+    site.sources[0].execute("COMMENT ON TABLE t IS 'x'; INSERT INTO t VALUES (1)").await;
+    let promoted = site.daemon.admin_command(&["promote", "--accept-loss"]);
+    assert_eq!(site.replica.execute("TABLE t").await, ["1"], "{}", output_text(&promoted));
 }

@@ -89,6 +89,10 @@ pub trait SchemaFollower: Send + Sync {
     /// Deletes the rows of a source that has dropped a table. The rows must record their server.
     async fn delete_leftover_rows(&self, table: &str, source: &str) -> Result<(), Problem>;
 
+    /// Empties a table that its only source has dropped, if it must remain for another source that does not
+    /// publish it. Returns whether it did.
+    async fn empty_unpublished(&self, table: &str, source: &str) -> Result<bool, Problem>;
+
     /// Summarizes what still differs.
     fn warning(&self) -> Option<String>;
 }

@@ -233,7 +233,9 @@ impl InspectedApplier {
         let has_check_expired = check_age.is_some_and(|age| age > valid_for.as_secs_f64());
         // A stream that is not running already reports its own cause.
         if state == StreamHealth::Running
-            && (has_check_expired || check.is_none())
+            && (has_check_expired
+                || check.is_none()
+                || snapshot.hold.is_some() && progress.publication_error.is_some())
             && !needs_no_check
         {
             problems.extend(progress.publication_error.clone().or_else(|| checks.error.clone()));

@@ -214,7 +214,7 @@ pub const KEYS: &[ConfigKey] = &[
         "replica.direct_copy_from",
         Text,
         "`1MiB`",
-        "Table size from which [copies](postgresql-replica.md#copies) are not staged (postgres)",
+        "Table size from which [copies](postgresql-replica.md#copying-tables) are not staged (postgres)",
     ),
     key(
         "replica.reject_writes",

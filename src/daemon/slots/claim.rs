@@ -60,8 +60,6 @@ impl Claim {
         }
         let dropped = slot.source()?.drop_slot(owner == SlotOwner::Abandoned).await;
         audit(None, "source drop", &format!("slot {} of {}", slot.slot, slot.server), &dropped);
-        dropped.map_err(|error| error.to_string())?;
-        slot.source()?.drop_event_triggers().await;
-        Ok(true)
+        dropped.map(|_| true).map_err(|error| error.to_string())
     }
 }

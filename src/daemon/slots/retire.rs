@@ -63,6 +63,9 @@ pub async fn retire(
                 Err(cause) => Outcome::Left(cause),
             },
         };
+        if let (Outcome::Dropped, Ok(source)) = (&outcome, slot.source()) {
+            source.drop_event_triggers().await;
+        }
         outcomes.push((slot, outcome));
     }
     Ok(outcomes)

@@ -334,6 +334,33 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
         Ok(())
     }
 
+    async fn empty_unpublished(&self, table: &str, source: &str) -> Result<bool, Problem> {
+        let Some(follower) = &self.follower else { return Ok(false) };
+        let (name, is_read) = (quoted(table), follower.read_sources().await.is_ok());
+        let remains = follower.state.lock().sources.values().any(|schema| schema.has_named(&name));
+        let schemas = self.staging.known_schemas().await.map_err(|error| error.problem(source))?;
+        let found = schemas.iter().find(|schema| is_read && remains && schema.name == table);
+        let Some(id) = found.map(|schema| schema.table) else { return Ok(false) };
+        let mut server = self.server.lock().await;
+        let mut session =
+            self.take_sessions(&mut server).await.map_err(|error| error.problem(source))?;
+        let (hidden, sources) = (self.incomplete.hidden(), self.sources());
+        let has_dropped = |stream: &_| {
+            hidden.contains(&(id, *stream))
+                && sources.names.get(stream).is_some_and(|name| name == source)
+        };
+        let emptied = async {
+            let is_alone = session.first().all_writers_of(id).await?.iter().all(has_dropped);
+            if is_alone {
+                session.run_on_all(&format!("DELETE FROM ONLY {name}")).await?;
+            }
+            Ok(is_alone)
+        };
+        let emptied = emptied.await.map_err(|failure| follower.problem(&failure))?;
+        server.session = Some(session);
+        Ok(emptied)
+    }
+
     fn warning(&self) -> Option<String> {
         self.follower.as_ref()?.state.lock().warning.clone()
     }

@@ -213,14 +213,59 @@ pub struct NetEffect<'a> {
 pub struct KeyWriters {
     decision: usize,
     keys: FxHashMap<(TableId, Key), SourceTabletId>,
+    /// In tables whose sources' keys differ: the rows that it has put, under each other stream's key.
+    /// Within a run deletes come first, so only those of earlier runs matter.
+    moved_earlier: FxHashSet<(TableId, SourceTabletId, Key)>,
+    moved_now: Vec<(TableId, SourceTabletId, Key)>,
 }
 
 impl KeyWriters {
     /// Starts a decision, discarding the keys of the previous one.
     fn begin(&mut self, decision: usize) {
         if self.decision != decision {
-            *self = Self { decision, keys: FxHashMap::default() };
+            *self = Self { decision, ..Self::default() };
         }
+    }
+
+    /// Like [`Self::record_write`], for a table whose sources' keys differ.
+    fn record_mixed_write(
+        &mut self,
+        stream: SourceTabletId,
+        write: &StoredWrite<'_>,
+        cache: &TableCache,
+    ) -> Result<bool, RunError> {
+        let table = write.table;
+        if self.moved_earlier.contains(&(
+            table,
+            stream,
+            Key(bytes::Bytes::copy_from_slice(write.key.0)),
+        )) {
+            return Ok(false);
+        }
+        let StoredOp::Insert(row) = write.op else { return Ok(true) };
+        let RowRef { version, cells } = decode_row(row.0)?;
+        let info = cache
+            .get(&(table, version))
+            .ok_or_else(|| RunError::UnknownTables(vec![(table, version)]))?;
+        let text = |name: &String| match info
+            .schema
+            .columns
+            .iter()
+            .zip(&cells)
+            .find(|(column, _)| column.name == *name)
+        {
+            Some((_, CellRef::Text(text))) => Some(*text),
+            _ => None,
+        };
+        for (&other, key) in info
+            .stream_keys
+            .iter()
+            .filter(|(other, key)| **other != stream && !key.columns.is_empty())
+        {
+            let texts: Option<Vec<_>> = key.columns.iter().map(text).collect();
+            self.moved_now.extend(texts.map(|texts| (table, other, Key::from_columns(texts))));
+        }
+        Ok(true)
     }
 
     /// Records a stream's write, and returns whether it takes effect.
@@ -354,7 +399,12 @@ impl<'a> NetEffect<'a> {
                 if !table.streams.contains(stream) {
                     table.streams.insert(*stream);
                 }
-                if several && !is_apart && !writers.record_write(*stream, write) {
+                let takes_effect = match (several, is_apart) {
+                    (false, _) => true,
+                    (true, false) => writers.record_write(*stream, write),
+                    (true, true) => writers.record_mixed_write(*stream, write, cache)?,
+                };
+                if !takes_effect {
                     continue;
                 }
                 // A transaction on several source servers may move a row between them, so its
@@ -372,6 +422,7 @@ impl<'a> NetEffect<'a> {
                 }
             }
         }
+        writers.moved_earlier.extend(writers.moved_now.drain(..));
         let all = net.before.iter_mut().map(|(_, table)| table).chain(net.tables.values_mut());
         all.filter(|table| !table.removed.is_empty()).for_each(TableEffect::cancel_removed);
         Ok(net)

@@ -372,14 +372,13 @@ async fn terminate_backend(
 
 /// The settings of every writing session. With `row_security` off, the server refuses a statement
 /// from which a policy would silently hide rows. Plans are cached, possibly while a table is small,
-/// and must still use an index, so sequential scans are disabled. That inflates the cost estimates
-/// and would trigger JIT compilation for every statement, so `jit` is off.
+/// and must still use an index, so sequential scans are disabled.
 pub(crate) fn settings(lock_timeout: &str, durable: bool) -> String {
     let synchronous = if durable { "on" } else { "off" };
     format!(
         "SET session_replication_role = replica; SET row_security = off; SET lock_timeout = \
          '{lock_timeout}'; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; \
-         SET jit = off; SET synchronous_commit = {synchronous}"
+         SET synchronous_commit = {synchronous}"
     )
 }
 

@@ -18,6 +18,7 @@ pub mod console;
 pub mod copy;
 pub mod daemon;
 pub mod embedded;
+pub mod failover;
 pub mod latency;
 #[cfg(feature = "shared-log")]
 pub mod log;
@@ -74,6 +75,8 @@ pub enum Bench {
     /// Kill, freeze and disconnect the leader, and measure how soon its standby makes a new commit
     /// visible
     Takeover(takeover::TakeoverArgs),
+    /// Time a switchover and a promotion, from the last write to the next
+    Failover(failover::FailoverArgs),
     /// Query the same rows in the console and in PostgreSQL, and measure replication while an
     /// endless query runs
     #[cfg(feature = "sql")]

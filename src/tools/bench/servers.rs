@@ -49,6 +49,8 @@ const REPLICA_SETTINGS: [&str; 4] = [
     "wal_retrieve_retry_interval=50ms",
 ];
 const LONE_COMMITS: usize = 100;
+/// The measure whose baseline is not the subscriptions.
+const DUMPED: &str = "first copy beside pg_dump";
 
 /// The milliseconds of each turn, by measure: those of the subscriptions, and those of untorn.
 type Samples = BTreeMap<&'static str, [Vec<f64>; 2]>;
@@ -84,11 +86,14 @@ pub async fn servers(args: &ServersArgs, out: &mut (impl Write + Send)) -> io::R
         for (measure, both) in samples {
             let [native, untorn] =
                 both.map(|mut all| [0.5, 0.0, 1.0].map(|at| percentile(&mut all, at)));
-            let speed = native[0] / untorn[0];
+            let (speed, baseline) = (
+                native[0] / untorn[0],
+                if measure == DUMPED { "pg_dump" } else { "subscriptions" },
+            );
             if args.output.format == Format::Json {
                 let line = serde_json::json!({
                     "servers": servers, "measure": measure, "speed": speed,
-                    "untorn_ms": untorn[0], "subscriptions_ms": native[0],
+                    "untorn_ms": untorn[0], format!("{baseline}_ms"): native[0],
                 });
                 writeln!(out, "{line}")?;
             } else {
@@ -97,7 +102,7 @@ pub async fn servers(args: &ServersArgs, out: &mut (impl Write + Send)) -> io::R
                 });
                 writeln!(
                     out,
-                    "{servers} servers, {measure}: untorn {untorn}, subscriptions {native}; speed \
+                    "{servers} servers, {measure}: untorn {untorn}, {baseline} {native}; speed \
                      {speed:.2}"
                 )?;
             }
@@ -137,7 +142,13 @@ impl<'a> Site<'a> {
         let mut competitors = Vec::new();
         for is_untorn in [turn % 2 == 1, turn % 2 != 1] {
             let mut competitor = self.prepare(is_untorn, turn).await?;
-            record("first copy", is_untorn, self.catch_up(&mut competitor).await?);
+            let copied = self.catch_up(&mut competitor).await?;
+            record("first copy", is_untorn, copied);
+            record(
+                DUMPED,
+                is_untorn,
+                if is_untorn { copied } else { self.dump_and_load(args).await? },
+            );
             let mut delays = self.lone_commits(&competitor).await?;
             record("lone commit, median", is_untorn, percentile(&mut delays, 0.5));
             record("lone commit, 99th percentile", is_untorn, percentile(&mut delays, 0.99));
@@ -173,6 +184,29 @@ impl<'a> Site<'a> {
                 .await?;
         }
         Ok(())
+    }
+
+    /// Returns the milliseconds that one `pg_dump | psql` per server takes, with the index built afterward.
+    async fn dump_and_load(&self, args: &ServersArgs) -> io::Result<f64> {
+        let session = self.replica.connect("postgres").await?;
+        session.run(&format!("{}; CHECKPOINT", TABLES.replace("PRIMARY KEY", ""))).await?;
+        let started_at = Instant::now();
+        let pipe = r#""$0/pg_dump" -a -t items "$1" | "$0/psql" -qX -v ON_ERROR_STOP=1 "$2""#;
+        let load = |source: &BenchServer| {
+            let mut command = tokio::process::Command::new("sh");
+            command
+                .args(["-c", pipe])
+                .arg(&args.pg_bin)
+                .args([source, &self.replica].map(|server| server.url("postgres")))
+                .output()
+        };
+        let outputs = try_join_all(self.sources.iter().map(load)).await?;
+        if let Some(failed) = outputs.iter().find(|output| !output.status.success()) {
+            return Err(io::Error::other(String::from_utf8_lossy(&failed.stderr)));
+        }
+        session.run("ALTER TABLE items ADD PRIMARY KEY (id)").await?;
+        let milliseconds = milliseconds_since(started_at);
+        session.run("DROP TABLE items, marks").await.map(|_| milliseconds)
     }
 
     async fn prepare(&self, is_untorn: bool, turn: u16) -> io::Result<Competitor> {

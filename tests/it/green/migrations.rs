@@ -154,3 +154,28 @@ async fn a_keyless_row_is_never_read_twice_after_its_type_has_changed() {
         assert_eq!(rows.matches("row").count(), 1, "{rows}");
     }
 }
+
+on_both_replicas!(an_enum_label_in_a_key_is_renamed);
+async fn an_enum_label_in_a_key_is_renamed(replica: Replica) {
+    let mut site = Site::new(Setup::new(replica)).await;
+    site.everywhere("CREATE TYPE mood AS ENUM ('sad', 'ok'); CREATE TABLE counts (mood mood PRIMARY KEY, n int)").await;
+    site.at_source(
+        "INSERT INTO counts VALUES ('sad', 1), ('ok', 1); CREATE PUBLICATION untorn FOR ALL TABLES",
+    )
+    .await;
+    site.start();
+    site.green("the first copy").await;
+    site.everywhere("ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'").await;
+    site.at_source("UPDATE counts SET n = 2").await;
+    if replica == Replica::Embedded {
+        let updated = || {
+            site.daemon
+                .scan("public.counts", "latest", "csv")
+                .ok()
+                .filter(|rows| rows.contains("blue"))
+        };
+        let rows = site.daemon.until("the update", updated).await;
+        assert!(!rows.contains("sad"), "{rows}");
+    }
+    site.green("a renamed label").await;
+}

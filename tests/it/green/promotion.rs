@@ -232,3 +232,36 @@ async fn applications_can_be_kept_from_writing_until_the_promotion() {
     promote(&site, "--accept-loss", 0);
     application.batch_execute(OPEN_ACCOUNT).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_one_source_dead_the_others_later_commits_are_counted() {
+    let mut site = site().await;
+    site.sources[1].kill();
+    prepare(&site, 0, "unproved", OPEN_ACCOUNT).await;
+    for sql in ["COMMIT PREPARED 'unproved'", OPEN_ACCOUNT, OPEN_ACCOUNT] {
+        site.at_source(sql).await;
+    }
+    let report = promote(&site, "", 1);
+    assert_eq!(report["missing_committed"], 3, "{report:#}");
+    assert_eq!([0, 1].map(|at| report["sources"][at]["is_read_to_end"] == true), [true, false]);
+    assert_eq!(promote(&site, "--accept-loss", 0)["missing_committed"], 3);
+    assert_eq!(site.replica().execute(TOTAL).await, ["2|200"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_promotion_during_a_rebuild_keeps_the_old_rows_and_drops_the_copies() {
+    let mut site = site().await;
+    site.setup.replica_keys = "direct_copy_from = '0'";
+    site.restart();
+    site.green("a restart").await;
+    // The second server's new slot waits for this transaction.
+    prepare(&site, 1, "blocker", "INSERT INTO visits DEFAULT VALUES").await;
+    site.run(&["recopy", "--all"]);
+    let has_copies =
+        "EXISTS (SELECT FROM pg_tables WHERE schemaname = 'untorn' AND tablename LIKE 'copy%')";
+    until_true(site.replica(), &format!("SELECT {has_copies}")).await;
+    site.at_source(OPEN_ACCOUNT).await;
+    assert_eq!(promote(&site, "--accept-loss", 0)["is_lossless"], false);
+    assert_eq!(site.replica().execute(TOTAL).await, ["2|200"]);
+    until_true(site.replica(), &format!("SELECT NOT {has_copies}")).await;
+}

@@ -147,6 +147,15 @@ async fn an_existing_replica_gets_the_column_with_a_rebuild() {
     site.fix_all("column-missing").await;
     site.at_source("TRUNCATE visits").await;
     site.green("a truncation").await;
+
+    site.setup.replica_keys = "";
+    site.restart();
+    site.until("a warning", |status| status["warnings"][0].as_str()?.find("recopy --all")).await;
+    site.run(&["recopy", "--all"]);
+    site.green("a rebuild without the column").await;
+    site.at_replica("ALTER TABLE visits DROP untorn_source").await;
+    site.at_source("INSERT INTO visits VALUES ('/')").await;
+    site.green("the column is dropped").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

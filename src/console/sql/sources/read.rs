@@ -56,7 +56,7 @@ const RELATIVES: &str = "
 
 pub(super) async fn server(config: &PostgresTabletConfig) -> Result<Server, String> {
     let target = Target::parse(&config.name, config.url.expose(), config.password_file.clone())?;
-    let settings = [QUALIFIED_NAMES, ("jit", "off"), ("statement_timeout", "1min")];
+    let settings = [QUALIFIED_NAMES, ("statement_timeout", "1min")];
     let mut sql = target.sql_with(&settings).await.map_err(|failure| failure.message)?;
     read(&mut sql, config).await.map_err(|failure| failure.message)
 }

@@ -3,18 +3,20 @@
 
 use crate::postgres::tables::relation::Relation;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use untorn_pg_client::notes::PREFIX;
 
 /// A note's secret is a UUID.
 const NOTE_BYTES: usize = 36;
+/// Different notes that are kept of one transaction. At most one is genuine.
+const NOTES_MAX: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct DdlWatch {
     /// The transaction whose changes are arriving, and whether it is still in progress.
     xid: u32,
     is_streamed: bool,
-    open_notes: HashMap<u32, Vec<u8>>,
+    open_notes: HashMap<u32, BTreeSet<Vec<u8>>>,
     open_relations: HashMap<u32, BTreeMap<u32, Relation>>,
     /// The contents of the notes in committed transactions. They may be forged.
     pub(crate) notes: Vec<Vec<u8>>,
@@ -34,7 +36,10 @@ impl DdlWatch {
                     && content.len() == NOTE_BYTES
                     && prefix.strip_prefix(PREFIX) == Some(role) =>
             {
-                self.open_notes.insert(self.xid, content.to_vec());
+                let notes = self.open_notes.entry(self.xid).or_default();
+                if notes.len() < NOTES_MAX {
+                    notes.insert(content.to_vec());
+                }
             }
             Message::Commit { .. } if !self.open_notes.is_empty() => self.commit(self.xid),
             Message::StreamCommit { xid, .. } | Message::CommitPrepared { xid, .. } => {
@@ -57,7 +62,7 @@ impl DdlWatch {
     }
 
     fn commit(&mut self, xid: u32) {
-        self.notes.extend(self.open_notes.remove(&xid));
+        self.notes.extend(self.open_notes.remove(&xid).unwrap_or_default());
         self.end_writes(xid);
     }
 

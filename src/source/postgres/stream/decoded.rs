@@ -19,7 +19,7 @@ use crate::postgres::tables::column_watch::ColumnWatch;
 use crate::postgres::tables::new_tables::NewTables;
 use crate::postgres::tables::relation::Relation;
 use crate::postgres::tables::rules::TableRules;
-use crate::postgres::tables::type_parts::FIRST_USER_OID;
+
 use async_trait::async_trait;
 use bytes::Bytes;
 use pg_walstream::protocol::LogicalReplicationMessage;
@@ -86,7 +86,7 @@ pub struct DecodeState {
     /// A change whose binary values must first be converted to text.
     binary_row: Option<HeldMessage>,
     converter: TextConverter,
-    /// The tables without a key that have user-defined types. `ALTER TYPE` silently changes the text
+    /// The tables whose rows are identified by user-defined types. `ALTER TYPE` silently changes the text
     /// by which their rows are found, so the catalog is checked before a removal is delivered.
     identified_by_types: BTreeSet<u32>,
     needs_refresh: bool,
@@ -274,27 +274,29 @@ impl PostgresStream {
             return Ok(());
         }
         self.columns.note_streamed(&relation);
-        let has_user_type = relation.columns.iter().any(|column| column.type_id >= FIRST_USER_OID);
+
         let server = target.label();
         let session = match sql {
             Some(session) => session,
             None => sql.insert(target.session().await?),
         };
-        let loaded = relation
-            .load_key(session, publication)
-            .await
-            .map_err(|failure| failure.to_source_error(&server));
+        let loaded = async {
+            relation.load_key(session, publication).await?;
+            relation.has_alterable_identity(session).await
+        };
+        let loaded = loaded.await.map_err(|failure| failure.to_source_error(&server));
         if relation_id == Some(id) && self.new_tables.note_described(&relation) {
             state.ddl.add_unlisted(relation.clone());
         }
+        let is_alterable = matches!(loaded, Ok(true));
         let layout = match loaded {
-            Ok(()) => relation.layout(session, &server, catalog.as_ref(), relation_id).await,
+            Ok(_) => relation.layout(session, &server, catalog.as_ref(), relation_id).await,
             Err(error) => Err(error),
         };
         // The session may be unusable after an error.
         let layout = layout.inspect_err(|_| *sql = None)?;
         self.new_tables.note_streamed(id, &layout.schema.name);
-        match has_user_type && layout.is_keyless() {
+        match is_alterable {
             true => self.state.identified_by_types.insert(id),
             false => self.state.identified_by_types.remove(&id),
         };

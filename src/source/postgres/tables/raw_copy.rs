@@ -55,7 +55,7 @@ pub(super) async fn sizes(
          SELECT coalesce(pg_catalog.sum({size}), 0)::int8
          FROM tree LEFT JOIN pg_catalog.pg_class c ON c.oid = part GROUP BY nth ORDER BY nth")
     };
-    sql.text("SAVEPOINT sizes; SET LOCAL lock_timeout = '100ms'; SET LOCAL jit = off").await?;
+    sql.text("SAVEPOINT sizes; SET LOCAL lock_timeout = '100ms'").await?;
     let measured = sql.query(&query("pg_catalog.pg_table_size(part)"), &[&ids]).await;
     sql.text("ROLLBACK TO sizes; RELEASE sizes").await?;
     let rows = match measured {

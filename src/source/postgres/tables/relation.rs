@@ -158,6 +158,19 @@ impl Relation {
         Ok(())
     }
 
+    /// Whether `ALTER TYPE` can change the text that identifies a row.
+    pub async fn has_alterable_identity(&self, sql: &mut Sql) -> Result<bool, Failure> {
+        let has_key = self.columns.iter().any(|column| column.key);
+        let types = self
+            .columns
+            .iter()
+            .filter(|column| column.key || !has_key)
+            .map(|column| column.type_id);
+        let types: Vec<u32> = types.filter(|id| *id >= super::type_parts::FIRST_USER_OID).collect();
+        let query = "SELECT FROM pg_catalog.pg_type WHERE oid = ANY ($1) AND typcategory IN ('A', 'C', 'E', 'R')";
+        Ok(!types.is_empty() && !sql.query(query, &[&types]).await?.is_empty())
+    }
+
     fn set_row_identity(&mut self, RowIdentity { key, identity, unreadable, .. }: RowIdentity) {
         self.columns.iter_mut().for_each(|column| column.key = key.contains(&column.name));
         (self.identity, self.unreadable) = (identity, unreadable);

@@ -70,6 +70,9 @@ pub struct TakeoverArgs {
     /// Replicate into PostgreSQL without data directories, instead of into a tablet server
     #[arg(long)]
     pub postgres_replica: bool,
+    /// Keep a transaction open at a source, so that each new leader makes it decode all WAL since
+    #[arg(long)]
+    pub open_transaction: bool,
     /// Selects the order and timing of the faults
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
@@ -135,6 +138,10 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
         ));
     }
     let mut bench = TakeoverBench::start(&pair, &sources, cluster, &dir.path).await?;
+    let idle = sources[0].connect("postgres").await?;
+    if args.open_transaction {
+        idle.run("BEGIN; SELECT pg_logical_emit_message(true, 'open', '')").await?;
+    }
     let (pause, transferred, reads) =
         (Cell::new(Duration::from_millis(args.rest_ms)), Cell::new(0), Cell::new(0));
     let after_pause = async || {

@@ -51,7 +51,6 @@ impl Connector for Hosts {
             ("statement_timeout", &statement),
             // A plan created for a freshly trimmed table must also suit a full one.
             ("enable_seqscan", "off"),
-            ("jit", "off"),
         ];
         let opened = self.targets[index].1.sql_with(&settings).await;
         let mut sql =
