@@ -325,6 +325,7 @@ impl ConnectReport {
             create_tables: config.create_tables,
             add_columns: config.add_columns,
             adopts_rows: config.adopts_rows,
+            follows: config.follow_schema,
             ..Default::default()
         };
         let placement = config.placement();

@@ -54,13 +54,18 @@ pub async fn check(
         source_tablets: Vec::new(),
     };
     let summary = checker.check_server(&mut sql, tables, missing).await.map_err(failed)?;
-    checker.check_types(tables, types, &types::read_types(&mut sql).await.map_err(failed)?);
+    if !missing.follows {
+        checker.check_types(tables, types, &types::read_types(&mut sql).await.map_err(failed)?);
+    }
     if has_several_servers
         && sql.text("SHOW max_prepared_transactions").await.map_err(failed)?.as_deref() == Some("0")
     {
         checker.add_problem(&no_prepared_transactions(&label));
     }
-    for finding in citus::findings(&mut sql, tables, has_several_servers).await.map_err(failed)? {
+    for finding in citus::findings(&mut sql, tables, has_several_servers, missing.follows)
+        .await
+        .map_err(failed)?
+    {
         checker.add(finding);
     }
     let ServerCheck { findings, source_tablets, .. } = checker;
@@ -276,7 +281,9 @@ impl ServerCheck<'_> {
         let exists_query = "SELECT FROM pg_catalog.pg_class WHERE oid = pg_catalog.to_regclass($1)";
         let exists = !sql.query(exists_query, &[&quoted]).await?.is_empty();
         if !exists {
-            self.check_required_types(sql, table, &quoted).await?;
+            if !missing.follows {
+                self.check_required_types(sql, table, &quoted).await?;
+            }
             if missing.create_tables {
                 self.check_table_to_create(sql, table, &namespace, &quoted).await?;
                 return Ok(false);
