@@ -71,8 +71,8 @@ async fn trade(urls: Vec<String>, stop: Arc<AtomicBool>) {
                 .await;
         }
         // Throttle the load, because every round adds rows to verify. The pause grows, so that a
-// daemon that has fallen behind on a busy machine can catch up.
-tokio::time::sleep(Duration::from_millis(30.max(u64::from(n) / 5))).await;
+        // daemon that has fallen behind on a busy machine can catch up.
+        tokio::time::sleep(Duration::from_millis(30.max(u64::from(n) / 5))).await;
     }
 }
 

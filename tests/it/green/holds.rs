@@ -403,6 +403,13 @@ async fn a_table_appears_with_the_transaction_that_creates_and_fills_it(replica:
              INSERT INTO {created} SELECT generate_series(1, {rows}); {then}"
         );
         session.batch_execute(&sql).await.unwrap();
+        // A later commit makes the server send those rows. After the end, the table would need no copy.
+        let flush = "INSERT INTO log VALUES (random()) RETURNING pg_current_wal_insert_lsn()";
+        let lsn = site.sources[0].execute(flush).await.concat();
+        let is_read = format!(
+            "SELECT confirmed_flush_lsn >= '{lsn}' FROM pg_replication_slots WHERE NOT temporary"
+        );
+        until_true(&site.sources[0], &is_read).await;
         // The publication is read meanwhile, without the table.
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
         session.batch_execute(end).await.unwrap();
