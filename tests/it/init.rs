@@ -69,7 +69,8 @@ async fn it_sets_up_a_replica_with_the_schemas_of_all_sources() {
     let mut daemon = Daemon::new("");
     let config = daemon.config().with_file_name("written.toml");
     let init = |options: &[&str], code, phrase: &str| {
-        let output = init_command(&sources, &replica, &config).args(options).output().unwrap();
+        let mut command = init_command(&sources, &replica, &config);
+        let output = command.current_dir(config.parent().unwrap()).args(options).output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(output.status.code() == Some(code) && text.contains(phrase), "{text}");
         text

@@ -74,7 +74,10 @@ impl Files {
         let files = Self { config: args.config.clone(), text, roles };
 
         let dir = tempfile::tempdir().map_err(file_error(&std::env::temp_dir()))?;
-        let trial = Self { config: dir.path().join("untorn.toml"), ..files.clone() };
+        // A relative path would be ambiguous if the current directory has that file too.
+        let key = "\npassword_file = \"";
+        let text = files.text.replace(key, &format!("{key}{}/", dir.path().display()));
+        let trial = Self { config: dir.path().join("untorn.toml"), text, ..files.clone() };
         trial.write()?;
         Configuration::load(&trial.config, &config::process_vars())?.daemon()?;
         Ok(files)
