@@ -242,6 +242,15 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
     FROM pg_default_acl d, aclexplode(defaclacl), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') AS role
     WHERE grantee <> defaclrole AND role <> quote_ident(current_user) AND privilege_type <> 'MAINTAIN'
     GROUP BY d.tableoid, d.oid, role
+    UNION ALL SELECT 'other', '', what, '', '', '{harmless}', 10, what, 0 FROM (
+        SELECT format('the name %I of NOT NULL of %I of %s', conname, attname, name)
+        FROM relations r JOIN pg_constraint ON conrelid = r.oid AND contype = 'n'
+        JOIN pg_attribute ON (attrelid, attnum) = (conrelid, conkey[1])
+        WHERE conname <> relname || '_' || attname || '_not_null'
+        UNION ALL SELECT format('the owner %I of statistics %s.%I', rolname, stxnamespace::regnamespace, stxname)
+        FROM pg_statistic_ext JOIN pg_roles o ON o.oid = stxowner AND NOT rolsuper AND rolname <> current_user
+        UNION ALL SELECT DISTINCT 'the owner''s grant option on ' || name
+        FROM owned, aclexplode(acl) WHERE grantee = owner AND is_grantable) d (what)
     UNION ALL SELECT 'other', '', pg_describe_object(catalog, oid, 0), '', '', NULL, 10, oid::text, 0
     FROM (SELECT tableoid, oid FROM pg_proc WHERE prokind = 'a' UNION ALL SELECT tableoid, oid FROM pg_operator
         UNION ALL SELECT tableoid, oid FROM pg_cast UNION ALL SELECT tableoid, oid FROM pg_opclass

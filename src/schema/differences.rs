@@ -14,7 +14,8 @@ pub struct Difference {
     pub cause: String,
     /// What to run at the replica.
     pub sql: Option<String>,
-    /// Whether the replica merely has more, or another order of columns.
+    /// Whether the replica merely has more, another order of columns, or differs in a detail that no
+    /// query depends on.
     pub harmless: bool,
 }
 
@@ -63,9 +64,12 @@ fn compare(
             };
             let create = (!replica.has(id)).then(|| create_sql(&sources[server], id, object) + ";");
             match (follower.zip(merged.untrusted.0.get(id)), failure(id)) {
-                _ if id.kind == Kind::Other => {
-                    add(id, format!("{state}; create it by hand"), None, false)
-                }
+                _ if id.kind == Kind::Other => add(
+                    id,
+                    format!("{state}; create it by hand"),
+                    None,
+                    object.has_part("harmless"),
+                ),
                 (Some((role, Object { owner, .. })), _) => {
                     let exists = replica.has(&Id::new("", Kind::Role, owner));
                     let create =

@@ -175,9 +175,10 @@ impl Ledger {
 
     /// Whether an object may be dropped. One that only a removed server had is kept, like its rows.
     pub(crate) fn follows(&self, id: &Id, sources: &SourceSchemas) -> bool {
-        self.0.get(id).is_some_and(|Entry { origins, .. }| {
-            origins.is_empty() || origins.keys().any(|server| sources.contains_key(server))
-        })
+        id.kind != Kind::Other
+            && self.0.get(id).is_some_and(|Entry { origins, .. }| {
+                origins.is_empty() || origins.keys().any(|server| sources.contains_key(server))
+            })
     }
 
     /// Moves the entries of objects whose own or parent's name has changed.

@@ -50,7 +50,7 @@ pub(crate) enum Kind {
     /// A setting or a comment.
     Property,
     Privileges,
-    /// An object whose definition untorn cannot read.
+    /// An object or detail that is only compared. It has a part if a difference is harmless.
     Other,
 }
 
