@@ -424,3 +424,32 @@ async fn a_table_appears_with_the_transaction_that_creates_and_fills_it(replica:
         site.green(name).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renamed_server_does_not_duplicate_rows() {
+    for keys in ["", "source_column = true"] {
+        let mut site = Site::new(Setup {
+            sources: 2,
+            replica_keys: keys,
+            follows_schema: true,
+            ..Setup::new(Replica::Postgres)
+        })
+        .await;
+        site.at_sources(
+            "CREATE TABLE visits AS SELECT 1 AS page; CREATE PUBLICATION untorn FOR ALL TABLES",
+        )
+        .await;
+        site.start();
+        site.green("the first copy").await;
+        site.stop();
+        let sections = site.setup.sections(&site.sources, site.replica_server());
+        site.daemon.reconfigure(&sections.replace("shard-b", "east").replace("shard_b", "east"));
+        site.daemon.start();
+
+        let problem = site.until_problem("server-removal", None).await;
+        site.assert_wait_fails();
+        assert_eq!(site.replica().execute("SELECT count(*) FROM visits").await, ["2"]);
+        site.apply_remedy(&problem).await;
+        site.green("the rebuild").await;
+    }
+}

@@ -118,7 +118,11 @@ impl Coordinator {
         let ready = copies.iter().filter_map(TableCopy::as_ready);
         upto.extend(ready.map(|(_, snapshot)| (stream, snapshot)));
         upto.retain(|(stream, _)| self.state().stream(*stream).is_some_and(|record| !record.left));
-        if !is_copied || waits || self.first_copies_wait_for_parts() {
+        if !is_copied
+            || waits
+            || self.first_copies_wait_for_parts()
+            || self.state().may_duplicate_rows(stream).is_some()
+        {
             return false;
         }
         if planted(Bug::JoinVisibleTooEarly) {

@@ -53,7 +53,7 @@ impl Coordinator {
     }
 
     /// Returns the removals that have not finished, and the copies that wait for permission to
-    /// delete rows.
+    /// delete or duplicate rows.
     #[must_use]
     pub fn removal_problems(&self) -> Vec<Problem> {
         let state = self.state();
@@ -86,7 +86,18 @@ impl Coordinator {
                 .with_remedy("save the rows that you need in another table, then allow it")
                 .with_command(command("skip --table", table))
         });
-        leaving.chain(blocked).collect()
+        let renamed = state.live_streams().filter_map(|record| {
+            let (table, removed) = state.may_duplicate_rows(record.stream)?;
+            let message = format!(
+                "source server {} is the removed server {removed} or a clone of it, so its copy may \
+                 duplicate the rows that remain in {table}",
+                record.name
+            );
+            let remedy = "if it has other rows, allow it with `untorn skip --table '*'`; \
+                          otherwise rebuild, which deletes the rows of all removed servers";
+            Some(Problem::new(Kind::ServerRemoval, message).with_remedy(remedy).with_command(REBUILD.into()))
+        });
+        leaving.chain(blocked).chain(renamed).collect()
     }
 
     /// Returns a warning for each removed server whose rows remain, and for a setting

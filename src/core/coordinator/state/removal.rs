@@ -73,6 +73,18 @@ impl State {
         }
     }
 
+    /// Returns a table without a key, and a removed server whose rows in it a joining stream may have
+    /// copied again, because it is that server under another name. With a key, the replica would notice.
+    pub(crate) fn may_duplicate_rows(&self, stream: SourceTabletId) -> Option<&(String, String)> {
+        let database = self.stream(stream).filter(|record| record.joining.is_some())?.database()?;
+        self.removals.kept_rows.iter().find(|(table, server)| {
+            self.streams.iter().any(|old| old.name == *server && old.database() == Some(database))
+                && self.table_copy(stream, table).is_some()
+                && (self.tables.find(table).and_then(|(_, table)| table.newest()))
+                    .is_some_and(|columns| !columns.iter().any(|column| column.key))
+        })
+    }
+
     /// Returns a transaction that may still commit a branch of a stream that is being removed.
     pub(crate) fn delays_removal(&self, stream: SourceTabletId) -> Option<&Transaction> {
         let is_passed = |(other, at): &(_, OpId)| self.head(*other).is_none_or(|head| head >= *at);

@@ -58,6 +58,13 @@ pub struct StreamRecord {
 }
 
 impl StreamRecord {
+    /// Returns the system identifier and database of a PostgreSQL server, whose identity has the form
+    /// `system[@details]/database`. Clones of one server have the same.
+    pub(super) fn database(&self) -> Option<(&str, &str)> {
+        let (server, database) = self.identity.split_once('/')?;
+        Some((server.split('@').next()?, database))
+    }
+
     /// Whether a server with this identity may be a different one than before.
     pub(crate) fn is_taken_over_by(&self, identity: &str) -> bool {
         self.slot.is_some() && self.identity != identity
