@@ -65,7 +65,9 @@ pub const APPLY_WINDOW: usize = 1 << 16;
 pub const TRANSACTIONS_HELD: usize = 1 << 20;
 /// The part of the memory budget that allows for one more. A record takes about 600 bytes, and twice
 /// that during recovery.
-pub const TRANSACTION_BUDGET_BYTES: u64 = 2 << 10;
+pub const TRANSACTION_BUDGET_BYTES: u64 = 3 << 10;
+/// A backlog is scanned so seldom that this many transactions are examined per tick, on average.
+pub const BACKLOG_SCANNED_PER_TICK: usize = 1 << 15;
 /// Maximum waiting transactions in one response, oldest first: more than fit on a screen. The
 /// transactions blocked by each one are counted, so above `COUNTED_TRANSACTIONS` only the oldest
 /// is listed.

@@ -10,14 +10,19 @@ use super::delivery::Delivery;
 use super::source_queries::SourceQueries;
 use crate::coordinator::log::CommitOrder;
 use crate::coordinator::state::{StartPhase, State, StreamRecord};
+use crate::limits::BACKLOG_SCANNED_PER_TICK;
 use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId};
 
-#[derive(Clone, Copy, Debug, Hash, PartialEq)]
+#[derive(Clone, Debug, Hash, PartialEq)]
 pub(super) struct Backpressure {
     /// The maximum number of transactions in memory.
     limit: usize,
     /// Set while too many transactions are waiting.
     saturation: Option<Saturation>,
+    /// The streams that may pause although they have not passed a round; see `backlog.rs`.
+    pub(super) ahead: Vec<SourceTabletId>,
+    /// The ticks since the backlog was last scanned.
+    ticks: usize,
 }
 
 /// The point at which the limit was exceeded.
@@ -39,7 +44,19 @@ pub(super) struct Laggards<'a> {
 
 impl Backpressure {
     pub(super) fn new(limit: usize) -> Self {
-        Self { limit, saturation: None }
+        Self { limit, saturation: None, ahead: Vec::new(), ticks: 0 }
+    }
+
+    /// Counts a tick, and returns whether to scan the backlog now.
+    pub(super) fn is_scan_due(&mut self, transactions: usize) -> bool {
+        let is_large = transactions > self.limit / 2;
+        let is_due = is_large && self.ticks >= transactions / BACKLOG_SCANNED_PER_TICK;
+        if is_large && !is_due {
+            self.ticks += 1;
+        } else {
+            (self.ticks, self.ahead) = (0, Vec::new());
+        }
+        is_due
     }
 
     /// Turns backpressure on or off, depending on how many transactions are waiting.
@@ -49,7 +66,9 @@ impl Backpressure {
         // If nothing is lagging, pausing would not help: the transactions in memory are those still
         // open at the source.
         if waiting <= self.limit / 2
-            || self.saturation.is_some_and(|saturation| laggards.first(saturation).is_none())
+            || self
+                .saturation
+                .is_some_and(|saturation| laggards.first(saturation, &self.ahead).is_none())
         {
             self.saturation = None;
         } else if waiting > self.limit && self.saturation.is_none() {
@@ -67,20 +86,23 @@ impl Backpressure {
     ) -> Option<&'a str> {
         let saturation = self.saturation?;
         let record = laggards.state.stream(stream)?;
-        if laggards.is_needed(record, saturation) {
+        if laggards.is_needed(record, saturation, &self.ahead) {
             return None;
         }
-        laggards.first(saturation)
+        laggards.first(saturation, &self.ahead)
     }
 }
 
 impl<'a> Laggards<'a> {
     /// Returns what is being waited for: a replica tablet that accepts no decisions, or the first
     /// stream that is needed.
-    fn first(&self, saturation: Saturation) -> Option<&'a str> {
+    fn first(&self, saturation: Saturation, ahead: &[SourceTabletId]) -> Option<&'a str> {
         let state = self.state;
         let needed = || {
-            state.streams.iter().find(|record| !record.left && self.is_needed(record, saturation))
+            state
+                .streams
+                .iter()
+                .find(|record| !record.left && self.is_needed(record, saturation, ahead))
         };
         let tablet = self.delivery.held_back().map(|tablet| state.map.name(tablet));
         let unresponsive =
@@ -95,7 +117,12 @@ impl<'a> Laggards<'a> {
     }
 
     /// Whether a transaction that was known when the limit was exceeded waits for this stream.
-    fn is_needed(&self, record: &StreamRecord, saturation: Saturation) -> bool {
+    fn is_needed(
+        &self,
+        record: &StreamRecord,
+        saturation: Saturation,
+        ahead: &[SourceTabletId],
+    ) -> bool {
         let state = self.state;
         if state.commit_order == CommitOrder::CommonClock {
             return !record.has_safe_time || record.safe_time < saturation.time;
@@ -115,10 +142,11 @@ impl<'a> Laggards<'a> {
             || state.discovery.unproved.iter().any(|commit| commit.logged_at <= saturation.at);
         blocks_start
             || are_rounds_running && unproved()
-            || state
-                .discovery
-                .rounds
-                .iter()
-                .any(|r| r.begun_after <= saturation.at && behind(r.position(record.stream)))
+            || !ahead.contains(&record.stream)
+                && state
+                    .discovery
+                    .rounds
+                    .iter()
+                    .any(|r| r.begun_after <= saturation.at && behind(r.position(record.stream)))
     }
 }

@@ -16,13 +16,14 @@
 //! | local tables | `local` |
 //! | queries to the source servers | `source_queries` |
 //! | problems that outlive a restart | `incidents` |
-//! | which streams must pause | `backpressure` |
+//! | which streams must pause; discovery after an outage | `backpressure`; `backlog` |
 //! | a consistent point to restore the source servers to | `backup_cut` |
 //! | why something waits; looking up transactions by name | `explain`, `naming` |
 //! | what must hold after every input | `invariants` |
 //! | the log's next entries | `pending_log` |
 //! | actions for the applier, and responses that wait for the log | `output` |
 
+mod backlog;
 mod backpressure;
 mod backup_cut;
 mod copy_requests;

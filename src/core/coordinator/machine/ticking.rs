@@ -11,6 +11,9 @@ impl Coordinator {
         self.queries.retry();
         self.delivery.add_applied(&mut self.log, now);
         self.abandon_overdue_parts(now);
+        if self.backpressure.is_scan_due(self.state().transactions.len()) {
+            self.backpressure.ahead = self.discover_in_backlog(now);
+        }
         self.settle(now);
         self.make_copies_visible(now);
         self.admit_streams(now);

@@ -167,7 +167,14 @@ impl State {
                 self.discovery.add_round(*begun_after, positions.clone());
                 self.pass_rounds();
             }
-            Item::Discovered(transaction) => self.mark_discovered(*transaction),
+            Item::Discovered(transaction) => {
+                self.mark_discovered(*transaction);
+                let listed: usize =
+                    self.discovery.rounds.iter().map(|round| round.waiting.len()).sum();
+                if listed > 2 * self.transactions.len() {
+                    self.discovery.retain(|id| self.transactions.undiscovered(*id).is_some());
+                }
+            }
             Item::Report(report) => self.apply_report(report),
             Item::Decision { transaction, outcome } => {
                 if self.decide(*transaction, *outcome) {

@@ -6,7 +6,7 @@
 //! its server; once every stream has reached that position, all branches have been seen. A commit
 //! is known to precede a round if its record had been received by then, or if it is at or before
 //! its own server's position in an *earlier* round. So a lagging stream does not have to catch up
-//! with the present first.
+//! with the present first. For a time without rounds, see `machine/backlog.rs`.
 //!
 //! A promoted standby reuses the positions that it had not received. A round that read such a
 //! position on the old primary would mistake later commits for earlier ones, so it is **withdrawn**
@@ -81,6 +81,11 @@ impl Discovery {
             Some(round) => round.waiting.push(commit.transaction),
             None => self.unproved.push_back(commit),
         }
+    }
+
+    /// Removes the transactions that no longer wait for their round.
+    pub(crate) fn retain(&mut self, waits: impl Fn(&TransactionId) -> bool) {
+        self.rounds.iter_mut().for_each(|round| round.waiting.retain(&waits));
     }
 
     /// Reassigns a commit that turned out to belong to another transaction.

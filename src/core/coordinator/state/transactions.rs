@@ -63,6 +63,11 @@ impl Transactions {
         slot(&self.chunks, *at)
     }
 
+    /// Returns the record with this ID, if it is committed and may have unknown branches.
+    pub(crate) fn undiscovered(&self, id: TransactionId) -> Option<&Transaction> {
+        self.get(id).filter(|t| t.commit.as_ref().is_some_and(|commit| !commit.discovered))
+    }
+
     pub(super) fn get_mut(&mut self, id: TransactionId) -> Option<&mut Transaction> {
         let chunks = &self.chunks;
         let at =
