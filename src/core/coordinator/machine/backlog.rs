@@ -8,7 +8,7 @@
 
 use super::Coordinator;
 use crate::coordinator::log::Item;
-use crate::coordinator::state::{StartPhase, State, Transaction};
+use crate::coordinator::state::{Round, StartPhase, State, Transaction};
 use crate::record::{HybridTime, OpId, SourceTabletId};
 
 /// What the transactions in memory show about one stream.
@@ -16,20 +16,24 @@ use crate::record::{HybridTime, OpId, SourceTabletId};
 struct Progress {
     /// For each stream, a position up to which it was written before this stream's head.
     follows: Vec<OpId>,
-    last_prepared_at: HybridTime,
+    /// The latest time that the stream has carried, by its server's clock.
+    time: HybridTime,
     branches: usize,
+    undecided: usize,
 }
 
 /// Returns the progress of every stream, indexed by its ID.
 fn progress(state: &State) -> Vec<Progress> {
     let follows = vec![OpId::ZERO; state.streams.len()];
-    let none = Progress { follows, last_prepared_at: HybridTime::MIN, branches: 0 };
+    let none = Progress { follows, time: HybridTime::MIN, branches: 0, undecided: 0 };
     let mut all = vec![none; state.streams.len()];
-    for Transaction { branches, commit, .. } in state.transactions.iter() {
+    for Transaction { branches, commit, decision, .. } in state.transactions.iter() {
         for branch in branches {
             let progress = &mut all[branch.stream.0 as usize];
             progress.branches += 1;
-            progress.last_prepared_at = progress.last_prepared_at.max(branch.prepared_at);
+            progress.undecided += usize::from(decision.is_none());
+            let own = commit.as_ref().filter(|_| branch.ended && branches.len() == 1);
+            progress.time = progress.time.max(own.map_or(branch.prepared_at, |commit| commit.time));
             // A PREPARE from before the slot arrives at the position of its commit.
             let prepared =
                 branches.iter().filter(|b| !b.ended || b.opened.term < b.last_position.term);
@@ -42,12 +46,17 @@ fn progress(state: &State) -> Vec<Progress> {
     all
 }
 
+/// Returns the streams that have not passed a round.
+fn behind(state: &State, round: &Round) -> impl Iterator<Item = SourceTabletId> {
+    let is_behind = |(stream, at): &&(_, OpId)| state.head(*stream).is_some_and(|head| head < *at);
+    round.positions.iter().filter(is_behind).map(|(stream, _)| *stream)
+}
+
 impl Progress {
     /// Whether this stream has carried its branch of a committed transaction, if there is one.
     fn has_passed(&self, stream: SourceTabletId, transaction: &Transaction, state: &State) -> bool {
         let is_later = transaction.commit.as_ref().is_some_and(|commit| {
-            self.last_prepared_at.micros()
-                > commit.time.micros().saturating_add(state.clock_skew_micros)
+            self.time.micros() > commit.time.micros().saturating_add(state.clock_skew_micros)
         });
         transaction.branches.iter().filter(|branch| branch.ended).any(|branch| {
             branch.stream == stream
@@ -58,42 +67,43 @@ impl Progress {
 
 impl Coordinator {
     /// Completes discovery where later transactions allow it. Returns the streams that fill the
-    /// memory, and that the oldest remaining transaction does not need. Scans every transaction.
+    /// memory, except one that the oldest remaining transaction needs. Scans every transaction.
     pub(super) fn discover_in_backlog(&mut self, now: HybridTime) -> Vec<SourceTabletId> {
         let state = self.state();
         if state.discovery.rounds.is_empty() || state.start != StartPhase::Complete {
             return Vec::new();
         }
         let progress = progress(state);
-        let (mut discovered, mut needed) = (Vec::new(), Vec::new());
+        let (mut discovered, mut oldest) = (Vec::new(), None);
         for round in &state.discovery.rounds {
             for transaction in
                 round.waiting.iter().filter_map(|id| state.transactions.undiscovered(*id))
             {
-                let mut behind = round
-                    .positions
-                    .iter()
-                    .filter(|&&(stream, at)| {
-                        state.head(stream).is_some_and(|head| head < at)
-                            && !progress[stream.0 as usize].has_passed(stream, transaction, state)
-                    })
-                    .peekable();
-                if behind.peek().is_none() {
+                let time = |t: &Transaction| t.commit.as_ref().map(|commit| commit.time);
+                if behind(state, round).all(|stream| {
+                    progress[stream.0 as usize].has_passed(stream, transaction, state)
+                }) {
                     discovered.push(transaction.id);
-                } else if needed.is_empty() {
-                    needed.extend(behind.map(|(stream, _)| *stream));
+                } else if oldest.is_none_or(|(_, oldest)| time(transaction) < time(oldest)) {
+                    oldest = Some((round, transaction));
                 }
             }
         }
-        if state.undecided.len() * 2 < state.transactions.len() {
-            // Most transactions wait only for the replica.
-            needed.clear();
-        }
+        let of = |stream: &SourceTabletId| &progress[stream.0 as usize];
         let share = self.settings.max_transactions / state.live_streams().count().max(1) / 2;
-        let ahead = state.live_streams().map(|record| record.stream).filter(|stream| {
-            progress[stream.0 as usize].branches > share && !needed.contains(stream)
+        // If most transactions are decided, they wait only for the replica.
+        let oldest = oldest.filter(|_| state.undecided.len() * 2 >= state.transactions.len());
+        let needed = oldest.and_then(|(round, oldest)| {
+            // Best is a missing stream whose own transactions do not pile up.
+            let is_cheap = |stream: &_| {
+                of(stream).undecided <= share && !of(stream).has_passed(*stream, oldest, state)
+            };
+            behind(state, round).min_by_key(|stream| (!is_cheap(stream), of(stream).time))
         });
-        let ahead = ahead.collect();
+        let streams = state.live_streams().map(|record| record.stream);
+        let ahead = streams
+            .filter(|stream| of(stream).branches > share && needed != Some(*stream))
+            .collect();
         discovered.into_iter().for_each(|id| self.log.add(now, Item::Discovered(id)));
         ahead
     }

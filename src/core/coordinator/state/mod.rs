@@ -56,7 +56,7 @@ pub(crate) use agenda::Agenda;
 pub use copies::TableCopy;
 pub(crate) use copies::Undecided;
 pub use decided::{Applied, Decided, HoldChange, ReadPoint, TableSwitch, Work};
-pub use discovery::{Discovery, StartPhase, UnprovedCommit};
+pub use discovery::{Discovery, Round, StartPhase, UnprovedCommit};
 pub use disputes::Disputes;
 pub use fence::OpenFence;
 pub use gate::Missing;
