@@ -259,7 +259,12 @@ impl Inspector {
         let tables: BTreeSet<_> = copied.iter().map(|(_, table)| table.clone()).collect();
         leader
             .update(move |coordinator, now| {
-                if !coordinator.state().removals.has_source_column {
+                let state = coordinator.state();
+                // The copy of a renamed server would not replace them.
+                let is_renamed = state.streams.iter().any(|record| {
+                    !record.left && state.may_duplicate_rows(record.stream).is_some()
+                });
+                if !state.removals.has_source_column && !is_renamed {
                     tables.iter().for_each(|table| _ = coordinator.handle_may_delete(now, table));
                 }
                 Promise { after: coordinator.state().position, value: () }

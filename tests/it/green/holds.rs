@@ -447,6 +447,7 @@ async fn a_renamed_server_does_not_duplicate_rows() {
         site.daemon.start();
 
         let problem = site.until_problem("server-removal", None).await;
+        site.daemon.admin_command(&["recopy", "--server", "east"]);
         site.assert_wait_fails();
         assert_eq!(site.replica().execute("SELECT count(*) FROM visits").await, ["2"]);
         site.apply_remedy(&problem).await;

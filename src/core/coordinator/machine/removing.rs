@@ -93,8 +93,10 @@ impl Coordinator {
                  duplicate the rows that remain in {table}",
                 record.name
             );
-            let remedy = "if it has other rows, allow it with `untorn skip --table '*'`; \
-                          otherwise rebuild, which deletes the rows of all removed servers";
+            let remedy = format!(
+                "if it has other rows, run `{}`, after which a later copy may delete the old ones; \
+                 otherwise rebuild, which deletes the rows of all removed servers",
+                command("skip --table", table));
             Some(Problem::new(Kind::ServerRemoval, message).with_remedy(remedy).with_command(REBUILD.into()))
         });
         leaving.chain(blocked).chain(renamed).collect()

@@ -75,7 +75,8 @@ impl State {
 
     /// Returns a table without a key, and a removed server whose rows in it a joining stream may have
     /// copied again, because it is that server under another name. With a key, the replica would notice.
-    pub(crate) fn may_duplicate_rows(&self, stream: SourceTabletId) -> Option<&(String, String)> {
+    #[must_use]
+    pub fn may_duplicate_rows(&self, stream: SourceTabletId) -> Option<&(String, String)> {
         let database = self.stream(stream).filter(|record| record.joining.is_some())?.database()?;
         self.removals.kept_rows.iter().find(|(table, server)| {
             self.streams.iter().any(|old| old.name == *server && old.database() == Some(database))

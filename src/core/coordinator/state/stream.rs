@@ -58,11 +58,11 @@ pub struct StreamRecord {
 }
 
 impl StreamRecord {
-    /// Returns the system identifier and database of a PostgreSQL server, whose identity has the form
-    /// `system[@details]/database`. Clones of one server have the same.
+    /// Returns the system identifier and database OID of a PostgreSQL server, whose identity has the form
+    /// `system@timeline.version.oid.xmin/database`. Clones of one server have the same.
     pub(super) fn database(&self) -> Option<(&str, &str)> {
-        let (server, database) = self.identity.split_once('/')?;
-        Some((server.split('@').next()?, database))
+        let (system, numbers) = self.identity.split_once('@')?;
+        Some((system, numbers.split('.').nth(2)?))
     }
 
     /// Whether a server with this identity may be a different one than before.
