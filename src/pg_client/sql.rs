@@ -7,6 +7,7 @@ use super::login::{BindingMode, Login, Session};
 use super::socket::Wire;
 use futures::FutureExt;
 use futures::future::join_all;
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::error::Error;
 use std::future::{Future, Ready, poll_fn, ready};
@@ -29,6 +30,7 @@ const COPY_MESSAGE_BYTES: usize = 1 << 20;
 
 pub struct Sql {
     client: Client,
+    statements: HashMap<&'static str, Statement>,
     backend_pid: i32,
     warnings: Arc<AtomicU64>,
     connection: Pin<Box<dyn Future<Output = Result<(), tokio_postgres::Error>> + Send>>,
@@ -68,6 +70,7 @@ impl Session for Sql {
         let warnings = Arc::default();
         Ok(Self {
             client,
+            statements: HashMap::new(),
             backend_pid,
             connection: Box::pin(run_connection(connection, Arc::clone(&warnings))),
             warnings,
@@ -155,6 +158,21 @@ impl Sql {
         S: ?Sized + ToStatement + Sync,
     {
         drive(&mut self.connection, self.client.query(sql, parameters)).await
+    }
+
+    /// Like [`Self::query`], but prepares the statement once per session. For catalog queries, whose
+    /// result types never change.
+    pub async fn query_cached(
+        &mut self,
+        sql: &'static str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<Row>, Failure> {
+        let statement = match self.statements.get(sql) {
+            Some(statement) => statement.clone(),
+            None => self.prepare(sql).await?,
+        };
+        self.statements.insert(sql, statement.clone());
+        self.query(&statement, parameters).await
     }
 
     /// Prepares a statement for repeated execution.

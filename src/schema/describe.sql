@@ -246,7 +246,7 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
         SELECT format('the name %I of NOT NULL of %I of %s', conname, attname, name)
         FROM relations r JOIN pg_constraint ON conrelid = r.oid AND contype = 'n'
         JOIN pg_attribute ON (attrelid, attnum) = (conrelid, conkey[1])
-        WHERE conname <> relname || '_' || attname || '_not_null'
+        WHERE conname <> relname || '_' || attname || '_not_null' AND conislocal AND octet_length(conname) < 63
         UNION ALL SELECT format('the owner %I of statistics %s.%I', rolname, stxnamespace::regnamespace, stxname)
         FROM pg_statistic_ext JOIN pg_roles o ON o.oid = stxowner AND NOT rolsuper AND rolname <> current_user
         UNION ALL SELECT DISTINCT 'the owner''s grant option on ' || name

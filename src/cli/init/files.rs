@@ -75,8 +75,10 @@ impl Files {
 
         let dir = tempfile::tempdir().map_err(file_error(&std::env::temp_dir()))?;
         // A relative path would be ambiguous if the current directory has that file too.
-        let key = "\npassword_file = \"";
-        let text = files.text.replace(key, &format!("{key}{}/", dir.path().display()));
+        let text = files.roles.iter().fold(files.text.clone(), |text, role| {
+            let name = format!("{role}.password");
+            text.replace(&string(&name), &string(&dir.path().join(name).to_string_lossy()))
+        });
         let trial = Self { config: dir.path().join("untorn.toml"), text, ..files.clone() };
         trial.write()?;
         Configuration::load(&trial.config, &config::process_vars())?.daemon()?;

@@ -163,7 +163,7 @@ impl ServerCheck<'_> {
         let progress = self.check_progress(sql, missing).await?;
         let mut existing = 0;
         // The table lookups below must not create anything.
-        sql.text("BEGIN READ ONLY").await?;
+        sql.text("BEGIN READ ONLY; SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_seqscan = off").await?;
         for table in tables {
             existing += usize::from(
                 self.check_table(
@@ -270,7 +270,7 @@ impl ServerCheck<'_> {
         let (namespace, _) = names::parts(&table.name);
         let lacks_usage = "SELECT FROM pg_catalog.pg_namespace WHERE nspname = $1 AND NOT \
              pg_catalog.has_schema_privilege(oid, 'USAGE')";
-        if !sql.query(lacks_usage, &[&&*namespace]).await?.is_empty() {
+        if !sql.query_cached(lacks_usage, &[&&*namespace]).await?.is_empty() {
             let (schema, role) = (quote(&namespace), quote(self.role));
             self.add_error(
                 format!("the role may not use schema {schema}"),
@@ -279,7 +279,7 @@ impl ServerCheck<'_> {
             return Ok(true);
         }
         let exists_query = "SELECT FROM pg_catalog.pg_class WHERE oid = pg_catalog.to_regclass($1)";
-        let exists = !sql.query(exists_query, &[&quoted]).await?.is_empty();
+        let exists = !sql.query_cached(exists_query, &[&quoted]).await?.is_empty();
         if !exists {
             if !missing.follows {
                 self.check_required_types(sql, table, &quoted).await?;
@@ -292,12 +292,15 @@ impl ServerCheck<'_> {
         let Some(relation) = self.resolve_table(sql, table, all, missing, &quoted).await? else {
             return Ok(exists);
         };
-        if let Some(found) = read_table(sql, &quoted).await? {
-            self.check_columns(&quoted, table, &found);
+        let found = read_table(sql, &quoted).await?;
+        if let Some(found) = &found {
+            self.check_columns(&quoted, table, found);
         }
         let names: Vec<&str> = table.columns.iter().map(|column| &*column.name).collect();
         self.check_privileges(sql, &quoted, &relation, &names, is_new_replica).await?;
-        self.check_sequences(sql, &quoted, &names).await?;
+        if found.is_some_and(|found| found.columns.keys().any(|name| !names.contains(&&**name))) {
+            self.check_sequences(sql, &quoted, &names).await?;
+        }
         if let Some(finding) = onward_publication::check(sql, table, &quoted, &relation).await? {
             self.add(finding);
         }
@@ -387,14 +390,17 @@ impl ServerCheck<'_> {
                      WHERE NOT pg_catalog.has_table_privilege($1, p)
                        AND (p = 'DELETE' OR EXISTS (SELECT FROM pg_catalog.unnest($2::text[]) c
                                                     WHERE NOT pg_catalog.has_column_privilege($1, c, p)))";
-        let missing: Option<String> =
-            sql.query(missing_query, &[&quoted, &names]).await?.first().and_then(|row| row.get(0));
+        let missing: Option<String> = sql
+            .query_cached(missing_query, &[&quoted, &names])
+            .await?
+            .first()
+            .and_then(|row| row.get(0));
         let row_security =
             "SELECT FROM pg_catalog.row_security_active($1::text) is_active WHERE is_active";
         if let Some(missing) = missing {
             let grant = format!("GRANT {missing} ON {quoted} TO {};", quote(self.role));
             self.add_error(format!("the role lacks {missing} on table {quoted}"), grant);
-        } else if !sql.query(row_security, &[&quoted]).await?.is_empty() {
+        } else if !sql.query_cached(row_security, &[&quoted]).await?.is_empty() {
             let text =
                 format!("table {quoted} has row security, which would hide rows from the role");
             self.add_error(text, format!("ALTER ROLE {} BYPASSRLS;", quote(self.role)));
@@ -470,7 +476,7 @@ impl ServerCheck<'_> {
                       JOIN pg_catalog.pg_class s ON s.oid = p.refobjid
                       WHERE d.adrelid = pg_catalog.to_regclass($1) AND a.attname <> ALL ($2)
                         AND CASE WHEN s.relkind = 'S' THEN NOT pg_catalog.has_sequence_privilege(s.oid, 'USAGE, UPDATE') END";
-        for row in sql.query(unusable, &[&quoted, &sent]).await? {
+        for row in sql.query_cached(unusable, &[&quoted, &sent]).await? {
             let sequence: String = row.get(0);
             let grant = format!("GRANT USAGE ON SEQUENCE {sequence} TO {};", quote(self.role));
             self.add_error(

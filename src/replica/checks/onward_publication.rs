@@ -53,7 +53,7 @@ pub(crate) async fn check(
     };
     // The server checks its publications when it starts a statement, even under EXPLAIN.
     let planned = sql.text(&format!("SAVEPOINT planned; EXPLAIN {change}")).await;
-    sql.text("ROLLBACK TO planned").await?;
+    sql.text("ROLLBACK TO planned; RELEASE planned").await?;
     let Err(failure) = planned else { return Ok(None) };
     if !REPLICA_IDENTITY_ERRORS.contains(&sql_state(&failure)) {
         return Ok(None);

@@ -99,8 +99,7 @@ const COLUMNS: &str = "
 /// triggers of its own.
 const PROPERTIES: &str = "
     SELECT c.relkind::text,
-           EXISTS (SELECT FROM pg_catalog.pg_class u WHERE u.relpersistence = 'u' AND u.relkind = 'r' AND (u.oid = c.oid
-                   OR c.relkind = 'p' AND u.oid IN (SELECT relid FROM pg_catalog.pg_partition_tree(c.oid)))),
+           EXISTS (SELECT FROM pg_catalog.pg_class u WHERE u.relpersistence = 'u' AND u.relkind = 'r' AND u.oid = ANY (tree.parts)),
            t.fires OR r.fires IS NOT NULL OR coalesce(k.is_mutable, false), t.leaves_out OR coalesce(r.fires, false),
            ARRAY(SELECT a.attname::text FROM pg_catalog.pg_partitioned_table p
                  JOIN pg_catalog.pg_attribute a ON a.attrelid = p.partrelid AND a.attnum = ANY (p.partattrs::int2[])
@@ -113,6 +112,8 @@ const PROPERTIES: &str = "
            (SELECT conname::text FROM pg_catalog.pg_constraint WHERE conrelid = c.oid AND contype = 'p'),
            ARRAY(SELECT conname::text FROM pg_catalog.pg_constraint WHERE conrelid = c.oid AND contype = 'c' AND NOT convalidated)
     FROM pg_catalog.pg_class c,
+         LATERAL (SELECT c.oid || ARRAY(SELECT relid::oid FROM pg_catalog.pg_partition_tree(c.oid) WHERE c.relkind = 'p')
+                  OFFSET 0) AS tree (parts),
          LATERAL (SELECT pg_catalog.bool_or(f.provolatile <> 'i') AS is_mutable FROM pg_catalog.pg_constraint k
                   JOIN pg_catalog.pg_depend d ON d.classid = 'pg_catalog.pg_constraint'::regclass AND d.objid = k.oid
                   JOIN pg_catalog.pg_proc f ON d.refclassid = 'pg_catalog.pg_proc'::regclass AND f.oid = d.refobjid
@@ -120,7 +121,7 @@ const PROPERTIES: &str = "
                      OR k.contypid = ANY (ARRAY(SELECT atttypid FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND atttypid <> 0))) AS k,
          LATERAL (SELECT pg_catalog.count(*) > 0 AS fires, coalesce(pg_catalog.bool_or(tgtype & 3 = 3), false) AS leaves_out
                   FROM pg_catalog.pg_trigger
-                  WHERE (tgrelid = c.oid OR c.relkind = 'p' AND tgrelid IN (SELECT relid FROM pg_catalog.pg_partition_tree(c.oid)))
+                  WHERE tgrelid = ANY (tree.parts)
                     AND tgenabled IN ('A', 'R') AND tgtype & 28 <> 0 AND NOT tgisinternal) AS t,
          LATERAL (SELECT pg_catalog.bool_or(ev_enabled IN ('A', 'R')) AS fires FROM pg_catalog.pg_rewrite
                   WHERE ev_class = c.oid AND ev_type <> '1') AS r
@@ -153,7 +154,7 @@ pub(crate) async fn read_table(
     sql: &mut Sql,
     quoted: &str,
 ) -> Result<Option<CatalogTable>, Failure> {
-    let property_rows = sql.query(PROPERTIES, &[&quoted]).await?;
+    let property_rows = sql.query_cached(PROPERTIES, &[&quoted]).await?;
     let Some(properties) = property_rows.first() else { return Ok(None) };
     let kind: String = properties.get(0);
     let (unlogged, is_order_sensitive, may_suppress_rows) =
@@ -178,13 +179,13 @@ pub(crate) async fn read_table(
         comparison_cast: row.get::<_, Option<String>>(9).unwrap_or_default(),
     };
     let columns = sql
-        .query(COLUMNS, &[&quoted])
+        .query_cached(COLUMNS, &[&quoted])
         .await?
         .iter()
         .map(|row| (row.get(0), to_column(row)))
         .collect();
     let (mut arbiters, mut uniques) = (Vec::new(), Vec::new());
-    for row in sql.query(INDEXES, &[&quoted]).await? {
+    for row in sql.query_cached(INDEXES, &[&quoted]).await? {
         let numbers: Vec<i16> = row.get(0);
         if row.get(1) {
             let operators: Vec<String> = row.get(2);
@@ -192,7 +193,7 @@ pub(crate) async fn read_table(
         }
         uniques.push(numbers.into_iter().collect());
     }
-    let ancestor_rows = sql.query(ANCESTORS, &[&quoted]).await?;
+    let ancestor_rows = sql.query_cached(ANCESTORS, &[&quoted]).await?;
     let ancestors = ancestor_rows.iter().map(|row| table_name(row.get(0), row.get(1))).collect();
     let partitioned = kind == "p";
     Ok(Some(CatalogTable {
