@@ -187,6 +187,15 @@ pub trait TransactionLeader: Send + Sync {
         Ok(())
     }
 
+    /// See [`crate::source::Catalog::truncated`]. It too matters only if the schema follows.
+    async fn truncated(
+        &self,
+        _stream: SourceTabletId,
+        _tables: Vec<TableId>,
+    ) -> Result<(), LeaderError> {
+        Ok(())
+    }
+
     /// Succeeds if the changes may be omitted because a requested copy contains them; see
     /// [`crate::source::Catalog::leave_out`].
     async fn leave_out(&self, _puller: PullerId, left_out: LeftOut) -> Result<(), LeaderError> {

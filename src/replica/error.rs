@@ -23,6 +23,11 @@ pub(crate) fn sql_state(failure: &Failure) -> SqlState {
     SqlState::from_code(&failure.code)
 }
 
+/// Whether a type or a function did not accept a value.
+pub(crate) fn is_data_exception(failure: &Failure) -> bool {
+    failure.code.starts_with("22")
+}
+
 /// Whether the error is temporary or has to be fixed on the server. Such a statement is retried
 /// indefinitely.
 pub(crate) fn is_transient(failure: &Failure) -> bool {

@@ -199,8 +199,19 @@ impl Planner<'_> {
             Kind::Sequence => ["", " RESTART"]
                 .map(|more| format!("ALTER SEQUENCE {name} {}{more}", object.definition))
                 .into(),
+            // The next pass computes them again.
+            Kind::Function if self.has_stored_results(name) => vec![replace, create],
             _ => vec![create, replace],
         }
+    }
+
+    /// Whether an index or a generated column calls a function.
+    fn has_stored_results(&self, signature: &str) -> bool {
+        let call = signature.split_inclusive("\"(").next().unwrap_or(signature);
+        self.replica.0.iter().any(|(id, object)| {
+            matches!(id.kind, Kind::Generated | Kind::Key | Kind::UniqueIndex | Kind::Index)
+                && object.definition.contains(call)
+        })
     }
 
     fn build(&self, id: &Id, object: &Object) -> Option<Build> {

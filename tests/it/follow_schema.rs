@@ -160,6 +160,34 @@ async fn servers_migrate_at_different_times() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn one_server_truncates_a_shared_table() {
+    let site = Site::start(
+        2,
+        "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE log (LIKE t INCLUDING ALL)",
+    )
+    .await;
+    site.sources[0].execute("INSERT INTO t VALUES (-1)").await;
+    let source = &site.sources[1];
+    for (id, end) in ["COMMIT", "PREPARE TRANSACTION 'p'"].into_iter().enumerate() {
+        source
+            .execute(&format!(
+                "INSERT INTO t VALUES (9); COMMIT; BEGIN; TRUNCATE t;
+            INSERT INTO t VALUES ({id}); INSERT INTO log VALUES ({id}); {end}"
+            ))
+            .await;
+        if end != "COMMIT" {
+            source.execute("COMMIT PREPARED 'p'").await;
+        }
+        until_green(&site.daemon).await;
+        site.assert_rows(end).await;
+        let together =
+            "SELECT pg_xact_commit_timestamp(t.xmin) = pg_xact_commit_timestamp(log.xmin)
+            FROM t JOIN log USING (id)";
+        assert_eq!(site.replica.execute(together).await, ["t"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_owner_must_be_trusted_and_the_replicas_own_objects_are_kept() {
     let site = Site::start(
         1,

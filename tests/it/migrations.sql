@@ -43,6 +43,14 @@ ALTER TABLE sales.purchases DROP CONSTRAINT orders_pkey, ADD PRIMARY KEY (token)
 ALTER TYPE state RENAME VALUE 'new' TO 'open'; ALTER TYPE "Sh op".price ADD ATTRIBUTE currency text;
 UPDATE "Sh op"."us""ers;" SET credit.currency = 'EUR';
 
+-- Types and a function that keep their names.
+CREATE TYPE pair AS (a int, b text); CREATE FUNCTION factor(int) RETURNS int IMMUTABLE RETURN $1;
+CREATE TABLE kept (id int PRIMARY KEY, p pair, bits varbit(1), scaled int GENERATED ALWAYS AS (factor(id)) STORED);
+INSERT INTO kept VALUES (1, (1, 'x'), '1');
+
+ALTER TYPE pair DROP ATTRIBUTE a, ADD ATTRIBUTE c int; ALTER TABLE kept ALTER bits TYPE varbit(3); UPDATE kept SET bits = '101';
+CREATE OR REPLACE FUNCTION factor(int) RETURNS int IMMUTABLE RETURN $1 * 2; UPDATE kept SET id = id;
+
 -- Partitions.
 CREATE TABLE events (id int PRIMARY KEY, note text CHECK (note <> '')) PARTITION BY RANGE (id); CREATE INDEX ON events (note);
 DO $$BEGIN FOR n IN 0..1 LOOP

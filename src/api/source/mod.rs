@@ -19,7 +19,7 @@ use untorn_core::flow::Retention;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{
     Column, DroppedChunks, HybridTime, Key, OpId, Row, SourceBatch, SourceTabletId,
-    SourceTransactionId, StagedChunk, TableSchema, XidSnapshot,
+    SourceTransactionId, StagedChunk, TableId, TableSchema, XidSnapshot,
 };
 
 /// Where and how to resume a stream.
@@ -119,6 +119,11 @@ pub trait Catalog: Send + Sync {
 
     /// Announces that the next batch has a commit that changed the schema.
     async fn schema_changed(&self) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    /// Announces that the next batch has a transaction that truncates these tables.
+    async fn truncated(&self, _tables: &[TableId]) -> Result<(), SourceError> {
         Ok(())
     }
 

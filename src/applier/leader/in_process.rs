@@ -46,6 +46,15 @@ impl TransactionLeader for LeaderHandle {
         self.update(|coordinator, now| coordinator.handle_schema_change(now)).await
     }
 
+    async fn truncated(
+        &self,
+        stream: SourceTabletId,
+        tables: Vec<TableId>,
+    ) -> Result<(), LeaderError> {
+        self.update(move |coordinator, now| coordinator.handle_truncated(now, stream, &tables))
+            .await
+    }
+
     async fn slot(&self, puller: PullerId, slot: CreatedSlot) -> Result<HybridTime, LeaderError> {
         self.request(|reply| LeaderCommand::Slot { puller, slot, reply }).await
     }

@@ -7,7 +7,7 @@ use untorn_api::leader::{LeaderError, LeftOut, PullerId, TransactionLeader};
 use untorn_api::source::{Catalog, SourceError};
 use untorn_core::coordinator::RelationInfo;
 use untorn_core::problem::Problem;
-use untorn_core::record::{Column, OpId, TableSchema};
+use untorn_core::record::{Column, OpId, TableId, TableSchema};
 
 /// The leader's catalog, as seen by one stream.
 pub(crate) struct LeaderCatalog {
@@ -43,6 +43,10 @@ impl Catalog for LeaderCatalog {
         self.leader.schema_changed().await.map_err(to_source_error)?;
         tracing::info!(parent: None, stream = self.context.name, "a transaction changed the schema");
         Ok(())
+    }
+
+    async fn truncated(&self, tables: &[TableId]) -> Result<(), SourceError> {
+        self.leader.truncated(self.puller.stream, tables.to_vec()).await.map_err(to_source_error)
     }
 
     async fn refresh(&self) {

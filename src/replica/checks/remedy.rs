@@ -2,7 +2,7 @@
 //! that refuses them on the replica does not exist on the source, or does not apply to them there.
 
 use super::onward_publication;
-use crate::error::{DISTRIBUTED_WITHOUT_KEY, sql_state};
+use crate::error::{DISTRIBUTED_WITHOUT_KEY, is_data_exception, sql_state};
 use crate::tables::catalog::read_table;
 use crate::tables::find::{TypeMismatch, mismatched_types};
 use crate::tables::info::TableInfo;
@@ -12,9 +12,6 @@ use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Details, Kind, Problem};
 use untorn_pg_client::{Failure, Sql, literal, quote};
 use untorn_schema::PROVISIONAL_PREFIX;
-
-/// The SQLSTATE class for values that a type does not accept.
-const DATA_EXCEPTION_CLASS: &str = "22";
 
 /// Looks up a constraint or unique index by table and name, or the one on a partitioned table that
 /// it is inherited from. Returns the statement that drops it, and its columns.
@@ -125,7 +122,7 @@ pub(crate) async fn advise(
             "the encoding of this database cannot represent a character; use a database with \
              ENCODING 'UTF8'",
         ),
-        _ if failure.code.starts_with(DATA_EXCEPTION_CLASS) => {
+        _ if is_data_exception(failure) => {
             let replica_table = read_table(sql, table).await?;
             let alter = |TypeMismatch { column, replica_type, source_type }| {
                 alter_type(table, (&column, &replica_type), &quote(&source_type))

@@ -1,7 +1,7 @@
 //! The migrations that rows need: before a copy is written, and after the server has rejected rows.
 
 use super::Follower;
-use crate::error::{ReplicaError, sql_state};
+use crate::error::{ReplicaError, is_data_exception, sql_state};
 use crate::limits::{SCHEMA_ADAPTATIONS_MAX, SCHEMA_READ_TIMEOUT};
 use crate::sessions::all_servers::Sessions;
 use crate::state::{PostgresReplica, ServerState};
@@ -17,6 +17,8 @@ use untorn_core::record::{Column, SourceTabletId, TableId, TableSchema};
 use untorn_pg_client::{Failure, quote};
 use untorn_schema::{CopiedTable, SourceSchemas, Stage};
 use untorn_store::store::Store;
+
+const SIZED_TYPES: [&str; 5] = ["varchar", "bpchar", "numeric", "bit", "varbit"];
 
 /// The copies that a transaction is about to write.
 pub(crate) enum Copies<'a> {
@@ -55,32 +57,35 @@ impl Follower {
     }
 }
 
-/// Returns the columns whose types may have caused a rejection.
+/// Returns the columns whose types may have caused a rejection: the likely ones, then all possible ones.
 fn suspected_columns(
     problem: &Problem,
     failure: Option<&Failure>,
     versions: &[&TableSchema],
-) -> BTreeSet<String> {
-    let (state, routine) =
-        (failure.map(sql_state), failure.map(|failure| &*failure.origin.routine));
-    let is_too_large = matches!(
-        state,
-        Some(SqlState::STRING_DATA_RIGHT_TRUNCATION | SqlState::NUMERIC_VALUE_OUT_OF_RANGE)
+) -> [BTreeSet<String>; 2] {
+    let is_invalid = failure.is_some_and(is_data_exception);
+    let has_wrong_size = matches!(
+        failure.map(sql_state),
+        Some(
+            SqlState::STRING_DATA_RIGHT_TRUNCATION
+                | SqlState::STRING_DATA_LENGTH_MISMATCH
+                | SqlState::NUMERIC_VALUE_OUT_OF_RANGE
+        )
     );
-    let is_custom =
-        problem.kind == Kind::TypeMissing || matches!(routine, Some("enum_in" | "record_in"));
+    let is_from_custom_type = problem.kind == Kind::TypeMissing
+        || matches!(failure.map(|failure| &*failure.origin.routine), Some("enum_in" | "record_in"));
     let built_in: Vec<Type> = (0..10_000).filter_map(Type::from_oid).collect();
     let all = || versions.iter().flat_map(|schema| &schema.columns);
-    let is_suspected = |Column { name, type_name, .. }: &&Column| {
-        is_custom && built_in.iter().all(|known| known.name() != type_name)
-            || is_too_large
-                && ["varchar", "bpchar", "numeric"].contains(&type_name.trim_start_matches('_'))
-            || (problem.kind == Kind::ColumnType
-                || is_too_large
-                || state == Some(SqlState::INVALID_TEXT_REPRESENTATION))
-                && all().any(|other| other.name == *name && other.type_name != *type_name)
-    };
-    all().filter(is_suspected).map(|column| column.name.clone()).collect()
+    // The error for a field or a bound does not name its composite or range type.
+    [is_from_custom_type, is_invalid].map(|suspects_custom| {
+        let is_suspected = |Column { name, type_name, .. }: &&Column| {
+            suspects_custom && built_in.iter().all(|known| known.name() != type_name)
+                || has_wrong_size && SIZED_TYPES.contains(&type_name.trim_start_matches('_'))
+                || (problem.kind == Kind::ColumnType || is_invalid)
+                    && all().any(|other| other.name == *name && other.type_name != *type_name)
+        };
+        all().filter(is_suspected).map(|column| column.name.clone()).collect()
+    })
 }
 
 impl<S: Store> PostgresReplica<S> {
@@ -174,11 +179,13 @@ impl<S: Store> PostgresReplica<S> {
         let Some(table) = &problem.table else { return Ok(false) };
         let schemas = self.staging.known_schemas().await?;
         let versions: Vec<_> = schemas.iter().filter(|schema| schema.name == *table).collect();
-        let columns =
+        let suspected =
             suspected_columns(&problem, follower.state.lock().rejection.as_ref(), &versions);
-        if columns.is_subset(follower.state.lock().as_text.get(table).unwrap_or(&BTreeSet::new())) {
+        let as_text = follower.state.lock().as_text.get(table).cloned().unwrap_or_default();
+        let Some(columns) = suspected.into_iter().find(|columns| !columns.is_subset(&as_text))
+        else {
             return Ok(false);
-        }
+        };
         let stage = Stage::AsText {
             table: quoted(table),
             columns: columns.iter().map(|name| quote(name)).collect(),

@@ -61,6 +61,14 @@ impl<'a> ReplacementRules<'a> {
         self.read_directly && self.state.safe.is_some()
     }
 
+    /// Whether the stream's rows of a table cannot be told from those of other streams.
+    pub(super) fn is_shared(&self, stream: SourceTabletId, table: &str) -> bool {
+        self.replaces_tables()
+            && !self.state.removals.has_source_column
+            && parts(self.state, table).any(|(record, _)| record.stream == stream)
+            && parts(self.state, table).count() > 1
+    }
+
     /// Returns the streams whose parts must be copied together with this stream's, and are not
     /// being copied already. Empty if this part has no rows at the replica yet.
     pub(super) fn copied_with(&self, stream: SourceTabletId, table: &str) -> Vec<SourceTabletId> {

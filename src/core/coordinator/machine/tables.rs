@@ -160,6 +160,28 @@ impl Coordinator {
         needs_copy
     }
 
+    /// Records that a stream is about to report a TRUNCATE. A replica that cannot tell which rows are
+    /// that stream's would reject it, so one whose schema follows gets a copy instead.
+    pub fn handle_truncated(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        tables: &[TableId],
+    ) -> Promise<()> {
+        let rules = self.replacement_rules();
+        let names =
+            tables.iter().filter_map(|table| Some(rules.state.tables.get(*table)?.name.clone()));
+        let shared: BTreeSet<_> = names
+            .filter(|name| self.settings.follows_schema && rules.is_shared(stream, name))
+            .collect();
+        for name in shared {
+            self.log.hold_for(now, Awaited::Table(name.clone()));
+            self.copy_requests().request_other_parts(now, stream, &name);
+            self.copy_requests().request_copy(now, stream, &name, OpId::MAX, OldRows::Hide);
+        }
+        self.log.promise(())
+    }
+
     /// Whether a stream's first changes to a new table show that an empty copy is not enough: they come
     /// before that copy has started, or have columns that the publication no longer listed.
     fn contradicts_empty_copy(

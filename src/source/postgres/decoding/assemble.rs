@@ -634,7 +634,7 @@ impl TransactionAssembler {
         Ok(transaction)
     }
 
-    fn layout(&self, relation: u32) -> Result<Option<Arc<TableLayout>>, String> {
+    pub(crate) fn layout(&self, relation: u32) -> Result<Option<Arc<TableLayout>>, String> {
         let own = self
             .block
             .and_then(|xid| self.streamed.get(&xid))

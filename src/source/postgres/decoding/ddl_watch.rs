@@ -4,6 +4,7 @@
 use crate::postgres::tables::relation::Relation;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use untorn_core::record::TableId;
 use untorn_pg_client::notes::PREFIX;
 
 /// A note's secret is a UUID.
@@ -18,10 +19,13 @@ pub(crate) struct DdlWatch {
     is_streamed: bool,
     open_notes: HashMap<u32, BTreeSet<Vec<u8>>>,
     open_relations: HashMap<u32, BTreeMap<u32, Relation>>,
+    open_truncated: HashMap<u32, Vec<TableId>>,
     /// The contents of the notes in committed transactions. They may be forged.
     pub(crate) notes: Vec<Vec<u8>>,
     /// The tables that the publication lacked while an ended transaction wrote to them.
     pub(crate) relations: Vec<Relation>,
+    /// The tables that ended transactions have truncated.
+    pub(crate) truncated: Vec<TableId>,
 }
 
 impl DdlWatch {
@@ -50,6 +54,7 @@ impl DdlWatch {
             Message::StreamAbort { xid, .. } | Message::RollbackPrepared { xid, .. } => {
                 self.open_notes.remove(xid);
                 self.open_relations.remove(xid);
+                self.open_truncated.remove(xid);
             }
             _ => {}
         }
@@ -61,6 +66,13 @@ impl DdlWatch {
         }
     }
 
+    pub(crate) fn add_truncated(&mut self, table: TableId) {
+        match self.is_streamed {
+            true => self.open_truncated.entry(self.xid).or_default().push(table),
+            false => self.truncated.push(table),
+        }
+    }
+
     fn commit(&mut self, xid: u32) {
         self.notes.extend(self.open_notes.remove(&xid).unwrap_or_default());
         self.end_writes(xid);
@@ -68,5 +80,6 @@ impl DdlWatch {
 
     fn end_writes(&mut self, xid: u32) {
         self.relations.extend(self.open_relations.remove(&xid).unwrap_or_default().into_values());
+        self.truncated.extend(self.open_truncated.remove(&xid).unwrap_or_default());
     }
 }

@@ -164,6 +164,13 @@ impl PostgresStream {
                     self.state.needs_refresh |=
                         self.state.identified_by_types.contains(relation_id);
                 }
+                if let LogicalReplicationMessage::Truncate { relation_ids, .. } = &*message {
+                    for layout in
+                        relation_ids.iter().filter_map(|id| self.assembler.layout(*id).transpose())
+                    {
+                        self.state.ddl.add_truncated(layout?.schema.table);
+                    }
+                }
                 let is_row = matches!(
                     &*message,
                     LogicalReplicationMessage::Insert { .. }
@@ -431,6 +438,10 @@ impl Stream for PostgresStream {
             if self.state.unchecked.is_some() && self.state.needs_refresh {
                 self.catalog.refresh().await;
                 self.state.needs_refresh = false;
+            }
+            if self.state.unchecked.is_some() && !self.state.ddl.truncated.is_empty() {
+                self.catalog.truncated(&self.state.ddl.truncated).await?;
+                self.state.ddl.truncated.clear();
             }
             let DdlWatch { notes, relations, .. } = &self.state.ddl;
             if self.state.unchecked.is_some() && !(notes.is_empty() && relations.is_empty()) {

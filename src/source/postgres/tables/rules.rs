@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use untorn_api::source::{Catalog, SourceError};
 use untorn_core::coordinator::RelationInfo;
-use untorn_core::record::{Column, OpId, TableSchema, split_table_name, table_name};
+use untorn_core::record::{Column, OpId, TableId, TableSchema, split_table_name, table_name};
 
 /// `schema.table`, where a `*` in either part matches anything.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -200,6 +200,10 @@ pub struct RenamingCatalog {
 impl Catalog for RenamingCatalog {
     async fn schema_changed(&self) -> Result<(), SourceError> {
         self.catalog.schema_changed().await
+    }
+
+    async fn truncated(&self, tables: &[TableId]) -> Result<(), SourceError> {
+        self.catalog.truncated(tables).await
     }
 
     async fn refresh(&self) {
