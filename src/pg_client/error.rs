@@ -24,6 +24,7 @@ pub struct Origin {
     pub table: String,
     pub column: String,
     pub constraint: String,
+    pub datatype: String,
     /// Set if untorn itself has rejected the session.
     pub rejection: Option<Rejection>,
 }

@@ -22,6 +22,7 @@ pub struct ServerMessage {
     table: Option<String>,
     column: Option<String>,
     constraint: Option<String>,
+    datatype: Option<String>,
 }
 
 impl From<&DbError> for ServerMessage {
@@ -39,6 +40,7 @@ impl From<&DbError> for ServerMessage {
             table: owned(server.table()),
             column: owned(server.column()),
             constraint: owned(server.constraint()),
+            datatype: owned(server.datatype()),
         }
     }
 }
@@ -58,6 +60,7 @@ impl ServerMessage {
             b's' => self.schema = Some(value),
             b't' => self.table = Some(value),
             b'c' => self.column = Some(value),
+            b'd' => self.datatype = Some(value),
             b'n' => self.constraint = Some(value),
             _ => {}
         }
@@ -78,11 +81,19 @@ impl ServerMessage {
             self.code = SqlState::INTEGRITY_CONSTRAINT_VIOLATION.code().into();
         }
         let message = self.redacted();
-        let [schema, table, column, constraint] =
-            [self.schema, self.table, self.column, self.constraint].map(Option::unwrap_or_default);
+        let [schema, table, column, constraint, datatype] =
+            [self.schema, self.table, self.column, self.constraint, self.datatype]
+                .map(Option::unwrap_or_default);
         let routine = self.routine;
-        let origin =
-            Box::new(Origin { routine, schema, table, column, constraint, rejection: None });
+        let origin = Box::new(Origin {
+            routine,
+            schema,
+            table,
+            column,
+            constraint,
+            datatype,
+            rejection: None,
+        });
         Failure { code: self.code, message, origin }
     }
 

@@ -138,6 +138,17 @@ impl Situation<'_> {
             .collect()
     }
 
+    /// Returns the followed views and types whose names tables need. Once the replica has caught up,
+    /// they can simply be dropped.
+    pub(crate) fn displaced(&self, stage: &Stage) -> impl Iterator<Item = (&Id, &Object)> {
+        self.replica.children("").filter(move |(id, _)| {
+            !matches!(stage, Stage::CaughtUp)
+                && matches!(id.kind, Kind::View | Kind::MaterializedView | Kind::Type)
+                && self.merged.wanted.has(&Id::table(&id.name))
+                && self.ledger.follows(id, self.sources)
+        })
+    }
+
     fn may_rename(&self, old: &Id, new: &Id, stage: &Stage) -> bool {
         // It would also rename the column of a partition that the sources have detached.
         let is_detached = |id: &Id| {

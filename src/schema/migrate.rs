@@ -4,7 +4,7 @@ use crate::goal::{Goal, Published, Situation, Stage};
 use crate::ledger::Ledger;
 use crate::merge::{Merged, SourceSchemas, merge};
 use crate::object::{Id, Kind, Schema};
-use crate::steps::{Build, Phase, Planner, Step, rename_sql};
+use crate::steps::{Build, Phase, Planner, Step, rename_sql, set_aside_sql};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::error::SqlState;
 use tracing::debug;
@@ -199,8 +199,10 @@ impl Migration<'_> {
             return Err(Abort::Refused(cause.into()));
         }
         self.ledger.adopt(self.sources, &self.replica, false);
-        self.rename(Kind::Table, stage).await?;
-        self.rename(Kind::Column, stage).await?;
+        let displaced = self.situation().displaced(stage).map(set_aside_sql).collect();
+        self.rename(displaced).await?;
+        self.rename(self.renames(Kind::Table, stage)).await?;
+        self.rename(self.renames(Kind::Column, stage)).await?;
         let initial = self.replica.clone();
         let builds = if let Stage::Remedy(statements) = stage {
             self.attempt(statements).await?.ok();
@@ -278,20 +280,25 @@ impl Migration<'_> {
         Ok(())
     }
 
-    async fn rename(&mut self, kind: Kind, stage: &Stage) -> Result<(), Failure> {
-        let renames = self.situation().renames(kind, stage);
-        for (old, new) in &renames {
-            let mut sql =
-                rename_sql((old, &self.replica.0[old]), (new, &self.merged.wanted.0[new]));
-            if let (Kind::Table, Stage::Copies { writers, .. }) = (kind, stage)
-                && writers.contains_key(&old.name)
-            {
-                sql = format!("{}; {sql}", self.replica.delete_sql(&old.name));
+    fn renames(&self, kind: Kind, stage: &Stage) -> Vec<String> {
+        let statement = |(old, new): &(Id, Id)| {
+            let sql = rename_sql((old, &self.replica.0[old]), (new, &self.merged.wanted.0[new]));
+            match (kind, stage) {
+                (Kind::Table, Stage::Copies { writers, .. }) if writers.contains_key(&old.name) => {
+                    format!("{}; {sql}", self.replica.delete_sql(&old.name))
+                }
+                _ => sql,
             }
+        };
+        self.situation().renames(kind, stage).iter().map(statement).collect()
+    }
+
+    async fn rename(&mut self, statements: Vec<String>) -> Result<(), Failure> {
+        for statement in &statements {
             // Otherwise one is created and the other dropped.
-            self.attempt(&sql).await?.ok();
+            self.attempt(statement).await?.ok();
         }
-        if !renames.is_empty() {
+        if !statements.is_empty() {
             let renamed = self.ledger.describe(self.sql, &[]).await?;
             self.ledger.note_renames(&self.replica, &renamed);
             self.replica = renamed;

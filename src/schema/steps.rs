@@ -190,12 +190,10 @@ impl Planner<'_> {
             }
             Kind::Column => retype(id, known, object),
             // The next pass converts the columns that have the old type.
-            Kind::Type => vec![add_labels(name, known, object).unwrap_or_else(|| {
-                format!(
-                    "ALTER TYPE {name} RENAME TO {PROVISIONAL_PREFIX}{}; {create}",
-                    known.origin
-                )
-            })],
+            Kind::Type => vec![
+                add_labels(name, known, object)
+                    .unwrap_or_else(|| format!("{}; {create}", set_aside_sql((id, known)))),
+            ],
             Kind::Sequence => ["", " RESTART"]
                 .map(|more| format!("ALTER SEQUENCE {name} {}{more}", object.definition))
                 .into(),
@@ -289,6 +287,12 @@ pub(crate) fn rename_sql((old, known): (&Id, &Object), (new, wanted): (&Id, &Obj
     let renamed = (known.relation_name() != name)
         .then(|| format!("ALTER TABLE {schema}.{} RENAME TO {name}", known.relation_name()));
     moved.into_iter().chain(renamed).collect()
+}
+
+/// Returns the statement that frees the name of a type or a view, and keeps what depends on it.
+pub(crate) fn set_aside_sql((id, known): (&Id, &Object)) -> String {
+    let class = if id.kind == Kind::Type { "TYPE" } else { "TABLE" };
+    format!("ALTER {class} {} RENAME TO {PROVISIONAL_PREFIX}{}", id.name, known.origin)
 }
 
 /// Returns `None` unless the types are enums that differ only by additional labels.

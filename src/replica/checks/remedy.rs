@@ -88,6 +88,18 @@ pub(crate) async fn advise(
         });
     }
     Ok(match sql_state(failure) {
+        SqlState::NOT_NULL_VIOLATION | SqlState::CHECK_VIOLATION if !origin.datatype.is_empty() => {
+            let what = match &*origin.constraint {
+                "" => "NOT NULL".to_owned(),
+                name => format!("CONSTRAINT {}", quote(name)),
+            };
+            let fix = format!(
+                "ALTER DOMAIN {}.{} DROP {what};",
+                quote(&origin.schema),
+                quote(&origin.datatype)
+            );
+            problem.with_remedy("the source has accepted the value").with_sql(fix)
+        }
         SqlState::NOT_NULL_VIOLATION if !origin.column.is_empty() => {
             let root = info.ancestors.last().map_or_else(|| table.clone(), |root| quoted(root));
             let demote =

@@ -19,6 +19,8 @@ use untorn_schema::{CopiedTable, SourceSchemas, Stage};
 use untorn_store::store::Store;
 
 const SIZED_TYPES: [&str; 5] = ["varchar", "bpchar", "numeric", "bit", "varbit"];
+const OBJECT_TYPES: [&str; 6] =
+    ["regclass", "regtype", "regproc", "regprocedure", "regrole", "regconfig"];
 
 /// The copies that a transaction is about to write.
 pub(crate) enum Copies<'a> {
@@ -74,12 +76,17 @@ fn suspected_columns(
     );
     let is_from_custom_type = problem.kind == Kind::TypeMissing
         || matches!(failure.map(|failure| &*failure.origin.routine), Some("enum_in" | "record_in"));
+    let lacks_object = matches!(
+        failure.map(sql_state),
+        Some(SqlState::UNDEFINED_TABLE | SqlState::UNDEFINED_OBJECT | SqlState::UNDEFINED_FUNCTION)
+    );
     let built_in: Vec<Type> = (0..10_000).filter_map(Type::from_oid).collect();
     let all = || versions.iter().flat_map(|schema| &schema.columns);
     // The error for a field or a bound does not name its composite or range type.
     [is_from_custom_type, is_invalid].map(|suspects_custom| {
         let is_suspected = |Column { name, type_name, .. }: &&Column| {
             suspects_custom && built_in.iter().all(|known| known.name() != type_name)
+                || lacks_object && OBJECT_TYPES.contains(&type_name.trim_start_matches('_'))
                 || has_wrong_size && SIZED_TYPES.contains(&type_name.trim_start_matches('_'))
                 || (problem.kind == Kind::ColumnType || is_invalid)
                     && all().any(|other| other.name == *name && other.type_name != *type_name)
