@@ -29,6 +29,9 @@ pub const MARKER_IDS_REMEMBERED: usize = 1 << 16;
 pub const CUT_TRANSACTIONS_MAX: usize = 100_000;
 /// Past holds that are remembered separately, so that reads at a time within one are rejected.
 pub const HOLDS_KEPT: usize = 256;
+/// How long a TRUNCATE is assumed to be undecided. If its table becomes shared later than that, or
+/// after a restart, the replica may reject it with a remedy.
+pub const TRUNCATION_KEPT_SECONDS: f64 = 600.0;
 
 /// Discovery rounds retained while a stream lags. Each costs 24 bytes per stream. Thinning them out
 /// only makes a transaction wait for a slightly later round.

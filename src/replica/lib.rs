@@ -247,7 +247,7 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         }
         self.await_rows(&batch.awaited);
         let through = batch.through;
-        let applied = self.apply_to(&mut server, batch).await;
+        let mut applied = self.apply_to(&mut server, batch).await;
         if let Err(error) = &applied
             && Box::pin(self.migrate_for_rejected(&mut server, error)).await?
         {
@@ -256,6 +256,9 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
                 received: server.received,
                 follows: through,
             });
+        }
+        if let (Err(error), Some(follower)) = (&mut applied, &self.follower) {
+            follower.advise_on_keys(error);
         }
         // After a failure the caller resends the batch, and the decisions that were already applied
         // are recognized then.

@@ -93,6 +93,9 @@ impl Situation<'_> {
                 goal.schema.0.retain(|id, _| {
                     !(*is_first && id.kind == Kind::Index && self.merged.wanted.has(id))
                 });
+                goal.schema.0.retain(|id, object| {
+                    !(tables.contains_key(&id.parent) && self.is_former_key(id, object))
+                });
             }
             Stage::Rejected => self.loosen(&mut goal.schema),
             Stage::Remedy(_) => {}
@@ -224,6 +227,16 @@ impl Situation<'_> {
                 .wanted
                 .children(&id.parent)
                 .any(|(id, other)| is_key(id) && other.parts == object.parts && is_ready(id))
+    }
+
+    /// Whether older rows created this index for a key that no source has any more. It may reject
+    /// a copy.
+    fn is_former_key(&self, id: &Id, index: &Object) -> bool {
+        let mut current = self.sources.values().flat_map(|schema| schema.children(&id.parent));
+        id.name.contains(PROVISIONAL_PREFIX)
+            && !current.any(|(id, other)| {
+                matches!(id.kind, Kind::Key | Kind::UniqueIndex) && other.parts == index.parts
+            })
     }
 
     fn catch_up(&self, goal: &mut Goal) {

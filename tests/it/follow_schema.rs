@@ -5,6 +5,9 @@ use crate::init::{init_command, schema};
 use serde_json::Value;
 use untorn_support::daemon::{Daemon, binary};
 use untorn_support::postgres::Postgres;
+use untorn_support::remedy;
+
+const POLLING: &[&str] = &["--no-event-triggers"];
 
 struct Site {
     daemon: Daemon,
@@ -78,6 +81,10 @@ impl Site {
         assert!(surplus.values().all(|count| *count == 0), "{case}: {surplus:?}");
     }
 
+    async fn until_logged(&self, phrase: &str) {
+        self.daemon.until(phrase, || self.daemon.log().contains(phrase).then_some(())).await;
+    }
+
     async fn until_warning(&self, phrase: &str) {
         self.daemon
             .until_status(phrase, |status| status["warnings"].to_string().contains(phrase))
@@ -96,7 +103,7 @@ async fn each_migration_arrives_by_event_triggers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_migration_arrives_by_polling() {
-    each_migration_arrives(&["--no-event-triggers"]).await;
+    each_migration_arrives(POLLING).await;
 }
 
 async fn each_migration_arrives(options: &[&str]) {
@@ -357,6 +364,90 @@ async fn servers_change_a_key_at_different_times() {
     both("", "").await;
     both("", &format!("{migration}; ALTER TABLE new ADD id int PRIMARY KEY DEFAULT 2; ALTER TABLE new ALTER id DROP DEFAULT")).await;
     until_followed(&site.daemon).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_becomes_shared_while_its_truncation_is_undecided() {
+    let site = Site::start_with(2, "CREATE TABLE kept (id int PRIMARY KEY)", POLLING).await;
+    let (first, second) = (&site.sources[0], &site.sources[1]);
+    first.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await;
+    until_followed(&site.daemon).await;
+    first.execute("BEGIN; TRUNCATE t; INSERT INTO t VALUES (2); PREPARE TRANSACTION 'p'").await;
+    first.execute("INSERT INTO kept VALUES (1)").await;
+    site.replica.until_rows("TABLE kept").await;
+    second.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (3)").await;
+    site.until_logged("replicating a new table stream=source-2").await;
+    first.execute("COMMIT PREPARED 'p'").await;
+    until_green(&site.daemon).await;
+    site.assert_rows("truncated").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delete_is_applied_after_the_next_key_is_known() {
+    let tables = "CREATE TABLE t (url text PRIMARY KEY); CREATE TABLE gate (id int PRIMARY KEY)";
+    let mut site = Site::start_with(2, tables, POLLING).await;
+    site.sources[0].execute("INSERT INTO t VALUES ('a')").await;
+    site.replica.until_rows("TABLE t").await;
+    // The other server's copy waits for this transaction, so no copy supersedes the delete.
+    let open = site.sources[1].connect().await;
+    open.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.unwrap();
+    let (source, reader) = (&site.sources[0], site.replica.connect().await);
+    reader.batch_execute("BEGIN; LOCK gate IN SHARE MODE").await.unwrap();
+    source.execute("INSERT INTO gate VALUES (1); DELETE FROM t").await;
+    site.replica.until_rows("SELECT 1 FROM pg_locks WHERE NOT granted").await;
+    source
+        .execute("ALTER TABLE t DROP url, ADD id int PRIMARY KEY; INSERT INTO t VALUES (1), (2)")
+        .await;
+    site.until_logged("rows=2").await;
+    site.daemon.kill();
+    drop(reader);
+    site.daemon.start();
+    site.replica.until_rows("TABLE gate").await;
+    drop(open);
+    until_green(&site.daemon).await;
+    site.assert_rows("a new key").await;
+}
+
+const NARROW_KEY: &str = "CREATE TABLE t (id int PRIMARY KEY, tenant int NOT NULL)";
+const WIDER_KEY: &str = "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (id, tenant)";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_that_violates_another_servers_key_has_a_remedy() {
+    let mut site = Site::start(2, NARROW_KEY).await;
+    site.sources[1].execute("INSERT INTO t VALUES (2, 1)").await;
+    site.sources[0].execute(&format!("{WIDER_KEY}; INSERT INTO t VALUES (1, 1), (1, 2)")).await;
+    let has_remedy = |status: &Value| status.to_string().contains("the same primary key");
+    let status = site.daemon.until_status("the remedy", has_remedy).await;
+    site.sources[1].execute(WIDER_KEY).await;
+    remedy::follow(&mut site.daemon, &[], &status["replication"]["troubles"][0]).await.unwrap();
+    until_followed(&site.daemon).await;
+    site.assert_rows("rebuilt").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_rejoins_with_a_new_key_during_a_hold() {
+    let mut site = Site::start_with(2, NARROW_KEY, POLLING).await;
+    let (first, second) = (&site.sources[0], &site.sources[1]);
+    // The copy waits for this transaction, so the hold lasts.
+    let open = first.connect().await;
+    open.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.unwrap();
+    first.execute(&format!("{WIDER_KEY}; INSERT INTO t VALUES (1, 1), (1, 2)")).await;
+    site.daemon.until_status("the hold", |status| status.to_string().contains("are held")).await;
+    second.execute("INSERT INTO t VALUES (2, 1)").await;
+    let end = second.execute("SELECT pg_current_wal_lsn()").await.remove(0);
+    let slot = "FROM pg_replication_slots WHERE NOT temporary";
+    second.until_rows(&format!("SELECT 1 {slot} AND confirmed_flush_lsn >= '{end}'")).await;
+    site.daemon.kill();
+    second
+        .until_rows(&format!("SELECT pg_drop_replication_slot(slot_name) {slot} AND NOT active"))
+        .await;
+    second.execute(WIDER_KEY).await;
+    site.daemon.start();
+    site.until_logged("the stream stopped").await;
+    assert!(site.daemon.admin_command(&["recopy", "--server", "source-2"]).status.success());
+    drop(open);
+    until_followed(&site.daemon).await;
+    site.assert_rows("rejoined").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -49,6 +49,8 @@ CREATE TABLE kept (id int PRIMARY KEY, p pair, bits varbit(1), scaled int GENERA
 INSERT INTO kept VALUES (1, (1, 'x'), '1'); CREATE VIEW stats AS SELECT 1 AS id; CREATE TYPE color AS ENUM ('red');
 CREATE DOMAIN positive AS int; CREATE TABLE refs (id int PRIMARY KEY, n positive, c color, target regclass);
 INSERT INTO refs VALUES (1, -1, 'red', 'stats'); ALTER DOMAIN positive ADD CHECK (VALUE > 0) NOT VALID;
+CREATE SCHEMA brief; CREATE TABLE homes (id int PRIMARY KEY, home regnamespace); INSERT INTO homes VALUES (1, 'brief');
+CREATE MATERIALIZED VIEW summary AS SELECT 1 AS id;
 
 ALTER TYPE pair DROP ATTRIBUTE a, ADD ATTRIBUTE c int; ALTER TABLE kept ALTER bits TYPE varbit(3); UPDATE kept SET bits = '101';
 CREATE OR REPLACE FUNCTION factor(int) RETURNS int IMMUTABLE RETURN $1 * 2; UPDATE kept SET id = id;
@@ -56,6 +58,8 @@ CREATE OR REPLACE FUNCTION factor(int) RETURNS int IMMUTABLE RETURN $1 * 2; UPDA
 -- Tables that take the names of a view and a type, and a value that predates its domain's constraint.
 ALTER TABLE refs DROP target, ALTER c TYPE text; DROP VIEW stats; DROP TYPE color; ALTER TABLE kept RENAME TO stats;
 CREATE TABLE color (name text PRIMARY KEY); INSERT INTO color VALUES ('red');
+UPDATE homes SET home = 'public'; DROP SCHEMA brief; DROP MATERIALIZED VIEW summary;
+CREATE TABLE summary (id int PRIMARY KEY); INSERT INTO summary VALUES (2);
 
 -- Partitions.
 CREATE TABLE events (id int PRIMARY KEY, note text CHECK (note <> '')) PARTITION BY RANGE (id); CREATE INDEX ON events (note);

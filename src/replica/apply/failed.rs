@@ -9,6 +9,7 @@ use std::sync::Arc;
 use tokio_postgres::error::SqlState;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::Decided;
+use untorn_core::problem::Kind;
 use untorn_pg_client::Failure;
 use untorn_store::store::Store;
 
@@ -67,6 +68,12 @@ impl<S: Store> PostgresReplica<S> {
                     }
                 };
                 TabletError::Refused(advised.unwrap_or(problem))
+            }
+            // The table is at fault, whichever transaction wrote to it.
+            (TabletError::Refused(problem), None, _)
+                if problem.kind.is_table_mismatch() && problem.kind != Kind::RowRefused =>
+            {
+                TabletError::Refused(problem)
             }
             // This includes runs that could not even be prepared: a row that one of their
             // transactions needs may have been deleted.

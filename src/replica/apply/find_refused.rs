@@ -1,6 +1,5 @@
-//! Finds the row that a server refuses. The failed decisions are retried one transaction at a time,
-//! and the refused transaction's keys are then bisected. Each attempt runs under a savepoint, and
-//! none is committed.
+//! Finds the row that a server refuses. The failed decisions are bisected, and then the keys of the
+//! refused transaction. Each attempt runs under a savepoint, and none is committed.
 
 use super::group::{Group, GroupCommit};
 use super::run::{Preparation, PreparedRun};
@@ -160,18 +159,33 @@ impl<S: Store> PostgresReplica<S> {
             session.run_on_all("BEGIN").await?;
         }
         session.first().set_up_workers().await?;
-        for index in from..work.len() {
-            let Some(Decided { position, work: Work::Commit { transaction, .. } }) =
-                work.get(index)
-            else {
+        let (mut index, mut count) = (from, 1);
+        while let Some(Decided { position, work: first }) = work.get(index) {
+            let Work::Commit { transaction, .. } = first else {
+                index += 1;
                 continue;
             };
             session.run_on_all("SAVEPOINT whole").await?;
-            let Some(run) = self.try_transaction(session, work, index).await? else {
-                session.run_on_all("RELEASE whole").await?;
+            let end = work.len().min(index + count);
+            let run = match self.try_decisions(session, work, index..end).await {
+                Ok(None) => {
+                    session.run_on_all("RELEASE whole").await?;
+                    (index, count) = (end, count * 2);
+                    continue;
+                }
+                Ok(Some(_)) | Err(ReplicaError::Tablet(TabletError::Refused(_))) if count > 1 => {
+                    None
+                }
+                result => result?,
+            };
+            session.run_on_all("ROLLBACK TO whole; RELEASE whole").await?;
+            // The attempt may have created tables or columns, and recorded writers.
+            (0..session.count()).for_each(|server| session.at(server).clear_caches());
+            self.clear_table_cache();
+            let Some(run) = run else {
+                count = count.div_ceil(4);
                 continue;
             };
-            session.run_on_all("ROLLBACK TO whole").await?;
             let found = self.find_key(session, work, index, &run).await?;
             let advice = session.label().problem(Kind::RowRefused, "");
             let row = found.unwrap_or(RefusedRow {
@@ -189,17 +203,17 @@ impl<S: Store> PostgresReplica<S> {
         Ok(None)
     }
 
-    /// Writes one transaction to the server, and returns its first refused run, if any.
-    async fn try_transaction(
+    /// Writes decisions to the server, and returns their first refused run, if any.
+    async fn try_decisions(
         &self,
         session: &mut Sessions,
         work: &Arc<[Decided]>,
-        index: usize,
+        Range { start, end }: Range<usize>,
     ) -> Result<Option<RefusedRun>, ReplicaError> {
-        let (mut at, mut writers) = (Cursor::at(index), KeyWriters::default());
-        while at.decision == index {
+        let (mut at, mut writers) = (Cursor::at(start), KeyWriters::default());
+        while at.decision < end {
             let PreparedRun { changes, next, writers: next_writers } =
-                self.run_at(session, work, at, index, writers, None).await?;
+                self.prepare_run(session, work, at, end, writers).await?;
             let key_count = usize::try_from(changes.row_count()).unwrap_or(usize::MAX);
             if let Some(refusal) = session.try_changes(changes).await? {
                 return Ok(Some(RefusedRun { start: at, key_count, refusal }));
@@ -221,8 +235,7 @@ impl<S: Store> PostgresReplica<S> {
         let (mut from, mut batch_size) = (0, key_count.div_ceil(2));
         while from < key_count {
             let range = from..from + batch_size;
-            let PreparedRun { changes, .. } =
-                self.run_at(session, work, at, index, KeyWriters::default(), Some(range)).await?;
+            let PreparedRun { changes, .. } = self.run_at(session, work, at, index, range).await?;
             let (first, values) =
                 (changes.first_key(), (batch_size == 1).then(|| typed_values(&changes)));
             let widening_sql = if batch_size == 1 {
@@ -285,11 +298,13 @@ impl<S: Store> PostgresReplica<S> {
         work: &Arc<[Decided]>,
         at: Cursor,
         index: usize,
-        writers: KeyWriters,
-        only: Option<Range<usize>>,
+        keys: Range<usize>,
     ) -> Result<PreparedRun, ReplicaError> {
         loop {
-            match self.build_run(work, at, index + 1, writers.clone(), only.clone()).await? {
+            match self
+                .build_run(work, at, index + 1, KeyWriters::default(), Some(keys.clone()))
+                .await?
+            {
                 Preparation::Ready(run) => return Ok(run),
                 Preparation::UnknownTables(tables) => {
                     self.look_up_tables(session, &tables, self.options.missing).await?

@@ -69,6 +69,7 @@ impl<S: Store> PostgresReplica<S> {
     /// switch, or may have done so before its session was opened.
     pub(crate) fn refresh_hidden_parts(&self, server: &ServerState) {
         let (mut hidden, mut bases) = (TableParts::new(), BTreeMap::new());
+        let (sources, mut replaced) = (self.sources(), TableParts::new());
         for (table, stream, switch) in self.staging.switches() {
             let is_passed = switch.position <= server.progress.position;
             match switch.base {
@@ -79,11 +80,16 @@ impl<S: Store> PostgresReplica<S> {
                 None if is_passed => _ = hidden.insert((table, stream)),
                 // The same server transaction replaces the part, and its old table may reject the writes.
                 Some(_) if switch.position <= server.releasing_to => {
-                    _ = hidden.insert((table, stream))
+                    // If the server has rejoined, that includes the parts of its former streams.
+                    let name = sources.names.get(&stream);
+                    let former = sources.names.range(..stream).filter(|(_, of)| Some(*of) == name);
+                    replaced.extend(former.map(|(former, _)| (table, *former)));
+                    hidden.insert((table, stream));
                 }
                 _ => {}
             }
         }
+        hidden.extend(replaced);
         bases.retain(|part, _| !hidden.contains(part));
         if std::mem::replace(&mut *self.copied_bases.lock(), bases.clone()) != bases {
             // A part may have another key now.
@@ -168,7 +174,11 @@ impl<S: Store> PostgresReplica<S> {
         }
         let swapped = if has_other_rows { Swapped::Added } else { Swapped::Replaced };
         // If no other stream has rows in the table, this copy supplies all of them.
-        let missing = MissingPolicy { is_full_copy: !has_other_rows, ..self.options.missing };
+        let missing = MissingPolicy {
+            is_full_copy: !has_other_rows,
+            is_added_part: has_other_rows,
+            ..self.options.missing
+        };
         if !self.table_cache().keys().any(|(known, _)| *known == table) {
             if !self.staging.known_schemas().await?.iter().any(|schema| schema.table == table) {
                 // No schema was ever received for the table, so it has no rows.

@@ -12,15 +12,13 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tracing::info;
 use untorn_api::tablet::TabletError;
-use untorn_core::problem::{Kind, Problem};
+use untorn_core::problem::{Details, Kind, Problem, REBUILD};
 use untorn_core::record::{Column, SourceTabletId, TableId, TableSchema};
 use untorn_pg_client::{Failure, quote};
-use untorn_schema::{CopiedTable, SourceSchemas, Stage};
+use untorn_schema::{CopiedTable, PROVISIONAL_PREFIX, SourceSchemas, Stage};
 use untorn_store::store::Store;
 
 const SIZED_TYPES: [&str; 5] = ["varchar", "bpchar", "numeric", "bit", "varbit"];
-const OBJECT_TYPES: [&str; 6] =
-    ["regclass", "regtype", "regproc", "regprocedure", "regrole", "regconfig"];
 
 /// The copies that a transaction is about to write.
 pub(crate) enum Copies<'a> {
@@ -42,6 +40,30 @@ impl Follower {
 
     pub(crate) fn note_rejection(&self, failure: Option<Failure>) {
         self.state.lock().rejection = failure;
+    }
+
+    /// Replaces the advice to drop a provisional index, which a source's rows would create again.
+    pub(crate) fn advise_on_keys(&self, error: &mut TabletError) {
+        let problem = match error {
+            TabletError::Refused(problem) => problem,
+            TabletError::RefusedWrite(write) => &mut write.problem,
+            _ => return,
+        };
+        let is_key = |failure: &Failure| failure.origin.constraint.starts_with(PROVISIONAL_PREFIX);
+        let state = self.state.lock();
+        let table =
+            state.rejection.as_ref().filter(|failure| is_key(failure)).and_then(Failure::table);
+        let published = table.and_then(|table| state.published.get(&table));
+        if problem.kind == Kind::RowRefused && published.is_some_and(|table| table.keys.len() > 1) {
+            let details =
+                Details { sql: None, commands: Vec::new(), ..problem.clone().into_details() };
+            *problem = Problem::from(details)
+                .with_remedy(
+                    "a row violates a key that another source server has or had; once the table \
+                     has the same primary key on all of them, rebuild the replica",
+                )
+                .with_command(REBUILD.to_owned());
+        }
     }
 
     /// Returns the SQL types for those of a table's columns whose types are known exactly.
@@ -78,16 +100,23 @@ fn suspected_columns(
         || matches!(failure.map(|failure| &*failure.origin.routine), Some("enum_in" | "record_in"));
     let lacks_object = matches!(
         failure.map(sql_state),
-        Some(SqlState::UNDEFINED_TABLE | SqlState::UNDEFINED_OBJECT | SqlState::UNDEFINED_FUNCTION)
+        Some(
+            SqlState::UNDEFINED_TABLE
+                | SqlState::UNDEFINED_OBJECT
+                | SqlState::UNDEFINED_FUNCTION
+                | SqlState::UNDEFINED_SCHEMA
+        )
     );
     let built_in: Vec<Type> = (0..10_000).filter_map(Type::from_oid).collect();
     let all = || versions.iter().flat_map(|schema| &schema.columns);
     // The error for a field or a bound does not name its composite or range type.
     [is_from_custom_type, is_invalid].map(|suspects_custom| {
         let is_suspected = |Column { name, type_name, .. }: &&Column| {
-            suspects_custom && built_in.iter().all(|known| known.name() != type_name)
-                || lacks_object && OBJECT_TYPES.contains(&type_name.trim_start_matches('_'))
-                || has_wrong_size && SIZED_TYPES.contains(&type_name.trim_start_matches('_'))
+            let is_built_in = built_in.iter().any(|known| known.name() == type_name);
+            let element = type_name.trim_start_matches('_');
+            suspects_custom && !is_built_in
+                || lacks_object && is_built_in && element.starts_with("reg")
+                || has_wrong_size && SIZED_TYPES.contains(&element)
                 || (problem.kind == Kind::ColumnType || is_invalid)
                     && all().any(|other| other.name == *name && other.type_name != *type_name)
         };

@@ -29,8 +29,8 @@ impl<S: Store> PostgresReplica<S> {
         *self.table_cache.lock() = TableCache::default();
     }
 
-    /// Looks up tables on the servers and caches them. Version 0 stands for the newest known
-    /// version, or just its key, which is enough for deletes.
+    /// Looks up tables on the servers and caches them. Version 0 stands for the newest version
+    /// in use, or just its key, which is enough for deletes.
     pub(crate) async fn look_up_tables(
         &self,
         session: &mut Sessions,
@@ -44,11 +44,16 @@ impl<S: Store> PostgresReplica<S> {
             ..missing
         };
         for &(table, version) in tables {
-            let is_requested = |schema: &&TableSchema| {
-                schema.table == table && (version == 0 || schema.version == version)
-            };
+            let versions = schemas.iter().filter(|other| other.table == table);
+            let stream_keys = self.stream_keys(&versions.clone().collect::<Vec<_>>()).await?;
+            // A new key is not in use before its copy, and the rows may not satisfy it until then.
+            let in_use = stream_keys.values().map(|key| key.version).max();
+            let wanted =
+                if version > 0 { Some(version) } else { in_use.filter(|_| !missing.is_copy()) };
+            let is_wanted =
+                |schema: &&TableSchema| wanted.is_none_or(|wanted| schema.version == wanted);
             let Some(schema) =
-                schemas.iter().filter(is_requested).max_by_key(|schema| schema.version)
+                versions.clone().filter(is_wanted).max_by_key(|schema| schema.version)
             else {
                 let message = format!(
                     "a staged row belongs to table {table} version {version}, whose schema is \
@@ -56,7 +61,6 @@ impl<S: Store> PostgresReplica<S> {
                 );
                 return Err(TabletError::Poisoned(message).into());
             };
-            let versions = schemas.iter().filter(|other| other.table == table);
             let partition = self.partitions.lock().get(&schema.name).cloned();
             let exact = self.follower.as_ref().map(|follower| follower.column_types(schema));
             let mut found = session
@@ -74,7 +78,7 @@ impl<S: Store> PostgresReplica<S> {
             found
                 .check_not_partition_of(others)
                 .map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
-            found.stream_keys = self.stream_keys(&versions.clone().collect::<Vec<_>>()).await?;
+            found.stream_keys = stream_keys;
             found.compare_with(versions);
             found.awaits_copy = self.incomplete.awaits_rows(table);
             found.sources = Some(self.sources()).filter(|sources| sources.has_column);

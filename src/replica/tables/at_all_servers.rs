@@ -48,7 +48,7 @@ impl Sessions {
             return Err(TabletError::Refused(problem.with_table(&schema.name)).into());
         }
         // A copy needs the columns of the newest version, but a delete needs only the key columns.
-        let add_columns = missing.add_columns && (version > 0 || missing.is_full_copy);
+        let add_columns = missing.add_columns && (version > 0 || missing.is_copy());
         let mut found = self
             .look_up_on_servers(
                 &sharding,

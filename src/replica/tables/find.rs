@@ -49,6 +49,8 @@ pub struct MissingPolicy {
     pub has_rows: bool,
     /// Whether all of the table's rows are about to be written.
     pub is_full_copy: bool,
+    /// Whether one source's copy is about to be written beside the rows of others.
+    pub is_added_part: bool,
     /// Whether the table's existing rows were replicated, and the incoming rows replace them.
     pub replaces_rows: bool,
     /// Whether the rows of removed source servers outlast even a full copy.
@@ -56,6 +58,12 @@ pub struct MissingPolicy {
     /// Whether the tables are known to have the sources' rows before the first cut, as after a
     /// switchover.
     pub adopts_rows: bool,
+}
+
+impl MissingPolicy {
+    pub(crate) fn is_copy(self) -> bool {
+        self.is_full_copy || self.is_added_part
+    }
 }
 
 /// Why a table lookup failed.

@@ -120,7 +120,8 @@ impl Untorn {
     /// Returns the daemon's status and the end of its log.
     pub fn evidence(&self) -> String {
         let log = self.daemon.log();
-        let lines: Vec<&str> = log.lines().collect();
+        let lines: Vec<&str> =
+            log.lines().filter(|line| !line.contains(r#"what="retry""#)).collect();
         let end = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
         format!("-- status\n{}\n-- log\n{end}", self.run("status").unwrap_or_else(|error| error))
     }

@@ -130,6 +130,7 @@ impl Coordinator {
             let state = CopyState::Done { base, snapshot, rows };
             self.log.add(now, Item::Copy { stream, table: table.to_owned(), state });
             self.pullers.flush_heads(&mut self.log, now);
+            self.copy_truncated(now);
             self.make_copies_visible(now);
         }
         Ok(self.log.promise(()))

@@ -72,7 +72,7 @@ use crate::coordinator::log::{CommitOrder, Entry, TabletMap};
 use crate::coordinator::state::{Refused, State};
 use crate::limits::{APPLY_WINDOW, TRANSACTIONS_HELD};
 use crate::record::codec::CodecError;
-use crate::record::{Epoch, LogPosition, SourceTabletId, TableId, TableSchema};
+use crate::record::{Epoch, HybridTime, LogPosition, SourceTabletId, TableId, TableSchema};
 use backpressure::{Backpressure, Laggards};
 use copy_requests::CopyRequests;
 use deciding::Blockers;
@@ -84,7 +84,7 @@ use reading::ReadPoints;
 use replacing::ReplacementRules;
 use schema_hold::SchemaHold;
 use source_queries::SourceQueries;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// The coordinator's settings.
@@ -176,6 +176,8 @@ pub struct Coordinator {
     groups: Groups,
     backpressure: Backpressure,
     schema_hold: SchemaHold,
+    /// When streams recently truncated tables that they do not share.
+    truncated_at: BTreeMap<(SourceTabletId, String), HybridTime>,
 }
 
 impl Coordinator {
@@ -203,6 +205,7 @@ impl Coordinator {
             blockers: Blockers::default(),
             groups: Groups::default(),
             schema_hold: SchemaHold::default(),
+            truncated_at: BTreeMap::new(),
         })
     }
 

@@ -9,6 +9,7 @@ use crate::coordinator::log::{
     CdcItem, CommitOrder, CopyState, Item, PublishedColumn, PublishedTable, RelationInfo, Scope,
 };
 use crate::coordinator::state::{Refused, TableCopy};
+use crate::limits::TRUNCATION_KEPT_SECONDS;
 use crate::planted::{Bug, planted};
 use crate::record::LogPosition;
 use crate::record::{Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema};
@@ -168,18 +169,27 @@ impl Coordinator {
         stream: SourceTabletId,
         tables: &[TableId],
     ) -> Promise<()> {
-        let rules = self.replacement_rules();
-        let names =
-            tables.iter().filter_map(|table| Some(rules.state.tables.get(*table)?.name.clone()));
-        let shared: BTreeSet<_> = names
-            .filter(|name| self.settings.follows_schema && rules.is_shared(stream, name))
-            .collect();
-        for name in shared {
-            self.log.hold_for(now, Awaited::Table(name.clone()));
-            self.copy_requests().request_other_parts(now, stream, &name);
-            self.copy_requests().request_copy(now, stream, &name, OpId::MAX, OldRows::Hide);
+        if self.settings.follows_schema && self.replacement_rules().replaces_tables() {
+            let known = tables.iter().filter_map(|table| self.log.state().tables.get(*table));
+            self.truncated_at.extend(known.map(|table| ((stream, table.name.clone()), now)));
+            self.copy_truncated(now);
         }
         self.log.promise(())
+    }
+
+    /// Requests those copies. A table may also become shared while its TRUNCATE is undecided, as when
+    /// servers run the same migrations one after the other.
+    pub(super) fn copy_truncated(&mut self, now: HybridTime) {
+        self.truncated_at.retain(|_, at| at.seconds_behind(now) < TRUNCATION_KEPT_SECONDS);
+        for ((stream, name), at) in std::mem::take(&mut self.truncated_at) {
+            if self.replacement_rules().is_shared(stream, &name) {
+                self.log.hold_for(now, Awaited::Table(name.clone()));
+                self.copy_requests().request_other_parts(now, stream, &name);
+                self.copy_requests().request_copy(now, stream, &name, OpId::MAX, OldRows::Hide);
+            } else {
+                self.truncated_at.insert((stream, name), at);
+            }
+        }
     }
 
     /// Whether a stream's first changes to a new table show that an empty copy is not enough: they come
