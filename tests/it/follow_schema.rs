@@ -408,6 +408,35 @@ async fn a_delete_is_applied_after_the_next_key_is_known() {
     site.assert_rows("a new key").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_is_applied_after_the_next_key_is_known() {
+    let tables = "CREATE TABLE t (url text PRIMARY KEY); CREATE TABLE gate (id int PRIMARY KEY)";
+    let site = Site::start_with(1, tables, POLLING).await;
+    let (source, reader) = (&site.sources[0], site.replica.connect().await);
+    reader.batch_execute("BEGIN; LOCK gate IN SHARE MODE").await.unwrap();
+    source.execute("INSERT INTO gate VALUES (1); INSERT INTO t VALUES ('a')").await;
+    site.replica.until_rows("SELECT 1 FROM pg_locks WHERE NOT granted").await;
+    // The replica does not have the second table before its copy.
+    source
+        .execute(
+            "ALTER TABLE t ADD n int DEFAULT 1; CREATE TABLE u (LIKE t INCLUDING ALL);
+        INSERT INTO u VALUES ('a'); ALTER TABLE u ADD id int; ALTER TABLE u DROP n",
+        )
+        .await;
+    site.until_logged("rows=1").await;
+    let is_decided =
+        || output_text(&site.daemon.admin_command(&["status"])).find("applied everything since");
+    site.daemon.until("the end of the first hold", is_decided).await;
+    source
+        .execute("ALTER TABLE t DROP url, ADD id serial PRIMARY KEY; INSERT INTO t DEFAULT VALUES;
+             UPDATE u SET id = 1; ALTER TABLE u ALTER id SET NOT NULL, DROP CONSTRAINT u_pkey, ADD PRIMARY KEY (id)")
+        .await;
+    site.until_logged("rows=2").await;
+    drop(reader);
+    until_followed(&site.daemon).await;
+    site.assert_rows("a new key").await;
+}
+
 const NARROW_KEY: &str = "CREATE TABLE t (id int PRIMARY KEY, tenant int NOT NULL)";
 const WIDER_KEY: &str = "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (id, tenant)";
 

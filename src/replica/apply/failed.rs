@@ -55,14 +55,11 @@ impl<S: Store> PostgresReplica<S> {
                     "a copy of table {} cannot be made visible: {}",
                     info.quoted, problem.message
                 );
-                let problem = problem.with_message(message);
+                // There is no advice if the table was rolled back with its copy.
+                let problem = problem.with_message(message).with_table(&info.schema.name);
                 let session = session.current_session();
                 let advised = match is_missing_label(&failure) {
-                    true => {
-                        session
-                            .advise_labels(problem.clone().with_table(&info.schema.name), values)
-                            .await
-                    }
+                    true => session.advise_labels(problem.clone(), values).await,
                     false => {
                         remedy::advise(&mut session.sql, problem.clone(), &failure, &info).await
                     }

@@ -58,6 +58,9 @@ struct State {
     rejection: Option<Failure>,
     /// The columns that must accept any value until the rows have caught up, by table.
     as_text: BTreeMap<String, BTreeSet<String>>,
+    /// The tables that are not redefined until then, because their copies may be older than the
+    /// sources' definitions. No remedy can change a definition that is rolled back with its copy.
+    outdated_copies: BTreeSet<String>,
 }
 
 /// The schemas with which the last migration began. Another would do the same.
@@ -88,6 +91,7 @@ impl State {
             .for_each(|table| add_published(&mut published, table));
         self.columns.retain(|table, _| published.contains_key(&quoted(table)));
         self.as_text.clear();
+        self.outdated_copies.clear();
         self.published = Arc::new(published);
         self.sources.clone()
     }

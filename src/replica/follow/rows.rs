@@ -161,6 +161,9 @@ impl<S: Store> PostgresReplica<S> {
                 let copy = tables
                     .entry(quoted(&name))
                     .or_insert(CopiedTable { versions: Vec::new(), streams });
+                if follower.state.lock().outdated_copies.contains(&name) {
+                    continue;
+                }
                 copy.versions.push(
                     columns
                         .into_iter()
@@ -220,7 +223,7 @@ impl<S: Store> PostgresReplica<S> {
         let as_text = follower.state.lock().as_text.get(table).cloned().unwrap_or_default();
         let Some(columns) = suspected.into_iter().find(|columns| !columns.is_subset(&as_text))
         else {
-            return Ok(false);
+            return Ok(is_safe && follower.state.lock().outdated_copies.insert(table.clone()));
         };
         let stage = Stage::AsText {
             table: quoted(table),
