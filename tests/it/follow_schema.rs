@@ -420,7 +420,8 @@ async fn a_copy_is_applied_after_the_next_key_is_known() {
     source
         .execute(
             "ALTER TABLE t ADD n int DEFAULT 1; CREATE TABLE u (LIKE t INCLUDING ALL);
-        INSERT INTO u VALUES ('a'); ALTER TABLE u ADD id int; ALTER TABLE u DROP n",
+        INSERT INTO u VALUES ('a'); ALTER TABLE u ADD id int; ALTER TABLE u DROP n;
+        INSERT INTO u VALUES ('b', 7), ('c', 7)",
         )
         .await;
     site.until_logged("rows=1").await;
@@ -429,7 +430,7 @@ async fn a_copy_is_applied_after_the_next_key_is_known() {
     site.daemon.until("the end of the first hold", is_decided).await;
     source
         .execute("ALTER TABLE t DROP url, ADD id serial PRIMARY KEY; INSERT INTO t DEFAULT VALUES;
-             UPDATE u SET id = 1; ALTER TABLE u ALTER id SET NOT NULL, DROP CONSTRAINT u_pkey, ADD PRIMARY KEY (id)")
+             UPDATE u SET id = ascii(url); ALTER TABLE u DROP CONSTRAINT u_pkey, ADD PRIMARY KEY (id)")
         .await;
     site.until_logged("rows=2").await;
     drop(reader);

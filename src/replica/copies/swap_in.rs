@@ -31,12 +31,12 @@ use crate::state::{PostgresReplica, ServerState};
 use crate::statements::change::PutMode;
 use crate::statements::source_column::Scope;
 use crate::tables::find::MissingPolicy;
-use crate::tables::info::TableInfo;
-use crate::tables::info::newest;
+use crate::tables::info::{StreamKey, TableInfo, newest};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{Decided, Work};
 use untorn_core::record::SourceTabletId;
+use untorn_store::engine::CopyId;
 use untorn_store::store::Store;
 
 /// The result of swapping in a part.
@@ -157,6 +157,23 @@ impl<S: Store> PostgresReplica<S> {
         Ok(CopyTable::close_all(&mut session.first().sql).await?)
     }
 
+    /// Returns the schema version that a copy needs: 0, unless that would create a newer key, which
+    /// its rows may violate. Without a schema, the table has no rows.
+    async fn version_for(&self, part: PartSwitch) -> Result<Option<u32>, TabletError> {
+        let PartSwitch { position, table, stream, .. } = part;
+        let mut versions = self.staging.known_schemas().await?;
+        versions.retain(|schema| schema.table == table);
+        let Some(newest) = versions.pop() else { return Ok(None) };
+        versions.retain(|schema| self.follower.is_some() && StreamKey::differs(schema, &newest));
+        let switches = if versions.is_empty() { Vec::new() } else { self.staging.switches() };
+        let base = switches.into_iter().find_map(|(of, by, switch)| {
+            switch.base.filter(|_| (of, by, switch.position) == (table, stream, position))
+        });
+        let Some(base) = base else { return Ok(Some(0)) };
+        let copied = self.staging.schema_of_copy(CopyId { table, stream, base }).await?;
+        Ok(copied.filter(|copied| versions.iter().any(|old| old.version == *copied)).or(Some(0)))
+    }
+
     /// Swaps in one part, or those of all these `streams` at once.
     async fn swap_in_part(
         &self,
@@ -180,11 +197,8 @@ impl<S: Store> PostgresReplica<S> {
             ..self.options.missing
         };
         if !self.table_cache().keys().any(|(known, _)| *known == table) {
-            if !self.staging.known_schemas().await?.iter().any(|schema| schema.table == table) {
-                // No schema was ever received for the table, so it has no rows.
-                return Ok(swapped);
-            }
-            self.look_up_tables(session, &[(table, 0)], missing).await?;
+            let Some(version) = self.version_for(part).await? else { return Ok(swapped) };
+            self.look_up_tables(session, &[(table, version)], missing).await?;
         }
         let cache = self.table_cache();
         let Some(info) = newest(&cache, table) else { return Ok(swapped) };

@@ -99,9 +99,11 @@ pub(super) async fn table(
     let (name, (namespace, _)) = (quoted(&schema.name), parts(&schema.name));
     let columns: Vec<&Column> = schema.columns.iter().collect();
     let mut columns = definitions(sql, &name, &columns, lineage, missing.create_tables).await?;
+    // Rows with another key may have NULL in this one, so it becomes a provisional index.
+    let is_unsettled = missing.follows && missing.add_columns && lineage.has_other_keys;
     columns.extend(
         Some(key_columns(schema))
-            .filter(|key| !key.is_empty())
+            .filter(|key| !key.is_empty() && !is_unsettled)
             .map(|key| format!("PRIMARY KEY ({key})")),
     );
     let create = format!("CREATE TABLE {name} ({});", columns.join(", "));

@@ -2,7 +2,7 @@
 
 use super::catalog::{CatalogColumn, CatalogTable, read_table};
 use super::create;
-use super::info::{ColumnInfo, TableInfo};
+use super::info::{ColumnInfo, StreamKey, TableInfo};
 use super::names::{alter_type, quoted, relation_expr, type_in_sql};
 use super::partitions;
 use super::renamed::current_name;
@@ -92,6 +92,7 @@ pub struct Lineage<'a> {
     pub(super) in_all_versions: Vec<&'a str>,
     /// Columns that only other versions have.
     pub(super) retired: Vec<&'a str>,
+    pub(super) has_other_keys: bool,
     /// The statements that create the source's types, by name.
     pub(super) create_types: Option<&'a BTreeMap<String, String>>,
     /// Set if the table is a partition at the source.
@@ -114,6 +115,7 @@ impl<'a> Lineage<'a> {
             in_all_versions: names(schema)
                 .filter(|name| versions.clone().all(|version| has(version, name)))
                 .collect(),
+            has_other_keys: versions.clone().any(|other| StreamKey::differs(other, schema)),
             retired: versions.flat_map(names).filter(|name| !has(schema, name)).collect(),
             create_types: Some(create_types),
             partition: None,

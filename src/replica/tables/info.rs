@@ -29,6 +29,10 @@ impl StreamKey {
         let key = schema.columns.iter().filter(|column| column.key);
         Self { columns: key.map(|column| column.name.clone()).collect(), version: schema.version }
     }
+
+    pub fn differs(one: &TableSchema, other: &TableSchema) -> bool {
+        Self::of(one).columns != Self::of(other).columns
+    }
 }
 
 /// A replica table, as seen through one schema version of the source's table.
