@@ -98,7 +98,7 @@ impl Checkpoints {
                 follow(world, &problem, &mut followed).await?;
                 (progress, differs_since) = (Instant::now(), None);
                 continue;
-            } else if progress.elapsed() > self.timeouts.stuck {
+            } else if progress.elapsed() > self.stuck_after(world, &replication) {
                 let headline = replication["headline"].as_str().unwrap_or("no status").to_owned();
                 return Err(world.failure(Kind::Stuck, headline));
             } else if progress.elapsed() > RETRY_AFTER {
@@ -106,6 +106,12 @@ impl Checkpoints {
             }
             tokio::time::sleep(POLL).await;
         }
+    }
+
+    /// Throttled copies of all tables can take a minute, and a schedule may cause several in a row.
+    fn stuck_after(&self, world: &World, replication: &Value) -> Duration {
+        let is_throttled = world.setup.slow_copies && replication["state"] == "copying";
+        self.timeouts.stuck * if is_throttled { 3 } else { 1 }
     }
 
     /// Returns the first problem with a remedy that was not followed recently.
