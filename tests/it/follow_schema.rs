@@ -383,6 +383,24 @@ async fn a_table_becomes_shared_while_its_truncation_is_undecided() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_truncated_after_the_other_server_has_dropped_it() {
+    let tables = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY);
+        INSERT INTO t VALUES (inet_server_port())";
+    let site = Site::start_with(2, tables, POLLING).await;
+    let (first, second) = (&site.sources[0], &site.sources[1]);
+    // The copy that would remove the first server's rows waits for this transaction.
+    let open = second.connect().await;
+    open.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.unwrap();
+    first.execute("DROP TABLE t").await;
+    second.until_rows("SELECT 1 FROM pg_locks WHERE NOT granted").await;
+    second.execute("TRUNCATE t; INSERT INTO t VALUES (1)").await;
+    site.daemon.until_status("the hold", |status| status.to_string().contains("are held")).await;
+    drop(open);
+    until_green(&site.daemon).await;
+    site.assert_rows("truncated").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_delete_is_applied_after_the_next_key_is_known() {
     let tables = "CREATE TABLE t (url text PRIMARY KEY); CREATE TABLE gate (id int PRIMARY KEY)";
     let mut site = Site::start_with(2, tables, POLLING).await;

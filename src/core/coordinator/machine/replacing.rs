@@ -63,10 +63,20 @@ impl<'a> ReplacementRules<'a> {
 
     /// Whether the stream's rows of a table cannot be told from those of other streams.
     pub(super) fn is_shared(&self, stream: SourceTabletId, table: &str) -> bool {
+        let state = self.state;
+        let Some((_, own)) = parts(state, table).find(|(record, _)| record.stream == stream) else {
+            return false;
+        };
+        // The rows of a server that has dropped the table stay until the next copy is visible.
+        let may_have_rows = |other: &StreamRecord| {
+            let event = state.incidents.event(other.stream, table);
+            other.stream != stream
+                && (event == Some(&TableEvent::Left { was_visible: true })
+                    || own.visible_base.is_some() && !own.is_complete())
+        };
         self.replaces_tables()
-            && !self.state.removals.has_source_column
-            && parts(self.state, table).any(|(record, _)| record.stream == stream)
-            && parts(self.state, table).count() > 1
+            && !state.removals.has_source_column
+            && (parts(state, table).count() > 1 || state.live_streams().any(may_have_rows))
     }
 
     /// Returns the streams whose parts must be copied together with this stream's, and are not
