@@ -280,7 +280,7 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
          ('third', 3)",
         )
         .await;
-    until_stream(&daemon, "stopped", "ADD COLUMN \"extra\" \"int4\"").await;
+    until_stream(&daemon, "stopped", "ADD COLUMN IF NOT EXISTS \"extra\" \"int4\"").await;
     replica.execute("ALTER TABLE notes ADD COLUMN extra int").await;
     daemon.admin_command(&["retry"]);
     until_equal(&daemon, &replica, &servers, &all).await;

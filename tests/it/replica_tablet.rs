@@ -570,12 +570,13 @@ async fn a_dropped_column_is_not_silently_recreated() {
     rig.server.execute("ALTER TABLE t DROP v").await;
     let branch = rig.store(A, "b", Some("1")).await;
     let work = vec![commit(1, 10, branch)];
-    let error = rig.apply(work.clone(), None).await.unwrap_err().to_string();
+    let error = rig.apply(work.clone(), None).await.unwrap_err();
+    let (sql, error) = (error.problem("replica").sql.clone().unwrap(), error.to_string());
     assert!(
         error.contains("ADD COLUMN") && error.contains("untorn recopy --table public.t"),
         "{error}"
     );
-    rig.server.execute("ALTER TABLE t ADD v text").await;
+    rig.server.execute(&sql.repeat(2)).await;
     rig.apply(work, None).await.unwrap();
 
     // A copy delivers all values, so the column is added again. So is a column that the source

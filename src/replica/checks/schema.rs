@@ -349,7 +349,8 @@ fn detached_problem(
         match actual {
             Some(actual) if actual.sql == *expected => {}
             Some(actual) => sql.push(alter_type(&name, (&column, &actual.sql), expected)),
-            None => sql.push(format!("ALTER TABLE {name} ADD COLUMN {column} {expected};")),
+            None => sql
+                .push(format!("ALTER TABLE {name} ADD COLUMN IF NOT EXISTS {column} {expected};")),
         }
     }
     sql.extend(

@@ -176,9 +176,9 @@ pub(super) async fn alter(
     let mut statements = Vec::new();
     if !absent.is_empty() {
         let columns = definitions(sql, name, &absent, lineage, missing.add_columns).await?;
-        statements.extend(
-            columns.iter().map(|column| format!("ALTER TABLE {root} ADD COLUMN {column};")),
-        );
+        // The status shows this SQL until a retry has finished, so an operator may run it twice.
+        let add = |column| format!("ALTER TABLE {root} ADD COLUMN IF NOT EXISTS {column};");
+        statements.extend(columns.iter().map(add));
         if missing.has_rows
             && absent.iter().any(|column| lineage.in_all_versions.contains(&&*column.name))
         {
