@@ -590,6 +590,24 @@ async fn a_dropped_column_is_not_silently_recreated() {
     assert_eq!(rig.server.execute("SELECT k FROM t WHERE w = '1'").await, ["c"]);
 }
 
+/// Starting a worker takes several times as long as a commit.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_starts_no_parallel_worker() {
+    const STARTED: &str = "parallel worker for PID";
+    let mut rig = TabletRig::start(&["log_min_messages=debug1"]).await;
+    rig.copy_and_make_visible(A, 2, &[("a", "1")]).await;
+    rig.apply(Vec::new(), Some(3)).await.unwrap();
+    let branch = rig.store(A, "b", Some("1")).await;
+    rig.apply(vec![commit(1, 10, branch)], None).await.unwrap();
+    assert!(!rig.server.log().contains(STARTED));
+
+    // The log would have shown it.
+    let parallel = "SET parallel_setup_cost = 0; SET min_parallel_table_scan_size = 0;
+        SELECT max(prosrc) FROM pg_proc";
+    rig.server.execute(parallel).await;
+    assert!(rig.server.log().contains(STARTED));
+}
+
 /// A column that exists only at the replica retains its values when other rows are rejected. The
 /// rejected row is identified among many.
 #[tokio::test(flavor = "multi_thread")]

@@ -372,13 +372,14 @@ async fn terminate_backend(
 
 /// The settings of every writing session. With `row_security` off, the server refuses a statement
 /// from which a policy would silently hide rows. Plans are cached, possibly while a table is small,
-/// and must still use an index, so sequential scans are disabled.
+/// and must still use an index, so sequential scans are disabled. That inflates the cost of the
+/// unavoidable ones, for which the server would then start parallel workers, however small the table.
 pub(crate) fn settings(lock_timeout: &str, durable: bool) -> String {
     let synchronous = if durable { "on" } else { "off" };
     format!(
         "SET session_replication_role = replica; SET row_security = off; SET lock_timeout = \
          '{lock_timeout}'; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; \
-         SET synchronous_commit = {synchronous}"
+         SET max_parallel_workers_per_gather = 0; SET synchronous_commit = {synchronous}"
     )
 }
 

@@ -51,6 +51,8 @@ impl Connector for Hosts {
             ("statement_timeout", &statement),
             // A plan created for a freshly trimmed table must also suit a full one.
             ("enable_seqscan", "off"),
+            // Otherwise the inflated cost of an unavoidable scan starts workers.
+            ("max_parallel_workers_per_gather", "0"),
         ];
         let opened = self.targets[index].1.sql_with(&settings).await;
         let mut sql =
