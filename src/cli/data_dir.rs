@@ -2,7 +2,7 @@
 
 use super::CommandError;
 use crate::cli::limits::{DISK_CHECK_INTERVAL, RESERVE_BYTES};
-use rustix::fs::{Access, access, statvfs};
+use rustix::fs::{Access, FallocateFlags, access, fallocate, statvfs};
 use std::fmt;
 use std::fs::{self, TryLockError};
 use std::io::{self, ErrorKind, Write};
@@ -48,8 +48,11 @@ impl DataDir {
     pub(super) fn create_reserve(&self) {
         let file = self.path.join("reserve");
         let written = fs::File::create(&file).and_then(|mut reserve| {
-            let block = vec![0_u8; 1 << 20];
-            (0..RESERVE_BYTES / block.len()).try_for_each(|_| reserve.write_all(&block))?;
+            // Writing the file would delay the first commits, but some file systems need that.
+            if fallocate(&reserve, FallocateFlags::empty(), 0, RESERVE_BYTES as u64).is_err() {
+                let block = vec![0_u8; 1 << 20];
+                (0..RESERVE_BYTES / block.len()).try_for_each(|_| reserve.write_all(&block))?;
+            }
             reserve.sync_data()
         });
         if let Err(error) = written {
@@ -238,6 +241,15 @@ fn listeners(table: &str, port: u16) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_reserve_occupies_space_until_the_next_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = dir.path().join("reserve");
+        DataDir::open(dir.path()).ok().unwrap().create_reserve();
+        assert!(reserve.metadata().unwrap().blocks() * 512 >= RESERVE_BYTES as u64);
+        assert!(DataDir::open(dir.path()).is_ok() && !reserve.exists());
+    }
 
     #[test]
     fn lock_and_port_owners_are_parsed_from_proc() {
