@@ -11,8 +11,7 @@ pub const REPLICA_GROUP_DECISIONS: usize = 2 * APPLY_BATCH_DECISIONS;
 /// enough that most updates find space on their own page.
 pub const REPLICA_GROUP_ROWS: usize = 1 << 13;
 /// Decisions per group when a hold ends. The server cannot prune a row's old versions within that one
-/// transaction, so each group makes the next slower. But a refused row is searched for in its group
-/// one transaction at a time.
+/// transaction, so each group makes the next slower.
 pub const HELD_GROUP_DECISIONS: usize = 1 << 14;
 
 /// Rows from which a table is compared with its new copy, so that only the differences are written.

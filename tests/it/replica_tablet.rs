@@ -608,6 +608,26 @@ async fn a_commit_starts_no_parallel_worker() {
     assert!(rig.server.log().contains(STARTED));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_refused_transaction_is_found_without_trying_each() {
+    let mut rig = TabletRig::start(&["log_statement=all"]).await;
+    rig.copy_and_make_visible(A, 2, &[("a", "1")]).await;
+    rig.apply(Vec::new(), Some(3)).await.unwrap();
+    let mut work = Vec::new();
+    for number in 1..=1000 {
+        let value = if [700, 900].contains(&number) { "refused" } else { "1" };
+        let branch = rig.store(A, &format!("row {number}"), Some(value)).await;
+        work.push(commit(number, 10 + number, branch));
+    }
+    let error = rig.apply(work, None).await.unwrap_err();
+    assert!(
+        matches!(&error, TabletError::RefusedWrite(write) if write.key.contains("row 700")),
+        "{error}"
+    );
+    let attempts = rig.server.log().matches("SAVEPOINT whole").count();
+    assert!((1..50).contains(&attempts), "{attempts} attempts");
+}
+
 /// A column that exists only at the replica retains its values when other rows are rejected. The
 /// rejected row is identified among many.
 #[tokio::test(flavor = "multi_thread")]

@@ -2,7 +2,7 @@
 //! refused transaction. Each attempt runs under a savepoint, and none is committed.
 
 use super::group::{Group, GroupCommit};
-use super::run::{Preparation, PreparedRun};
+use super::run::PreparedRun;
 use crate::checks::remedy;
 use crate::error::{ReplicaError, SHARED_TRUNCATE, StatementError, is_refusal, sql_state};
 use crate::rows::changes::{Changes, ColumnarRows};
@@ -213,7 +213,7 @@ impl<S: Store> PostgresReplica<S> {
         let (mut at, mut writers) = (Cursor::at(start), KeyWriters::default());
         while at.decision < end {
             let PreparedRun { changes, next, writers: next_writers } =
-                self.prepare_run(session, work, at, end, writers).await?;
+                self.prepare_run(session, work, at, end, writers, None).await?;
             let key_count = usize::try_from(changes.row_count()).unwrap_or(usize::MAX);
             if let Some(refusal) = session.try_changes(changes).await? {
                 return Ok(Some(RefusedRun { start: at, key_count, refusal }));
@@ -234,8 +234,9 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<Option<RefusedRow>, ReplicaError> {
         let (mut from, mut batch_size) = (0, key_count.div_ceil(2));
         while from < key_count {
-            let range = from..from + batch_size;
-            let PreparedRun { changes, .. } = self.run_at(session, work, at, index, range).await?;
+            let (writers, keys) = (KeyWriters::default(), Some(from..from + batch_size));
+            let PreparedRun { changes, .. } =
+                self.prepare_run(session, work, at, index + 1, writers, keys).await?;
             let (first, values) =
                 (changes.first_key(), (batch_size == 1).then(|| typed_values(&changes)));
             let widening_sql = if batch_size == 1 {
@@ -290,27 +291,6 @@ impl<S: Store> PostgresReplica<S> {
             }
         }
         Ok(None)
-    }
-
-    async fn run_at(
-        &self,
-        session: &mut Sessions,
-        work: &Arc<[Decided]>,
-        at: Cursor,
-        index: usize,
-        keys: Range<usize>,
-    ) -> Result<PreparedRun, ReplicaError> {
-        loop {
-            match self
-                .build_run(work, at, index + 1, KeyWriters::default(), Some(keys.clone()))
-                .await?
-            {
-                Preparation::Ready(run) => return Ok(run),
-                Preparation::UnknownTables(tables) => {
-                    self.look_up_tables(session, &tables, self.options.missing).await?
-                }
-            }
-        }
     }
 }
 

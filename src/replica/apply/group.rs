@@ -46,7 +46,7 @@ impl<S: Store> PostgresReplica<S> {
         let mut rows = 0;
         let mut run = match prefetched {
             Some(run) => run,
-            None => self.prepare_run(session, work, at, end, KeyWriters::default()).await?,
+            None => self.prepare_run(session, work, at, end, KeyWriters::default(), None).await?,
         };
         let GroupCommit { owner, from: progress, to, parts, skipped } = commit;
         let source_progress = self.source_progress(work.get(at.decision..end).unwrap_or_default());
@@ -86,7 +86,7 @@ impl<S: Store> PostgresReplica<S> {
                 Preparation::Ready(run) => run,
                 Preparation::UnknownTables(tables) => {
                     self.look_up_tables(session, &tables, self.options.missing).await?;
-                    self.prepare_run(session, work, next, end, retry_writers).await?
+                    self.prepare_run(session, work, next, end, retry_writers, None).await?
                 }
             };
         };

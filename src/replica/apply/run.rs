@@ -108,7 +108,7 @@ impl<S: Store> PostgresReplica<S> {
         })
     }
 
-    /// Prepares a run, looking up the tables that it needs.
+    /// Prepares a run, or `only` some of its keys, looking up the tables that it needs.
     pub(crate) async fn prepare_run(
         &self,
         session: &mut Sessions,
@@ -116,9 +116,10 @@ impl<S: Store> PostgresReplica<S> {
         at: Cursor,
         end: usize,
         writers: KeyWriters,
+        only: Option<Range<usize>>,
     ) -> Result<PreparedRun, ReplicaError> {
         loop {
-            match self.build_run(work, at, end, writers.clone(), None).await? {
+            match self.build_run(work, at, end, writers.clone(), only.clone()).await? {
                 Preparation::Ready(run) => return Ok(run),
                 Preparation::UnknownTables(tables) => {
                     self.look_up_tables(session, &tables, self.options.missing).await?
