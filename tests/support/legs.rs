@@ -39,6 +39,9 @@ pub fn write(transfer: u64, server: u64, other: u64) -> String {
     )
 }
 
+/// A leg's `id`, `tenant` and `n`, and the number of its table. Embedded tablets remove a server from
+/// all tables at once, so there the number is always 0.
+type Row = [u64; 4];
 /// The numbers of a transfer, of a server, and of the other server.
 type Leg = (u64, u64, u64);
 /// How often one read found each leg.
@@ -49,13 +52,26 @@ struct Findings {
     /// The transfers of a server that it has lost.
     lost: Vec<(u64, RangeInclusive<u64>)>,
     removed: BTreeSet<u64>,
+    /// The servers and tables that have had visible legs.
+    parts: BTreeSet<(u64, u64)>,
     previous: Read,
     reads: u64,
     violation: Option<String>,
 }
 
 impl Findings {
-    fn check(&mut self, read: Read) {
+    fn check(&mut self, rows: &[Row]) {
+        let parts: BTreeSet<_> =
+            rows.iter().map(|[id, .., table]| (id / 1_000_000, *table)).collect();
+        // An operator may let a copy delete all of a removed server's rows from one table.
+        let emptied = self.parts.difference(&parts).map(|(server, _)| *server);
+        let deleted: Vec<_> = emptied.filter(|server| self.removed.contains(server)).collect();
+        self.parts.extend(parts);
+        let mut read = Read::new();
+        for &[id, other, transfer, _] in rows {
+            *read.entry((transfer, id / 1_000_000, other)).or_default() += 1;
+        }
+        read.retain(|leg, _| !deleted.contains(&leg.1));
         let newest_of = |server| read.keys().rev().find(|leg| leg.1 == server).map(|leg| leg.0);
         // A removed server may not have sent its last transfers, and a copy deletes all its rows.
         let may_lack = |transfer: u64, server: u64| {
@@ -102,11 +118,7 @@ impl Reader {
                     None => (scan(&admin, &tables).await, 200),
                 };
                 if let Some(legs) = legs {
-                    let mut read = Read::new();
-                    for [id, other, transfer] in legs {
-                        *read.entry((transfer, id / 1_000_000, other)).or_default() += 1;
-                    }
-                    shared.lock().unwrap().check(read);
+                    shared.lock().unwrap().check(&legs);
                 }
                 tokio::time::sleep(Duration::from_millis(pause)).await;
             }
@@ -146,7 +158,7 @@ impl Drop for Reader {
     }
 }
 
-async fn select(url: &str) -> Result<Vec<[u64; 3]>, tokio_postgres::Error> {
+async fn select(url: &str) -> Result<Vec<Row>, tokio_postgres::Error> {
     let (mut client, connection) = tokio_postgres::connect(url, NoTls).await?;
     tokio::spawn(connection);
     let snapshot = client.build_transaction().isolation_level(IsolationLevel::RepeatableRead);
@@ -156,15 +168,18 @@ async fn select(url: &str) -> Result<Vec<[u64; 3]>, tokio_postgres::Error> {
         WHERE relname ~ '^legs(_[0-9]+)?$' AND NOT relispartition";
     let mut legs = Vec::new();
     for table in snapshot.query(tables, &[]).await? {
-        let sql = format!("SELECT id, tenant::int8, n::int8 FROM {}", table.get::<_, &str>(0));
+        let sql = format!(
+            "SELECT id, tenant::int8, n::int8, month::int8 FROM {}",
+            table.get::<_, &str>(0)
+        );
         let rows = snapshot.query(&sql, &[]).await?;
-        legs.extend(rows.iter().map(|row| [0, 1, 2].map(|at| row.get::<_, i64>(at) as u64)));
+        legs.extend(rows.iter().map(|row| [0, 1, 2, 3].map(|at| row.get::<_, i64>(at) as u64)));
     }
     Ok(legs)
 }
 
 /// Scans the tables at one time. Returns `None` if the daemon refuses any scan.
-async fn scan(admin: &str, tables: &[String]) -> Option<Vec<[u64; 3]>> {
+async fn scan(admin: &str, tables: &[String]) -> Option<Vec<Row>> {
     let run = async |arguments: &[&str]| {
         let mut command = tokio::process::Command::from(binary());
         command.args(arguments).args(["--format", "json", "--admin", admin]).kill_on_drop(true);
@@ -181,7 +196,10 @@ async fn scan(admin: &str, tables: &[String]) -> Option<Vec<[u64; 3]>> {
         }
         let number = |cell: &Value| cell.to_string().trim_matches('"').parse().expect("a number");
         let rows = crate::daemon::json_lines(&output);
-        legs.extend(rows.iter().map(|row| ["id", "tenant", "n"].map(|name| number(&row[name]))));
+        legs.extend(
+            rows.iter()
+                .map(|row| [number(&row["id"]), number(&row["tenant"]), number(&row["n"]), 0]),
+        );
     }
     Some(legs)
 }
