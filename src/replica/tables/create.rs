@@ -176,12 +176,15 @@ pub(super) async fn alter(
     let mut statements = Vec::new();
     if !absent.is_empty() {
         let columns = definitions(sql, name, &absent, lineage, missing.add_columns).await?;
+        let is_lost = missing.has_rows
+            && absent.iter().any(|column| lineage.in_all_versions.contains(&&*column.name));
         // The status shows this SQL until a retry has finished, so an operator may run it twice.
-        let add = |column| format!("ALTER TABLE {root} ADD COLUMN IF NOT EXISTS {column};");
-        statements.extend(columns.iter().map(add));
-        if missing.has_rows
-            && absent.iter().any(|column| lineage.in_all_versions.contains(&&*column.name))
-        {
+        // But untorn must not mark a column as provisional that somebody else has just added.
+        let marks = missing.follows && missing.add_columns && !is_lost;
+        let add = if marks { "ADD COLUMN" } else { "ADD COLUMN IF NOT EXISTS" };
+        statements
+            .extend(columns.iter().map(|column| format!("ALTER TABLE {root} {add} {column};")));
+        if is_lost {
             let problem = Problem::new(
                 Kind::ColumnMissing,
                 format!(
@@ -200,7 +203,7 @@ pub(super) async fn alter(
             );
             return Err(mismatch(Kind::ColumnMissing, message, statements.join("\n")));
         }
-        statements.extend(absent.iter().filter(|_| missing.follows).map(|column| {
+        statements.extend(absent.iter().filter(|_| marks).map(|column| {
             format!("COMMENT ON COLUMN {root}.{} IS '{PROVISIONAL_COMMENT}';", quote(&column.name))
         }));
     }
