@@ -41,31 +41,47 @@ pub fn write(transfer: u64, server: u64, other: u64) -> String {
 
 /// A leg's `id`, `tenant` and `n`, and the number of its table. Embedded tablets remove a server from
 /// all tables at once, so there the number is always 0.
-type Row = [u64; 4];
+pub type Row = [u64; 4];
 /// The numbers of a transfer, of a server, and of the other server.
 type Leg = (u64, u64, u64);
 /// How often one read found each leg.
 type Read = BTreeMap<Leg, usize>;
 
+/// What a series of reads has shown.
 #[derive(Default)]
-struct Findings {
+pub struct Findings {
     /// The transfers of a server that it has lost.
     lost: Vec<(u64, RangeInclusive<u64>)>,
-    removed: BTreeSet<u64>,
+    pub removed: BTreeSet<u64>,
     /// The servers and tables that have had visible legs.
     parts: BTreeSet<(u64, u64)>,
     previous: Read,
+    previous_rows: BTreeSet<Row>,
     reads: u64,
-    violation: Option<String>,
+    pub violation: Option<String>,
 }
 
 impl Findings {
-    fn check(&mut self, rows: &[Row]) {
+    pub fn check(&mut self, rows: &[Row]) {
         let parts: BTreeSet<_> =
             rows.iter().map(|[id, .., table]| (id / 1_000_000, *table)).collect();
         // An operator may let a copy delete all of a removed server's rows from one table.
         let emptied = self.parts.difference(&parts).map(|(server, _)| *server);
         let deleted: Vec<_> = emptied.filter(|server| self.removed.contains(server)).collect();
+        let is_lost = |transfer: u64, server: u64| {
+            self.lost.iter().any(|(of, lost)| *of == server && lost.contains(&transfer))
+        };
+        // Its rows in the other tables must remain.
+        let current: BTreeSet<Row> = rows.iter().copied().collect();
+        let partial =
+            self.previous_rows.difference(&current).find_map(|&[id, _, transfer, table]| {
+                let server = id / 1_000_000;
+                (deleted.contains(&server)
+                    && parts.contains(&(server, table))
+                    && !is_lost(transfer, server))
+                .then(|| format!("legs_{table} has lost only some rows of removed server {server}"))
+            });
+        self.previous_rows = current;
         self.parts.extend(parts);
         let mut read = Read::new();
         for &[id, other, transfer, _] in rows {
@@ -75,7 +91,7 @@ impl Findings {
         let newest_of = |server| read.keys().rev().find(|leg| leg.1 == server).map(|leg| leg.0);
         // A removed server may not have sent its last transfers, and a copy deletes all its rows.
         let may_lack = |transfer: u64, server: u64| {
-            self.lost.iter().any(|(of, lost)| *of == server && lost.contains(&transfer))
+            is_lost(transfer, server)
                 || self.removed.contains(&server) && newest_of(server) < Some(transfer)
         };
         let torn = read.iter().find_map(|(&(transfer, server, other), &legs)| {
@@ -91,7 +107,7 @@ impl Findings {
         let short = gone.find(|leg| !may_lack(leg.0, leg.1)).map(|(transfer, server, _)| {
             format!("the legs of transfer {transfer} on server {server} are no longer visible")
         });
-        self.violation = self.violation.take().or(torn).or(short);
+        self.violation = self.violation.take().or(torn).or(short).or(partial);
         self.reads += 1;
         self.previous = read;
     }

@@ -454,3 +454,25 @@ async fn a_renamed_server_does_not_duplicate_rows() {
         site.green("the rebuild").await;
     }
 }
+
+#[test]
+fn the_reader_accepts_only_that_a_removed_server_leaves_a_whole_table() {
+    let accepts = |removed: &[u64], is_deleted: fn(&legs::Row) -> bool| {
+        let mut rows = Vec::new();
+        for (transfer, server) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+            let id = server * 1_000_000 + transfer * 2;
+            rows.extend([0, 1].map(|table| [id + table, 3 - server, transfer, table]));
+        }
+        let mut findings = legs::Findings::default();
+        findings.removed.extend(removed);
+        findings.check(&rows);
+        rows.retain(|row| !is_deleted(row));
+        findings.check(&rows);
+        findings.violation.is_none()
+    };
+    assert!(accepts(&[2], |row| matches!(row, [2_000_000.., _, _, 1])));
+    assert!(!accepts(&[], |row| matches!(row, [2_000_000.., _, _, 1])));
+    assert!(!accepts(&[2], |row| matches!(row, [2_000_000.., _, 1, 1])));
+    assert!(!accepts(&[2], |row| matches!(row, [2_000_000.., _, _, 1] | [2_000_000.., _, 1, 0])));
+    assert!(!accepts(&[2], |row| matches!(row, [_, _, _, 1])));
+}
