@@ -17,6 +17,9 @@ pub struct Difference {
     /// Whether the replica merely has more, another order of columns, or differs in a detail that no
     /// query depends on.
     pub harmless: bool,
+    /// The quoted table and column, if the replica does not generate it as every source does.
+    #[serde(skip)]
+    pub generated: Option<(String, String)>,
 }
 
 impl fmt::Display for Difference {
@@ -47,7 +50,11 @@ fn compare(
 ) -> Vec<Difference> {
     let (merged, all, mut found) = (merge(sources, replica), variants(sources), Vec::new());
     let mut add = |id: &Id, cause: String, sql, harmless| {
-        found.push(Difference { object: id.to_string(), cause, sql, harmless })
+        let mut variants = all.get(id).into_iter().flatten();
+        let generated = (id.kind == Kind::Generated
+            && variants.any(|(_, object)| !replica.has_like(id, object)))
+        .then(|| (id.parent.clone(), id.name.clone()));
+        found.push(Difference { object: id.to_string(), cause, sql, harmless, generated })
     };
     let failure = |id| ledger.0.get(id).and_then(|entry| entry.failure.as_ref());
     for (&id, variants) in &all {
@@ -118,6 +125,7 @@ fn compare(
                 cause,
                 sql: None,
                 harmless: false,
+                generated: None,
             });
         }
     }

@@ -3,6 +3,7 @@
 
 use super::remedy::advise_grants;
 use crate::error::sql_state;
+use crate::follow::Follower;
 use crate::sessions::take_over::{PROMOTED_FORMAT, promoted};
 use crate::statements::source_column::COLUMN;
 use untorn_pg_client::literal;
@@ -44,7 +45,7 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
                 ));
             }
         }
-        let mut has_changed = false;
+        let mut has_changed = self.follower.as_ref().is_some_and(Follower::has_generated_changed);
         for catalog in self.catalogs.lock().await.iter_mut() {
             has_changed |= catalog.refresh().await.map_err(|failure| catalog.problem(&failure))?;
         }
@@ -81,6 +82,11 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
                     _ if matches!(result, SchemaComparison::NeedsCopy(_)) => {}
                     other => result = other,
                 }
+            }
+            if let (SchemaComparison::Same, Some(follower)) = (&result, &self.follower)
+                && let Some(problem) = follower.generated_problem(table.definition)
+            {
+                result = SchemaComparison::Different(problem);
             }
             results.push(result);
         }

@@ -54,6 +54,9 @@ struct State {
     settled: Option<Settled>,
     due: Option<Due>,
     warning: Option<String>,
+    /// What is wrong with generated columns, by table and column.
+    generated: BTreeMap<String, BTreeMap<String, String>>,
+    has_generated_changed: bool,
     /// The server's reason for the last rejection.
     rejection: Option<Failure>,
     /// The columns that must accept any value until the rows have caught up, by table.
@@ -164,17 +167,47 @@ impl Follower {
         Box::pin(migrate(&mut session.sql, sources, &published, stage)).await
     }
 
-    async fn summarize(&self) -> Result<(), Failure> {
+    async fn summarize(&self, refusal: Option<String>) -> Result<(), Failure> {
         let sources = self.state.lock().sources.clone();
         let mut found = untorn_schema::differences(&self.target, &sources, true).await?;
         found.retain(|difference| !difference.harmless);
-        self.state.lock().warning = found.first().map(|first| {
+        let mut generated = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for difference in &found {
+            if let Some((table, column)) = difference.generated.clone() {
+                generated.entry(table).or_default().insert(column, difference.to_string());
+            }
+        }
+        let mut state = self.state.lock();
+        state.has_generated_changed |= state.generated != generated;
+        state.generated = generated;
+        let summary = found.first().map(|first| {
             format!(
                 "schema differences: {}, such as {first}; see `untorn verify --schema`",
                 found.len()
             )
         });
+        state.warning =
+            refusal.map(|cause| format!("the schema is not followed: {cause}")).or(summary);
         Ok(())
+    }
+
+    /// Whether [`Self::generated_problem`] has other results than at the last call.
+    pub(crate) fn has_generated_changed(&self) -> bool {
+        std::mem::take(&mut self.state.lock().has_generated_changed)
+    }
+
+    /// Reports a column whose values the source does not send, and the replica does not generate.
+    pub(crate) fn generated_problem(&self, table: &TableDefinition) -> Option<Problem> {
+        let state = self.state.lock();
+        let mut columns = state.generated.get(&quoted(&table.name))?.iter();
+        let (_, message) = columns
+            .find(|(name, _)| table.logged_columns().all(|sent| quote(&sent.name) != **name))?;
+        let problem = self.target.label().problem(Kind::ColumnMissing, message);
+        Some(
+            problem
+                .with_table(&table.name)
+                .with_remedy("fix the differences that `untorn verify --schema` lists"),
+        )
     }
 
     /// Builds indexes and advances sequences, for as long as it is polled.
@@ -192,7 +225,7 @@ impl Follower {
                 let mut sql =
                     self.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
                 untorn_schema::build(&mut sql, &builds).await?;
-                self.summarize().await
+                self.summarize(None).await
             };
             if let Err(failure) = built.await {
                 debug!(cause = failure.message, "a build was interrupted");
@@ -303,10 +336,8 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
             // That causes another migration, which finds what remains.
             info!(parent: None, "migrated the replica's schema");
             follower.sequences_changed.notify_one();
-        } else if let Some(cause) = refusal {
-            follower.state.lock().warning = Some(format!("the schema is not followed: {cause}"));
         } else if builds.is_empty() {
-            follower.summarize().await.map_err(|failure| follower.problem(&failure))?;
+            follower.summarize(refusal).await.map_err(|failure| follower.problem(&failure))?;
         }
         follower.state.lock().settled = Some(Settled { version, replica, at: Instant::now() });
         follower.builds.send_replace(builds);
