@@ -470,9 +470,12 @@ fn the_reader_accepts_only_that_a_removed_server_leaves_a_whole_table() {
         findings.check(&rows);
         findings.violation.is_none()
     };
-    assert!(accepts(&[2], |row| matches!(row, [2_000_000.., _, _, 1])));
-    assert!(!accepts(&[], |row| matches!(row, [2_000_000.., _, _, 1])));
-    assert!(!accepts(&[2], |row| matches!(row, [2_000_000.., _, 1, 1])));
-    assert!(!accepts(&[2], |row| matches!(row, [2_000_000.., _, _, 1] | [2_000_000.., _, 1, 0])));
+    assert!(accepts(&[2], |row| matches!(row, [2_000_000..3_000_000, _, _, 1])));
+    assert!(!accepts(&[], |row| matches!(row, [2_000_000..3_000_000, _, _, 1])));
+    assert!(!accepts(&[2], |row| matches!(row, [2_000_000..3_000_000, _, 1, 1])));
+    assert!(!accepts(&[2], |row| matches!(
+        row,
+        [2_000_000..3_000_000, _, _, 1] | [2_000_000..3_000_000, _, 1, 0]
+    )));
     assert!(!accepts(&[2], |row| matches!(row, [_, _, _, 1])));
 }
