@@ -18,6 +18,8 @@ const MAX_REPEATS: u32 = 3;
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// How long a problem may be reported after its cause is gone: a few table checks.
 const STALE_FOR: Duration = Duration::from_secs(10);
+/// How long a throttled copy takes for the rows that one round of the load writes.
+const COPY_TIME_PER_ROUND: Duration = Duration::from_millis(200);
 const POLL: Duration = Duration::from_millis(300);
 
 /// Limits on waiting. They test only that progress happens at all.
@@ -69,6 +71,8 @@ impl Checkpoints {
         let mut followed = Followed::new();
         let mut progress = Instant::now();
         let mut differs_since = None;
+        // Read once, or the timeout would keep growing during a stall.
+        let rounds = world.load.round() as u32;
         loop {
             world.require_sound()?;
             let mut replication = world.untorn.replication();
@@ -98,7 +102,7 @@ impl Checkpoints {
                 follow(world, &problem, &mut followed).await?;
                 (progress, differs_since) = (Instant::now(), None);
                 continue;
-            } else if progress.elapsed() > self.stuck_after(world, &replication) {
+            } else if progress.elapsed() > self.stuck_after(world, &replication, rounds) {
                 let headline = replication["headline"].as_str().unwrap_or("no status").to_owned();
                 return Err(world.failure(Kind::Stuck, headline));
             } else if progress.elapsed() > RETRY_AFTER {
@@ -108,10 +112,11 @@ impl Checkpoints {
         }
     }
 
-    /// Throttled copies of all tables can take a minute, and a schedule may cause several in a row.
-    fn stuck_after(&self, world: &World, replication: &Value) -> Duration {
+    /// A throttled copy takes longer with each round of the load, and several may run in a row.
+    fn stuck_after(&self, world: &World, replication: &Value, rounds: u32) -> Duration {
         let is_throttled = world.setup.slow_copies && replication["state"] == "copying";
-        self.timeouts.stuck * if is_throttled { 3 } else { 1 }
+        let stuck = self.timeouts.stuck;
+        if is_throttled { stuck * 3 + COPY_TIME_PER_ROUND * rounds } else { stuck }
     }
 
     /// Returns the first problem with a remedy that was not followed recently.
