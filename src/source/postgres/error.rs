@@ -39,11 +39,11 @@ impl SourceFailure for Failure {
         let message = match SqlState::from_code(&self.code) {
             _ if is_unencodable(self) => format!("{}; {ENCODING_REMEDY}", self.message),
             _ if self.code == STREAM_GAP => self.message.clone(),
-            // The slot exists, so the undefined object is the publication, whatever the language of
-            // the message.
+            // The code is the same for a slot that was dropped just after it was looked up.
             SqlState::UNDEFINED_OBJECT => format!(
-                "the publication did not exist at the time of the next change, so PostgreSQL \
-                 cannot decode that change ({}); create the publication if it is missing",
+                "the slot was dropped, or the publication did not exist at the time of the next \
+                 change, so PostgreSQL cannot decode that change ({}); create the publication if \
+                 it is missing",
                 self.message
             ),
             _ => return self.to_source_error(server),
