@@ -321,6 +321,35 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
+/// `ALTER TABLE` locks a parent and then its partitions, so the opposite order would deadlock.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitions_are_not_locked_before_their_parent() {
+    let (source, replica) = ([Postgres::start().await], Postgres::start().await);
+    source[0]
+        .execute(&format!(
+            "{SHOP} INSERT INTO parted VALUES (1, 1), (2, 2);
+             CREATE PUBLICATION untorn FOR TABLE parted WITH (publish_via_partition_root = true)"
+        ))
+        .await;
+    replica.execute(SHOP).await;
+    let mut daemon = Daemon::new(&into(&replica, &source, ""));
+    daemon.start();
+    daemon.until_ready().await;
+
+    let migration = replica.connect().await;
+    execute(&migration, "BEGIN; LOCK TABLE ONLY parted").await;
+    assert!(daemon.admin_command(&["recopy", "--table", "public.parted"]).status.success());
+    let waiters = "SELECT pid FROM pg_locks WHERE relation = 'parted'::regclass AND NOT granted";
+    let started_at = Instant::now();
+    while execute(&migration, waiters).await.is_empty() {
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "the copy never waited for the parent");
+        sleep(Duration::from_millis(20)).await;
+    }
+    execute(&migration, "LOCK TABLE parted_1, parted_2 NOWAIT; COMMIT").await;
+    source[0].execute("INSERT INTO parted VALUES (3, 1)").await;
+    until_equal(&daemon, &replica, &source, &["parted"]).await;
+}
+
 /// More decisions accumulate before the first cut than a replica tablet normally has in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_first_cut_completes_however_much_precedes_it() {

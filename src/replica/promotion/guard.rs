@@ -13,11 +13,15 @@ const REJECT: &str = "BEGIN RAISE read_only_sql_transaction USING
     HINT = 'Write to its source, or run untorn promote.'; END";
 const ACCEPT: &str = "BEGIN RETURN NULL; END";
 
-/// Those of these tables and their partition trees that lack the trigger.
+/// Those of these tables and their partition trees that lack the trigger. It locks none of them.
 const UNGUARDED: &str = "
-    SELECT DISTINCT part::text FROM pg_catalog.unnest($1::oid[]) AS t (oid), LATERAL (
-        SELECT t.oid::regclass UNION SELECT relid FROM pg_catalog.pg_partition_ancestors(t.oid)
-        UNION SELECT relid FROM pg_catalog.pg_partition_tree(t.oid)) AS parts (part)
+    WITH RECURSIVE below (part) AS (
+        SELECT pg_catalog.unnest($1::oid[])
+        UNION SELECT c.oid FROM below JOIN pg_catalog.pg_inherits ON inhparent = part
+        JOIN pg_catalog.pg_class c ON c.oid = inhrelid AND c.relispartition)
+    SELECT part::regclass::text FROM (
+        TABLE below
+        UNION SELECT relid::oid FROM pg_catalog.unnest($1::oid[]) AS t (oid), pg_catalog.pg_partition_ancestors(t.oid)) AS parts
     WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = part AND tgname = 'untorn_guard')";
 
 /// Returns the statement that makes the triggers reject or accept writes, unless they do already.

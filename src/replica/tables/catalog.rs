@@ -97,6 +97,9 @@ const COLUMNS: &str = "
 /// A table's properties, especially the side effects of writing to it. Even rules that do not fire
 /// count, because the server refuses an upsert on a table that has them. A partition may have
 /// triggers of its own.
+///
+/// `pg_partition_tree` would lock the partitions but not their parent. A write to the parent could
+/// then deadlock with a user's `ALTER TABLE`, which locks the parent first.
 const PROPERTIES: &str = "
     SELECT c.relkind::text,
            EXISTS (SELECT FROM pg_catalog.pg_class u WHERE u.relpersistence = 'u' AND u.relkind = 'r' AND u.oid = ANY (tree.parts)),
@@ -112,8 +115,10 @@ const PROPERTIES: &str = "
            (SELECT conname::text FROM pg_catalog.pg_constraint WHERE conrelid = c.oid AND contype = 'p'),
            ARRAY(SELECT conname::text FROM pg_catalog.pg_constraint WHERE conrelid = c.oid AND contype = 'c' AND NOT convalidated)
     FROM pg_catalog.pg_class c,
-         LATERAL (SELECT c.oid || ARRAY(SELECT relid::oid FROM pg_catalog.pg_partition_tree(c.oid) WHERE c.relkind = 'p')
-                  OFFSET 0) AS tree (parts),
+         LATERAL (WITH RECURSIVE below (part) AS (
+                      SELECT c.oid
+                      UNION ALL SELECT inhrelid FROM below JOIN pg_catalog.pg_inherits ON inhparent = part WHERE c.relkind = 'p')
+                  SELECT pg_catalog.array_agg(part) FROM below) AS tree (parts),
          LATERAL (SELECT pg_catalog.bool_or(f.provolatile <> 'i') AS is_mutable FROM pg_catalog.pg_constraint k
                   JOIN pg_catalog.pg_depend d ON d.classid = 'pg_catalog.pg_constraint'::regclass AND d.objid = k.oid
                   JOIN pg_catalog.pg_proc f ON d.refclassid = 'pg_catalog.pg_proc'::regclass AND f.oid = d.refobjid

@@ -29,7 +29,7 @@ impl ReplicaSession {
                          AND NOT EXISTS (SELECT FROM untorn.unlogged u WHERE u.table_id = t.id)
                          AND EXISTS (SELECT FROM pg_catalog.pg_class c WHERE c.relpersistence = 'u' AND c.relkind = 'r'
                                      AND (c.oid = pg_catalog.to_regclass(t.name)
-                                          OR c.oid IN (SELECT relid FROM pg_catalog.pg_partition_tree(pg_catalog.to_regclass(t.name)))))";
+                                          OR pg_catalog.to_regclass(t.name) IN (SELECT relid FROM pg_catalog.pg_partition_ancestors(c.oid))))";
         let found: Vec<i64> =
             self.query(emptied, &[&ids, &names]).await?.iter().map(|row| row.get(0)).collect();
         let lost = tables.iter().filter(|table| found.contains(&i64::from(table.table.0)));
