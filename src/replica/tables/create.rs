@@ -173,18 +173,21 @@ pub(super) async fn alter(
     let root = table.ancestors.last().map_or_else(|| name.to_owned(), |root| quoted(root));
     let absent: Vec<&Column> =
         schema.columns.iter().filter(|column| !table.columns.contains_key(&column.name)).collect();
-    let mut statements = Vec::new();
+    // Two forms of the statements that add columns, and the statements that follow either.
+    let (mut printed, mut executed, mut statements) = (Vec::new(), Vec::new(), Vec::new());
     if !absent.is_empty() {
         let columns = definitions(sql, name, &absent, lineage, missing.add_columns).await?;
-        let is_lost = missing.has_rows
-            && absent.iter().any(|column| lineage.in_all_versions.contains(&&*column.name));
+        let add = |condition: &str| -> Vec<String> {
+            let add = |column| format!("ALTER TABLE {root} ADD COLUMN {condition}{column};");
+            columns.iter().map(add).collect()
+        };
         // The status shows this SQL until a retry has finished, so an operator may run it twice.
         // But untorn must not mark a column as provisional that somebody else has just added.
-        let marks = missing.follows && missing.add_columns && !is_lost;
-        let add = if marks { "ADD COLUMN" } else { "ADD COLUMN IF NOT EXISTS" };
-        statements
-            .extend(columns.iter().map(|column| format!("ALTER TABLE {root} {add} {column};")));
-        if is_lost {
+        printed = add("IF NOT EXISTS ");
+        executed = if missing.follows { add("") } else { printed.clone() };
+        if missing.has_rows
+            && absent.iter().any(|column| lineage.in_all_versions.contains(&&*column.name))
+        {
             let problem = Problem::new(
                 Kind::ColumnMissing,
                 format!(
@@ -193,7 +196,7 @@ pub(super) async fn alter(
                 ),
             );
             return Err(TableLookupError::Mismatch(
-                problem.with_sql(statements.join("\n")).with_recopy(&schema.name),
+                problem.with_sql(printed.join("\n")).with_recopy(&schema.name),
             ));
         }
         if !missing.add_columns {
@@ -201,9 +204,9 @@ pub(super) async fn alter(
                 "table {name} lacks columns that the source has (if it renamed them, rename them \
                  here, too)"
             );
-            return Err(mismatch(Kind::ColumnMissing, message, statements.join("\n")));
+            return Err(mismatch(Kind::ColumnMissing, message, printed.join("\n")));
         }
-        statements.extend(absent.iter().filter(|_| marks).map(|column| {
+        statements.extend(absent.iter().filter(|_| missing.follows).map(|column| {
             format!("COMMENT ON COLUMN {root}.{} IS '{PROVISIONAL_COMMENT}';", quote(&column.name))
         }));
     }
@@ -256,17 +259,18 @@ pub(super) async fn alter(
             format!("ALTER TABLE {root} ALTER COLUMN {} DROP NOT NULL;", quote(column))
         }),
     );
-    if statements.is_empty() {
+    printed.extend_from_slice(&statements);
+    executed.append(&mut statements);
+    if executed.is_empty() {
         return Ok(false);
     }
-    let statements = statements.join("\n");
     let message = format!(
         "table {name} lacks columns that the source has, and the role, which does not own it, \
          may not add them"
     );
-    let altered = sql.text(&statements).await;
+    let altered = sql.text(&executed.join("\n")).await;
     altered.map_err(|failure| {
-        ddl_error(failure, Problem::new(Kind::ColumnMissing, message).with_sql(statements))
+        ddl_error(failure, Problem::new(Kind::ColumnMissing, message).with_sql(printed.join("\n")))
     })?;
     Ok(true)
 }
