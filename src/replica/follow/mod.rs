@@ -192,7 +192,7 @@ impl Follower {
     }
 
     /// Whether [`Self::generated_problem`] has other results than at the last call.
-    pub(crate) fn has_generated_changed(&self) -> bool {
+    pub(crate) fn take_generated_changed(&self) -> bool {
         std::mem::take(&mut self.state.lock().has_generated_changed)
     }
 
