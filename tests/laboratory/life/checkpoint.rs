@@ -114,7 +114,9 @@ impl Checkpoints {
 
     /// A throttled copy takes longer with each round of the load, and several may run in a row.
     fn stuck_after(&self, world: &World, replication: &Value, rounds: u32) -> Duration {
-        let is_throttled = world.setup.slow_copies && replication["state"] == "copying";
+        // An interrupted copy is `degraded` until the others of its snapshot have finished.
+        let is_throttled = world.setup.slow_copies
+            && matches!(replication["state"].as_str(), Some("copying" | "degraded"));
         let stuck = self.timeouts.stuck;
         if is_throttled { stuck * 3 + COPY_TIME_PER_ROUND * rounds } else { stuck }
     }

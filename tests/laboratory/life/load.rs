@@ -14,6 +14,9 @@ use untorn_support::legs;
 
 /// The pause between two rounds. The load only needs to overlap with events, not to be heavy.
 const INTERVAL: Duration = Duration::from_millis(50);
+/// With throttled copies, the pause grows by this much per round. At a constant rate, the load
+/// writes faster than a copy reads, and each copy takes several times as long as the last.
+const SLOWDOWN: Duration = Duration::from_millis(2);
 /// The lock timeout is shorter than `deadlock_timeout`, so that the load yields to a migration.
 const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '200ms'";
 const WRITE: &str = "SELECT lab.write(name) FROM (SELECT name FROM lab.tables
@@ -34,11 +37,16 @@ pub struct Load {
 }
 
 impl Load {
-    pub fn start(sessions: Vec<Session>) -> Self {
+    pub fn start(sessions: Vec<Session>, slow_copies: bool) -> Self {
         let (sessions, transfers) = (Arc::new(Mutex::new(sessions)), Arc::default());
         let round = Arc::default();
-        let task =
-            tokio::spawn(work(Arc::clone(&sessions), Arc::clone(&transfers), Arc::clone(&round)));
+        let slowdown = if slow_copies { SLOWDOWN } else { Duration::ZERO };
+        let task = tokio::spawn(work(
+            Arc::clone(&sessions),
+            Arc::clone(&transfers),
+            Arc::clone(&round),
+            slowdown,
+        ));
         Self { sessions, transfers, round, task }
     }
 
@@ -67,10 +75,11 @@ async fn work(
     sessions: Arc<Mutex<Vec<Session>>>,
     transfers: Arc<AtomicU64>,
     current: Arc<AtomicU64>,
+    slowdown: Duration,
 ) {
     let mut rng = SmallRng::seed_from_u64(0);
     for round in 1_u64.. {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(INTERVAL + slowdown * round as u32).await;
         let sessions = sessions.lock().await;
         current.store(round, Ordering::Relaxed);
         let chosen: Vec<&Session> = sessions.choose_multiple(&mut rng, 2).collect();

@@ -52,7 +52,7 @@ impl World {
         let tables = schedule.events.iter().map(|event| event.subject.clone());
         let tables = tables.filter(|table| table.starts_with("legs_")).collect();
         let world = Self {
-            load: Load::start(sessions(&sources).await),
+            load: Load::start(sessions(&sources).await, setup.slow_copies),
             reader: Reader::start(untorn.daemon(), replica.as_ref(), tables),
             untorn,
             lock: None,
