@@ -114,3 +114,8 @@ const _: () = assert!(
 
 /// Sequences that one transaction reads. Each takes an entry in the server's lock table.
 pub const SEQUENCES_AT_ONCE: usize = 500;
+
+/// How long a stream waits for a schema change to become visible before it reports that.
+pub const VISIBILITY_WAIT: Duration = Duration::from_secs(2);
+/// How often it checks meanwhile.
+pub const VISIBILITY_POLL: Duration = Duration::from_millis(10);

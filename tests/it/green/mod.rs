@@ -23,6 +23,7 @@ macro_rules! on_both_replicas {
 mod column_types;
 mod commands;
 mod direct_copies;
+mod early_changes;
 mod equality;
 mod functions;
 mod holds;

@@ -94,7 +94,7 @@ pub(super) async fn raise_limit(
 }
 
 /// Whether `synchronous_standby_names` matches untorn's application name.
-fn matches_untorn(names: &str) -> bool {
+pub(crate) fn matches_untorn(names: &str) -> bool {
     let name = |word: &str| word.trim_matches('"').eq_ignore_ascii_case("untorn") || word == "*";
     names.split([',', '(', ')', ' ']).any(name)
 }

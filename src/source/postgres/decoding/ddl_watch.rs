@@ -12,11 +12,25 @@ const NOTE_BYTES: usize = 36;
 /// Different notes that are kept of one transaction. At most one is genuine.
 const NOTES_MAX: usize = 64;
 
+/// How far a transaction had come in the WAL when the server sent it.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum Phase {
+    InProgress,
+    Prepared,
+    #[default]
+    Committed,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct SentTransaction {
+    pub(crate) xid: u32,
+    pub(crate) phase: Phase,
+}
+
 #[derive(Default)]
 pub(crate) struct DdlWatch {
-    /// The transaction whose changes are arriving, and whether it is still in progress.
-    xid: u32,
-    is_streamed: bool,
+    /// The transaction whose changes are arriving.
+    pub(crate) current: SentTransaction,
     open_notes: HashMap<u32, BTreeSet<Vec<u8>>>,
     open_relations: HashMap<u32, BTreeMap<u32, Relation>>,
     open_truncated: HashMap<u32, Vec<TableId>>,
@@ -24,6 +38,8 @@ pub(crate) struct DdlWatch {
     pub(crate) notes: Vec<Vec<u8>>,
     /// The tables that the publication lacked while an ended transaction wrote to them.
     pub(crate) relations: Vec<Relation>,
+    /// The transactions that `notes` and `relations` come from.
+    pub(crate) ended: Vec<SentTransaction>,
     /// The tables that ended transactions have truncated.
     pub(crate) truncated: Vec<TableId>,
 }
@@ -31,25 +47,24 @@ pub(crate) struct DdlWatch {
 impl DdlWatch {
     pub(crate) fn observe(&mut self, message: &Message, role: &str) {
         match message {
-            Message::Begin { xid, .. } | Message::BeginPrepare { xid, .. } => {
-                (self.xid, self.is_streamed) = (*xid, false)
-            }
-            Message::StreamStart { xid, .. } => (self.xid, self.is_streamed) = (*xid, true),
+            Message::Begin { xid, .. } => self.begin(*xid, Phase::Committed),
+            Message::BeginPrepare { xid, .. } => self.begin(*xid, Phase::Prepared),
+            Message::StreamStart { xid, .. } => self.begin(*xid, Phase::InProgress),
             Message::Message { flags, prefix, content, .. }
                 if flags & 1 == 1
                     && content.len() == NOTE_BYTES
                     && prefix.strip_prefix(PREFIX) == Some(role) =>
             {
-                let notes = self.open_notes.entry(self.xid).or_default();
+                let notes = self.open_notes.entry(self.current.xid).or_default();
                 if notes.len() < NOTES_MAX {
                     notes.insert(content.to_vec());
                 }
             }
-            Message::Commit { .. } if !self.open_notes.is_empty() => self.commit(self.xid),
+            Message::Commit { .. } if !self.open_notes.is_empty() => self.commit(self.current.xid),
             Message::StreamCommit { xid, .. } | Message::CommitPrepared { xid, .. } => {
                 self.commit(*xid)
             }
-            Message::StreamPrepare { xid, .. } => self.end_writes(*xid),
+            Message::StreamPrepare { xid, .. } => self.end_writes(*xid, Phase::Prepared),
             Message::StreamAbort { xid, subtransaction_xid, .. } if xid != subtransaction_xid => {}
             Message::StreamAbort { xid, .. } | Message::RollbackPrepared { xid, .. } => {
                 self.open_notes.remove(xid);
@@ -61,25 +76,37 @@ impl DdlWatch {
     }
 
     pub(crate) fn add_unlisted(&mut self, relation: Relation) {
-        if self.is_streamed {
-            self.open_relations.entry(self.xid).or_default().insert(relation.id, relation);
+        if self.current.phase == Phase::InProgress {
+            self.open_relations.entry(self.current.xid).or_default().insert(relation.id, relation);
         }
     }
 
     pub(crate) fn add_truncated(&mut self, table: TableId) {
-        match self.is_streamed {
-            true => self.open_truncated.entry(self.xid).or_default().push(table),
-            false => self.truncated.push(table),
+        match self.current.phase {
+            Phase::InProgress => {
+                self.open_truncated.entry(self.current.xid).or_default().push(table)
+            }
+            Phase::Prepared | Phase::Committed => self.truncated.push(table),
         }
     }
 
-    fn commit(&mut self, xid: u32) {
-        self.notes.extend(self.open_notes.remove(&xid).unwrap_or_default());
-        self.end_writes(xid);
+    fn begin(&mut self, xid: u32, phase: Phase) {
+        self.current = SentTransaction { xid, phase };
     }
 
-    fn end_writes(&mut self, xid: u32) {
-        self.relations.extend(self.open_relations.remove(&xid).unwrap_or_default().into_values());
+    fn commit(&mut self, xid: u32) {
+        if let Some(notes) = self.open_notes.remove(&xid) {
+            self.notes.extend(notes);
+            self.ended.push(SentTransaction { xid, phase: Phase::Committed });
+        }
+        self.end_writes(xid, Phase::Committed);
+    }
+
+    fn end_writes(&mut self, xid: u32, phase: Phase) {
+        if let Some(relations) = self.open_relations.remove(&xid) {
+            self.relations.extend(relations.into_values());
+            self.ended.push(SentTransaction { xid, phase });
+        }
         self.truncated.extend(self.open_truncated.remove(&xid).unwrap_or_default());
     }
 }

@@ -3,6 +3,7 @@
 
 use super::citus::{CitusStream, MessageAction, SHARDS_CHANGE};
 use super::connection::{FrameGroup, Positions};
+use super::visibility::VisibilityWait;
 use crate::postgres::decoding::assemble::{Change, TransactionAssembler};
 use crate::postgres::decoding::charset::Charset;
 use crate::postgres::decoding::commit_watch::CommitWatch;
@@ -23,7 +24,7 @@ use crate::postgres::tables::rules::TableRules;
 use async_trait::async_trait;
 use bytes::Bytes;
 use pg_walstream::protocol::LogicalReplicationMessage;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
@@ -81,6 +82,8 @@ pub struct DecodeState {
     frames: VecDeque<Bytes>,
     /// A RELATION message whose layout must be resolved before the next frame is processed.
     relation: Option<Box<LogicalReplicationMessage>>,
+    /// The names in the TYPE messages that precede it, by OID.
+    types: HashMap<u32, String>,
     /// The end of a transaction with unreplicable changes. It waits for permission to omit them.
     missing: Option<(MissingChanges, HeldMessage)>,
     /// A change whose binary values must first be converted to text.
@@ -91,6 +94,7 @@ pub struct DecodeState {
     identified_by_types: BTreeSet<u32>,
     needs_refresh: bool,
     ddl: DdlWatch,
+    visibility: VisibilityWait,
     /// The event that waits until the leader knows of those changes.
     unchecked: Option<StreamEvent>,
     /// Present while values arrive in binary format. The flag is cleared once that is no longer
@@ -112,12 +116,14 @@ impl DecodeState {
             decoder: Decoder::with_charset(charset),
             frames: VecDeque::new(),
             relation: None,
+            types: HashMap::new(),
             missing: None,
             binary_row: None,
             converter: TextConverter::default(),
             identified_by_types: BTreeSet::new(),
             needs_refresh: false,
             ddl: DdlWatch::default(),
+            visibility: VisibilityWait::default(),
             unchecked: None,
             in_binary,
             text_from: None,
@@ -144,6 +150,9 @@ impl PostgresStream {
             Frame::Message { sent_at, wal_at, sub_xid, mut message } => {
                 self.commits.observe(&message, sub_xid);
                 self.state.ddl.observe(&message, self.target.user());
+                if let LogicalReplicationMessage::Type { type_id, type_name, .. } = &*message {
+                    self.state.types.insert(*type_id, type_name.clone());
+                }
                 let change = Change { wal_at, sub_xid };
                 match self.citus.message(change, &mut message, &mut self.assembler)? {
                     MessageAction::Forward => {}
@@ -195,7 +204,7 @@ impl PostgresStream {
     /// Runs the query that the pending message is waiting for.
     async fn resolve_pending(&mut self) -> Result<(), SourceError> {
         if self.state.relation.is_some() {
-            self.resolve_layout().await
+            self.resolve_layout().await.inspect(|()| self.state.types.clear())
         } else if self.state.binary_row.is_some() {
             self.convert_binary_row().await
         } else {
@@ -287,12 +296,24 @@ impl PostgresStream {
             Some(session) => session,
             None => sql.insert(target.session().await?),
         };
+        let is_listed = self.new_tables.is_listed(&relation);
+        if !is_listed || !self.columns.is_published(&relation) {
+            match state.visibility.wait(session, &server, state.ddl.current).await {
+                Ok(true) => {}
+                Ok(false) => relation.uncommitted_types.clone_from(&state.types),
+                Err(error) => {
+                    *sql = None;
+                    return Err(error);
+                }
+            }
+        }
         let loaded = async {
             relation.load_key(session, publication).await?;
             relation.has_alterable_identity(session).await
         };
         let loaded = loaded.await.map_err(|failure| failure.to_source_error(&server));
-        if relation_id == Some(id) && self.new_tables.note_described(&relation) {
+        if relation_id == Some(id) && !is_listed {
+            self.new_tables.note_described(&relation);
             state.ddl.add_unlisted(relation.clone());
         }
         let is_alterable = matches!(loaded, Ok(true));
@@ -314,11 +335,15 @@ impl PostgresStream {
 
     /// Tells the leader how the transactions that have ended changed the schema. May be canceled and repeated.
     async fn announce_ddl(&mut self) -> Result<(), SourceError> {
-        let Self { target, catalog, sql, state: DecodeState { ddl, .. }, .. } = self;
+        let Self { target, catalog, sql, state: DecodeState { ddl, visibility, .. }, .. } = self;
         let session = match sql {
             Some(session) => session,
             None => sql.insert(target.session().await?),
         };
+        while let Some(&transaction) = ddl.ended.last() {
+            visibility.wait(session, &target.label(), transaction).await?;
+            ddl.ended.pop();
+        }
         while let Some(relation) = ddl.relations.last().cloned() {
             self.new_tables.note_described(&relation);
             let id = Some(relation.id);

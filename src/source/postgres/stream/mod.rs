@@ -6,3 +6,4 @@ mod catch_up;
 pub mod citus;
 pub mod connection;
 pub mod decoded;
+mod visibility;

@@ -60,6 +60,11 @@ impl ColumnWatch {
         self.0.lock().compare(table);
     }
 
+    /// Whether the last reading of the publication had the table with these columns.
+    pub fn is_published(&self, table: &Relation) -> bool {
+        self.0.lock().tables.get(&table.id) == Some(&columns(table))
+    }
+
     /// How long ago a table was last seen with changed columns.
     #[must_use]
     pub fn altered_ago(&self) -> Option<Duration> {
@@ -91,6 +96,7 @@ mod tests {
             unreadable: None,
             columns: vec![price],
             later_columns: Vec::new(),
+            uncommitted_types: HashMap::new(),
         }
     }
 

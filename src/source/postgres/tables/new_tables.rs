@@ -165,15 +165,17 @@ impl NewTables {
         state.streamed_names.insert(name.to_owned());
     }
 
-    /// Records the stream's description of a table, and returns whether the last reading lacks it.
-    pub fn note_described(&self, relation: &Relation) -> bool {
-        let mut state = self.0.lock();
-        let is_unlisted = state
-            .listed
-            .as_ref()
-            .is_none_or(|listed| listed.get(&relation.id) != Some(&relation.name()));
-        state.unlisted.extend(is_unlisted.then_some(relation.id));
-        is_unlisted
+    /// Whether the last reading has the table under this name.
+    pub fn is_listed(&self, relation: &Relation) -> bool {
+        let state = self.0.lock();
+        state.listed.as_ref().and_then(|listed| listed.get(&relation.id)) == Some(&relation.name())
+    }
+
+    /// Records the stream's description of a table.
+    pub fn note_described(&self, relation: &Relation) {
+        if !self.is_listed(relation) {
+            self.0.lock().unlisted.push(relation.id);
+        }
     }
 
     /// Returns the gid of a prepared transaction whose rows belong to a table that the catalog does not show

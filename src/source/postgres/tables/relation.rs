@@ -61,6 +61,8 @@ pub struct Relation {
     pub columns: Vec<RelationColumn>,
     /// Columns that the RELATION message does not have yet, because the stream is lagging.
     pub later_columns: Vec<RelationColumn>,
+    /// The stream's names for its types, by OID, if the catalog may not show them yet.
+    pub uncommitted_types: HashMap<u32, String>,
 }
 
 impl Relation {
@@ -91,6 +93,7 @@ impl Relation {
             unreadable: None,
             columns: columns.iter().map(described).collect(),
             later_columns: Vec::new(),
+            uncommitted_types: HashMap::new(),
         })
     }
 
@@ -210,8 +213,10 @@ impl Relation {
         relation: Option<u32>,
     ) -> Result<TableLayout, SourceError> {
         let types: Vec<u32> = self.columns.iter().map(|column| column.type_id).collect();
-        let names =
-            type_names(sql, &types).await.map_err(|failure| failure.to_source_error(server))?;
+        let mut names = self.uncommitted_types.clone();
+        names.extend(
+            type_names(sql, &types).await.map_err(|failure| failure.to_source_error(server))?,
+        );
         let columns = self.columns.iter().map(|column| column.to_column(&names)).collect();
         let relation_info =
             relation.map(|relation| RelationInfo { relation, content: self.content() });
@@ -384,6 +389,7 @@ pub async fn published(
                     unreadable: None,
                     columns: Vec::new(),
                     later_columns: Vec::new(),
+                    uncommitted_types: HashMap::new(),
                 },
                 partitioned: row.get(4),
                 // -1 means that the table was never analyzed.

@@ -1,0 +1,107 @@
+//! Migrations that the stream receives before other sessions see them in the catalog.
+
+use super::setup::{Replica, Setup};
+use super::site::{Site, until_true};
+use std::time::Duration;
+use untorn_support::postgres::execute;
+
+const TYPE: &str = "CREATE TYPE phase AS ENUM ('open', 'done')";
+const MIGRATION: &str = "
+    INSERT INTO migrations VALUES (1);
+    ALTER TABLE tasks ADD phase phase; INSERT INTO tasks SELECT generate_series(1, 3000), 'open';
+    CREATE TABLE events (phase phase); ALTER TABLE events REPLICA IDENTITY FULL;
+    INSERT INTO events VALUES ('open'), ('open'), (NULL)";
+const WAITS_FOR_STANDBY: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+
+/// The migration is streamed before its end if it exceeds `decoding_memory`.
+async fn running_site(decoding_memory: &str, standby: &str) -> Site {
+    let mut site = Site::new(Setup { follows_schema: true, ..Setup::new(Replica::Postgres) }).await;
+    site.everywhere("CREATE TABLE migrations (id int); CREATE TABLE tasks (id int PRIMARY KEY)")
+        .await;
+    site.at_replica(TYPE).await;
+    site.at_source(&format!(
+        "ALTER DATABASE postgres SET logical_decoding_work_mem = '{decoding_memory}';
+         ALTER DATABASE postgres SET synchronous_commit = local;
+         CREATE PUBLICATION untorn FOR ALL TABLES"
+    ))
+    .await;
+    site.at_source(&format!("ALTER SYSTEM SET synchronous_standby_names = '{standby}'")).await;
+    site.at_source("SELECT pg_reload_conf()").await;
+    site.start();
+    site.green("the first copy").await;
+    site
+}
+
+/// Gives untorn the time to read the publication twice. A slow machine can only make this pass.
+async fn assert_nothing_arrives(site: &Site) {
+    site.at_source("CHECKPOINT").await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(site.replica().execute("SELECT count(*) FROM migrations").await, ["0"]);
+}
+
+async fn assert_migrated(site: &Site) {
+    site.green("the migration").await;
+    let types = "SELECT udt_name FROM information_schema.columns
+                 WHERE table_schema = 'public' AND column_name = 'phase'";
+    assert_eq!(site.replica().execute(types).await, ["phase", "phase"]);
+    site.at_source("INSERT INTO events VALUES ('open'); UPDATE events SET phase = 'done'").await;
+    site.green("later changes").await;
+}
+
+async fn migrate_synchronously(site: &Site, end: &str) {
+    site.at_source(&format!("SET synchronous_commit = on; BEGIN; {TYPE}; {MIGRATION}; {end}"))
+        .await;
+}
+
+async fn wait_for_standby(decoding_memory: &str, end: &str) -> Site {
+    let site = running_site(decoding_memory, "absent").await;
+    tokio::join!(migrate_synchronously(&site, end), async {
+        until_true(&site.sources[0], &format!("SELECT count(*) = 1 {WAITS_FOR_STANDBY}")).await;
+        assert_nothing_arrives(&site).await;
+        site.until_problem("source-unavailable", None).await;
+        site.at_source(&format!("SELECT pg_cancel_backend(pid) {WAITS_FOR_STANDBY}")).await;
+    });
+    site
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_waits_for_a_standby() {
+    assert_migrated(&wait_for_standby("64MB", "COMMIT").await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_streamed_commit_waits_for_a_standby() {
+    assert_migrated(&wait_for_standby("64kB", "COMMIT").await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prepare_waits_for_a_standby() {
+    let site = wait_for_standby("64MB", "PREPARE TRANSACTION 'migration'").await;
+    assert_nothing_arrives(&site).await;
+    site.at_source("COMMIT PREPARED 'migration'").await;
+    assert_migrated(&site).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_waits_for_untorn_itself() {
+    let site = running_site("64MB", "*").await;
+    migrate_synchronously(&site, "COMMIT").await;
+    assert_migrated(&site).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_streamed_transaction_is_rolled_back_and_repeated() {
+    let site = running_site("64kB", "").await;
+    let session = site.sources[0].connect().await;
+    // The replica never gets the type of the first attempt.
+    let first = "CREATE TYPE stage AS ENUM ('open'); CREATE DOMAIN phase AS stage";
+    for (types, end) in [(first, "ROLLBACK"), (TYPE, "COMMIT")] {
+        execute(&session, &format!("BEGIN; {types}; {MIGRATION}")).await;
+        assert_nothing_arrives(&site).await;
+        execute(&session, end).await;
+        site.green(end).await;
+        site.run(&["recopy", "--table", "public.tasks"]);
+        site.green("a copy").await;
+    }
+    assert_migrated(&site).await;
+}
