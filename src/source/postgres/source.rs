@@ -538,6 +538,9 @@ impl Probe for PostgresSource {
     }
 
     fn stall_reason(&self) -> Option<Problem> {
+        if let Some(problem) = self.positions().visibility.problem(&self.target) {
+            return Some(problem);
+        }
         // Two statements, because both calls lock the positions.
         let is_behind = self.lag() > Duration::ZERO;
         let warning = self.positions().standby_warning().filter(|_| is_behind)?;

@@ -58,7 +58,7 @@ async fn wait_for_standby(decoding_memory: &str, end: &str) -> Site {
     tokio::join!(migrate_synchronously(&site, end), async {
         until_true(&site.sources[0], &format!("SELECT count(*) = 1 {WAITS_FOR_STANDBY}")).await;
         assert_nothing_arrives(&site).await;
-        site.until_problem("source-unavailable", None).await;
+        site.until_problem("source-waits-for-standby", None).await;
         site.at_source(&format!("SELECT pg_cancel_backend(pid) {WAITS_FOR_STANDBY}")).await;
     });
     site

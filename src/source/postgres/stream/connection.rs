@@ -1,6 +1,7 @@
 //! A replication connection. It reads the socket and confirms positions to the server, even while
 //! its consumer is stalled.
 
+use super::visibility::VisibilityWait;
 use crate::limits::{BLOCK_BYTES, FRAME_GROUP_BYTES_LARGE, PING_INTERVAL, STREAMS_BEFORE_BLOCKS};
 use crate::postgres::decoding::frame;
 use crate::postgres::error::{SourceFailure, transient};
@@ -42,6 +43,7 @@ pub struct Positions {
     /// Whether a large transaction is being streamed before its end. A new connection would receive
     /// it again from the start.
     in_large_transaction: AtomicBool,
+    pub(crate) visibility: VisibilityWait,
     changed: Notify,
 }
 

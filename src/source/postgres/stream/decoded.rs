@@ -3,7 +3,6 @@
 
 use super::citus::{CitusStream, MessageAction, SHARDS_CHANGE};
 use super::connection::{FrameGroup, Positions};
-use super::visibility::VisibilityWait;
 use crate::postgres::decoding::assemble::{Change, TransactionAssembler};
 use crate::postgres::decoding::charset::Charset;
 use crate::postgres::decoding::commit_watch::CommitWatch;
@@ -94,7 +93,6 @@ pub struct DecodeState {
     identified_by_types: BTreeSet<u32>,
     needs_refresh: bool,
     ddl: DdlWatch,
-    visibility: VisibilityWait,
     /// The event that waits until the leader knows of those changes.
     unchecked: Option<StreamEvent>,
     /// Present while values arrive in binary format. The flag is cleared once that is no longer
@@ -123,7 +121,6 @@ impl DecodeState {
             identified_by_types: BTreeSet::new(),
             needs_refresh: false,
             ddl: DdlWatch::default(),
-            visibility: VisibilityWait::default(),
             unchecked: None,
             in_binary,
             text_from: None,
@@ -297,17 +294,11 @@ impl PostgresStream {
             None => sql.insert(target.session().await?),
         };
         let is_listed = self.new_tables.is_listed(&relation);
-        if !is_listed || !self.columns.is_published(&relation) {
-            match state.visibility.wait(session, &server, state.ddl.current).await {
-                Ok(true) => {}
-                Ok(false) => relation.uncommitted_types.clone_from(&state.types),
-                Err(error) => {
-                    *sql = None;
-                    return Err(error);
-                }
-            }
-        }
+        let is_known = is_listed && self.columns.is_published(&relation);
         let loaded = async {
+            if !is_known && !self.positions.visibility.wait(session, state.ddl.current).await? {
+                relation.uncommitted_types.clone_from(&state.types);
+            }
             relation.load_key(session, publication).await?;
             relation.has_alterable_identity(session).await
         };
@@ -335,13 +326,14 @@ impl PostgresStream {
 
     /// Tells the leader how the transactions that have ended changed the schema. May be canceled and repeated.
     async fn announce_ddl(&mut self) -> Result<(), SourceError> {
-        let Self { target, catalog, sql, state: DecodeState { ddl, visibility, .. }, .. } = self;
+        let Self { target, catalog, sql, state: DecodeState { ddl, .. }, .. } = self;
         let session = match sql {
             Some(session) => session,
             None => sql.insert(target.session().await?),
         };
         while let Some(&transaction) = ddl.ended.last() {
-            visibility.wait(session, &target.label(), transaction).await?;
+            let waited = self.positions.visibility.wait(session, transaction).await;
+            waited.map_err(|failure| failure.to_source_error(&target.label()))?;
             ddl.ended.pop();
         }
         while let Some(relation) = ddl.relations.last().cloned() {

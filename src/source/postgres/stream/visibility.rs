@@ -6,48 +6,66 @@
 use crate::limits::{VISIBILITY_POLL, VISIBILITY_WAIT};
 use crate::postgres::check::matches_untorn;
 use crate::postgres::decoding::ddl_watch::{Phase, SentTransaction};
-use crate::postgres::error::SourceFailure;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
-use untorn_api::source::SourceError;
-use untorn_core::problem::{Kind, Server};
-use untorn_pg_client::Sql;
+use untorn_core::problem::{Kind, Problem};
+use untorn_pg_client::{Failure, Sql, Target};
 
 /// A transaction holds this lock until it is visible. Once prepared, it has no process.
 const XID_LOCK: &str = "
     SELECT pid IS NULL, pg_catalog.current_setting('synchronous_standby_names') FROM pg_catalog.pg_locks
     WHERE transactionid = $1::text::xid AND mode = 'ExclusiveLock' AND granted";
 
-/// Keeps the deadline, because the stream's calls are canceled and repeated.
 #[derive(Default)]
-pub(super) struct VisibilityWait(Option<(SentTransaction, Instant)>);
+pub(crate) struct VisibilityWait(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// The last transaction and its deadline, because the stream's calls are canceled and repeated.
+    awaited: Option<(SentTransaction, Instant)>,
+    is_overdue: bool,
+}
 
 impl VisibilityWait {
     /// Waits until other sessions see the transaction in its phase. Returns whether it has ended.
     pub(super) async fn wait(
-        &mut self,
+        &self,
         sql: &mut Sql,
-        server: &Server,
         transaction: SentTransaction,
-    ) -> Result<bool, SourceError> {
-        self.0.take_if(|(awaited, _)| *awaited != transaction);
-        let (_, deadline) = *self.0.get_or_insert((transaction, Instant::now() + VISIBILITY_WAIT));
-        let xid = transaction.xid.to_string();
-        loop {
-            let locks = sql.query(XID_LOCK, &[&xid]).await;
-            let locks = locks.map_err(|failure| failure.to_source_error(server))?;
-            let Some(lock) = locks.first() else { return Ok(true) };
+    ) -> Result<bool, Failure> {
+        let (xid, deadline) = (transaction.xid.to_string(), self.deadline(transaction));
+        let has_ended = loop {
+            let locks = sql.query(XID_LOCK, &[&xid]).await?;
+            let Some(lock) = locks.first() else { break true };
             let (is_prepared, standbys): (bool, &str) = (lock.get(0), lock.get(1));
             match transaction.phase {
-                Phase::InProgress => return Ok(false),
-                Phase::Prepared if is_prepared => return Ok(false),
+                Phase::InProgress => break false,
+                Phase::Prepared if is_prepared => break false,
                 _ if Instant::now() < deadline => sleep(VISIBILITY_POLL).await,
                 // It may be waiting for this very stream.
-                _ if matches_untorn(standbys) => return Ok(false),
-                _ => break,
+                _ if matches_untorn(standbys) => break false,
+                _ => {
+                    self.0.lock().is_overdue = true;
+                    sleep(VISIBILITY_WAIT / 4).await;
+                }
             }
-        }
+        };
+        self.0.lock().is_overdue = false;
+        Ok(has_ended)
+    }
+
+    fn deadline(&self, transaction: SentTransaction) -> Instant {
+        let awaited = &mut self.0.lock().awaited;
+        awaited.take_if(|(last, _)| *last != transaction);
+        awaited.get_or_insert((transaction, Instant::now() + VISIBILITY_WAIT)).1
+    }
+
+    /// Reports a wait that has passed its deadline.
+    pub(crate) fn problem(&self, target: &Target) -> Option<Problem> {
+        let state = self.0.lock();
+        let (SentTransaction { xid, .. }, _) = state.awaited.filter(|_| state.is_overdue)?;
         let message = format!("transaction {xid} has changed the schema, but is not visible yet");
-        let problem = server.problem(Kind::SourceUnavailable, message);
-        Err(SourceError::Retry(problem.with_remedy("check the server's synchronous standbys")))
+        let problem = target.label().problem(Kind::SourceWaitsForStandby, message);
+        Some(problem.with_remedy("start the standbys in synchronous_standby_names"))
     }
 }
