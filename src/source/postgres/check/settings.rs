@@ -95,8 +95,8 @@ pub(super) async fn raise_limit(
 
 /// Whether `synchronous_standby_names` matches untorn's application name.
 pub(crate) fn matches_untorn(names: &str) -> bool {
-    let name = |word: &str| word.trim_matches('"').eq_ignore_ascii_case("untorn") || word == "*";
-    names.split([',', '(', ')', ' ']).any(name)
+    let name = |word: &str| word.eq_ignore_ascii_case("untorn") || word == "*";
+    names.split([',', '(', ')', '"']).flat_map(str::split_whitespace).any(name)
 }
 
 #[cfg(test)]
@@ -110,6 +110,7 @@ mod tests {
                 && matches_untorn("ANY 1 (a, *)")
                 && matches_untorn("FIRST 1 (\"untorn\")")
         );
+        assert!(matches_untorn("ANY 1 (\"*\")") && matches_untorn("a,\t*"));
         assert!(!matches_untorn("") && !matches_untorn("2 (untorn_standby, b)"));
     }
 }
