@@ -1,5 +1,6 @@
 //! A source or replica server dies or freezes, and its streaming standby is promoted.
 
+use crate::green::until_true;
 use serde_json::Value;
 use untorn_pg_client::Target;
 use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, postgres_replica, source_of, source_tablet};
@@ -281,8 +282,8 @@ async fn positions_that_only_the_old_primary_had_tear_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_without_its_snapshot_stops_the_stream_before_anything_is_lost() {
     // Close to the end of the server's WAL the daemon streams; far behind, it starts by reading in
-    // blocks.
-    for wal_bytes in [1, 20_000_000] {
+    // blocks. With a slot that is behind its checkpoint, it first checks the server's history.
+    for (wal_bytes, is_slot_behind) in [(1, false), (20_000_000, false), (1, true)] {
         let (mut primary, mut standby, mut daemon) = pair().await;
         // Decoding must restart at a point where a transaction was running. A transaction without
         // changes does not hold back `restart_lsn`.
@@ -297,12 +298,27 @@ async fn a_slot_without_its_snapshot_stops_the_stream_before_anything_is_lost() 
             primary.execute("CHECKPOINT").await;
             tokio::time::sleep(std::time::Duration::from_millis(300)).await;
         }
+        if is_slot_behind {
+            primary.execute("CHECKPOINT").await;
+            standby.stop();
+            daemon.kill();
+            until_true(&primary, "SELECT NOT active FROM pg_replication_slots").await;
+            standby.take_over_bare_slot(&primary, "shard_a");
+            standby.start_server().await;
+            daemon.start();
+            primary.execute("DELETE FROM t WHERE id = 2").await;
+            until_replicated(&daemon, 1).await;
+            primary.execute("INSERT INTO t VALUES (2)").await;
+            until_replicated(&daemon, 2).await;
+        }
         daemon.kill();
         primary.execute("BEGIN; INSERT INTO t VALUES (3); PREPARE TRANSACTION 'over'").await;
         until_received(&primary, &standby).await;
         primary.kill();
         standby.stop();
-        standby.take_over_bare_slot(&primary, "shard_a");
+        if !is_slot_behind {
+            standby.take_over_bare_slot(&primary, "shard_a");
+        }
         promote(&mut standby).await;
         standby.execute("INSERT INTO t VALUES (4)").await;
         standby

@@ -21,6 +21,7 @@ impl PostgresSource {
     /// commit. See [`history`].
     pub(super) async fn check_history(
         &self,
+        session: &mut ReplicationSession,
         slot: &SlotReadOptions,
         logged: LastCommit,
         overlap: Range<u64>,
@@ -29,12 +30,16 @@ impl PostgresSource {
         citus::use_plain_decoder(&mut sql).await.map_err(|failure| self.source_error(&failure))?;
         let found = history::last_commit(&mut sql, slot, overlap.end).await;
         let found = found.map_err(|failure| failure.while_decoding(&server))?;
-        history::difference(logged, found, overlap.start).map_or(Ok(()), |difference| {
-            let message = format!(
+        let Some(difference) = history::difference(logged, found, overlap.start) else {
+            return Ok(());
+        };
+        let message = match history::gap(session, slot, overlap).await {
+            Some(gap) => format!("the history cannot be checked, because {gap}"),
+            None => format!(
                 "the server was restored or replaced, and has a different history: {difference}"
-            );
-            Err(SourceError::Stop(server.problem(Kind::SourceRewound, message)))
-        })
+            ),
+        };
+        Err(SourceError::Stop(server.problem(Kind::SourceRewound, message)))
     }
 
     /// Checks that the connected server continues from the transaction log's position.

@@ -429,7 +429,7 @@ impl Source for PostgresSource {
             has_long_value,
         };
         if let Some(logged) = resume.last_commit.filter(|_| confirmed < resumed_at) {
-            self.check_history(&read_options, logged, confirmed..resumed_at).await?;
+            self.check_history(&mut session, &read_options, logged, confirmed..resumed_at).await?;
         }
         session.watch_after(resumed_at).await.map_err(|failure| self.source_error(&failure))?;
         let positions = Arc::new(Positions::default());

@@ -6,10 +6,13 @@
 //! checkpoint, the WAL between them is decoded again without being consumed, and must end with the
 //! commit that the transaction log has recorded.
 
+use super::consistency::STREAM_GAP;
 use super::slot::SlotReadOptions;
+use super::wire::ReplicationSession;
 use crate::postgres::decoding::commit_watch::end_of;
 use crate::postgres::decoding::frame::PROTOCOL_VERSION;
 use pg_walstream::protocol::LogicalReplicationParser;
+use std::ops::Range;
 use untorn_core::pg_text::lsn::lsn;
 use untorn_core::pg_text::timestamp;
 use untorn_core::record::LastCommit;
@@ -42,6 +45,25 @@ pub async fn last_commit(
         .parse_wal_message_bytes(message.into());
     let parsed = parsed.map_err(Failure::connection)?;
     Ok(end_of(&parsed.message, row.get::<_, &str>(0).parse().unwrap_or_default()))
+}
+
+/// Describes why decoding skips a part of the overlap, if it does. That looks like a different
+/// history. The session is unusable afterwards.
+pub async fn gap(
+    session: &mut ReplicationSession,
+    slot: &SlotReadOptions,
+    overlap: Range<u64>,
+) -> Option<String> {
+    let peek = slot.peek_call(overlap.end);
+    session.watch_after(overlap.start).await.ok()?;
+    session.copy(&format!("COPY (SELECT pg_catalog.count(*) FROM {peek}) TO STDOUT")).await.ok()?;
+    loop {
+        match session.rows().await {
+            Ok(rows) if rows.is_empty() => return None,
+            Ok(_) => {}
+            Err(failure) => return (failure.code == STREAM_GAP).then_some(failure.message),
+        }
+    }
 }
 
 /// Describes how the server's history differs, if it does. `found` is the result of [`last_commit`]
