@@ -3,7 +3,7 @@
 use super::super::trial::Counts;
 use super::checkpoint::{Checkpoints, Timeouts};
 use super::failure::Failure;
-use super::schedule::{Action, Event, Schedule};
+use super::schedule::{Action, Event, On, Publication, Schedule};
 use super::world::World;
 use std::time::Duration;
 
@@ -17,7 +17,12 @@ pub struct Outcome {
 
 pub async fn play(schedule: &Schedule, timeouts: Timeouts, trace: bool) -> Outcome {
     let world = World::start(schedule, trace).await;
-    let mut player = Player { world, open: Vec::new(), checkpoints: Checkpoints::new(timeouts) };
+    let mut player = Player {
+        world,
+        last_source: u64::MAX,
+        open: Vec::new(),
+        checkpoints: Checkpoints::new(timeouts),
+    };
     let failure =
         Box::pin(player.play(&schedule.events)).await.err().or(player.checkpoints.green_too_early);
     let World { mut counts, load, reader, .. } = player.world;
@@ -31,6 +36,8 @@ struct Player<'a> {
     /// Events whose second half is still to come.
     open: Vec<&'a Event>,
     checkpoints: Checkpoints,
+    /// The highest number of a source at the last checkpoint.
+    last_source: u64,
 }
 
 impl<'a> Player<'a> {
@@ -87,8 +94,21 @@ impl<'a> Player<'a> {
     async fn checkpoint(&mut self) -> Result<(), Failure> {
         tokio::time::sleep(BETWEEN_EVENTS).await;
         self.finish().await?;
+        self.publish_on_added_sources().await?;
         self.world.resume().await;
         self.checkpoints.pass(&mut self.world).await?;
         self.world.require_sound()
+    }
+
+    /// untorn cannot miss a table that left a publication before it first read that.
+    async fn publish_on_added_sources(&mut self) -> Result<(), Failure> {
+        let numbers: Vec<_> = self.world.sources.iter().map(|source| source.number).collect();
+        for (index, &number) in numbers.iter().enumerate() {
+            if number > self.last_source && self.world.setup.publication == Publication::Listed {
+                self.world.at_sources(On::One(index), "SELECT lab.publish_all()", false).await?;
+            }
+        }
+        self.last_source = numbers.into_iter().max().unwrap_or_default();
+        Ok(())
     }
 }
