@@ -119,5 +119,5 @@ pub const SEQUENCES_AT_ONCE: usize = 500;
 pub const VISIBILITY_WAIT: Duration = Duration::from_secs(2);
 /// How often it checks meanwhile.
 pub const VISIBILITY_POLL: Duration = Duration::from_millis(10);
-/// The whole wait if untorn may be a synchronous standby, because it then delays the source's commits.
+/// The whole wait if the source cannot commit without untorn as a synchronous standby.
 pub const VISIBILITY_WAIT_AS_STANDBY: Duration = Duration::from_millis(100);

@@ -90,6 +90,23 @@ async fn a_commit_waits_for_untorn_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn untorn_yields_to_another_standby() {
+    let site = running_site("64MB", "untorn, *").await;
+    let standby = site.sources[0].standby().await;
+    let is_second = "SELECT count(*) = 1 FROM pg_stat_replication WHERE sync_state = 'potential'";
+    until_true(&site.sources[0], is_second).await;
+    let frozen = standby.freeze();
+    tokio::join!(migrate_synchronously(&site, "COMMIT"), async {
+        assert_nothing_arrives(&site).await;
+        site.until_problem("source-waits-for-standby", None).await;
+        drop(frozen);
+    });
+    assert_migrated(&site).await;
+    // It reports a flush position again.
+    until_true(&site.sources[0], is_second).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_streamed_transaction_is_rolled_back_and_repeated() {
     let site = running_site("64kB", "").await;
     let session = site.sources[0].connect().await;

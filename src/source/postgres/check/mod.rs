@@ -10,7 +10,6 @@ mod tables;
 
 pub use citus::CitusMember;
 pub use clock::ServerClock;
-pub(crate) use settings::matches_untorn;
 
 use super::source::PostgresSource;
 use super::tables::relation;

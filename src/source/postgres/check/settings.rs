@@ -3,6 +3,7 @@
 use super::Findings;
 use crate::postgres::server::inspect::ServerInfo;
 use crate::postgres::server::managed;
+use crate::postgres::server::standbys::SynchronousStandbys;
 use untorn_pg_client::{Failure, Sql};
 
 /// Checks each setting, and reports where to change it.
@@ -62,7 +63,7 @@ pub(super) async fn check(
         findings.warning(text, sql);
     }
     let synchronous = sql.text("SHOW synchronous_standby_names").await?.unwrap_or_default();
-    if matches_untorn(&synchronous) {
+    if SynchronousStandbys::parse(&synchronous).includes_untorn() {
         let text = format!(
             "synchronous_standby_names is {synchronous:?}, which also matches untorn. A commit \
              may wait for untorn instead of a standby, and a failover could then lose it. Set it to \
@@ -91,26 +92,4 @@ pub(super) async fn raise_limit(
         &current.saturating_mul(2).max(20).to_string(),
     );
     Ok((format!("{text}{hint}"), fix))
-}
-
-/// Whether `synchronous_standby_names` matches untorn's application name.
-pub(crate) fn matches_untorn(names: &str) -> bool {
-    let name = |word: &str| word.eq_ignore_ascii_case("untorn") || word == "*";
-    names.split([',', '(', ')', '"']).flat_map(str::split_whitespace).any(name)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_wildcard_makes_untorn_a_synchronous_standby() {
-        assert!(
-            matches_untorn("*")
-                && matches_untorn("ANY 1 (a, *)")
-                && matches_untorn("FIRST 1 (\"untorn\")")
-        );
-        assert!(matches_untorn("ANY 1 (\"*\")") && matches_untorn("a,\t*"));
-        assert!(!matches_untorn("") && !matches_untorn("2 (untorn_standby, b)"));
-    }
 }

@@ -1,6 +1,6 @@
 //! A source server: connections to it (`session`, `wire`), its properties (`inspect`, `managed`,
-//! `citus`), whether a stream may continue after a failover or an upgrade (`failover`, `upgrade`,
-//! `tracker`, `consistency`), and its slot (`slot`, `slot_sessions`).
+//! `citus`, `standbys`), whether a stream may continue after a failover or an upgrade (`failover`,
+//! `upgrade`, `tracker`, `consistency`), and its slot (`slot`, `slot_sessions`).
 
 mod burst_socket;
 pub mod citus;
@@ -12,6 +12,7 @@ pub mod managed;
 pub mod session;
 pub mod slot;
 pub mod slot_sessions;
+pub(crate) mod standbys;
 pub mod tracker;
 pub mod upgrade;
 pub mod wire;

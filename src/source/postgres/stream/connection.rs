@@ -249,8 +249,9 @@ impl Feed {
             // frames.
             let reads = self.waiting.is_none() && !self.is_large;
             let is_behind = reads && self.ping_if_behind().await?;
-            let soon =
-                (is_behind && self.got_response) || self.connection.positions.has_unconfirmed();
+            let soon = (is_behind && self.got_response)
+                || self.connection.positions.has_unconfirmed()
+                || self.connection.positions.visibility.yields();
             let due = self.last_status_at
                 + if soon { PING_INTERVAL } else { self.connection.feedback_interval };
             let Connection { session, positions, groups, received, .. } = &mut self.connection;
@@ -283,6 +284,7 @@ impl Feed {
                 }
                 read = session.read(), if reads => Some(read),
                 () = positions.changed.notified() => continue,
+                () = positions.visibility.yielded.notified() => continue,
                 () = tokio::time::sleep_until(due) => None,
             };
             let update = match read {
@@ -407,8 +409,8 @@ pub async fn send_status(
     update: StatusUpdate,
 ) -> Result<(), Failure> {
     let confirmable = positions.confirmable.load(Ordering::Relaxed);
-    let flushed =
-        if update == StatusUpdate::Reply && !positions.has_unconfirmed() { 0 } else { confirmable };
+    let omits_flushed = update == StatusUpdate::Reply || positions.visibility.yields();
+    let flushed = if omits_flushed && !positions.has_unconfirmed() { 0 } else { confirmable };
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = HybridTime::from_micros(u64::try_from(now.as_micros()).unwrap_or(u64::MAX));
     session

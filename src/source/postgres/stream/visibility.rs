@@ -2,28 +2,43 @@
 //!
 //! The server sends a COMMIT or PREPARE as soon as it is flushed. Other sessions see it later, after
 //! any synchronous standby has confirmed it. Until then its new tables and types look like dropped ones.
+//!
+//! The server may have chosen this stream as that standby. It chooses only among clients that report
+//! a flush position, so a waiting stream yields to another standby by reporting none.
 
 use crate::limits::{VISIBILITY_POLL, VISIBILITY_WAIT, VISIBILITY_WAIT_AS_STANDBY};
-use crate::postgres::check::matches_untorn;
 use crate::postgres::decoding::ddl_watch::{Phase, SentTransaction};
+use crate::postgres::server::standbys::SynchronousStandbys;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use untorn_core::problem::{Kind, Problem};
 use untorn_pg_client::{Failure, Sql, Target};
 
 /// A transaction holds this lock until it is visible. Once prepared, it has no process.
 const XID_LOCK: &str = "
-    SELECT pid IS NULL, pg_catalog.current_setting('synchronous_standby_names') FROM pg_catalog.pg_locks
+    SELECT pid IS NULL, pg_catalog.current_setting('synchronous_standby_names'),
+           ARRAY(SELECT coalesce(application_name, '') FROM pg_catalog.pg_stat_replication)
+    FROM pg_catalog.pg_locks
     WHERE transactionid = $1::text::xid AND mode = 'ExclusiveLock' AND granted";
 
+/// The server releases waiting commits only when a standby replies, which an idle one does every 10 s.
+/// This gives it a commit record to reply to. A transaction without changes waits for no standby.
+const WRITE_COMMIT_RECORD: &str = "SELECT pg_catalog.pg_current_xact_id()";
+
 #[derive(Default)]
-pub(crate) struct VisibilityWait(Mutex<State>);
+pub(crate) struct VisibilityWait {
+    state: Mutex<State>,
+    pub(super) yielded: Notify,
+}
 
 #[derive(Default)]
 struct State {
     /// The last transaction and when its wait began. The stream's calls are canceled and repeated.
     awaited: Option<(SentTransaction, Instant)>,
     is_overdue: bool,
+    /// Expires, because a canceled wait may never be repeated.
+    yields_until: Option<Instant>,
 }
 
 impl VisibilityWait {
@@ -37,35 +52,47 @@ impl VisibilityWait {
         let has_ended = loop {
             let locks = sql.query(XID_LOCK, &[&xid]).await?;
             let Some(lock) = locks.first() else { break true };
-            let (is_prepared, standbys): (bool, &str) = (lock.get(0), lock.get(1));
-            let waited = started_at.elapsed();
+            let (is_prepared, clients): (bool, Vec<&str>) = (lock.get(0), lock.get(2));
             match transaction.phase {
                 Phase::InProgress => break false,
                 Phase::Prepared if is_prepared => break false,
-                // It may be waiting for this very stream.
-                _ if waited >= VISIBILITY_WAIT_AS_STANDBY && matches_untorn(standbys) => {
+                Phase::Prepared | Phase::Committed => {}
+            }
+            let standbys = SynchronousStandbys::parse(lock.get(1));
+            let waited = started_at.elapsed();
+            if standbys.needs_untorn(&clients) {
+                // Waiting for a commit that waits for this stream would block the server forever.
+                if waited >= VISIBILITY_WAIT_AS_STANDBY {
                     break false;
                 }
-                _ if waited < VISIBILITY_WAIT => sleep(VISIBILITY_POLL).await,
-                _ => {
-                    self.0.lock().is_overdue = true;
-                    sleep(VISIBILITY_WAIT / 4).await;
-                }
+            } else if standbys.includes_untorn() {
+                self.state.lock().yields_until = Some(Instant::now() + VISIBILITY_WAIT);
+                self.yielded.notify_one();
+                sql.text(WRITE_COMMIT_RECORD).await?;
             }
+            let is_overdue = waited >= VISIBILITY_WAIT;
+            self.state.lock().is_overdue = is_overdue;
+            sleep(if is_overdue { VISIBILITY_WAIT / 4 } else { VISIBILITY_POLL }).await;
         };
-        self.0.lock().is_overdue = false;
+        let mut state = self.state.lock();
+        (state.is_overdue, state.yields_until) = (false, None);
         Ok(has_ended)
     }
 
+    /// Whether the connection should report no flush position.
+    pub(super) fn yields(&self) -> bool {
+        self.state.lock().yields_until.is_some_and(|until| Instant::now() < until)
+    }
+
     fn started_at(&self, transaction: SentTransaction) -> Instant {
-        let awaited = &mut self.0.lock().awaited;
+        let awaited = &mut self.state.lock().awaited;
         awaited.take_if(|(last, _)| *last != transaction);
         awaited.get_or_insert((transaction, Instant::now())).1
     }
 
     /// Reports a wait that takes too long.
     pub(crate) fn problem(&self, target: &Target) -> Option<Problem> {
-        let state = self.0.lock();
+        let state = self.state.lock();
         let (SentTransaction { xid, .. }, _) = state.awaited.filter(|_| state.is_overdue)?;
         let message = format!("transaction {xid} may change the schema, and is not visible yet");
         let problem = target.label().problem(Kind::SourceWaitsForStandby, message);
