@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use untorn_api::leader::StreamState;
 use untorn_core::coordinator::{ReadPoint, TabletMap};
-use untorn_core::record::{HybridTime, SourceTabletId, TableId, TableSchema};
+use untorn_core::record::{HybridTime, OpId, SourceTabletId, TableId, TableSchema};
 
 /// What readers need to know before they read, as of the newest durable entry.
 #[derive(Clone, Debug, Default)]
@@ -102,6 +102,8 @@ pub struct PullerStates {
     pub names: BTreeMap<SourceTabletId, String>,
     /// When the leader last received the contents of each stream's publication.
     pub published: BTreeMap<SourceTabletId, HybridTime>,
+    /// The server's flush position that came with them.
+    pub flushed: BTreeMap<SourceTabletId, OpId>,
     /// Why the markers that the streams carry have no effect.
     pub ignored_markers: Option<String>,
 }

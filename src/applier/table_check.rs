@@ -11,7 +11,9 @@ use super::inspector::LeaderView;
 use super::leader::LeaderCommand;
 use super::pull::StreamContext;
 use crate::limits::{PUBLICATION_WAIT, TABLE_CHECK_TICK};
+use crate::positions::prove_visible;
 use crate::schema_pacer::{Publications, SchemaPacer, awaited_change};
+use futures::future::{join, join_all};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -23,7 +25,7 @@ use untorn_api::tablet::schema::{ExpectedTable, ReplicaSchema, SchemaComparison}
 use untorn_core::coordinator::{Coordinator, IncidentItem, TableCopy, TableEvent, TableIncident};
 use untorn_core::definition::TableDefinition;
 use untorn_core::problem::{Kind, Problem, Server, command};
-use untorn_core::record::{HybridTime, LogPosition, SourceTabletId, TableSchema};
+use untorn_core::record::{HybridTime, LogPosition, OpId, SourceTabletId, TableSchema};
 
 /// The result for one stream's part of a table.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -39,6 +41,8 @@ pub enum TableCheck {
 pub struct StreamCheck {
     /// The results are valid for the source's catalog as of this time or later.
     pub as_of: HybridTime,
+    /// The server's flush position at that time or later.
+    pub flushed: OpId,
     pub tables: Arc<BTreeMap<String, TableCheck>>,
 }
 
@@ -46,6 +50,8 @@ pub struct StreamCheck {
 pub struct TableChecks {
     /// By stream name.
     pub streams: BTreeMap<String, StreamCheck>,
+    /// By stream name, the time of the last check whose flush position is visible.
+    pub visible_as_of: BTreeMap<String, HybridTime>,
     /// Why the last check failed.
     pub error: Option<Problem>,
     /// What keeps a schema that follows from being equal to the sources'.
@@ -58,6 +64,7 @@ struct SourceDefinitions {
     context: Arc<StreamContext>,
     stream: SourceTabletId,
     as_of: HybridTime,
+    flushed: OpId,
     /// When the leader received that reading of the publication.
     received_at: HybridTime,
     tables: Arc<[TableDefinition]>,
@@ -139,7 +146,14 @@ impl TableChecker {
         }
     }
 
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(self) {
+        let (view, streams, checks) =
+            (self.view.clone(), self.streams.clone(), self.checks.clone());
+        let proofs = streams.iter().map(|context| prove_visible(&view, &context.name, &checks));
+        join(self.check_periodically(), join_all(proofs)).await;
+    }
+
+    async fn check_periodically(mut self) {
         loop {
             tokio::time::sleep(TABLE_CHECK_TICK).await;
             if let Err(problem) = self.check().await {
@@ -208,8 +222,8 @@ impl TableChecker {
             self.log_new_problems(&results);
             self.checks.send_modify(|checks| {
                 let check = |(name, tables): (String, _)| {
-                    let as_of = self.definitions[&name].as_of;
-                    (name, StreamCheck { as_of, tables: Arc::new(tables) })
+                    let SourceDefinitions { as_of, flushed, .. } = self.definitions[&name];
+                    (name, StreamCheck { as_of, flushed, tables: Arc::new(tables) })
                 };
                 checks.streams = results.into_iter().map(check).collect();
             });
@@ -219,10 +233,10 @@ impl TableChecker {
         }
         self.checks.send_modify(|checks| {
             checks.error = None;
-            checks
-                .streams
-                .iter_mut()
-                .for_each(|(name, check)| check.as_of = self.definitions[name].as_of);
+            for (name, check) in &mut checks.streams {
+                let SourceDefinitions { as_of, flushed, .. } = self.definitions[name];
+                (check.as_of, check.flushed) = (as_of, flushed);
+            }
         });
         Ok(())
     }
@@ -299,10 +313,13 @@ impl TableChecker {
                     // Another process pulls the stream.
                     None => (received_at.min(self.clock.now()), source.definitions().await.ok()),
                 };
-            let definitions = tables.map(|tables| SourceDefinitions {
+            // Read after `as_of`, so that it is not from an earlier report.
+            let flushed = self.view.pullers.borrow().flushed.get(&stream).copied();
+            let definitions = tables.zip(flushed).map(|(tables, flushed)| SourceDefinitions {
                 context: Arc::clone(context),
                 stream,
                 as_of,
+                flushed,
                 received_at,
                 tables,
             });

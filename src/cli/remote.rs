@@ -309,6 +309,17 @@ mod tests {
         assert!(until_running(fetch_status, Some(Duration::from_secs(600))).await.is_err());
     }
 
+    #[test]
+    fn a_lag_of_zero_does_not_prove_that_commits_are_visible() {
+        let mut status = Status { ready: true, safe_time_lag_seconds: 0.0, ..sample() };
+        status.streams[1].state = StreamHealth::Running;
+        status.streams[0].tables_checked_seconds = Some(0.0);
+        for (age, is_done) in [(None, false), (Some(3.0), false), (Some(1.0), true)] {
+            status.streams[0].visible_as_of_seconds = age;
+            assert_eq!(status.missing(Duration::from_secs(2)).is_none(), is_done, "{age:?}");
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn waits_for_a_stopped_stream_until_it_is_fixed_or_times_out() {
         assert_eq!(wait_for_daemon(None, 3).await.unwrap().streams[1].state, StreamHealth::Running);

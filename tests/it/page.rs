@@ -56,6 +56,7 @@ fn stream(
         cause: cause.map(problem),
         tables: Vec::new(),
         tables_checked_seconds: None,
+        visible_as_of_seconds: None,
         received: position,
         durable: position,
         checkpointed: position,

@@ -571,7 +571,10 @@ impl LeaderTask {
                 let promised =
                     self.coordinator.handle_published(now, stream, epoch, flushed, &tables);
                 if promised.is_ok() {
-                    self.pullers.send_modify(|pullers| _ = pullers.published.insert(stream, now));
+                    self.pullers.send_modify(|pullers| {
+                        pullers.published.insert(stream, now);
+                        pullers.flushed.insert(stream, flushed);
+                    });
                 }
                 self.reply_when_durable(promised, reply, |tables| tables);
             }

@@ -1,10 +1,12 @@
 //! Read-your-writes: readers wait until a source server's WAL is visible on the replica up to a
 //! position. They ask either the daemon (`wait`) or a PostgreSQL replica, to which the daemon
-//! writes the positions (`publish`).
+//! writes the positions (`publish`). The status relies on the same wait (`prove`).
 
+mod prove;
 mod publish;
 mod wait;
 
+pub(super) use prove::prove_visible;
 pub(super) use publish::publish;
 
 use super::leader::LeaderHandle;

@@ -57,7 +57,11 @@ impl Inspector {
     }
 }
 
-async fn until_visible(view: &LeaderView, name: &str, position: u64) -> Result<(), String> {
+pub(super) async fn until_visible(
+    view: &LeaderView,
+    name: &str,
+    position: u64,
+) -> Result<(), String> {
     let started_at = Instant::now();
     let point = loop {
         match poll_positions(&view.leader).await? {

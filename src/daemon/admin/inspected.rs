@@ -269,6 +269,10 @@ impl InspectedApplier {
             cause: cause.map(|cause| installation.with_copy_remedy(cause, &view.name)),
             tables: evidence.states(is_visible, problems),
             tables_checked_seconds: check_age,
+            visible_as_of_seconds: checks
+                .visible_as_of
+                .get(&view.name)
+                .map(|at| at.seconds_behind(snapshot.now)),
             received: self.position(view.received.max(progress.received)),
             durable: self.position(view.durable),
             checkpointed: self.position(view.checkpointed),
@@ -369,6 +373,7 @@ impl InspectedApplier {
                 copy: copy_status(&[], &progress.copy, true, None::<fn(&TableCopy) -> bool>),
                 tables: Vec::new(),
                 tables_checked_seconds: None,
+                visible_as_of_seconds: None,
             }
         };
         Status {

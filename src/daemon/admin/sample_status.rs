@@ -33,6 +33,7 @@ pub fn sample() -> Status {
                 records_total: 41,
                 tables: Vec::new(),
                 tables_checked_seconds: None,
+                visible_as_of_seconds: None,
                 copy: CopyStatus {
                     state: CopyPhase::Running,
                     rows: 10,
@@ -56,6 +57,7 @@ pub fn sample() -> Status {
                 records_total: 0,
                 tables: Vec::new(),
                 tables_checked_seconds: None,
+                visible_as_of_seconds: None,
                 copy: CopyStatus::default(),
             },
         ],

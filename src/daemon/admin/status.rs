@@ -269,6 +269,9 @@ pub struct StreamStatus {
     /// as for a CDC source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tables_checked_seconds: Option<f64>,
+    /// Readers see everything that the server had flushed this long ago. Absent until that is proved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub visible_as_of_seconds: Option<f64>,
 }
 
 /// Transaction counts by status.

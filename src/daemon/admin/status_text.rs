@@ -50,7 +50,10 @@ impl Status {
             && self.streams.iter().any(|stream| matches!(stream.durable, Position::Lsn(_)));
         // A change to a table definition must be waited for like any other commit.
         let is_checked = |stream: &StreamStatus| {
-            stream.tables_checked_seconds.is_none_or(|age| age <= waited.as_secs_f64())
+            let is_recent = |age| age <= waited.as_secs_f64();
+            stream.tables_checked_seconds.is_none_or(|age| {
+                is_recent(age) && stream.visible_as_of_seconds.is_some_and(is_recent)
+            })
         };
         let are_tables_healthy = self.problems.is_empty()
             && self.hold.is_none()

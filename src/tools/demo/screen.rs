@@ -286,6 +286,7 @@ mod tests {
         let streams = ["source-1", "source-2", "source-3"].map(|name| StreamStatus {
             tables: Vec::new(),
             tables_checked_seconds: None,
+            visible_as_of_seconds: None,
             name: name.into(),
             state: StreamHealth::Running,
             cause: None,

@@ -292,6 +292,9 @@ pub struct StreamStatus {
     /// The time since the stream's tables were last checked against the replica.
     #[prost(double, optional, tag = "14")]
     pub tables_checked_seconds: ::core::option::Option<f64>,
+    /// Readers see everything that the server had flushed this long ago. Absent until that is proved.
+    #[prost(double, optional, tag = "15")]
+    pub visible_as_of_seconds: ::core::option::Option<f64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CopyStatus {
