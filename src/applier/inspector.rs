@@ -69,6 +69,14 @@ impl Inspector {
         Ok(&view.leader)
     }
 
+    /// Checks the sources' tables now instead of at the next poll, and makes the proof that follows
+    /// cover asynchronous commits. Returns at once.
+    pub fn request_check(&self) {
+        for context in self.streams.iter() {
+            context.request_check();
+        }
+    }
+
     /// Returns a reader of the replica, or `None` if another process leads.
     #[must_use]
     pub fn reader(&self) -> Option<Reader> {

@@ -149,7 +149,7 @@ impl TableChecker {
     pub(super) async fn run(self) {
         let (view, streams, checks) =
             (self.view.clone(), self.streams.clone(), self.checks.clone());
-        let proofs = streams.iter().map(|context| prove_visible(&view, &context.name, &checks));
+        let proofs = streams.iter().map(|context| prove_visible(&view, context, &checks));
         join(self.check_periodically(), join_all(proofs)).await;
     }
 

@@ -5,10 +5,11 @@ use super::{
     AdminArgs, CommandError, ExplainArgs, Format, LogLevelArgs, RecopyArgs, RowFormat, ScanArgs,
     SkipArgs, StatusArgs, WaitArgs,
 };
+use crate::cli::limits::{WAIT_CHECK_INTERVAL_MIN, WAIT_POLL_INTERVAL_MAX, WAIT_POLL_INTERVAL_MIN};
 use std::io::{self, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
-use untorn_api::proto::admin::SkipRequest;
+use untorn_api::proto::admin::{SkipRequest, StatusRequest};
 use untorn_daemon::admin::Trimmed;
 use untorn_daemon::admin::client::{AdminClient, ClientError};
 use untorn_daemon::admin::local::LocalClient;
@@ -42,9 +43,13 @@ impl From<serde_json::Error> for CommandError {
 pub async fn status(args: &WaitArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
     let WaitArgs { status: args, wait, timeout } = args;
     let address = args.admin.address()?;
-    let fetch_status = async || AdminClient::connect(address.clone()).await?.status().await;
-    let status =
-        if *wait { until_running(fetch_status, *timeout).await? } else { fetch_status().await? };
+    let fetch_status =
+        async |request| AdminClient::connect(address.clone()).await?.status_with(request).await;
+    let status = if *wait {
+        until_running(fetch_status, *timeout).await?
+    } else {
+        fetch_status(StatusRequest::default()).await?
+    };
     match args.format {
         Format::Text => write!(out, "{status}")?,
         Format::Json => writeln!(out, "{}", serde_json::to_string(&status)?)?,
@@ -56,26 +61,42 @@ pub async fn status(args: &WaitArgs, out: &mut (impl Write + Send)) -> Result<()
 /// missing whenever that changes. It also waits for a stopped stream, which resumes by itself once
 /// an operator has fixed its error.
 async fn until_running(
-    fetch_status: impl AsyncFn() -> Result<Status, ClientError>,
+    fetch_status: impl AsyncFn(StatusRequest) -> Result<Status, ClientError>,
     timeout: Option<Duration>,
 ) -> Result<Status, CommandError> {
-    let (mut last_printed, started_at) = (String::new(), Instant::now());
+    let started_at = Instant::now();
+    let mut last_printed = String::new();
     let polling = async {
+        // Only a check that begins after the daemon has accepted a request covers asynchronous
+        // commits.
+        let mut accepted_at: Option<Instant> = None;
+        let mut next_check_at = started_at;
         loop {
-            // Taken before the request: the ages in a status do not include its time in transit.
-            let waited = started_at.elapsed();
-            let missing = match fetch_status().await {
-                Ok(status) => match status.missing(waited) {
-                    Some(missing) => missing,
-                    None => return status,
-                },
-                Err(error) => error.to_string(),
+            let now = Instant::now();
+            let request_check = now >= next_check_at;
+            let missing = match (fetch_status(StatusRequest { request_check }).await, accepted_at) {
+                (Ok(_), None) => {
+                    accepted_at = Some(Instant::now());
+                    continue;
+                }
+                // `now` precedes the request: the ages in a status do not include its time in transit.
+                (Ok(status), Some(accepted_at)) => {
+                    let waited = now - accepted_at;
+                    let Some(missing) = status.missing(waited) else { return status };
+                    if request_check {
+                        // A copy may take hours, and each check queries every source.
+                        next_check_at = now + (waited / 4).max(WAIT_CHECK_INTERVAL_MIN);
+                    }
+                    missing
+                }
+                (Err(error), _) => error.to_string(),
             };
             if missing != last_printed {
                 eprintln!("waiting: {missing}");
                 last_printed = missing;
             }
-            tokio::time::sleep(Duration::from_millis(200)).await;
+            let pause = started_at.elapsed() / 4;
+            tokio::time::sleep(pause.clamp(WAIT_POLL_INTERVAL_MIN, WAIT_POLL_INTERVAL_MAX)).await;
         }
     };
     let Some(timeout) = timeout else { return Ok(polling.await) };
@@ -283,7 +304,7 @@ mod tests {
         fixed_at: usize,
     ) -> Result<Status, CommandError> {
         let polls = Cell::new(0);
-        let fetch_status = async || {
+        let fetch_status = async |_| {
             polls.set(polls.get() + 1);
             let mut status = Status { ready: true, ..sample() };
             if polls.get() >= fixed_at {
@@ -297,7 +318,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_response_does_not_hide_an_invisible_commit() {
         let started_at = Instant::now();
-        let fetch_status = async || {
+        let fetch_status = async |_| {
             let mut status = Status { ready: true, ..sample() };
             status.streams[1].state = StreamHealth::Running;
             status.streams[0].durable = untorn_daemon::admin::status::Position::Lsn(1);
@@ -307,6 +328,17 @@ mod tests {
             Ok(status)
         };
         assert!(until_running(fetch_status, Some(Duration::from_secs(600))).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_wait_requests_few_checks() {
+        let checks = Cell::new(0);
+        let fetch_status = async |request: StatusRequest| {
+            checks.set(checks.get() + u32::from(request.request_check));
+            Ok(sample())
+        };
+        assert!(until_running(fetch_status, Some(Duration::from_secs(3600))).await.is_err());
+        assert!((2..50).contains(&checks.get()), "{checks:?}");
     }
 
     #[test]

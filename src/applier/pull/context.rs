@@ -6,7 +6,7 @@ use super::puller::puller_id;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::{Notify, watch};
 use tracing::{Span, error_span};
 use untorn_api::leader::{Directives, LeaderError, PullerId, StreamOpened, StreamState};
@@ -33,6 +33,7 @@ pub(crate) struct StreamContext {
     to_copy: Notify,
     wake: Notify,
     retry: Notify,
+    checks_requested: AtomicU64,
     pulled: AtomicBool,
     /// Whether another process's puller owns the stream.
     elsewhere: AtomicBool,
@@ -64,6 +65,7 @@ impl StreamContext {
             to_copy: Notify::new(),
             wake: Notify::new(),
             retry: Notify::new(),
+            checks_requested: AtomicU64::new(0),
             pulled: AtomicBool::new(false),
             elsewhere: AtomicBool::new(false),
         }
@@ -127,6 +129,17 @@ impl StreamContext {
     /// Wakes the copier, which reads the publication and makes the requested copies.
     pub(crate) fn wake_copier(&self) {
         self.to_copy.notify_one();
+    }
+
+    /// Has the publication read now. Unlike [`Self::wake_copier`], it does not repeat a failed copy.
+    pub(crate) fn request_check(&self) {
+        self.checks_requested.fetch_add(1, Ordering::AcqRel);
+        self.reports.request();
+    }
+
+    /// Returns how often [`Self::request_check`] has been called.
+    pub(crate) fn checks_requested(&self) -> u64 {
+        self.checks_requested.load(Ordering::Acquire)
     }
 
     /// Records the state of this process's puller.

@@ -29,7 +29,7 @@ pub(super) struct PublicationReports {
     /// Locked during a report, so that an older reading never follows a newer one.
     lock: tokio::sync::Mutex<()>,
     last: Mutex<Reported>,
-    /// The number of reports that the stream has requested, and how many of those have ended.
+    /// The number of reports that have been requested, and how many of those have ended.
     requested: watch::Sender<u64>,
     served: watch::Sender<u64>,
     /// The request that the stream waits for, and its deadline. The stream's calls are cancelled and
@@ -53,11 +53,17 @@ impl PublicationReports {
         }
     }
 
+    /// Requests a report, and returns the number of the request.
+    pub(super) fn request(&self) -> u64 {
+        self.requested.send_modify(|count| *count += 1);
+        *self.requested.borrow()
+    }
+
     pub(super) async fn wait_for_new(&self) {
-        let (request, deadline) = *self.wait.lock().get_or_insert_with(|| {
-            self.requested.send_modify(|count| *count += 1);
-            (*self.requested.borrow(), Instant::now() + PUBLICATION_WAIT)
-        });
+        let (request, deadline) = *self
+            .wait
+            .lock()
+            .get_or_insert_with(|| (self.request(), Instant::now() + PUBLICATION_WAIT));
         timeout_at(deadline, self.served.subscribe().wait_for(|served| *served >= request))
             .await
             .ok();
@@ -79,8 +85,8 @@ impl Reported {
 }
 
 impl Copier {
-    /// Reports the publication when the stream requests it, and when the copier has not done so for
-    /// a while, because it is busy or waits after an error. Returns only if the applier must exit.
+    /// Reports the publication on request, and when the copier has not done so for a while,
+    /// because it is busy or waits after an error. Returns only if the applier must exit.
     pub(super) async fn report_publication_meanwhile(&self) -> ExitReason {
         let (reports, every) = (&self.context.reports, Duration::from_millis(PUBLICATION_POLL_MS));
         let mut requests = reports.requested.subscribe();

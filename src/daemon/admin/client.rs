@@ -61,7 +61,15 @@ impl AdminClient {
 
     /// Returns the daemon's current status.
     pub async fn status(&mut self) -> Result<Status, ClientError> {
-        let response = self.0.status(proto::StatusRequest {}).await.map_err(client_error)?;
+        self.status_with(proto::StatusRequest::default()).await
+    }
+
+    /// Like [`Self::status`], with the request's options.
+    pub async fn status_with(
+        &mut self,
+        request: proto::StatusRequest,
+    ) -> Result<Status, ClientError> {
+        let response = self.0.status(request).await.map_err(client_error)?;
         Ok(response.into_inner().try_into()?)
     }
 

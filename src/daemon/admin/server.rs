@@ -193,8 +193,13 @@ impl Service {
 impl AdminService for Service {
     async fn status(
         &self,
-        _: Request<proto::StatusRequest>,
+        request: Request<proto::StatusRequest>,
     ) -> Result<Response<proto::StatusResponse>, Status> {
+        if request.get_ref().request_check
+            && let Ok(applier) = self.inspect.applier()
+        {
+            applier.request_check();
+        }
         Ok(Response::new(self.inspect.status().await.into()))
     }
 

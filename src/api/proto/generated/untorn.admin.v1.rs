@@ -140,7 +140,13 @@ pub struct RecopiedTable {
     pub table: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StatusRequest {}
+pub struct StatusRequest {
+    /// Also check the tables and flush the WAL of the PostgreSQL sources, in the background. A
+    /// `visible_as_of_seconds` that goes back no further than this response then covers all earlier
+    /// commits, even asynchronous ones.
+    #[prost(bool, tag = "1")]
+    pub request_check: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StatusResponse {
     #[prost(bool, tag = "1")]
