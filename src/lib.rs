@@ -2,16 +2,15 @@
 //! a transaction that wrote to many tablets becomes visible on the replica atomically, or not at
 //! all.
 //!
-//! **Owns** the commands ([`cli`]), which assemble a daemon from the other crates. It also exports
-//! the Rust client for local tables, [`admin::local::LocalClient`], and the modules that define the
-//! types in the client's signatures.
+//! **Owns** the program's entry point. It also exports the commands ([`cli`]), the Rust client for
+//! local tables, [`admin::local::LocalClient`], and the modules that define the types in the client's
+//! signatures. It has no other code, because every commit recompiles it.
 //!
 //! **Uses** every other crate. `docs/architecture.md` describes them in dependency order, with the
 //! rules, the terminology and the path of one record.
 
-pub mod cli;
-
 pub use untorn_api::{access, proto, tablet};
 pub use untorn_applier as applier;
+pub use untorn_cli as cli;
 pub use untorn_core::{local, record};
 pub use untorn_daemon::admin;

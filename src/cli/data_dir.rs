@@ -1,7 +1,7 @@
 //! The data directory, and the reserve file in it that lets recovery start on a full disk.
 
 use super::CommandError;
-use crate::cli::limits::{DISK_CHECK_INTERVAL, RESERVE_BYTES};
+use crate::limits::{DISK_CHECK_INTERVAL, RESERVE_BYTES};
 use rustix::fs::{Access, FallocateFlags, access, fallocate, statvfs};
 use std::fmt;
 use std::fs::{self, TryLockError};

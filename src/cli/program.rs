@@ -13,19 +13,20 @@ use untorn_store::engine::Worker;
 use untorn_tools::bench::{self, Bench};
 use untorn_tools::demo;
 
-/// Runs the command given on the command line, and returns the exit code.
+/// Runs the command given on the command line, and returns the exit code. `revision` is the commit
+/// that the program was built from.
 #[must_use]
-pub fn program() -> ExitCode {
+pub fn program(revision: &str) -> ExitCode {
     // Two crypto providers are linked, so rustls cannot choose one by itself. This fails only if
     // one is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    run(Cli::parse().command).unwrap_or_else(|failure| {
+    run(Cli::parse().command, revision).unwrap_or_else(|failure| {
         eprintln!("{failure}");
         ExitCode::from(failure.exit_code())
     })
 }
 
-fn run(command: Command) -> Result<ExitCode, CommandError> {
+fn run(command: Command, revision: &str) -> Result<ExitCode, CommandError> {
     let mut out = io::BufWriter::new(io::stdout());
     match command {
         Command::Demo(args) => {
@@ -59,7 +60,7 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
         Command::Completions { shell } => commands::completions(shell, &mut out)?,
         Command::Config(args) => super::import::config(&args, &mut out)?,
         Command::Man => commands::manual(&mut out)?,
-        Command::Version => write!(out, "{}", super::version::describe())?,
+        Command::Version => write!(out, "{}", super::version::describe(revision))?,
         Command::Init(args) => runtime()?.block_on(super::init::init(&args, &mut out))?,
         Command::Check(args) => runtime()?.block_on(super::check(&args, &mut out))?,
         Command::Status(args) => runtime()?.block_on(super::status(&args, &mut out))?,

@@ -5,7 +5,7 @@ use super::{
     AdminArgs, CommandError, ExplainArgs, Format, LogLevelArgs, RecopyArgs, RowFormat, ScanArgs,
     SkipArgs, StatusArgs, WaitArgs,
 };
-use crate::cli::limits::{WAIT_CHECK_INTERVAL_MIN, WAIT_POLL_INTERVAL_MAX, WAIT_POLL_INTERVAL_MIN};
+use crate::limits::{WAIT_CHECK_INTERVAL_MIN, WAIT_POLL_INTERVAL_MAX, WAIT_POLL_INTERVAL_MIN};
 use std::io::{self, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;

@@ -12,14 +12,14 @@ const FEATURES: [(&str, bool); 7] = [
     ("kafka", cfg!(feature = "kafka")),
 ];
 
-pub(super) fn describe() -> String {
+pub(super) fn describe(revision: &str) -> String {
     let features: Vec<&str> =
         FEATURES.iter().filter(|(_, is_built)| *is_built).map(|(name, _)| *name).collect();
     format!(
         "untorn {}\ncommit: {}\nfeatures: {}\nformats: log entry {}, log snapshot {}, tablet \
          store {}\n",
         env!("CARGO_PKG_VERSION"),
-        env!("UNTORN_REVISION"),
+        revision,
         if features.is_empty() { "none".to_owned() } else { features.join(", ") },
         coordinator::FORMAT_VERSION,
         coordinator::SNAPSHOT_VERSION,

@@ -111,11 +111,12 @@ pub fn parse(text: &str) -> Result<EnvFilter, TelemetryError> {
 
 /// The modules that a filter may name after `untorn::`, and the targets of their events, which
 /// start with the name of a crate.
-const TARGETS: [(&str, &str); 14] = [
+const TARGETS: [(&str, &str); 15] = [
     ("access", "untorn_api::access"),
     ("admin", "untorn_daemon::admin"),
     ("applier", "untorn_applier"),
     ("bench", "untorn_tools::bench"),
+    ("cli", "untorn_cli"),
     ("config", "untorn_daemon::config"),
     ("console", "untorn_console"),
     ("demo", "untorn_tools::demo"),

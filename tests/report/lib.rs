@@ -110,9 +110,7 @@ impl Report {
         for (failure, replay) in &self.failures {
             options.log(&format!("FAILED {failure}\n  replay: {replay}"));
         }
-        let commit = option_env!("UNTORN_COMMIT")
-            .map(str::to_owned)
-            .or_else(|| std::env::var("UNTORN_COMMIT").ok());
+        let commit = std::env::var("UNTORN_COMMIT").ok();
         let mut object = json!({
             "campaign": campaign,
             "commit": commit.unwrap_or_else(|| "unknown".into()),

@@ -1,7 +1,7 @@
 //! Reads the state of a data directory's transaction log. Opening a log takes it over, so a copy is
 //! read instead.
 
-use crate::cli::components::{log_engine, settings};
+use crate::components::{log_engine, settings};
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;

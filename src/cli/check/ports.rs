@@ -1,7 +1,7 @@
 //! Checks that the configured listen addresses can be bound.
 
-use crate::cli::data_dir::DataDirOwner;
-use crate::cli::run;
+use crate::data_dir::DataDirOwner;
+use crate::run;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use tokio::net::TcpSocket;

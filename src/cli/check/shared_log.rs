@@ -1,8 +1,8 @@
 //! Checks what `run` would encounter with a transaction log that is stored on a server. The log is
 //! only read, not taken over.
 
-use crate::cli::components::{settings, tablets};
-use crate::cli::staging;
+use crate::components::{settings, tablets};
+use crate::staging;
 use untorn_api::access::Keyring;
 use untorn_applier::RecoveryError;
 use untorn_applier::limits::PEER_WAIT;

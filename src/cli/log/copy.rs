@@ -2,7 +2,7 @@
 //! new location) before the new one exists, so the two never accept appends at the same time.
 
 use super::ConfiguredLog;
-use crate::cli::{CommandError, staging};
+use crate::{CommandError, staging};
 use clap::Args;
 use std::io::Write;
 use std::path::PathBuf;

@@ -1,8 +1,8 @@
 //! The replicating part of a daemon: a single applier or, on a shared transaction log, a candidate
 //! that runs one while it is the leader.
 
-use crate::cli::CommandError;
-use crate::cli::components::{candidacy, components};
+use crate::CommandError;
+use crate::components::{candidacy, components};
 use futures::future::LocalBoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use std::io;

@@ -1,8 +1,8 @@
 //! `untorn source retire` and `untorn source forget`.
 
-use crate::cli::components::settings;
-use crate::cli::data_dir::DataDirOwner;
-use crate::cli::{CommandError, SourceForgetArgs, SourceRetireArgs};
+use crate::components::settings;
+use crate::data_dir::DataDirOwner;
+use crate::{CommandError, SourceForgetArgs, SourceRetireArgs};
 use std::io::Write;
 use std::path::Path;
 use std::time::Duration;

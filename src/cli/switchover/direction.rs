@@ -1,8 +1,8 @@
 //! One direction of replication, and whether another is its exact opposite.
 
-use crate::cli::CommandError;
-use crate::cli::components::{postgres, replica_servers, settings, source_targets};
-use crate::cli::data_dir::DataDirOwner;
+use crate::CommandError;
+use crate::components::{postgres, replica_servers, settings, source_targets};
+use crate::data_dir::DataDirOwner;
 use futures::future::try_join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

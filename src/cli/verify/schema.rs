@@ -1,7 +1,7 @@
 //! `untorn verify --schema`.
 
-use crate::cli::components::source_targets;
-use crate::cli::{CommandError, Format, VerifyArgs};
+use crate::components::source_targets;
+use crate::{CommandError, Format, VerifyArgs};
 use std::io::Write;
 use std::path::Path;
 use untorn_daemon::config::{self, Configuration, ReplicaConfig};

@@ -1,5 +1,7 @@
 //! The command-line interface.
 //!
+//! **Owns** the commands, which assemble a daemon from the other crates. **Uses** any of them.
+//!
 //! Exit codes: 0 for success; 1 for a failure, a difference, an unknown transaction or a daemon
 //! that is not ready; 2 for a usage error; 64 for an invalid configuration. With `--format json`,
 //! standard output carries only JSON, and everything else goes to standard error.
