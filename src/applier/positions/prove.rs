@@ -8,6 +8,8 @@ use crate::inspector::LeaderView;
 use crate::pull::StreamContext;
 use crate::table_check::TableChecks;
 use tokio::sync::watch;
+use untorn_api::source::SourceError;
+use untorn_core::problem::Kind;
 use untorn_core::record::HybridTime;
 
 /// Records the time of a stream's table check once its flush position is visible, and continues
@@ -20,21 +22,30 @@ pub(crate) async fn prove_visible(
     let name = context.name.as_str();
     let latest = |checks: &TableChecks| checks.streams.get(name).map(|c| (c.as_of, c.flushed.term));
     let mut updates = checks.subscribe();
-    let mut proved = HybridTime::MIN;
+    let mut handled = HybridTime::MIN;
     // The first proof always flushes, because a request may have arrived before this applier existed.
     let mut flushed_for = None;
     loop {
-        let is_new = |checks: &TableChecks| latest(checks).is_some_and(|(at, _)| at != proved);
+        let is_new = |checks: &TableChecks| latest(checks).is_some_and(|(at, _)| at != handled);
         let (as_of, flushed) = latest(&*updates.wait_for(is_new).await.ok()?)?;
 
         // An asynchronous commit lies beyond the flush position. Flushing may write to the source,
-        // so it is done only on request. If it fails, the next proof tries again.
+        // so it is done only on request.
         let request = Some(context.checks_requested());
-        let wal_end = match context.source.wal() {
-            Some(wal) if request != flushed_for => wal.flush().await.ok(),
-            _ => None,
-        };
-        let target = flushed.max(wal_end.unwrap_or_default());
+        let mut target = flushed;
+        if request != flushed_for
+            && let Some(wal) = context.source.wal()
+        {
+            match wal.flush().await.map_err(SourceError::into_problem) {
+                Ok(end) => target = target.max(end),
+                // An administrator has forbidden it, so only flushed commits can be covered.
+                Err(problem) if problem.kind == Kind::SourcePrivilege => {}
+                Err(_) => {
+                    handled = as_of;
+                    continue;
+                }
+            }
+        }
 
         // After a failover or an upgrade, the server may continue from a lower position.
         let is_lower = |checks: &TableChecks| {
@@ -45,10 +56,8 @@ pub(crate) async fn prove_visible(
             visible = until_visible(view, name, target) => visible.ok()?,
             _ = updates.wait_for(is_lower) => continue,
         }
-        if wal_end.is_some() {
-            flushed_for = request;
-        }
-        proved = as_of;
+        flushed_for = request;
+        handled = as_of;
         checks.send_modify(|checks| _ = checks.visible_as_of.insert(name.to_owned(), as_of));
     }
 }
