@@ -230,8 +230,6 @@ impl CheckFindings {
                 self.errors.push("replica.staging", format!("{journal}: {what}"), remedy);
             }
         }
-        // A leader advances the slots past the state that was read here.
-        self.log.take_if(|log| !log.state().streams.is_empty());
     }
 
     async fn check_log_server(&mut self, log: &EngineConfig) {

@@ -51,16 +51,20 @@ pub struct ConnectReport {
     pub servers: Vec<String>,
 }
 
-/// Checks every configured server. `log` is the state of the data directory's transaction log, if
-/// available: a slot that the log has no record of creating does not belong to this configuration.
+/// Checks every configured server. `log` is the state of the transaction log, if available: a slot
+/// that the log has no record of creating does not belong to this configuration.
 pub async fn check_servers(config: &DaemonConfig, log: Option<&Coordinator>) -> ConnectReport {
+    // On a shared log, a leader may have advanced the streams past the state that was read.
+    let is_shared =
+        matches!(&config.leader, LeaderConfig::InProcess { log, .. } if log.is_shared());
+    let current_log = log.filter(|log| !is_shared || log.state().streams.is_empty());
     let mut report = ConnectReport::default();
     if let ReplicaConfig::Grpc(tablets) = &config.replica {
         report.check_tablet_servers(tablets).await;
     }
     let (mut tables, mut slotless) = (Vec::new(), Vec::new());
     if let SourceConfig::Postgres(source) = &config.source {
-        (tables, slotless) = report.check_postgres_sources(source, log).await;
+        (tables, slotless) = report.check_postgres_sources(source, current_log).await;
     }
     if let ReplicaConfig::Postgres(server) = &config.replica {
         let mut types = Types::new();
@@ -102,7 +106,7 @@ pub async fn check_servers(config: &DaemonConfig, log: Option<&Coordinator>) -> 
         report.check_leaders(urls, tls.as_ref()).await;
     }
     if let SourceConfig::Cdc(tablets) = &config.source {
-        report.check_cdc_services(tablets, log).await;
+        report.check_cdc_services(tablets, current_log).await;
     }
     report.check_running_daemon(config).await;
     report.warn_about_removed_sources(config, log);
