@@ -67,7 +67,8 @@ impl Schemas {
     }
 }
 
-/// Removes the script's commands for psql, and a setting that servers before version 17 lack.
+/// Removes the script's commands for psql, a setting that servers before version 17 lack, and the
+/// source's internal column options.
 fn for_any_session(script: &str) -> String {
     let (header, objects) = script.split_at(script.find("\n--\n-- Name: ").unwrap_or_default());
     let key = header.lines().find_map(|line| line.strip_prefix("\\restrict "));
@@ -75,9 +76,28 @@ fn for_any_session(script: &str) -> String {
         || objects.to_owned(),
         |key| objects.replace(&format!("\\unrestrict {key}"), ""),
     );
+    let objects: String = objects.split_inclusive('\n').map(without_column_version).collect();
     let settings =
         header.lines().filter(|line| line.starts_with("SET ") && !line.contains("_timeout"));
     format!("{}\n{}", settings.collect::<Vec<_>>().join("\n"), objects.trim_end())
+}
+
+/// PostgreSQL 15.20 gives every column the option `pg_attver`. Its own `pg_dump` omits that, but version
+/// 18.6 prints it, and its server rejects it.
+fn without_column_version(line: &str) -> String {
+    let parts = line.strip_suffix(");\n").and_then(|line| line.rsplit_once(" SET ("));
+    match parts {
+        Some((alter, options)) if alter.starts_with("ALTER ") => {
+            let kept: Vec<&str> =
+                options.split(", ").filter(|option| !option.starts_with("pg_attver=")).collect();
+            if kept.is_empty() {
+                String::new()
+            } else {
+                format!("{alter} SET ({});\n", kept.join(", "))
+            }
+        }
+        _ => line.to_owned(),
+    }
 }
 
 fn run(server: &Server, command: &mut Command) -> Result<String, CommandError> {
@@ -92,4 +112,18 @@ fn run(server: &Server, command: &mut Command) -> Result<String, CommandError> {
         "{cause}\nreading a schema needs pg_dump and pg_restore on the PATH, \
          at least as new as the server"
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::without_column_version;
+
+    #[test]
+    fn only_the_internal_column_option_is_removed() {
+        let set = |options| format!("ALTER TABLE ONLY public.t ALTER COLUMN a SET ({options});\n");
+        assert_eq!(without_column_version(&set("pg_attver=7")), "");
+        for options in ["n_distinct=5", "pg_attver=7, n_distinct=5", "n_distinct=5, pg_attver=7"] {
+            assert_eq!(without_column_version(&set(options)), set("n_distinct=5"));
+        }
+    }
 }
