@@ -66,7 +66,10 @@ impl Watch {
         };
         let wal = sql.text(WAL).await?;
         if wal != self.wal {
-            let version = sql.text(include_str!("version.sql")).await?;
+            // Planning this query takes longer than running it, and it has no join whose plan could
+            // become outdated.
+            let rows = sql.query_cached(include_str!("version.sql"), &[]).await?;
+            let version = rows.first().map(|row| row.try_get("version")).transpose()?;
             if version != self.version {
                 sql.text("BEGIN").await?;
                 let schema = describe(&mut sql).await?;

@@ -1,7 +1,7 @@
 -- A fingerprint of the catalog rows that describe.sql reads, without those of temporary tables.
 WITH temporary AS MATERIALIZED (SELECT oid FROM pg_class WHERE relpersistence = 't')
 SELECT concat_ws(' ', count(*), sum(hashint8extended(entry::int8, writer::text::int8)),
-    (SELECT sum(hashtext(concat(rolname, rolsuper, pg_has_role(oid, 'USAGE')))) FROM pg_roles))
+    (SELECT sum(hashtext(concat(rolname, rolsuper, pg_has_role(oid, 'USAGE')))) FROM pg_roles)) AS version
 FROM (
     SELECT oid, xmin FROM pg_class
     UNION ALL SELECT attrelid, xmin FROM pg_attribute WHERE attnum > 0
