@@ -2,7 +2,7 @@
 //!
 //! **Owns** `untorn demo` ([`demo`]) with its simulated source, and `untorn bench` ([`mod@bench`]).
 //!
-//! **Uses** any other crate except the root package. A running daemon uses nothing from here.
+//! **Uses** any other crate except `cli`. A running daemon uses nothing from here.
 
 pub mod bench;
 pub mod demo;

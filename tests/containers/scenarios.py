@@ -218,8 +218,8 @@ def upgrade(trial):
             trial.replicates()
             if how.startswith("-f"):
                 sh("helm rollback untorn")
-                if has_program:
-                    # A released program refuses the newer storage format, and must leave it intact.
+                if has_program and commit in ("a3343b6", "cfca353"):
+                    # Version 0.1.0 refuses the newer storage format, and must leave it intact.
                     trial.until("the released program exits", lambda: any(
                         status["image"].endswith(commit) and status["restartCount"]
                         for pod in get("pods")["items"] for status in pod["status"].get("containerStatuses", [])))

@@ -8,6 +8,7 @@ configurations that pass `untorn check`. Every file in refused/ must be rejected
 its first line, without revealing its password. Prints one line per case, then `N passed, N failed`.
 """
 
+import copy
 import json
 import os
 import re
@@ -29,6 +30,8 @@ DNS = [53, 53, 5353, 5353]
 KUBERNETES = ["1.29", "1.34"]
 OPERATOR = {"ServiceMonitor": operator.ServiceMonitor, "PodMonitor": operator.PodMonitor,
             "PrometheusRule": operator.PrometheusRule}
+# The manifests that have passed the validation by Kubernetes' schemas.
+VALID = []
 # The password in every refused case that has one.
 PASSWORD = "hunter2"
 # An API that every cluster has, but that `helm template` does not report.
@@ -86,11 +89,15 @@ def valid(path, manifest):
     if manifest["apiVersion"].startswith("monitoring.coreos.com/"):
         OPERATOR[kind].model_validate(manifest, extra="forbid")
         return
+    # Most cases render the same manifests, and each validation takes a tenth of a second.
+    if manifest in VALID:
+        return
     for version in KUBERNETES:
         try:
             kubernetes_validate.validate(manifest, version, strict=True)
         except kubernetes_validate.ValidationError as error:
             raise AssertionError(f"{path}: {kind} by Kubernetes {version}: {error.message}") from error
+    VALID.append(copy.deepcopy(manifest))
 
 
 def pod_policy(manifest):

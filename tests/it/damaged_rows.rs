@@ -112,6 +112,7 @@ pub(crate) async fn damage(server: &Postgres, sql: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "sustained load: tests/prove long"]
 async fn verify_names_damaged_rows_and_nothing_else_while_money_moves() {
     let shop = shop().await;
     let mut daemon = Daemon::new(&source_of(&shop));

@@ -5,14 +5,15 @@ use crate::green::until_true;
 use tokio::task::block_in_place;
 use untorn_support::bank::{ACCOUNTS, Tellers, bank};
 use untorn_support::daemon::{Daemon, binary, json_lines};
+use untorn_support::installation::init;
 use untorn_support::postgres::Postgres;
-use untorn_support::replica::{Auditor, empty_bank, into, until_equal};
+use untorn_support::replica::{Auditor, by_hand, empty_bank, until_equal};
 
 const TABLES: &[&str] = &["accounts", "legs", "filler"];
 
 async fn diskless(replica: &Postgres, sources: &[Postgres]) -> String {
     replica.execute("CREATE DATABASE log").await;
-    let (sections, url) = (into(replica, sources, "staging = 'log'\n"), replica.url("log"));
+    let (sections, url) = (by_hand(replica, sources, "staging = 'log'\n"), replica.url("log"));
     format!("{sections}[log]\nkind = 'postgres'\nurl = '{url}'\n")
 }
 
@@ -48,8 +49,8 @@ fn the_standby_takes_over_from_a_killed_frozen_or_disconnected_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_lost_with_the_machine_in_a_copy_or_when_the_server_crashes() {
-    let (sources, mut replica) = tokio::join!(bank(2, 3_000), empty_bank(&[]));
-    let mut daemon = Daemon::new(&diskless(&replica, &sources).await);
+    let (sources, mut replica) = tokio::join!(bank(2, 3_000), Postgres::start_replica());
+    let mut daemon = init(&sources, &replica);
     let (tellers, auditor) =
         (Tellers::start(&sources, 1), Auditor::start(replica.url("postgres"), 2 * ACCOUNTS));
     daemon.start();
@@ -88,7 +89,7 @@ async fn nothing_is_lost_with_the_machine_in_a_copy_or_when_the_server_crashes()
 async fn staged_rows_move_to_the_server_outlast_compaction_and_are_listed_by_a_promotion() {
     let (mut sources, replica) = tokio::join!(bank(1, 10), empty_bank(&[]));
     let (mut old, mut new) = (
-        Daemon::new(&into(&replica, &sources, "")),
+        Daemon::new(&by_hand(&replica, &sources, "")),
         Daemon::new(&diskless(&replica, &sources).await),
     );
     old.start();
@@ -175,9 +176,13 @@ async fn a_restored_log_database_is_refused_and_a_rebuild_recovers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_blocked_group_causes_no_takeover_and_a_standby_outlasts_a_server_crash() {
-    let (sources, mut replica) = tokio::join!(bank(2, 10), empty_bank(&[]));
-    let sections = diskless(&replica, &sources).await;
-    let mut daemons = [Daemon::new(&sections), Daemon::new(&sections)];
+    let (sources, mut replica) = tokio::join!(bank(2, 10), Postgres::start_replica());
+    let first = init(&sources, &replica);
+    let second = Daemon::new(&first.sections());
+    for file in ["untorn_reader.password", "untorn_writer.password"] {
+        std::fs::copy(first.directory().join(file), second.directory().join(file)).unwrap();
+    }
+    let mut daemons = [first, second];
     let tellers = Tellers::start(&sources, 1);
     daemons[0].start();
     until_more_transfers(&replica).await;
@@ -199,9 +204,9 @@ async fn a_blocked_group_causes_no_takeover_and_a_standby_outlasts_a_server_cras
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_went_back_with_its_log_stops_until_a_rebuild() {
-    let (sources, replica) = tokio::join!(bank(1, 10), empty_bank(&[]));
-    let sections = diskless(&replica, &sources).await;
-    let mut daemon = Daemon::new(&sections);
+    let (sources, replica) = tokio::join!(bank(1, 10), Postgres::start_replica());
+    let mut daemon = init(&sources, &replica);
+    let sections = daemon.sections();
     daemon.start();
     until_equal(&daemon, &replica, &sources, TABLES).await;
     let older = replica.standby().await;

@@ -135,3 +135,13 @@ fn links_between_the_pages_lead_somewhere() {
     assert!(followed > 30, "{followed}");
     assert!(broken.is_empty(), "{broken:#?}");
 }
+
+/// A renamed test would otherwise leave the main path unnoticed.
+#[test]
+fn every_line_of_the_main_path_selects_a_test() {
+    let mut list = std::process::Command::new(std::env::current_exe().unwrap());
+    let names = untorn_harness::process::run(list.arg("--list")).unwrap();
+    for filter in include_str!("../main-path").lines().filter(|line| !line.starts_with('#')) {
+        assert!(names.contains(filter), "no test matches {filter}");
+    }
+}

@@ -221,14 +221,32 @@ async fn outcomes(
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_table_of_features_is_what_becomes_of_them() {
-    let entries = entries();
-    let features: Vec<(usize, &Feature)> = entries
+fn numbered(entries: &[Entry]) -> Vec<(usize, &Feature)> {
+    entries
         .iter()
         .filter_map(|entry| if let Entry::Feature(feature) = entry { Some(feature) } else { None })
         .enumerate()
-        .collect();
+        .collect()
+}
+
+/// Covers the cases that share the first database. Nobody runs their statements for the replica.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "another variant: tests/prove long"]
+async fn what_arrives_at_a_manual_replica_arrives_after_init() {
+    let entries = entries();
+    let mut features = numbered(&entries);
+    features.retain(|(_, feature)| feature.group.is_empty() && feature.expected[1].0 == "arrives");
+    let found = outcomes(&ServerPair::start(&[]).await, "features", &features, Kind::Init).await;
+    let failed = features.iter().filter(|(number, _)| found[number] != "arrives");
+    let failures: Vec<_> =
+        failed.map(|(number, feature)| (&feature.title, &found[number])).collect();
+    assert!(features.len() > 20 && failures.is_empty(), "{failures:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_table_of_features_is_what_becomes_of_them() {
+    let entries = entries();
+    let features = numbered(&entries);
     let ends = ServerPair::start(&[]).await;
     let mut groups: BTreeMap<(Kind, String), Vec<(usize, &Feature)>> = BTreeMap::new();
     for (index, kind) in [Kind::Embedded, Kind::Postgres].into_iter().enumerate() {

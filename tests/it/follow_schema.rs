@@ -1,11 +1,13 @@
 //! `replica.follow_schema`: migrations at the sources need nobody at the replica.
 
 use crate::cdc_source::output_text;
-use crate::init::{init_command, schema};
 use serde_json::Value;
+use untorn_harness::init::Init;
 use untorn_support::daemon::{Daemon, binary};
+use untorn_support::installation::{init_of, run_init};
 use untorn_support::postgres::Postgres;
 use untorn_support::remedy;
+use untorn_support::schema::definitions;
 
 const POLLING: &[&str] = &["--no-event-triggers"];
 
@@ -22,16 +24,10 @@ fn verify(daemon: &Daemon) -> Option<Value> {
     serde_json::from_slice(&verify.output().unwrap().stdout).ok()
 }
 
-async fn until_green(daemon: &Daemon) {
-    daemon.until("the daemon responds", || daemon.status()).await;
-    let waited = daemon.admin_command(&["status", "--wait", "--timeout=120s"]);
-    assert!(waited.status.success(), "{}\n{}", output_text(&waited), daemon.log());
-}
-
 pub async fn until_followed(daemon: &Daemon) {
-    until_green(daemon).await;
+    daemon.until_green();
     daemon.until("equal schemas", || verify(daemon).filter(|report| report["equal"] == true)).await;
-    until_green(daemon).await;
+    daemon.until_green();
 }
 
 impl Site {
@@ -40,19 +36,14 @@ impl Site {
     }
 
     async fn start_with(count: usize, tables: &str, options: &[&str]) -> Self {
-        let mut sources = futures::future::join_all(
-            (0..=count).map(|_| Postgres::start_with(&["track_commit_timestamp=on"])),
-        )
-        .await;
-        let (replica, mut daemon) = (sources.pop().unwrap(), Daemon::new(""));
+        let sources = futures::future::join_all((0..count).map(|_| Postgres::start())).await;
+        let replica = Postgres::start_replica_with(&["track_commit_timestamp=on"]).await;
+        let mut daemon = Daemon::new("");
         for source in &sources {
             source.execute(tables).await;
         }
-        let config = daemon.config().with_file_name("written.toml");
-        let output =
-            init_command(&sources, &replica, &config).arg("--yes").args(options).output().unwrap();
-        assert!(output.status.success(), "{}", output_text(&output));
-        daemon.reconfigure(std::fs::read_to_string(&config).unwrap().split_once('\n').unwrap().1);
+        let init = Init { options, ..init_of(&daemon, &sources, &replica) };
+        assert_eq!(run_init(&daemon, init).errors, None);
         daemon.start();
         until_followed(&daemon).await;
         Self { daemon, sources, replica }
@@ -102,6 +93,7 @@ async fn each_migration_arrives_by_event_triggers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "another variant: tests/prove long"]
 async fn each_migration_arrives_by_polling() {
     each_migration_arrives(POLLING).await;
 }
@@ -113,7 +105,7 @@ async fn each_migration_arrives(options: &[&str]) {
         until_followed(&site.daemon).await;
         site.assert_rows(migration).await;
     }
-    assert_eq!(schema(&site.replica), schema(&site.sources[0]));
+    assert_eq!(definitions(&site.replica), definitions(&site.sources[0]));
     assert!(!site.daemon.log().contains("the stream stopped"), "{}", site.daemon.log());
     crate::green::until_true(&site.replica, "SELECT last_value > 1000000 FROM sales.orders_id_seq")
         .await;
@@ -144,10 +136,10 @@ async fn servers_migrate_at_different_times() {
             ADD c int NOT NULL DEFAULT 7, ADD CHECK (id < 100);
         ALTER TABLE t RENAME b TO d; DROP TABLE u";
     site.sources[0].execute(migration).await;
-    site.until_warning("differs between source-1 and source-2").await;
+    site.until_warning("differs between shard-a and shard-b").await;
     site.sources[0].execute("INSERT INTO t VALUES (3, 9, 9)").await;
     site.sources[1].execute("INSERT INTO t VALUES (100, false, 6)").await;
-    until_green(&site.daemon).await;
+    site.daemon.until_green();
     site.assert_rows("one has migrated").await;
 
     site.sources[1].execute(&format!("DELETE FROM t WHERE id = 100; {migration}")).await;
@@ -162,7 +154,7 @@ async fn servers_migrate_at_different_times() {
         source.execute("UPDATE t SET code = 1 WHERE id < 3").await;
     }
     site.until_warning("could not create unique index").await;
-    until_green(&site.daemon).await;
+    site.daemon.until_green();
     site.assert_rows("unique on each server only").await;
 }
 
@@ -185,7 +177,7 @@ async fn one_server_truncates_a_shared_table() {
         if end != "COMMIT" {
             source.execute("COMMIT PREPARED 'p'").await;
         }
-        until_green(&site.daemon).await;
+        site.daemon.until_green();
         site.assert_rows(end).await;
         let together =
             "SELECT pg_xact_commit_timestamp(t.xmin) = pg_xact_commit_timestamp(log.xmin)
@@ -215,7 +207,7 @@ async fn an_owner_must_be_trusted_and_the_replicas_own_objects_are_kept() {
     let report = site.daemon.until("the report", || verify(&site.daemon)).await;
     replica.execute(report["differences"][0]["sql"].as_str().unwrap()).await;
     until_followed(&site.daemon).await;
-    assert_eq!(schema(replica), schema(source));
+    assert_eq!(definitions(replica), definitions(source));
 
     replica.execute("CREATE VIEW report AS SELECT a FROM t; CREATE INDEX own ON t (b)").await;
     source.execute("ALTER TABLE t DROP a").await;
@@ -230,7 +222,7 @@ async fn an_owner_must_be_trusted_and_the_replicas_own_objects_are_kept() {
         "DROP TABLE notes; DROP VIEW v",
     ] {
         source.execute(&format!("{migration}; ALTER TABLE IF EXISTS g OWNER TO postgres")).await;
-        until_green(&site.daemon).await;
+        site.daemon.until_green();
     }
     until_followed(&site.daemon).await;
     assert_eq!(
@@ -344,15 +336,14 @@ async fn event_triggers_make_definitions_visible_with_their_rows() {
         )
         .await;
     source.execute("SET ROLE app; SELECT pg_logical_emit_message(true, 'untorn_notes_untorn_reader', gen_random_uuid()::text)").await;
-    until_green(&site.daemon).await;
+    site.daemon.until_green();
     assert_eq!(notes(), 3);
 
     source.execute("DROP MATERIALIZED VIEW untorn_notes_untorn_reader.secret; CREATE VIEW polled AS SELECT 1").await;
-    site.until_warning("event triggers at source-1").await;
+    site.until_warning("event triggers at shard-a").await;
     site.replica.until_rows("SELECT 1 FROM pg_views WHERE viewname = 'polled'").await;
-    let config = site.daemon.config().with_file_name("written.toml");
     assert!(site.daemon.terminate().success());
-    init_command(&site.sources, &site.replica, &config).arg("--yes").output().unwrap();
+    run_init(&site.daemon, init_of(&site.daemon, &site.sources, &site.replica));
     assert_eq!(verify(&site.daemon).unwrap()["equal"], true);
     assert!(site.daemon.config_command(&["source", "drop"]).status.success());
     assert_eq!(site.sources[0].execute("SELECT count(*) FROM pg_event_trigger").await, ["0"]);
@@ -363,7 +354,7 @@ async fn servers_change_a_key_at_different_times() {
     let site = Site::start(2, "CREATE TABLE t (a int PRIMARY KEY, b int NOT NULL, pad text); CREATE TABLE late (x int); ALTER TABLE late REPLICA IDENTITY FULL").await;
     let both = async |first: &str, second: &str| {
         tokio::join!(site.sources[0].execute(first), site.sources[1].execute(second));
-        until_green(&site.daemon).await;
+        site.daemon.until_green();
         site.assert_rows(&format!("{first}; {second}")).await;
     };
     // Each server's values of one key are the other's of the other.
@@ -408,9 +399,9 @@ async fn a_table_becomes_shared_while_its_truncation_is_undecided() {
     first.execute("INSERT INTO kept VALUES (1)").await;
     site.replica.until_rows("TABLE kept").await;
     second.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (3)").await;
-    site.until_logged("replicating a new table stream=source-2").await;
+    site.until_logged("replicating a new table stream=shard-b").await;
     first.execute("COMMIT PREPARED 'p'").await;
-    until_green(&site.daemon).await;
+    site.daemon.until_green();
     site.assert_rows("truncated").await;
 }
 
@@ -428,7 +419,7 @@ async fn a_table_is_truncated_after_the_other_server_has_dropped_it() {
     second.execute("TRUNCATE t; INSERT INTO t VALUES (1)").await;
     site.daemon.until_status("the hold", |status| status.to_string().contains("are held")).await;
     drop(open);
-    until_green(&site.daemon).await;
+    site.daemon.until_green();
     site.assert_rows("truncated").await;
 }
 
@@ -454,7 +445,7 @@ async fn a_delete_is_applied_after_the_next_key_is_known() {
     site.daemon.start();
     site.replica.until_rows("TABLE gate").await;
     drop(open);
-    until_green(&site.daemon).await;
+    site.daemon.until_green();
     site.assert_rows("a new key").await;
 }
 
@@ -524,7 +515,7 @@ async fn a_server_rejoins_with_a_new_key_during_a_hold() {
     second.execute(WIDER_KEY).await;
     site.daemon.start();
     site.until_logged("the stream stopped").await;
-    assert!(site.daemon.admin_command(&["recopy", "--server", "source-2"]).status.success());
+    assert!(site.daemon.admin_command(&["recopy", "--server", "shard-b"]).status.success());
     drop(open);
     until_followed(&site.daemon).await;
     site.assert_rows("rejoined").await;
@@ -535,9 +526,9 @@ async fn a_table_is_dropped_first_at_the_only_server_that_publishes_it() {
     let site = Site::start(2, "CREATE TABLE kept (id int PRIMARY KEY)").await;
     site.sources[1].execute("CREATE UNLOGGED TABLE t (id int PRIMARY KEY)").await;
     site.sources[0].execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await;
-    until_green(&site.daemon).await;
+    site.daemon.until_green();
     site.sources[0].execute("DROP TABLE t").await;
-    until_green(&site.daemon).await;
+    site.daemon.until_green();
     site.assert_rows("dropped at one").await;
 }
 

@@ -7,6 +7,7 @@ use untorn_support::small_disk::SmallDisk;
 use untorn_support::tables::{noise, until_equal};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: tests/prove long"]
 async fn a_full_disk_stops_the_daemon_explicitly_and_loses_nothing_once_there_is_space() {
     let servers = [Postgres::start().await];
     servers[0]

@@ -1,10 +1,10 @@
 //! `untorn init`, from URLs to a replica with the sources' schema.
 
-use std::path::Path;
-use std::process::Command;
-use untorn_support::daemon::{Daemon, binary, free_port};
-use untorn_support::postgres::{Postgres, program};
+use untorn_support::daemon::Daemon;
+use untorn_support::installation::init_of;
+use untorn_support::postgres::Postgres;
 use untorn_support::replica::until_equal;
+use untorn_support::schema::definitions;
 
 const SCHEMA: &str = r#"CREATE ROLE app; CREATE SCHEMA "Sh op" AUTHORIZATION app; CREATE EXTENSION citext;
     CREATE TYPE state AS ENUM ('new', 'paid');
@@ -21,41 +21,10 @@ const SCHEMA: &str = r#"CREATE ROLE app; CREATE SCHEMA "Sh op" AUTHORIZATION app
     ALTER DATABASE postgres SET search_path = public, "Sh op";
     GRANT SELECT ON paid TO app; COMMENT ON TABLE orders IS E'Zoë\n\\restrict x'"#;
 
-/// Returns the lines of a server's schema, without what is only there for untorn.
-pub fn schema(server: &Postgres) -> Vec<String> {
-    let mut dump = Command::new(program("pg_dump"));
-    let output = dump
-        .args(["-s", "--no-publications", "-N", "untorn*"])
-        .arg(server.url("postgres"))
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{output:?}");
-    let is_kept = |line: &&str| {
-        let is_untorns = line.contains("untorn_writer")
-            || line.contains("untorn_notes")
-            || line.ends_with("OWNER TO postgres;");
-        !(line.is_empty() || line.starts_with(['-', '\\']) || is_untorns)
-    };
-    String::from_utf8(output.stdout).unwrap().lines().filter(is_kept).map(str::to_owned).collect()
-}
-
-pub fn init_command(sources: &[Postgres], replica: &Postgres, config: &Path) -> Command {
-    let mut init = binary();
-    init.arg("init").args(sources.iter().map(|source| source.url("postgres")));
-    init.arg("--to")
-        .arg(format!("reports={}", replica.url("postgres")))
-        .arg("--config")
-        .arg(config);
-    for listener in ["ADMIN", "METRICS"] {
-        init.env(format!("UNTORN__{listener}__LISTEN"), format!("127.0.0.1:{}", free_port()));
-    }
-    init.env("PATH", program("pg_dump").parent().unwrap());
-    init
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn it_sets_up_a_replica_with_the_schemas_of_all_sources() {
-    let (a, b, replica) = tokio::join!(Postgres::start(), Postgres::start(), Postgres::start());
+    let (a, b, replica) =
+        tokio::join!(Postgres::start(), Postgres::start(), Postgres::start_replica());
     let sources = [a, b];
     for (id, source) in (1..).zip(&sources) {
         source.execute(SCHEMA).await;
@@ -69,7 +38,7 @@ async fn it_sets_up_a_replica_with_the_schemas_of_all_sources() {
     let mut daemon = Daemon::new("");
     let config = daemon.config().with_file_name("written.toml");
     let init = |options: &[&str], code, phrase: &str| {
-        let mut command = init_command(&sources, &replica, &config);
+        let mut command = init_of(&Daemon::new(""), &sources, &replica).command(&config);
         let output = command.current_dir(config.parent().unwrap()).args(options).output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(output.status.code() == Some(code) && text.contains(phrase), "{text}");
@@ -89,7 +58,7 @@ async fn it_sets_up_a_replica_with_the_schemas_of_all_sources() {
     let printed = init(&["--yes"], 0, "to start: untorn run");
     let password = config.with_file_name("untorn_reader.password");
     assert!(!printed.contains(&std::fs::read_to_string(&password).unwrap()));
-    assert_eq!(schema(&replica), schema(&sources[1]));
+    assert_eq!(definitions(&replica), definitions(&sources[1]));
     init(&[], 0, "nothing to change");
 
     let written = std::fs::read_to_string(&config).unwrap();

@@ -121,6 +121,7 @@ async fn increment(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "sustained load: tests/prove long"]
 async fn counters_are_exact_after_100_000_transactions_that_collide() {
     const COUNTERS: u64 = 16;
     let dir = tempfile::tempdir().unwrap();

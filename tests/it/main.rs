@@ -6,7 +6,32 @@
     reason = "in tests, a failed call fails the test"
 )]
 
+/// Generates two tests from `async fn NAME(variant: Variant)`: one for what `untorn init` sets up, or
+/// else for the named variant, and a long one for embedded tablets.
+macro_rules! on_both_replicas {
+    ($name:ident) => {
+        on_both_replicas!($name, init = Init);
+    };
+    ($name:ident, $test:ident = $variant:ident) => {
+        mod $name {
+            use untorn_support::installation::Variant;
+
+            #[tokio::test(flavor = "multi_thread")]
+            async fn $test() {
+                Box::pin(super::$name(Variant::$variant)).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread")]
+            #[ignore = "another variant: tests/prove long"]
+            async fn embedded() {
+                Box::pin(super::$name(Variant::Embedded)).await;
+            }
+        }
+    };
+}
+
 mod backup_cut;
+mod benchmarks;
 mod cdc_chain;
 mod cdc_source;
 mod check_connect;
@@ -84,6 +109,7 @@ mod slot_life;
 mod slot_ownership;
 mod source_life;
 mod source_postgres;
+mod sql_file;
 #[cfg(feature = "full")]
 mod standby;
 mod switchover;

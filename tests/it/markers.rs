@@ -110,6 +110,7 @@ async fn transfer(sessions: Vec<tokio_postgres::Client>, stop: Arc<AtomicBool>) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "sustained load: tests/prove long"]
 async fn marked_transfers_are_atomic_from_the_first_read_on_and_through_kills() {
     let (servers, replica) = tokio::join!(servers(), Postgres::start());
     let stop = Arc::new(AtomicBool::new(false));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::sleep;
-use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::installation::{Installation, Variant};
 use untorn_support::postgres::{Postgres, execute};
 use untorn_support::tables::until_equal;
 
@@ -104,8 +104,8 @@ async fn move_rows(servers: &[String], stop: &AtomicBool, moved: &AtomicU64) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_row_that_moves_keeps_what_the_server_does_not_send() {
+on_both_replicas!(a_row_that_moves_keeps_what_the_server_does_not_send);
+async fn a_row_that_moves_keeps_what_the_server_does_not_send(variant: Variant) {
     let servers =
         [Postgres::start_with(&["logical_decoding_work_mem=64kB"]).await, Postgres::start().await];
     let tables = "CREATE TABLE legs (gid text PRIMARY KEY);
@@ -126,11 +126,16 @@ async fn a_row_that_moves_keeps_what_the_server_does_not_send() {
         let (stop, moved) = (Arc::clone(&stop), Arc::clone(&moved));
         async move { move_rows(&urls, &stop, &moved).await }
     });
-    let mut daemon = Daemon::new(&source_of(&servers));
+    let Installation { mut daemon, replica: _replica, .. } =
+        Installation::new(variant, &servers).await;
     daemon.start();
     daemon.until_ready().await;
     let mut rng = SmallRng::seed_from_u64(5);
-    for _ in 0..8 {
+    for round in 0..8 {
+        // With the log on a server, a new daemon waits longer for its takeover than a round lasts.
+        if variant == Variant::Init && round % 4 == 3 {
+            daemon.until_ready().await;
+        }
         let seen = moved.load(Ordering::Relaxed);
         daemon
             .until("rows move", || (moved.load(Ordering::Relaxed) > seen + 8).then_some(()))

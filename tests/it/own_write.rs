@@ -2,10 +2,11 @@
 
 use tokio_postgres::Client;
 use untorn_support::daemon::{Daemon, postgres_replica, source_of};
+use untorn_support::installation::init;
 use untorn_support::postgres::{Postgres, execute};
 
-/// Starts servers with one published row each, and a daemon, and waits until it is ready.
-async fn start(count: usize, replica: &str) -> (Vec<Postgres>, Daemon) {
+/// Starts servers with one published row each.
+async fn sources(count: usize) -> Vec<Postgres> {
     let servers = futures::future::join_all((0..count).map(|_| Postgres::start())).await;
     for (id, server) in servers.iter().enumerate() {
         let tables =
@@ -16,6 +17,12 @@ async fn start(count: usize, replica: &str) -> (Vec<Postgres>, Daemon) {
             ))
             .await;
     }
+    servers
+}
+
+/// Starts such servers and a daemon with these keys for `[replica]`, and waits until it is ready.
+async fn start(count: usize, replica: &str) -> (Vec<Postgres>, Daemon) {
+    let servers = sources(count).await;
     let mut daemon = Daemon::new(&format!("{}[replica]\n{replica}\n", source_of(&servers)));
     daemon.start();
     daemon.until_ready().await;
@@ -102,9 +109,12 @@ async fn a_scan_waits_for_a_commit_that_later_ones_overtake() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_of_a_postgresql_replica_never_misses_its_write() {
-    let mut replica = Postgres::start_with(&["wal_writer_delay=10s"]).await;
-    let (servers, daemon) =
-        start(1, &format!("synchronous_commit = false\n{}", postgres_replica(&replica))).await;
+    let mut replica = Postgres::start_replica_with(&["wal_writer_delay=10s"]).await;
+    let servers = sources(1).await;
+    let mut daemon = init(&servers, &replica);
+    daemon.add_keys("replica", "synchronous_commit = false");
+    daemon.start();
+    daemon.until_green();
     let (writer, reader) = (servers[0].connect().await, replica.connect().await);
     let grants = "CREATE ROLE app; GRANT USAGE ON SCHEMA untorn TO app; GRANT SELECT ON t TO app; SET \
          ROLE app";

@@ -67,6 +67,7 @@ fn accounts(daemon: &Daemon, at: &str) -> Option<(i64, i64)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "sustained load: tests/prove long"]
 async fn tables_and_servers_come_and_go_while_money_moves() {
     let servers = bank(3, 5_000).await;
     let (old, _) = servers.split_at(2);

@@ -6,12 +6,14 @@ use rand::{Rng, SeedableRng};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use untorn_support::bank::{Tellers, audit, bank};
-use untorn_support::daemon::{Daemon, postgres_replica, source_of};
+use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::installation::{Installation, Variant, init};
 use untorn_support::pace::throttle;
 use untorn_support::postgres::Postgres;
 use untorn_support::tables::until_equal;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "sustained load: tests/prove long"]
 async fn money_moves_between_servers_and_no_scan_is_torn() {
     let bank = bank(3, 20_000).await;
     let tellers = Tellers::start(&bank, 2);
@@ -71,13 +73,14 @@ async fn money_moves_between_servers_and_no_scan_is_torn() {
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_table_is_known_after_a_large_prepared_transaction_described_it_first() {
+on_both_replicas!(a_table_is_known_after_a_large_prepared_transaction_described_it_first);
+async fn a_table_is_known_after_a_large_prepared_transaction_described_it_first(variant: Variant) {
     let servers = [Postgres::start_with(&["logical_decoding_work_mem=64kB"]).await];
     servers[0]
         .execute("CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES")
         .await;
-    let mut daemon = Daemon::new(&source_of(&servers));
+    let Installation { mut daemon, replica: _replica, .. } =
+        Installation::new(variant, &servers).await;
     daemon.start();
     daemon.until_ready().await;
     let large = "BEGIN; INSERT INTO t SELECT generate_series(1, 2000); PREPARE TRANSACTION 'large'";
@@ -93,12 +96,11 @@ async fn a_table_is_known_after_a_large_prepared_transaction_described_it_first(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_waits_for_a_backlog() {
-    let (server, replica) = tokio::join!(Postgres::start(), Postgres::start());
+    let (server, replica) = tokio::join!(Postgres::start(), Postgres::start_replica());
     server
         .execute("CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES")
         .await;
-    let source = source_of(std::slice::from_ref(&server));
-    let mut daemon = Daemon::new(&format!("{source}[replica]\n{}", postgres_replica(&replica)));
+    let mut daemon = init(std::slice::from_ref(&server), &replica);
     for rows in [1, 30_000] {
         server
             .execute(&format!(

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 use untorn_support::daemon::{Daemon, source_of, source_tablet};
+use untorn_support::installation::{Installation, Variant};
 use untorn_support::postgres::{Postgres, execute};
 use untorn_support::tables::until_equal;
 
@@ -263,13 +264,14 @@ async fn everything_that_a_server_can_send_arrives_as_it_is() {
     assert!(daemon.terminate().success());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains() {
+on_both_replicas!(a_prepared_transaction_outlives_restarts_and_sigterm_drains);
+async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains(variant: Variant) {
     let mut servers = [Postgres::start().await, Postgres::start().await];
     for server in &servers {
         server.execute(TABLE).await;
     }
-    let mut daemon = Daemon::new(&source_of(&servers));
+    let Installation { mut daemon, replica: _replica, .. } =
+        Installation::new(variant, &servers).await;
     daemon.start();
     daemon.until_ready().await;
     for (server, id) in servers.iter().zip([1, 2]) {
@@ -303,6 +305,10 @@ async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains() {
     let log = daemon.log();
     let mut warnings: Vec<_> =
         log.lines().filter_map(|line| line.split_once(" WARN ")).map(|(_, said)| said).collect();
+    // With the transaction log on a server, each of the two starts warns about its settings.
+    if let Some(first) = warnings.iter().position(|warning| warning.contains("fsync is off")) {
+        warnings.remove(first);
+    }
     let all = warnings.len();
     warnings.sort_unstable();
     warnings.dedup();

@@ -279,6 +279,7 @@ fn differences(report: &Value) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "sustained load: tests/prove long"]
 async fn an_installation_lives_through_everything() {
     let mut life = Installation::new().await;
     life.configure();

@@ -347,6 +347,7 @@ impl Drop for FrozenDisk {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root: tests/prove long"]
 async fn a_log_whose_disk_hangs_is_named() {
     let servers = servers(1).await;
     let disk = LoopDisk::new(64 << 20);

@@ -8,11 +8,13 @@ fn cuts(default: u64) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "needs root: tests/prove long"]
 async fn sled_keeps_what_it_acknowledged() {
     log::cut_power("sled", 0, cuts(6)).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root: tests/prove long"]
 async fn sqlite_keeps_what_it_acknowledged() {
     log::cut_power("sqlite", 0, cuts(6)).await;
 }
@@ -25,6 +27,7 @@ async fn appender() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: tests/prove long"]
 async fn tablets_keep_what_they_acknowledged() {
     tablets::cut_power(0, cuts(10)).await;
 }

@@ -157,6 +157,7 @@ fn random_duration(max_ms: u64) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "sustained load: tests/prove long"]
 async fn every_process_may_be_killed_and_nothing_is_torn_lost_or_repeated() {
     let mut world = Deployment::start();
     world.chain();

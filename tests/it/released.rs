@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use untorn_support::daemon::{Daemon, source_tablet};
+use untorn_support::daemon::{Daemon, free_port};
 
 /// Asserts that the replica has every row that the released version printed, in any order.
 async fn assert_has_every_row(daemon: &Daemon, dir: &Path, tables: &[&str]) {
@@ -45,6 +45,11 @@ async fn the_data_directory_of_cfca353_opens_and_has_every_row() {
     assert_opens("cfca353", &["public.orders", "public.log_lines", "local.notes"]).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_directory_of_5e291dd_opens_and_has_every_row() {
+    assert_opens("5e291dd", &["public.orders", "public.log_lines"]).await;
+}
+
 async fn assert_opens(commit: &str, tables: &[&str]) {
     let archive =
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/{commit}.tar.gz"));
@@ -58,17 +63,12 @@ async fn assert_opens(commit: &str, tables: &[&str]) {
         .unwrap();
     assert!(tar.success(), "could not unpack {}", archive.display());
     let dir = unpacked.path().join(commit);
-    // Nothing listens on this port.
-    let shards = [0, 1].map(|shard| {
-        let tablet =
-            source_tablet(&format!("shard-{shard}"), "postgres://postgres@127.0.0.1:1/postgres");
-        tablet.replace(&format!("untorn_shard_{shard}"), &format!("untorn_{shard}"))
-    });
-    let sections = format!(
-        "[source]\nkind = \"postgres\"\n{}[replica]\nkind = \"embedded\"\ntablet_count = 2\n\
-         [log]\nkind = \"sled\"\n",
-        shards.concat()
-    );
+    // The test chooses the directory and the listeners. Nothing listens on the sources' ports.
+    let config = std::fs::read_to_string(dir.join("untorn.toml")).unwrap();
+    let sections = config[config.find("[source]").unwrap()..].split("[admin]").next().unwrap();
+    let sections = regex::Regex::new(r":\d+/")
+        .unwrap()
+        .replace_all(sections, |_: &regex::Captures<'_>| format!(":{}/", free_port()));
     let mut daemon = Daemon::new(&sections);
     std::fs::rename(dir.join("data"), daemon.data()).unwrap();
     for _ in ["as it was released", "as the current code leaves it"] {

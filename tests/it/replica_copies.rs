@@ -10,7 +10,7 @@ use untorn_support::bank::{ACCOUNTS, BALANCE, Tellers, bank};
 use untorn_support::daemon::{Daemon, json_lines};
 use untorn_support::pace::throttle;
 use untorn_support::postgres::{Postgres, execute};
-use untorn_support::replica::{Auditor, empty_bank, into, until_equal};
+use untorn_support::replica::{Auditor, by_hand, empty_bank, until_equal};
 
 /// A task that repeats one query on the replica, and asserts that every result is allowed.
 struct Watcher {
@@ -51,6 +51,7 @@ impl Watcher {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "sustained load: tests/prove long"]
 async fn copies_become_visible_atomically_while_clients_read() {
     let servers = bank(3, 3_000).await;
     let (old, _) = servers.split_at(2);
@@ -60,7 +61,7 @@ async fn copies_become_visible_atomically_while_clients_read() {
             .await;
     }
     let replica = empty_bank(&[]).await;
-    let mut daemon = Daemon::new(&into(&replica, old, "missing_tables = \"create\"\n"));
+    let mut daemon = Daemon::new(&by_hand(&replica, old, "missing_tables = \"create\"\n"));
     daemon.start();
     daemon.until_ready().await;
     let auditor = Auditor::start(replica.url("postgres"), ACCOUNTS * 2);
@@ -209,7 +210,7 @@ async fn copies_become_visible_atomically_while_clients_read() {
     )
     .await;
     let tellers = Tellers::start(&servers, 3);
-    daemon.reconfigure(&into(&replica, &servers, "missing_tables = \"create\"\n"));
+    daemon.reconfigure(&by_hand(&replica, &servers, "missing_tables = \"create\"\n"));
     for _ in 0..3 {
         daemon.kill();
         daemon.start();

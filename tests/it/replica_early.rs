@@ -4,8 +4,9 @@
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use untorn_support::daemon::{Daemon, WAIT_TIMEOUT};
+use untorn_support::installation::init;
 use untorn_support::postgres::{Postgres, execute};
-use untorn_support::replica::{into, until_equal};
+use untorn_support::replica::{by_hand, until_equal};
 
 const TABLES: &str = "CREATE TABLE big (id int PRIMARY KEY, body text); CREATE TABLE small (id \
      int PRIMARY KEY, n int)";
@@ -17,8 +18,7 @@ const EARLY: &str = "SELECT pid FROM pg_stat_activity WHERE application_name = '
 /// passed its first cut.
 async fn pair() -> ([Postgres; 1], Postgres, Daemon) {
     let source = [Postgres::start_with(&["logical_decoding_work_mem=64kB"]).await];
-    let replica = Postgres::start().await;
-    replica.execute(TABLES).await;
+    let replica = Postgres::start_replica().await;
     source[0].execute(TABLES).await;
     source[0]
         .execute(
@@ -26,8 +26,10 @@ async fn pair() -> ([Postgres; 1], Postgres, Daemon) {
              untorn FOR ALL TABLES",
         )
         .await;
-    let mut daemon = Daemon::new(&into(&replica, &source, ""));
+    let mut daemon = init(&source, &replica);
     daemon.start();
+    // The first comparison of the schemas would abandon early writes.
+    daemon.until_green();
     until_equal(&daemon, &replica, &source, &["small"]).await;
     (source, replica, daemon)
 }
@@ -116,6 +118,7 @@ async fn nobody_waits_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "sustained load: tests/prove long"]
 async fn it_arrives_atomically_whichever_process_dies_in_the_middle() {
     let (source, mut replica, mut daemon) = pair().await;
     let large = source[0].connect().await;
@@ -158,7 +161,7 @@ async fn a_server_that_came_with_it_is_known_to_write_to_the_table() {
         server.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     }
     source[0].execute("INSERT INTO big VALUES (0, 'first')").await;
-    let mut daemon = Daemon::new(&into(&replica, &source, ""));
+    let mut daemon = Daemon::new(&by_hand(&replica, &source, ""));
     daemon.start();
     until_equal(&daemon, &replica, &source, &["big"]).await;
     source[0].execute("INSERT INTO big VALUES (-1, 'second')").await;
@@ -190,7 +193,7 @@ async fn one_that_ended_before_the_first_cut_is_in_no_other_s_way() {
         .await;
     let lock = replica.connect().await;
     execute(&lock, "BEGIN; LOCK TABLE small IN ACCESS EXCLUSIVE MODE").await;
-    let mut daemon = Daemon::new(&into(&replica, &source, ""));
+    let mut daemon = Daemon::new(&by_hand(&replica, &source, ""));
     daemon.start();
     until(
         &daemon,

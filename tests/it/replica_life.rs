@@ -7,7 +7,7 @@ use untorn_store::limits::{STORE_CACHE_BYTES, STORE_UNWRITTEN_BYTES_MAX};
 use untorn_support::bank::{ACCOUNTS, Tellers, bank};
 use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, json_lines};
 use untorn_support::postgres::{Postgres, execute};
-use untorn_support::replica::{Auditor, empty_bank, into, until_equal, until_stream};
+use untorn_support::replica::{Auditor, by_hand, empty_bank, until_equal, until_stream};
 use untorn_support::tables::noise;
 
 const MIB: u64 = 1 << 20;
@@ -36,13 +36,14 @@ async fn until_confirmed(daemon: &Daemon, server: &Postgres) {
 /// Changes that arrive while the replica is unreachable go to disk: the source's slot advances, and
 /// memory does not grow. Once the replica is back, all of them become visible.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "sustained load: tests/prove long"]
 async fn an_unreachable_replica_costs_disk_and_nothing_else() {
     let (bank, mut replica) = (bank(2, 1_000).await, empty_bank(&[]).await);
     // The data is random, so the servers should not try to compress it.
     for server in bank.iter().chain([&replica]) {
         server.execute("ALTER TABLE filler ALTER body SET STORAGE EXTERNAL").await;
     }
-    let mut daemon = Daemon::new(&format!("{BUDGET}{}", into(&replica, &bank, "")));
+    let mut daemon = Daemon::new(&format!("{BUDGET}{}", by_hand(&replica, &bank, "")));
     daemon.start();
     daemon.until_ready().await;
     until_equal(&daemon, &replica, &bank, &["accounts", "filler"]).await;
@@ -98,7 +99,7 @@ async fn an_unreachable_replica_costs_disk_and_nothing_else() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_second_daemon_is_refused_and_the_first_goes_on() {
     let (bank, replica) = (bank(2, 1_000).await, empty_bank(&[]).await);
-    let sections = into(&replica, &bank, "");
+    let sections = by_hand(&replica, &bank, "");
     let mut daemon = Daemon::new(&sections);
     let auditor = Auditor::start(replica.url("postgres"), ACCOUNTS * 2);
     daemon.start();
@@ -172,7 +173,7 @@ async fn rows_without_a_key_are_changed_one_by_one() {
             "{table}; CREATE TABLE items (id int PRIMARY KEY); CREATE INDEX ON lines (n)"
         ))
         .await;
-    let mut daemon = Daemon::new(&into(&replica, &source, ""));
+    let mut daemon = Daemon::new(&by_hand(&replica, &source, ""));
     daemon.start();
     daemon.until_ready().await;
     let one = |n: &str| {
@@ -279,7 +280,7 @@ async fn a_row_without_a_key_that_is_not_there_has_its_table_copied_again() {
     let others =
         "CREATE TABLE items (id int PRIMARY KEY); CREATE TABLE prices (price numeric(8, 2))";
     replica.execute(&format!("{table}; {others}")).await;
-    let mut daemon = Daemon::new(&into(&replica, &source, ""));
+    let mut daemon = Daemon::new(&by_hand(&replica, &source, ""));
     daemon.start();
     daemon.until_ready().await;
     server

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, binary, isolate_in};
 use untorn_support::postgres::{Postgres, execute};
-use untorn_support::replica::{into, refused, until_equal, until_stream};
+use untorn_support::replica::{by_hand, refused, until_equal, until_stream};
 use untorn_support::small_disk::SmallDisk;
 
 const DOCUMENTS: &str = "CREATE TABLE documents (id int8 PRIMARY KEY, body text);
@@ -33,7 +33,7 @@ async fn asynchronous_commits_lose_nothing_and_what_is_missing_is_created() {
     let mut replica = Postgres::start_with(&["wal_writer_delay=10s", "fsync=on"]).await;
     let options =
         "synchronous_commit = false\nmissing_tables = \"create\"\nmissing_columns = \"add\"\n";
-    let mut daemon = Daemon::new(&into(&replica, &servers, options));
+    let mut daemon = Daemon::new(&by_hand(&replica, &servers, options));
     daemon.start();
     daemon.until_ready().await;
     until_created(&daemon, &replica, "documents").await;
@@ -99,6 +99,7 @@ async fn asynchronous_commits_lose_nothing_and_what_is_missing_is_created() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "needs root: tests/prove long"]
 async fn a_full_server_other_types_and_a_session_of_an_owner_that_was_killed() {
     let servers = [Postgres::start().await];
     let [source] = &servers;
@@ -129,7 +130,7 @@ async fn a_full_server_other_types_and_a_session_of_an_owner_that_was_killed() {
             "CREATE TABLE documents (id int4 PRIMARY KEY, body varchar(10000)) TABLESPACE small",
         )
         .await;
-    let sections = into(&replica, &servers, "");
+    let sections = by_hand(&replica, &servers, "");
     let mut daemon = Daemon::new(&sections);
     let check = daemon.config_command(&["check", "--connect"]);
     let report = String::from_utf8_lossy(&check.stderr).into_owned();
@@ -225,7 +226,7 @@ async fn check_names_what_a_replica_server_lacks_and_its_statements_fix_it() {
              END $$",
         )
         .await;
-    let sections = into(&replica, &servers, "").replace(
+    let sections = by_hand(&replica, &servers, "").replace(
         &replica.url("postgres"),
         &replica.url("postgres").replace("postgres@", "applier@"),
     );
@@ -301,7 +302,7 @@ async fn what_the_role_may_not_create_is_listed_and_a_dropped_slot_is_reported()
         )
         .await;
     let sections =
-        into(&replica, &servers, "missing_tables = \"create\"\nmissing_columns = \"add\"\n")
+        by_hand(&replica, &servers, "missing_tables = \"create\"\nmissing_columns = \"add\"\n")
             .replace(
                 &replica.url("postgres"),
                 &replica.url("postgres").replace("postgres@", "applier@"),

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use untorn_support::bank::{ACCOUNTS, Tellers, bank};
 use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, source_of};
+use untorn_support::installation::{Installation, Variant, init};
 use untorn_support::postgres::{Postgres, execute};
-use untorn_support::replica::{Auditor, empty_bank, into, refused, until_equal, until_stream};
+use untorn_support::replica::{Auditor, by_hand, refused, until_equal, until_stream};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_is_ready_only_once_the_first_cut_can_be_read() {
@@ -22,7 +23,7 @@ async fn it_is_ready_only_once_the_first_cut_can_be_read() {
     replica.execute("CREATE TABLE t (id int PRIMARY KEY)").await;
     let session = replica.connect().await;
     execute(&session, "BEGIN; LOCK TABLE t IN ACCESS EXCLUSIVE MODE").await;
-    let mut daemon = Daemon::new(&into(&replica, &source, ""));
+    let mut daemon = Daemon::new(&by_hand(&replica, &source, ""));
     daemon.start();
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let waits = "SELECT 1 FROM pg_locks WHERE NOT granted";
@@ -50,14 +51,29 @@ async fn it_is_ready_only_once_the_first_cut_can_be_read() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn readers_of_the_server_never_see_a_part_of_a_transaction() {
-    let (bank, mut replica) = (bank(2, 2_000).await, empty_bank(&[]).await);
+    read_during_crashes(Variant::Init).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "another variant: tests/prove long"]
+async fn readers_of_a_manual_replica_never_see_a_part_of_a_transaction() {
+    read_during_crashes(Variant::Manual).await;
+}
+
+async fn read_during_crashes(variant: Variant) {
+    let bank = bank(2, 2_000).await;
+    let Installation { mut daemon, replica, .. } = Installation::new(variant, &bank).await;
+    let mut replica = replica.unwrap();
     let tellers = Tellers::start(&bank, 2);
     let auditor = Auditor::start(replica.url("postgres"), ACCOUNTS * 2);
-    let mut daemon = Daemon::new(&into(&replica, &bank, ""));
     let mut rng = SmallRng::seed_from_u64(11);
     daemon.start();
     daemon.until_ready().await;
     for round in 0..12 {
+        // A daemon exits if it cannot reach its transaction log while it starts.
+        if variant == Variant::Init && round % 2 == 0 {
+            daemon.until_ready().await;
+        }
         sleep(Duration::from_millis(rng.random_range(200..1500))).await;
         match round % 4 {
             0 => {
@@ -78,13 +94,15 @@ async fn readers_of_the_server_never_see_a_part_of_a_transaction() {
     let moved = tellers.stop().await;
     until_equal(&daemon, &replica, &bank, &["accounts", "legs", "filler"]).await;
     let seen = auditor.stop().await;
-    // When several servers write to a table, it is unknown which rows a TRUNCATE removed. It is
-    // refused, and can be skipped.
     bank[0].execute("TRUNCATE filler").await;
-    until_stream(&daemon, "stopped", "several source servers").await;
-    bank[0].execute("INSERT INTO filler VALUES (1, 'after')").await;
-    replica.execute("DELETE FROM filler WHERE id < 1000000").await;
-    assert!(daemon.admin_command(&["skip", &refused(&daemon)]).status.success());
+    if variant == Variant::Manual {
+        // When several servers write to a table, it is unknown which rows a TRUNCATE removed. It is
+        // refused, and can be skipped.
+        until_stream(&daemon, "stopped", "several source servers").await;
+        bank[0].execute("INSERT INTO filler VALUES (1, 'after')").await;
+        replica.execute("DELETE FROM filler WHERE id < 1000000").await;
+        assert!(daemon.admin_command(&["skip", &refused(&daemon)]).status.success());
+    }
     until_equal(&daemon, &replica, &bank, &["filler"]).await;
     eprintln!("{moved} transfers, {seen} reads");
     assert!(moved > 0 && seen > 0);
@@ -332,7 +350,7 @@ async fn partitions_are_not_locked_before_their_parent() {
         ))
         .await;
     replica.execute(SHOP).await;
-    let mut daemon = Daemon::new(&into(&replica, &source, ""));
+    let mut daemon = Daemon::new(&by_hand(&replica, &source, ""));
     daemon.start();
     daemon.until_ready().await;
 
@@ -352,6 +370,7 @@ async fn partitions_are_not_locked_before_their_parent() {
 
 /// More decisions accumulate before the first cut than a replica tablet normally has in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "sustained load: tests/prove long"]
 async fn the_first_cut_completes_however_much_precedes_it() {
     let servers = [Postgres::start().await, Postgres::start().await];
     for (server, table) in servers.iter().zip(["busy", "late"]) {
@@ -363,17 +382,11 @@ async fn the_first_cut_completes_however_much_precedes_it() {
             ))
             .await;
     }
-    let replica = Postgres::start().await;
-    replica
-        .execute(
-            "CREATE TABLE busy (id int PRIMARY KEY, n int NOT NULL); CREATE TABLE late (LIKE \
-             busy INCLUDING ALL)",
-        )
-        .await;
+    let replica = Postgres::start_replica().await;
     // This transaction blocks the slot's creation, and nothing is visible until every slot exists.
     let blocker = servers[1].connect().await;
     execute(&blocker, "BEGIN; UPDATE late SET n = 1 WHERE id = 1").await;
-    let mut daemon = Daemon::new(&into(&replica, &servers, ""));
+    let mut daemon = init(&servers, &replica);
     daemon.start();
     let copied = |status: &serde_json::Value| status["streams"][0]["copy"]["state"] == "done";
     daemon.until_status("the busy server's tables are copied", copied).await;

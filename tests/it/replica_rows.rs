@@ -2,12 +2,13 @@
 //! rows that were never sent, and text in a database without an encoding.
 
 use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::installation::init;
 use untorn_support::postgres::{Postgres, execute};
-use untorn_support::replica::{into, until_equal};
+use untorn_support::replica::{by_hand, until_equal};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_that_is_written_otherwise_is_that_of_one_row() {
-    let (servers, replica) = ([Postgres::start().await], Postgres::start().await);
+    let (servers, replica) = ([Postgres::start().await], Postgres::start_replica().await);
     let [source] = &servers;
     let tables = "CREATE EXTENSION citext;
                   CREATE TABLE names (name citext, version numeric, body text, n int, PRIMARY KEY (name, version));
@@ -20,15 +21,15 @@ async fn a_key_that_is_written_otherwise_is_that_of_one_row() {
              PUBLICATION untorn FOR ALL TABLES"
         ))
         .await;
+    let mut daemon = init(&servers, &replica);
     // One table has triggers that fire, so its changes are applied one at a time.
     replica
-        .execute(&format!(
-            "{tables}; CREATE FUNCTION see() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN NEW; END $$;
+        .execute(
+"CREATE FUNCTION see() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN NEW; END $$;
              CREATE TRIGGER see BEFORE INSERT OR UPDATE ON seen_names FOR EACH ROW EXECUTE FUNCTION see();
-             ALTER TABLE seen_names ENABLE ALWAYS TRIGGER see"
-        ))
+             ALTER TABLE seen_names ENABLE ALWAYS TRIGGER see")
         .await;
-    let mut daemon = Daemon::new(&into(&replica, &servers, ""));
+
     daemon.start();
     daemon.until_ready().await;
     for table in ["names", "seen_names"] {
@@ -67,7 +68,7 @@ async fn rows_that_were_never_sent_come_with_a_copy() {
             "{tables}; CREATE TABLE parts_2 PARTITION OF parts FOR VALUES FROM (1000) TO (2000)"
         ))
         .await;
-    let mut daemon = Daemon::new(&into(&replica, &servers, ""));
+    let mut daemon = Daemon::new(&by_hand(&replica, &servers, ""));
     daemon.start();
     daemon.until_ready().await;
     source

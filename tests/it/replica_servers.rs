@@ -160,6 +160,7 @@ async fn combined_sums(sessions: &[tokio_postgres::Client; 2]) -> Option<[i64; 3
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "sustained load: tests/prove long"]
 async fn a_table_over_two_servers_is_never_torn_whichever_process_is_killed() {
     let (bank, first, second) =
         (bank(2, 200).await, Postgres::start_with(&[]).await, Postgres::start_with(&[]).await);

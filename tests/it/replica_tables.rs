@@ -5,8 +5,9 @@
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use untorn_support::daemon::{Daemon, WAIT_TIMEOUT};
+use untorn_support::installation::init;
 use untorn_support::postgres::{Postgres, execute};
-use untorn_support::replica::into;
+use untorn_support::replica::by_hand;
 
 /// Waits until `query` returns `expected` at the replica.
 async fn until_returns(daemon: &Daemon, replica: &Postgres, query: &str, expected: &[&str]) {
@@ -49,7 +50,7 @@ const TABLES: &str = "
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_table_has_its_own_rows_whatever_it_is_called_and_made_of() {
-    let (servers, replica) = ([Postgres::start().await], Postgres::start().await);
+    let (servers, replica) = ([Postgres::start().await], Postgres::start_replica().await);
     let [source] = &servers;
     source
         .execute(&format!(
@@ -58,8 +59,7 @@ async fn a_table_has_its_own_rows_whatever_it_is_called_and_made_of() {
              CREATE PUBLICATION untorn FOR ALL TABLES"
         ))
         .await;
-    replica.execute(TABLES).await;
-    let mut daemon = Daemon::new(&into(&replica, &servers, ""));
+    let mut daemon = init(&servers, &replica);
     daemon.start();
     daemon.until_ready().await;
     let all = "SELECT 'cities', c::text FROM ONLY cities c UNION ALL SELECT 'capitals', c::text FROM capitals c
@@ -126,7 +126,7 @@ async fn triggers_that_fire_see_each_change_once_and_in_order() {
              ALTER TABLE people ENABLE ALWAYS TRIGGER mask, ENABLE REPLICA TRIGGER see"
         ))
         .await;
-    let mut daemon = Daemon::new(&into(&replica, &servers, ""));
+    let mut daemon = Daemon::new(&by_hand(&replica, &servers, ""));
     daemon.start();
     daemon.until_ready().await;
     let seen = "SELECT op, id, email FROM seen ORDER BY n";
@@ -198,7 +198,7 @@ async fn a_schema_with_a_dot_an_unlogged_table_and_a_label_that_is_missing() {
             "{tables}; DROP TABLE \"my.app\".secret; ALTER TABLE visits SET UNLOGGED"
         ))
         .await;
-    let config = into(&replica, &servers, "");
+    let config = by_hand(&replica, &servers, "");
     let config = config.replacen("[source]\n", "[source]\nexclude = ['\"my.app\".secret']\n", 1);
     assert!(config.contains("secret"), "{config}");
     let mut daemon = Daemon::new(&config);

@@ -3,7 +3,7 @@
 
 use untorn_support::daemon::Daemon;
 use untorn_support::postgres::Postgres;
-use untorn_support::replica::{into, until_equal};
+use untorn_support::replica::{by_hand, until_equal};
 
 const TABLE: &str = "CREATE TYPE mood AS ENUM ('good', 'bad'); CREATE DOMAIN share AS numeric CHECK (VALUE <= 1);
     CREATE TABLE v (id int4 PRIMARY KEY, b bool, s int2, l int8, f float4, d float8, n numeric, p numeric(9, 3), u uuid, x bytea,
@@ -32,7 +32,7 @@ async fn values_of_every_type_arrive_as_they_are() {
     let [source] = &servers;
     source.execute(&format!("{TABLE}; CREATE PUBLICATION untorn FOR ALL TABLES")).await;
     replica.execute(TABLE).await;
-    let mut daemon = Daemon::new(&into(&replica, &servers, ""));
+    let mut daemon = Daemon::new(&by_hand(&replica, &servers, ""));
     daemon.start();
     daemon.until_ready().await;
     // New rows first, then existing rows: they take different code paths.

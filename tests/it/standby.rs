@@ -35,16 +35,19 @@ async fn on_postgresql_the_standby_takes_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "another variant: tests/prove long"]
 async fn on_etcd_the_standby_takes_over() {
     the_standby_takes_over(LogKind::Etcd).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "another variant: tests/prove long"]
 async fn on_s3_the_standby_takes_over() {
     the_standby_takes_over(LogKind::S3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "another variant: tests/prove long"]
 async fn on_kafka_the_standby_takes_over() {
     the_standby_takes_over(LogKind::Kafka).await;
 }
@@ -70,11 +73,13 @@ fn commits_resume_after_member_faults(cluster: &str, victims: &[&str], times: us
 }
 
 #[test]
+#[ignore = "sustained load: tests/prove long"]
 fn commits_resume_while_each_etcd_member_fails_in_each_way() {
     commits_resume_after_member_faults("etcd", &["member"], 3);
 }
 
 #[test]
+#[ignore = "sustained load: tests/prove long"]
 fn commits_resume_while_each_postgresql_server_fails_in_each_way() {
     commits_resume_after_member_faults("postgres", &["member", "standby"], 1);
 }

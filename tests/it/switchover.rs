@@ -8,7 +8,7 @@ use untorn_replica::servers::sharding::{HashKind, Sharding};
 use untorn_replica::way_back::Standstill;
 use untorn_support::daemon::{Daemon, source_tablet};
 use untorn_support::postgres::Postgres;
-use untorn_support::replica::{into, until_equal, until_equal_over};
+use untorn_support::replica::{by_hand, until_equal, until_equal_over};
 
 const PAGE: &str = include_str!("../../docs/disaster-recovery.md");
 const TABLES: &[&str] = &["accounts", "visits"];
@@ -32,7 +32,7 @@ async fn site() -> ([Postgres; 2], [Postgres; 1], Daemon, String) {
                  INSERT INTO accounts SELECT id, 100 FROM generate_series(1::int8, 100) id WHERE {}", index + 1, belongs_to(index))).await;
     }
     shards[0].execute("INSERT INTO visits VALUES ('home'), ('home'), ('shop')").await;
-    let mut forward = Daemon::new(&into(&replica, &shards, "reject_writes = true\n"));
+    let mut forward = Daemon::new(&by_hand(&replica, &shards, "reject_writes = true\n"));
     start(&mut forward).await;
     let example = PAGE.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
     let back = example[example.find("[replica]").unwrap()..]
@@ -97,7 +97,7 @@ async fn the_direction_is_reversed_twice_without_a_copy() {
     switch(&back, &forward, "--check", 1, "use a new data_dir");
     primary[0].execute("CREATE DATABASE log").await;
     let log = format!("[log]\nkind = 'postgres'\nurl = '{}'\n", primary[0].url("log"));
-    let mut forward = Daemon::new(&(into(&primary[0], &shards, "staging = 'log'\n") + &log));
+    let mut forward = Daemon::new(&(by_hand(&primary[0], &shards, "staging = 'log'\n") + &log));
     shards[0].execute("ALTER SEQUENCE ids INCREMENT 1").await;
     switch(&back, &forward, "--check", 1, "same values on several servers: public.ids");
     shards[0].execute("ALTER SEQUENCE ids INCREMENT 2").await;

@@ -35,7 +35,6 @@ use untorn_support::upstream::{TABLE, TABLETS, TOTAL, Upstream, name};
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// The year at whose end this test's certificates expire.
 const EXPIRY_YEAR: i32 = 2099;
-const ROTATIONS: usize = 100;
 
 /// One tablet server as the source, one as the replica, a leader and a puller, all connected over
 /// TLS.
@@ -398,6 +397,16 @@ async fn until_all_progress(load: &mut JoinSet<()>, calls: &[Arc<AtomicU64>; 2])
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_and_cas_are_rotated_and_no_call_is_dropped() {
+    rotate(20).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "sustained load: tests/prove long"]
+async fn a_hundred_rotations_drop_no_call() {
+    rotate(100).await;
+}
+
+async fn rotate(rotations: usize) {
     let world = World::start();
     let dir = world.dir();
     world.caught_up().await;
@@ -417,7 +426,7 @@ async fn certificates_and_cas_are_rotated_and_no_call_is_dropped() {
     let mut ca_bundle = format!("{}{}", world.authority.pem, authority.pem);
     write_atomically(&dir.join("ca.crt"), &ca_bundle);
     let mut seen = Vec::new();
-    for rotation in 0..ROTATIONS {
+    for rotation in 0..rotations {
         if rotation % 10 == 9 {
             // Add a new CA alongside the old ones, on which existing connections rely. It issues
             // the certificates below.
@@ -438,7 +447,7 @@ async fn certificates_and_cas_are_rotated_and_no_call_is_dropped() {
     while let Some(result) = load.join_next().await {
         result.unwrap();
     }
-    assert!(calls.iter().all(|calls| calls.load(Ordering::Relaxed) > ROTATIONS as u64));
+    assert!(calls.iter().all(|calls| calls.load(Ordering::Relaxed) > rotations as u64));
     // The new certificates also work for new connections between the processes.
     let log = world.logs();
     assert!(!log.contains("cannot be pulled"), "{log}");

@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use untorn_report::{Options, Report};
 use untorn_support::bank::{Tellers, bank};
-use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::daemon::Daemon;
+use untorn_support::installation::{Installation, Variant};
 use untorn_support::tables::{has_visible_rows, source_rows, until_equal};
 
 /// The number of damaged directories in CI.
@@ -34,14 +35,19 @@ const TABLES: [&str; 3] = ["public.accounts", "public.legs", "public.filler"];
 
 /// Runs the campaign.
 pub fn run(options: &Options) -> Report {
-    trial::run_all(options, options.n.unwrap_or(TRIALS), PER_SEED, run_seed)
+    trial::run_all(
+        options,
+        &[Variant::Sqlite, Variant::Embedded],
+        options.n.unwrap_or(TRIALS),
+        PER_SEED,
+        run_seed,
+    )
 }
 
-async fn run_seed(seed: u64, damages: u64, counts: &mut Counts) {
+async fn run_seed(seed: u64, variant: Variant, damages: u64, counts: &mut Counts) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let bank = bank(2, FILLER).await;
-    let log = ["sled", "sqlite"][seed as usize % 2];
-    let mut daemon = Daemon::new(&format!("{}[log]\nkind = \"{log}\"\n", source_of(&bank)));
+    let mut daemon = Installation::new(variant, &bank).await.daemon;
     let tellers = Tellers::start(&bank, 2);
     for _ in 0..2 {
         daemon.start();

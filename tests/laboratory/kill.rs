@@ -11,41 +11,52 @@ use std::time::Duration;
 use tokio::time::sleep;
 use untorn_report::{Options, Report};
 use untorn_support::bank::{Tellers, bank};
-use untorn_support::daemon::{Daemon, source_of};
-use untorn_support::tables::until_equal;
+use untorn_support::daemon::Daemon;
+use untorn_support::installation::{Installation, Variant};
 
+const VARIANTS: [Variant; 6] = [
+    Variant::Init,
+    Variant::Embedded,
+    Variant::Manual,
+    Variant::Init,
+    Variant::Sqlite,
+    Variant::LocalLog,
+];
 /// Kills in CI.
-const KILLS: u64 = 30;
-/// The number of kills per seed. Then everything is compared, and the next daemon starts with a new
+const KILLS: u64 = 42;
+/// The most kills per seed. Then everything is compared, and the next daemon starts with a new
 /// copy.
 const PER_SEED: u64 = 30;
 /// The number of filler rows, so that the copy takes a while.
 const FILLER: u32 = 10_000;
 /// How long a daemon takes to start. Earlier kills hit its recovery.
 const STARTING_MS: u64 = 400;
+/// The default of `log.takeover_after`.
+const TAKEOVER_MS: u64 = 1_500;
 /// How long a commit on the source servers takes to be applied.
 const COMMITTING_MS: u64 = 60;
 
 /// Runs the campaign.
 pub fn run(options: &Options) -> Report {
-    trial::run_all(options, options.n.unwrap_or(KILLS), PER_SEED, run_seed)
+    trial::run_all(options, &VARIANTS, options.n.unwrap_or(KILLS), PER_SEED, run_seed)
 }
 
-async fn run_seed(seed: u64, kills: u64, counts: &mut Counts) {
+async fn run_seed(seed: u64, variant: Variant, kills: u64, counts: &mut Counts) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let bank = bank(2, FILLER).await;
     let tellers = Tellers::start(&bank, 3);
-    let log = ["sled", "sqlite"][seed as usize % 2];
-    let mut daemon = Daemon::new(&format!("{}[log]\nkind = \"{log}\"\n", source_of(&bank)));
-    let mut oracle = Oracle::default();
+    let Installation { mut daemon, replica, .. } = Installation::new(variant, &bank).await;
+    let mut oracle = Oracle::new(&bank, replica.as_ref());
     let mut copied = false;
     for kill in 0..kills {
         daemon.start();
-        if kill < kills / 6 {
+        if kill < (kills / 6).max(2) {
             copied |= wait_for_copy(&daemon).await;
             count(counts, if copied { "kills_after_the_copy" } else { "kills_in_the_copy" });
         } else if rng.random_bool(0.2) {
-            sleep(Duration::from_millis(rng.random_range(0..STARTING_MS))).await;
+            // With the log on a server, recovery begins once the killed daemon counts as dead.
+            let takeover = if variant == Variant::Init { TAKEOVER_MS } else { 0 };
+            sleep(Duration::from_millis(takeover + rng.random_range(0..STARTING_MS))).await;
             count(counts, "kills_in_recovery");
         } else {
             daemon.until_ready().await;
@@ -64,10 +75,7 @@ async fn run_seed(seed: u64, kills: u64, counts: &mut Counts) {
     daemon.until_ready().await;
     oracle.check(&daemon, bank.len(), counts);
     *counts.entry("transfers").or_default() += tellers.stop().await;
-    for table in ["public.accounts", "public.legs", "public.filler"] {
-        until_equal(&daemon, &bank, table).await;
-    }
-    oracle.check(&daemon, bank.len(), counts);
+    oracle.finish(&daemon, &bank, counts).await;
     let status = daemon
         .until_status("no transaction is waiting", |s| s["transactions"]["waiting_to_commit"] == 0)
         .await;

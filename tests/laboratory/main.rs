@@ -10,11 +10,12 @@ mod life;
 mod network;
 mod oracle;
 mod power;
-mod proxy;
 mod schemas;
 mod syscalls;
 mod trial;
+mod twin;
 mod upgrade;
+mod variants;
 
 use std::process::ExitCode;
 use untorn_report::Campaign;
@@ -29,6 +30,7 @@ const CAMPAIGNS: &[Campaign] = &[
     ("network", network::run),
     ("power", power::run),
     ("schemas", schemas::run),
+    ("twin", twin::run),
     ("upgrade", upgrade::run),
 ];
 

@@ -1,20 +1,18 @@
-//! `network`: the daemon reaches its source servers and replica tablets through proxies, which fail
+//! `network`: the daemon reaches its source servers and its replica through proxies, which fail
 //! while money is transferred. Processes at either end are also paused (SIGSTOP). No read may be
 //! torn, and once the fault is healed the replica must catch up by itself.
 
 use super::oracle::Oracle;
-use super::proxy::{Fault, Proxy};
 use super::trial::{self, Counts, count};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
+use untorn_harness::proxy::{Fault, Proxy};
 use untorn_report::{Options, Report};
 use untorn_support::bank::{Tellers, bank};
-use untorn_support::daemon::{Daemon, source_tablet};
-use untorn_support::tables::until_equal;
+use untorn_support::installation::{Installation, Variant};
 
 /// The kinds of faults.
 const KINDS: [&str; 8] = [
@@ -27,46 +25,48 @@ const KINDS: [&str; 8] = [
     "walsender_stopped",
     "half_open",
 ];
-/// The number of faults of each kind in CI.
-const PER_KIND: u64 = 2;
+/// In CI, each variant meets each kind of fault once.
+const VARIANTS: [Variant; 2] = [Variant::Init, Variant::Tablets];
 
 /// Runs the campaign. `--n` is the number of faults.
 pub fn run(options: &Options) -> Report {
     let kinds = KINDS.len() as u64;
-    trial::run_all(options, options.n.unwrap_or(kinds * PER_KIND), kinds, run_seed)
+    trial::run_all(
+        options,
+        &VARIANTS,
+        options.n.unwrap_or(kinds * VARIANTS.len() as u64),
+        kinds,
+        run_seed,
+    )
 }
 
-async fn run_seed(seed: u64, faults: u64, counts: &mut Counts) {
+async fn run_seed(seed: u64, variant: Variant, faults: u64, counts: &mut Counts) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let bank = bank(2, 500).await;
-    let (_tablets, tablets_port) = Daemon::tablets(&["r1", "r2"]);
+    let Installation { mut daemon, replica, tablets } = Installation::new(variant, &bank).await;
+    let mut ports: Vec<u16> = bank.iter().chain(&replica).map(|server| server.port()).collect();
+    ports.extend(tablets.iter().map(|(_, port)| port));
     let mut links = Vec::new();
-    for port in [bank[0].port(), bank[1].port(), tablets_port] {
-        links.push(Arc::new(Proxy::to(port).await));
+    for port in ports {
+        let address = format!("127.0.0.1:{port}");
+        let link = Proxy::to(address.clone()).await.unwrap();
+        daemon.reconfigure(&daemon.sections().replace(&address, &link.address.to_string()));
+        links.push(Arc::new(link));
     }
-    let mut sections = "[source]\nkind = \"postgres\"\n".to_owned();
-    for (link, name) in links.iter().zip(["shard-a", "shard-b"]) {
-        let url = format!("postgres://postgres@127.0.0.1:{}/postgres?sslmode=disable", link.port);
-        sections += &source_tablet(name, &url);
-    }
-    sections += "[replica]\nkind = \"grpc\"\n";
-    for name in ["r1", "r2"] {
-        let url = format!("http://127.0.0.1:{}", links[2].port);
-        write!(sections, "[[replica.tablets]]\nname = {name:?}\nurl = {url:?}\n").unwrap();
-    }
-    let mut daemon = Daemon::new(&sections);
     let tellers = Tellers::start(&bank, 2);
     daemon.start();
     daemon.until_ready().await;
-    let mut oracle = Oracle::default();
+    let mut oracle = Oracle::new(&bank, replica.as_ref());
     for number in 0..faults {
         let kind = KINDS[(number % KINDS.len() as u64) as usize];
         // A half-open connection takes a minute to detect, so the first seeds try it once on each
         // kind of link.
-        let link = if kind == "half_open" {
-            seed as usize % links.len()
-        } else {
-            rng.random_range(0..links.len())
+        let link = match kind {
+            // A session at a PostgreSQL replica relies on TCP keepalives, which the proxy answers. It
+            // would wait forever: see docs/limitations.md.
+            "half_open" if replica.is_some() => seed as usize % bank.len(),
+            "half_open" => seed as usize % links.len(),
+            _ => rng.random_range(0..links.len()),
         };
         eprintln!("{kind} on link {link}");
         let fault = match kind {
@@ -78,7 +78,7 @@ async fn run_seed(seed: u64, faults: u64, counts: &mut Counts) {
             "half_open" => Fault::HalfOpen,
             _ => Fault::None,
         };
-        let slot = ["shard_a", "shard_b"][link % 2];
+        let slot = &bank[link % 2].slot().await;
         let duration = Duration::from_millis(rng.random_range(500..2_500));
         match kind {
             "daemon_stopped" => {
@@ -118,8 +118,6 @@ async fn run_seed(seed: u64, faults: u64, counts: &mut Counts) {
         count(counts, kind);
     }
     *counts.entry("transfers").or_default() += tellers.stop().await;
-    for table in ["public.accounts", "public.legs", "public.filler"] {
-        until_equal(&daemon, &bank, table).await;
-    }
+    oracle.finish(&daemon, &bank, counts).await;
     assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use untorn_report::{Options, Report};
 use untorn_support::bank::{Tellers, bank};
-use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::installation::{Installation, Variant};
 use untorn_support::loop_disk::{Cut, LoopDisk};
 use untorn_support::power_cut;
 use untorn_support::tables::until_equal;
@@ -23,27 +23,40 @@ const PER_SEED: u64 = 10;
 
 /// Runs the campaign.
 pub fn run(options: &Options) -> Report {
-    trial::run_all(options, options.n.unwrap_or(CUTS), PER_SEED, run_seed)
+    trial::run_all(
+        options,
+        &[Variant::Sqlite, Variant::Embedded],
+        options.n.unwrap_or(CUTS),
+        PER_SEED,
+        run_seed,
+    )
 }
 
-async fn run_seed(seed: u64, cuts: u64, counts: &mut Counts) {
-    let counter = ["cuts_of_sled", "cuts_of_sqlite", "cuts_of_tablets", "cuts_of_the_daemon"]
-        [(seed % 4) as usize];
-    match seed % 4 {
-        0 => power_cut::log::cut_power("sled", seed, cuts).await,
-        1 => power_cut::log::cut_power("sqlite", seed, cuts).await,
-        2 => power_cut::tablets::cut_power(seed, cuts).await,
-        _ => cut_daemon_power(seed, cuts, counts).await,
-    }
+async fn run_seed(seed: u64, variant: Variant, cuts: u64, counts: &mut Counts) {
+    // Six consecutive seeds combine each of the three with each variant.
+    let counter = match seed % 3 {
+        0 => {
+            power_cut::tablets::cut_power(seed, cuts).await;
+            "cuts_of_tablets"
+        }
+        1 => {
+            let log = if variant == Variant::Sqlite { "sqlite" } else { "sled" };
+            power_cut::log::cut_power(log, seed, cuts).await;
+            "cuts_of_the_log"
+        }
+        _ => {
+            cut_daemon_power(seed, variant, cuts, counts).await;
+            "cuts_of_the_daemon"
+        }
+    };
     *counts.entry(counter).or_default() += cuts;
 }
 
-async fn cut_daemon_power(seed: u64, cuts: u64, counts: &mut Counts) {
+async fn cut_daemon_power(seed: u64, variant: Variant, cuts: u64, counts: &mut Counts) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let bank = bank(2, 500).await;
     let disk = LoopDisk::new(512 << 20);
-    let log = ["sled", "sqlite"][(seed / 4 % 2) as usize];
-    let mut daemon = Daemon::new(&format!("{}[log]\nkind = \"{log}\"\n", source_of(&bank)));
+    let mut daemon = Installation::new(variant, &bank).await.daemon;
     let data = disk.mounted.join("data");
     std::fs::create_dir(&data).unwrap();
     std::os::unix::fs::symlink(&data, daemon.data()).unwrap();

@@ -2,25 +2,30 @@
 //! data directory (the nth of a thread since startup) kills it, fails, is slow, or writes short.
 //! `strace` injects the fault into the ordinary binary. After at most one restart, all data must be
 //! there. An I/O error must be fatal, and its message must name the directory.
+//!
+//! What `untorn init` sets up keeps nothing in that directory. It is killed instead as it sends its
+//! nth message to a server.
 
 use super::oracle::Oracle;
 use super::trial::{self, Counts, count};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
+use untorn_harness::process::Process;
 use untorn_report::{Options, Report};
 use untorn_support::bank::bank;
-use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, source_of};
+use untorn_support::daemon::{Daemon, WAIT_TIMEOUT};
+use untorn_support::installation::{Installation, Variant};
 use untorn_support::postgres::Postgres;
-use untorn_support::tables::until_equal;
 
-/// The number of crash points in CI: every fifth of the load's calls.
-const CRASHES: u64 = 20;
+/// The number of crash points in CI.
+const CRASHES: u64 = 32;
 /// The number of failing calls in CI.
 const FAILURES: u64 = 60;
 /// The number of fault points per seed. A thread makes about a hundred calls for the load, so five
-/// consecutive seeds crash it at every call, and twenty make each call fail in each way.
+/// seeds of one variant crash it at every call, and twenty make each call fail in each way.
 const PER_SEED: u64 = 20;
 /// The distance between the calls that one seed tests.
 const STEP: u64 = 5;
@@ -41,35 +46,74 @@ enum Fault {
 
 /// Runs `crashpoints`.
 pub fn crashpoints(options: &Options) -> Report {
-    trial::run_all(options, options.n.unwrap_or(CRASHES), PER_SEED, async |seed, points, counts| {
-        run_seed(seed, points, &[Fault::Killed], counts).await;
+    let variants = [Variant::Init, Variant::Sqlite, Variant::LocalLog, Variant::Embedded];
+    let n = options.n.unwrap_or(CRASHES);
+    trial::run_all(options, &variants, n, PER_SEED, async |seed, variant, points, counts| {
+        if variant == Variant::Init {
+            kill_at_messages(seed, points, counts).await;
+        } else {
+            run_seed(seed, variant, points, &[Fault::Killed], counts).await;
+        }
     })
 }
 
 /// Runs `io`.
 pub fn io(options: &Options) -> Report {
-    trial::run_all(
-        options,
-        options.n.unwrap_or(FAILURES),
-        PER_SEED,
-        async |seed, points, counts| {
-            run_seed(seed, points, &[Fault::Eio, Fault::Enospc, Fault::Slow, Fault::Short], counts)
-                .await;
-        },
-    )
+    let variants = [Variant::Sqlite, Variant::Embedded];
+    let faults = [Fault::Eio, Fault::Enospc, Fault::Slow, Fault::Short];
+    let n = options.n.unwrap_or(FAILURES);
+    trial::run_all(options, &variants, n, PER_SEED, async |seed, variant, points, counts| {
+        run_seed(seed, variant, points, &faults, counts).await;
+    })
 }
 
-async fn run_seed(seed: u64, points: u64, faults: &[Fault], counts: &mut Counts) {
+/// Returns the number of the call that a point tests. Fewer points are further apart.
+fn call_of(seed: u64, point: u64, points: u64) -> u64 {
+    1 + seed % STEP + point * PER_SEED / points * STEP
+}
+
+async fn kill_at_messages(seed: u64, points: u64, counts: &mut Counts) {
     let bank = bank(2, 500).await;
-    let log = ["sled", "sqlite"][seed as usize % 2];
-    let mut daemon = Daemon::new(&format!("{}[log]\nkind = \"{log}\"\n", source_of(&bank)));
+    let Installation { mut daemon, replica, .. } = Installation::new(Variant::Init, &bank).await;
+    let mut oracle = Oracle::new(&bank, replica.as_ref());
+    daemon.start();
+    daemon.until_green();
+    for point in 0..points {
+        // strace attaches late, because the start alone sends more messages than the load.
+        let inject = format!("--inject=sendto:signal=KILL:when={}", call_of(seed, point, points));
+        let mut strace = Command::new("strace");
+        strace.args(["-f", "-o", "/dev/null", "--trace=sendto", &inject]);
+        let log = daemon.directory().join(format!("strace-{point}"));
+        let _strace = Process::start(strace.arg(format!("-p{}", daemon.pid())), &log).unwrap();
+        let first_line = || std::fs::read_to_string(&log).ok().filter(|text| text.contains('\n'));
+        let printed = daemon.until("strace attaches", first_line).await;
+        assert!(printed.contains("attached"), "{printed}");
+
+        for round in 0.. {
+            if let Some(status) = load(&mut daemon, &bank, &format!("{point}-{round}")).await {
+                assert_eq!(status.code(), None, "the daemon exited by itself");
+                break;
+            }
+            assert!(round < 100, "the daemon was not killed");
+        }
+        count(counts, "kills_at_a_message");
+        daemon.start();
+        daemon.until_green();
+        oracle.check(&daemon, bank.len(), counts);
+    }
+    oracle.finish(&daemon, &bank, counts).await;
+}
+
+async fn run_seed(seed: u64, variant: Variant, points: u64, faults: &[Fault], counts: &mut Counts) {
+    let bank = bank(2, 500).await;
+    let Installation { mut daemon, replica, .. } = Installation::new(variant, &bank).await;
     daemon.start();
     daemon.until_ready().await;
     assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
-    let mut oracle = Oracle::default();
+    let mut oracle = Oracle::new(&bank, replica.as_ref());
     for point in 0..points {
         let fault = faults[((point + seed / STEP) % faults.len() as u64) as usize];
-        let call = 1 + seed % STEP + point * STEP;
+        let call = call_of(seed, point, points);
         let log_start = daemon.log().len();
         let context = format!("{fault:?} at call {call}");
         daemon.start_under(&wrapper(fault, call, &daemon.data()));
@@ -111,9 +155,7 @@ async fn run_seed(seed: u64, points: u64, faults: &[Fault], counts: &mut Counts)
         daemon.kill();
     }
     daemon.start();
-    for table in ["public.accounts", "public.legs", "public.filler"] {
-        until_equal(&daemon, &bank, table).await;
-    }
+    oracle.finish(&daemon, &bank, counts).await;
 }
 
 /// Runs transfers, and waits until they are all visible or the daemon has exited.

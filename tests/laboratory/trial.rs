@@ -1,9 +1,11 @@
 //! Runs the trials of a campaign and aggregates their results.
 
+use super::variants::Variants;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use untorn_report::{Options, Report};
+use untorn_support::installation::Variant;
 
 /// What was exercised: how often each thing happened.
 pub type Counts = BTreeMap<&'static str, u64>;
@@ -20,14 +22,18 @@ pub fn record_panics() {
     }));
 }
 
-/// Runs `n` trials, in groups of `per_seed` that share one seed and one setup. A panic in any task
-/// fails the group, which its seed replays.
+/// Runs `n` trials, in groups of at most `per_seed` that share one seed and one installation. A panic
+/// in any task fails the group, which its seed replays.
 pub fn run_all(
     options: &Options,
+    variants: &[Variant],
     n: u64,
     per_seed: u64,
-    run_seed: impl AsyncFn(u64, u64, &mut Counts),
+    run_seed: impl AsyncFn(u64, Variant, u64, &mut Counts),
 ) -> Report {
+    let named: Vec<_> = variants.iter().map(|variant| (variant.name(), *variant)).collect();
+    let mut variants = Variants::new(options, &named);
+    let per_seed = (n / variants.cycle()).clamp(1, per_seed);
     let mut report = Report::default();
     let mut counts = Counts::new();
     for seed in options.seed.. {
@@ -35,9 +41,10 @@ pub fn run_all(
         if trials == 0 {
             break;
         }
+        let (name, variant) = variants.take(seed);
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let result = catch_unwind(AssertUnwindSafe(|| {
-            runtime.block_on(run_seed(seed, trials, &mut counts))
+            runtime.block_on(run_seed(seed, variant, trials, &mut counts))
         }));
         drop(runtime);
         report.n += trials;
@@ -45,17 +52,21 @@ pub fn run_all(
         if let Some(message) =
             failed.or_else(|| result.err().map(|_| "panicked without a message".to_owned()))
         {
-            let replay = format!("tests/prove {} --n {trials} --seed {seed}", options.campaign);
-            report.failures.push((format!("seed {seed}: {message}"), replay));
+            let replay = format!(
+                "tests/prove {} --n {trials} --seed {seed} --variant {name}",
+                options.campaign
+            );
+            report.failures.push((format!("seed {seed}, {name}: {message}"), replay));
         }
         options.log(&format!(
-            "{} of {n}, {} failures: {counts:?}",
+            "{name}: {} of {n}, {} failures: {counts:?}",
             report.n,
             report.failures.len()
         ));
     }
     report.exercised =
         counts.into_iter().map(|(name, count)| (name.to_owned(), count.into())).collect();
+    variants.report(options, &mut report);
     report
 }
 

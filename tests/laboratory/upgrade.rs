@@ -6,13 +6,16 @@ use super::oracle::Oracle;
 use super::trial::{self, Counts, count};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 use tokio::time::sleep;
 use untorn_report::{Options, Report};
-use untorn_support::bank::{ACCOUNTS, Tellers, bank};
-use untorn_support::daemon::{Daemon, source_of};
-use untorn_support::replica::{Auditor, empty_bank, into};
-use untorn_support::tables::until_equal;
+use untorn_support::bank::{Tellers, bank};
+use untorn_support::daemon::{Daemon, binary_path};
+use untorn_support::installation::{Installation, Variant, init_of, run_init};
+use untorn_support::postgres::Postgres;
+use untorn_support::schema::definitions;
 
 /// The environment variable in which `tests/upgrade` passes the path of the older program.
 const OLD: &str = "UNTORN_OLD";
@@ -23,86 +26,64 @@ const KILLS: u64 = 3;
 /// The maximum time between two kills.
 const RUNNING_MS: u64 = 1_500;
 
-/// The kind of replica.
-#[derive(Clone, Copy, Debug)]
-enum Replica {
-    Embedded,
-    TabletServers,
-    Postgres,
-}
-
-/// The installations that are tested, which cover each kind of replica and of log.
-const KINDS: [(Replica, &str); 4] = [
-    (Replica::Embedded, "sled"),
-    (Replica::Embedded, "sqlite"),
-    (Replica::TabletServers, "sled"),
-    (Replica::Postgres, "sqlite"),
-];
-
-/// Runs the campaign. `--n` is the number of upgrades, by default one of each kind.
+/// Runs the campaign. `--n` is the number of upgrades, by default one of each variant.
 pub fn run(options: &Options) -> Report {
     let old = std::env::var(OLD).expect("run this campaign with tests/upgrade OLD_PROGRAM");
-    // A wrapper that runs the older program in place of the current one.
-    let old = ["sh", "-c", "old=$1; shift 2; exec \"$old\" \"$@\"", "sh", &old].map(str::to_owned);
-    let one = async |seed: u64, _: u64, counts: &mut Counts| {
-        let kind = KINDS[seed as usize % KINDS.len()];
-        options.log(&format!("seed {seed}: {kind:?}"));
-        run_seed(seed, kind, &old, counts).await;
-    };
-    trial::run_all(options, options.n.unwrap_or(KINDS.len() as u64), 1, one)
+    let mut variants = vec![Variant::Embedded, Variant::Sqlite, Variant::Tablets, Variant::Manual];
+    // Version 0.1.0 has no `init`.
+    if Command::new(&old).args(["init", "--help"]).output().unwrap().status.success() {
+        variants.insert(0, Variant::Init);
+    }
+    let n = options.n.unwrap_or(variants.len() as u64);
+    trial::run_all(options, &variants, n, 1, async |seed, variant, _, counts| {
+        run_seed(seed, variant, Path::new(&old), counts).await;
+    })
 }
 
-async fn run_seed(seed: u64, (replica, log): (Replica, &str), old: &[String], counts: &mut Counts) {
+async fn run_seed(seed: u64, variant: Variant, old: &Path, counts: &mut Counts) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let bank = bank(2, FILLER).await;
-    let log = format!("[log]\nkind = \"{log}\"\n");
-    let (mut tablets, mut postgres, mut auditor) = (None, None, None);
-    let sections = match replica {
-        Replica::Embedded => source_of(&bank),
-        Replica::TabletServers => {
-            let (server, port) = Daemon::tablets_under(&["r0", "r1"], old);
-            tablets = Some(server);
-            let entry = |name| {
-                format!(
-                    "[[replica.tablets]]\nname = \"{name}\"\nurl = \"http://127.0.0.1:{port}\"\n"
-                )
-            };
-            format!(
-                "{}[replica]\nkind = \"grpc\"\n{}{}",
-                source_of(&bank),
-                entry("r0"),
-                entry("r1")
-            )
+    let Installation { mut daemon, replica, mut tablets } =
+        Installation::of_program(old, variant, &bank).await;
+    if variant == Variant::Manual {
+        daemon.add_keys("log", "kind = 'sqlite'");
+    }
+    let mut let_run = async |daemon: &Daemon| {
+        // With the log on a server, a daemon does nothing until its predecessor counts as dead.
+        if variant == Variant::Init {
+            daemon.until_ready().await;
         }
-        Replica::Postgres => {
-            let server = empty_bank(&[]).await;
-            auditor = Some(Auditor::start(server.url("postgres"), ACCOUNTS * 2));
-            into(postgres.insert(server), &bank, "")
-        }
+        sleep(Duration::from_millis(rng.random_range(0..RUNNING_MS))).await;
     };
     let tellers = Tellers::start(&bank, 2);
-    let mut daemon = Daemon::new(&(sections + &log));
-    let mut oracle = Oracle::default();
+    let mut oracle = Oracle::new(&bank, replica.as_ref());
 
-    daemon.start_under(old);
+    daemon.start();
     daemon.until_ready().await;
+    assert!(variant != Variant::Init || daemon.copied_rows() > 0, "copies are not counted");
     oracle.check(&daemon, bank.len(), counts);
     for _ in 0..KILLS {
-        sleep(Duration::from_millis(rng.random_range(0..RUNNING_MS))).await;
+        let_run(&daemon).await;
         daemon.kill();
-        daemon.start_under(old);
+        daemon.start();
         count(counts, "kills_of_the_older");
     }
-    sleep(Duration::from_millis(rng.random_range(0..RUNNING_MS))).await;
+    let_run(&daemon).await;
     daemon.kill();
     // As docs/operations.md says, upgrade the tablet servers before the applier.
-    if let Some(server) = &mut tablets {
+    if let Some((server, _)) = &mut tablets {
         server.kill();
+        server.set_program(&binary_path());
         server.start();
     }
+    daemon.set_program(&binary_path());
     daemon.start();
+    if variant == Variant::Init {
+        daemon.until_green();
+        assert_eq!(daemon.copied_rows(), 0, "the upgrade has copied rows");
+    }
     for _ in 0..KILLS {
-        sleep(Duration::from_millis(rng.random_range(0..RUNNING_MS))).await;
+        let_run(&daemon).await;
         daemon.kill();
         daemon.start();
         count(counts, "kills_of_the_newer");
@@ -110,11 +91,35 @@ async fn run_seed(seed: u64, (replica, log): (Replica, &str), old: &[String], co
     daemon.until_ready().await;
     oracle.check(&daemon, bank.len(), counts);
     *counts.entry("transfers").or_default() += tellers.stop().await;
-    for table in ["public.accounts", "public.legs", "public.filler"] {
-        until_equal(&daemon, &bank, table).await;
-    }
-    if let Some(auditor) = auditor {
-        *counts.entry("scans").or_default() += auditor.stop().await;
+    oracle.finish(&daemon, &bank, counts).await;
+    if let (Variant::Init, Some(replica)) = (variant, &replica) {
+        assert_schema_follows(&daemon, &bank, replica, "with_older_triggers").await;
+        assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
+        let sections = daemon.sections();
+        assert_eq!(run_init(&daemon, init_of(&daemon, &bank, replica)).errors, None);
+        daemon.reconfigure(&sections);
+        daemon.start();
+        assert_schema_follows(&daemon, &bank, replica, "after_another_init").await;
     }
     assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
+}
+
+/// Adds a column and an index, which the event triggers must announce.
+async fn assert_schema_follows(
+    daemon: &Daemon,
+    bank: &[Postgres],
+    replica: &Postgres,
+    column: &str,
+) {
+    daemon.until_green();
+    let log_start = daemon.log().len();
+    for source in bank {
+        source
+            .execute(&format!("ALTER TABLE legs ADD {column} int; CREATE INDEX ON legs ({column})"))
+            .await;
+    }
+    daemon.until_green();
+    let expected = definitions(&bank[0]);
+    daemon.until("equal schemas", || (definitions(replica) == expected).then_some(())).await;
+    assert!(daemon.log()[log_start..].contains("a transaction changed the schema"));
 }

@@ -42,6 +42,10 @@ pub struct Options {
     pub json: bool,
     /// Restricts the campaign to one item, such as a bug or a published failure.
     pub only: Option<String>,
+    /// Restricts the campaign to one way of installing untorn.
+    pub variant: Option<String>,
+    /// An SQL file, or a directory of them, to run instead of generated statements.
+    pub sql: Option<String>,
     /// Whether to search for bugs only in the ordinary seeds of `sim`.
     pub plain: bool,
     /// Whether to print the end of a failed run's trace.
@@ -55,11 +59,7 @@ impl Options {
     /// # Errors
     /// Returns the usage text if they are invalid.
     pub fn parse(args: impl Iterator<Item = String>) -> Result<Self, String> {
-        let usage = || {
-            "usage: tests/prove CAMPAIGN [--n N] [--seed S] [--only NAME] [--plain] [--trace] \
-             [--json]; --help lists them"
-                .to_owned()
-        };
+        let usage = || "usage: tests/prove CAMPAIGN [OPTION...]; --help lists both".to_owned();
         let mut args = args;
         let campaign = args.next().ok_or_else(usage)?;
         let mut options = Self {
@@ -68,6 +68,8 @@ impl Options {
             seed: 1,
             json: false,
             only: None,
+            variant: None,
+            sql: None,
             plain: false,
             trace: false,
             started_at: Instant::now(),
@@ -78,6 +80,8 @@ impl Options {
                 "--n" => options.n = Some(number()?),
                 "--seed" => options.seed = number()?,
                 "--only" => options.only = Some(args.next().ok_or_else(usage)?),
+                "--variant" => options.variant = Some(args.next().ok_or_else(usage)?),
+                "--sql" => options.sql = Some(args.next().ok_or_else(usage)?),
                 "--json" => options.json = true,
                 "--plain" => options.plain = true,
                 "--trace" => options.trace = true,

@@ -3,12 +3,12 @@
 use super::postgres::Postgres;
 pub use super::process::free_port;
 use serde_json::Value;
-use std::fs::File;
 use std::io::{Read, Write};
-use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus, Output};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+use untorn_harness::process::Process;
 
 /// The timeout of every wait. It only bounds the test and is not a property under test.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -20,7 +20,8 @@ pub struct Daemon {
     listeners: String,
     metrics: u16,
     command: &'static str,
-    process: Option<Child>,
+    program: PathBuf,
+    process: Option<Process>,
 }
 
 /// Returns a source tablet's configuration section. The slot has the tablet's name, with
@@ -76,11 +77,11 @@ impl Daemon {
 
     /// Starts `untorn tablet` for these tablets, and returns it with its port.
     pub fn tablets(names: &[&str]) -> (Self, u16) {
-        Self::tablets_under(names, &[])
+        Self::tablets_of(&binary_path(), names)
     }
 
-    /// Like [`Daemon::tablets`], but started through a wrapper as in [`Daemon::start_under`].
-    pub fn tablets_under(names: &[&str], wrapper: &[String]) -> (Self, u16) {
+    /// Like [`Daemon::tablets`], with another build of the program.
+    pub fn tablets_of(program: &Path, names: &[&str]) -> (Self, u16) {
         let (port, metrics) = (free_port(), free_port());
         let mut server = Self::of(
             "tablet",
@@ -91,13 +92,22 @@ impl Daemon {
                  [metrics]\nlisten = \"127.0.0.1:{metrics}\"\n"
             ),
         );
-        server.start_under(wrapper);
+        server.set_program(program);
+        server.start();
         (server, port)
     }
 
     fn of(command: &'static str, admin: u16, metrics: u16, sections: &str) -> Self {
         let dir = tempfile::tempdir().expect("could not create a temporary directory");
-        let daemon = Self { dir, admin, listeners: String::new(), metrics, command, process: None };
+        let daemon = Self {
+            dir,
+            admin,
+            listeners: String::new(),
+            metrics,
+            command,
+            program: binary_path(),
+            process: None,
+        };
         daemon.configure(sections);
         daemon
     }
@@ -141,6 +151,33 @@ impl Daemon {
         }
     }
 
+    /// Selects another build of the program for `untorn init`, for remedies, and for the next start.
+    pub fn set_program(&mut self, program: &Path) {
+        program.clone_into(&mut self.program);
+    }
+
+    /// Returns a command for that build.
+    pub fn program(&self) -> Command {
+        clean(Command::new(&self.program))
+    }
+
+    /// Returns the directory of the configuration and the password files.
+    pub fn directory(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Returns the sections that [`Self::new`] or [`Self::reconfigure`] was given.
+    pub fn sections(&self) -> String {
+        let text = std::fs::read_to_string(self.config()).unwrap();
+        let (_data_dir, rest) = text.split_once('\n').unwrap();
+        rest.strip_suffix(&self.listeners).unwrap().to_owned()
+    }
+
+    /// Adds keys to a section for the next start.
+    pub fn add_keys(&self, section: &str, keys: &str) {
+        self.reconfigure(&untorn_harness::init::with_keys(&self.sections(), section, keys));
+    }
+
     pub fn config(&self) -> PathBuf {
         self.dir.path().join("untorn.toml")
     }
@@ -154,53 +191,48 @@ impl Daemon {
     /// arguments.
     pub fn start_under(&mut self, wrapper: &[String]) {
         assert!(self.process.is_none(), "the daemon is already running");
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.dir.path().join("log"))
-            .expect("could not open the log file");
         let mut command = match wrapper {
-            [] => binary(),
+            [] => self.program(),
             [program, arguments @ ..] => {
                 let mut command = clean(Command::new(program));
-                command.args(arguments).arg(binary_path());
+                command.args(arguments).arg(&self.program);
                 command
             }
         };
         command.arg(self.command).arg("--config").arg(self.config());
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        self.process = Some(command.spawn().expect("could not start untorn"));
+        self.process = Some(Process::start(&mut command, &self.dir.path().join("log")).unwrap());
     }
 
     /// `kill -9`.
     pub fn kill(&mut self) {
-        let mut process = self.process.take().expect("the daemon should be running");
-        process.kill().expect("could not kill the daemon");
-        process.wait().expect("could not wait for the daemon");
+        drop(self.process.take().expect("the daemon should be running"));
     }
 
     /// Sends a signal.
     pub fn signal(&self, signal: &str) {
-        let process = self.process.as_ref().expect("the daemon should be running");
-        let sent =
-            Command::new("kill").arg(format!("-{signal}")).arg(process.id().to_string()).status();
-        assert!(sent.expect("could not run kill").success());
+        self.process.as_ref().expect("the daemon should be running").signal(signal).unwrap();
     }
 
     /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&mut self) -> ExitStatus {
-        self.signal("TERM");
-        self.process
-            .take()
-            .expect("the daemon should be running")
-            .wait()
-            .expect("could not wait for the daemon")
+        self.process.take().expect("the daemon should be running").end_with("TERM").unwrap()
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.process.as_ref().expect("the daemon should be running").pid()
+    }
+
+    /// Returns how many rows the process has read in copies since its start.
+    pub fn copied_rows(&self) -> u64 {
+        let metrics = self.metrics();
+        let lines =
+            metrics.lines().filter(|line| line.starts_with("untorn_stream_copied_rows_total{"));
+        lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
     }
 
     /// Returns the process's resident memory in bytes.
     pub fn resident(&self) -> u64 {
-        let process = self.process.as_ref().expect("the daemon should be running");
-        let status = std::fs::read_to_string(format!("/proc/{}/status", process.id()))
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))
             .expect("could not read the process's status");
         let line = status
             .lines()
@@ -212,8 +244,7 @@ impl Daemon {
 
     /// The names of its threads.
     pub fn threads(&self) -> Vec<String> {
-        let process = self.process.as_ref().expect("the daemon should be running");
-        let threads = std::fs::read_dir(format!("/proc/{}/task", process.id()))
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid()))
             .expect("could not list the threads")
             .flatten();
         let names =
@@ -232,6 +263,10 @@ impl Daemon {
     /// Returns what the process has logged so far.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
+    }
+
+    pub fn admin_port(&self) -> u16 {
+        self.admin
     }
 
     pub fn admin_url(&self) -> String {
@@ -259,19 +294,20 @@ impl Daemon {
 
     /// Returns the Prometheus metrics, or an empty string while the daemon is not listening.
     pub fn metrics(&self) -> String {
-        let scrape = || -> std::io::Result<String> {
-            let mut connection = std::net::TcpStream::connect(("127.0.0.1", self.metrics))?;
-            connection.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
-            let mut text = String::new();
-            connection.read_to_string(&mut text)?;
-            Ok(text)
-        };
-        tokio::task::block_in_place(|| scrape().unwrap_or_default())
+        http_get(self.metrics, "/metrics").unwrap_or_default()
     }
 
-    /// Returns the output of `untorn status`, or `None` if the daemon does not respond.
+    /// Returns what `untorn status --format json` prints, or `None` if the daemon does not respond.
+    /// It uses HTTP, because tests poll, and starting the program costs more than the status.
     pub fn status(&self) -> Option<Value> {
-        json_lines(&self.admin_command(&["status", "--format", "json"])).pop()
+        status_at(self.admin)
+    }
+
+    /// Runs `untorn status --wait`, which must succeed.
+    pub fn until_green(&self) {
+        let timeout = format!("--timeout={}s", WAIT_TIMEOUT.as_secs());
+        let waited = self.admin_command(&["status", "--wait", &timeout]);
+        assert!(waited.status.success(), "{}", String::from_utf8_lossy(&waited.stderr));
     }
 
     /// Returns the safe time in the format that `scan --at` accepts.
@@ -366,13 +402,33 @@ impl Drop for Daemon {
     }
 }
 
+/// Like [`Daemon::status`], for a task that does not have the daemon.
+pub fn status_at(admin_port: u16) -> Option<Value> {
+    let response = http_get(admin_port, "/status").ok()?;
+    serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()
+}
+
+/// Returns a response with its header.
+fn http_get(port: u16, path: &str) -> std::io::Result<String> {
+    tokio::task::block_in_place(|| {
+        let mut connection = std::net::TcpStream::connect(("127.0.0.1", port))?;
+        // A frozen daemon accepts connections, but never responds.
+        connection.set_read_timeout(Some(Duration::from_secs(30)))?;
+        let request = format!("GET {path} HTTP/1.0\r\nHost: 127.0.0.1:{port}\r\n\r\n");
+        connection.write_all(request.as_bytes())?;
+        let mut text = String::new();
+        connection.read_to_string(&mut text)?;
+        Ok(text)
+    })
+}
+
 /// Returns a command for the binary, without the developer's `UNTORN*` and `PG*` environment
 /// variables.
 pub fn binary() -> Command {
     clean(Command::new(binary_path()))
 }
 
-fn clean(mut command: Command) -> Command {
+pub(crate) fn clean(mut command: Command) -> Command {
     for (name, _) in
         std::env::vars().filter(|(name, _)| name.starts_with("UNTORN") || name.starts_with("PG"))
     {
@@ -383,7 +439,7 @@ fn clean(mut command: Command) -> Command {
 
 /// Makes a command store its data in `dir` and listen on free ports, because the default
 /// directories and ports may be in use.
-pub fn isolate_in(command: &mut Command, dir: &std::path::Path) {
+pub fn isolate_in(command: &mut Command, dir: &Path) {
     command.env("UNTORN__DATA_DIR", dir.join("data"));
     for key in ["UNTORN__ADMIN__LISTEN", "UNTORN__METRICS__LISTEN"] {
         command.env(key, "127.0.0.1:0");

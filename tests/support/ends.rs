@@ -3,12 +3,14 @@
 
 use super::compare::{Difference, Published, differences, published, unfiltered};
 use super::daemon::{Daemon, source_tablet};
-use super::postgres::Postgres;
+use super::postgres::{Postgres, client_programs};
 use super::script::{Action, Script};
 use serde_json::Value;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tokio_postgres::{Client, SimpleQueryMessage};
+use untorn_harness::init::Init;
 
 /// How long a replica may take to catch up with its source. It only bounds the test.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,6 +32,8 @@ pub enum Kind {
     Postgres,
     /// A PostgreSQL replica whose schema follows, so the script does not touch it. It runs alone.
     Following,
+    /// The same, as `untorn init` sets it up.
+    Init,
 }
 
 /// The result of a script on one replica.
@@ -67,7 +71,7 @@ impl ServerPair {
         ];
         let settings = [&high_limits, settings].concat();
         let (source, replica) =
-            tokio::join!(Postgres::start_with(&settings), Postgres::start_with(&settings));
+            tokio::join!(Postgres::start_with(&settings), Postgres::start_replica_with(&settings));
         replica.execute("CREATE ROLE followers; GRANT SET ON PARAMETER session_replication_role TO followers").await;
         Self { source, replica, applies_remedies: false }
     }
@@ -111,7 +115,7 @@ struct ScriptRun<'a> {
     source: Client,
     replica: Client,
     daemons: Vec<(Kind, Daemon)>,
-    foreseen: Vec<(Kind, String)>,
+    not_started: Vec<(Kind, ReplicaResult)>,
     refused: Vec<(usize, String)>,
     /// The index of the current step in the script.
     at: usize,
@@ -141,32 +145,30 @@ impl<'a> ScriptRun<'a> {
         }
         let (source, replica) =
             (servers.source.connect_to(name).await, servers.replica.connect_to(name).await);
-        let follows = kinds.contains(&Kind::Following);
-        if follows {
+        let follows = kinds.contains(&Kind::Following) || kinds.contains(&Kind::Init);
+        if kinds.contains(&Kind::Following) {
             let role = format!(
                 "CREATE ROLE {name} LOGIN BYPASSRLS IN ROLE followers; ALTER DATABASE {name} OWNER TO {name}; SET ROLE {name}"
             );
             replica.batch_execute(&role).await.expect("a role");
         }
-        for session in [&source, &replica] {
-            session
-                .batch_execute("CREATE TABLE public.settled (mark int PRIMARY KEY)")
-                .await
-                .expect("a table");
+        let sentinels = "CREATE TABLE public.settled (mark int PRIMARY KEY)";
+        source.batch_execute(sentinels).await.expect("a table");
+        if !kinds.contains(&Kind::Init) {
+            replica.batch_execute(sentinels).await.expect("a table");
         }
         let daemons = kinds
             .iter()
             .map(|kind| (*kind, Daemon::new(&sections(servers, name, *kind))))
             .collect();
-        let (foreseen, refused) = (Vec::new(), Vec::new());
         Self {
             servers,
             name: name.to_owned(),
             source,
             replica,
             daemons,
-            foreseen,
-            refused,
+            not_started: Vec::new(),
+            refused: Vec::new(),
             at: 0,
             in_transaction: false,
             was_accepted: true,
@@ -233,14 +235,40 @@ impl<'a> ScriptRun<'a> {
     /// Starts the daemons for which `untorn check --connect` finds no errors.
     fn start(&mut self) {
         for (kind, mut daemon) in std::mem::take(&mut self.daemons) {
+            if kind == Kind::Init
+                && let Err(error) = self.init(&daemon)
+            {
+                self.not_started.push((kind, ReplicaResult::Stopped(error.to_string())));
+                continue;
+            }
             let errors = check_errors(&daemon);
             if errors.is_empty() {
                 daemon.start();
                 self.daemons.push((kind, daemon));
             } else {
-                self.foreseen.push((kind, errors));
+                self.not_started.push((kind, ReplicaResult::Foreseen(errors)));
             }
         }
+    }
+
+    fn init(&self, daemon: &Daemon) -> std::io::Result<()> {
+        // All scripts share the servers' roles, which only one session at a time can alter.
+        static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+        for role in ["untorn_reader", "untorn_writer"] {
+            std::fs::write(daemon.directory().join(format!("{role}.password")), "shared")?;
+        }
+        let init = Init {
+            program: daemon.program(),
+            pg_bin: client_programs(),
+            sources: vec![format!("{}={}", self.name, self.servers.source.url(&self.name))],
+            replica: Some(self.servers.replica.url(&self.name)),
+            options: &[],
+        };
+        tokio::task::block_in_place(|| {
+            let _turn = ONE_AT_A_TIME.lock();
+            daemon.reconfigure(&init.run(daemon.directory())?.sections);
+            Ok(())
+        })
     }
 
     /// Writes a sentinel row and returns its value. A replica that has this row has everything
@@ -312,7 +340,7 @@ impl<'a> ScriptRun<'a> {
             Kind::Embedded => daemon
                 .scan("public.settled", "latest", "csv")
                 .is_ok_and(|rows| rows.lines().any(|row| row == sentinel.to_string())),
-            Kind::Postgres | Kind::Following => {
+            Kind::Postgres | Kind::Following | Kind::Init => {
                 let sql = format!("SELECT mark FROM public.settled WHERE mark = {sentinel}");
                 let messages = self.replica.simple_query(&sql).await.unwrap_or_default();
                 messages.iter().any(|message| matches!(message, SimpleQueryMessage::Row(_)))
@@ -324,11 +352,7 @@ impl<'a> ScriptRun<'a> {
         let sentinel = self.write_sentinel().await;
         let mut tables = published(&self.source).await;
         tables.retain(|table| !script.apart.contains(&table.sql));
-        let mut results: Vec<_> = self
-            .foreseen
-            .iter()
-            .map(|(kind, errors)| (*kind, ReplicaResult::Foreseen(errors.clone())))
-            .collect();
+        let mut results = self.not_started.clone();
         for (kind, daemon) in &self.daemons {
             results.push((*kind, self.result(*kind, daemon, sentinel, &tables, timeout).await));
         }
@@ -342,7 +366,7 @@ impl<'a> ScriptRun<'a> {
         }
         let relations = unfiltered(&self.source, relations).await;
         for (kind, daemon) in &self.daemons {
-            let replica = matches!(kind, Kind::Postgres).then_some(&self.replica);
+            let replica = (*kind != Kind::Embedded).then_some(&self.replica);
             found.push((*kind, differences(&self.source, daemon, replica, &relations).await));
         }
         found
@@ -443,6 +467,8 @@ impl<'a> ScriptRun<'a> {
 
 fn sections(servers: &ServerPair, name: &str, kind: Kind) -> String {
     let (letter, replica) = match kind {
+        // `untorn init` writes them, once the script has created its tables.
+        Kind::Init => return String::new(),
         Kind::Embedded => ("e", String::new()),
         Kind::Postgres | Kind::Following => {
             let follows = kind == Kind::Following;

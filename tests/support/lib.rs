@@ -15,6 +15,7 @@ pub mod constellation;
 pub mod daemon;
 pub mod embedded_log;
 pub mod ends;
+pub mod installation;
 pub mod legs;
 pub mod local;
 pub mod log_server;
@@ -28,8 +29,10 @@ pub mod python;
 pub mod remedy;
 pub mod replay;
 pub mod replica;
+pub mod schema;
 pub mod script;
 pub mod small_disk;
+pub mod sql_file;
 pub mod tables;
 pub mod upstream;
 

@@ -1,33 +1,33 @@
-//! Real PostgreSQL 15 servers in temporary directories.
+//! Real PostgreSQL servers in temporary directories.
+//!
+//! They have version 15, unless `UNTORN_TEST_PG` names the directory of other programs.
+//! `UNTORN_TEST_PG_REPLICA` does the same for replicas only.
 
 use super::daemon::WAIT_TIMEOUT;
 use super::process::free_port;
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
+use untorn_harness::process::{self, signal};
+use untorn_harness::server::{self, Server};
 
-/// How long a server may take to start. Only a broken server takes this long.
-const START_DEADLINE: Duration = Duration::from_secs(60);
 /// How many ports a new server tries.
 const PORT_ATTEMPTS: u32 = 5;
 
 /// A database cluster and its server. Dropping it kills the server and removes the directory.
 pub struct Postgres {
+    // Declared first, so that it is shut down before its directory is removed.
+    server: Option<Server>,
     dir: TempDir,
     port: u16,
     settings: Vec<String>,
-    server: Option<Child>,
-    /// The path of the `postgres` binary.
-    program: PathBuf,
+    /// The directory of its programs.
+    pg_bin: PathBuf,
 }
-
-/// The only startup failure that is retried.
-struct PortInUse;
 
 /// A child process that is killed on drop.
 pub struct Running(Child);
@@ -49,7 +49,7 @@ impl Drop for Running {
 impl Postgres {
     /// Returns the server's log since its last start.
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
+        server::log(self.dir.path())
     }
 
     /// Starts a server that is set up as a source: logical WAL, prepared transactions, no fsync.
@@ -59,126 +59,84 @@ impl Postgres {
 
     /// Starts a server with additional settings, each `name=value`, which override the usual ones.
     pub async fn start_with(settings: &[&str]) -> Self {
-        Self::start_program(program("postgres"), settings).await
+        Self::start_from(source_programs(), settings).await
     }
 
-    /// Like `start_with`, but with the `postgres` binary of any version 15 installation.
-    pub async fn start_program(program: PathBuf, settings: &[&str]) -> Self {
+    /// Like [`Self::start`], with the version that replicas have.
+    pub async fn start_replica() -> Self {
+        Self::start_replica_with(&[]).await
+    }
+
+    /// Like [`Self::start_with`], with the version that replicas have.
+    pub async fn start_replica_with(settings: &[&str]) -> Self {
+        Self::start_from(replica_programs(), settings).await
+    }
+
+    /// Like [`Self::start_with`], with the programs in `pg_bin`.
+    pub async fn start_from(pg_bin: PathBuf, settings: &[&str]) -> Self {
         let usual = [
             "wal_level=logical",
             "max_prepared_transactions=20",
             "fsync=off",
             "max_connections=40",
         ];
-        Self::start_in(new_cluster(), program, &[&usual, settings].concat()).await
+        Self::start_in(new_cluster(&pg_bin), pg_bin, &[&usual, settings].concat()).await
     }
 
     /// Starts a server with only these settings. They are passed on the command line, which
     /// `ALTER SYSTEM` does not override.
     pub async fn start_plain(settings: &[&str]) -> Self {
-        Self::start_in(new_cluster(), program("postgres"), settings).await
+        let pg_bin = source_programs();
+        Self::start_in(new_cluster(&pg_bin), pg_bin, settings).await
     }
 
-    async fn start_in(dir: TempDir, program: PathBuf, settings: &[&str]) -> Self {
+    async fn start_in(dir: TempDir, pg_bin: PathBuf, settings: &[&str]) -> Self {
         let settings = settings.iter().map(|setting| (*setting).to_owned()).collect();
-        let mut postgres = Self { dir, port: 0, settings, server: None, program };
+        let mut postgres = Self { dir, port: 0, settings, server: None, pg_bin };
         // Another program may take the port before the server binds it.
         for _ in 0..PORT_ATTEMPTS {
             postgres.port = free_port();
-            if postgres.try_start().await.is_ok() {
-                return postgres;
+            match postgres.try_start().await {
+                Ok(()) => return postgres,
+                Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
+                    eprintln!("set-up: port {} is in use", postgres.port);
+                }
+                Err(error) => panic!("set-up failed: {error}"),
             }
-            eprintln!("set-up: port {} is in use", postgres.port);
         }
         panic!("set-up failed: {PORT_ATTEMPTS} ports were in use\n{}", postgres.log());
     }
 
     /// Starts the server again after [`Self::stop`] or [`Self::kill`].
     pub async fn start_server(&mut self) {
-        let started = self.try_start().await;
-        assert!(started.is_ok(), "set-up failed: port {} is in use\n{}", self.port, self.log());
+        self.try_start().await.unwrap_or_else(|error| panic!("set-up failed: {error}"));
     }
 
-    async fn try_start(&mut self) -> Result<(), PortInUse> {
-        let data = self.dir.path().join("data");
-        let mut command = as_server(Command::new(&self.program));
-        command.arg("-D").arg(&data).arg("-p").arg(self.port.to_string());
-        command.arg("-k").arg(self.dir.path()).arg("-h").arg("127.0.0.1");
-        // A server that connects to other servers looks for certificates in its home directory.
-        command.env("HOME", self.dir.path());
-        for setting in &self.settings {
-            command.arg("-c").arg(setting);
-        }
-        let log = std::fs::File::create(self.dir.path().join("log"))
-            .expect("could not open the log file");
-        command.stdout(Stdio::null()).stderr(log).stdin(Stdio::null());
-        let process = self.server.insert(command.spawn().expect("could not start postgres")).id();
-        let deadline = Instant::now() + START_DEADLINE;
-        loop {
-            if let Some(status) = self
-                .server
-                .as_mut()
-                .and_then(|server| server.try_wait().expect("could not check the server's status"))
-            {
-                self.server = None;
-                // The server's messages are not translated: its cluster has the locale C.
-                let log = self.log();
-                assert!(
-                    log.contains("could not create any TCP/IP sockets"),
-                    "the server exited: {status}\n{log}"
-                );
-                return Err(PortInUse);
-            }
-            // Until this server has bound the port, a response on that port comes from another
-            // server.
-            if has_bound(&data, process)
-                && tokio_postgres::connect(&self.url("postgres"), NoTls).await.is_ok()
-            {
-                return Ok(());
-            }
-            assert!(
-                Instant::now() < deadline,
-                "set-up failed: the server did not start\n{}",
-                self.log()
-            );
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+    async fn try_start(&mut self) -> std::io::Result<()> {
+        let server =
+            Server::start(&self.pg_bin, self.dir.path(), self.port, &self.settings()).await?;
+        self.server = Some(server);
+        Ok(())
+    }
+
+    fn settings(&self) -> Vec<&str> {
+        self.settings.iter().map(String::as_str).collect()
     }
 
     /// Starts a standby of this server, which streams from it.
     pub async fn standby(&self) -> Self {
-        let dir = tempfile::tempdir().expect("could not create a temporary directory");
-        chown_to_server(dir.path());
-        let mut backup = as_server(Command::new(program("pg_basebackup")));
-        backup.args([
-            "-h",
-            "127.0.0.1",
-            "-U",
-            "postgres",
-            "-R",
-            "-X",
-            "stream",
-            "-c",
-            "fast",
-            "-p",
-        ]);
-        backup.arg(self.port.to_string()).arg("-D").arg(dir.path().join("data"));
-        run(&mut backup);
-        let settings: Vec<&str> = self.settings.iter().map(String::as_str).collect();
-        Self::start_in(dir, self.program.clone(), &settings).await
+        Self::start_in(self.backup(&["-R"]), self.pg_bin.clone(), &self.settings()).await
     }
 
     /// Takes a base backup without WAL.
     pub fn base_backup(&self) -> TempDir {
+        self.backup(&["-X", "none"])
+    }
+
+    fn backup(&self, options: &[&str]) -> TempDir {
         let dir = tempfile::tempdir().expect("could not create a temporary directory");
         chown_to_server(dir.path());
-        let mut backup = as_server(Command::new(program("pg_basebackup")));
-        backup.args(["-h", "127.0.0.1", "-U", "postgres", "-N", "-X", "none", "-c", "fast", "-p"]);
-        run(backup
-            .arg(self.port.to_string())
-            .arg("-D")
-            .arg(dir.path().join("data"))
-            .stderr(Stdio::null()));
+        server::base_backup(&self.pg_bin, self.port, &dir.path().join("data"), options).unwrap();
         dir
     }
 
@@ -197,7 +155,7 @@ impl Postgres {
         let restore = format!("restore_command=cp {}/%f %p", archive.display());
         Self::start_in(
             dir,
-            program("postgres"),
+            source_programs(),
             &[&restore, "hot_standby=off", "max_prepared_transactions=20", "fsync=off"],
         )
         .await
@@ -241,10 +199,9 @@ impl Postgres {
     pub fn upgrade(&self) {
         assert!(self.server.is_none(), "the server must be shut down");
         let (old, new) = (self.dir.path().join("data"), self.dir.path().join("new"));
-        initdb(&new);
-        let mut upgrade = as_server(Command::new(program("pg_upgrade")));
-        let programs = program("postgres").parent().expect("a directory").to_owned();
-        upgrade.arg("-b").arg(&programs).arg("-B").arg(&programs).args([
+        server::initdb(&self.pg_bin, &new).unwrap();
+        let mut upgrade = as_server(Command::new(self.pg_bin.join("pg_upgrade")));
+        upgrade.arg("-b").arg(&self.pg_bin).arg("-B").arg(&self.pg_bin).args([
             "-U",
             "postgres",
             "--no-sync",
@@ -287,7 +244,7 @@ impl Postgres {
         let before = self
             .execute(&format!("SELECT active_pid, pg_terminate_backend(active_pid) {slots}"))
             .await;
-        let deadline = Instant::now() + START_DEADLINE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let until = async |what: &str| {
             while self.execute(&format!("SELECT active {slots}")).await != [what] {
                 assert!(
@@ -321,39 +278,23 @@ impl Postgres {
 
     /// Shuts the server down, its sessions with it.
     pub fn stop(&mut self) {
-        self.signal("INT");
-        self.wait();
+        self.server.take().expect("the server should be running").stop().unwrap();
     }
 
     /// Suspends all of the server's processes, as if its machine hung but still acknowledged
     /// packets.
     pub fn freeze(&self) -> Frozen {
-        // A stopped postmaster forks no more children.
-        self.signal("STOP");
-        let server = self.server.as_ref().expect("the server should be running").id();
-        let frozen = Frozen([children(server), vec![server]].concat());
-        frozen.signal("-STOP");
-        frozen
+        Frozen(self.server.as_ref().expect("the server should be running").freeze().unwrap())
     }
 
     /// Simulates a crash by killing the server and all its processes. None is left when this
     /// returns: one that still wrote concurrently with the next server would corrupt the cluster.
     pub fn kill(&mut self) {
-        let server = self.server.as_ref().expect("the server should be running").id();
-        // A stopped postmaster forks no more children.
-        self.signal("STOP");
-        let children = children(server);
-        self.signal("KILL");
-        for child in &children {
-            let _ = Command::new("kill")
-                .arg("-KILL")
-                .arg(child.to_string())
-                .stderr(Stdio::null())
-                .status();
-        }
-        self.wait();
-        let deadline = Instant::now() + START_DEADLINE;
-        while children.iter().any(|child| is_running(*child)) {
+        let server = self.server.take().expect("the server should be running");
+        let pids = server.freeze().unwrap();
+        signal("KILL", &pids).unwrap();
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while pids.iter().any(|pid| is_running(*pid)) {
             assert!(Instant::now() < deadline, "a server process did not exit");
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -371,7 +312,7 @@ impl Postgres {
 
     /// Returns a database's URL for the superuser, who needs no password.
     pub fn url(&self, database: &str) -> String {
-        format!("postgres://postgres@127.0.0.1:{}/{database}?sslmode=disable", self.port)
+        server::url(self.port, database)
     }
 
     /// Opens a new session in the database `postgres`.
@@ -429,6 +370,13 @@ impl Postgres {
         self.execute("SELECT pg_reload_conf()").await;
     }
 
+    /// Returns the name of the server's only permanent slot, which depends on the variant.
+    pub async fn slot(&self) -> String {
+        self.until_rows("SELECT slot_name FROM pg_replication_slots WHERE NOT temporary")
+            .await
+            .concat()
+    }
+
     /// Sends a signal to the walsender of a slot, once it has one.
     pub async fn signal_walsender(&self, slot: &str, signal: &str) {
         let pid = format!(
@@ -447,8 +395,9 @@ impl Postgres {
     /// Repeats a query until it returns rows.
     pub async fn until_rows(&self, sql: &str) -> Vec<String> {
         let deadline = Instant::now() + WAIT_TIMEOUT;
+        let session = self.connect().await;
         loop {
-            let rows = self.execute(sql).await;
+            let rows = execute(&session, sql).await;
             if !rows.is_empty() {
                 return rows;
             }
@@ -456,73 +405,20 @@ impl Postgres {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
-
-    fn signal(&self, signal: &str) {
-        let server = self.server.as_ref().expect("the server should be running");
-        run(Command::new("kill").arg(format!("-{signal}")).arg(server.id().to_string()));
-    }
-
-    fn wait(&mut self) {
-        if let Some(mut server) = self.server.take() {
-            server.wait().expect("could not wait for the server");
-        }
-    }
 }
 
 /// The processes of a frozen server. They continue when this is dropped.
 pub struct Frozen(Vec<u32>);
 
-impl Frozen {
-    fn signal(&self, signal: &str) {
-        let pids = self.0.iter().map(u32::to_string);
-        let _ = Command::new("kill").arg(signal).args(pids).stderr(Stdio::null()).status();
-    }
-}
-
 impl Drop for Frozen {
     fn drop(&mut self) {
-        self.signal("-CONT");
+        signal("CONT", &self.0).ok();
     }
-}
-
-impl Drop for Postgres {
-    fn drop(&mut self) {
-        if let Some(mut server) = self.server.take() {
-            // Immediate shutdown ends all the server's processes, whereas SIGKILL would leave its
-            // children running.
-            let _ = Command::new("kill").arg("-QUIT").arg(server.id().to_string()).status();
-            let _ = server.wait();
-        }
-    }
-}
-
-/// Whether this postmaster listens on TCP: it then writes the address as the sixth line of its lock
-/// file.
-fn has_bound(data: &Path, postmaster: u32) -> bool {
-    let lock = std::fs::read_to_string(data.join("postmaster.pid")).unwrap_or_default();
-    let line = |index| lock.lines().nth(index).unwrap_or_default().trim();
-    line(0) == postmaster.to_string() && !line(5).is_empty()
-}
-
-/// Returns a process's state and parent ID, if the process exists.
-fn state_and_parent(process: u32) -> Option<(String, u32)> {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    // The name before these fields is in parentheses and may contain any character.
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().map(str::to_owned);
-    Some((fields.next()?, fields.next()?.parse().ok()?))
-}
-
-fn children(of: u32) -> Vec<u32> {
-    let processes = std::fs::read_dir("/proc").expect("could not list processes").flatten();
-    let processes = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    processes
-        .filter(|process| state_and_parent(*process).is_some_and(|(_, parent)| parent == of))
-        .collect()
 }
 
 /// Whether a process is still running. A zombie is not.
-fn is_running(process: u32) -> bool {
-    state_and_parent(process).is_some_and(|(state, _)| state != "Z" && state != "X")
+fn is_running(pid: u32) -> bool {
+    process::stat(pid).is_some_and(|fields| fields[0] != "Z" && fields[0] != "X")
 }
 
 /// Runs statements in a session, like [`Postgres::execute`].
@@ -543,81 +439,71 @@ pub async fn execute(client: &Client, sql: &str) -> Vec<String> {
     rows
 }
 
-fn new_cluster() -> TempDir {
+fn new_cluster(pg_bin: &Path) -> TempDir {
     let dir = tempfile::tempdir().expect("could not create a temporary directory");
-    run(Command::new("cp").arg("-a").arg(template()).arg(dir.path().join("data")));
+    run(Command::new("cp").arg("-a").arg(template(pg_bin)).arg(dir.path().join("data")));
     chown_to_server(dir.path());
     dir
 }
 
 /// Returns a cluster to copy from, because `initdb` takes seconds.
-fn template() -> PathBuf {
-    let server = program("postgres");
+fn template(pg_bin: &Path) -> PathBuf {
+    let server = pg_bin.join("postgres");
     let installed_at = server.metadata().and_then(|file| file.modified()).unwrap();
-    let version = format!("{server:?} {installed_at:?} {:?}", server_user());
-    crate::cache::cached("initdb", &version, |template| {
+    let version = format!("{server:?} {installed_at:?} {:?}", server::server_user().unwrap());
+    let name = format!("initdb{}", pg_bin.to_string_lossy().replace('/', "-"));
+    crate::cache::cached(&name, &version, |template| {
         // The server's user may have no access to the repository.
         let dir = tempfile::tempdir().expect("could not create a temporary directory");
         chown_to_server(dir.path());
-        initdb(&dir.path().join("data"));
+        server::initdb(pg_bin, &dir.path().join("data")).unwrap();
         run(Command::new("cp").arg("-a").arg(dir.path().join("data")).arg(template));
     })
 }
 
-fn initdb(data: &Path) {
-    let mut initdb = as_server(Command::new(program("initdb")));
-    initdb.arg("-D").arg(data);
-    initdb
-        .args(["-U", "postgres", "-A", "trust", "-N", "-E", "UTF8", "--locale=C"])
-        .stdout(Stdio::null());
-    run(&mut initdb);
-}
-
-/// Returns the path of a PostgreSQL 15 program.
-pub fn program(name: &str) -> PathBuf {
+/// Returns the directory of the programs that sources run, and all servers that are not replicas.
+pub fn source_programs() -> PathBuf {
+    if let Some(dir) = std::env::var_os("UNTORN_TEST_PG") {
+        return dir.into();
+    }
     let path = std::env::var_os("PATH").unwrap_or_default();
     let debian = PathBuf::from("/usr/lib/postgresql/15/bin");
-    let found =
-        std::iter::once(debian).chain(std::env::split_paths(&path)).map(|dir| dir.join(name));
-    found.into_iter().find(|path| path.exists()).unwrap_or_else(|| {
-        panic!("{name} of PostgreSQL 15 is not installed; run: apt-get install postgresql-15")
+    let mut dirs = std::iter::once(debian).chain(std::env::split_paths(&path));
+    dirs.find(|dir| dir.join("initdb").exists())
+        .expect("PostgreSQL 15 is not installed; run: apt-get install postgresql-15")
+}
+
+pub(crate) fn replica_programs() -> PathBuf {
+    std::env::var_os("UNTORN_TEST_PG_REPLICA").map_or_else(source_programs, PathBuf::from)
+}
+
+fn major_version(pg_bin: &Path) -> u32 {
+    std::fs::read_to_string(template(pg_bin).join("PG_VERSION")).unwrap().trim().parse().unwrap()
+}
+
+/// Returns the directory of the newest client programs, which work with sources and replicas.
+pub fn client_programs() -> &'static Path {
+    static NEWEST: OnceLock<PathBuf> = OnceLock::new();
+    NEWEST.get_or_init(|| {
+        std::cmp::max_by_key(source_programs(), replica_programs(), |dir| major_version(dir))
     })
 }
 
-/// Makes a command run as the user `postgres` if the tests run as root, because PostgreSQL refuses
-/// to run as root.
-pub fn as_server(mut command: Command) -> Command {
-    if let Some((user, group)) = server_user() {
-        command.uid(user).gid(group);
-    }
-    command.current_dir("/");
-    command
+/// Returns the path of a client program.
+pub fn program(name: &str) -> PathBuf {
+    client_programs().join(name)
 }
 
-/// Makes the user `postgres` the owner of a path if the tests run as root.
+/// See [`server::as_server_user`].
+pub fn as_server(command: Command) -> Command {
+    server::as_server_user(command).unwrap()
+}
+
+/// See [`server::chown_to_server`].
 pub fn chown_to_server(path: &Path) {
-    if let Some((user, group)) = server_user() {
-        std::os::unix::fs::chown(path, Some(user), Some(group))
-            .expect("could not change the directory's owner");
-    }
-}
-
-fn server_user() -> Option<(u32, u32)> {
-    static USER: OnceLock<Option<(u32, u32)>> = OnceLock::new();
-    let id = |arguments: &[&str]| {
-        let output = Command::new("id").args(arguments).output().expect("could not run id");
-        String::from_utf8_lossy(&output.stdout).trim().parse::<u32>().ok()
-    };
-    *USER.get_or_init(|| {
-        if id(&["-u"]) != Some(0) {
-            return None;
-        }
-        let user = id(&["-u", "postgres"]).zip(id(&["-g", "postgres"]));
-        Some(user.expect("root needs the user `postgres`; run: apt-get install postgresql-15"))
-    })
+    server::chown_to_server(path).unwrap();
 }
 
 fn run(command: &mut Command) {
-    let status = command.status().unwrap_or_else(|e| panic!("{command:?}: {e}"));
-    assert!(status.success(), "{command:?}: {status}");
+    process::run(command).unwrap_or_else(|error| panic!("{error}"));
 }

@@ -17,7 +17,8 @@ pub fn python(dir: &str) -> PathBuf {
             String::from_utf8_lossy(&venv.stdout)
         );
         let mut pip = Command::new(home.join("bin/python"));
-        pip.args(["-m", "pip", "install", "--quiet", "--requirement"]).arg(&requirements);
+        pip.args(["-m", "pip", "install", "--quiet", "--no-compile", "--requirement"])
+            .arg(&requirements);
         let pip = pip.output().unwrap();
         assert!(pip.status.success(), "pip: {}", String::from_utf8_lossy(&pip.stderr));
     });

@@ -1,6 +1,6 @@
 //! Applies the remedy of a problem in `untorn status`, exactly as it is printed.
 
-use super::daemon::{Daemon, binary_path};
+use super::daemon::{Daemon, clean};
 use super::postgres::{self, Postgres};
 use serde_json::Value;
 use std::io::Write;
@@ -27,39 +27,21 @@ pub async fn follow(
     servers: &[(&str, &Postgres)],
     problem: &Value,
 ) -> Result<(), String> {
-    follow_with(&binary_path(), daemon, servers, problem).await
-}
-
-/// Like [`follow`], with another build of the program.
-pub async fn follow_with(
-    program: &Path,
-    daemon: &mut Daemon,
-    servers: &[(&str, &Postgres)],
-    problem: &Value,
-) -> Result<(), String> {
     let offline = problem["offline"] == true;
     tokio::task::block_in_place(|| {
         if offline {
             daemon.terminate();
         }
-        let outcome = run_sql(servers, problem).and_then(|()| {
-            commands(problem).try_for_each(|line| run_command(program, daemon, line))
-        });
+        let outcome = run_sql(servers, problem)
+            .and_then(|()| commands(problem).try_for_each(|line| run_command(daemon, line)));
         if offline {
-            start(program, daemon);
+            daemon.start();
         } else {
             // This only avoids waiting for the next attempt, so an error is ignored.
-            let _ = run_command(program, daemon, "untorn retry");
+            let _ = run_command(daemon, "untorn retry");
         }
         outcome
     })
-}
-
-/// Starts the daemon with this build of the program.
-pub fn start(program: &Path, daemon: &mut Daemon) {
-    // The wrapper's first argument is the built binary, which `shift` discards.
-    let wrapper = ["sh", "-c", "shift; exec \"$0\" \"$@\"", &program.to_string_lossy()];
-    daemon.start_under(&wrapper.map(str::to_owned));
 }
 
 fn commands(problem: &Value) -> impl Iterator<Item = &str> {
@@ -94,10 +76,11 @@ fn run_sql(servers: &[(&str, &Postgres)], problem: &Value) -> Result<(), String>
     )
 }
 
-fn run_command(program: &Path, daemon: &Daemon, line: &str) -> Result<(), String> {
+fn run_command(daemon: &Daemon, line: &str) -> Result<(), String> {
     // The program may have any file name, and the line calls it `untorn`.
     let directory = tempfile::tempdir().expect("could not create a temporary directory");
-    let program = program.canonicalize().expect("the program should exist");
+    let program =
+        Path::new(daemon.program().get_program()).canonicalize().expect("the program should exist");
     std::os::unix::fs::symlink(program, directory.path().join("untorn"))
         .expect("could not create a symbolic link");
     let path =
@@ -110,12 +93,7 @@ fn run_command(program: &Path, daemon: &Daemon, line: &str) -> Result<(), String
 
 /// Returns a `timeout` command, without the developer's `UNTORN*` and `PG*` environment variables.
 fn timeout_command() -> Command {
-    let mut command = Command::new("timeout");
-    for (name, _) in
-        std::env::vars().filter(|(name, _)| name.starts_with("UNTORN") || name.starts_with("PG"))
-    {
-        command.env_remove(name);
-    }
+    let mut command = clean(Command::new("timeout"));
     command.arg(TIMEOUT);
     command
 }

@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// Returns the configuration sections that replicate `servers` into `replica`.
-pub fn into(replica: &Postgres, servers: &[Postgres], more: &str) -> String {
+/// Returns the configuration sections that replicate `servers` into `replica`, in the variant
+/// [`Manual`](crate::installation::Variant::Manual).
+pub fn by_hand(replica: &Postgres, servers: &[Postgres], more: &str) -> String {
     let url = replica.url("postgres");
     format!(
         "{}[replica]\nkind = \"postgres\"\n{more}[[replica.tablets]]\nname = \"reports\"\nurl = \
@@ -21,7 +22,7 @@ pub fn into(replica: &Postgres, servers: &[Postgres], more: &str) -> String {
 
 /// Starts a server with the bank's tables, empty.
 pub async fn empty_bank(settings: &[&str]) -> Postgres {
-    let replica = Postgres::start_with(settings).await;
+    let replica = Postgres::start_replica_with(settings).await;
     replica
         .execute(
             "CREATE TABLE accounts (id int PRIMARY KEY, balance int8 NOT NULL);

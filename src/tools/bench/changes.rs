@@ -2,7 +2,7 @@
 //! rebuild, and a hold.
 
 use super::CommonArgs;
-use super::daemon::{Daemon, write};
+use super::daemon::{Daemon, Installation};
 use super::process::{peak_memory_bytes, reset_peak};
 use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
 use super::wait::{percentile, until, until_true};
@@ -67,22 +67,15 @@ pub async fn changes(args: &ChangesArgs, out: &mut (impl Write + Send)) -> io::R
     let start = async |name: &str| {
         BenchServer::start(&args.pg_bin, &dir.path.join(name), &PUBLISHER_SETTINGS).await
     };
-    let servers = (start("source").await?, start("replica").await?);
-    let (source, replica) =
-        (servers.0.connect("postgres").await?, servers.1.connect("postgres").await?);
-    replica.run(TABLES).await?;
+    let source_servers = [start("source").await?];
+    let replica_server = start("replica").await?;
+    let source = source_servers[0].connect("postgres").await?;
     let rows =
         format!("SELECT n, 0, repeat(md5(n::text), 3) FROM generate_series(1, {}) n", args.rows);
-    source
-        .run(&format!(
-            "{TABLES}; INSERT INTO items {rows}; CREATE PUBLICATION untorn FOR ALL TABLES"
-        ))
-        .await?;
-    let to = format!(
-        "'postgres'\nmissing_tables = 'create'\nmissing_columns = 'add'\n[[replica.servers]]\nname = 'replica'\nurl = {:?}",
-        servers.1.url("postgres")
-    );
-    let admin = write(NAME, &[servers.0.url("postgres")], &to, &dir.path)?;
+    source.run(&format!("{TABLES}; INSERT INTO items {rows}")).await?;
+    let admin =
+        Installation::new(NAME, &source_servers, &replica_server).install(&dir.path).await?;
+    let replica = replica_server.connect(NAME).await?;
     let empty = wal_megabytes(&replica).await?;
     let daemon = Daemon::start(NAME, &dir.path)?;
     until_true(&replica, "SELECT EXISTS (TABLE items)").await?;

@@ -71,7 +71,7 @@ pub async fn console(args: &ConsoleArgs, out: &mut (impl Write + Send)) -> io::R
         BenchServer::start(&args.pg_bin, &dir.path.join("source"), &PUBLISHER_SETTINGS).await?;
     let source = server.connect("postgres").await?;
     fill(&source, args.rows).await?;
-    let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+    let port = untorn_harness::ports::free_port()?;
     write(
         NAME,
         &[server.url("postgres")],

@@ -3,9 +3,9 @@
 //! backlog.
 
 use super::CopyArgs;
-use super::daemon::{Daemon, write_embedded_config};
+use super::daemon::{Daemon, program, write_embedded_config};
 use super::process::{cpu_seconds, memory_bytes};
-use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, as_server_user};
+use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
 use super::wait::until;
 use serde::Serialize;
 use std::io::{self, Write};
@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 use untorn_daemon::admin::Format;
 use untorn_daemon::admin::client::AdminClient;
 use untorn_daemon::admin::status::{CopyPhase, Position, Status};
+use untorn_harness::process::run;
+use untorn_harness::server::as_server_user;
 
 /// The name of the daemon and of its slot.
 const NAME: &str = "untorn";
@@ -92,9 +94,7 @@ impl TimedDaemon {
 
     /// Fails unless `untorn verify` finds that every row matches the source.
     fn verify(&self) -> io::Result<()> {
-        let mut verify = Command::new(std::env::current_exe()?);
-        verify.args(["verify", "--admin", &self.admin]).stdout(Stdio::null());
-        run_checked("untorn verify", verify)
+        run(program()?.args(["verify", "--admin", &self.admin])).map(drop)
     }
 }
 
@@ -244,7 +244,7 @@ async fn dump(args: &CopyArgs, source: &BenchServer, dir: &Path) -> io::Result<f
         &target.url("postgres"),
     ]);
     restore.stdin(dump.stdout.take().map_or_else(Stdio::null, Stdio::from));
-    run_checked("psql", restore)?;
+    run(&mut restore)?;
     if !dump.wait()?.success() {
         return Err(io::Error::other("pg_dump failed"));
     }
@@ -279,16 +279,11 @@ async fn receive(args: &CopyArgs, source: &BenchServer, dir: &Path, end: &str) -
         receive.args(["--option", option]);
     }
     receive.arg("--file").arg(&file);
-    run_checked("pg_recvlogical", receive)?;
+    run(&mut receive)?;
     let seconds = started_at.elapsed().as_secs_f64();
     std::fs::remove_file(&file)?;
     source.connect("postgres").await?.run("SELECT pg_drop_replication_slot('file')").await?;
     Ok(seconds)
-}
-
-fn run_checked(name: &str, mut command: Command) -> io::Result<()> {
-    let status = command.status()?;
-    if status.success() { Ok(()) } else { Err(io::Error::other(format!("{name}: {status}"))) }
 }
 
 fn print(args: &CopyArgs, out: &mut impl Write, measured: &CopyResult) -> io::Result<()> {

@@ -1,45 +1,62 @@
-//! Runs this executable as the daemon that a benchmark measures.
+//! Sets up and runs the daemon that a benchmark measures.
 
 use super::server::BenchServer;
 use std::io;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
+use untorn_harness::init::{Init, with_keys};
+use untorn_harness::ports::free_port;
+use untorn_harness::process::Process;
+
+/// Returns a command for the program under test: the one that `UNTORN_PROGRAM` names, or else this one.
+pub(super) fn program() -> io::Result<Command> {
+    match std::env::var_os("UNTORN_PROGRAM") {
+        Some(path) => Ok(Command::new(path)),
+        None => std::env::current_exe().map(Command::new),
+    }
+}
 
 pub(super) fn config_file(database: &str, dir: &Path) -> PathBuf {
     dir.join(format!("{database}.toml"))
 }
 
-/// Writes a configuration that replicates `sources` into `database` on `replica`. Each source's
-/// slot is named after the database, with the source's index appended if there are several.
-///
-/// # Errors
-/// Fails if the file cannot be written.
-pub fn write_config(
-    database: &str,
-    durable: bool,
-    sources: &[BenchServer],
-    replica: &BenchServer,
-    dir: &Path,
-) -> io::Result<()> {
-    let to = replica.url(database);
-    let replica = format!(
-        "\"postgres\"\nsynchronous_commit = {durable}\n[[replica.tablets]]\nname = \"replica\"\n\
-         url = {to:?}"
-    );
-    let urls: Vec<_> = sources.iter().map(|source| source.url("postgres")).collect();
-    write(database, &urls, &replica, dir).map(|_| ())
+/// An installation that `untorn init` sets up.
+pub(super) struct Installation<'a> {
+    /// The name of its configuration and of its new database on `replica`, and the prefix of its
+    /// roles and slots.
+    pub name: &'a str,
+    pub sources: &'a [BenchServer],
+    pub replica: &'a BenchServer,
+    /// Options of `untorn init`.
+    pub options: &'a [&'a str],
+    /// Additional keys for `[replica]`.
+    pub replica_keys: &'a str,
 }
 
-/// Changes a configuration, before its first use, to one that needs no data directory.
-pub(super) fn move_to_server(database: &str, replica: &BenchServer, dir: &Path) -> io::Result<()> {
-    let (file, url) = (config_file(database, dir), replica.url("postgres"));
-    let text =
-        std::fs::read_to_string(&file)?.replace("[replica]\n", "[replica]\nstaging = 'log'\n");
-    std::fs::write(
-        file,
-        format!("{text}[log]\nkind = 'postgres'\nurl = {url:?}\nname = '{database}'"),
-    )
+impl<'a> Installation<'a> {
+    /// Returns the installation with all defaults.
+    pub(super) fn new(name: &'a str, sources: &'a [BenchServer], replica: &'a BenchServer) -> Self {
+        Self { name, sources, replica, options: &[], replica_keys: "" }
+    }
+
+    /// Sets the servers up, and returns the sections of the configuration.
+    pub(super) async fn init(&self, dir: &Path) -> io::Result<String> {
+        let create = format!("CREATE DATABASE {}", self.name);
+        self.replica.connect("postgres").await?.run(&create).await?;
+        let init = Init {
+            program: program()?,
+            pg_bin: &self.replica.pg_bin,
+            sources: self.sources.iter().map(|source| source.url("postgres")).collect(),
+            replica: Some(self.replica.url(self.name)),
+            options: &[&["--prefix", self.name], self.options].concat(),
+        };
+        Ok(with_keys(&init.run(dir)?.checked()?, "replica", self.replica_keys))
+    }
+
+    /// Sets the servers up, writes the configuration, and returns its admin address.
+    pub(super) async fn install(&self, dir: &Path) -> io::Result<String> {
+        write_sections(self.name, &self.init(dir).await?, dir)
+    }
 }
 
 /// Writes a configuration that replicates `sources` into embedded tablets. Returns the admin
@@ -51,17 +68,14 @@ pub fn write_embedded_config(name: &str, sources: &[String], dir: &Path) -> io::
     write(name, sources, "\"embedded\"", dir)
 }
 
-/// Writes a configuration and returns its admin address. `replica` is the replica's kind, followed
-/// by its other settings.
+/// Writes a configuration for servers that are set up by hand, and returns its admin address.
+/// `replica` is the replica's kind, followed by its other settings.
 pub(super) fn write(
     database: &str,
     sources: &[String],
     replica: &str,
     dir: &Path,
 ) -> io::Result<String> {
-    // Both ports are bound at the same time, or the OS could assign the same one twice.
-    let ports = [TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?];
-    let admin = ports[0].local_addr()?;
     let tablets = sources.iter().enumerate().map(|(index, source)| {
         let slot =
             if sources.len() > 1 { format!("{database}_{index}") } else { database.to_owned() };
@@ -71,19 +85,24 @@ pub(super) fn write(
             source
         )
     });
+    let tablets: String = tablets.collect();
+    let sections = format!("[source]\nkind = 'postgres'\n{tablets}[replica]\nkind = {replica}");
+    write_sections(database, &sections, dir)
+}
+
+/// Writes these sections with a data directory and free ports, and returns the admin address.
+pub(super) fn write_sections(name: &str, sections: &str, dir: &Path) -> io::Result<String> {
+    let admin = format!("127.0.0.1:{}", free_port()?);
     let text = format!(
-        "data_dir = {data:?}\n[source]\nkind = \"postgres\"\n{tablets}[replica]\nkind = \
-         {replica}\n[admin]\nlisten = \"{admin}\"\n[metrics]\nlisten = \"127.0.0.1:{metrics}\"\n",
-        data = dir.join(database),
-        tablets = tablets.collect::<String>(),
-        metrics = ports[1].local_addr()?.port(),
+        "data_dir = {:?}\nadmin.listen = '{admin}'\nmetrics.listen = '127.0.0.1:0'\n{sections}\n",
+        dir.join(name)
     );
-    std::fs::write(config_file(database, dir), text)?;
+    std::fs::write(config_file(name, dir), text)?;
     Ok(format!("http://{admin}"))
 }
 
 /// A running daemon. Dropping it kills it.
-pub struct Daemon(Child);
+pub struct Daemon(Process);
 
 impl Daemon {
     /// Starts the daemon that writes to `database`.
@@ -96,24 +115,18 @@ impl Daemon {
 
     /// Starts `subcommand` with the configuration called `name`.
     pub(super) fn start_as(subcommand: &str, name: &str, dir: &Path) -> io::Result<Self> {
-        let mut command = Command::new(std::env::current_exe()?);
+        let mut command = program()?;
         command.arg(subcommand).arg("--config").arg(config_file(name, dir));
-        let log =
-            std::fs::File::options().create(true).append(true).open(dir.join("untorn.log"))?;
-        Ok(Self(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn()?))
+        Process::start(&mut command, &dir.join("untorn.log")).map(Self)
     }
 
     #[must_use]
     pub fn pid(&self) -> u32 {
-        self.0.id()
+        self.0.pid()
     }
 
     pub(super) fn signal(&self, signal: &str) -> io::Result<()> {
-        Command::new("kill")
-            .arg(format!("-{signal}"))
-            .arg(self.0.id().to_string())
-            .status()
-            .map(drop)
+        self.0.signal(signal)
     }
 
     /// Shuts the daemon down gracefully and waits for it to exit.
@@ -121,15 +134,7 @@ impl Daemon {
     /// # Errors
     /// Fails if it exits unsuccessfully.
     pub fn stop(&mut self) -> io::Result<()> {
-        self.signal("TERM")?;
-        let status = self.0.wait()?;
+        let status = self.0.end_with("TERM")?;
         if status.success() { Ok(()) } else { Err(io::Error::other(format!("untorn: {status}"))) }
-    }
-}
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        self.0.kill().ok();
-        self.0.wait().ok();
     }
 }

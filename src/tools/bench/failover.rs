@@ -1,7 +1,7 @@
 //! Measures how long an application cannot write: in a switchover, and when the new primary then dies.
 
 use super::CommonArgs;
-use super::daemon::{Daemon, config_file, write};
+use super::daemon::{Daemon, config_file, program, write};
 use super::server::{BenchServer, PUBLISHER_SETTINGS};
 use super::wait::until_true;
 use clap::Args;
@@ -29,7 +29,7 @@ const SCHEMA: &str =
 const ORDER: &str = "INSERT INTO orders DEFAULT VALUES";
 
 fn spawn(admin: &str, arguments: &[&str]) -> io::Result<Child> {
-    let mut command = Command::new(std::env::current_exe()?);
+    let mut command = Command::from(program()?);
     command
         .args(arguments)
         .args(["--admin", admin])
@@ -62,6 +62,7 @@ pub async fn failover(args: &FailoverArgs, out: &mut (impl Write + Send)) -> io:
         server.connect("postgres").await?.run(SCHEMA).await.map(|_| server)
     };
     let (old, new) = (start("old").await?, start("new").await?);
+    // `untorn init` does not prepare a way back, so both directions are configured by hand.
     let configure = |name, from: &BenchServer, to: &BenchServer| {
         let replica = format!(
             "'postgres'\n[[replica.servers]]\nname = 'replica'\nurl = {:?}",

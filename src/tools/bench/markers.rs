@@ -2,7 +2,7 @@
 //! alternately with and without them.
 
 use super::CommonArgs;
-use super::daemon::{Daemon, write};
+use super::daemon::{Daemon, Installation};
 use super::server::{BenchServer, PUBLISHER_SETTINGS};
 use super::wait::until_true;
 use super::workload::{INITIAL_ROWS, TABLES, UPDATE, initial_rows};
@@ -89,25 +89,18 @@ async fn drain(args: &MarkersArgs, part_rows: u64, is_marked: bool, dir: &Path) 
     let start = async |name: &str| {
         BenchServer::start(&args.pg_bin, &dir.join(name), &PUBLISHER_SETTINGS).await
     };
-    let (a, b, replica) = (start("a").await?, start("b").await?, start("replica").await?);
-    let (sources, at_replica) = (
-        [a.connect("postgres").await?, b.connect("postgres").await?],
-        replica.connect("postgres").await?,
-    );
-    at_replica.run(TABLES).await?;
+    let servers = [start("a").await?, start("b").await?];
+    let replica = start("replica").await?;
+    let sources = [servers[0].connect("postgres").await?, servers[1].connect("postgres").await?];
     for (source, ids) in sources.iter().zip(["s % 2 = 0", "s % 2 = 1"]) {
-        source
-            .run(&format!(
-                "{TABLES}; {} WHERE {ids}; CREATE PUBLICATION untorn FOR ALL TABLES",
-                initial_rows()
-            ))
-            .await?;
+        source.run(&format!("{TABLES}; {} WHERE {ids}", initial_rows())).await?;
     }
-    let to = format!(
-        "'postgres'\nrelease = 'atomic'\n[[replica.servers]]\nname = 'replica'\nurl = {:?}",
-        replica.url("postgres")
-    );
-    write(NAME, &[a.url("postgres"), b.url("postgres")], &to, dir)?;
+    let installation = Installation {
+        replica_keys: "release = 'atomic'",
+        ..Installation::new(NAME, &servers, &replica)
+    };
+    installation.install(dir).await?;
+    let at_replica = replica.connect(NAME).await?;
     let mut daemon = Daemon::start(NAME, dir)?;
     until_true(&at_replica, "SELECT count(*) > 0 FROM race").await?;
     daemon.stop()?;

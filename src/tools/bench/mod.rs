@@ -290,8 +290,11 @@ pub struct RaceArgs {
         value_parser = clap::value_parser!(u64).range(..=3600)
     )]
     pub latency_seconds: u64,
-    /// Keep untorn's transaction log and staged rows on the replica's server
+    /// Set untorn up with `init --local-log`
     #[arg(long)]
+    pub local_log: bool,
+    /// Has no effect: `init` keeps the transaction log and staged rows on the replica's server
+    #[arg(long, hide = true, conflicts_with = "local_log")]
     pub no_data_dir: bool,
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]

@@ -1,15 +1,10 @@
 //! Reads the resource usage of processes from `/proc`.
 
 use std::fs;
+use untorn_harness::process::{children, stat};
 
 /// The unit of CPU time in `/proc`: 1/100 s on all common Linux systems.
 const TICKS_PER_SECOND: f64 = 100.0;
-
-/// Fields of `/proc/PID/stat` after the command's name.
-fn stat(pid: u32) -> Option<Vec<String>> {
-    let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    Some(text.rsplit_once(')')?.1.split_whitespace().map(str::to_owned).collect())
-}
 
 fn ticks(fields: &[String], from: usize, count: usize) -> f64 {
     fields.iter().skip(from).take(count).filter_map(|field| field.parse::<f64>().ok()).sum()
@@ -31,13 +26,6 @@ pub fn cpu_seconds(pid: u32) -> f64 {
             return (ticks(&own, 11, 4) + running) / TICKS_PER_SECOND;
         }
     }
-}
-
-pub(super) fn children(pid: u32) -> Vec<u32> {
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    let parent = pid.to_string();
-    pids.filter(|&child| stat(child).is_some_and(|fields| fields.get(1) == Some(&parent))).collect()
 }
 
 /// Returns a process's resident private memory in bytes, excluding mapped files and shared memory.

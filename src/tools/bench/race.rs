@@ -4,12 +4,12 @@
 //! Each competitor has its own database on one replica server, and its slot is created before the
 //! workload runs. All of them therefore drain the same WAL, one after the other.
 
-use super::daemon::{Daemon, move_to_server, write_config};
+use super::daemon::{Daemon, Installation};
 use super::latency;
 use super::process::{cpu_seconds, memory_bytes};
 use super::report::{Drain, Latency, latency_table, table};
 use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
-use super::wait::{POLL_INTERVAL, TIMEOUT, until};
+use super::wait::{POLL_INTERVAL, TIMEOUT, until, until_true};
 use super::workload::{RaceWorkload, TABLES, initial_rows};
 use super::{RaceArgs, ceiling};
 use std::io::{self, Write};
@@ -24,7 +24,7 @@ const PARALLEL_SINCE: u32 = 160_000;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Competitor {
     name: &'static str,
-    /// The name of the database, the slot and the subscription.
+    /// The name of the database, and of the subscription or installation.
     database: &'static str,
     untorn: bool,
     /// Whether commits wait for the WAL flush.
@@ -96,6 +96,13 @@ async fn run_point(
     for competitor in COMPETITORS {
         prepare(args, competitor, &source, &replica, dir).await?;
     }
+    // The copies come last, or one installation's backlog would begin with the DDL of the next.
+    for Competitor { database, .. } in COMPETITORS.iter().filter(|competitor| competitor.untorn) {
+        let at_replica = replica.connect(database).await?;
+        let mut daemon = Daemon::start(database, dir)?;
+        until(async || Ok(count(&at_replica, "race").await? > 0)).await?;
+        daemon.stop()?;
+    }
     at_source.run(&create_slot(ceiling::SLOT)).await?;
     at_source.run("SET synchronous_commit = off").await?;
     for sql in point.sql(args.rows) {
@@ -150,7 +157,7 @@ async fn run_point(
     Ok((drains, latencies))
 }
 
-/// Creates a competitor's database and slot.
+/// Creates a competitor's database, and a subscription's slot.
 async fn prepare(
     args: &RaceArgs,
     competitor: Competitor,
@@ -159,18 +166,17 @@ async fn prepare(
     dir: &Path,
 ) -> io::Result<()> {
     let Competitor { database, untorn, durable, .. } = competitor;
+    if untorn {
+        let installation = Installation {
+            options: if args.local_log { &["--local-log"] } else { &[] },
+            replica_keys: if durable { "" } else { "synchronous_commit = false" },
+            ..Installation::new(database, std::slice::from_ref(source), replica)
+        };
+        return installation.install(dir).await.map(drop);
+    }
     replica.connect("postgres").await?.run(&format!("CREATE DATABASE {database}")).await?;
     let at_replica = replica.connect(database).await?;
     at_replica.run(TABLES).await?;
-    if untorn {
-        write_config(database, durable, std::slice::from_ref(source), replica, dir)?;
-        if args.no_data_dir {
-            move_to_server(database, replica, dir)?;
-        }
-        let mut daemon = Daemon::start(database, dir)?;
-        until(async || Ok(count(&at_replica, "race").await? > 0)).await?;
-        return daemon.stop();
-    }
     at_replica.run(&initial_rows()).await?;
     let commit = if durable { "on" } else { "off" };
     let streaming = if at_replica.version().await? >= PARALLEL_SINCE { "parallel" } else { "on" };
@@ -273,12 +279,7 @@ async fn stop(
         }
     }
     let at_source = source.connect("postgres").await?;
-    until(async || {
-        let free =
-            format!("SELECT NOT active FROM pg_replication_slots WHERE slot_name = '{database}'");
-        Ok(at_source.run(&free).await?.as_deref() == Some("t"))
-    })
-    .await
+    until_true(&at_source, "SELECT NOT bool_or(active) FROM pg_replication_slots").await
 }
 
 /// Returns the row count and an order-independent hash of the rows.

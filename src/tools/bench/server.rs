@@ -1,15 +1,10 @@
 //! PostgreSQL servers for benchmarks, each in a separate directory.
 
 use std::io;
-use std::net::TcpListener;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
-
-/// How long a server may take to start.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+use untorn_harness::ports::free_port;
+use untorn_harness::server::{self, Server};
 
 /// Settings that make a server a source, and keep background work from disturbing the measurement.
 pub const PUBLISHER_SETTINGS: [&str; 6] = [
@@ -24,27 +19,14 @@ pub const PUBLISHER_SETTINGS: [&str; 6] = [
 /// A running server. Dropping it shuts it down.
 pub struct BenchServer {
     port: u16,
-    process: Child,
-}
-
-/// Prepares `command` to run as the server's user. PostgreSQL refuses to run as root, so root
-/// switches to `postgres`.
-pub(super) fn as_server_user(mut command: Command) -> io::Result<Command> {
-    let id = |flag: &str, user: &[&str]| -> io::Result<u32> {
-        let output = Command::new("id").arg(flag).args(user).output()?;
-        String::from_utf8_lossy(&output.stdout).trim().parse().map_err(io::Error::other)
-    };
-    if id("-u", &[])? == 0 {
-        command.uid(id("-u", &["postgres"])?).gid(id("-g", &["postgres"])?);
-    }
-    command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    Ok(command)
+    pub(super) pg_bin: PathBuf,
+    pub(super) process: Server,
 }
 
 /// Creates a server's directory, and returns the path for its data.
 fn prepare(dir: &Path) -> io::Result<PathBuf> {
     std::fs::create_dir_all(dir)?;
-    Command::new("chown").arg("postgres").arg(dir).stderr(Stdio::null()).status().ok();
+    server::chown_to_server(dir)?;
     Ok(dir.join("data"))
 }
 
@@ -54,52 +36,34 @@ impl BenchServer {
     /// # Errors
     /// Fails if a PostgreSQL program is missing or fails.
     pub async fn start(pg_bin: &Path, dir: &Path, settings: &[&str]) -> io::Result<Self> {
-        Self::start_on(0, pg_bin, dir, settings).await
+        Self::start_on(free_port()?, pg_bin, dir, settings).await
     }
 
-    /// Like [`Self::start`], on this port, or on any if it is 0.
+    /// Like [`Self::start`], on this port.
     pub(super) async fn start_on(
         port: u16,
         pg_bin: &Path,
         dir: &Path,
         settings: &[&str],
     ) -> io::Result<Self> {
-        let data = prepare(dir)?;
-        let mut initdb = as_server_user(Command::new(pg_bin.join("initdb")))?;
-        initdb.arg("-D").arg(&data).args([
-            "-U",
-            "postgres",
-            "-A",
-            "trust",
-            "-N",
-            "-E",
-            "UTF8",
-            "--locale=C",
-        ]);
-        let status = initdb.status().map_err(|error| {
-            io::Error::other(format!(
-                "{}: {error}; specify the directory of the PostgreSQL programs with --pg-bin",
-                pg_bin.display()
-            ))
+        server::initdb(pg_bin, &prepare(dir)?).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => io::Error::other(format!(
+                "{error}; specify the directory of the PostgreSQL programs with --pg-bin"
+            )),
+            _ => error,
         })?;
-        if !status.success() {
-            return Err(io::Error::other(format!("initdb in {}: {status}", data.display())));
-        }
         Self::launch(port, pg_bin, dir, settings).await
     }
 
     /// Replaces the cluster in `dir` with a standby of this server.
-    pub(super) async fn copy_for_standby(&self, pg_bin: &Path, dir: &Path) -> io::Result<()> {
+    pub(super) async fn copy_for_standby(&self, dir: &Path) -> io::Result<()> {
         std::fs::remove_dir_all(dir).ok();
-        let mut backup = as_server_user(Command::new(pg_bin.join("pg_basebackup")))?;
-        backup
-            .args(["-R", "-N", "-c", "fast", "-d", &self.conninfo("postgres"), "-D"])
-            .arg(prepare(dir)?);
-        let status = tokio::process::Command::from(backup).status().await?;
-        if !status.success() {
-            return Err(io::Error::other(format!("pg_basebackup to {}: {status}", dir.display())));
-        }
-        Ok(())
+        let data = prepare(dir)?;
+        let pg_bin = self.pg_bin.clone();
+        let port = self.port;
+        // The benchmark's load continues meanwhile.
+        tokio::task::spawn_blocking(move || server::base_backup(&pg_bin, port, &data, &["-R"]))
+            .await?
     }
 
     /// Starts the existing cluster in `dir`.
@@ -109,40 +73,19 @@ impl BenchServer {
         dir: &Path,
         settings: &[&str],
     ) -> io::Result<Self> {
-        let port = TcpListener::bind(("127.0.0.1", port))?.local_addr()?.port();
-        let data = dir.join("data");
-        let mut command = as_server_user(Command::new(pg_bin.join("postgres")))?;
-        command
-            .arg("-D")
-            .arg(&data)
-            .args(["-p", &port.to_string(), "-h", "127.0.0.1", "-k"])
-            .arg(dir);
-        for setting in settings {
-            command.args(["-c", setting]);
-        }
-        let server = Self { port, process: command.spawn()? };
-        let deadline = tokio::time::Instant::now() + START_TIMEOUT;
-        while let Err(error) = server.connect("postgres").await {
-            if tokio::time::Instant::now() > deadline {
-                return Err(io::Error::other(format!(
-                    "the server in {} did not start: {error}",
-                    data.display()
-                )));
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        Ok(server)
+        let process = Server::start(pg_bin, dir, port, settings).await?;
+        Ok(Self { port, pg_bin: pg_bin.to_owned(), process })
     }
 
     #[must_use]
     pub fn pid(&self) -> u32 {
-        self.process.id()
+        self.process.pid()
     }
 
     /// The URL of a database.
     #[must_use]
     pub fn url(&self, database: &str) -> String {
-        format!("postgres://postgres@127.0.0.1:{}/{database}?sslmode=disable", self.port)
+        server::url(self.port, database)
     }
 
     /// The libpq keyword/value connection string of a database, for a subscription.
@@ -157,15 +100,6 @@ impl BenchServer {
             tokio_postgres::connect(&self.url(database), NoTls).await.map_err(io::Error::other)?;
         let connection = tokio::spawn(async move { connection.await.ok() });
         Ok(BenchSession { client, connection })
-    }
-}
-
-impl Drop for BenchServer {
-    fn drop(&mut self) {
-        // Request an immediate shutdown, which stops all of the server's processes. SIGKILL would
-        // leave its children running.
-        Command::new("kill").arg("-QUIT").arg(self.process.id().to_string()).status().ok();
-        self.process.wait().ok();
     }
 }
 

@@ -2,7 +2,7 @@
 //! Only one of them runs at a time, and they take turns in going first.
 
 use super::CommonArgs;
-use super::daemon::{Daemon, write_config};
+use super::daemon::{Daemon, Installation};
 use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
 use super::transfers::{TELLERS, start_sources, transfers};
 use super::wait::{TIMEOUT, percentile, until_true};
@@ -211,11 +211,15 @@ impl<'a> Site<'a> {
 
     async fn prepare(&self, is_untorn: bool, turn: u16) -> io::Result<Competitor> {
         let database = format!("{}_{turn}", if is_untorn { "untorn" } else { "native" });
+        if is_untorn {
+            Installation::new(&database, &self.sources, &self.replica).install(self.dir).await?;
+            let session = self.replica.connect(&database).await?;
+            return Ok(Competitor { is_untorn, database, session, daemon: None });
+        }
         self.replica.connect("postgres").await?.run(&format!("CREATE DATABASE {database}")).await?;
         let session = self.replica.connect(&database).await?;
         session.run(TABLES).await?;
         session.run("CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL)").await?;
-        write_config(&database, true, &self.sources, &self.replica, self.dir)?;
         let competitor = Competitor { is_untorn, database, session, daemon: None };
         let create = |name: &str, source: &str| {
             format!(

@@ -4,7 +4,7 @@
 //! so a read with a different sum has seen a partial transfer.
 
 use super::TornArgs;
-use super::daemon::{Daemon, write_config};
+use super::daemon::{Daemon, Installation};
 use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
 use super::transfers::{ACCOUNTS, BALANCE, TELLERS, start_sources, transfers};
 use super::wait::until;
@@ -79,16 +79,12 @@ async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornRe
     ];
     let settings = [&PUBLISHER_SETTINGS[..], &workers[..]].concat();
     let replica = BenchServer::start(&args.pg_bin, &dir.join("replica"), &settings).await?;
-    let mut readers = Vec::new();
-    for (_, database) in COMPETITORS {
-        replica.connect("postgres").await?.run(&format!("CREATE DATABASE {database}")).await?;
-        let session = replica.connect(database).await?;
-        session.run("CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL)").await?;
-        readers.push(session);
-    }
-    write_config("untorn", true, &sources, &replica, dir)?;
+    Installation::new("untorn", &sources, &replica).install(dir).await?;
     let mut daemon = Daemon::start("untorn", dir)?;
+    replica.connect("postgres").await?.run("CREATE DATABASE native").await?;
     let native = replica.connect("native").await?;
+    native.run("CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL)").await?;
+    let readers = try_join_all(COMPETITORS.map(|(_, database)| replica.connect(database))).await?;
     for (index, source) in sources.iter().enumerate() {
         let subscribe = format!(
             "CREATE SUBSCRIPTION native_{index} CONNECTION '{}' PUBLICATION untorn WITH \

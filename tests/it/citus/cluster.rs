@@ -38,7 +38,9 @@ impl Cluster {
             "max_prepared_transactions=100",
         ];
         let node = async |_| match &real {
-            Some(program) => Postgres::start_program(program.into(), &citus).await,
+            Some(program) => {
+                Postgres::start_from(std::path::Path::new(program).with_file_name(""), &citus).await
+            }
             None => Postgres::start().await,
         };
         let nodes = join_all((0..NODES).map(node)).await;

@@ -100,6 +100,7 @@ async fn assert_stays_atomic(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "sustained load: tests/prove long"]
 async fn transfers_from_every_node_are_atomic_while_shards_move() {
     let cluster = bank("ALL TABLES").await;
     let mut daemon = Daemon::new(

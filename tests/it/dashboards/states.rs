@@ -127,6 +127,7 @@ fn start(sections: &str) -> (SmallDisk, Daemon) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root: tests/prove long"]
 async fn each_release_s_overview_and_alerts_show_its_own_state() {
     let mut sources = Vec::new();
     for _ in 0..7 {

@@ -1,8 +1,9 @@
 //! A column of a PostgreSQL replica would round what the source sends.
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::{Site, until_true};
 use super::status::is_green;
+use untorn_support::installation::Variant;
 
 const DOMAINS: &str = "CREATE DOMAIN coarse AS numeric(8, 2); CREATE DOMAIN fine AS numeric(12, 4)";
 
@@ -19,7 +20,7 @@ const CASES: [(&str, &str, &str, &str); 7] = [
 ];
 
 async fn narrow_site() -> Site {
-    let site = Site::new(Setup::new(Replica::Postgres)).await;
+    let site = Site::new(Setup::new(Variant::Manual)).await;
     let tables = CASES.map(|(table, narrow, ..)| {
         format!("CREATE TABLE {table} (id int PRIMARY KEY, value {narrow})")
     });
@@ -92,7 +93,7 @@ async fn the_replica_is_widened_while_untorn_is_stopped() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_remedy_converts_floats_and_money() {
-    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    let mut site = Site::new(Setup::new(Variant::Manual)).await;
     site.at_replica("CREATE TABLE sums (id int PRIMARY KEY, count float8, amount money)").await;
     site.at_source("CREATE TABLE sums (id int PRIMARY KEY, count bigint, amount numeric)").await;
     site.at_source(

@@ -1,7 +1,8 @@
 //! Copies that go from the source's COPY to a table on the replica's server.
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::{Site, until_true};
+use untorn_support::installation::Variant;
 
 /// `docs` is sent in binary and `tagged` as text. The copy of `gate` decides when they become visible.
 const TABLES: &str = "
@@ -23,7 +24,7 @@ async fn site(source_keys: &'static str) -> Site {
         source_role: "reader",
         source_keys,
         replica_keys: "direct_copy_from = '32kB'",
-        ..Setup::new(Replica::Postgres)
+        ..Setup::default()
     };
     let site = Site::new(setup).await;
     site.everywhere(TABLES).await;
@@ -119,6 +120,7 @@ async fn copies_that_a_crash_discards_are_repeated() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_rows_and_overlapping_keys_are_reported() {
     let mut site = site("").await;
+    site.configure();
     site.at_replica("ALTER TABLE docs ADD CHECK (id <> 77)").await;
     site.at_sources("INSERT INTO tagged VALUES (0)").await;
     open_gate(&site).await;
@@ -132,11 +134,9 @@ async fn rejected_rows_and_overlapping_keys_are_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_table_is_read_in_ranges() {
-    let mut site =
-        Site::new(Setup { source_keys: "copy_parallel = 3", ..Setup::new(Replica::Postgres) })
-            .await;
+    let mut site = Site::new(Setup { source_keys: "copy_parallel = 3", ..Setup::default() }).await;
     site.everywhere("CREATE TABLE sparse (id int PRIMARY KEY, pad char(500))").await;
-    site.at_source("ALTER ROLE postgres SET log_statement = 'all'; ALTER TABLE sparse SET (fillfactor = 10);
+    site.at_source("ALTER ROLE ALL SET log_statement = 'all'; ALTER TABLE sparse SET (fillfactor = 10);
         INSERT INTO sparse SELECT i, i FROM generate_series(1, 7000) i; CREATE PUBLICATION untorn FOR ALL TABLES").await;
     site.start();
     site.green("ranges").await;
@@ -150,6 +150,7 @@ async fn a_large_table_is_read_in_ranges() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_attempt_wins_over_older_staged_changes() {
     let mut site = site("").await;
+    site.configure();
     let lock = site.replica().connect().await;
     lock.batch_execute("BEGIN; LOCK docs IN SHARE MODE").await.unwrap();
     site.start();
@@ -157,10 +158,7 @@ async fn a_second_attempt_wins_over_older_staged_changes() {
     site.at_source("UPDATE tagged SET tags = '{old}'").await;
     open_gate(&site).await;
     site.until_problem("replica-unavailable", None).await;
-    let slot = site.sources[0]
-        .execute("SELECT slot_name FROM pg_replication_slots WHERE NOT temporary")
-        .await
-        .concat();
+    let slot = site.sources[0].slot().await;
     // This update is in the second copy, and reaches the staging store after it.
     site.sources[0].signal_walsender(&slot, "STOP").await;
     site.at_source("UPDATE tagged SET tags = '{new}'").await;
@@ -172,11 +170,9 @@ async fn a_second_attempt_wins_over_older_staged_changes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_narrower_domain_truncates_nothing() {
-    let mut site = Site::new(Setup {
-        replica_keys: "direct_copy_from = '0'",
-        ..Setup::new(Replica::Postgres)
-    })
-    .await;
+    let mut site =
+        Site::new(Setup { replica_keys: "direct_copy_from = '0'", ..Setup::new(Variant::Manual) })
+            .await;
     site.at_replica("CREATE DOMAIN code AS varchar(3)").await;
     site.at_source("CREATE DOMAIN code AS varchar(9); CREATE PUBLICATION untorn FOR ALL TABLES")
         .await;

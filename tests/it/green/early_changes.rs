@@ -1,6 +1,6 @@
 //! Migrations that the stream receives before other sessions see them in the catalog.
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::{Site, until_true};
 use std::time::Duration;
 use untorn_support::postgres::execute;
@@ -15,10 +15,10 @@ const WAITS_FOR_STANDBY: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncR
 
 /// The migration is streamed before its end if it exceeds `decoding_memory`.
 async fn running_site(decoding_memory: &str, standby: &str) -> Site {
-    let mut site = Site::new(Setup { follows_schema: true, ..Setup::new(Replica::Postgres) }).await;
+    let mut site = Site::new(Setup { creates_tables: true, ..Setup::default() }).await;
     site.everywhere("CREATE TABLE migrations (id int); CREATE TABLE tasks (id int PRIMARY KEY)")
         .await;
-    site.at_replica(TYPE).await;
+    site.by_hand(TYPE).await;
     site.at_source(&format!(
         "ALTER DATABASE postgres SET logical_decoding_work_mem = '{decoding_memory}';
          ALTER DATABASE postgres SET synchronous_commit = local;
@@ -70,6 +70,7 @@ async fn a_commit_waits_for_a_standby() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "another variant: tests/prove long"]
 async fn a_streamed_commit_waits_for_a_standby() {
     assert_migrated(&wait_for_standby("64kB", "COMMIT").await).await;
 }

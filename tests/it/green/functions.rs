@@ -1,11 +1,13 @@
 //! Indexes and constraints that call functions.
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::Site;
+use untorn_support::installation::Variant;
 
-on_both_replicas!(an_index_function_names_things_without_a_schema);
-async fn an_index_function_names_things_without_a_schema(replica: Replica) {
-    let mut site = Site::new(Setup { follows_schema: true, ..Setup::new(replica) }).await;
+// `init` cannot create such an index yet.
+on_both_replicas!(an_index_function_names_things_without_a_schema, manual = Manual);
+async fn an_index_function_names_things_without_a_schema(variant: Variant) {
+    let mut site = Site::new(Setup { creates_tables: true, ..Setup::new(variant) }).await;
     // The planner reads the function's body whenever it plans a query of such a table.
     site.at_source(
         "CREATE FUNCTION twice(n int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT n * 2';
@@ -32,7 +34,7 @@ async fn an_index_function_names_things_without_a_schema(replica: Replica) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_check_reads_another_table() {
-    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    let mut site = Site::new(Setup::new(Variant::Manual)).await;
     // By name and by creation, one table with the check comes before `sizes` and one after it.
     site.everywhere(
         "CREATE FUNCTION is_size(wanted text) RETURNS bool STABLE LANGUAGE plpgsql

@@ -1,8 +1,9 @@
 //! No read is torn or short while tables and servers change.
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::{Site, until_true};
 use serde_json::Value;
+use untorn_support::installation::Variant;
 use untorn_support::legs::{self, Reader};
 use untorn_support::postgres::Postgres;
 
@@ -30,14 +31,14 @@ async fn set_up(source: &Postgres, published: &str) {
 }
 
 impl Bank {
-    async fn new(replica: Replica) -> Self {
-        Self::with(Setup::new(replica), "ALL TABLES").await
+    async fn new(variant: Variant) -> Self {
+        Self::with(Setup::new(variant), "ALL TABLES").await
     }
 
     async fn with(setup: Setup, published: &str) -> Self {
-        let setup = Setup { sources: 2, source_role: "replicator", follows_schema: true, ..setup };
+        let setup = Setup { sources: 2, source_role: "replicator", creates_tables: true, ..setup };
         let mut site = Site::new(setup).await;
-        site.at_replica(&schema()).await;
+        site.by_hand(&schema()).await;
         for source in &site.sources {
             set_up(source, published).await;
         }
@@ -115,8 +116,8 @@ impl Bank {
 }
 
 on_both_replicas!(a_new_table_or_partition_needs_no_copy);
-async fn a_new_table_or_partition_needs_no_copy(replica: Replica) {
-    let mut bank = Bank::new(replica).await;
+async fn a_new_table_or_partition_needs_no_copy(variant: Variant) {
+    let mut bank = Bank::new(variant).await;
     // Without this privilege, a copy would fail.
     bank.site.at_sources("ALTER DEFAULT PRIVILEGES REVOKE SELECT ON TABLES FROM replicator").await;
     let partition = "CREATE TABLE legs_1 PARTITION OF legs FOR VALUES IN (1)".to_owned();
@@ -134,8 +135,8 @@ async fn a_new_table_or_partition_needs_no_copy(replica: Replica) {
 
 // In each case, rows are written before the publication covers the table, in the same transaction.
 on_both_replicas!(a_table_that_was_filled_before_it_was_published_is_copied);
-async fn a_table_that_was_filled_before_it_was_published_is_copied(replica: Replica) {
-    let mut site = Site::new(Setup { follows_schema: true, ..Setup::new(replica) }).await;
+async fn a_table_that_was_filled_before_it_was_published_is_copied(variant: Variant) {
+    let mut site = Site::new(Setup { creates_tables: true, ..Setup::new(variant) }).await;
     site.everywhere("CREATE SCHEMA app; CREATE SCHEMA attic").await;
     site.everywhere("CREATE TABLE parent (id int PRIMARY KEY) PARTITION BY LIST (id)").await;
     site.at_source(
@@ -168,7 +169,7 @@ async fn a_table_that_was_filled_before_it_was_published_is_copied(replica: Repl
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_that_was_filled_under_an_excluded_name_is_copied() {
     let mut site =
-        Site::new(Setup { excluded: Some("public.draft"), ..Setup::new(Replica::Embedded) }).await;
+        Site::new(Setup { excluded: Some("public.draft"), ..Setup::new(Variant::Embedded) }).await;
     site.at_source(
         "CREATE TABLE first (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES",
     )
@@ -181,7 +182,7 @@ async fn a_table_that_was_filled_under_an_excluded_name_is_copied() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rebuild_is_refused_while_another_untorn_runs() {
-    let mut bank = Bank::new(Replica::Postgres).await;
+    let mut bank = Bank::new(Variant::Manual).await;
     let sources = untorn_support::daemon::source_of(&bank.site.sources);
     let replica = untorn_support::daemon::postgres_replica(bank.site.replica());
     let other_slots = sources.replace("shard_", "other_").replace("shard-", "other-");
@@ -206,7 +207,7 @@ async fn a_rebuild_is_refused_while_another_untorn_runs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_added_table_appears_from_all_servers_at_once() {
-    let bank = Bank::with(Setup::new(Replica::Postgres), "TABLE legs").await;
+    let bank = Bank::with(Setup::default(), "TABLE legs").await;
     let site = &bank.site;
     for (source, id) in site.sources.iter().zip(1..) {
         source.execute(&format!("INSERT INTO gate VALUES ({id})")).await;
@@ -220,8 +221,8 @@ async fn an_added_table_appears_from_all_servers_at_once() {
 }
 
 on_both_replicas!(readers_are_held_while_a_server_joins);
-async fn readers_are_held_while_a_server_joins(replica: Replica) {
-    let mut bank = Bank::new(replica).await;
+async fn readers_are_held_while_a_server_joins(variant: Variant) {
+    let mut bank = Bank::new(variant).await;
     bank.add_blocked_server().await;
     let transfer = bank.transfer(0, 2).await;
     bank.transfer(0, 1).await;
@@ -245,7 +246,7 @@ async fn readers_are_held_while_a_server_joins(replica: Replica) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_holds_the_status_says_that_reads_may_be_incomplete() {
-    let setup = Setup { replica_keys: "hold = false", ..Setup::new(Replica::Postgres) };
+    let setup = Setup { replica_keys: "hold = false", ..Setup::default() };
     let mut bank = Bank::with(setup, "ALL TABLES").await;
     bank.add_blocked_server().await;
     let transfer = bank.transfer(0, 2).await;
@@ -260,8 +261,8 @@ async fn without_holds_the_status_says_that_reads_may_be_incomplete() {
 }
 
 on_both_replicas!(a_lost_slot_is_replaced_in_one_step);
-async fn a_lost_slot_is_replaced_in_one_step(replica: Replica) {
-    let mut bank = Bank::new(replica).await;
+async fn a_lost_slot_is_replaced_in_one_step(variant: Variant) {
+    let mut bank = Bank::new(variant).await;
     bank.site.stop();
     bank.drop_slot(1).await;
     let transfer = bank.transfer(0, 1).await;
@@ -277,8 +278,8 @@ async fn a_lost_slot_is_replaced_in_one_step(replica: Replica) {
 }
 
 on_both_replicas!(a_rebuild_survives_a_kill);
-async fn a_rebuild_survives_a_kill(replica: Replica) {
-    let mut bank = Bank::new(replica).await;
+async fn a_rebuild_survives_a_kill(variant: Variant) {
+    let mut bank = Bank::new(variant).await;
     bank.site.at_replica("INSERT INTO gate VALUES (404)").await;
     bank.site.sources[1].execute(BLOCK_COPY).await;
     bank.site.run(&["recopy", "--all"]);
@@ -294,7 +295,7 @@ async fn a_rebuild_survives_a_kill(replica: Replica) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rebuild_recovers_from_a_lost_data_directory_and_writes_only_differences() {
-    let mut bank = Bank::new(Replica::Postgres).await;
+    let mut bank = Bank::new(Variant::LocalLog).await;
     bank.site.at_source("INSERT INTO gate SELECT generate_series(1, 5000)").await;
     bank.settle("the rows").await;
     let versions = "SELECT string_agg(xmin || ' ' || ctid, ',' ORDER BY id) FROM gate WHERE id BETWEEN 11 AND 5000";
@@ -320,7 +321,7 @@ async fn a_rebuild_recovers_from_a_lost_data_directory_and_writes_only_differenc
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removing_a_dead_server_tears_nothing_and_deletes_nothing() {
-    let mut bank = Bank::new(Replica::Postgres).await;
+    let mut bank = Bank::new(Variant::Init).await;
     bank.site.sources[1].execute("INSERT INTO gate VALUES (2)").await;
     let (committed, aborted) = (bank.prepare(0, 1).await, bank.prepare(0, 1).await);
     let explained =
@@ -348,7 +349,7 @@ async fn removing_a_dead_server_tears_nothing_and_deletes_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_or_renamed_table_is_gone_from_embedded_tablets() {
-    let mut site = Site::new(Setup::new(Replica::Embedded)).await;
+    let mut site = Site::new(Setup::new(Variant::Embedded)).await;
     for table in ["dropped", "old"] {
         site.at_source(&format!(
             "CREATE TABLE {table} (id int PRIMARY KEY); INSERT INTO {table} VALUES (1)"
@@ -371,7 +372,7 @@ async fn a_dropped_or_renamed_table_is_gone_from_embedded_tablets() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_data_directory_has_a_remedy_although_one_server_has_no_slot() {
-    let mut bank = Bank::new(Replica::Embedded).await;
+    let mut bank = Bank::new(Variant::Embedded).await;
     bank.site.stop();
     std::fs::remove_dir_all(bank.site.daemon.data()).unwrap();
     bank.drop_slot(1).await;
@@ -384,11 +385,14 @@ async fn a_lost_data_directory_has_a_remedy_although_one_server_has_no_slot() {
 }
 
 on_both_replicas!(a_table_appears_with_the_transaction_that_creates_and_fills_it);
-async fn a_table_appears_with_the_transaction_that_creates_and_fills_it(replica: Replica) {
-    let mut site = Site::new(Setup { follows_schema: true, ..Setup::new(replica) }).await;
-    site.at_source("CREATE TABLE log (name text PRIMARY KEY); CREATE ROLE replicator LOGIN REPLICATION;
-        GRANT SELECT ON log TO replicator; ALTER ROLE replicator SET logical_decoding_work_mem = '64kB';
-        CREATE PUBLICATION untorn FOR ALL TABLES").await;
+async fn a_table_appears_with_the_transaction_that_creates_and_fills_it(variant: Variant) {
+    let mut site = Site::new(Setup { creates_tables: true, ..Setup::new(variant) }).await;
+    site.at_source(
+        "CREATE TABLE log (name text PRIMARY KEY); CREATE ROLE replicator LOGIN REPLICATION;
+        GRANT SELECT ON log TO replicator; ALTER ROLE ALL SET logical_decoding_work_mem = '64kB';
+        CREATE PUBLICATION untorn FOR ALL TABLES",
+    )
+    .await;
     site.setup.source_role = "replicator";
     site.start();
     site.green("the start").await;
@@ -431,8 +435,8 @@ async fn a_renamed_server_does_not_duplicate_rows() {
         let mut site = Site::new(Setup {
             sources: 2,
             replica_keys: keys,
-            follows_schema: true,
-            ..Setup::new(Replica::Postgres)
+            creates_tables: true,
+            ..Setup::default()
         })
         .await;
         site.at_sources(
@@ -442,7 +446,7 @@ async fn a_renamed_server_does_not_duplicate_rows() {
         site.start();
         site.green("the first copy").await;
         site.stop();
-        let sections = site.setup.sections(&site.sources, site.replica_server());
+        let sections = site.daemon.sections();
         site.daemon.reconfigure(&sections.replace("shard-b", "east").replace("shard_b", "east"));
         site.daemon.start();
 

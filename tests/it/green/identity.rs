@@ -1,8 +1,9 @@
 //! The source's changes do not identify their row (replica identity).
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::Site;
 use super::status::{problems, states_of};
+use untorn_support::installation::Variant;
 
 /// Publishes a table with two rows, and changes one of them after the copy.
 async fn publish_and_update(site: &mut Site, table: &str) {
@@ -27,8 +28,8 @@ async fn publish_and_update(site: &mut Site, table: &str) {
 }
 
 on_both_replicas!(the_key_is_not_sent);
-async fn the_key_is_not_sent(replica: Replica) {
-    let mut site = Site::new(Setup::new(replica)).await;
+async fn the_key_is_not_sent(variant: Variant) {
+    let mut site = Site::new(Setup::new(variant)).await;
     site.everywhere(
         "CREATE TABLE first (id int PRIMARY KEY);
          CREATE TABLE paths (name text, size int, level int GENERATED ALWAYS AS (length(name)) STORED,

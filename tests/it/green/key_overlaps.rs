@@ -1,6 +1,6 @@
 //! Two source servers have a row with the same key, but a PostgreSQL replica can store only one.
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::{Site, until_true};
 
 /// Makes the replica write the table row by row.
@@ -11,12 +11,13 @@ pub const TRIGGER: &str =
 
 /// The first server has the keys 1 to 1,000, and the second has 5,000.
 async fn site(at_replica: &str) -> Site {
-    let mut site = Site::new(Setup { sources: 2, ..Setup::new(Replica::Postgres) }).await;
+    let mut site = Site::new(Setup { sources: 2, ..Setup::default() }).await;
     site.everywhere("CREATE TABLE customers (id int PRIMARY KEY, name text)").await;
-    site.at_replica(at_replica).await;
     site.at_source("INSERT INTO customers SELECT id, 'a' FROM generate_series(1, 1000) id").await;
     site.sources[1].execute("INSERT INTO customers VALUES (5000, 'b')").await;
     site.at_sources("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.configure();
+    site.at_replica(at_replica).await;
     site.start();
     site.green("the first copy").await;
     site
@@ -95,7 +96,7 @@ async fn moves_that_lose_nothing_are_no_alarm() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overlap_in_the_first_copy_is_reported() {
-    let mut site = Site::new(Setup { sources: 2, ..Setup::new(Replica::Postgres) }).await;
+    let mut site = Site::new(Setup { sources: 2, ..Setup::default() }).await;
     site.everywhere("CREATE TABLE customers (id int PRIMARY KEY, name text)").await;
     site.at_sources("INSERT INTO customers VALUES (1); CREATE PUBLICATION untorn FOR ALL TABLES")
         .await;

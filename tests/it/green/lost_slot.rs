@@ -1,12 +1,13 @@
 //! A source's replication slot has been dropped.
 
-use super::setup::{Replica, Setup, WRITER_ROLE};
+use super::setup::{Setup, WRITER_ROLE};
 use super::site::{Site, until_true};
+use untorn_support::installation::Variant;
 
 /// One table leaves the publication before the slot is lost, the other just before the recopy.
 #[tokio::test(flavor = "multi_thread")]
 async fn unpublished_tables_are_still_reported_after_a_recopy() {
-    let mut site = Site::new(Setup::new(Replica::Embedded)).await;
+    let mut site = Site::new(Setup::new(Variant::Embedded)).await;
     for table in ["early", "late", "kept"] {
         site.at_source(&format!(
             "CREATE TABLE {table} (id int PRIMARY KEY); INSERT INTO {table} VALUES (1)"
@@ -34,15 +35,15 @@ async fn unpublished_tables_are_still_reported_after_a_recopy() {
 }
 
 on_both_replicas!(one_of_two_slots_is_dropped);
-async fn one_of_two_slots_is_dropped(replica: Replica) {
+async fn one_of_two_slots_is_dropped(variant: Variant) {
     let mut site =
-        Site::new(Setup { sources: 2, replica_role: "writer", ..Setup::new(replica) }).await;
+        Site::new(Setup { sources: 2, replica_role: "writer", ..Setup::new(variant) }).await;
     site.everywhere(
         "CREATE TABLE owners (id int PRIMARY KEY); CREATE TABLE pets (id int PRIMARY KEY, owner \
          int REFERENCES owners)",
     )
     .await;
-    site.at_replica(&format!(
+    site.by_hand(&format!(
         "{WRITER_ROLE}; GRANT SELECT, INSERT, UPDATE, DELETE ON owners, pets TO writer"
     ))
     .await;
@@ -58,8 +59,7 @@ async fn one_of_two_slots_is_dropped(replica: Replica) {
     site.green("the first copy").await;
 
     site.stop();
-    until_true(&site.sources[1], "SELECT NOT bool_or(active) FROM pg_replication_slots").await;
-    site.sources[1].execute("SELECT pg_drop_replication_slot('shard_b')").await;
+    site.sources[1].drop_slot(&site.sources[1].slot().await).await;
     site.sources[1].execute("UPDATE pets SET id = 12").await;
     site.start();
     let problem = site.until_problem("slot-lost", None).await;

@@ -1,7 +1,8 @@
 //! The metrics agree with the status.
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::Site;
+use untorn_support::installation::Variant;
 
 /// Returns the value of the series with this name and all of these labels.
 fn value(metrics: &str, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
@@ -36,7 +37,7 @@ async fn until_metrics(site: &Site, what: &str, predicate: impl Fn(&str) -> bool
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_follow_the_tables_and_stale_gauges_are_withdrawn() {
-    let mut site = Site::new(Setup::new(Replica::Embedded)).await;
+    let mut site = Site::new(Setup::new(Variant::Embedded)).await;
     site.at_source(
         "CREATE TABLE one (id int PRIMARY KEY); CREATE TABLE two (id int PRIMARY KEY);
          CREATE PUBLICATION untorn FOR TABLE one, two",

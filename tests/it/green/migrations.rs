@@ -1,13 +1,14 @@
 //! Migrations that run at the source only, and need no operator.
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::{Site, until_true};
 use super::status::states_of;
+use untorn_support::installation::Variant;
 use untorn_support::postgres::execute;
 
 /// Starts a site whose replica has these tables and creates later tables and columns itself.
-async fn running_site(replica: Replica, tables: &str, at_source: &str) -> Site {
-    let mut site = Site::new(Setup { follows_schema: true, ..Setup::new(replica) }).await;
+async fn running_site(variant: Variant, tables: &str, at_source: &str) -> Site {
+    let mut site = Site::new(Setup { creates_tables: true, ..Setup::new(variant) }).await;
     site.everywhere(tables).await;
     site.at_source(&format!("{at_source}; CREATE PUBLICATION untorn FOR ALL TABLES")).await;
     site.start();
@@ -16,9 +17,9 @@ async fn running_site(replica: Replica, tables: &str, at_source: &str) -> Site {
 }
 
 on_both_replicas!(nothing_is_written_to_a_new_table_or_column);
-async fn nothing_is_written_to_a_new_table_or_column(replica: Replica) {
+async fn nothing_is_written_to_a_new_table_or_column(variant: Variant) {
     let site = running_site(
-        replica,
+        variant,
         "CREATE TABLE pages (id int PRIMARY KEY)",
         "INSERT INTO pages VALUES (1); CREATE TABLE unwritten (id int PRIMARY KEY)",
     )
@@ -41,7 +42,7 @@ async fn nothing_is_written_to_a_new_table_or_column(replica: Replica) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_column_is_the_key_or_replaces_one_that_is_not_null() {
     let site = running_site(
-        Replica::Postgres,
+        Variant::Init,
         "CREATE TABLE votes (choice text); CREATE TABLE posts (id int PRIMARY KEY, body text NOT \
          NULL)",
         "INSERT INTO votes VALUES ('yes'), ('yes'); INSERT INTO posts VALUES (1, 'old')",
@@ -71,12 +72,9 @@ async fn a_table_is_created_again_with_another_key() {
              CREATE TABLE {table} (a int, b int, PRIMARY KEY (a, b)); INSERT INTO {table} VALUES (5, 1), (5, 2)"
         )
     };
-    let site = running_site(
-        Replica::Postgres,
-        "CREATE TABLE queue (id int PRIMARY KEY)",
-        &create("early"),
-    )
-    .await;
+    let site =
+        running_site(Variant::Init, "CREATE TABLE queue (id int PRIMARY KEY)", &create("early"))
+            .await;
     site.at_source(&recreate("early")).await;
     site.green("the replica had the first table").await;
 
@@ -96,7 +94,7 @@ async fn a_table_is_created_again_with_another_key() {
 /// corrupts rows that were correct.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_is_run_at_the_replica_afterwards() {
-    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    let mut site = Site::new(Setup::new(Variant::Manual)).await;
     site.everywhere(
         "CREATE TABLE blue (id int PRIMARY KEY, a int, b int); CREATE TABLE green (LIKE blue \
          INCLUDING ALL)",
@@ -131,7 +129,7 @@ async fn a_migration_is_run_at_the_replica_afterwards() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyless_row_is_never_read_twice_after_its_type_has_changed() {
-    let mut site = Site::new(Setup::new(Replica::Embedded)).await;
+    let mut site = Site::new(Setup::new(Variant::Embedded)).await;
     site.at_source(
         "CREATE TYPE pair AS (a int); CREATE TYPE mood AS ENUM ('sad');
          CREATE TABLE t (n text, p pair, m mood[]); ALTER TABLE t REPLICA IDENTITY FULL;
@@ -156,8 +154,8 @@ async fn a_keyless_row_is_never_read_twice_after_its_type_has_changed() {
 }
 
 on_both_replicas!(an_enum_label_in_a_key_is_renamed);
-async fn an_enum_label_in_a_key_is_renamed(replica: Replica) {
-    let mut site = Site::new(Setup::new(replica)).await;
+async fn an_enum_label_in_a_key_is_renamed(variant: Variant) {
+    let mut site = Site::new(Setup::new(variant)).await;
     site.everywhere("CREATE TYPE mood AS ENUM ('sad', 'ok'); CREATE TABLE counts (mood mood PRIMARY KEY, n int)").await;
     site.at_source(
         "INSERT INTO counts VALUES ('sad', 1), ('ok', 1); CREATE PUBLICATION untorn FOR ALL TABLES",
@@ -167,7 +165,7 @@ async fn an_enum_label_in_a_key_is_renamed(replica: Replica) {
     site.green("the first copy").await;
     site.everywhere("ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'").await;
     site.at_source("UPDATE counts SET n = 2").await;
-    if replica == Replica::Embedded {
+    if variant == Variant::Embedded {
         let updated = || {
             site.daemon
                 .scan("public.counts", "latest", "csv")

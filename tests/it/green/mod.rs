@@ -1,25 +1,6 @@
 //! A green status means that both sides are equal, and every other status has a remedy that leads
 //! back to green.
 
-/// Generates two tests from `async fn NAME(replica: Replica)`, one for each kind of replica.
-macro_rules! on_both_replicas {
-    ($name:ident) => {
-        mod $name {
-            use crate::green::setup::Replica;
-
-            #[tokio::test(flavor = "multi_thread")]
-            async fn embedded() {
-                Box::pin(super::$name(Replica::Embedded)).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread")]
-            async fn postgres() {
-                Box::pin(super::$name(Replica::Postgres)).await;
-            }
-        }
-    };
-}
-
 mod column_types;
 mod commands;
 mod direct_copies;

@@ -1,12 +1,13 @@
 //! A role lacks a privilege on a source or on the replica.
 
-use super::setup::{Replica, Setup, WRITER_ROLE};
+use super::setup::{Setup, WRITER_ROLE};
 use super::site::Site;
+use untorn_support::installation::Variant;
 
-on_both_replicas!(the_source_role_may_not_read);
-async fn the_source_role_may_not_read(replica: Replica) {
+on_both_replicas!(the_source_role_may_not_read, manual = Manual);
+async fn the_source_role_may_not_read(variant: Variant) {
     let mut site =
-        Site::new(Setup { source_role: "reader", follows_schema: true, ..Setup::new(replica) })
+        Site::new(Setup { source_role: "reader", creates_tables: true, ..Setup::new(variant) })
             .await;
     site.everywhere("CREATE SCHEMA billing; CREATE TABLE teams (id int PRIMARY KEY)").await;
     site.at_source(
@@ -42,11 +43,10 @@ async fn the_source_role_may_not_read(replica: Replica) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_replica_role_may_not_write() {
-    let mut site =
-        Site::new(Setup { replica_role: "writer", ..Setup::new(Replica::Postgres) }).await;
+    let mut site = Site::new(Setup { replica_role: "writer", ..Setup::new(Variant::Manual) }).await;
     site.everywhere("CREATE SCHEMA shop; CREATE TABLE shop.items (id int PRIMARY KEY, n int)")
         .await;
-    site.at_replica(&format!("{WRITER_ROLE}; GRANT USAGE ON SCHEMA shop TO writer")).await;
+    site.by_hand(&format!("{WRITER_ROLE}; GRANT USAGE ON SCHEMA shop TO writer")).await;
     site.at_source(
         "INSERT INTO shop.items VALUES (1, 0), (2, 0); CREATE PUBLICATION untorn FOR ALL TABLES",
     )

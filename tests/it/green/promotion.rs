@@ -1,9 +1,10 @@
 //! After `untorn promote`, every commit is in the tables, in `untorn.missing`, or beyond the position
 //! that it names.
 
-use super::setup::{Replica, Setup, WRITER_ROLE};
+use super::setup::{Setup, WRITER_ROLE};
 use super::site::{Site, until_true};
 use serde_json::{Value, json};
+use untorn_support::installation::Variant;
 use untorn_support::replica::until_equal;
 
 const PAGE: &str = include_str!("../../../docs/disaster-recovery.md");
@@ -15,12 +16,11 @@ const TOTAL: &str = "SELECT count(*), sum(balance) FROM accounts";
 const OPEN_ACCOUNT: &str = "INSERT INTO accounts (balance) VALUES (0) RETURNING id";
 
 /// Account 1 is on the first server, and 1001 on the second.
-async fn site() -> Site {
+async fn site(variant: Variant) -> Site {
     let mut site =
-        Site::new(Setup { sources: 2, replica_role: "writer", ..Setup::new(Replica::Postgres) })
-            .await;
+        Site::new(Setup { sources: 2, replica_role: "writer", ..Setup::new(variant) }).await;
     site.everywhere(TABLES).await;
-    site.at_replica(&format!(
+    site.by_hand(&format!(
         "{WRITER_ROLE}; GRANT ALL ON accounts, visits, accounts_id_seq, countdown TO writer"
     ))
     .await;
@@ -70,7 +70,7 @@ async fn until_waiting(site: &Site, count: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_all_sources_dead_the_rest_is_listed_and_completed_when_they_return() {
-    let mut site = site().await;
+    let mut site = site(Variant::Init).await;
     site.sources[1].execute("SELECT setval('accounts_id_seq', 5000000)").await;
     until_true(site.replica(), "SELECT max(last_value) = 5000000 FROM untorn.sequences").await;
     prepare(&site, 1, "whole", "UPDATE accounts SET balance = 130").await;
@@ -93,7 +93,7 @@ async fn with_all_sources_dead_the_rest_is_listed_and_completed_when_they_return
     site.stop();
     site.sources[0].kill();
     site.start();
-    site.until("a status", |_| Some(())).await;
+    site.until("the takeover", |status| status["streams"].get(0).map(drop)).await;
 
     assert_eq!(promote(&site, "", 1)["promoted_at"], Value::Null);
     let report = promote(&site, "--accept-loss", 0);
@@ -132,7 +132,8 @@ async fn with_all_sources_dead_the_rest_is_listed_and_completed_when_they_return
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_planned_promotion_needs_idle_sources_and_sets_exact_sequences() {
-    let site = site().await;
+    // Where the schema follows, sequences are moved ahead after some seconds, and stay there.
+    let site = site(Variant::Manual).await;
     site.at_replica("REVOKE UPDATE ON countdown FROM writer").await;
     let refusal = promote(&site, "--check", 1);
     site.at_replica(refusal.as_str().unwrap().split_once('\n').unwrap().1).await;
@@ -166,7 +167,8 @@ async fn a_planned_promotion_needs_idle_sources_and_sets_exact_sequences() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_promotion_during_a_hold_lists_what_is_held() {
-    let site = site().await;
+    // Where the schema follows, the replica lacks the new column, so the listed rows cannot be replayed.
+    let site = site(Variant::Manual).await;
     // The copy's snapshot waits for this transaction.
     prepare(&site, 1, "blocker", "INSERT INTO visits DEFAULT VALUES").await;
     site.everywhere("ALTER TABLE accounts ADD fee int DEFAULT 1").await;
@@ -179,7 +181,7 @@ async fn a_promotion_during_a_hold_lists_what_is_held() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_is_promoted_without_sources_and_data_directory() {
-    let mut site = site().await;
+    let mut site = site(Variant::LocalLog).await;
     site.stop();
     site.sources.iter_mut().for_each(|source| source.kill());
     std::fs::remove_dir_all(site.daemon.data()).unwrap();
@@ -193,7 +195,7 @@ async fn a_replica_is_promoted_without_sources_and_data_directory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_or_a_rejected_row_is_a_risk() {
-    let site = site().await;
+    let site = site(Variant::Init).await;
     // The source sends none of these rows.
     site.at_sources(
         "SELECT lo_create(0); ALTER TABLE accounts ALTER balance TYPE int USING balance * 2",
@@ -216,7 +218,7 @@ async fn a_migration_or_a_rejected_row_is_a_risk() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn applications_can_be_kept_from_writing_until_the_promotion() {
-    let mut site = site().await;
+    let mut site = site(Variant::Manual).await;
     site.at_replica("REVOKE TRIGGER ON accounts FROM writer").await;
     site.setup.replica_keys = "reject_writes = true";
     site.restart();
@@ -235,7 +237,7 @@ async fn applications_can_be_kept_from_writing_until_the_promotion() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_one_source_dead_the_others_later_commits_are_counted() {
-    let mut site = site().await;
+    let mut site = site(Variant::Init).await;
     site.sources[1].kill();
     prepare(&site, 0, "unproved", OPEN_ACCOUNT).await;
     for sql in ["COMMIT PREPARED 'unproved'", OPEN_ACCOUNT, OPEN_ACCOUNT] {
@@ -250,7 +252,7 @@ async fn with_one_source_dead_the_others_later_commits_are_counted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_promotion_during_a_rebuild_keeps_the_old_rows_and_drops_the_copies() {
-    let mut site = site().await;
+    let mut site = site(Variant::Init).await;
     site.setup.replica_keys = "direct_copy_from = '0'";
     site.restart();
     site.green("a restart").await;

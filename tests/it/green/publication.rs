@@ -1,12 +1,13 @@
 //! A table, or a kind of change, is no longer published.
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::Site;
 use super::status::states_of;
+use untorn_support::installation::Variant;
 
 on_both_replicas!(a_table_leaves_the_publication);
-async fn a_table_leaves_the_publication(replica: Replica) {
-    let mut site = Site::new(Setup::new(replica)).await;
+async fn a_table_leaves_the_publication(variant: Variant) {
+    let mut site = Site::new(Setup::new(variant)).await;
     site.everywhere(
         "CREATE TABLE bills (id int PRIMARY KEY, total int); CREATE TABLE drafts (id int PRIMARY KEY);
          CREATE TABLE kept (id int PRIMARY KEY)",
@@ -41,8 +42,8 @@ async fn a_table_leaves_the_publication(replica: Replica) {
 }
 
 on_both_replicas!(a_table_leaves_the_publication_before_it_is_visible);
-async fn a_table_leaves_the_publication_before_it_is_visible(replica: Replica) {
-    let mut site = Site::new(Setup::new(replica)).await;
+async fn a_table_leaves_the_publication_before_it_is_visible(variant: Variant) {
+    let mut site = Site::new(Setup::new(variant)).await;
     site.everywhere(
         "CREATE TABLE bills (id int PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY)",
     )
@@ -67,7 +68,7 @@ async fn a_table_leaves_the_publication_before_it_is_visible(replica: Replica) {
 /// The publication is read before the stream reaches the table's last change.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_leaves_the_publication_after_a_backlog() {
-    let mut site = Site::new(Setup::new(Replica::Embedded)).await;
+    let mut site = Site::new(Setup::new(Variant::Embedded)).await;
     site.at_source(
         "CREATE TABLE bills (id int PRIMARY KEY); CREATE TABLE bulk (id int PRIMARY KEY)",
     )
@@ -88,8 +89,8 @@ async fn a_table_leaves_the_publication_after_a_backlog() {
 }
 
 on_both_replicas!(the_publication_is_restricted_to_inserts);
-async fn the_publication_is_restricted_to_inserts(replica: Replica) {
-    let mut site = Site::new(Setup::new(replica)).await;
+async fn the_publication_is_restricted_to_inserts(variant: Variant) {
+    let mut site = Site::new(Setup::new(variant)).await;
     site.everywhere("CREATE TABLE stock (id int PRIMARY KEY, n int)").await;
     site.at_source(
         "INSERT INTO stock VALUES (1, 0), (2, 0); CREATE PUBLICATION untorn FOR ALL TABLES",
@@ -108,8 +109,8 @@ async fn the_publication_is_restricted_to_inserts(replica: Replica) {
     site.fix_all("publication-restricted").await;
 }
 
-async fn two_sources(replica: Replica) -> Site {
-    let mut site = Site::new(Setup { sources: 2, ..Setup::new(replica) }).await;
+async fn two_sources(variant: Variant) -> Site {
+    let mut site = Site::new(Setup { sources: 2, ..Setup::new(variant) }).await;
     site.everywhere(
         "CREATE TABLE totals (id int PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY)",
     )
@@ -124,7 +125,7 @@ async fn two_sources(replica: Replica) -> Site {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_is_dropped_at_one_source_and_then_at_the_other() {
-    let mut site = two_sources(Replica::Postgres).await;
+    let mut site = two_sources(Variant::Manual).await;
     site.at_source("DROP TABLE totals").await;
     site.fix("table-dropped", "public.totals").await;
     assert_eq!(site.replica().execute("TABLE totals").await, ["11"]);
@@ -134,9 +135,9 @@ async fn a_table_is_dropped_at_one_source_and_then_at_the_other() {
     assert_eq!(site.replica().execute("SELECT to_regclass('totals')").await, ["NULL"]);
 }
 
-on_both_replicas!(a_table_of_one_of_two_sources_comes_back);
-async fn a_table_of_one_of_two_sources_comes_back(replica: Replica) {
-    let site = two_sources(replica).await;
+on_both_replicas!(a_table_of_one_of_two_sources_comes_back, manual = Manual);
+async fn a_table_of_one_of_two_sources_comes_back(variant: Variant) {
+    let site = two_sources(variant).await;
     let create = |id: u32| {
         format!(
             "CREATE TABLE totals (id int PRIMARY KEY); INSERT INTO totals VALUES ({id});
@@ -147,9 +148,9 @@ async fn a_table_of_one_of_two_sources_comes_back(replica: Replica) {
     site.green("it is created again at once").await;
 
     site.at_source("DROP TABLE totals").await;
-    match replica {
-        Replica::Embedded => site.green("it is dropped").await,
-        Replica::Postgres => drop(site.until_problem("table-dropped", Some("public.totals")).await),
+    match variant {
+        Variant::Embedded => site.green("it is dropped").await,
+        _ => drop(site.until_problem("table-dropped", Some("public.totals")).await),
     }
     site.at_source(&create(4)).await;
     site.green("it is created again after untorn saw the drop").await;

@@ -1,10 +1,11 @@
 //! A PostgreSQL replica refuses a row or a TRUNCATE.
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::{Site, until_true};
 use super::status::states_of;
 use serde_json::Value;
 use std::time::Duration;
+use untorn_support::installation::Variant;
 use untorn_support::postgres::execute;
 
 /// Asserts that the remedy is not the failed statement: an operator who ran that would change rows
@@ -30,7 +31,7 @@ async fn fix_refused(site: &mut Site, table: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_value_does_not_fit() {
-    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    let mut site = Site::new(Setup::new(Variant::Manual)).await;
     site.everywhere(
         "CREATE SCHEMA kinds; CREATE TYPE kinds.size AS ENUM ('small');
          CREATE TABLE shirts (id int PRIMARY KEY, size kinds.size);
@@ -61,7 +62,7 @@ async fn a_value_does_not_fit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_constraint_of_the_replica_is_in_the_way() {
-    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    let mut site = Site::new(Setup::new(Variant::Manual)).await;
     site.everywhere(
         "CREATE TABLE stock (id int PRIMARY KEY, n int); CREATE TABLE people (id int PRIMARY KEY, fax text NOT NULL);
          CREATE TABLE carts (id int PRIMARY KEY, shop int NOT NULL)",
@@ -99,7 +100,7 @@ async fn a_constraint_of_the_replica_is_in_the_way() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_two_sources_truncates() {
-    let mut site = Site::new(Setup { sources: 2, ..Setup::new(Replica::Postgres) }).await;
+    let mut site = Site::new(Setup { sources: 2, ..Setup::new(Variant::Manual) }).await;
     site.everywhere(
         "CREATE TABLE hits (id int PRIMARY KEY); CREATE TABLE purges (id int PRIMARY KEY)",
     )
@@ -122,14 +123,14 @@ async fn one_of_two_sources_truncates() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_skipped_transaction_leaves_its_tables_incomplete() {
-    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    let mut site = Site::new(Setup::default()).await;
     site.everywhere(
         "CREATE TABLE orders (id int PRIMARY KEY); CREATE TABLE lines (id int PRIMARY KEY);
          CREATE TABLE others (id int PRIMARY KEY)",
     )
     .await;
+    site.configure();
     site.at_replica("ALTER TABLE lines ADD CONSTRAINT few CHECK (id < 10)").await;
-    site.at_source("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     site.start();
     site.green("the first copy").await;
 
@@ -161,7 +162,7 @@ async fn a_skipped_transaction_leaves_its_tables_incomplete() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_copy_is_refused_while_commits_keep_coming() {
-    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    let mut site = Site::new(Setup::new(Variant::Manual)).await;
     site.everywhere("CREATE TABLE stock (id int PRIMARY KEY); CREATE TABLE ticks (at timestamptz)")
         .await;
     // More commits arrive during every attempt.

@@ -1,12 +1,13 @@
 //! A PostgreSQL replica lacks something that the source has, or has something that conflicts with
 //! it.
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::Site;
+use untorn_support::installation::Variant;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_or_column_is_missing() {
-    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    let mut site = Site::new(Setup::new(Variant::Manual)).await;
     site.at_source(
         r#"CREATE TABLE users (id int PRIMARY KEY, name varchar(20)); INSERT INTO users VALUES (1, 'ada');
            CREATE PUBLICATION untorn FOR ALL TABLES"#,
@@ -27,7 +28,7 @@ async fn a_table_or_column_is_missing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_type_is_missing() {
-    let mut site = Site::new(Setup { follows_schema: true, ..Setup::new(Replica::Postgres) }).await;
+    let mut site = Site::new(Setup { creates_tables: true, ..Setup::new(Variant::Manual) }).await;
     site.at_source(
         "CREATE TYPE phase AS ENUM ('open', 'it''s done'); CREATE TABLE tasks (id int PRIMARY KEY, phase phase);
          INSERT INTO tasks VALUES (1, 'it''s done'); CREATE PUBLICATION untorn FOR ALL TABLES",
@@ -53,7 +54,7 @@ async fn a_type_is_missing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_is_missing_or_a_column_cannot_be_written() {
-    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    let mut site = Site::new(Setup::new(Variant::Manual)).await;
     site.at_replica("CREATE TABLE seats (hall int, place int, guest text)").await;
     site.at_source(
         "CREATE TABLE seats (hall int, place int, guest text, PRIMARY KEY (hall, place));
@@ -84,7 +85,7 @@ async fn a_key_is_missing_or_a_column_cannot_be_written() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partition_is_an_ordinary_table_at_the_replica() {
-    let mut site = Site::new(Setup { follows_schema: true, ..Setup::new(Replica::Postgres) }).await;
+    let mut site = Site::new(Setup { creates_tables: true, ..Setup::new(Variant::Manual) }).await;
     site.everywhere(
         "CREATE TABLE visits (day int PRIMARY KEY) PARTITION BY RANGE (day);
          CREATE TABLE visits_1 PARTITION OF visits FOR VALUES FROM (1) TO (8)",
@@ -113,7 +114,7 @@ async fn a_partition_is_an_ordinary_table_at_the_replica() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tables_have_rows_before_the_first_copy() {
-    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    let mut site = Site::new(Setup::new(Variant::Manual)).await;
     site.everywhere(
         "CREATE TABLE notes (id int PRIMARY KEY); CREATE TABLE authors (id int PRIMARY KEY);
          CREATE TABLE books (id int PRIMARY KEY, author int REFERENCES authors)",
@@ -139,7 +140,7 @@ const VISITS: &str = "CREATE TABLE visits (day int PRIMARY KEY) PARTITION BY RAN
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partition_is_detached_at_the_source() {
-    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    let mut site = Site::new(Setup::new(Variant::Manual)).await;
     site.everywhere(VISITS).await;
     site.at_source("INSERT INTO visits VALUES (1), (11); CREATE PUBLICATION untorn FOR ALL TABLES")
         .await;
@@ -159,7 +160,7 @@ async fn a_partition_is_detached_at_the_source() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partition_of_a_published_root_is_unlogged() {
-    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    let mut site = Site::new(Setup::new(Variant::Manual)).await;
     site.everywhere(VISITS).await;
     site.at_source("CREATE PUBLICATION untorn FOR ALL TABLES WITH (publish_via_partition_root)")
         .await;
@@ -174,7 +175,7 @@ async fn a_partition_of_a_published_root_is_unlogged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_label_is_renamed_at_the_source() {
-    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    let mut site = Site::new(Setup::new(Variant::Manual)).await;
     site.everywhere(
         "CREATE TYPE mood AS ENUM ('sad'); CREATE TABLE days (id int PRIMARY KEY, mood mood)",
     )

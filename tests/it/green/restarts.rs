@@ -1,8 +1,9 @@
 //! A source that restarts or crashes must not be reported as rewound, although its slot may have
 //! moved back.
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::{Site, until_true};
+use untorn_support::installation::Variant;
 
 /// Large enough to be streamed before it commits.
 const LARGE: &str =
@@ -27,9 +28,9 @@ fn last_transactions() -> Vec<Vec<String>> {
     ]
 }
 
-async fn running_site(replica: Replica) -> Site {
+async fn running_site(variant: Variant) -> Site {
     let mut site =
-        Site::new(Setup { excluded: Some("public.scratch"), ..Setup::new(replica) }).await;
+        Site::new(Setup { excluded: Some("public.scratch"), ..Setup::new(variant) }).await;
     site.everywhere("CREATE TABLE entries (id serial PRIMARY KEY, note text)").await;
     site.at_source(
         "ALTER DATABASE postgres SET logical_decoding_work_mem = '64kB'; CREATE TABLE scratch (n int);
@@ -57,7 +58,7 @@ async fn assert_still_replicates(site: &Site, case: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crash_after_any_transaction_is_no_alarm() {
-    let mut site = running_site(Replica::Embedded).await;
+    let mut site = running_site(Variant::Embedded).await;
     for statements in last_transactions() {
         run_and_replicate(&site, &statements).await;
         site.sources[0].kill();
@@ -70,7 +71,7 @@ async fn a_crash_after_any_transaction_is_no_alarm() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_of_both_after_any_transaction_is_no_alarm() {
-    let mut site = running_site(Replica::Postgres).await;
+    let mut site = running_site(Variant::Init).await;
     for statements in last_transactions() {
         run_and_replicate(&site, &statements).await;
         site.stop();
@@ -81,8 +82,8 @@ async fn a_restart_of_both_after_any_transaction_is_no_alarm() {
 }
 
 on_both_replicas!(a_crash_under_load_is_no_alarm);
-async fn a_crash_under_load_is_no_alarm(replica: Replica) {
-    let mut site = running_site(replica).await;
+async fn a_crash_under_load_is_no_alarm(variant: Variant) {
+    let mut site = running_site(variant).await;
     let script = site.sources[0].socket_dir().join("load.sql");
     std::fs::write(
         &script,

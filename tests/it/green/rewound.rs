@@ -1,15 +1,16 @@
 //! A source is rewound to an earlier state, and keeps its slot.
 
-use super::setup::{Replica, Setup, WRITER_ROLE};
+use super::setup::{Setup, WRITER_ROLE};
 use super::site::{Site, until_true};
 use std::process::Command;
+use untorn_support::installation::Variant;
 use untorn_support::postgres::Postgres;
 
 /// Creates the site without starting its daemon.
-async fn new_site(replica: Replica) -> Site {
-    let site = Site::new(Setup { replica_role: "writer", ..Setup::new(replica) }).await;
+async fn new_site(variant: Variant) -> Site {
+    let site = Site::new(Setup { replica_role: "writer", ..Setup::new(variant) }).await;
     site.everywhere("CREATE TABLE entries (id int PRIMARY KEY)").await;
-    site.at_replica(&format!(
+    site.by_hand(&format!(
         "{WRITER_ROLE}; GRANT SELECT, INSERT, UPDATE, DELETE ON entries TO writer"
     ))
     .await;
@@ -21,8 +22,8 @@ async fn new_site(replica: Replica) -> Site {
     site
 }
 
-async fn running_site(replica: Replica) -> Site {
-    let mut site = new_site(replica).await;
+async fn running_site(variant: Variant) -> Site {
+    let mut site = new_site(variant).await;
     site.start();
     site.green("the first copy").await;
     site
@@ -80,8 +81,8 @@ async fn assert_copied_again(site: &mut Site) {
 }
 
 on_both_replicas!(the_stop_outlasts_new_wal_and_a_restart);
-async fn the_stop_outlasts_new_wal_and_a_restart(replica: Replica) {
-    let mut site = running_site(replica).await;
+async fn the_stop_outlasts_new_wal_and_a_restart(variant: Variant) {
+    let mut site = running_site(variant).await;
     take_image(&mut site.sources[0]).await;
     write_filler(&site.sources[0]).await;
     site.at_source("INSERT INTO entries VALUES (2)").await;
@@ -102,8 +103,8 @@ async fn the_stop_outlasts_new_wal_and_a_restart(replica: Replica) {
 }
 
 on_both_replicas!(commits_were_lost_while_untorn_was_stopped);
-async fn commits_were_lost_while_untorn_was_stopped(replica: Replica) {
-    let mut site = running_site(replica).await;
+async fn commits_were_lost_while_untorn_was_stopped(variant: Variant) {
+    let mut site = running_site(variant).await;
     take_image(&mut site.sources[0]).await;
     site.at_source("INSERT INTO entries VALUES (2)").await;
     site.green("a commit that will be lost").await;
@@ -120,7 +121,7 @@ async fn commits_were_lost_while_untorn_was_stopped(replica: Replica) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_was_lost_but_new_commits_precede_the_position() {
-    let mut site = running_site(Replica::Embedded).await;
+    let mut site = running_site(Variant::Embedded).await;
     site.at_source("INSERT INTO entries VALUES (2)").await;
     site.green("the last commit, which the image has").await;
     take_image(&mut site.sources[0]).await;
@@ -147,7 +148,7 @@ async fn promote(standby: &mut Postgres) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_promotions_choose_the_same_timeline() {
-    let mut site = new_site(Replica::Embedded).await;
+    let mut site = new_site(Variant::Embedded).await;
     let mut standbys = [site.sources[0].standby().await, site.sources[0].standby().await];
     site.start();
     site.green("the first copy").await;
@@ -178,7 +179,7 @@ async fn two_promotions_choose_the_same_timeline() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rewound_server_proves_nothing_about_a_two_phase_commit() {
-    let mut site = Site::new(Setup { sources: 2, ..Setup::new(Replica::Postgres) }).await;
+    let mut site = Site::new(Setup { sources: 2, ..Setup::default() }).await;
     site.everywhere("CREATE TABLE entries (id int PRIMARY KEY)").await;
     site.at_sources(
         "CREATE TABLE unpublished (filler text); CREATE PUBLICATION untorn FOR TABLE entries",

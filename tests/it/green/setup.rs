@@ -1,26 +1,22 @@
 //! The configuration of a test's daemon.
 
 use untorn_support::daemon::source_tablet;
+use untorn_support::installation::{REPLICA_NAME, Variant};
 use untorn_support::postgres::Postgres;
 
 pub const SOURCE_NAMES: [&str; 3] = ["shard-a", "shard-b", "shard-c"];
-pub const REPLICA_NAME: &str = "reports";
 
 /// Creates the role that the manual describes, which owns only its schema on the replica. Table
 /// privileges are granted separately.
 pub const WRITER_ROLE: &str = "CREATE ROLE writer LOGIN; CREATE SCHEMA untorn AUTHORIZATION writer;
     GRANT SET ON PARAMETER session_replication_role TO writer";
 
-#[derive(Clone, Copy, PartialEq)]
-pub enum Replica {
-    Embedded,
-    Postgres,
-}
-
 pub struct Setup {
-    pub replica: Replica,
+    pub variant: Variant,
     pub sources: usize,
+    /// With `init`, its own role is reduced to the table privileges of this one.
     pub source_role: &'static str,
+    /// Only for [`Variant::Manual`].
     pub replica_role: &'static str,
     /// Additional keys for `[source]`.
     pub source_keys: &'static str,
@@ -28,36 +24,39 @@ pub struct Setup {
     pub replica_keys: &'static str,
     /// A published table that is not replicated.
     pub excluded: Option<&'static str>,
-    /// Whether a PostgreSQL replica creates missing tables and adds missing columns.
-    pub follows_schema: bool,
+    /// Whether [`Variant::Manual`] creates missing tables and adds missing columns.
+    pub creates_tables: bool,
+}
+
+impl Default for Setup {
+    fn default() -> Self {
+        Self::new(Variant::default())
+    }
 }
 
 impl Setup {
-    pub fn new(replica: Replica) -> Self {
+    pub fn new(variant: Variant) -> Self {
         Self {
-            replica,
+            variant,
             sources: 1,
             source_role: "postgres",
             replica_role: "postgres",
             source_keys: "",
             replica_keys: "",
             excluded: None,
-            follows_schema: false,
+            creates_tables: false,
         }
     }
 
+    /// Returns the sections for a variant that `init` does not set up, without the additional keys.
     pub fn sections(&self, sources: &[Postgres], replica: Option<&Postgres>) -> String {
-        let mut text = format!("[source]\nkind = 'postgres'\n{}\n", self.source_keys);
-        if let Some(table) = self.excluded {
-            text += &format!("exclude = ['{table}']\n");
-        }
+        let mut text = "[source]\nkind = 'postgres'\n".to_owned();
         for (name, server) in SOURCE_NAMES.iter().zip(sources) {
             text += &source_tablet(name, &url(server, self.source_role));
         }
-        text += &format!("[replica]\n{}\n", self.replica_keys);
         if let Some(server) = replica {
-            text += "kind = 'postgres'\n";
-            if self.follows_schema {
+            text += "[replica]\nkind = 'postgres'\n";
+            if self.creates_tables {
                 text += "missing_tables = 'create'\nmissing_columns = 'add'\n";
             }
             text += &format!(

@@ -1,12 +1,15 @@
 //! A test installation of source servers, a replica and a daemon, and an operator's actions on it.
 
 use super::equality::differences;
-use super::setup::{REPLICA_NAME, Replica, SOURCE_NAMES, Setup};
+use super::setup::{SOURCE_NAMES, Setup};
 use super::status::{assert_not_green, is_green, problems};
 use serde_json::Value;
 use std::time::{Duration, Instant};
+use tokio::task::block_in_place;
+use untorn_harness::init::Init;
 use untorn_support::daemon::Daemon;
-use untorn_support::postgres::Postgres;
+use untorn_support::installation::{REPLICA_NAME, init_of, run_init};
+use untorn_support::postgres::{Postgres, execute};
 use untorn_support::remedy;
 
 /// Only limits how long a failing test runs.
@@ -18,15 +21,16 @@ pub struct Site {
     pub sources: Vec<Postgres>,
     replica: Option<Postgres>,
     pub setup: Setup,
+    /// The ports of the sources that `init` was last run for, and the sections that it wrote.
+    initialized: Option<(Vec<u16>, String)>,
 }
 
 impl Site {
     /// Starts the servers, but not the daemon.
     pub async fn new(setup: Setup) -> Self {
-        let count = setup.sources + usize::from(setup.replica == Replica::Postgres);
-        let mut sources = futures::future::join_all((0..count).map(|_| Postgres::start())).await;
-        let replica = sources.split_off(setup.sources).pop();
-        Self { daemon: Daemon::new(""), sources, replica, setup }
+        let sources = futures::future::join_all((0..setup.sources).map(|_| Postgres::start()));
+        let (sources, replica) = tokio::join!(sources, setup.variant.start_replica());
+        Self { daemon: Daemon::new(""), sources, replica, setup, initialized: None }
     }
 
     pub fn replica(&self) -> &Postgres {
@@ -62,14 +66,52 @@ impl Site {
         }
     }
 
+    /// Runs SQL at a replica whose schema and privileges an administrator maintains.
+    pub async fn by_hand(&self, sql: &str) {
+        if !self.setup.variant.follows_schema() {
+            self.at_replica(sql).await;
+        }
+    }
+
+    /// Runs DDL at the sources, and at a replica whose schema does not follow.
     pub async fn everywhere(&self, sql: &str) {
-        self.at_replica(sql).await;
+        self.by_hand(sql).await;
         self.at_sources(sql).await;
     }
 
-    /// Writes the configuration for the site's current servers.
-    pub fn configure(&self) {
-        self.daemon.reconfigure(&self.setup.sections(&self.sources, self.replica.as_ref()));
+    /// Writes the configuration for the site's current servers. Afterward, the replica has its tables.
+    pub fn configure(&mut self) {
+        let sections = match self.setup.variant.init_options() {
+            Some(options) => self.init(options),
+            None => self.setup.sections(&self.sources, self.replica.as_ref()),
+        };
+        self.daemon.reconfigure(&sections);
+        self.daemon.add_keys("source", self.setup.source_keys);
+        self.daemon.add_keys("replica", self.setup.replica_keys);
+        if let Some(table) = self.setup.excluded {
+            self.daemon.add_keys("source", &format!("exclude = ['{table}']"));
+        }
+    }
+
+    /// Runs `untorn init` if the sources have changed, and returns its sections.
+    fn init(&mut self, options: &[&str]) -> String {
+        let ports: Vec<u16> = self.sources.iter().map(Postgres::port).collect();
+        if let Some((_, sections)) = self.initialized.as_ref().filter(|(known, _)| *known == ports)
+        {
+            return sections.clone();
+        }
+        // Its check may report the very problem that a test is about.
+        let init = Init { options, ..init_of(&self.daemon, &self.sources, self.replica()) };
+        let sections = run_init(&self.daemon, init).sections;
+        let role = self.setup.source_role;
+        if role != "postgres" {
+            let sql = format!(
+                "REVOKE pg_read_all_data FROM untorn_reader; GRANT {role} TO untorn_reader"
+            );
+            block_in_place(|| tokio::runtime::Handle::current().block_on(self.at_sources(&sql)));
+        }
+        self.initialized = Some((ports, sections.clone()));
+        sections
     }
 
     /// Starts the daemon, configured for the site's current servers.
@@ -203,7 +245,8 @@ impl Site {
 /// Waits until a query returns true.
 pub async fn until_true(server: &Postgres, query: &str) {
     let started_at = Instant::now();
-    while server.execute(query).await != ["t"] {
+    let session = server.connect().await;
+    while execute(&session, query).await != ["t"] {
         assert!(started_at.elapsed() < TIMEOUT, "timed out waiting for: {query}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

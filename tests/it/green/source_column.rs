@@ -1,9 +1,10 @@
 //! With `replica.source_column`, whatever happens to one server touches only its own rows.
 
-use super::setup::{Replica, Setup, WRITER_ROLE};
+use super::setup::{Setup, WRITER_ROLE};
 use super::site::{Site, until_true};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use untorn_support::installation::Variant;
 
 const SETTING: &str = "source_column = true";
 const TABLES: &str =
@@ -16,7 +17,7 @@ const VERSIONS: &str =
     UNION ALL SELECT count(*), sum(xmin::text::int8) FROM visits WHERE untorn_source = 'shard-b'";
 
 fn setup() -> Setup {
-    Setup { sources: 2, replica_keys: SETTING, ..Setup::new(Replica::Postgres) }
+    Setup { sources: 2, replica_keys: SETTING, ..Setup::default() }
 }
 
 /// Each server has 1,000 customers, and the same two visits.
@@ -77,6 +78,7 @@ async fn a_copy_a_truncation_a_lost_slot_and_a_removal_spare_the_other_server() 
 /// the replica must have that server's row.
 async fn contested_keys(at_replica: &str) {
     let mut site = site(Setup { sources: 3, ..setup() }).await;
+    site.configure();
     site.at_replica(at_replica).await;
     site.at_sources("INSERT INTO customers VALUES (0, NULL, inet_server_port(), 'null')").await;
     site.start();
@@ -127,14 +129,21 @@ async fn rows_survive_moving_between_servers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "another variant: tests/prove long"]
 async fn rows_survive_moving_in_a_table_with_a_trigger() {
     Box::pin(contested_keys(super::key_overlaps::TRIGGER)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_existing_replica_gets_the_column_with_a_rebuild() {
-    let mut site = site(Setup { replica_keys: "", replica_role: "writer", ..setup() }).await;
-    site.at_replica(&format!("{WRITER_ROLE}; GRANT ALL ON customers, visits TO writer")).await;
+    let mut site = site(Setup {
+        variant: Variant::Manual,
+        replica_keys: "",
+        replica_role: "writer",
+        ..setup()
+    })
+    .await;
+    site.by_hand(&format!("{WRITER_ROLE}; GRANT ALL ON customers, visits TO writer")).await;
     site.start();
     site.green("the first copy").await;
     site.setup.replica_keys = SETTING;
@@ -160,7 +169,7 @@ async fn an_existing_replica_gets_the_column_with_a_rebuild() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn displaced_rows_and_those_of_a_dropped_table_outlast_migrations() {
-    let mut site = site(setup()).await;
+    let mut site = site(Setup { variant: Variant::Manual, ..setup() }).await;
     site.everywhere("CREATE TABLE prices (id numeric PRIMARY KEY)").await;
     site.start();
     site.green("the first copy").await;

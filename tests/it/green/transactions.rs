@@ -1,8 +1,9 @@
 //! Only part of a transaction is visible on the replica, and the status reports that until an
 //! operator dismisses it.
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::{Site, until_true};
+use untorn_support::installation::Variant;
 
 async fn stays_until_dismissed(site: &mut Site, transaction: &str) {
     site.until_problem("transaction-incomplete", None).await;
@@ -17,9 +18,9 @@ async fn stays_until_dismissed(site: &mut Site, transaction: &str) {
 }
 
 on_both_replicas!(a_marked_transaction_is_given_up);
-async fn a_marked_transaction_is_given_up(replica: Replica) {
+async fn a_marked_transaction_is_given_up(variant: Variant) {
     let replica_keys = "release = 'atomic'\nparts_within = '1s'";
-    let mut site = Site::new(Setup { replica_keys, ..Setup::new(replica) }).await;
+    let mut site = Site::new(Setup { replica_keys, ..Setup::new(variant) }).await;
     site.everywhere("CREATE TABLE accounts (id int PRIMARY KEY, balance int)").await;
     site.at_source("INSERT INTO accounts VALUES (1, 50); CREATE PUBLICATION untorn FOR ALL TABLES")
         .await;
@@ -35,8 +36,8 @@ async fn a_marked_transaction_is_given_up(replica: Replica) {
 }
 
 on_both_replicas!(a_removed_server_had_a_part);
-async fn a_removed_server_had_a_part(replica: Replica) {
-    let mut site = Site::new(Setup { sources: 2, ..Setup::new(replica) }).await;
+async fn a_removed_server_had_a_part(variant: Variant) {
+    let mut site = Site::new(Setup { sources: 2, ..Setup::new(variant) }).await;
     site.everywhere("CREATE TABLE accounts (id int PRIMARY KEY, balance int)").await;
     site.at_sources("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     site.start();
@@ -72,8 +73,8 @@ async fn a_removed_server_had_a_part(replica: Replica) {
         // It keeps the rows of a removed server.
         replica.execute("DELETE FROM accounts WHERE id > 10").await;
     }
-    match replica {
-        Replica::Postgres => site.green("the server is removed").await,
-        Replica::Embedded => stays_until_dismissed(&mut site, "pay-7").await,
+    match variant {
+        Variant::Embedded => stays_until_dismissed(&mut site, "pay-7").await,
+        _ => site.green("the server is removed").await,
     }
 }

@@ -1,7 +1,8 @@
 //! Rows change while PostgreSQL does not send them under their table's name. No operator is needed.
 
-use super::setup::{Replica, Setup};
+use super::setup::Setup;
 use super::site::Site;
+use untorn_support::installation::Variant;
 
 /// Each case is the statement that unpublishes `shop.stock`, the table's name in the meantime, and
 /// the statement that undoes it.
@@ -25,8 +26,8 @@ const ABSENCES: [(&str, &str, &str); 5] = [
     ("ALTER SCHEMA shop RENAME TO closed", "closed.stock", "ALTER SCHEMA closed RENAME TO shop"),
 ];
 
-async fn running_site(replica: Replica) -> Site {
-    let mut site = Site::new(Setup::new(replica)).await;
+async fn running_site(variant: Variant) -> Site {
+    let mut site = Site::new(Setup::new(variant)).await;
     site.everywhere("CREATE SCHEMA shop; CREATE TABLE shop.stock (id int PRIMARY KEY, n int)")
         .await;
     site.at_source(
@@ -47,8 +48,8 @@ fn changes(table: &str) -> String {
 }
 
 on_both_replicas!(within_one_transaction);
-async fn within_one_transaction(replica: Replica) {
-    let site = running_site(replica).await;
+async fn within_one_transaction(variant: Variant) {
+    let site = running_site(variant).await;
     for (unpublish, name, republish) in ABSENCES {
         // No catalog check can observe the table while it is unpublished.
         site.at_source(&format!("BEGIN; {unpublish}; {}; {republish}; COMMIT", changes(name)))
@@ -58,8 +59,8 @@ async fn within_one_transaction(replica: Replica) {
 }
 
 on_both_replicas!(while_untorn_is_stopped);
-async fn while_untorn_is_stopped(replica: Replica) {
-    let mut site = running_site(replica).await;
+async fn while_untorn_is_stopped(variant: Variant) {
+    let mut site = running_site(variant).await;
     for (unpublish, name, republish) in ABSENCES {
         site.stop();
         for sql in [unpublish, &changes(name), republish] {
@@ -71,9 +72,9 @@ async fn while_untorn_is_stopped(replica: Replica) {
 }
 
 on_both_replicas!(partitions_come_and_go_under_a_published_root);
-async fn partitions_come_and_go_under_a_published_root(replica: Replica) {
-    let mut site = Site::new(Setup::new(replica)).await;
-    site.at_replica("CREATE TABLE events (id int PRIMARY KEY)").await;
+async fn partitions_come_and_go_under_a_published_root(variant: Variant) {
+    let mut site = Site::new(Setup::new(variant)).await;
+    site.by_hand("CREATE TABLE events (id int PRIMARY KEY)").await;
     site.at_source(
         "CREATE TABLE events (id int PRIMARY KEY) PARTITION BY LIST (id);
          CREATE TABLE events_1 PARTITION OF events FOR VALUES IN (1);

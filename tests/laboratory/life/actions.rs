@@ -46,8 +46,15 @@ impl World {
             Action::CrashReplica => {
                 self.note("replica: crashes and restarts");
                 let replica = self.replica.as_mut().expect("a PostgreSQL replica");
+                // Such a daemon exits if it cannot reach the log, and a supervisor would restart it.
+                let may_exit = self.untorn.awaits_takeover();
                 replica.kill();
                 replica.start_server().await;
+                if may_exit {
+                    self.note("untorn is restarted");
+                    self.untorn.kill();
+                    self.untorn.resume();
+                }
             }
             Action::Crash(source) => {
                 self.restart(*source, "crashes and restarts", Source::crash).await
@@ -186,6 +193,8 @@ impl World {
             "{}: is added, with the schema of {}",
             source.name, self.sources[0].name
         ));
+        // Its final check misses the other sources, so its errors mean nothing.
+        self.init(std::slice::from_ref(&source));
         self.sources.push(source);
         self.reconfigure().await;
     }

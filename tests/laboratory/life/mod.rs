@@ -23,14 +23,22 @@ mod source;
 mod untorn;
 mod world;
 
-use super::trial::Counts;
+use super::trial::{Counts, count};
+use super::variants::Variants;
 use checkpoint::Timeouts;
 use failure::Failure;
-use schedule::Schedule;
+use schedule::{OPTIONS, Replica, Schedule};
 use untorn_report::{Options, Report};
+use untorn_support::installation::Variant;
 
-/// The number of scenarios in CI: one for each kind of replica.
-const SCENARIOS: u64 = 3;
+/// By default, each variant runs one scenario.
+const VARIANTS: [(&str, Replica); 5] = [
+    ("init", Replica::Following(Variant::Init)),
+    ("embedded", Replica::Embedded),
+    ("manual", Replica::Postgres),
+    ("creating", Replica::PostgresCreating),
+    ("polling", Replica::Following(Variant::Polling)),
+];
 /// The number of failures that are shrunk. Further ones are mostly duplicates.
 const MAX_SHRUNK: usize = 3;
 
@@ -47,8 +55,11 @@ pub fn run(options: &Options) -> Report {
     }
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut counts = Counts::new();
-    for seed in (options.seed..).take(options.n.unwrap_or(SCENARIOS) as usize) {
-        let schedule = Schedule::draw(seed, only);
+    let mut variants = Variants::new(options, &VARIANTS);
+    for seed in (options.seed..).take(options.n.unwrap_or(variants.cycle()) as usize) {
+        let (variant, replica) = variants.take(seed);
+        let schedule = Schedule::draw(seed, replica, only);
+        schedule.setup.options().for_each(|option| count(&mut counts, option));
         options.log(&format!("seed {seed}: {schedule}"));
         let outcome = runtime.block_on(play::play(&schedule, Timeouts::FULL, options.trace));
         report.n += 1;
@@ -68,10 +79,20 @@ pub fn run(options: &Options) -> Report {
             });
         }
         let only = only.map(|only| format!(" --only {only}")).unwrap_or_default();
-        report.failures.push((message, format!("tests/prove life --n 1 --seed {seed}{only}")));
+        report.failures.push((
+            message,
+            format!("tests/prove life --n 1 --seed {seed} --variant {variant}{only}"),
+        ));
+    }
+    for option in OPTIONS {
+        if options.variant.is_none() && !counts.contains_key(option) {
+            let message = format!("option {option} was never exercised; raise --n");
+            report.failures.push((message, "tests/prove life".to_owned()));
+        }
     }
     report.exercised =
         counts.into_iter().map(|(name, count)| (name.to_owned(), count.into())).collect();
+    variants.report(options, &mut report);
     report
 }
 

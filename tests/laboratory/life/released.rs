@@ -7,7 +7,7 @@ use super::world::REPLICA;
 use serde_json::Value;
 
 /// Words that occur only in SQL for a source.
-const AT_SOURCE: [&str; 3] = ["replicator", "REPLICA IDENTITY", "PUBLICATION"];
+const AT_SOURCE: [&str; 3] = ["untorn_reader", "REPLICA IDENTITY", "PUBLICATION"];
 /// The only command that this version prints with its argument.
 const RECOPY: &str = "untorn recopy --table ";
 

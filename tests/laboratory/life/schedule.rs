@@ -7,6 +7,7 @@ use super::events::{self, Draw};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::fmt::{Display, Formatter};
+use untorn_support::installation::Variant;
 
 /// The number of rounds in a scenario. Each ends with a checkpoint.
 const ROUNDS: usize = 4;
@@ -15,6 +16,8 @@ const MAX_EVENTS: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Replica {
+    /// Set up by `untorn init`, with the options of this variant.
+    Following(Variant),
     Embedded,
     /// Stops at missing tables and columns, which is the default.
     Postgres,
@@ -37,12 +40,55 @@ pub struct Setup {
     pub slow_copies: bool,
     /// Rows record their source server.
     pub source_column: bool,
-    pub follow_schema: bool,
-    pub event_triggers: bool,
-    /// Whether the transaction log and the staged rows are on the replica's server.
+    /// Whether a hand-written configuration has the transaction log and the staged rows on the
+    /// replica's server.
     pub is_diskless: bool,
     /// Whether even the smallest tables are copied directly.
     pub direct_copies: bool,
+}
+
+/// The names of the options in [`Setup::options`].
+pub const OPTIONS: [&str; 6] = [
+    "listed_tables",
+    "published_schema",
+    "slow_copies",
+    "source_column",
+    "no_data_directory",
+    "direct_copies",
+];
+
+impl Setup {
+    /// Seed 1 has no option. The periods are coprime, so a long campaign has every combination.
+    fn draw(seed: u64, replica: Replica) -> Self {
+        let is_postgres = replica != Replica::Embedded;
+        let is_by_hand = matches!(replica, Replica::Postgres | Replica::PostgresCreating);
+        let publications = [Publication::Listed, Publication::AllTables, Publication::Schema];
+        Self {
+            replica,
+            publication: publications[(seed % 3) as usize],
+            slow_copies: seed % 4 == 2,
+            source_column: is_postgres && matches!(seed % 7, 0 | 3),
+            is_diskless: is_by_hand && (seed % 13).is_multiple_of(2),
+            direct_copies: is_postgres && (seed % 11).is_multiple_of(2),
+        }
+    }
+
+    /// Returns the names of the options that differ from the variant's defaults.
+    pub fn options(&self) -> impl Iterator<Item = &'static str> {
+        let are_set = [
+            self.publication == Publication::Listed,
+            self.publication == Publication::Schema,
+            self.slow_copies,
+            self.source_column,
+            self.is_diskless,
+            self.direct_copies,
+        ];
+        OPTIONS.into_iter().zip(are_set).filter(|(_, is_set)| *is_set).map(|(name, _)| name)
+    }
+
+    pub fn follows_schema(&self) -> bool {
+        matches!(self.replica, Replica::Following(_))
+    }
 }
 
 /// Selects sources. An index is taken modulo the number of sources that exist at the time.
@@ -109,23 +155,9 @@ pub struct Schedule {
 
 impl Schedule {
     /// With `only`, each round has one event of that kind.
-    pub fn draw(seed: u64, only: Option<&str>) -> Self {
+    pub fn draw(seed: u64, replica: Replica, only: Option<&str>) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
-        // Rotate through the kinds, so that a few scenarios cover them all.
-        let replica =
-            [Replica::Embedded, Replica::Postgres, Replica::PostgresCreating][(seed % 3) as usize];
-        let publications = [Publication::Listed, Publication::AllTables, Publication::Schema];
-        let publication = publications[((seed + seed.div_ceil(3)) % 3) as usize];
-        let setup = Setup {
-            replica,
-            publication,
-            slow_copies: seed % 4 == 2,
-            source_column: replica != Replica::Embedded && matches!(seed % 5, 0 | 3 | 4),
-            follow_schema: replica == Replica::PostgresCreating && seed % 8 >= 4,
-            event_triggers: replica == Replica::PostgresCreating && seed % 8 >= 4 && seed % 13 >= 4,
-            is_diskless: replica != Replica::Embedded && seed % 7 >= 4,
-            direct_copies: replica != Replica::Embedded && seed % 11 >= 3,
-        };
+        let setup = Setup::draw(seed, replica);
         let mut events = Vec::new();
         let mut draw = Draw::new(SmallRng::seed_from_u64(rng.random()), setup);
         if rng.random_bool(0.5) {
@@ -173,26 +205,7 @@ impl Display for Schedule {
             subject => format!("{}({subject})", event.kind),
         };
         let names: Vec<String> = self.events.iter().map(name).collect();
-        let Setup {
-            replica,
-            publication,
-            slow_copies,
-            source_column,
-            follow_schema,
-            is_diskless,
-            direct_copies,
-            event_triggers,
-        } = self.setup;
-        write!(
-            f,
-            "{replica:?}, {publication:?}{}{}{}{}{}{}: {}",
-            if slow_copies { ", slow copies" } else { "" },
-            if source_column { ", source column" } else { "" },
-            if follow_schema { ", schema follows" } else { "" },
-            if event_triggers { " by event triggers" } else { "" },
-            if is_diskless { ", no data directory" } else { "" },
-            if direct_copies { ", direct copies" } else { "" },
-            names.join(", ")
-        )
+        let options: Vec<&str> = self.setup.options().collect();
+        write!(f, "{:?} {options:?}: {}", self.setup.replica, names.join(", "))
     }
 }

@@ -17,7 +17,7 @@ const MORE_COLUMNS: &str =
 
 /// Functions that write to any table.
 pub const FUNCTIONS: &str = include_str!("functions.sql");
-pub const SOURCE_ROLE: &str = "CREATE ROLE replicator LOGIN REPLICATION";
+pub const SOURCE_ROLE: &str = "CREATE ROLE untorn_reader LOGIN REPLICATION";
 
 /// The table definitions, which are the same on the sources and on a PostgreSQL replica.
 fn tables() -> String {
@@ -37,13 +37,15 @@ fn tables() -> String {
 }
 
 /// A source's schema, without rows and publication.
-pub fn source() -> String {
+pub fn source(setup: Setup) -> String {
+    let schema = format!("{}{FUNCTIONS} CREATE SCHEMA attic;", tables());
+    if setup.follows_schema() {
+        return schema;
+    }
     format!(
-        "{}{FUNCTIONS}
-         CREATE SCHEMA attic;
-         GRANT SELECT ON ALL TABLES IN SCHEMA public TO replicator;
-         ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT ON TABLES TO replicator;",
-        tables()
+        "{schema} {SOURCE_ROLE};
+         GRANT SELECT ON ALL TABLES IN SCHEMA public TO untorn_reader;
+         ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT ON TABLES TO untorn_reader;"
     )
 }
 
@@ -62,24 +64,20 @@ pub fn populate(number: u64, publication: Publication) -> String {
     )
 }
 
-/// A PostgreSQL replica's role and tables.
+/// The role and the tables of a PostgreSQL replica that is set up by hand.
 pub fn replica(setup: Setup) -> String {
-    let role = "CREATE ROLE untorn LOGIN; CREATE SCHEMA untorn AUTHORIZATION untorn;
-                GRANT SET ON PARAMETER session_replication_role TO untorn;";
-    if setup.follow_schema {
-        format!("{role} GRANT CREATE ON DATABASE postgres TO untorn; ALTER SCHEMA public OWNER TO untorn;
-             ALTER ROLE untorn BYPASSRLS; CREATE ROLE replicator; SET ROLE untorn;
-             SET search_path = public; {}", tables())
-    } else if setup.replica == Replica::PostgresCreating {
+    let role = "CREATE ROLE untorn_writer LOGIN; CREATE SCHEMA untorn AUTHORIZATION untorn_writer;
+                GRANT SET ON PARAMETER session_replication_role TO untorn_writer;";
+    if setup.replica == Replica::PostgresCreating {
         format!(
-            "{role} GRANT CREATE ON SCHEMA public TO untorn; SET ROLE untorn; SET search_path = \
+            "{role} GRANT CREATE ON SCHEMA public TO untorn_writer; SET ROLE untorn_writer; SET search_path = \
              public; {}",
             tables()
         )
     } else {
         format!(
             "{role} {} GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO \
-             untorn",
+             untorn_writer",
             tables()
         )
     }

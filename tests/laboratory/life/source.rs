@@ -5,18 +5,14 @@ use super::schema;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
-use untorn_support::postgres::{Postgres, program};
+use untorn_support::postgres::Postgres;
 
 /// Minimal settings, because a scenario starts many servers and copies their directories.
-const SETTINGS: [&str; 3] = ["timezone=UTC", "shared_buffers=16MB", "autovacuum=off"];
+pub const SETTINGS: [&str; 3] = ["timezone=UTC", "shared_buffers=16MB", "autovacuum=off"];
 /// Drops the slot. It can fail, because untorn may reacquire the slot between the two statements.
 const DROP_SLOT: &str =
     "SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots WHERE slot_name = 'untorn';
     SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = 'untorn'";
-
-pub async fn start_server() -> Postgres {
-    Postgres::start_with(&SETTINGS).await
-}
 
 pub struct Source {
     pub name: String,
@@ -33,12 +29,9 @@ pub struct Source {
 impl Source {
     /// Starts a server with this schema, its own rows, and a publication.
     pub async fn start(number: u64, schema: &str, setup: Setup) -> Self {
-        let server = start_server().await;
-        for sql in [schema::SOURCE_ROLE, schema, &schema::populate(number, setup.publication)] {
+        let server = Postgres::start_with(&SETTINGS).await;
+        for sql in [schema, &schema::populate(number, setup.publication)] {
             server.execute(sql).await;
-        }
-        if setup.event_triggers {
-            server.execute(&untorn_pg_client::notes::install_sql("replicator")).await;
         }
         let name = char::from(b'a' + number as u8 - 1).to_string();
         Self { name, number, server, image: None, image_round: 0, migrations: Vec::new() }
@@ -47,7 +40,7 @@ impl Source {
     /// Returns its entry in untorn's configuration.
     pub fn entry(&self) -> String {
         let url = format!(
-            "postgres://replicator@127.0.0.1:{}/postgres?sslmode=disable",
+            "postgres://untorn_reader@127.0.0.1:{}/postgres?sslmode=disable",
             self.server.port()
         );
         format!(
@@ -57,22 +50,9 @@ impl Source {
         )
     }
 
-    /// Dumps its current schema, without the publication.
+    /// Returns the SQL for its current schema and the role that it names, without the publication.
     pub fn dump_schema(&self) -> String {
-        let mut dump = Command::new(program("pg_dump"));
-        let output = dump
-            .args(["--schema-only", "--no-publications"])
-            .arg(self.server.url("postgres"))
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        // Backslash commands are for psql. An index's function may need the usual search path.
-        let is_kept = |line: &&str| !line.starts_with('\\') && !line.contains("'search_path'");
-        String::from_utf8_lossy(&output.stdout)
-            .lines()
-            .filter(is_kept)
-            .collect::<Vec<_>>()
-            .join("\n")
+        format!("{}; {}", schema::SOURCE_ROLE, untorn_support::schema::dump(&self.server))
     }
 
     pub async fn crash(&mut self) {

@@ -25,13 +25,17 @@ pub struct Untorn {
     program: PathBuf,
     daemon: Daemon,
     state: State,
+    /// The length of the daemon's log at its last start.
+    log_start: usize,
 }
 
 impl Untorn {
     /// Configures the daemon without starting it.
     pub fn new(sections: &str) -> Self {
         let program = std::env::var_os(PROGRAM).map_or_else(binary_path, PathBuf::from);
-        Self { program, daemon: Daemon::new(sections), state: State::Down }
+        let mut daemon = Daemon::new(sections);
+        daemon.set_program(&program);
+        Self { program, daemon, state: State::Down, log_start: 0 }
     }
 
     pub fn daemon(&self) -> &Daemon {
@@ -49,10 +53,20 @@ impl Untorn {
     /// Starts the daemon, or resumes it if it is frozen.
     pub fn resume(&mut self) {
         match std::mem::replace(&mut self.state, State::Running) {
-            State::Down => remedy::start(&self.program, &mut self.daemon),
+            State::Down => {
+                self.log_start = self.daemon.log().len();
+                self.daemon.start();
+            }
             State::Frozen => self.daemon.signal("CONT"),
             State::Running => {}
         }
+    }
+
+    /// Whether a daemon with a transaction log on a server has not taken that over yet.
+    pub fn awaits_takeover(&self) -> bool {
+        self.state != State::Down
+            && self.daemon.sections().contains("[log]")
+            && !self.daemon.log()[self.log_start..].contains("this daemon is now the leader")
     }
 
     pub fn freeze(&mut self) {
@@ -102,11 +116,7 @@ impl Untorn {
 
     /// Returns the `replication` field of the status, or null if the daemon does not respond.
     pub fn replication(&self) -> Value {
-        let parse = |text: String| {
-            serde_json::from_str::<Value>(&text).expect("the status should be JSON")["replication"]
-                .take()
-        };
-        self.run("status --format json").map(parse).unwrap_or_default()
+        self.daemon.status().map(|mut status| status["replication"].take()).unwrap_or_default()
     }
 
     pub async fn follow(
@@ -114,7 +124,7 @@ impl Untorn {
         servers: &[(&str, &Postgres)],
         problem: &Value,
     ) -> Result<(), String> {
-        remedy::follow_with(&self.program, &mut self.daemon, servers, problem).await
+        remedy::follow(&mut self.daemon, servers, problem).await
     }
 
     /// Returns the daemon's status and the end of its log.

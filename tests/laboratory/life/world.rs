@@ -8,8 +8,10 @@ use super::schema;
 use super::source::{self, Source};
 use super::untorn::{State, Untorn};
 use tokio_postgres::Client;
+use untorn_harness::init::{Init, Initialized, with_keys};
+use untorn_support::installation::run_init;
 use untorn_support::legs::Reader;
-use untorn_support::postgres::Postgres;
+use untorn_support::postgres::{Postgres, client_programs};
 
 /// The name of a PostgreSQL replica's server in the configuration.
 pub const REPLICA: &str = "replica";
@@ -24,6 +26,8 @@ pub struct World {
     pub sources: Vec<Source>,
     pub replica: Option<Postgres>,
     pub setup: Setup,
+    /// The sections `[replica]` and `[log]`.
+    replica_sections: String,
     /// The numbers of the sources that were removed.
     pub removed: Vec<u64>,
     /// The index of the current event.
@@ -39,19 +43,22 @@ impl World {
         let setup = schedule.setup;
         let mut sources = Vec::new();
         for number in 1..=2 {
-            sources.push(Source::start(number, &schema::source(), setup).await);
+            sources.push(Source::start(number, &schema::source(setup), setup).await);
         }
         let mut replica = None;
         if setup.replica != Replica::Embedded {
-            replica.insert(source::start_server().await).execute(&schema::replica(setup)).await;
+            let server = replica.insert(Postgres::start_replica_with(&source::SETTINGS).await);
+            if !setup.follows_schema() {
+                server.execute(&schema::replica(setup)).await;
+            }
         }
         if let Some(replica) = replica.as_ref().filter(|_| setup.is_diskless) {
-            replica.execute("CREATE DATABASE log OWNER untorn").await;
+            replica.execute("CREATE DATABASE log OWNER untorn_writer").await;
         }
         let untorn = Untorn::new("");
         let tables = schedule.events.iter().map(|event| event.subject.clone());
         let tables = tables.filter(|table| table.starts_with("legs_")).collect();
-        let world = Self {
+        let mut world = Self {
             load: Load::start(sessions(&sources).await, setup.slow_copies),
             reader: Reader::start(untorn.daemon(), replica.as_ref(), tables),
             untorn,
@@ -59,11 +66,19 @@ impl World {
             sources,
             replica,
             setup,
+            replica_sections: String::new(),
             removed: Vec::new(),
             event: 0,
             script: Vec::new(),
             counts: Counts::new(),
             trace,
+        };
+        world.replica_sections = match world.init(&world.sources) {
+            Some(initialized) => {
+                let mut sections = initialized.checked().unwrap();
+                sections.split_off(sections.find("[replica]").unwrap())
+            }
+            None => world.sections_by_hand(),
         };
         world.configure();
         world
@@ -76,28 +91,41 @@ impl World {
             text += "copy_rate = '2KiB'\n";
         }
         text.extend(self.sources.iter().map(Source::entry));
-        if let Some(replica) = &self.replica {
-            text += "[replica]\nkind = 'postgres'\n";
-            if self.setup.direct_copies {
-                text += "direct_copy_from = '0'\n";
-            }
-            if self.setup.source_column {
-                text += "source_column = true\n";
-            }
-            if self.setup.follow_schema {
-                text += "follow_schema = true\n";
-            } else if self.setup.replica == Replica::PostgresCreating {
-                text += "missing_tables = 'create'\nmissing_columns = 'add'\n";
-            }
-            let url =
-                format!("postgres://untorn@127.0.0.1:{}/postgres?sslmode=disable", replica.port());
-            if self.setup.is_diskless {
-                let url = url.replace("/postgres?", "/log?");
-                text += &format!("staging = 'log'\n[log]\nkind = 'postgres'\nurl = '{url}'\n");
-            }
-            text += &format!("[[replica.servers]]\nname = '{REPLICA}'\nurl = '{url}'\n");
+        text += &self.replica_sections;
+        if self.setup.direct_copies {
+            text = with_keys(&text, "replica", "direct_copy_from = '0'");
+        }
+        if self.setup.source_column {
+            text = with_keys(&text, "replica", "source_column = true");
         }
         self.untorn.reconfigure(&text);
+    }
+
+    /// Runs `untorn init` for these sources, if the variant is set up by it.
+    pub fn init(&self, sources: &[Source]) -> Option<Initialized> {
+        let Replica::Following(variant) = self.setup.replica else { return None };
+        let named = |name: &str, server: &Postgres| format!("{name}={}", server.url("postgres"));
+        let init = Init {
+            program: self.untorn.daemon().program(),
+            pg_bin: client_programs(),
+            sources: sources.iter().map(|source| named(&source.name, &source.server)).collect(),
+            replica: self.replica.as_ref().map(|server| named(REPLICA, server)),
+            options: variant.init_options()?,
+        };
+        Some(run_init(self.untorn.daemon(), init))
+    }
+
+    fn sections_by_hand(&self) -> String {
+        let Some(replica) = &self.replica else { return String::new() };
+        let url = |database| replica.url(database).replace("postgres@", "untorn_writer@");
+        let mut text = "[replica]\nkind = 'postgres'\n".to_owned();
+        if self.setup.replica == Replica::PostgresCreating {
+            text += "missing_tables = 'create'\nmissing_columns = 'add'\n";
+        }
+        if self.setup.is_diskless {
+            text += &format!("staging = 'log'\n[log]\nkind = 'postgres'\nurl = '{}'\n", url("log"));
+        }
+        text + &format!("[[replica.servers]]\nname = '{REPLICA}'\nurl = '{}'\n", url("postgres"))
     }
 
     /// Returns the indexes into `sources` that `on` selects.

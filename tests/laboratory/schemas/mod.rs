@@ -1,5 +1,5 @@
-//! `schemas`: replicates random but realistic schemas and changes from a real source into both
-//! kinds of replica. A replica that is ready must equal the source row by row, or report explicitly
+//! `schemas`: replicates random but realistic schemas and changes from a real source into each
+//! kind of replica. A replica that is ready must equal the source row by row, or report explicitly
 //! what it lacks. If a stream stops, following untorn's remedy must let it continue. A failure is
 //! shrunk and printed as a psql script.
 
@@ -9,6 +9,7 @@ mod shrink;
 mod sql;
 mod types;
 
+use super::variants::Variants;
 use futures::future::BoxFuture;
 use model::Element;
 use std::collections::BTreeMap;
@@ -31,16 +32,17 @@ const SHRINK_TIMEOUT: Duration = Duration::from_secs(6);
 const MAX_SHRUNK: usize = 3;
 const TRIES: u32 = 150;
 
+const VARIANTS: [(&str, Kind); 5] = [
+    ("init", Kind::Init),
+    ("embedded", Kind::Embedded),
+    ("manual", Kind::Postgres),
+    ("init", Kind::Init),
+    ("following", Kind::Following),
+];
+
 /// Runs the campaign.
 pub fn run(options: &Options) -> Report {
-    let kinds = match options.only.as_deref() {
-        Some("embedded") => vec![Kind::Embedded],
-        Some("postgres") => vec![Kind::Postgres],
-        Some("following") => vec![Kind::Following],
-        _ => vec![Kind::Embedded, Kind::Postgres],
-    };
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(cases(options, &kinds))
+    tokio::runtime::Runtime::new().unwrap().block_on(cases(options))
 }
 
 /// Runs each case in its own databases.
@@ -73,19 +75,19 @@ impl Runner {
         format!("{}-- {:?}", sql::script(&smallest), outcome.results)
     }
 
-    /// Runs a case on each kind of replica. If untorn reports tables as unsupported in advance,
+    /// Runs a case. If untorn reports tables as unsupported in advance,
     /// they are removed and the rest is run again.
-    async fn try_all(&self, seed: u64, kinds: &[Kind]) -> Vec<CaseResult> {
+    async fn try_all(&self, seed: u64, kind: Kind) -> Vec<CaseResult> {
         let mut results = Vec::new();
-        let mut queue = vec![(draw::case(seed), kinds.to_vec())];
-        while let Some((elements, kinds)) = queue.pop() {
+        let mut queue = vec![draw::case(seed)];
+        while let Some(elements) = queue.pop() {
             let Outcome { results: verdicts, refused, .. } =
-                self.play(&elements, &kinds, TIMEOUT).await;
+                self.play(&elements, &[kind], TIMEOUT).await;
             for (kind, verdict) in verdicts {
                 if let ReplicaResult::Foreseen(errors) = &verdict {
                     let reduced = without(&elements, errors);
                     if reduced.len() < elements.len() {
-                        queue.push((reduced, vec![kind]));
+                        queue.push(reduced);
                     }
                 }
                 results.push(CaseResult {
@@ -122,7 +124,8 @@ fn without(elements: &[Element], text: &str) -> Vec<Element> {
         .collect()
 }
 
-async fn cases(options: &Options, kinds: &[Kind]) -> Report {
+async fn cases(options: &Options) -> Report {
+    let mut variants = Variants::new(options, &VARIANTS);
     let ends = ServerPair { applies_remedies: true, ..ServerPair::start(&[]).await };
     let runner = Arc::new(Runner { ends, databases: AtomicU64::new(0) });
     let n = options.n.unwrap_or(CASES);
@@ -134,8 +137,9 @@ async fn cases(options: &Options, kinds: &[Kind]) -> Report {
         while running.len() < CONCURRENCY
             && let Some(seed) = seeds.next()
         {
-            let (runner, kinds) = (Arc::clone(&runner), kinds.to_vec());
-            running.spawn(async move { (seed, runner.try_all(seed, &kinds).await) });
+            let runner = Arc::clone(&runner);
+            let (_, kind) = variants.take(seed);
+            running.spawn(async move { (seed, runner.try_all(seed, kind).await) });
         }
         let Some(joined) = running.join_next().await else { break };
         let (seed, results) = joined.expect("a case should finish");
@@ -158,7 +162,8 @@ async fn cases(options: &Options, kinds: &[Kind]) -> Report {
     let mut shrinking = JoinSet::new();
     for (number, (seed, kind, verdict, elements)) in failed.into_iter().enumerate() {
         let message = format!("seed {seed}, {kind:?}: {verdict:.600?}");
-        let replay = format!("tests/prove schemas --n 1 --seed {seed}");
+        let (variant, _) = VARIANTS.iter().find(|(_, listed)| *listed == kind).unwrap();
+        let replay = format!("tests/prove schemas --n 1 --seed {seed} --variant {variant}");
         if number < MAX_SHRUNK && !options.plain {
             let (runner, options) = (Arc::clone(&runner), options.clone());
             shrinking.spawn(async move {
@@ -173,6 +178,7 @@ async fn cases(options: &Options, kinds: &[Kind]) -> Report {
     report.failures.extend(shrinking.join_all().await);
     report.exercised =
         counts.into_iter().map(|(label, count)| (label.to_owned(), count.into())).collect();
+    variants.report(options, &mut report);
     report
 }
 

@@ -7,7 +7,6 @@ use crate::bench::wait::POLL_INTERVAL;
 use clap::ValueEnum;
 use std::io;
 use std::path::Path;
-use std::process::Command;
 use tokio::time::{sleep, timeout};
 
 /// The kind of cluster that `untorn bench takeover` starts.
@@ -69,11 +68,6 @@ impl Cluster {
             Self::Postgres(pair) => pair.repair().await,
         }
     }
-}
-
-pub(super) fn signal(name: &str, pids: &[u32]) -> io::Result<()> {
-    let mut kill = Command::new("kill");
-    kill.arg(format!("-{name}")).args(pids.iter().map(u32::to_string)).output().map(drop)
 }
 
 pub(super) async fn until(awaited: &str, is_done: impl AsyncFn() -> bool) -> io::Result<()> {

@@ -2,14 +2,16 @@
 //! others while its clients still reach it.
 
 use super::Fault;
-use super::cluster::{signal, until};
-use super::link::{Link, free_ports};
+use super::cluster::until;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
+use untorn_harness::ports::free_port;
+use untorn_harness::process::signal;
+use untorn_harness::proxy::Proxy;
 
 pub(super) const MEMBERS: usize = 3;
 
@@ -23,16 +25,17 @@ pub(super) struct EtcdCluster {
 struct Member {
     client_port: u16,
     peer_port: u16,
-    link: Link,
+    link: Proxy,
     process: Option<Child>,
 }
 
 impl EtcdCluster {
     pub(super) async fn start(dir: &Path) -> io::Result<Self> {
-        let (mut ports, mut members) = (free_ports().skip(8), Vec::new());
+        let mut members = Vec::new();
         for _ in 0..MEMBERS {
-            let [client_port, peer_port] = [(); 2].map(|()| ports.next().unwrap_or_default());
-            let link = Link::to(format!("127.0.0.1:{peer_port}")).await?;
+            let client_port = free_port()?;
+            let peer_port = free_port()?;
+            let link = Proxy::to(format!("127.0.0.1:{peer_port}")).await?;
             members.push(Member { client_port, peer_port, link, process: None });
         }
         let mut cluster = Self { dir: dir.to_owned(), members, failed: 0 };

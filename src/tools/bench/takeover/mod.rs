@@ -5,7 +5,6 @@
 
 mod cluster;
 mod etcd;
-mod link;
 mod pair;
 mod postgres;
 
@@ -17,7 +16,6 @@ use super::wait::{POLL_INTERVAL, percentile};
 use clap::Args;
 use cluster::{Cluster, ClusterKind};
 use futures::future::try_join_all;
-use link::Link;
 use pair::{NAMES, Pair};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
@@ -31,6 +29,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use untorn_daemon::admin::Format;
 use untorn_daemon::admin::status::DaemonRole;
+use untorn_harness::proxy::Proxy;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// From less than a request's timeout to more than it takes a leader to resign.
@@ -128,10 +127,13 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
     if log.is_none() || args.postgres_replica {
         let server =
             server.insert(BenchServer::start(&args.pg_bin, &dir.path.join("server"), &[]).await?);
-        log.get_or_insert(format!("[log]\nkind = 'postgres'\nurl = {:?}", server.url("postgres")));
-        replica = Some(&*server).filter(|_| args.postgres_replica);
+        if args.postgres_replica {
+            replica = Some(&*server);
+        } else {
+            log = Some(format!("[log]\nkind = 'postgres'\nurl = {:?}", server.url("postgres")));
+        }
     }
-    let pair = Pair::prepare(&sources, replica, &log.unwrap_or_default(), &dir.path).await?;
+    let pair = Pair::prepare(&sources, replica, log.as_deref(), &dir.path).await?;
     if pair.links[0].is_empty() && args.cuts > 0 {
         return Err(io::Error::other(
             "cannot disconnect a leader from this transaction log; add --cuts 0",
@@ -279,7 +281,7 @@ impl<'a> TakeoverBench<'a> {
         match fault {
             Fault::Killed => self.daemons[leader].signal("KILL")?,
             Fault::Frozen => self.daemons[leader].signal("STOP")?,
-            Fault::CutOff => self.pair.links[leader].iter().for_each(Link::cut),
+            Fault::CutOff => self.pair.links[leader].iter().for_each(Proxy::cut),
             _ => {}
         }
         self.probes += try_join_all(
@@ -301,7 +303,7 @@ impl<'a> TakeoverBench<'a> {
         match fault {
             Fault::Killed => self.daemons[leader] = Daemon::start(NAMES[leader], self.dir)?,
             Fault::Frozen => self.daemons[leader].signal("CONT")?,
-            Fault::CutOff => self.pair.links[leader].iter().for_each(Link::restore),
+            Fault::CutOff => self.pair.links[leader].iter().for_each(Proxy::restore),
             _ => {}
         }
         if let Some(cluster) = cluster {

@@ -1,8 +1,7 @@
 //! Two daemons that share a transaction log and a replica. Each reaches the log through a
 //! separate proxy.
 
-use super::link::{Link, free_ports};
-use crate::bench::daemon::{Daemon, config_file};
+use crate::bench::daemon::{Daemon, Installation, config_file, write_sections};
 use crate::bench::server::{BenchServer, BenchSession};
 use std::io;
 use std::path::Path;
@@ -11,6 +10,8 @@ use tokio::time::timeout;
 use untorn_daemon::admin::client::AdminClient;
 use untorn_daemon::admin::scan::ScanAt;
 use untorn_daemon::admin::status::{DaemonRole, Status};
+use untorn_harness::ports::free_port;
+use untorn_harness::proxy::Proxy;
 
 pub(super) const NAMES: [&str; 2] = ["first", "second"];
 /// Needed because a frozen daemon accepts connections but never responds.
@@ -19,77 +20,49 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Pair {
     admins: Vec<String>,
     /// Each daemon's proxies. Empty if the log's server is not on this machine, or is Kafka.
-    pub(super) links: [Vec<Link>; 2],
+    pub(super) links: [Vec<Proxy>; 2],
     replica: Option<BenchSession>,
     _tablets: Option<Daemon>,
 }
 
 impl Pair {
-    /// Sets up the replica, and writes the daemons' configurations.
+    /// Sets up the replica, and writes the daemons' configurations. A PostgreSQL replica is set up by
+    /// `untorn init`, whose transaction log is used unless `log` names another.
     pub(super) async fn prepare(
         sources: &[BenchServer],
         postgres: Option<&BenchServer>,
-        log: &str,
+        log: Option<&str>,
         dir: &Path,
     ) -> io::Result<Self> {
-        let mut ports = free_ports();
-        let mut address = || format!("127.0.0.1:{}", ports.next().unwrap_or_default());
-        let write = |name: &str, text: String| {
-            let text =
-                format!("data_dir = {:?}\nmetrics.listen = '127.0.0.1:0'\n{text}", dir.join(name));
-            std::fs::write(config_file(name, dir), text)
+        let mut pair =
+            Self { admins: Vec::new(), links: Default::default(), replica: None, _tablets: None };
+        let sections = match postgres {
+            Some(server) => {
+                let sections = Installation::new("untorn", sources, server).init(dir).await?;
+                pair.replica = Some(server.connect("untorn").await?);
+                sections
+            }
+            None => {
+                let (tablets, sections) = start_tablets(sources, dir)?;
+                pair._tablets = Some(tablets);
+                sections
+            }
         };
-        let tablets = address();
-        write("tablets", format!("[tablet]\nlisten = '{tablets}'\nnames = ['r0', 'r1']"))?;
-        let source = |(index, source): (usize, &BenchServer)| {
-            format!(
-                "[[source.servers]]\nname = 's{index}'\nurl = {:?}\npublication = 'untorn'\nslot \
-                 = 'untorn'\n",
-                source.url("postgres")
-            )
-        };
-        let sources: String = sources.iter().enumerate().map(source).collect();
-        let replica = ["r0", "r1"]
-            .map(|name| format!("[[replica.tablets]]\nname = '{name}'\nurl = 'http://{tablets}'\n"))
-            .concat();
-        let (mut replica, mut session) = (format!("kind = 'grpc'\n{replica}"), None);
-        if let Some(server) = postgres {
-            server.connect("postgres").await?.run("CREATE DATABASE replica").await?;
-            session = Some(server.connect("replica").await?);
-            replica = format!(
-                "kind = 'postgres'\nstaging = 'log'\nmissing_tables = 'create'\n\
-                 [[replica.servers]]\nname = 'r'\nurl = {:?}\n",
-                server.url("replica")
-            );
-        }
+        let (sections, own_log) =
+            sections.split_at(sections.find("[log]").unwrap_or(sections.len()));
+        let log = log.unwrap_or(own_log);
         let server =
             regex::Regex::new(r"(127\.0\.0\.1|localhost):[0-9]+").map_err(io::Error::other)?;
         // A Kafka broker advertises its own address, so clients would bypass the proxy.
         let servers = Vec::from_iter(server.find_iter(log).filter(|_| !log.contains("kafka://")));
-        let mut pair = Self {
-            admins: Vec::new(),
-            links: Default::default(),
-            replica: session,
-            _tablets: postgres
-                .is_none()
-                .then(|| Daemon::start_as("tablet", "tablets", dir))
-                .transpose()?,
-        };
         for (index, name) in NAMES.into_iter().enumerate() {
-            let (admin, mut log) = (address(), log.to_owned());
+            let mut log = log.to_owned();
             for server in servers.iter().rev() {
-                let link = Link::to(server.as_str().to_owned()).await?;
+                let link = Proxy::to(server.as_str().to_owned()).await?;
                 log.replace_range(server.range(), &link.address.to_string());
                 pair.links[index].push(link);
             }
-            write(
-                name,
-                format!(
-                    "admin.listen = '{admin}'\n[source]\nkind = 'postgres'\n{sources}[replica]\n\
-                     {replica}{log}"
-                ),
-            )?;
-            pair.admins.push(format!("http://{admin}"));
+            pair.admins.push(write_sections(name, &format!("{sections}{log}"), dir)?);
         }
         Ok(pair)
     }
@@ -142,4 +115,28 @@ impl Pair {
         };
         timeout(RESPONSE_TIMEOUT, scanned).await.ok()?
     }
+}
+
+/// Starts a tablet server, and returns it with the sections that replicate `sources` into it.
+fn start_tablets(sources: &[BenchServer], dir: &Path) -> io::Result<(Daemon, String)> {
+    let address = format!("127.0.0.1:{}", free_port()?);
+    let config = format!(
+        "data_dir = {:?}\nmetrics.listen = '127.0.0.1:0'\n\
+         [tablet]\nlisten = '{address}'\nnames = ['r0', 'r1']",
+        dir.join("tablets")
+    );
+    std::fs::write(config_file("tablets", dir), config)?;
+    let mut sections = "[source]\nkind = 'postgres'\n".to_owned();
+    for (index, source) in sources.iter().enumerate() {
+        sections += &format!(
+            "[[source.servers]]\nname = 's{index}'\nurl = {:?}\n\
+             publication = 'untorn'\nslot = 'untorn'\n",
+            source.url("postgres")
+        );
+    }
+    sections += "[replica]\nkind = 'grpc'\n";
+    for name in ["r0", "r1"] {
+        sections += &format!("[[replica.tablets]]\nname = '{name}'\nurl = 'http://{address}'\n");
+    }
+    Ok((Daemon::start_as("tablet", "tablets", dir)?, sections))
 }

@@ -2,12 +2,13 @@
 //! replaced by a new standby, so the two addresses take turns.
 
 use super::Fault;
-use super::cluster::{signal, until};
-use super::link::{Link, free_ports};
-use crate::bench::process::children;
+use super::cluster::until;
 use crate::bench::server::BenchServer;
 use std::io;
 use std::path::{Path, PathBuf};
+use untorn_harness::ports::free_port;
+use untorn_harness::process::signal;
+use untorn_harness::proxy::Proxy;
 
 pub(super) struct PostgresPair {
     pg_bin: PathBuf,
@@ -26,17 +27,16 @@ pub(super) struct PostgresPair {
 struct Host {
     port: u16,
     /// The proxy through which the daemons reach it.
-    clients: Link,
+    clients: Proxy,
     /// The proxy through which its standby reaches it.
-    replication: Link,
+    replication: Proxy,
 }
 
 impl PostgresPair {
     pub(super) async fn start(pg_bin: &Path, dir: &Path) -> io::Result<Self> {
-        let mut ports = free_ports().skip(8);
-        let mut host = async || {
-            let port = ports.next().unwrap_or_default();
-            let link = || Link::to(format!("127.0.0.1:{port}"));
+        let host = async || {
+            let port = free_port()?;
+            let link = || Proxy::to(format!("127.0.0.1:{port}"));
             io::Result::Ok(Host { port, clients: link().await?, replication: link().await? })
         };
         let hosts = [host().await?, host().await?];
@@ -64,10 +64,7 @@ impl PostgresPair {
         match fault {
             Fault::MemberKilled | Fault::StandbyKilled => self.other = None,
             Fault::MemberFrozen | Fault::StandbyFrozen => {
-                // The postmaster first, so that it starts no further children.
-                signal("STOP", &[failed.pid()])?;
-                self.frozen = [vec![failed.pid()], children(failed.pid())].concat();
-                signal("STOP", &self.frozen)?;
+                self.frozen = failed.process.freeze()?;
             }
             _ => {
                 self.hosts[1 - self.turn].clients.cut();
@@ -85,12 +82,12 @@ impl PostgresPair {
         self.hosts
             .iter()
             .flat_map(|host| [&host.clients, &host.replication])
-            .for_each(Link::restore);
+            .for_each(Proxy::restore);
         let dir = self.dir.join((1 - self.turn).to_string());
         if !std::mem::replace(&mut self.has_standby, true) {
             self.other = None;
             // The copy is taken before the setting changes, so it accepts commits when promoted.
-            self.primary.copy_for_standby(&self.pg_bin, &dir).await?;
+            self.primary.copy_for_standby(&dir).await?;
         }
         if self.other.is_none() {
             let through = self.hosts[self.turn].replication.address.port();

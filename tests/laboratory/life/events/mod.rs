@@ -108,8 +108,10 @@ impl Draw {
     /// Creates a table on a PostgreSQL replica, with the privileges that untorn needs.
     fn create_at_replica(&self, table: &str, sql: &str) -> Action {
         Action::AtReplica(match self.setup.replica {
-            Replica::PostgresCreating => format!("{sql}; ALTER TABLE {table} OWNER TO untorn"),
-            _ => format!("{sql}; GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO untorn"),
+            Replica::PostgresCreating | Replica::Following(_) => {
+                format!("{sql}; ALTER TABLE {table} OWNER TO untorn_writer")
+            }
+            _ => format!("{sql}; GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO untorn_writer"),
         })
     }
 

@@ -60,7 +60,7 @@ fn insert_only(draw: &mut Draw) -> Event {
 
 fn revoke(draw: &mut Draw) -> Event {
     let table = draw.table();
-    unreadable(draw, table, format!("REVOKE SELECT ON {table} FROM replicator"))
+    unreadable(draw, table, format!("REVOKE SELECT ON {table} FROM untorn_reader"))
 }
 
 fn row_security(draw: &mut Draw) -> Event {
@@ -82,7 +82,10 @@ fn revoke_at_replica(draw: &mut Draw) -> Event {
     let (table, privilege) = (draw.table(), draw.pick(&["INSERT", "UPDATE", "DELETE", "ALL"]));
     event(
         table,
-        [AtReplica(format!("REVOKE {privilege} ON {table} FROM untorn")), write(On::All, table)],
+        [
+            AtReplica(format!("REVOKE {privilege} ON {table} FROM untorn_writer")),
+            write(On::All, table),
+        ],
         [],
     )
 }

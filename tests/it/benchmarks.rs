@@ -1,0 +1,35 @@
+//! The benchmarks of a PostgreSQL replica run at a small size. Each fails by itself if rows differ.
+
+use crate::cdc_source::output_text;
+use serde_json::Value;
+use untorn_support::daemon::{binary, json_lines};
+use untorn_support::postgres::source_programs;
+
+fn bench(arguments: &str) -> Vec<Value> {
+    let mut command = binary();
+    command.arg("bench").args(arguments.split(' ')).args(["--format", "json", "--pg-bin"]);
+    let output = command.arg(source_programs()).output().unwrap();
+    assert!(output.status.success(), "{}", output_text(&output));
+    json_lines(&output)
+}
+
+#[test]
+fn servers_compares_with_subscriptions() {
+    let lines = bench("servers --servers 2 --rows 100 --transfers 20 --turns 1");
+    assert_eq!(lines.len(), 5, "{lines:?}");
+    assert!(lines.iter().all(|line| line["speed"].as_f64() > Some(0.0)), "{lines:?}");
+}
+
+#[test]
+#[ignore = "another benchmark: tests/prove long"]
+fn torn_finds_no_torn_read() {
+    let untorn = &bench("torn --servers 2 --seconds 1")[1];
+    assert!(untorn["reads"].as_u64() > Some(0) && untorn["torn_reads"] == 0, "{untorn}");
+}
+
+#[test]
+#[ignore = "another benchmark: tests/prove long"]
+fn race_ends_with_equal_rows() {
+    let lines = bench("race --points small --rows 1000 --latency-seconds 0");
+    assert_eq!(lines.iter().filter(|line| line["equal"] == true).count(), 4, "{lines:?}");
+}

@@ -1,0 +1,198 @@
+//! Runs one script on new servers.
+
+use super::findings::{Check, Findings};
+use super::session::Session;
+use super::states::{History, observe};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+use untorn_support::daemon::{Daemon, status_at};
+use untorn_support::installation::{Installation, Variant};
+use untorn_support::postgres::Postgres;
+use untorn_support::sql_file::Statement;
+use untorn_support::{compare, schema};
+
+/// How often source and replica are compared in the course of a script. Its end is not enough, because
+/// many scripts drop what they have created.
+const COMPARISONS: usize = 8;
+/// How long the status may take to become green. It exceeds the delay before a stream is retried.
+const GREEN_TIMEOUT: &str = "45s";
+/// How long definitions may differ under a green status, because indexes are built in the background.
+const SCHEMA_TIMEOUT: Duration = Duration::from_secs(15);
+/// The interval at which holds are sampled. Shorter ones may be missed.
+const HOLD_POLL: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy)]
+pub struct Mode {
+    pub variant: Variant,
+    /// Whether the daemon runs only for the comparisons, and finds everything else as a backlog.
+    pub is_backlog: bool,
+}
+
+pub async fn play(statements: &[Statement], mode: Mode, trace: bool) -> Findings {
+    let (source, twin) = tokio::join!(Postgres::start(), Postgres::start());
+    for server in [&source, &twin] {
+        server.execute("CREATE TABLE twin_first (id int PRIMARY KEY)").await;
+    }
+    let Installation { mut daemon, replica, .. } =
+        Installation::new(mode.variant, std::slice::from_ref(&source)).await;
+    let replica = replica.expect("a PostgreSQL replica");
+    daemon.start();
+    daemon.until_green();
+    let longest_hold = Arc::default();
+    let holds = tokio::spawn(sample_holds(daemon.admin_port(), Arc::clone(&longest_hold)));
+    let history = History::start(&replica).await;
+    let mut site = Site {
+        daemon,
+        is_running: true,
+        source: &source,
+        replica: &replica,
+        findings: Findings::default(),
+        reported: BTreeSet::new(),
+    };
+
+    let observer = observe(&source).await;
+    let mut at_source = Session::open(&source).await;
+    let mut at_twin = Session::open(&twin).await;
+    let mut uncompared = 0;
+    for statement in statements {
+        if mode.is_backlog {
+            site.stop();
+        }
+        let Statement { line, sql, .. } = statement;
+        history.begin(*line, statement.may_commit_midway());
+        let expected = at_twin.run(statement).await;
+        let actual = at_source.run(statement).await;
+        if trace {
+            eprintln!("{line}: {sql};  -- {}", actual.message);
+        }
+        let findings = &mut site.findings;
+        findings.statements += 1;
+        findings.longest_delay =
+            findings.longest_delay.max(actual.took.saturating_sub(expected.took));
+        if actual.code != expected.code {
+            let what =
+                format!("{sql:.200}: {} (at the twin: {})", actual.message, expected.message);
+            findings.add(Check::Statements, *line, &what);
+        } else if actual.code.is_some() {
+            findings.rejected += 1;
+        }
+
+        let activity = at_source.activity(&observer).await;
+        // COMMIT AND CHAIN commits without leaving the session idle.
+        if !activity.is_in_transaction || sql.to_lowercase().contains("chain") {
+            history.record(&observer).await;
+        }
+        uncompared += 1;
+        if uncompared > statements.len() / COMPARISONS
+            && !activity.is_in_transaction
+            && !activity.has_prepared
+        {
+            site.compare(*line).await;
+            uncompared = 0;
+        }
+    }
+    at_source.close().await;
+    site.compare(statements.last().map_or(0, |last| last.line)).await;
+    site.stop();
+    holds.abort();
+    if trace {
+        eprintln!("{}", site.daemon.log());
+    }
+
+    let mut findings = site.findings;
+    findings.longest_hold = *longest_hold.lock().unwrap();
+    history.finish(&mut findings);
+    findings
+}
+
+async fn sample_holds(admin_port: u16, longest: Arc<Mutex<Duration>>) {
+    loop {
+        if let Some(seconds) =
+            status_at(admin_port).and_then(|status| status["hold"]["seconds"].as_f64())
+        {
+            let mut longest = longest.lock().unwrap();
+            *longest = longest.max(Duration::from_secs_f64(seconds));
+        }
+        sleep(HOLD_POLL).await;
+    }
+}
+
+struct Site<'a> {
+    daemon: Daemon,
+    is_running: bool,
+    source: &'a Postgres,
+    replica: &'a Postgres,
+    findings: Findings,
+    /// The tables and objects that are known to differ. Each is reported once.
+    reported: BTreeSet<String>,
+}
+
+impl Site<'_> {
+    fn stop(&mut self) {
+        if std::mem::take(&mut self.is_running) {
+            self.findings.rows_copied += self.daemon.copied_rows();
+            let status = self.daemon.terminate();
+            assert!(status.success(), "the daemon has exited with {status}");
+        }
+    }
+
+    async fn compare(&mut self, line: usize) {
+        // Nobody follows a remedy, so every later wait would time out too.
+        if self.findings.count(Check::Operator) > 0 {
+            return;
+        }
+        if !std::mem::replace(&mut self.is_running, true) {
+            self.daemon.start();
+        }
+        let waited = self.daemon.admin_command(&["status", "--wait", "--timeout", GREEN_TIMEOUT]);
+        if !waited.status.success() {
+            let printed = String::from_utf8_lossy(&waited.stderr);
+            self.findings.add(Check::Operator, line, printed.rsplit("waiting: ").next().unwrap());
+            return;
+        }
+        self.findings.comparisons += 1;
+        self.compare_rows(line).await;
+        self.compare_schemas(line).await;
+    }
+
+    async fn compare_rows(&mut self, line: usize) {
+        let source = self.source.connect().await;
+        let replica = self.replica.connect().await;
+        let tables = compare::permanent(&source).await;
+        for difference in compare::differences(&source, &self.daemon, Some(&replica), &tables).await
+        {
+            if self.reported.insert(difference.table.clone()) {
+                self.findings.add(Check::Rows, line, &format!("{difference:?}"));
+            }
+        }
+    }
+
+    async fn compare_schemas(&mut self, line: usize) {
+        let expected = schema::definitions(self.source);
+        let started_at = Instant::now();
+        loop {
+            // pg_dump fails if an object is dropped while it runs.
+            let dumped = schema::try_definitions(self.replica);
+            let is_late = started_at.elapsed() > SCHEMA_TIMEOUT;
+            let actual = if is_late { dumped.unwrap() } else { dumped.unwrap_or_default() };
+            let mut objects: BTreeSet<&String> = expected.keys().chain(actual.keys()).collect();
+            objects.retain(|name| {
+                expected.get(*name) != actual.get(*name) && !self.reported.contains(*name)
+            });
+            if objects.is_empty() || is_late {
+                for name in objects {
+                    let [expected, actual] = [&expected, &actual]
+                        .map(|side| side.get(name).map_or("nothing", String::as_str));
+                    let what =
+                        format!("{name}: the replica has {actual:.300} instead of {expected:.300}");
+                    self.findings.add(Check::Schema, line, &what);
+                    self.reported.insert(name.clone());
+                }
+                return;
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
+}
