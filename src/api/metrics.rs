@@ -85,6 +85,8 @@ metrics! {
          limits it.";
     SOURCE_PREPARED_OLDEST = "untorn_source_prepared_oldest_seconds", Gauge, [STREAM],
         "Age of the server's oldest prepared transaction; 0 if none.";
+    SOURCE_WITHOUT_IDENTITY = "untorn_source_tables_without_identity", Gauge, [STREAM],
+        "Published tables on which the source rejects UPDATE and DELETE.";
     TRANSACTIONS = "untorn_held_transactions", Gauge, [STATUS], "Transactions being tracked, by status.";
     TRANSACTIONS_FINISHED = "untorn_finished_transactions_total", Counter, [STATUS],
         "Transactions decided and queued for the replica.";

@@ -42,6 +42,7 @@ impl Report {
 #[async_trait]
 pub trait Promotable: Send + Sync {
     /// Stores the values of a source server's sequences, for the day on which it does not respond.
+    /// Those that are not given are unchanged.
     async fn record_sequences(&self, source: &str, values: &[SequenceValue])
     -> Result<(), Problem>;
 
@@ -52,6 +53,7 @@ pub trait Promotable: Send + Sync {
     async fn promote(
         &self,
         action: PromoteAction,
+        sequence_margin: Option<u64>,
         received: BoxFuture<'_, Result<Received, Problem>>,
     ) -> Result<Report, Problem>;
 }

@@ -203,8 +203,10 @@ impl Inspector {
     #[must_use]
     pub fn source_warnings(&self) -> Vec<String> {
         let mut warnings: Vec<String> =
-            self.streams.iter().filter_map(|context| context.source.warning()).collect();
-        warnings.dedup();
+            self.streams.iter().flat_map(|context| context.source.warnings()).collect();
+        // The streams share some warnings.
+        let mut seen = std::collections::BTreeSet::new();
+        warnings.retain(|warning| seen.insert(warning.clone()));
         warnings
     }
 

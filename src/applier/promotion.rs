@@ -54,6 +54,7 @@ impl Inspector {
     pub async fn promote(
         &self,
         action: PromoteAction,
+        sequence_margin: Option<u64>,
         differences: impl Future<Output = Vec<String>>,
         limit: Duration,
     ) -> Result<Report, Problem> {
@@ -105,7 +106,11 @@ impl Inspector {
         report.risks.extend(differences.await);
         let received = self.query(move |coordinator, _| received(coordinator, &read, report));
         replica
-            .promote(action, received.map(|received| received.map_err(leader_problem)).boxed())
+            .promote(
+                action,
+                sequence_margin,
+                received.map(|received| received.map_err(leader_problem)).boxed(),
+            )
             .await
     }
 
@@ -155,6 +160,7 @@ impl Inspector {
         report
             .warnings
             .push(format!("{name} still accepts writes; keep applications away from it"));
+        let _turn = context.sequence_turn.lock().await;
         let Some((clients, sequences)) =
             probe(wal.other_clients()).await.zip(probe(wal.sequences()).await)
         else {
@@ -244,10 +250,10 @@ impl Inspector {
                 let refresh = async {
                     let head = self.head(&context).await?;
                     if head != read_at && context.opened().is_some() {
+                        let _turn = context.sequence_turn.lock().await;
                         let values = wal.sequences().await.map_err(SourceError::into_problem)?;
-                        if values != recorded {
-                            replica.record_sequences(&context.name, &values).await?;
-                        }
+                        let changed = if values == recorded { &[] } else { &values[..] };
+                        replica.record_sequences(&context.name, changed).await?;
                         (read_at, recorded) = (head, values);
                     }
                     Ok::<_, Problem>(())

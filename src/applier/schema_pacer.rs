@@ -131,8 +131,9 @@ impl SchemaPacer {
             .is_some_and(|since| since.seconds_behind(now) < SCHEMA_PENDING_MAX.as_secs_f64())
     }
 
-    pub(super) fn warning(&self, now: HybridTime) -> Option<String> {
-        let error = self.error.as_ref().filter(|_| !self.is_migrating(now))?;
+    pub(super) fn warning(&self, follower: &dyn SchemaFollower, now: HybridTime) -> Option<String> {
+        let lasting = if self.is_migrating(now) { None } else { self.error.clone() };
+        let Some(error) = follower.lock_conflict().or(lasting) else { return follower.warning() };
         Some(format!("the replica's schema may be behind: {}", error.sentence()))
     }
 

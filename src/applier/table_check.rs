@@ -268,7 +268,7 @@ impl TableChecker {
             as_of: self.streams.iter().map(read_at).min().flatten().unwrap_or(HybridTime::MIN),
         };
         self.pacer.step(follower, &self.view, &self.streams, &publications, &self.clock).await;
-        let warning = self.pacer.warning(self.clock.now()).or_else(|| follower.warning());
+        let warning = self.pacer.warning(follower, self.clock.now());
         self.checks.send_modify(|checks| checks.schema_warning = warning);
         self.pacer.is_migrating(self.clock.now())
     }

@@ -56,7 +56,7 @@ struct CheckFindings {
 pub async fn check(args: &CheckArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
     let mut findings = CheckFindings::default();
     let (mut servers, mut summary) = (Vec::new(), None);
-    match Configuration::load(&args.config, &config::process_vars()) {
+    match Configuration::load(&args.config.config, &config::process_vars()) {
         Ok(configuration) => {
             if args.daemon.is_none() {
                 findings.check_local(&configuration, args.connect).await;

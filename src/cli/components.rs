@@ -276,6 +276,7 @@ fn replica_options(replica: &PostgresReplicaConfig) -> replica::ReplicaOptions {
         synchronous_commit: replica.synchronous_commit,
         missing,
         rejects_writes: replica.reject_writes,
+        cancel_readers_after: replica.cancel_readers_after,
         direct_copy_from: replica.direct_copy_from,
     }
 }

@@ -11,7 +11,6 @@ use std::time::Duration;
 use untorn_api::proto::admin::ServerCut;
 use untorn_core::pg_text::lsn::lsn;
 use untorn_core::pg_text::timestamp;
-use untorn_daemon::admin::client::AdminClient;
 
 /// `untorn cut`.
 #[derive(Args, Debug)]
@@ -40,7 +39,7 @@ pub(super) async fn cut(args: &CutArgs, out: &mut (impl Write + Send)) -> Result
             args.dir.display()
         ))
     };
-    let mut client = AdminClient::connect(args.admin.address()?).await?;
+    let mut client = args.admin.connect().await?;
     fs::create_dir_all(&args.dir).map_err(unwritable)?;
     let cut = client.cut(args.no_archive_wait, args.timeout).await?;
     let time = iso(cut.time_micros);

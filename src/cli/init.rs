@@ -1,13 +1,15 @@
 //! `untorn init`: from administrators' URLs to a working installation.
 //!
-//! It plans everything before it changes anything, and plans only what is missing. Each server's
-//! statements are one transaction, so after a failure it can simply be run again.
+//! It plans everything before it changes anything, and plans only what is missing. So after a failure
+//! it can simply be run again.
 
 mod dump;
 mod files;
+mod publication;
 mod server;
 
-use super::{CheckArgs, CommandError, Format};
+use super::confirm::ask;
+use super::{CheckArgs, CommandError, ConfigArgs, Format};
 use clap::Args;
 use files::Files;
 use server::Server;
@@ -35,7 +37,8 @@ pub struct InitArgs {
     /// Keep the transaction log and the staged rows in the data directory, not on the replica's server
     #[arg(long)]
     local_log: bool,
-    /// Only poll the sources' schemas. Their changes may then become visible after their rows
+    /// Create no event triggers. A new table without a primary key then rejects UPDATE and DELETE at its
+    /// source, and schema changes may become visible after their rows
     #[arg(long)]
     no_event_triggers: bool,
     /// Only print the SQL and the configuration
@@ -94,10 +97,7 @@ pub(super) async fn init(
     }
     let mut obstacles = Vec::new();
     for source in &mut sources {
-        obstacles.extend(source.plan_source(&args.prefix).await?);
-        if replica.is_some() && !args.no_event_triggers {
-            source.plan_event_triggers().await?;
-        }
+        obstacles.extend(source.plan_source(&args.prefix, !args.no_event_triggers).await?);
     }
     if !obstacles.is_empty() {
         return Err(CommandError::of(format!(
@@ -109,12 +109,14 @@ pub(super) async fn init(
         replica.plan_replica(&mut sources).await?;
     }
 
+    let risks: Vec<String> = sources.iter().filter_map(Server::risk).collect();
     let mut changed: Vec<_> =
         sources.into_iter().chain(replica).filter(|server| !server.script().is_empty()).collect();
     for server in &changed {
         writeln!(out, "-- On {}:\n{}\n", server.target.label(), server.script())?;
     }
     files.describe(out)?;
+    risks.iter().try_for_each(|risk| writeln!(out, "-- warning: {risk}"))?;
     if changed.is_empty() && files.exist() {
         writeln!(out, "nothing to change")?;
     } else if !args.dry_run {
@@ -131,7 +133,7 @@ pub(super) async fn init(
         return Ok(());
     }
 
-    let config = args.config.clone();
+    let config = ConfigArgs { config: args.config.clone() };
     super::check(
         &CheckArgs {
             config,
@@ -152,11 +154,5 @@ fn confirm() -> Result<(), CommandError> {
             "nothing was changed; without a terminal, confirm with --yes",
         ));
     }
-    eprint!("Make these changes? [y/N] ");
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(CommandError::of("nothing was changed")),
-    }
+    ask("Make these changes?")
 }

@@ -10,7 +10,9 @@ mod certificates;
 mod check;
 mod commands;
 mod components;
+mod confirm;
 mod cut;
+mod daemon;
 mod data_dir;
 mod import;
 mod init;
@@ -29,6 +31,8 @@ mod verify;
 mod version;
 
 pub use check::check;
+pub use confirm::ConfirmArgs;
+pub use daemon::AdminArgs;
 pub use program::program;
 pub use remote::{explain, log_level, recopy, retry, scan, skip, status, top, trim};
 pub use run::run;
@@ -40,10 +44,8 @@ pub use verify::verify;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 use tonic::transport::Uri;
-use untorn_api::access::{Address, ClientFiles, ClientKeys};
 use untorn_api::proto::admin::ServerPosition;
 use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_daemon::admin::scan::ScanAt;
@@ -54,6 +56,8 @@ use untorn_tools::demo::DemoArgs;
 /// The exit code for an invalid configuration (`EX_USAGE` in sysexits). A usage error on the
 /// command line is 2.
 pub const BAD_CONFIGURATION: u8 = 64;
+
+const SYSTEM_CONFIG_FILE: &str = "/etc/untorn/untorn.toml";
 
 const FIRST_STEPS: &str =
     "To get started: untorn init SOURCE_URL... --to REPLICA_URL, then untorn run.
@@ -146,51 +150,6 @@ pub enum SourceCommand {
     Forget(SourceForgetArgs),
 }
 
-/// The connection to the daemon.
-#[derive(Args, Clone, Debug)]
-pub struct AdminArgs {
-    /// The daemon's admin address
-    #[arg(long, value_name = "URL", env = "UNTORN_ADMIN", default_value = "http://127.0.0.1:7100")]
-    pub admin: String,
-    /// The CA certificates for verifying the daemon (PEM), for an https address
-    #[arg(long, value_name = "FILE", env = "UNTORN_TLS_CA", requires_all = ["tls_cert", "tls_key"])]
-    pub tls_ca: Option<PathBuf>,
-    /// The client certificate (PEM)
-    #[arg(long, value_name = "FILE", env = "UNTORN_TLS_CERT", requires = "tls_ca")]
-    pub tls_cert: Option<PathBuf>,
-    /// The client certificate's private key (PEM)
-    #[arg(long, value_name = "FILE", env = "UNTORN_TLS_KEY", requires = "tls_ca")]
-    pub tls_key: Option<PathBuf>,
-    /// The name that the daemon's certificate must have [default: the host in the address]
-    #[arg(long, value_name = "NAME", env = "UNTORN_TLS_SERVER_NAME")]
-    pub tls_server_name: Option<String>,
-}
-
-impl AdminArgs {
-    /// Returns the daemon's address with its TLS keys. TLS settings, which may come from the
-    /// environment, are ignored unless the address uses `https`.
-    fn address(&self) -> Result<Address, CommandError> {
-        let https = self.admin.starts_with("https://");
-        let keys = match (&self.tls_ca, &self.tls_cert, &self.tls_key) {
-            (Some(ca), Some(cert), Some(key)) if https => Some(ClientFiles {
-                section: "--tls".into(),
-                ca: ca.clone(),
-                cert: cert.clone(),
-                key: key.clone(),
-                server_name: self.tls_server_name.clone(),
-            }),
-            _ if https => {
-                let what = "requires --tls-ca, --tls-cert and --tls-key (or UNTORN_TLS_CA, …)";
-                return Err(CommandError::Failed(format!("{} {what}", self.admin)));
-            }
-            _ => None,
-        };
-        let keys = keys.map(ClientKeys::load).transpose().map_err(CommandError::of)?;
-        let scheme = if self.admin.contains("://") { "" } else { "http://" };
-        Ok(Address::new(&format!("{scheme}{}", self.admin), keys.map(Arc::new)))
-    }
-}
-
 fn duration(text: &str) -> Result<Duration, &'static str> {
     untorn_daemon::config::value::duration(text)
         .ok_or("expected a duration with a unit, such as 30s or 5m")
@@ -213,11 +172,11 @@ fn http_url(text: &str) -> Result<Uri, &'static str> {
 /// Returns the configuration file to use if none is given.
 fn default_config_file() -> PathBuf {
     let local = PathBuf::from("untorn.toml");
-    if local.exists() { local } else { PathBuf::from("/etc/untorn/untorn.toml") }
+    if local.exists() { local } else { PathBuf::from(SYSTEM_CONFIG_FILE) }
 }
 
 /// The arguments of a command that reads a configuration file.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub struct ConfigArgs {
     /// The configuration file [default: ./untorn.toml, else /etc/untorn/untorn.toml]
     #[arg(
@@ -265,16 +224,8 @@ pub struct RunArgs {
 /// `untorn check`.
 #[derive(Args, Debug)]
 pub struct CheckArgs {
-    /// The configuration file [default: ./untorn.toml, else /etc/untorn/untorn.toml]
-    #[arg(
-        short,
-        long,
-        value_name = "FILE",
-        env = "UNTORN_CONFIG",
-        default_value_os_t = default_config_file(),
-        hide_default_value = true
-    )]
-    pub config: PathBuf,
+    #[command(flatten)]
+    pub config: ConfigArgs,
     /// Also connect to the configured servers and check them
     #[arg(long)]
     pub connect: bool,
@@ -359,6 +310,8 @@ pub struct RecopyArgs {
     /// copy every table, and replace all its rows in one step. Readers see the old rows until then
     #[arg(long, conflicts_with_all = ["tablet", "table"])]
     pub all: bool,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
     /// The connection to the daemon.
     #[command(flatten)]
     pub admin: AdminArgs,
@@ -422,6 +375,8 @@ pub struct SkipArgs {
     /// '*' for all tables
     #[arg(long, value_name = "NAME", conflicts_with = "transaction")]
     pub table: Option<String>,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
     /// The connection to the daemon.
     #[command(flatten)]
     pub admin: AdminArgs,
@@ -430,22 +385,16 @@ pub struct SkipArgs {
 /// `untorn source drop`.
 #[derive(Args, Debug)]
 pub struct SourceDropArgs {
-    /// The configuration file [default: ./untorn.toml, else /etc/untorn/untorn.toml]
-    #[arg(
-        short,
-        long,
-        value_name = "FILE",
-        env = "UNTORN_CONFIG",
-        default_value_os_t = default_config_file(),
-        hide_default_value = true
-    )]
-    pub config: PathBuf,
+    #[command(flatten)]
+    pub config: ConfigArgs,
     /// Drop only this source server's slot
     #[arg(long = "server", visible_alias = "tablet", value_name = "NAME")]
     pub tablet: Option<String>,
     /// Drop a slot even if it is in use, and disconnect its reader
     #[arg(long)]
     pub force: bool,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
     /// Output format: text, or one JSON object per line
     #[arg(long, value_enum, default_value = "text")]
     pub format: Format,
@@ -459,6 +408,8 @@ pub struct SourceRetireArgs {
     pub removed_slots: Option<String>,
     #[command(flatten)]
     pub config: ConfigArgs,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
     /// How long to wait until the daemons and their sessions have ended
     #[arg(long, value_name = "DURATION", default_value = "90s", value_parser = duration)]
     pub timeout: Duration,
@@ -472,12 +423,14 @@ pub struct SourceForgetArgs {
     /// The removed source server
     #[arg(long, value_name = "NAME")]
     pub server: String,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
 }
 
 /// `untorn verify`.
 #[derive(Args, Debug)]
 pub struct VerifyArgs {
-    /// Compare the schemas instead of the rows, without the daemon [default --config: untorn.toml]
+    /// Compare the schemas instead of the rows, without the daemon
     #[arg(long, conflicts_with_all = ["table", "resume"])]
     pub schema: bool,
     /// Verify only this table; may be repeated
@@ -486,9 +439,6 @@ pub struct VerifyArgs {
     /// Save each table's result in this file, and skip the tables that it records as equal
     #[arg(long, value_name = "FILE")]
     pub resume: Option<PathBuf>,
-    /// Take the admin address from the daemon's configuration file
-    #[arg(long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
     /// The connection to the daemon.
     #[command(flatten)]
     pub admin: AdminArgs,

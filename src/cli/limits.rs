@@ -18,3 +18,10 @@ pub const WAIT_POLL_INTERVAL_MAX: Duration = Duration::from_millis(200);
 /// The least time between the checks that `status --wait` requests. It is longer than a check of
 /// unchanged tables takes.
 pub const WAIT_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(400);
+
+/// How often `untorn init` starts `pg_dump` if that has to give way to migrations.
+pub const INIT_DUMP_ATTEMPTS: usize = 5;
+/// How long `untorn init` waits without progress for the transactions that are in its way at a source.
+pub const INIT_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The pause between its attempts. It is several times as long as one, so that few queries notice them.
+pub const INIT_RETRY_INTERVAL: Duration = Duration::from_millis(500);

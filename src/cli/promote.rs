@@ -1,13 +1,12 @@
 //! `untorn promote`: ends replication for good, and says what is missing.
 
-use super::{AdminArgs, CommandError, Format, duration};
+use super::{AdminArgs, CommandError, ConfirmArgs, Format, duration};
 use clap::Args;
 use serde_json::json;
 use std::io::{self, Write};
 use std::time::Duration;
 use untorn_api::promotion::{PromoteAction, PromotedSequence, PromotedSource, Report};
 use untorn_core::pg_text::lsn::lsn;
-use untorn_daemon::admin::client::AdminClient;
 
 /// The number of sequences that the text lists.
 const SEQUENCES_LISTED: usize = 10;
@@ -24,6 +23,11 @@ pub struct PromoteArgs {
     /// After a promotion: complete untorn.missing from the source servers that have returned
     #[arg(long, group = "action")]
     update_missing: bool,
+    /// After a loss: how far to move each sequence past its last known value [default: from its observed rate]
+    #[arg(long, value_name = "N", conflicts_with = "update_missing")]
+    sequence_margin: Option<u64>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
     /// How long to wait for the backlog to be read, and to be applied, such as 30s or 5m
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
     timeout: Duration,
@@ -44,8 +48,14 @@ pub(super) async fn promote(
         PromoteArgs { update_missing: true, .. } => PromoteAction::UpdateMissing,
         _ => PromoteAction::WithoutLoss,
     };
-    let report =
-        AdminClient::connect(args.admin.address()?).await?.promote(action, args.timeout).await?;
+    let mut client = if args.check || args.update_missing {
+        args.admin.connect().await?
+    } else {
+        args.admin
+            .connect_confirmed(&args.confirm, "Promote its replica? Replication ends for good.")
+            .await?
+    };
+    let report = client.promote_with_margin(action, args.sequence_margin, args.timeout).await?;
     match args.format {
         Format::Text => write_text(&report, out)?,
         Format::Json => writeln!(out, "{}", to_json(&report))?,

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 use untorn_api::proto::admin::{SkipRequest, StatusRequest};
 use untorn_daemon::admin::Trimmed;
-use untorn_daemon::admin::client::{AdminClient, ClientError};
+use untorn_daemon::admin::client::ClientError;
 use untorn_daemon::admin::local::LocalClient;
 use untorn_daemon::admin::scan::{JsonRows, ScanAt, csv_row};
 use untorn_daemon::admin::status::Status;
@@ -42,9 +42,8 @@ impl From<serde_json::Error> for CommandError {
 /// an error.
 pub async fn status(args: &WaitArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
     let WaitArgs { status: args, wait, timeout } = args;
-    let address = args.admin.address()?;
-    let fetch_status =
-        async |request| AdminClient::connect(address.clone()).await?.status_with(request).await;
+    let daemon = args.admin.daemon()?;
+    let fetch_status = async |request| daemon.connect().await?.status_with(request).await;
     let status = if *wait {
         until_running(fetch_status, *timeout).await?
     } else {
@@ -82,13 +81,14 @@ async fn until_running(
                 // `now` precedes the request: the ages in a status do not include its time in transit.
                 (Ok(status), Some(accepted_at)) => {
                     let waited = now - accepted_at;
-                    let Some(missing) = status.missing(waited) else { return status };
+                    let Some(missing) = status.missing(waited) else { return Ok(status) };
                     if request_check {
                         // A copy may take hours, and each check queries every source.
                         next_check_at = now + (waited / 4).max(WAIT_CHECK_INTERVAL_MIN);
                     }
                     missing
                 }
+                (Err(error @ ClientError::OtherInstallation(_)), _) => return Err(error.into()),
                 (Err(error), _) => error.to_string(),
             };
             if missing != last_printed {
@@ -99,11 +99,11 @@ async fn until_running(
             tokio::time::sleep(pause.clamp(WAIT_POLL_INTERVAL_MIN, WAIT_POLL_INTERVAL_MAX)).await;
         }
     };
-    let Some(timeout) = timeout else { return Ok(polling.await) };
+    let Some(timeout) = timeout else { return polling.await };
     let status = tokio::time::timeout(timeout, polling).await;
     // The full text has already been printed.
     let missing = last_printed.lines().next().unwrap_or("no response");
-    status.map_err(|_| CommandError::Failed(format!("timed out after {timeout:?}: {missing}")))
+    status.map_err(|_| CommandError::Failed(format!("timed out after {timeout:?}: {missing}")))?
 }
 
 /// Displays the daemon's status once a second, until the user quits or standard output is closed.
@@ -111,7 +111,9 @@ async fn until_running(
 /// # Errors
 /// The daemon does not respond. Once the screen is active, it waits for the daemon instead.
 pub async fn top(args: &StatusArgs) -> Result<(), CommandError> {
-    Ok(Top::new(args.admin.address()?, args.format).run().await?)
+    let daemon = args.admin.daemon()?;
+    daemon.connect().await?;
+    Ok(Top::new(daemon.address, args.format).run().await?)
 }
 
 /// Sets the daemon's log filter if one is given, and prints the filter in effect.
@@ -122,7 +124,7 @@ pub async fn log_level(
     args: &LogLevelArgs,
     out: &mut (impl Write + Send),
 ) -> Result<(), CommandError> {
-    let mut client = AdminClient::connect(args.admin.address()?).await?;
+    let mut client = args.admin.connect().await?;
     writeln!(out, "{}", client.log_filter(args.filter.as_deref()).await?)?;
     Ok(out.flush()?)
 }
@@ -135,8 +137,7 @@ pub async fn explain(
     args: &ExplainArgs,
     out: &mut (impl Write + Send),
 ) -> Result<(), CommandError> {
-    let explanations =
-        AdminClient::connect(args.admin.address()?).await?.explain(&args.transaction).await?;
+    let explanations = args.admin.connect().await?.explain(&args.transaction).await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = u64::try_from(now.as_micros()).unwrap_or_default();
     for (i, explanation) in explanations.iter().enumerate() {
@@ -159,7 +160,14 @@ pub async fn skip(args: &SkipArgs, out: &mut (impl Write + Send)) -> Result<(), 
         transaction: args.transaction.clone().unwrap_or_default(),
         table: args.table.clone(),
     };
-    let skipped = AdminClient::connect(args.admin.address()?).await?.skip(request).await?;
+    let question = match &args.table {
+        Some(table) => format!("Accept for good that table {table} differs from its source?"),
+        None => {
+            format!("Skip transaction {}? The replica will lack its writes.", request.transaction)
+        }
+    };
+    let skipped =
+        args.admin.connect_confirmed(&args.confirm, &question).await?.skip(request).await?;
     if !skipped.accepted.is_empty() {
         skipped.accepted.iter().try_for_each(|name| writeln!(out, "accepted as is: {name}"))?;
         return Ok(out.flush()?);
@@ -184,7 +192,7 @@ pub async fn skip(args: &SkipArgs, out: &mut (impl Write + Send)) -> Result<(), 
 /// # Errors
 /// The daemon does not respond.
 pub async fn retry(args: &AdminArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
-    let retried = AdminClient::connect(args.address()?).await?.retry().await?;
+    let retried = args.connect().await?.retry().await?;
     if retried.tablets.is_empty() && retried.streams.is_empty() {
         writeln!(
             out,
@@ -205,8 +213,8 @@ pub async fn retry(args: &AdminArgs, out: &mut (impl Write + Send)) -> Result<()
 pub async fn trim(args: &StatusArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
     // Connect with the admin client first, because only its error says what to do when no daemon is
     // running.
-    AdminClient::connect(args.admin.address()?).await?;
-    let client = LocalClient::new(args.admin.address()?).map_err(CommandError::of)?;
+    args.admin.connect().await?;
+    let client = LocalClient::new(args.admin.daemon()?.address).map_err(CommandError::of)?;
     let trimmed = client.trim().await.map_err(CommandError::of)?;
     if args.format == Format::Json {
         writeln!(out, "{}", serde_json::json!(trimmed))?;
@@ -229,7 +237,13 @@ pub async fn trim(args: &StatusArgs, out: &mut (impl Write + Send)) -> Result<()
 /// # Errors
 /// Nothing has that name, or the daemon does not respond.
 pub async fn recopy(args: &RecopyArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
-    let mut client = AdminClient::connect(args.admin.address()?).await?;
+    let mut client = if args.all {
+        args.admin
+            .connect_confirmed(&args.confirm, "Replace all replicated rows in its replica?")
+            .await?
+    } else {
+        args.admin.connect().await?
+    };
     let copies = client.recopy(args.tablet.as_deref(), args.table.as_deref()).await?;
     if args.all && args.format == Format::Text {
         writeln!(out, "rebuilding the replica; untorn status shows the progress")?;
@@ -254,7 +268,7 @@ pub async fn recopy(args: &RecopyArgs, out: &mut (impl Write + Send)) -> Result<
 /// # Errors
 /// The daemon is not ready, does not respond, or stops responding before the last row.
 pub async fn scan(args: &ScanArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
-    let mut client = AdminClient::connect(args.admin.address()?).await?;
+    let mut client = args.admin.connect().await?;
     if !args.after.is_empty() {
         if matches!(args.at, ScanAt::Time(_)) {
             return Err(CommandError::of(

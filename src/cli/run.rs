@@ -25,6 +25,7 @@ use untorn_api::metrics;
 use untorn_applier::leader::grpc::{CurrentLeader, current_leader_service};
 use untorn_applier::{ExitReason, StartError};
 use untorn_daemon::admin::health::Health;
+use untorn_daemon::admin::installation;
 use untorn_daemon::admin::notices::Notices;
 use untorn_daemon::admin::server;
 use untorn_daemon::config::{ConfigErrors, DaemonConfig, LeaderConfig, Listen, SourceConfig};
@@ -114,8 +115,13 @@ pub async fn run(
     let serve_console = std::future::ready(Ok(()));
     let serve_leader =
         serve_leader(listeners.leader, replicator.leader(), wait_until_set(clients_stopped));
-    let serve_admin =
-        server::admin(listeners.admin, inspect, health.clone(), wait_until_set(stopped));
+    let serve_admin = server::admin(
+        listeners.admin,
+        inspect,
+        health.clone(),
+        installation::of(&config),
+        wait_until_set(stopped),
+    );
     let servers =
         async { tokio::try_join!(serve_admin, export, serve_leader, serve_console).map(|_| ()) };
     let mut servers = std::pin::pin!(servers);

@@ -30,7 +30,7 @@ pub async fn drop_slots(
     args: &SourceDropArgs,
     out: &mut (impl Write + Send),
 ) -> Result<(), CommandError> {
-    let config = Configuration::load(&args.config, &config::process_vars())?.daemon()?;
+    let config = Configuration::load(&args.config.config, &config::process_vars())?.daemon()?;
     let SourceConfig::Postgres(source) = &config.source else {
         return Err(CommandError::Failed(
             "only sources of kind \"postgres\" have replication slots".into(),
@@ -56,6 +56,16 @@ pub async fn drop_slots(
     // stopped precisely because that slot is not its own.
     let daemon =
         DataDirOwner::of(&config.data_dir).filter(|_| !args.force && args.tablet.is_none());
+    if daemon.is_none() {
+        let slots = args
+            .tablet
+            .as_ref()
+            .map_or("all its slots".to_owned(), |server| format!("its slot at {server}"));
+        args.confirm.ask_about(
+            &config,
+            &format!("Drop {slots}? Replicating again then needs a new copy."),
+        )?;
+    }
     let mut failed = 0;
     for source in &sources {
         let tablet = untorn_api::source::Source::name(source);

@@ -10,7 +10,7 @@ use super::components::{components, log_engine, postgres, settings, source_targe
 use super::limits::{SWITCHOVER_LOCK_TIMEOUT, SWITCHOVER_POLL_INTERVAL};
 use super::program::spawn_worker;
 use super::promote::write_text;
-use super::{AdminArgs, CommandError, ConfigArgs, duration, staging};
+use super::{AdminArgs, CommandError, ConfirmArgs, duration, staging};
 use clap::Args;
 use direction::Direction;
 use futures::future::try_join_all;
@@ -36,7 +36,7 @@ use untorn_txn_log::{EngineConfig, MemoryLog};
 #[derive(Args, Debug)]
 pub struct SwitchoverArgs {
     #[command(flatten)]
-    config: ConfigArgs,
+    confirm: ConfirmArgs,
     /// The configuration of the opposite direction, which has not run yet
     #[arg(long, value_name = "FILE")]
     back: PathBuf,
@@ -61,10 +61,10 @@ pub(super) async fn switchover(
         .into_iter()
         .filter(|(name, _)| !name.to_uppercase().starts_with("UNTORN__"))
         .collect();
-    let forward = Box::pin(Direction::load(&args.config.config, &vars)).await?;
+    let forward = Box::pin(Direction::load(&args.admin.config.config, &vars)).await?;
     let back = Box::pin(Direction::load(&args.back, &others)).await?;
     back.require_opposite_servers(&forward)?;
-    let mut daemon = AdminClient::connect(args.admin.address()?).await?;
+    let mut daemon = args.admin.connect().await?;
     let report = daemon.promote(PromoteAction::Check, args.timeout).await?;
     if !forward.belongs_to(&report.log_id).await? {
         return Err(CommandError::of(format!(
@@ -80,6 +80,11 @@ pub(super) async fn switchover(
             if args.check {
                 return Ok(write_text(&report, out)?);
             }
+            out.flush()?;
+            args.confirm.ask_about(
+                &forward.config,
+                "Promote its replica, and make its sources the new replica?",
+            )?;
             Box::pin(reverse(&forward, &back, &mut daemon, args.timeout, out)).await?;
         }
         (false, _) if args.check => return Ok(write_text(&report, out)?),

@@ -5,13 +5,11 @@ mod schema;
 use super::{CommandError, Format, VerifyArgs};
 use std::fs::{File, OpenOptions};
 use std::io::{self, IsTerminal, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use untorn_daemon::admin::client::AdminClient;
 use untorn_daemon::admin::verify::report::{TableReport, VerifyReport};
 use untorn_daemon::admin::verify::{Event, Progress};
-use untorn_daemon::config::{self, Configuration};
 
 /// Compares the replica with its sources, table by table, and prints the results. Returns whether
 /// they are equal.
@@ -25,13 +23,7 @@ pub async fn verify(
     if args.schema {
         return schema::verify(args, out).await;
     }
-    let mut admin = args.admin.clone();
-    if let Some(file) = &args.config {
-        let listen = Configuration::load(file, &config::process_vars())?.daemon()?.admin;
-        let scheme = if listen.tls.is_some() { "https" } else { "http" };
-        admin.admin = format!("{scheme}://{}", connect_address(listen.address));
-    }
-    let mut client = AdminClient::connect(admin.address()?).await?;
+    let mut client = args.admin.connect().await?;
     let tables =
         if args.table.is_empty() { client.verify_tables().await? } else { args.table.clone() };
     let earlier_reports = args.resume.as_deref().map(load_reports).transpose()?.unwrap_or_default();
@@ -60,20 +52,6 @@ pub async fn verify(
     }
     out.flush()?;
     Ok(report.equal)
-}
-
-/// Returns the address at which this machine can reach a listener. A wildcard address is reached
-/// through loopback.
-fn connect_address(listen_address: SocketAddr) -> SocketAddr {
-    match listen_address.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => {
-            (Ipv4Addr::LOCALHOST, listen_address.port()).into()
-        }
-        IpAddr::V6(ip) if ip.is_unspecified() => {
-            (Ipv6Addr::LOCALHOST, listen_address.port()).into()
-        }
-        _ => listen_address,
-    }
 }
 
 async fn compare(client: &mut AdminClient, table: String) -> Result<TableReport, CommandError> {

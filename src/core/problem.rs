@@ -66,6 +66,8 @@ kinds! {
     ServerRemoval = "server-removal",
     /// A copy waits for another server's part of the table.
     CopyWaits = "copy-waits",
+    /// A copy or a verification gave up its lock at a source, because a user needed it.
+    ReadYielded = "read-yielded",
     /// The stream pauses until the replica or another stream has caught up.
     BackPressure = "back-pressure",
     LogUnavailable = "log-unavailable",
@@ -191,6 +193,8 @@ pub struct Details {
     /// Shell commands.
     pub commands: Vec<String>,
     pub offline: bool,
+    /// Whether another session's lock is the cause. It is not sent to other processes.
+    pub is_lock_conflict: bool,
 }
 
 /// An error with its remedy. Boxed, because it is the error type of calls on the per-row hot path.

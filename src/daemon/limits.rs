@@ -101,3 +101,5 @@ pub const HTTP_RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// The default of `local.memory` is at most this fraction of `UNTORN_MEMORY_LIMIT`. With a limit of
 /// 2 GiB, that leaves room for the defaults of all other budgets.
 pub const LOCAL_MEMORY_DIVISOR: u64 = 4;
+/// How often a table's verification starts if it keeps giving way to a source's users.
+pub const VERIFY_ATTEMPTS: u32 = 3;

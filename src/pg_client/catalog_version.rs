@@ -1,7 +1,7 @@
 //! Two cheap queries that detect whether a server's tables may have changed since they were last
 //! read.
 
-/// A fingerprint that changes whenever a publication's tables or their column types change: the
+/// A fingerprint that changes whenever a publication's tables, their types or event triggers change: the
 /// number of catalog rows and a hash of their `xmin` values. Temporary tables, table row types and
 /// array types are excluded.
 pub const CATALOG: &str = "
@@ -18,7 +18,8 @@ pub const CATALOG: &str = "
         UNION ALL SELECT 7, oid, xmin FROM pg_catalog.pg_enum
         UNION ALL SELECT 8, oid, xmin FROM pg_catalog.pg_publication
         UNION ALL SELECT 9, oid, xmin FROM pg_catalog.pg_publication_rel
-        UNION ALL SELECT 10, oid, xmin FROM pg_catalog.pg_publication_namespace)
+        UNION ALL SELECT 10, oid, xmin FROM pg_catalog.pg_publication_namespace
+        UNION ALL SELECT 11, oid, xmin FROM pg_catalog.pg_event_trigger)
     SELECT pg_catalog.concat_ws(' ', pg_catalog.count(*),
         pg_catalog.sum(pg_catalog.hashint8extended(entry::int8 * 16 + catalog, writer::text::int8)))
     FROM written";

@@ -2,6 +2,7 @@
 
 use super::quote;
 use std::fmt;
+use tokio_postgres::error::SqlState;
 
 /// An error reported by a server, or a connection failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +51,18 @@ impl Failure {
     pub(crate) fn with_rejection(mut self, rejection: Rejection) -> Self {
         self.origin.rejection = Some(rejection);
         self
+    }
+
+    /// Whether another session's lock was in the way.
+    #[must_use]
+    pub fn is_lock_conflict(&self) -> bool {
+        [SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_DEADLOCK_DETECTED]
+            .contains(&SqlState::from_code(&self.code))
+    }
+
+    #[must_use]
+    pub fn is_undefined_table(&self) -> bool {
+        self.code == SqlState::UNDEFINED_TABLE.code()
     }
 
     /// The quoted name of the table that the error is about.

@@ -16,8 +16,8 @@ pub mod error;
 pub mod failover;
 pub mod hosts;
 pub mod limits;
+pub mod lock_guard;
 pub mod login;
-pub mod notes;
 mod open_sql;
 pub mod parameters;
 mod password;
@@ -30,6 +30,7 @@ pub mod settings;
 pub mod socket;
 pub mod sql;
 pub mod tls;
+pub mod triggers;
 
 pub use connect::Target;
 pub use error::Failure;

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Context;
 use tokio::io::AsyncReadExt;
+use tokio::sync::mpsc;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 use tokio_postgres::error::Severity;
 use tokio_postgres::tls::TlsConnect;
@@ -28,11 +29,17 @@ use tokio_postgres::{
 /// The maximum size of one `COPY` data message.
 const COPY_MESSAGE_BYTES: usize = 1 << 20;
 
+/// The SQLSTATE of the notices with which untorn's own statements report while they run.
+pub(crate) const REPORT_CODE: &str = "UN100";
+/// How many of those a session keeps. Any function can raise them.
+const REPORTS_MAX: usize = 1024;
+
 pub struct Sql {
     client: Client,
     statements: HashMap<&'static str, Statement>,
     backend_pid: i32,
     warnings: Arc<AtomicU64>,
+    reports: mpsc::Receiver<String>,
     connection: Pin<Box<dyn Future<Output = Result<(), tokio_postgres::Error>> + Send>>,
 }
 
@@ -68,11 +75,16 @@ impl Session for Sql {
         };
         let backend_pid = login_pid(&client).await?;
         let warnings = Arc::default();
+        let (reporter, reports) = mpsc::channel(REPORTS_MAX);
         Ok(Self {
             client,
             statements: HashMap::new(),
             backend_pid,
-            connection: Box::pin(run_connection(connection, Arc::clone(&warnings))),
+            // Fused, so that a request on a closed session fails instead of panicking.
+            connection: Box::pin(
+                run_connection(connection, Arc::clone(&warnings), reporter).fuse(),
+            ),
+            reports,
             warnings,
         })
     }
@@ -91,11 +103,13 @@ impl Session for Sql {
 async fn run_connection(
     mut connection: Connection<Wire, Wire>,
     warnings: Arc<AtomicU64>,
+    reporter: mpsc::Sender<String>,
 ) -> Result<(), tokio_postgres::Error> {
     while let Some(message) = poll_fn(|cx| connection.poll_message(cx)).await {
-        if let AsyncMessage::Notice(notice) = message?
-            && notice.parsed_severity() == Some(Severity::Warning)
-        {
+        let AsyncMessage::Notice(notice) = message? else { continue };
+        if notice.code().code() == REPORT_CODE {
+            reporter.try_send(notice.message().to_owned()).ok();
+        } else if notice.parsed_severity() == Some(Severity::Warning) {
             warnings.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -133,16 +147,21 @@ impl Sql {
         self.is_alive().then_some(self)
     }
 
-    /// Whether the session is still open, as far as is known without a query. A closed session must
-    /// not be used again.
+    /// Whether the session is still open, as far as is known without a query.
     pub fn is_alive(&mut self) -> bool {
         self.connection.poll_unpin(&mut Context::from_waker(IDLE)).is_pending()
+            && !self.client.is_closed()
     }
 
     /// How many warnings the server has sent.
     #[must_use]
     pub fn warnings(&self) -> u64 {
         self.warnings.load(Ordering::Relaxed)
+    }
+
+    /// Returns the messages of the notices with [`REPORT_CODE`], which arrive while a statement is polled.
+    pub(crate) fn take_reports(&mut self) -> mpsc::Receiver<String> {
+        std::mem::replace(&mut self.reports, mpsc::channel(1).1)
     }
 
     /// Runs a query and returns its rows.

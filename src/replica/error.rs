@@ -5,7 +5,7 @@ use crate::tables::types::TypedValues;
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
 use untorn_api::tablet::TabletError;
-use untorn_core::problem::{Kind, Problem, Server};
+use untorn_core::problem::{Details, Kind, Problem, Server};
 use untorn_pg_client::{Failure, quote};
 
 /// untorn's own SQLSTATE for a TRUNCATE of a table that several sources write to.
@@ -59,8 +59,11 @@ pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem
         _ if code.is_empty() => unavailable("no connection: "),
         SqlState::READ_ONLY_SQL_TRANSACTION => unavailable("the server is read-only: "),
         SqlState::DISK_FULL => unavailable("the server's disk is full: "),
-        SqlState::LOCK_NOT_AVAILABLE => unavailable("another session holds a required lock: ")
-            .with_remedy("wait for its transaction, or end it"),
+        _ if failure.is_lock_conflict() => {
+            let problem = unavailable("another session holds a required lock: ")
+                .with_remedy("wait for its transaction, or end it");
+            Details { is_lock_conflict: true, ..problem.into_details() }.into()
+        }
         SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN | SqlState::CANNOT_CONNECT_NOW => {
             unavailable("the server is restarting: ")
         }
@@ -72,7 +75,6 @@ pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem
         ),
         SqlState::QUERY_CANCELED
         | SqlState::T_R_SERIALIZATION_FAILURE
-        | SqlState::T_R_DEADLOCK_DETECTED
         | SqlState::OBJECT_IN_USE => unavailable(""),
         _ if is_transient(failure) => server.problem(Kind::ReplicaUnavailable, with_sqlstate),
         SqlState::INSUFFICIENT_PRIVILEGE

@@ -90,7 +90,7 @@
 //! names the transaction, table, key and statement, and includes PostgreSQL's message. The row is
 //! retried until the cause is fixed, and is skipped only on an operator's request. The skip is then
 //! recorded in `untorn.skipped`, by the transaction that advances past it. If a server is
-//! unreachable, read-only, out of space or blocked by a lock, untorn waits for it.
+//! unreachable, read-only, out of space or blocked by a [lock](locks), untorn waits for it.
 //!
 //! TRUNCATE of a table that several source servers write to is refused, unless the rows record
 //! their source server (`statements::source_column`).
@@ -104,9 +104,11 @@
 mod apply;
 mod checks;
 mod copies;
+mod dump_roles;
 mod error;
 mod follow;
 mod limits;
+pub mod locks;
 mod promotion;
 mod read;
 mod rows;
@@ -125,10 +127,12 @@ pub use tables::types::{Types, types};
 
 use async_trait::async_trait;
 use futures::future::OptionFuture;
+use locks::Worker;
 use sessions::positions::PositionSessions;
 use sessions::take_over::Owner;
 use state::ServerState;
 use state::large_transactions::adoptions;
+use std::pin::pin;
 use std::sync::Arc;
 use untorn_api::direct_copy::DirectCopies;
 use untorn_api::promotion::Promotable;
@@ -247,18 +251,12 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         }
         self.await_rows(&batch.awaited);
         let through = batch.through;
-        let mut applied = self.apply_to(&mut server, batch).await;
-        if let Err(error) = &applied
-            && Box::pin(self.migrate_for_rejected(&mut server, error)).await?
-        {
-            // The caller resends the batch at once, without stopping a stream.
-            return Err(TabletError::ApplyOutOfOrder {
-                received: server.received,
-                follows: through,
-            });
-        }
-        if let (Err(error), Some(follower)) = (&mut applied, &self.follower) {
-            follower.advise_on_keys(error);
+        let applied =
+            self.locks.attempt(Worker::Owner, pin!(self.apply_or_adapt(&mut server, batch))).await;
+        if locks::conflict(&applied).is_some() {
+            // The lock may be that of an early session.
+            self.large_transactions.clear();
+            server.adaptations = 0;
         }
         // After a failure the caller resends the batch, and the decisions that were already applied
         // are recognized then.
@@ -321,8 +319,9 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         let early = OptionFuture::from(
             (self.servers.targets().count() == 1).then(|| self.write_large_transactions()),
         );
-        let schema =
-            OptionFuture::from(self.follower.as_ref().map(|follower| Box::pin(follower.run())));
+        let schema = OptionFuture::from(
+            self.follower.as_ref().map(|follower| Box::pin(follower.run(&self.sequence_readings))),
+        );
         tokio::join!(early, schema, self.clean_up_copies(), self.watch_for_crashes());
     }
 

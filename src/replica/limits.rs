@@ -26,10 +26,9 @@ pub const COMPARED_TABLES_MAX: usize = 250;
 /// is written before its end.
 pub const REPLICA_RUN_BYTES: usize = 4 << 20;
 
-/// The least margin by which a promotion moves a sequence past its last known value, for `bigint`
-/// columns and for narrower ones.
-pub const SEQUENCE_MARGIN_WIDE: i128 = 1 << 32;
-pub const SEQUENCE_MARGIN_NARROW: i128 = 1_000_000;
+/// The least number of values that a promotion skips after a loss. It covers a burst that began after the
+/// last reading.
+pub const SEQUENCE_MARGIN_MIN: i128 = 100_000;
 /// How much faster than ever before a source may have used a sequence since it was last read.
 pub const SEQUENCE_RATE_FACTOR: f64 = 10.0;
 /// The least time between two advances of the sequences of a schema that follows.
@@ -50,3 +49,21 @@ pub const DIRECT_COPY_FROM_BYTES: u64 = 1 << 20;
 pub const COPY_TABLES_PER_DOUBLING: usize = 40;
 /// Sessions that load copy tables, for all sources together.
 pub const COPY_SESSIONS_MAX: usize = 8;
+
+/// Interval at which an attempt to get a lock is observed. It fits several times into one.
+pub const LOCK_OBSERVE_INTERVAL: Duration = Duration::from_millis(15);
+/// The least time between two checks whether a lock is still held, and so between two attempts.
+pub const LOCK_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The least time after which an attempt is repeated although its blockers are still there.
+pub const LOCK_RETRY_ANYWAY: Duration = Duration::from_secs(60);
+/// Work that is not attempted for this long no longer waits. It exceeds every retry delay.
+pub const LOCK_CONFLICT_EXPIRES: Duration = Duration::from_secs(30);
+/// How often a migration tries to get its locks before its rows become visible without it.
+pub const MIGRATION_LOCK_ATTEMPTS: u32 = 5;
+
+/// Reading this many rows to delete one from a table without a key counts as a scan.
+pub const SCAN_ROWS_PER_DELETE: i64 = 100;
+/// Reading fewer rows than this never does, because it takes less than a millisecond.
+pub const SCAN_ROWS_MIN: i64 = 5_000;
+/// The number of such scans after which the table gets an index, which costs about as much as they did.
+pub const SCANS_BEFORE_INDEX: u32 = 3;

@@ -5,7 +5,7 @@ use super::error::tablet_error;
 use super::sessions::citus;
 use super::state::PostgresReplica;
 use super::tables::catalog::read_relation_expr;
-use super::tables::names::quoted;
+use crate::promotion::jobs;
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use futures::future::try_join_all;
@@ -75,7 +75,7 @@ impl<S: Store> PostgresReplica<S> {
             if key.is_empty() { String::new() } else { format!(" ORDER BY {}", key.join(", ")) };
         let filter =
             keys.map_or_else(String::new, |keys| format!(" WHERE {}", key_condition(&key, keys)));
-        let (columns, table) = (columns.join(", "), quoted(&schema.name));
+        let columns = columns.join(", ");
         let (mut per_server, mut lock_session) = (Vec::new(), None);
         for target in
             sharding.servers().iter().filter_map(|server| self.servers.targets().nth(*server))
@@ -84,6 +84,7 @@ impl<S: Store> PostgresReplica<S> {
             let failed = |failure| tablet_error(&failure, &label, &role);
             // Use the same text form as on the source.
             let mut sql = target.sql_with(&[settings::QUALIFIED_NAMES]).await.map_err(failed)?;
+            let table = jobs::stored_in(&mut sql, &schema.name).await.map_err(failed)?;
             if keys.is_some() {
                 let compared = schema
                     .columns

@@ -6,6 +6,7 @@ use serde::de::value::{Error, StrDeserializer};
 use std::sync::Arc;
 use tokio_postgres::Row;
 use untorn_pg_client::catalog_version::WAL;
+use untorn_pg_client::lock_guard::GuardedName;
 use untorn_pg_client::{Failure, Sql, Target};
 
 /// The catalog often has no statistics, and its plans must not depend on them.
@@ -71,8 +72,10 @@ impl Watch {
             let rows = sql.query_cached(include_str!("version.sql"), &[]).await?;
             let version = rows.first().map(|row| row.try_get("version")).transpose()?;
             if version != self.version {
-                sql.text("BEGIN").await?;
-                let schema = describe(&mut sql).await?;
+                // Describing a view locks its tables until the statement ends.
+                let name = GuardedName::random();
+                sql.text(&format!("BEGIN; {}", name.set_sql())).await?;
+                let schema = name.read_catalog(&self.target, describe(&mut sql)).await?;
                 sql.text("COMMIT").await?;
                 if self.last.as_deref() != Some(&schema) {
                     self.last = Some(Arc::new(schema));

@@ -1,7 +1,11 @@
 -- One row for each object: see `Object` in object.rs. It runs with an empty search_path, and with
 -- quote_all_identifiers.
 WITH RECURSIVE members AS MATERIALIZED (
-    SELECT classid, objid FROM pg_depend WHERE deptype IN ('e', 'i') AND objsubid = 0),
+    SELECT classid, objid FROM pg_depend WHERE deptype IN ('e', 'i') AND objsubid = 0
+    -- pg_repack creates its work tables and their types in its own schema.
+    UNION ALL SELECT classid, objid FROM pg_depend
+    WHERE refclassid = 'pg_namespace'::regclass AND refobjid = to_regnamespace('repack')
+        AND EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_repack')),
 schemas AS (
     SELECT *, quote_ident(nspname) AS name,
         CASE nspowner WHEN 'pg_database_owner'::regrole
@@ -49,7 +53,8 @@ indexes AS MATERIALIZED (
             SELECT quote_ident(attname) FROM pg_attribute
             WHERE attrelid = r.oid AND attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1]) ORDER BY attname)
         END AS key
-    FROM relations r JOIN pg_index i ON indrelid = r.oid JOIN pg_class c ON c.oid = indexrelid),
+    FROM relations r JOIN pg_index i ON indrelid = r.oid JOIN pg_class c ON c.oid = indexrelid
+    WHERE NOT starts_with(c.relname, 'untorn_rows_')),
 owned (catalog, oid, class, name, owner, acl) AS MATERIALIZED (
     SELECT 'pg_namespace'::regclass, oid, 'SCHEMA', name, owner, nspacl FROM schemas
     WHERE ('pg_namespace'::regclass::oid, oid) NOT IN (TABLE members)
@@ -59,7 +64,7 @@ owned (catalog, oid, class, name, owner, acl) AS MATERIALIZED (
 -- Triggers that would fire for untorn's own writes are described as ordinary or disabled ones.
 attached (catalog, oid, relation, class, name, definition, is_disabled) AS (
     SELECT tableoid, oid, tgrelid, 'TRIGGER', tgname, pg_get_triggerdef(oid), tgenabled IN ('D', 'R')
-    FROM pg_trigger WHERE NOT tgisinternal AND tgparentid = 0 AND tgname <> 'untorn_guard'
+    FROM pg_trigger WHERE NOT tgisinternal AND tgparentid = 0 AND tgname NOT IN ('untorn_guard', 'repack_trigger')
         AND tgrelid IN (SELECT oid FROM relations)
     UNION ALL SELECT tableoid, oid, ev_class, 'RULE', rulename, pg_get_ruledef(oid), ev_enabled IN ('D', 'R')
     FROM pg_rewrite WHERE ev_type <> '1' AND ev_class IN (SELECT oid FROM relations)
@@ -77,10 +82,6 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
     SELECT 'role', '', quote_ident(rolname) COLLATE "C", '' COLLATE "C", '' COLLATE "C",
         array_remove(ARRAY[CASE WHEN rolsuper THEN 'superuser' END,
             CASE WHEN pg_has_role(oid, 'USAGE') THEN 'inherited' END,
-            (SELECT 'gets no notes' FROM pg_namespace n
-             WHERE rolname = current_user AND nspname = 'untorn_notes_' || rolname AND 2 > (
-                SELECT count(*) FROM pg_event_trigger JOIN pg_proc f ON f.oid = evtfoid AND pronamespace = n.oid
-                JOIN pg_class ON relnamespace = n.oid AND relispopulated WHERE evtenabled = 'A')),
             CASE WHEN pg_has_role(oid, 'MEMBER') THEN 'member' END], NULL) COLLATE "C",
         oid, oid::text, 0::int8
     FROM pg_roles

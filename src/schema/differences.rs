@@ -117,18 +117,6 @@ fn compare(
             }
         }
     }
-    for (server, schema) in sources {
-        if schema.of_kind("", Kind::Role).any(|(_, role)| role.has_part("gets no notes")) {
-            let cause = "are disabled or incomplete, so definitions may arrive after their rows; run `untorn init` again".into();
-            found.push(Difference {
-                object: format!("untorn's event triggers at {server}"),
-                cause,
-                sql: None,
-                harmless: false,
-                generated: None,
-            });
-        }
-    }
     found
 }
 

@@ -29,6 +29,6 @@ pub use differences::{Difference, differences};
 pub use goal::{CopiedTable, Published, PublishedTable, Stage};
 pub use ledger::{PROVISIONAL_COMMENT, PROVISIONAL_PREFIX};
 pub use merge::SourceSchemas;
-pub use migrate::{Outcome, adopt, build, migrate};
+pub use migrate::{GiveWay, Outcome, adopt, build, migrate};
 pub use object::Schema;
 pub use steps::Build;

@@ -8,6 +8,7 @@ use crate::steps::{Build, Phase, Planner, Step, rename_sql, set_aside_sql};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::error::SqlState;
 use tracing::debug;
+use untorn_pg_client::limits::BRIEF_LOCK_TIMEOUT;
 use untorn_pg_client::{Failure, Sql, quote};
 
 /// A pass resolves at least one level of dependencies. What remains is left to the next migration.
@@ -103,15 +104,22 @@ pub async fn adopt(sql: &mut Sql, sources: &SourceSchemas) -> Result<(), Failure
     ledger.save(sql).await
 }
 
+/// Runs a statement that readers or rows would queue behind while it waits for its lock.
+pub trait GiveWay {
+    /// Repeats it until it gets the lock within the session's timeout.
+    fn run(
+        &self,
+        sql: &mut Sql,
+        statement: &str,
+    ) -> impl Future<Output = Result<(), Failure>> + Send;
+}
+
 /// Creates indexes and constraints while rows are written. The session must be in no transaction.
-pub async fn build(sql: &mut Sql, builds: &[Build]) -> Result<(), Failure> {
+pub async fn build(sql: &mut Sql, builds: &[Build], waiter: &impl GiveWay) -> Result<(), Failure> {
     let mut failures = BTreeMap::new();
     for Build { id, statements, cleanup, .. } in builds {
         for statement in statements {
-            // Readers and rows queue behind the other statements while they wait.
-            let timeout = if statement.starts_with("CREATE") { "0" } else { "500ms" };
-            sql.text(&format!("SET lock_timeout = '{timeout}'")).await?;
-            let Err(failure) = sql.text(statement).await else { continue };
+            let Err(failure) = run_build_step(sql, statement, waiter).await else { continue };
             if is_transient(&failure) {
                 return Err(failure);
             }
@@ -121,7 +129,7 @@ pub async fn build(sql: &mut Sql, builds: &[Build]) -> Result<(), Failure> {
                 SqlState::DUPLICATE_TABLE | SqlState::DUPLICATE_OBJECT
             ) {
                 // This fails if nothing was left.
-                sql.text(cleanup).await.ok();
+                run_build_step(sql, cleanup, waiter).await.ok();
             }
             failures.insert(id, failure.message);
             break;
@@ -137,6 +145,20 @@ pub async fn build(sql: &mut Sql, builds: &[Build]) -> Result<(), Failure> {
     ledger.describe(sql, &built).await?;
     ledger.save(sql).await?;
     sql.text("COMMIT").await.map(drop)
+}
+
+async fn run_build_step(
+    sql: &mut Sql,
+    statement: &str,
+    waiter: &impl GiveWay,
+) -> Result<(), Failure> {
+    // A concurrent build or drop waits for other transactions without blocking any.
+    if statement.starts_with("CREATE") || statement.starts_with("DROP INDEX CONCURRENTLY") {
+        sql.text("SET lock_timeout = 0").await?;
+        return sql.text(statement).await.map(drop);
+    }
+    sql.text(&format!("SET lock_timeout = '{BRIEF_LOCK_TIMEOUT}'")).await?;
+    waiter.run(sql, statement).await
 }
 
 /// Whether an error says nothing about the statement.
@@ -393,7 +415,10 @@ impl Migration<'_> {
     /// Runs all of the statements or none. The inner error is the server's reason for refusing.
     async fn attempt(&mut self, statements: &str) -> Result<Result<(), String>, Failure> {
         // A syntax error would prevent a savepoint in the same message.
-        self.sql.text("SAVEPOINT step").await?;
+        // Readers wait for a step's locks until the transaction ends, so the timeout lasts that long too.
+        self.sql
+            .text(&format!("SET LOCAL lock_timeout = '{BRIEF_LOCK_TIMEOUT}'; SAVEPOINT step"))
+            .await?;
         let result = match self.sql.text(&format!("{statements}\n; RELEASE step")).await {
             Ok(_) => Ok(()),
             Err(failure) if is_transient(&failure) => return Err(failure),

@@ -319,7 +319,13 @@ fn add_labels(name: &str, known: &Object, wanted: &Object) -> Option<String> {
 
 fn retype(Id { parent, name, .. }: &Id, known: &Object, wanted: &Object) -> Vec<String> {
     let (to, collation) = (&wanted.definition, wanted.collate_clause());
-    let mut alter = format!("ALTER TABLE {parent} ALTER {name} TYPE {to}{collation}");
+    // untorn's own index hashes the column, which may be impossible for the new type. On an empty table, only the
+    // next insert would fail.
+    let drop_index = format!(include_str!("drop_row_indexes.sql"), table = literal(parent));
+    let mut alter = format!(
+        "DO {}; ALTER TABLE {parent} ALTER {name} TYPE {to}{collation}",
+        literal(&drop_index)
+    );
     let has_exact_cast = if is_string(wanted) { is_string(known) } else { stores(wanted, known) };
     if !has_exact_cast {
         // `concat` uses the output function, as the stream does. A cast to text may differ.

@@ -149,7 +149,14 @@ pub fn admin(data: &[u8]) {
             Routes::new(transaction_service(applier.leader())).prepare().into_axum_router();
         call_all(
             leader.merge(
-                server::routes(inspected, health, Arc::default(), Arc::default()).reset_fallback(),
+                server::routes(
+                    inspected,
+                    health,
+                    Default::default(),
+                    Arc::default(),
+                    Arc::default(),
+                )
+                .reset_fallback(),
             ),
             &ADMIN,
             data,

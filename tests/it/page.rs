@@ -162,7 +162,13 @@ async fn serve(ready: bool) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let daemon = Arc::new(FakeDaemon { polls: AtomicU64::new(0), ready });
-    tokio::spawn(server::admin(listener, daemon, Health::default(), std::future::pending()));
+    tokio::spawn(server::admin(
+        listener,
+        daemon,
+        Health::default(),
+        Default::default(),
+        std::future::pending(),
+    ));
     format!("http://{address}/")
 }
 

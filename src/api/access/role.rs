@@ -42,7 +42,7 @@ pub struct Grant {
 /// The role required by each gRPC method. A method or path that is not listed requires
 /// [`Role::Admin`].
 const REQUIRED_ROLES: &[(Role, &str, &[&str])] = &[
-    (Role::Viewer, "untorn.admin.v1.AdminService", &["Status", "Explain", "Waiting"]),
+    (Role::Viewer, "untorn.admin.v1.AdminService", &["Status", "Explain", "Waiting", "Identify"]),
     (Role::Reader, "untorn.admin.v1.AdminService", &["Scan", "WaitFor"]),
     (
         Role::Operator,

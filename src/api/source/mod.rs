@@ -330,9 +330,9 @@ pub trait Probe: Send + Sync {
         Ok(())
     }
 
-    /// Returns a warning for operators that does not stop the stream.
-    fn warning(&self) -> Option<String> {
-        None
+    /// Returns warnings for operators, which do not stop the stream.
+    fn warnings(&self) -> Vec<String> {
+        Vec::new()
     }
 
     /// Returns the names of the published tables, or `None` for sources whose rows can only be read

@@ -28,6 +28,9 @@ pub trait SourceTables: Send + Sync {
     /// querying the server.
     fn last_definitions(&self) -> Option<Arc<[TableDefinition]>>;
 
+    /// The number of published tables whose updates and deletes the server rejects, as of that result.
+    fn without_identity(&self) -> usize;
+
     /// How long ago a table was last seen with changed columns, in the stream or in those
     /// definitions.
     fn altered_ago(&self) -> Option<Duration>;

@@ -93,6 +93,9 @@ pub trait SchemaFollower: Send + Sync {
     /// publish it. Returns whether it did.
     async fn empty_unpublished(&self, table: &str, source: &str) -> Result<bool, Problem>;
 
+    /// Returns whose lock a migration or a build waits for, while rows continue.
+    fn lock_conflict(&self) -> Option<Problem>;
+
     /// Summarizes what still differs.
     fn warning(&self) -> Option<String>;
 }

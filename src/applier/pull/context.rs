@@ -19,6 +19,8 @@ pub(crate) struct StreamContext {
     pub(crate) name: String,
     pub(crate) source: Arc<dyn Source>,
     pub(super) reports: PublicationReports,
+    /// Locked while the source's sequences are read and recorded, so that older values never replace newer ones.
+    pub(crate) sequence_turn: tokio::sync::Mutex<()>,
     progress: Mutex<StreamProgress>,
     not_running: Mutex<Vec<(OpId, Vec<SourceTransactionId>)>>,
     reply: Mutex<LeaderReply>,
@@ -55,6 +57,7 @@ impl StreamContext {
             name: source.name().to_owned(),
             source,
             progress: Mutex::default(),
+            sequence_turn: tokio::sync::Mutex::default(),
             reports: PublicationReports::default(),
             not_running: Mutex::default(),
             reply: Mutex::default(),

@@ -7,7 +7,8 @@ use ::metrics::gauge;
 use tokio::time::Instant;
 use tracing::warn;
 use untorn_api::metrics::{
-    SOURCE_PREPARED_OLDEST, SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, STREAM, WITHDRAWN,
+    SOURCE_PREPARED_OLDEST, SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, SOURCE_WITHOUT_IDENTITY, STREAM,
+    WITHDRAWN,
 };
 use untorn_core::flow::{Forecast, Warning};
 
@@ -15,9 +16,11 @@ use untorn_core::flow::{Forecast, Warning};
 struct RetentionGauges<'a>(&'a str);
 
 impl RetentionGauges<'_> {
-    fn set(&self, values: [f64; 3]) {
+    fn set(&self, values: [f64; 4]) {
         for (name, value) in
-            [SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, SOURCE_PREPARED_OLDEST].into_iter().zip(values)
+            [SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, SOURCE_PREPARED_OLDEST, SOURCE_WITHOUT_IDENTITY]
+                .into_iter()
+                .zip(values)
         {
             gauge!(name, STREAM => self.0.to_owned()).set(value);
         }
@@ -26,7 +29,7 @@ impl RetentionGauges<'_> {
 
 impl Drop for RetentionGauges<'_> {
     fn drop(&mut self) {
-        self.set([WITHDRAWN; 3]);
+        self.set([WITHDRAWN; 4]);
     }
 }
 
@@ -43,6 +46,7 @@ pub(crate) async fn watch(context: &StreamContext) {
                 retention.retained as f64,
                 safe,
                 retention.prepared_oldest_seconds,
+                context.source.tables().map_or(0.0, |tables| tables.without_identity() as f64),
             ]);
             let now = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
             forecast

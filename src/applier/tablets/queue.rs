@@ -104,8 +104,13 @@ impl ApplyQueue {
     /// Sets or clears the reason why the tablet does not accept decisions. Returns whether it
     /// changed.
     pub(crate) fn set_failure(&self, failure: Option<ApplyFailure>) -> bool {
+        // The message of a lock conflict contains an age, whereas its remedy only names the process.
+        let blocker = |failure: &Option<ApplyFailure>| {
+            failure.as_ref().filter(|failure| failure.cause.is_lock_conflict)?.cause.remedy.clone()
+        };
         self.failure.send_if_modified(|current| {
-            let changed = *current != failure;
+            let is_same_wait = blocker(&failure).is_some() && blocker(&failure) == blocker(current);
+            let changed = *current != failure && !is_same_wait;
             *current = failure;
             changed
         })

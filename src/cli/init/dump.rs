@@ -26,12 +26,16 @@ impl Schemas {
     pub(super) fn beyond(replica: &Server) -> Result<Self, CommandError> {
         let mut schemas =
             Self { dir: tempfile::tempdir().map_err(CommandError::of)?, objects: BTreeSet::new() };
-        schemas.add(replica)?;
+        schemas.add(replica, "untorn")?;
         Ok(schemas)
     }
 
     /// Returns the SQL for those of a server's objects that are new, if any.
-    pub(super) fn add(&mut self, server: &Server) -> Result<Option<String>, CommandError> {
+    pub(super) fn add(
+        &mut self,
+        server: &Server,
+        application_name: &str,
+    ) -> Result<Option<String>, CommandError> {
         let (archive, list, parameters) =
             (self.dir.path().join("archive"), self.dir.path().join("list"), server.parameters());
         let mut dump = Command::new("pg_dump");
@@ -45,7 +49,11 @@ impl Schemas {
         .args(["--no-publications", "--no-subscriptions", "--exclude-schema=untorn|untorn_notes_*"])
         .envs(parameters.password().map(|password| ("PGPASSWORD", OsStr::from_bytes(password))))
         .envs(parameters.file("passfile").map(|file| ("PGPASSFILE", file)));
-        run(server, dump.arg("--file").arg(&archive).arg(server.url_as(server.target.user())))?;
+        // The last value in a URL counts.
+        let url = server.url_as(server.target.user());
+        let mark = if url.contains('?') { '&' } else { '?' };
+        let url = format!("{url}{mark}application_name={}", application_name.replace(' ', "%20"));
+        run(server, dump.arg("--file").arg(&archive).arg(url))?;
 
         let contents = run(server, Command::new("pg_restore").arg("--list").arg(&archive))?;
         let is_new = |object: &str| {

@@ -1,30 +1,19 @@
 //! One server, and the statements that it needs.
 
 use super::dump::Schemas;
+use super::publication::Publication;
 use super::{CommandError, Files};
+use crate::limits::INIT_DUMP_ATTEMPTS;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use untorn_daemon::config::pgdog::string;
+use untorn_pg_client::limits::CATALOG_READ_GRACE;
+use untorn_pg_client::lock_guard::{GuardedName, LockGuard};
 use untorn_pg_client::parameters::Parameters;
-use untorn_pg_client::{Sql, Target, literal, notes, quote};
+use untorn_pg_client::{Sql, Target, literal, quote};
+use untorn_replica::locks;
 use untorn_schema::{SourceSchemas, Watch};
 
-/// The fix for each table whose updates and deletes a publication would make fail.
-const WITHOUT_IDENTITY: &str = "
-    SELECT pg_catalog.format('ALTER TABLE %s REPLICA IDENTITY FULL;', oid::regclass)
-    FROM pg_catalog.pg_class c
-    WHERE relkind = 'r' AND relpersistence = 'p' AND oid >= 16384 AND relreplident <> 'f'
-        AND relnamespace::regnamespace::text <> 'untorn'
-        AND NOT EXISTS (SELECT FROM pg_catalog.pg_index WHERE indrelid = c.oid AND indisvalid
-            AND indimmediate AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END)
-    ORDER BY 1";
-/// Since version 18, the same happens if the identity has a generated column that is not published.
-const GENERATED_IDENTITY: &str = "
-    SELECT DISTINCT c.oid::regclass FROM pg_catalog.pg_class c JOIN pg_catalog.pg_attribute ON attrelid = c.oid
-    WHERE pg_catalog.current_setting('server_version_num')::int >= 180000
-        AND relkind = 'r' AND relpersistence = 'p' AND attgenerated <> '' AND (relreplident = 'f' OR EXISTS (
-            SELECT FROM pg_catalog.pg_index WHERE indrelid = c.oid AND attnum = ANY (indkey)
-                AND CASE relreplident WHEN 'd' THEN indisprimary ELSE indisreplident END))";
 /// The roles that the database's owners, privileges and policies name.
 const NAMED_ROLES: &str = "
     SELECT rolname FROM pg_catalog.pg_roles WHERE oid = 10 OR oid IN (
@@ -33,6 +22,11 @@ const NAMED_ROLES: &str = "
 const SCHEMAS: &str = "
     SELECT DISTINCT nspname FROM pg_catalog.pg_namespace
     WHERE nspname !~ '^(pg|untorn_notes)_' AND nspname NOT IN ('information_schema', 'untorn')";
+
+/// Returns a row if something reads the database's changes, or `untorn init` has prepared it for that.
+const IS_SOURCE: &str = "
+    SELECT true FROM pg_catalog.pg_replication_slots WHERE database = pg_catalog.current_database()
+    UNION SELECT true FROM pg_catalog.pg_publication JOIN pg_catalog.pg_roles ON rolname = pubname || '_reader'";
 
 /// The source sends the effects of its triggers, so they must not fire again.
 const ORDINARY_TRIGGERS: &str = "
@@ -59,6 +53,8 @@ pub(super) struct Server {
     /// The schemas that the plan creates here.
     followed: SourceSchemas,
     plan: Vec<String>,
+    /// For a source: what follows the plan, in several transactions.
+    publication: Option<Publication>,
     /// The `[log]` section, if the transaction log is on this server.
     pub(super) log: Option<String>,
     /// Cannot be part of the plan's transaction.
@@ -113,6 +109,7 @@ impl Server {
             creates_role: false,
             followed: SourceSchemas::new(),
             plan: Vec::new(),
+            publication: None,
             log: None,
             create_database: None,
         };
@@ -199,6 +196,7 @@ impl Server {
     pub(super) async fn plan_source(
         &mut self,
         publication: &str,
+        wants_triggers: bool,
     ) -> Result<Vec<String>, CommandError> {
         let (label, role, mut obstacles) = (self.target.label(), self.role.clone(), Vec::new());
         if self.column("SHOW wal_level").await? != ["logical"] {
@@ -216,48 +214,60 @@ impl Server {
         )
         .await?;
         self.plan_unless("rolbypassrls", format!("ALTER ROLE {role} BYPASSRLS;")).await?;
-        if !self
-            .has(&format!(
-                "SELECT true FROM pg_catalog.pg_publication WHERE pubname = {}",
-                literal(publication)
-            ))
-            .await?
-        {
-            let fixes = self.column(WITHOUT_IDENTITY).await?.join("\n");
-            let obstacle = format!(
-                "{label}: once these tables are published, the server would reject their updates \
-                 and deletes; give each a primary key, or run:\n{fixes}"
-            );
-            obstacles.extend((!fixes.is_empty()).then_some(obstacle));
-            obstacles.extend(self.column(GENERATED_IDENTITY).await?.iter().map(|table| {
-                format!(
-                    "{label}: once {table} is published, the server would reject its updates and \
-                 deletes; give it a replica identity without generated columns"
-                )
-            }));
-            self.plan.push(
-                "-- From now on, a table needs a primary key or a replica identity to be updated."
-                    .to_owned(),
-            );
-            self.plan.push(format!("CREATE PUBLICATION {} FOR ALL TABLES;", quote(publication)));
-        }
+        let planned = Publication::plan(&mut self.sql, publication, &role, wants_triggers).await;
+        let publication = planned.map_err(|failure| self.error(&failure.message))?;
+        obstacles.extend(publication.obstacles().map(|obstacle| format!("{label}: {obstacle}")));
+        self.plan.extend(publication.triggers.clone());
+        self.publication = Some(publication);
         Ok(obstacles)
     }
 
-    /// Plans the event triggers, if the user may create them. Citus would send their objects to its workers.
-    pub(super) async fn plan_event_triggers(&mut self) -> Result<(), CommandError> {
-        let (name, administrators) =
-            (format!("{}{}", notes::PREFIX, self.role), notes::ADMINISTRATORS);
-        let is_needed = format!(
-            "SELECT true FROM pg_catalog.pg_roles WHERE rolname = current_user AND oid IN ({administrators})
-                AND NOT EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus')
-                AND (SELECT pg_catalog.count(*) FROM pg_catalog.pg_event_trigger
-                     JOIN pg_catalog.pg_matviews ON schemaname = '{name}' AND ispopulated
-                     WHERE evtname IN ('{name}_ddl', '{name}_drop') AND evtenabled = 'A') < 2");
-        if self.has(&is_needed).await? {
-            self.plan.push(notes::install_sql(&self.role));
+    /// Returns what the administrator accepts by confirming the plan.
+    pub(super) fn risk(&self) -> Option<String> {
+        Some(format!("{}: {}", self.target.label(), self.publication.as_ref()?.risk()?))
+    }
+
+    /// Refuses to change the owners and triggers of a database that is in use as a source. That is intended
+    /// only on the way back, after its replica was promoted.
+    async fn refuse_source_as_replica(&mut self, sources: &mut [Self]) -> Result<(), CommandError> {
+        if !self.has(IS_SOURCE).await? {
+            return Ok(());
+        }
+        for source in sources {
+            if source.has("SELECT pg_catalog.to_regclass('untorn.promotion')").await? {
+                return Ok(());
+            }
+        }
+        Err(self.error("this database is a source of logical replication, so it cannot become a replica; \
+             nothing was changed. Check the order of the URLs. To reverse the direction, use `untorn switchover`"))
+    }
+
+    /// Plans what the daemon needs to give way to readers, and to name them.
+    async fn plan_lock_handling(&mut self) -> Result<(), CommandError> {
+        if self.column("SHOW is_superuser").await? == ["on"] {
+            self.plan_unless(locks::IS_INSTALLED, locks::install_sql(&self.role)).await?;
         }
         Ok(())
+    }
+
+    /// Returns the SQL for this source's objects that `schemas` lacks. `pg_dump` locks every table until it ends,
+    /// so it is guarded, and repeated if it gives way.
+    async fn dump(&mut self, schemas: &mut Schemas) -> Result<Option<String>, CommandError> {
+        let name = GuardedName::random();
+        // The guard would end if it found no session of that name before `pg_dump` has connected.
+        self.column(&format!("BEGIN; {}", name.set_sql())).await?;
+        let guard = LockGuard::start(&self.target, &name, CATALOG_READ_GRACE).await;
+        let mut guard = guard.map_err(|failure| self.error(&failure.message))?;
+        for attempt in 1..=INIT_DUMP_ATTEMPTS {
+            let result = schemas.add(self, name.as_str());
+            if result.is_ok() || guard.yields() < attempt {
+                self.column("COMMIT").await?;
+                return result;
+            }
+        }
+        Err(self.error(
+            "reading the schema keeps giving way to migrations; run the command again after them",
+        ))
     }
 
     pub(super) async fn plan_replica(&mut self, sources: &mut [Self]) -> Result<(), CommandError> {
@@ -265,14 +275,14 @@ impl Server {
         let query =
             "SELECT nspowner::regrole FROM pg_catalog.pg_namespace WHERE nspname = 'untorn'";
         match self.column(query).await?.first() {
-            Some(owner) if *owner == role => return Ok(()),
+            Some(owner) if *owner == role => return self.plan_lock_handling().await,
             Some(owner) => {
                 return Err(self.error(&format!(
                     "schema untorn exists and belongs to {owner}; use a database that is not a \
                      replica yet"
                 )));
             }
-            None => {}
+            None => self.refuse_source_as_replica(sources).await?,
         }
         self.plan_connect().await?;
         let mut known =
@@ -295,7 +305,7 @@ impl Server {
             {
                 settings.entry(name.to_owned()).or_insert_with(|| literal(value));
             }
-            self.plan.extend(schemas.add(source)?);
+            self.plan.extend(source.dump(&mut schemas).await?);
             last.extend(source.column(ORDINARY_TRIGGERS).await?);
             let schema = Watch::new(source.target.clone()).read().await;
             let schema = schema.map_err(|failure| source.error(&failure.message))?;
@@ -330,6 +340,7 @@ impl Server {
         }
         self.plan.push(format!("GRANT SET ON PARAMETER session_replication_role TO {role};"));
         self.plan.push(format!("CREATE SCHEMA untorn AUTHORIZATION {role};"));
+        self.plan_lock_handling().await?;
         // FROM CURRENT keeps the quoting of lists such as `search_path`.
         for (name, value) in settings {
             let (database, setting) = (quote(self.target.database()), quote(&name));
@@ -376,10 +387,12 @@ impl Server {
     }
 
     pub(super) fn script(&self) -> String {
-        [&self.plan, self.create_database.as_slice()].concat().join("\n")
+        let publication =
+            self.publication.as_ref().map(Publication::statements).unwrap_or_default();
+        [&self.plan, &publication, self.create_database.as_slice()].concat().join("\n")
     }
 
-    /// Runs the plan in one transaction.
+    /// Runs the plan in one transaction, and then what cannot be part of it.
     pub(super) async fn apply(&mut self, files: &Files) -> Result<(), CommandError> {
         if self.creates_role {
             // A verifier keeps the password out of the server's log.
@@ -404,6 +417,11 @@ impl Server {
                 failure.message
             ))
         })?;
+        if let Some(publication) = self.publication.take() {
+            publication.apply(&mut self.sql).await.map_err(|failure| {
+                self.error(&format!("{}; run the command again to finish", failure.message))
+            })?;
+        }
         match self.create_database.take() {
             Some(statement) => self.column(&statement).await.map(drop),
             None => Ok(()),

@@ -28,6 +28,10 @@ pub async fn retire(args: &SourceRetireArgs, out: &mut impl Write) -> Result<(),
         let data_dir = data_dir.display();
         return Ok(writeln!(out, "nothing to drop: untorn never ran in {data_dir}")?);
     }
+    if let Ok(config) = &config {
+        args.confirm
+            .ask_about(config, "Drop all its slots? Replicating again then needs a new copy.")?;
+    }
     let deadline = Instant::now() + args.timeout.min(Duration::from_secs(86_400));
     let outcomes = async {
         let config = config?;
@@ -76,6 +80,8 @@ fn print_listed(data_dir: &Path) {
 /// The server is still configured, or is not listed.
 pub fn forget(args: &SourceForgetArgs, out: &mut impl Write) -> Result<(), CommandError> {
     let config = Configuration::load(&args.config.config, &config::process_vars())?.daemon()?;
+    args.confirm
+        .ask_about(&config, &format!("Leave its slot at {} there for good?", args.server))?;
     let forgotten = SlotList::forget(&config, &args.server);
     audit(None, "source forget", &args.server, &forgotten);
     forgotten.map_err(CommandError::Failed)?;

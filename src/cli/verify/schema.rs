@@ -3,7 +3,6 @@
 use crate::components::source_targets;
 use crate::{CommandError, Format, VerifyArgs};
 use std::io::Write;
-use std::path::Path;
 use untorn_daemon::config::{self, Configuration, ReplicaConfig};
 use untorn_pg_client::{Failure, Target};
 use untorn_schema::{SourceSchemas, Watch, differences};
@@ -13,7 +12,7 @@ pub(super) async fn verify(
     args: &VerifyArgs,
     out: &mut (impl Write + Send),
 ) -> Result<bool, CommandError> {
-    let file = args.config.as_deref().unwrap_or(Path::new("untorn.toml"));
+    let file = &args.admin.config.config;
     let config = Configuration::load(file, &config::process_vars())?.daemon()?;
     let unsupported = || CommandError::of("--schema needs a replica that is one PostgreSQL server");
     let ReplicaConfig::Postgres(replica) = &config.replica else { return Err(unsupported()) };

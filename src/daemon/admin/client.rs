@@ -18,13 +18,16 @@ use untorn_store::limits::GRPC_ROWS_BYTES_MAX;
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error(
-        "could not connect to the daemon at {url} ({error}); is it running, and is --admin \
-         correct? It does not respond during recovery"
+        "could not connect to the daemon at {url} ({error}); is it running, and is --config \
+         or --admin correct? It does not respond during recovery"
     )]
     Unreachable { url: String, error: String },
     /// The daemon rejected the request, for the given reason.
     #[error("{0}")]
     Refused(String),
+    /// The daemon is not the one that the configuration describes.
+    #[error("{0}")]
+    OtherInstallation(String),
     /// The response ended before it was complete.
     #[error("the response is incomplete: {0}")]
     Truncated(String),
@@ -57,6 +60,23 @@ impl AdminClient {
         let unreachable = |error| ClientError::Unreachable { url: daemon.to_string(), error };
         let channel = daemon.connect().await.map_err(unreachable)?;
         Ok(Self(AdminServiceClient::new(channel).max_decoding_message_size(GRPC_ROWS_BYTES_MAX)))
+    }
+
+    /// Returns the daemon's installation, unless its version is too old to say.
+    pub async fn identify(&mut self) -> Result<Option<proto::Installation>, ClientError> {
+        match self.0.identify(proto::IdentifyRequest {}).await {
+            Ok(response) => Ok(Some(response.into_inner())),
+            // A daemon allows only administrators to make a call that it does not know.
+            Err(status)
+                if matches!(
+                    status.code(),
+                    tonic::Code::Unimplemented | tonic::Code::PermissionDenied
+                ) =>
+            {
+                Ok(None)
+            }
+            Err(status) => Err(client_error(status)),
+        }
     }
 
     /// Returns the daemon's current status.
@@ -160,7 +180,21 @@ impl AdminClient {
         action: proto::PromoteAction,
         timeout: Duration,
     ) -> Result<proto::PromoteResponse, ClientError> {
-        let request = proto::PromoteRequest { action: action.into(), timeout_ms: millis(timeout) };
+        self.promote_with_margin(action, None, timeout).await
+    }
+
+    /// Like [`Self::promote`], with the margin for the sequences after a loss.
+    pub async fn promote_with_margin(
+        &mut self,
+        action: proto::PromoteAction,
+        sequence_margin: Option<u64>,
+        timeout: Duration,
+    ) -> Result<proto::PromoteResponse, ClientError> {
+        let request = proto::PromoteRequest {
+            action: action.into(),
+            timeout_ms: millis(timeout),
+            sequence_margin,
+        };
         Ok(self.0.promote(request).await.map_err(client_error)?.into_inner())
     }
 

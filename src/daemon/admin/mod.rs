@@ -13,6 +13,7 @@ mod gauges;
 pub mod health;
 pub mod history;
 pub mod inspected;
+pub mod installation;
 pub mod local;
 pub mod notices;
 mod page;

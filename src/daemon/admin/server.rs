@@ -50,11 +50,18 @@ pub async fn admin(
     listener: impl Into<Listener>,
     inspect: Arc<dyn Inspect>,
     health: Health,
+    installation: proto::Installation,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let (history, registry) =
         (Arc::new(Mutex::new(History::default())), Arc::new(Registry::default()));
-    let routes = routes(Arc::clone(&inspect), health, Arc::clone(&history), Arc::clone(&registry));
+    let routes = routes(
+        Arc::clone(&inspect),
+        health,
+        installation,
+        Arc::clone(&history),
+        Arc::clone(&registry),
+    );
     let server = serve(listener.into(), routes, stop);
     tokio::select! {
         served = server => served.map_err(io::Error::other),
@@ -83,11 +90,13 @@ async fn record_history(history: &Mutex<History>, inspect: &dyn Inspect) {
 pub fn routes(
     inspect: Arc<dyn Inspect>,
     health: Health,
+    installation: proto::Installation,
     history: Arc<Mutex<History>>,
     registry: Arc<Registry>,
 ) -> Router {
     let service = AdminServiceServer::new(Service {
         inspect: Arc::clone(&inspect),
+        installation,
         scans: Arc::new(Semaphore::new(SCANS_MAX)),
         verifications: Arc::new(Semaphore::new(1)),
     })
@@ -176,6 +185,7 @@ async fn explain(
 
 struct Service {
     inspect: Arc<dyn Inspect>,
+    installation: proto::Installation,
     scans: Arc<Semaphore>,
     verifications: Arc<Semaphore>,
 }
@@ -332,6 +342,13 @@ impl AdminService for Service {
         };
         audit(request.extensions().get::<Peer>(), "promote", subject, &report);
         report.map(Response::new)
+    }
+
+    async fn identify(
+        &self,
+        _: Request<proto::IdentifyRequest>,
+    ) -> Result<Response<proto::Installation>, Status> {
+        Ok(Response::new(self.installation.clone()))
     }
 
     async fn wait_for(

@@ -20,6 +20,7 @@ use crate::limits::{HISTORY_RETENTION_MIN, MEMORY_BUDGET_MIN};
 use crate::telemetry::{self, TelemetryError};
 use section::Section;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 use toml::Table;
@@ -41,6 +42,23 @@ pub fn configuration(
         Configuration::Daemon(Box::new(builder.daemon(&root)))
     };
     builder.errors.or(configuration)
+}
+
+/// Builds a daemon's configuration as far as it is valid. Only an invalid `admin.listen` is an error.
+pub fn for_client(
+    tree: &Table,
+    vars: &Vars,
+    errors: ConfigErrors,
+) -> Result<DaemonConfig, ConfigErrors> {
+    let mut builder = ConfigBuilder { vars, errors };
+    let config = builder.daemon(&Section { table: Some(tree), path: String::new() });
+    let listen = tree.get("admin").and_then(|admin| admin.get("listen")?.as_str());
+    if listen.is_none_or(|text| text.parse::<SocketAddr>().is_err())
+        && builder.errors.has("admin.listen")
+    {
+        return Err(builder.errors);
+    }
+    Ok(config)
 }
 
 struct ConfigBuilder<'a> {

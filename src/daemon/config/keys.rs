@@ -223,6 +223,12 @@ pub const KEYS: &[ConfigKey] = &[
         "Whether a trigger rejects other clients' writes until promotion (postgres)",
     ),
     key(
+        "replica.cancel_readers_after",
+        Text,
+        "never",
+        "How long readers may [block replication](application-impact.md#locks-at-the-replica) (postgres)",
+    ),
+    key(
         "replica.staging",
         Word,
         "directory",

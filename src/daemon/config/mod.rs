@@ -296,6 +296,8 @@ pub struct PostgresReplicaConfig {
     pub follow_schema: bool,
     /// Whether other clients are kept from writing until a promotion.
     pub reject_writes: bool,
+    /// How long readers may block replication before they are canceled.
+    pub cancel_readers_after: Option<Duration>,
     pub direct_copy_from: u64,
     /// Whether the tables have the sources' rows already. No key sets it: only a switchover can know.
     pub adopts_rows: bool,
@@ -419,6 +421,24 @@ impl Configuration {
             config.file = Some(path.to_owned());
         }
         Ok(configuration)
+    }
+
+    /// Reads a daemon's configuration for a command that calls it, and whether its admin listener uses TLS.
+    /// Most errors are ignored, because the caller may be unable to read passwords and keys. Without a file,
+    /// only the environment counts.
+    ///
+    /// # Errors
+    /// The file cannot be parsed, or `admin.listen` is invalid.
+    pub fn for_client(
+        path: Option<&Path>,
+        vars: &Vars,
+    ) -> Result<(DaemonConfig, bool), ConfigErrors> {
+        let text = path.map(Self::file_text).transpose()?.unwrap_or_default();
+        let mut errors = ConfigErrors::default();
+        let tree = tree::read(&text, vars, &PathResolver::new(path, vars), &mut errors)?;
+        let has_tls = tree.get("admin").is_some_and(|admin| admin.get("tls").is_some());
+        let config = build::for_client(&tree, vars, errors)?;
+        Ok((DaemonConfig { file: path.map(Path::to_owned), ..config }, has_tls))
     }
 
     /// Reads only `data_dir`, even if other keys have errors.

@@ -13,7 +13,30 @@ use untorn_core::coordinator::{Decided, Work};
 use untorn_store::store::Store;
 
 impl<S: Store> PostgresReplica<S> {
-    pub(crate) async fn apply_to(
+    /// Applies a batch, or adapts a schema that follows to the rows that it has rejected.
+    pub(crate) async fn apply_or_adapt(
+        &self,
+        server: &mut ServerState,
+        batch: ApplyBatch,
+    ) -> Result<(), TabletError> {
+        let through = batch.through;
+        let mut applied = self.apply_to(server, batch).await;
+        if let Err(error) = &applied
+            && Box::pin(self.migrate_for_rejected(server, error)).await?
+        {
+            // The caller resends the batch at once, without stopping a stream.
+            return Err(TabletError::ApplyOutOfOrder {
+                received: server.received,
+                follows: through,
+            });
+        }
+        if let (Err(error), Some(follower)) = (&mut applied, &self.follower) {
+            follower.advise_on_keys(error);
+        }
+        applied
+    }
+
+    async fn apply_to(
         &self,
         server: &mut ServerState,
         batch: ApplyBatch,

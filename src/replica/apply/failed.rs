@@ -1,12 +1,11 @@
 //! Turns a failure on the server into a retryable error, or into a report of the refused write.
 
 use crate::checks::remedy;
-use crate::error::{RefusedCopy, ReplicaError, StatementError, is_refusal, sql_state};
+use crate::error::{RefusedCopy, ReplicaError, StatementError, is_refusal};
 use crate::sessions::all_servers::Sessions;
 use crate::state::{PostgresReplica, ServerState};
 use crate::tables::types::is_missing_label;
 use std::sync::Arc;
-use tokio_postgres::error::SqlState;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::Decided;
 use untorn_core::problem::Kind;
@@ -87,20 +86,13 @@ impl<S: Store> PostgresReplica<S> {
         result
     }
 
-    /// Describes an error that no row caused, adding the lock holders or the missing privileges.
+    /// Describes an error that no row caused, adding any missing privileges.
     async fn describe_server_error(
         &self,
         session: &mut Sessions,
         failure: &Failure,
     ) -> TabletError {
-        let mut failure = failure.clone();
-        if sql_state(&failure) == SqlState::LOCK_NOT_AVAILABLE
-            && let Ok(holders) = session.lock_holders().await
-            && !holders.is_empty()
-        {
-            failure.message = format!("{}; {holders}", failure.message);
-        }
-        let error = session.tablet_error(&failure);
+        let error = session.tablet_error(failure);
         let (TabletError::Refused(problem), "aclcheck_error") = (&error, &*failure.origin.routine)
         else {
             return error;

@@ -180,7 +180,23 @@ pub(crate) async fn not_empty(
         "table {quoted} already contains rows, but must be empty for the initial copy, unless \
          you rebuild the replica in place (untorn recopy --all)"
     );
+    if is_source(sql, quoted).await? {
+        let message = format!(
+            "table {quoted} already contains rows, and this server is a source for another replica"
+        );
+        return Ok(Problem::new(Kind::TableNotEmpty, message).with_remedy("check that source and replica are not exchanged; to reverse the direction, follow the manual's \
+             page on disaster recovery"));
+    }
     Ok(Problem::new(Kind::TableNotEmpty, message).with_sql(fix))
+}
+
+/// Whether the server may send a table's changes elsewhere. No remedy may delete rows there.
+pub(crate) async fn is_source(sql: &mut Sql, quoted: &str) -> Result<bool, Failure> {
+    let query = "SELECT FROM pg_catalog.pg_replication_slots WHERE database = pg_catalog.current_database()
+        UNION SELECT FROM pg_catalog.pg_publication p WHERE puballtables OR pg_catalog.to_regclass($1) IN (
+            SELECT coalesce(a.relid::oid, t.relid) FROM pg_catalog.pg_get_publication_tables(p.pubname::text) t
+            LEFT JOIN pg_catalog.pg_partition_ancestors(t.relid) a ON true)";
+    Ok(!sql.query(query, &[&quoted]).await?.is_empty())
 }
 
 /// Adds to a privilege problem the statements that grant what the role lacks on these tables, their

@@ -1,7 +1,7 @@
 //! Checks that the servers' tables have the sources' current columns and preserve their values,
 //! even while nothing is being written.
 
-use super::remedy::advise_grants;
+use super::remedy::{advise_grants, is_source};
 use crate::error::sql_state;
 use crate::follow::Follower;
 use crate::sessions::take_over::{PROMOTED_FORMAT, promoted};
@@ -30,6 +30,20 @@ use untorn_store::store::Store;
 
 /// All pairs of a partitioned table on any source and one of its partitions.
 type Partitions<'a> = BTreeSet<(&'a str, &'a str)>;
+
+/// Adds SQL that deletes a table's rows, unless the server is itself a source.
+async fn with_deletion(
+    catalog: &mut CatalogWatch,
+    problem: Problem,
+    table: &str,
+    deletion: String,
+) -> Result<Problem, Problem> {
+    let mut sql = catalog.take_session().await.map_err(|failure| catalog.problem(&failure))?;
+    let is_source =
+        is_source(&mut sql, &quoted(table)).await.map_err(|failure| catalog.problem(&failure))?;
+    catalog.sql = Some(sql);
+    Ok(if is_source { problem } else { problem.with_sql(deletion) })
+}
 
 #[async_trait]
 impl<S: Store> ReplicaSchema for PostgresReplica<S> {
@@ -129,7 +143,10 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
         );
         let remedy = format!("keep it with `{}`, or drop it{with}", command("skip --table", table));
         let problem = catalog.target.label().problem(Kind::TableDropped, message).with_table(table);
-        Ok(Some(problem.with_remedy(remedy).with_sql(format!("DROP TABLE {name}{cascade};"))))
+        let problem = problem.with_remedy(remedy);
+        with_deletion(catalog, problem, table, format!("DROP TABLE {name}{cascade};"))
+            .await
+            .map(Some)
     }
 
     async fn leftover_rows(&self, table: &str, source: &str) -> Result<Option<Problem>, Problem> {
@@ -159,7 +176,12 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
                      DELETE {rows};\nDELETE {displaced};\nCOMMIT;"
                 );
                 let problem = catalog.target.label().problem(Kind::TableDropped, message);
-                return Ok(Some(problem.with_table(table).with_remedy(remedy).with_sql(sql)));
+                let problem = problem.with_table(table).with_remedy(remedy);
+                // A schema that follows runs the SQL, and does not print it.
+                if self.follower.is_some() {
+                    return Ok(Some(problem.with_sql(sql)));
+                }
+                return with_deletion(catalog, problem, table, sql).await.map(Some);
             }
         }
         Ok(None)

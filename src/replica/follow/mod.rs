@@ -10,7 +10,8 @@ pub(crate) use rows::Copies;
 
 use crate::error::problem;
 use crate::limits::{SCHEMA_READ_TIMEOUT, SCHEMA_RETRY_AFTER, SEQUENCES_ADVANCE_EVERY};
-use crate::promotion::sequences;
+use crate::locks::{DETECT_DEADLOCKS_FIRST, LockWait, Worker};
+use crate::promotion::sequences::{self, Readings};
 use crate::sessions::session::ReplicaSession;
 use crate::sessions::take_over::{Owner, to_bigint};
 use crate::state::{PostgresReplica, ServerState};
@@ -19,8 +20,9 @@ use async_trait::async_trait;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use tracing::{debug, info};
 use untorn_api::tablet::TabletError;
@@ -40,6 +42,8 @@ pub(crate) struct Follower {
     state: Mutex<State>,
     /// Emptied when they are finished.
     builds: watch::Sender<Vec<Build>>,
+    migration_locks: LockWait,
+    build_locks: LockWait,
     pub(crate) sequences_changed: Notify,
 }
 
@@ -101,8 +105,14 @@ impl State {
 }
 
 impl Follower {
-    pub(crate) fn new(target: Target, sources: Vec<Target>) -> Self {
+    pub(crate) fn new(
+        target: Target,
+        sources: Vec<Target>,
+        cancel_after: Option<Duration>,
+    ) -> Self {
         Self {
+            migration_locks: LockWait::new(vec![target.clone()], cancel_after),
+            build_locks: LockWait::new(vec![target.clone()], cancel_after),
             sources: sources.into_iter().map(Watch::new).collect::<Vec<_>>().into(),
             replica: Watch::new(target.clone()).into(),
             target,
@@ -211,8 +221,8 @@ impl Follower {
     }
 
     /// Builds indexes and advances sequences, for as long as it is polled.
-    pub(crate) async fn run(&self) {
-        tokio::join!(self.run_builds(), self.keep_sequences_ahead());
+    pub(crate) async fn run(&self, readings: &Readings) {
+        tokio::join!(self.run_builds(), self.keep_sequences_ahead(readings));
     }
 
     async fn run_builds(&self) {
@@ -224,7 +234,8 @@ impl Follower {
                 // Otherwise the build would continue after untorn is killed.
                 let mut sql =
                     self.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
-                untorn_schema::build(&mut sql, &builds).await?;
+                sql.text(DETECT_DEADLOCKS_FIRST).await?;
+                untorn_schema::build(&mut sql, &builds, &self.build_locks).await?;
                 self.summarize(None).await
             };
             if let Err(failure) = built.await {
@@ -235,10 +246,10 @@ impl Follower {
         }
     }
 
-    async fn keep_sequences_ahead(&self) {
+    async fn keep_sequences_ahead(&self, readings: &Readings) {
         loop {
             self.sequences_changed.notified().await;
-            if let Err(cause) = sequences::keep_ahead(&self.target).await {
+            if let Err(cause) = sequences::keep_ahead(&self.target, readings).await {
                 // `untorn promote --check` reports a lasting cause.
                 debug!(?cause, "could not advance the sequences");
                 self.sequences_changed.notify_one();
@@ -259,9 +270,8 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<Outcome, TabletError> {
         let Owner { log_id, epoch, .. } = server.owner()?;
         let mut session = self.take_sessions(server).await?;
-        // Readers queue behind a statement that waits for a lock.
         let begin = format!(
-            "BEGIN; SET LOCAL lock_timeout = '500ms'; SET LOCAL synchronous_commit = on;
+            "BEGIN; SET LOCAL synchronous_commit = on;
              SELECT true FROM untorn.progress WHERE log_id = {} AND epoch = {} FOR UPDATE",
             literal(&log_id),
             to_bigint(epoch.0)
@@ -312,6 +322,9 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
                 && Arc::ptr_eq(&settled.replica, &replica)
                 && (state.warning.is_none() || settled.at.elapsed() < SCHEMA_RETRY_AFTER)
         });
+        if is_settled {
+            follower.migration_locks.clear();
+        }
         Ok((version, is_settled))
     }
 
@@ -328,7 +341,10 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
             return Ok(());
         }
         let sources = follower.state.lock().catch_up(tables);
-        let migrated = self.migrate(follower, &mut server, &sources, &Stage::CaughtUp).await;
+        let migrated = {
+            let migration = pin!(self.migrate(follower, &mut server, &sources, &Stage::CaughtUp));
+            follower.migration_locks.attempt(Worker::Owner, migration).await
+        };
         drop(server);
         let Outcome { has_changed, builds, refusal } =
             migrated.map_err(|error| error.problem(follower.target.name()))?;
@@ -394,6 +410,11 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
         let emptied = emptied.await.map_err(|failure| follower.problem(&failure))?;
         server.session = Some(session);
         Ok(emptied)
+    }
+
+    fn lock_conflict(&self) -> Option<Problem> {
+        let follower = self.follower.as_ref()?;
+        follower.migration_locks.problem().or_else(|| follower.build_locks.problem())
     }
 
     fn warning(&self) -> Option<String> {

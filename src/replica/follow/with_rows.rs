@@ -1,6 +1,7 @@
 //! The migration that runs in the transaction that ends a hold, so that readers get a source's new
 //! definitions and its rows in one step. If it cannot, the rows go first.
 
+use crate::limits::MIGRATION_LOCK_ATTEMPTS;
 use crate::sessions::session::ReplicaSession;
 use crate::state::PostgresReplica;
 use std::sync::Arc;
@@ -48,13 +49,21 @@ impl<S: Store> PostgresReplica<S> {
             state.settled = None;
             state.catch_up(&due.tables)
         };
-        // Readers queue behind a statement that waits for a lock.
-        session.sql.text("SAVEPOINT migrated; SET LOCAL lock_timeout = '500ms'").await?;
-        match follower.migrate(session, &sources, &Stage::CaughtUp).await {
-            Ok(_) => follower.sequences_changed.notify_one(),
-            Err(failure) => {
-                session.sql.text("ROLLBACK TO migrated").await?;
+        session.sql.text("SAVEPOINT migrated").await?;
+        for attempt in 1.. {
+            let Err(failure) = follower.migrate(session, &sources, &Stage::CaughtUp).await else {
+                follower.sequences_changed.notify_one();
+                break;
+            };
+            // This lets the readers that have queued go first, unless they wait for an earlier
+            // lock of this transaction.
+            session.sql.text("ROLLBACK TO migrated").await?;
+            if !failure.is_lock_conflict()
+                || attempt == MIGRATION_LOCK_ATTEMPTS
+                || session.is_blocking_others().await?
+            {
                 info!(parent: None, cause = failure.message, "the schema will be migrated after its rows");
+                break;
             }
         }
         Ok(())

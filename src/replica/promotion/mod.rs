@@ -6,20 +6,25 @@
 //! that is lost.
 
 mod guard;
+pub(crate) mod jobs;
 mod missing;
+mod next_value;
 pub(crate) mod sequences;
 mod statement;
 pub mod way_back;
 
+use crate::dump_roles;
 use crate::error::{ReplicaError, problem};
 use crate::sessions::take_over::{
     FORMAT, LOCK_TIMEOUT, OWNER_BACKEND, PROMOTED_FORMAT, create_tables, from_bigint,
 };
 use crate::state::{PostgresReplica, ServerState};
+use crate::statements::row_index;
 use crate::tables::create::CREATED_COMMENT;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use prost::Message;
+use sequences::{Promotion, Readings};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::promotion::{Promotable, PromoteAction, Received, Report, SequenceValue};
 use untorn_api::tablet::TabletLeader;
@@ -123,6 +128,17 @@ async fn begin_before_promotion(sql: &mut Sql) -> Result<bool, Failure> {
     Ok(sql.text(&lock).await?.is_some())
 }
 
+/// Removes what only a replica needs, in the open transaction. Returns warnings about what is left.
+async fn hand_over(sql: &mut Sql) -> Result<Vec<String>, Failure> {
+    if let Some(switch) = guard::switch_sql(sql, false).await? {
+        sql.text(&switch).await?;
+    }
+    let mut warnings = Vec::from_iter(jobs::resume(sql).await?);
+    dump_roles::update(sql).await?;
+    warnings.extend(row_index::drop_all(sql).await?);
+    Ok(warnings)
+}
+
 async fn store_report(sql: &mut Sql, report: &Report) -> Result<(), Failure> {
     sql.text("DELETE FROM untorn.promotion; DELETE FROM untorn.missing_sources").await?;
     for source in &report.sources {
@@ -142,14 +158,19 @@ impl<S: Store> Promotable for PostgresReplica<S> {
         source: &str,
         values: &[SequenceValue],
     ) -> Result<(), Problem> {
+        if values.is_empty() {
+            self.sequence_readings.note(source);
+            return Ok(());
+        }
         for catalog in self.catalogs.lock().await.iter_mut() {
             let mut sql =
                 catalog.take_session().await.map_err(|failure| catalog.problem(&failure))?;
-            sequences::record(&mut sql, source, values)
+            sequences::record(&mut sql, source, values, &self.sequence_readings)
                 .await
                 .map_err(|failure| catalog.problem(&failure))?;
             catalog.sql = Some(sql);
         }
+        self.sequence_readings.note(source);
         self.follower.iter().for_each(|follower| follower.sequences_changed.notify_one());
         Ok(())
     }
@@ -162,6 +183,7 @@ impl<S: Store> Promotable for PostgresReplica<S> {
     async fn promote(
         &self,
         action: PromoteAction,
+        sequence_margin: Option<u64>,
         received: BoxFuture<'_, Result<Received, Problem>>,
     ) -> Result<Report, Problem> {
         let mut server = self.server.lock().await;
@@ -200,7 +222,14 @@ impl<S: Store> Promotable for PostgresReplica<S> {
             }
         }
         if action != PromoteAction::UpdateMissing
-            && !prepare(&mut sessions, action, &mut report).await?
+            && !prepare(
+                &mut sessions,
+                action,
+                sequence_margin,
+                &self.sequence_readings,
+                &mut report,
+            )
+            .await?
         {
             return Ok(report);
         }
@@ -210,6 +239,11 @@ impl<S: Store> Promotable for PostgresReplica<S> {
             let stored = missing.store(&mut first.sql).await;
             first.check(stored)?;
         }
+        for session in &mut sessions {
+            let warnings = hand_over(&mut session.sql).await;
+            report.warnings.extend(session.check(warnings)?);
+        }
+        let first = &mut sessions[0];
         let stored = store_report(&mut first.sql, &report).await;
         first.check(stored)?;
         // The next announcement finds out whether the commits took effect.
@@ -220,9 +254,7 @@ impl<S: Store> Promotable for PostgresReplica<S> {
             i64::MAX
         );
         for session in sessions.iter_mut().rev() {
-            let switch = guard::switch_sql(&mut session.sql, false).await;
-            let switch = session.check(switch)?.unwrap_or_default();
-            session.text(&format!("{switch}; {fence}")).await?;
+            session.text(&fence).await?;
         }
         Ok(report)
     }
@@ -278,13 +310,16 @@ impl<S: Store> PostgresReplica<S> {
 async fn prepare(
     sessions: &mut [Session<'_>],
     action: PromoteAction,
+    margin: Option<u64>,
+    readings: &Readings,
     report: &mut Report,
 ) -> Result<bool, Problem> {
     let (mut plans, is_shard) = (Vec::new(), sessions.len() > 1);
     for session in &mut *sessions {
         let warnings = session.sql.query(WARNINGS, &[&CREATED_COMMENT]).await;
         report.warnings.extend(session.check(warnings)?.iter().map(|row| row.get::<_, String>(0)));
-        let plan = sequences::plan(&mut session.sql, session.target, Some(report), is_shard).await;
+        let promotion = Promotion { report, margin, is_shard };
+        let plan = sequences::plan(&mut session.sql, session.target, readings, promotion).await;
         plans.push(session.check(plan)?);
     }
     let mut all = Vec::from_iter(plans.iter().flatten());
@@ -314,7 +349,7 @@ async fn prepare(
         return Ok(false);
     }
     for (session, plan) in sessions.iter_mut().zip(plans) {
-        let moved = sequences::advance(&mut session.sql, &plan).await;
+        let moved = sequences::set(&mut session.sql, &plan).await;
         session.check(moved)?;
         report.promoted_at = session.text("SELECT pg_catalog.now()").await?.unwrap_or_default();
     }

@@ -1,13 +1,18 @@
-//! Moves the replica's sequences past every value that a source may have used.
+//! Sets the replica's sequences, so that they continue after every value that a source may have used.
 //!
 //! The highest value in a table is not enough, because lost transactions have used higher ones. So
-//! the sources' values are recorded while they respond, and a margin covers the time since.
+//! the sources' values are recorded while they respond. `next_value` decides where each continues.
 
 use super::begin_before_promotion;
+use super::next_value::{Margin, Sequence};
 use crate::error::ReplicaError;
-use crate::limits::{SEQUENCE_MARGIN_NARROW, SEQUENCE_MARGIN_WIDE, SEQUENCE_RATE_FACTOR};
+use crate::limits::SEQUENCES_ADVANCE_EVERY;
 use crate::sessions::take_over::LOCK_TIMEOUT;
 use crate::tables::names::quoted;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::time::Instant;
+use tokio_postgres::Row;
 use untorn_api::promotion::{PromotedSequence, Report, SequenceValue};
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::Kind;
@@ -24,10 +29,10 @@ const RECORD: &str = "
         last_value = coalesce(excluded.last_value, s.last_value), is_readable = excluded.is_readable,
         changed_at = excluded.changed_at,
         highest_rate = greatest(s.highest_rate, pg_catalog.abs(excluded.last_value::float8 - s.last_value)
-            / greatest(1, extract(epoch FROM excluded.changed_at - s.changed_at)))";
+            / greatest(1, least($5::float8, extract(epoch FROM excluded.changed_at - s.changed_at))))";
 
-/// The sequences that a source has too, or that fill a column of a replicated table. Values outside
-/// of a sequence's bounds belong to another server's range, and cannot collide.
+/// The sequences that a source has too, or that fill a column of a replicated table. The parameters
+/// are those of [`Readings::ages`], and the seconds until the sequences are set again.
 const SEQUENCES: &str = r#"
     WITH uses (sequence, relation, number) AS (
         SELECT objid, refobjid, refobjsubid FROM pg_catalog.pg_depend
@@ -57,30 +62,45 @@ const SEQUENCES: &str = r#"
     FROM pg_catalog.pg_sequence JOIN pg_catalog.pg_class c ON c.oid = seqrelid
     JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace LEFT JOIN columns ON sequence = seqrelid,
     LATERAL (
-        SELECT coalesce(pg_catalog.array_agg(last_value) FILTER (WHERE last_value BETWEEN seqmin AND seqmax), '{}') AS used,
+        SELECT coalesce(pg_catalog.array_agg(last_value ORDER BY changed_at) FILTER (WHERE last_value IS NOT NULL), '{}') AS used,
             pg_catalog.bool_and(is_readable) AS is_known,
-            coalesce(pg_catalog.max(highest_rate * extract(epoch FROM pg_catalog.now() - changed_at)), 0) AS growth
+            coalesce(pg_catalog.max(highest_rate * ($3::float8 + least(extract(epoch FROM pg_catalog.now() - changed_at),
+                ($2::float8[])[pg_catalog.array_position($1::text[], source)]))), 0) AS growth
         FROM untorn.sequences s WHERE s.name = pg_catalog.format('"%s"."%s"',
             pg_catalog.replace(nspname, '"', '""'), pg_catalog.replace(relname, '"', '""')) COLLATE "default") AS seen
     WHERE (sequence IS NOT NULL OR is_known IS NOT NULL) AND nspname NOT IN ('untorn', 'pg_catalog')
     ORDER BY 1"#;
 
+/// When this process last read each source's sequences. The server only records when they changed.
+#[derive(Default)]
+pub(crate) struct Readings(Mutex<BTreeMap<String, Instant>>);
+
+impl Readings {
+    pub(super) fn note(&self, source: &str) {
+        self.0.lock().insert(source.to_owned(), Instant::now());
+    }
+
+    /// Returns the sources, and for each the seconds since its last reading.
+    fn ages(&self) -> (Vec<String>, Vec<f64>) {
+        self.0
+            .lock()
+            .iter()
+            .map(|(source, at)| (source.clone(), at.elapsed().as_secs_f64()))
+            .unzip()
+    }
+}
+
 pub(super) async fn record(
     sql: &mut Sql,
     source: &str,
     values: &[SequenceValue],
+    readings: &Readings,
 ) -> Result<(), Failure> {
     let names: Vec<_> = values.iter().map(|value| quoted(&value.name)).collect();
     let (last, readable): (Vec<_>, Vec<_>) =
         values.iter().map(|value| (value.last, value.is_readable)).unzip();
-    sql.query(RECORD, &[&source, &names, &last, &readable]).await.map(drop)
-}
-
-/// Returns how far to move past `used`, toward `limit`. `growth` is how far the sequence has moved since,
-/// at its highest known rate. Three quarters of the remaining values are left to the application.
-fn margin(used: i128, limit: i128, growth: f64) -> i128 {
-    let least = if limit > 1 << 31 { SEQUENCE_MARGIN_WIDE } else { SEQUENCE_MARGIN_NARROW };
-    least.max((growth * SEQUENCE_RATE_FACTOR) as i128).min((limit - used).max(0) / 4)
+    let age = readings.0.lock().get(source).map(|at| at.elapsed().as_secs_f64());
+    sql.query(RECORD, &[&source, &names, &last, &readable, &age]).await.map(drop)
 }
 
 /// Where a server's sequence continues, and which values it can return.
@@ -91,6 +111,9 @@ pub(super) struct Planned {
     step: i64,
     /// Whether a column of a table that is replicated to this server uses it.
     fills_column: bool,
+    may_go_back: bool,
+    /// Whether a limit has reduced the margin below what was asked for or estimated.
+    is_margin_short: bool,
 }
 
 impl Planned {
@@ -106,70 +129,55 @@ impl Planned {
     }
 }
 
-/// Returns the values to which a promotion moves the sequences, and adds warnings to the report.
-/// Without a report, it does not look at the tables.
-/// On a shard, a sequence keeps its own series of values, such as the odd numbers.
-pub(super) async fn plan(
+/// Why the sequences are set.
+pub(super) struct Promotion<'a> {
+    /// Receives the warnings.
+    pub(super) report: &'a mut Report,
+    /// The operator's margin for the case of a loss.
+    pub(super) margin: Option<u64>,
+    /// Whether the server is one of several.
+    pub(super) is_shard: bool,
+}
+
+/// Returns the value of a sequence's columns that it would have returned last.
+async fn last_in_tables(
+    sql: &mut Sql,
+    row: &Row,
+    sequence: &Sequence,
+) -> Result<Vec<i64>, Failure> {
+    let Sequence { min, max, step, .. } = sequence;
+    let last = if *step > 0 { "max" } else { "min" };
+    let mut found = Vec::new();
+    for table in row.get::<_, Vec<&str>>("tables") {
+        let query = format!(
+            "SELECT pg_catalog.{last}(value) FROM {table} WHERE value BETWEEN {min} AND {max}"
+        );
+        found.extend(sql.text(&query).await?.and_then(|text| text.parse::<i64>().ok()));
+    }
+    Ok(found)
+}
+
+/// Returns the rows of [`SEQUENCES`], if the role may set all of them.
+async fn read(
     sql: &mut Sql,
     target: &Target,
-    report: Option<&mut Report>,
-    is_shard: bool,
-) -> Result<Vec<Planned>, ReplicaError> {
-    let (mut plan, mut grants, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
-    for row in sql.query(SEQUENCES, &[]).await? {
-        let (name, min, max): (String, i64, i64) =
-            (row.get("name"), row.get("seqmin"), row.get("seqmax"));
-        if !row.get::<_, bool>("is_allowed") {
-            let (schema, role): (&str, _) = (row.get("schema"), quote(target.user()));
-            grants.push(format!(
-                "GRANT USAGE ON SCHEMA {schema} TO {role};\n\
-                 GRANT SELECT, UPDATE ON ALL SEQUENCES IN SCHEMA {schema} TO {role};"
-            ));
-            continue;
-        }
-        let (step, cycles): (i64, bool) = (row.get("seqincrement"), row.get("seqcycle"));
-        let mut used: Vec<i64> = row.get("used");
-        for table in
-            row.get::<_, Vec<&str>>("tables").into_iter().filter(|_| !cycles && report.is_some())
-        {
-            let last = if step > 0 { "max" } else { "min" };
-            let query = format!(
-                "SELECT pg_catalog.{last}(value) FROM {table} WHERE value BETWEEN {min} AND {max}"
-            );
-            used.extend(sql.text(&query).await?.and_then(|text| text.parse::<i64>().ok()));
-        }
-        let is_known = row.get::<_, Option<bool>>("is_known") == Some(true);
-        let is_exact =
-            cycles || is_known && report.as_ref().is_some_and(|report| report.is_lossless());
-        unknown.extend((!is_known).then(|| name.clone()));
-        used.extend((!is_exact && used.is_empty()).then(|| row.get::<_, i64>("seqstart")));
-        // A descending sequence is mirrored.
-        let mirror = |value: i64| i128::from(value) * i128::from(step.signum());
-        let Some(used) = used.into_iter().map(mirror).max() else { continue };
-        let limit =
-            mirror(min).max(mirror(max)).min((1 << (8 * row.get::<_, i16>("bytes") - 1)) - 1);
-        let margin = if is_exact { 0 } else { margin(used, limit, row.get("growth")) };
-        let margin = margin - margin % mirror(step);
-        // It may already be ahead.
-        let current = row.get::<_, Option<i64>>("current").map(mirror);
-        let margin = current.map_or(margin, |current| margin.max(current - used));
-        let own = current.unwrap_or_else(|| mirror(row.get("seqstart")));
-        let to_own = if is_shard { (own - used - margin).rem_euclid(mirror(step)) } else { 0 };
-        let margin = margin + to_own.min((limit - used - margin).max(0));
-        let value = ((used + margin) * mirror(1)) as i64;
-        let sequence = PromotedSequence { name, value, margin: margin as u64 };
-        let fills_column = !row.get::<_, Vec<&str>>("tables").is_empty();
-        plan.push(Planned { sequence, min, max, step, fills_column });
-    }
-    if let Some((first, report)) = unknown.first().zip(report) {
-        report.warnings.push(format!(
-            "sequences whose values on the sources are unknown: {}, such as {first}; untorn needs \
-             SELECT on them there",
-            unknown.len()
-        ));
-    }
+    readings: &Readings,
+) -> Result<Vec<Row>, ReplicaError> {
+    let (sources, ages) = readings.ages();
+    let rows =
+        sql.query(SEQUENCES, &[&sources, &ages, &SEQUENCES_ADVANCE_EVERY.as_secs_f64()]).await?;
+    let role = quote(target.user());
+    let grant = |row: &Row| {
+        let schema: &str = row.get("schema");
+        format!(
+            "GRANT USAGE ON SCHEMA {schema} TO {role};\n\
+             GRANT SELECT, UPDATE ON ALL SEQUENCES IN SCHEMA {schema} TO {role};"
+        )
+    };
+    let mut grants: Vec<_> =
+        rows.iter().filter(|row| !row.get::<_, bool>("is_allowed")).map(grant).collect();
     if grants.is_empty() {
-        return Ok(plan);
+        return Ok(rows);
     }
     grants.dedup();
     let problem =
@@ -177,39 +185,116 @@ pub(super) async fn plan(
     Err(TabletError::Refused(problem.with_sql(grants.join("\n"))).into())
 }
 
+fn sequence_of(row: &Row) -> Sequence {
+    Sequence {
+        start: row.get("seqstart"),
+        min: row.get("seqmin"),
+        max: row.get("seqmax"),
+        step: row.get("seqincrement"),
+        cycles: row.get("seqcycle"),
+        column_bytes: row.get("bytes"),
+        used: row.get("used"),
+        current: row.get("current"),
+        may_go_back: false,
+        is_shard: false,
+    }
+}
+
+fn planned(row: &Row, sequence: &Sequence, margin: Margin) -> Option<Planned> {
+    let next = sequence.continuation(margin)?;
+    Some(Planned {
+        sequence: PromotedSequence {
+            name: row.get("name"),
+            value: next.after,
+            margin: next.margin,
+        },
+        min: sequence.min,
+        max: sequence.max,
+        step: sequence.step,
+        fills_column: !row.get::<_, Vec<&str>>("tables").is_empty(),
+        may_go_back: sequence.may_go_back || sequence.cycles,
+        is_margin_short: next.is_margin_short,
+    })
+}
+
+/// Returns the values to which a promotion sets the sequences.
+pub(super) async fn plan(
+    sql: &mut Sql,
+    target: &Target,
+    readings: &Readings,
+    Promotion { report, margin, is_shard }: Promotion<'_>,
+) -> Result<Vec<Planned>, ReplicaError> {
+    let mut plan = Vec::new();
+    let mut unknown = Vec::new();
+    let mut short = Vec::new();
+    for row in read(sql, target, readings).await? {
+        let is_known = row.get::<_, Option<bool>>("is_known") == Some(true);
+        let is_exact = is_known && report.is_lossless();
+        // Only on a single server can untorn itself have moved it ahead.
+        let mut sequence =
+            Sequence { may_go_back: is_known && !is_shard, is_shard, ..sequence_of(&row) };
+        // A single source has lived with any higher values in its table. But those of one source would
+        // collide with another's sequence.
+        let is_alone = report.sources.len() == 1 && !is_shard && sequence.has_all_used_values();
+        if !(sequence.cycles || is_exact && is_alone) {
+            let stored = last_in_tables(sql, &row, &sequence).await?;
+            sequence.used.extend(stored);
+        }
+        let margin = match margin {
+            _ if is_exact => Margin::None,
+            Some(given) => Margin::Given(given),
+            None => Margin::Estimated { growth: row.get("growth") },
+        };
+        let Some(planned) = planned(&row, &sequence, margin) else { continue };
+        unknown.extend((!is_known).then(|| planned.sequence.name.clone()));
+        short.extend(planned.is_margin_short.then(|| planned.sequence.name.clone()));
+        plan.push(planned);
+    }
+    for (names, what, remedy) in [
+        (unknown, "whose values on the sources are unknown", "untorn needs SELECT on them there"),
+        (
+            short,
+            "that are too close to a limit for their full margin",
+            "they may repeat values of lost transactions",
+        ),
+    ] {
+        report.warnings.extend(
+            names.first().map(|first| {
+                format!("sequences {what}: {}, such as {first}; {remedy}", names.len())
+            }),
+        );
+    }
+    Ok(plan)
+}
+
 /// Moves the sequences past the recorded values, so that the server is safe to use even without a
 /// promotion. After one, it changes nothing.
-pub(crate) async fn keep_ahead(target: &Target) -> Result<(), ReplicaError> {
+pub(crate) async fn keep_ahead(target: &Target, readings: &Readings) -> Result<(), ReplicaError> {
     let mut sql = target.sql_with(&[("lock_timeout", LOCK_TIMEOUT)]).await?;
-    let plan = plan(&mut sql, target, None, false).await?;
+    let ahead = |row: &Row| {
+        planned(row, &sequence_of(row), Margin::Estimated { growth: row.get("growth") })
+    };
+    let plan: Vec<_> = read(&mut sql, target, readings).await?.iter().filter_map(ahead).collect();
     if begin_before_promotion(&mut sql).await? {
-        advance(&mut sql, &plan).await?;
+        set(&mut sql, &plan).await?;
     }
     Ok(sql.text("COMMIT").await.map(drop)?)
 }
 
-/// Moves sequences forward only. So it does no harm that a rollback does not undo this.
-pub(super) async fn advance(sql: &mut Sql, plan: &[Planned]) -> Result<(), Failure> {
-    let (names, values): (Vec<_>, Vec<_>) =
-        plan.iter().map(|Planned { sequence, .. }| (&sequence.name, sequence.value)).unzip();
-    let advance = "SELECT pg_catalog.setval(seqrelid, CASE WHEN seqincrement > 0
-            THEN greatest(value, pg_catalog.pg_sequence_last_value(seqrelid))
-            ELSE least(value, pg_catalog.pg_sequence_last_value(seqrelid)) END)
-        FROM ROWS FROM (pg_catalog.unnest($1::text[]), pg_catalog.unnest($2::int8[])) AS plan (name, value)
-        JOIN pg_catalog.pg_sequence ON seqrelid = name::regclass";
-    sql.query(advance, &[&names, &values]).await.map(drop)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_margin_grows_with_the_rate_and_leaves_most_values() {
-        assert_eq!(margin(7, i64::MAX.into(), 0.0), 1 << 32);
-        assert_eq!(margin(7, i32::MAX.into(), 0.0), 1_000_000);
-        assert_eq!(margin(7, i32::MAX.into(), 3e6), 30_000_000);
-        assert_eq!(margin(767, i16::MAX.into(), f64::INFINITY), 8000);
-        assert_eq!(margin(40_000, i16::MAX.into(), 0.0), 0);
-    }
+/// A rollback does not undo this. That does no harm, because no sequence ends up behind its sources.
+pub(super) async fn set(sql: &mut Sql, plan: &[Planned]) -> Result<(), Failure> {
+    let names: Vec<_> = plan.iter().map(|planned| &planned.sequence.name).collect();
+    let values: Vec<_> = plan.iter().map(|planned| planned.sequence.value).collect();
+    let may_go_back: Vec<_> = plan.iter().map(|planned| planned.may_go_back).collect();
+    // The value before the first one may be out of bounds.
+    let statement = "
+        SELECT CASE WHEN last BETWEEN seqmin AND seqmax THEN pg_catalog.setval(seqrelid, last)
+            ELSE pg_catalog.setval(seqrelid, last + seqincrement, false) END
+        FROM ROWS FROM (pg_catalog.unnest($1::text[]), pg_catalog.unnest($2::int8[]), pg_catalog.unnest($3::bool[]))
+            AS plan (name, value, may_go_back)
+        JOIN pg_catalog.pg_sequence ON seqrelid = name::regclass,
+        LATERAL (SELECT CASE WHEN may_go_back THEN value
+            WHEN seqincrement > 0 THEN greatest(value, pg_catalog.pg_sequence_last_value(seqrelid))
+            ELSE least(value, pg_catalog.pg_sequence_last_value(seqrelid)) END) AS l (last)";
+    sql.query(statement, &[&names, &values, &may_go_back]).await.map(drop)
 }

@@ -202,10 +202,12 @@ impl<'a> Standstill<'a> {
         // This flushes earlier asynchronous commits, which the slot would not see yet.
         self.reader.text("SELECT pg_catalog.pg_logical_emit_message(true, 'untorn', '')").await?;
         // A Relation message, with the schema's name at byte 6, precedes a table's first change.
+        // The promotion itself writes to `cron.job`.
         let changes = format!(
             r"SELECT true FROM pg_catalog.pg_logical_slot_peek_binary_changes({SLOT}, NULL, NULL,
                   'proto_version', '1', 'publication_names', {})
-              WHERE substring(data FOR 1) = 'R' AND substring(data FROM 6 FOR 7) <> E'untorn\\000'",
+              WHERE substring(data FOR 1) = 'R' AND substring(data FROM 6 FOR 7) <> E'untorn\\000'
+                  AND substring(data FROM 6 FOR 9) <> E'cron\\000job\\000'",
             literal(&quote(publication))
         );
         if self.reader.text(&changes).await?.is_some() {

@@ -311,11 +311,6 @@ impl Sessions {
         }
         Ok(true)
     }
-
-    /// Describes the lock holders on the most recently used server.
-    pub async fn lock_holders(&mut self) -> Result<String, Failure> {
-        self.all[self.current].lock_holders().await
-    }
 }
 
 impl ReplicaSession {

@@ -4,8 +4,8 @@ use super::citus::CitusSession;
 use super::joint_commit;
 use super::method_trial::{Trial, WriteMethod};
 use super::take_over::{
-    EARLY_APPLICATION_NAME, LOCK_TIMEOUT, Leftovers, Owner, ProgressRow, from_bigint, settings,
-    take_over, to_bigint,
+    EARLY_APPLICATION_NAME, Leftovers, Owner, ProgressRow, WRITE_LOCK_TIMEOUT, from_bigint,
+    settings, take_over, to_bigint,
 };
 use crate::error::{ReplicaError, tablet_error};
 use std::collections::{BTreeSet, HashMap};
@@ -19,8 +19,7 @@ use untorn_pg_client::{Failure, Sql, Target, literal};
 
 /// How often to check whether triggers or rules have changed.
 const TRIGGER_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The lock timeout of an early session. It is below the one second after which the server checks
-/// for deadlocks, so that the owner's session is never the deadlock victim.
+/// The lock timeout of an early session. It gives up before the owner's session does.
 const EARLY_LOCK_TIMEOUT: &str = "500ms";
 pub struct ReplicaSession {
     pub(crate) sql: Sql,
@@ -31,6 +30,8 @@ pub struct ReplicaSession {
     statements: HashMap<String, Statement>,
     /// The results of the fast write methods, by table.
     pub(crate) trials: HashMap<(TableId, WriteMethod), Trial>,
+    /// How often deleting a few rows has scanned a table without a key.
+    pub(crate) scans: HashMap<TableId, u32>,
     /// The cached contents of `untorn.writers`. Cleared on rollback.
     writers: Option<BTreeSet<(TableId, SourceTabletId)>>,
     /// Whether `untorn.key_overlaps` is unchanged since it was last read.
@@ -85,7 +86,9 @@ impl ReplicaSession {
             ),
         })?;
         let synchronous = if durable { "on" } else { "off" };
-        let settings = format!("SET synchronous_commit = {synchronous}");
+        let settings = format!(
+            "SET synchronous_commit = {synchronous}; SET lock_timeout = '{WRITE_LOCK_TIMEOUT}'"
+        );
         sql.text(&settings).await.map_err(to_error)?;
         let citus = CitusSession::set_up(&mut sql).await.map_err(to_error)?;
         Ok((Self { citus, ..Self::new(sql, target, gid_prefix) }, progress))
@@ -99,6 +102,7 @@ impl ReplicaSession {
             gid_prefix,
             statements: HashMap::new(),
             trials: HashMap::new(),
+            scans: HashMap::new(),
             writers: None,
             are_overlaps_known: false,
             is_early: false,
@@ -181,7 +185,7 @@ impl ReplicaSession {
         self.filled.clear();
         let begin = if std::mem::take(&mut self.is_early) {
             self.clear_caches();
-            format!("SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; ")
+            format!("SET LOCAL lock_timeout = '{WRITE_LOCK_TIMEOUT}'; ")
         } else if self.is_nested {
             String::new()
         } else {
@@ -208,7 +212,7 @@ impl ReplicaSession {
     /// See [`CitusSession::on_begin`].
     pub(crate) async fn set_up_workers(&mut self) -> Result<(), Failure> {
         let Some(citus) = &mut self.citus else { return Ok(()) };
-        citus.on_begin(&mut self.sql, LOCK_TIMEOUT).await
+        citus.on_begin(&mut self.sql, WRITE_LOCK_TIMEOUT).await
     }
 
     /// Checks deferred constraints and then commits. A violation is thus a definite failure,
@@ -364,26 +368,6 @@ impl ReplicaSession {
     pub async fn is_owned(&mut self, owner: &Owner) -> Result<bool, Failure> {
         let query = "SELECT FROM untorn.progress WHERE log_id = $1 AND epoch = $2";
         Ok(!self.query(query, &[&owner.log_id, &to_bigint(owner.epoch.0)]).await?.is_empty())
-    }
-
-    /// Returns a human-readable description of who holds table locks in this database.
-    pub async fn lock_holders(&mut self) -> Result<String, Failure> {
-        let query =
-            "WITH locks AS (
-                 SELECT * FROM pg_catalog.pg_locks
-                 WHERE granted AND locktype = 'relation' AND mode <> 'AccessShareLock'
-                   AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()))
-             SELECT format('process %s (user %s, application %L, %s) holds locks on %s', a.pid, a.usename,
-                           a.application_name, a.state, l.relation::regclass)
-             FROM locks l JOIN pg_catalog.pg_stat_activity a USING (pid) WHERE a.pid <> pg_catalog.pg_backend_pid()
-             UNION SELECT format('the prepared transaction %L of user %s holds locks on %s until it is committed or rolled back',
-                                 p.gid, p.owner, l.relation::regclass)
-             FROM locks l JOIN pg_catalog.pg_locks x USING (virtualtransaction)
-             JOIN pg_catalog.pg_prepared_xacts p ON p.transaction = x.transactionid WHERE l.pid IS NULL
-             LIMIT 3";
-        let rows = self.query(query, &[]).await?;
-        let names: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
-        Ok(names.join("; "))
     }
 
     /// Executes a statement, which is prepared on first use.

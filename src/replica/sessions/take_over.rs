@@ -90,8 +90,11 @@ pub const FORMAT: i32 = 1;
 /// The format of a promoted server, which versions that know nothing of promotion refuse too.
 pub const PROMOTED_FORMAT: i32 = 2;
 
-/// How long to wait for a lock before the lock holder is reported and the transaction is retried.
+/// How long to wait for a lock on untorn's own tables, or during a promotion.
 pub(crate) const LOCK_TIMEOUT: &str = "5s";
+/// How long a transaction that writes rows waits for a lock. It gives up before the default
+/// `deadlock_timeout` could make a user who begins to wait for it meanwhile the victim of a deadlock.
+pub(crate) const WRITE_LOCK_TIMEOUT: &str = "800ms";
 /// The `application_name` of early sessions, by which a new owner finds and terminates them.
 pub(crate) const EARLY_APPLICATION_NAME: &str = "untorn early";
 /// How long to wait for a previous owner's backend to exit.
@@ -167,6 +170,7 @@ pub(crate) async fn take_over(
          WHERE log_id = $2 AND epoch <= $1 RETURNING started, position";
     let taken = sql.query(taken, &[&to_bigint(owner.epoch.0), &owner.log_id]).await?;
     let row = taken.first().ok_or(ReplicaError::ProgressMoved)?;
+    crate::promotion::jobs::suspend_replicated(sql).await?;
     match create_wait_for(sql).await {
         // Replication works without the function.
         Err(Failure { code, message, .. }) if !code.is_empty() => {
@@ -379,7 +383,8 @@ pub(crate) fn settings(lock_timeout: &str, durable: bool) -> String {
     format!(
         "SET session_replication_role = replica; SET row_security = off; SET lock_timeout = \
          '{lock_timeout}'; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; \
-         SET max_parallel_workers_per_gather = 0; SET synchronous_commit = {synchronous}"
+         SET max_parallel_workers_per_gather = 0; SET synchronous_commit = {synchronous}; {}",
+        crate::locks::DETECT_DEADLOCKS_FIRST
     )
 }
 

@@ -10,6 +10,8 @@ pub mod table_parts;
 use crate::copies::direct::Loader;
 use crate::follow::Follower;
 use crate::limits::DIRECT_COPY_FROM_BYTES;
+use crate::locks::LockWait;
+use crate::promotion::sequences::Readings;
 use crate::servers::Servers;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::{Owner, ProgressRow};
@@ -24,6 +26,7 @@ use large_transactions::LargeTransactions;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::watch;
 use untorn_api::direct_copy::LostCopies;
 use untorn_api::limits::APPLY_BATCH_DECISIONS;
@@ -56,6 +59,8 @@ pub struct ReplicaOptions {
     pub rejects_writes: bool,
     /// The size in bytes from which a table is copied directly.
     pub direct_copy_from: u64,
+    /// How long readers may block replication before they are canceled.
+    pub cancel_readers_after: Option<Duration>,
 }
 
 impl Default for ReplicaOptions {
@@ -65,6 +70,7 @@ impl Default for ReplicaOptions {
             missing: MissingPolicy::default(),
             rejects_writes: false,
             direct_copy_from: DIRECT_COPY_FROM_BYTES,
+            cancel_readers_after: None,
         }
     }
 }
@@ -77,6 +83,8 @@ pub struct PostgresReplica<S: Store> {
     pub(super) sources: Mutex<Arc<Sources>>,
     pub(super) options: ReplicaOptions,
     pub(super) follower: Option<Follower>,
+    pub(super) locks: LockWait,
+    pub(super) sequence_readings: Readings,
     /// `None` with several servers.
     pub(super) loader: Option<Loader>,
     pub(super) lost_copies: watch::Sender<LostCopies>,
@@ -212,6 +220,11 @@ impl<S: Store> PostgresReplica<S> {
             partitions: Mutex::default(),
             loader: only.map(Loader::new),
             lost_copies: watch::Sender::default(),
+            locks: LockWait::new(
+                servers.targets().cloned().collect(),
+                options.cancel_readers_after,
+            ),
+            sequence_readings: Readings::default(),
             servers,
             commit_log: Mutex::default(),
             follower: None,
@@ -230,8 +243,9 @@ impl<S: Store> PostgresReplica<S> {
     /// Makes the schema of the only server follow those of these sources.
     #[must_use]
     pub fn following(mut self, sources: Vec<Target>) -> Self {
-        self.follower =
-            self.servers.targets().next().map(|target| Follower::new(target.clone(), sources));
+        self.follower = self.servers.targets().next().map(|target| {
+            Follower::new(target.clone(), sources, self.options.cancel_readers_after)
+        });
         self.options.missing.follows = true;
         self
     }

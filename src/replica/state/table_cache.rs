@@ -79,6 +79,7 @@ impl<S: Store> PostgresReplica<S> {
                 .check_not_partition_of(others)
                 .map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
             found.stream_keys = stream_keys;
+            found.follows_source = missing.follows;
             found.compare_with(versions);
             found.awaits_copy = self.incomplete.awaits_rows(table);
             found.sources = Some(self.sources()).filter(|sources| sources.has_column);

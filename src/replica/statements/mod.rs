@@ -9,6 +9,7 @@ pub mod change;
 pub mod in_order;
 pub mod key_overlaps;
 pub mod remove_rows;
+pub(crate) mod row_index;
 pub mod source_column;
 pub mod sql;
 pub mod write_method;

@@ -3,12 +3,14 @@
 //!
 //! Not every type has an `=` operator, but every type has a text form, and a whole row's text
 //! distinguishes NULL from an empty value. Columns that support `=` are compared with it too, so
-//! that few rows must be converted to text and an index can be used.
+//! that few rows must be converted to text and an index can be used. If none helps, the table gets
+//! a [`RowIndex`].
 //!
 //! A row that predates an ALTER of its table may have other values in the altered columns. Until
 //! the table is recopied, such a row is matched by the other columns, and its added columns must be
 //! NULL or equal.
 
+use super::row_index::RowIndex;
 use super::source_column::{COLUMN, CURRENT};
 use super::sql::{Unnested, parameters, unnested};
 use crate::error::{DISTRIBUTED_WITHOUT_KEY, StatementError};
@@ -20,7 +22,7 @@ use tokio_postgres::error::SqlState;
 use untorn_pg_client::Failure;
 
 /// Types whose values are compared with `=`, which can use an index.
-const COMPARABLE_TYPES: [&str; 8] = [
+const COMPARABLE_TYPES: [&str; 13] = [
     "pg_catalog.int2",
     "pg_catalog.int4",
     "pg_catalog.int8",
@@ -29,6 +31,11 @@ const COMPARABLE_TYPES: [&str; 8] = [
     "pg_catalog.uuid",
     "pg_catalog.date",
     "pg_catalog.timestamptz",
+    "pg_catalog.\"timestamp\"",
+    "pg_catalog.\"numeric\"",
+    "pg_catalog.bpchar",
+    "pg_catalog.bytea",
+    "pg_catalog.inet",
 ];
 
 impl ReplicaSession {
@@ -89,16 +96,24 @@ impl ReplicaSession {
         rows: &ColumnarRows,
         columns: &[usize],
     ) -> Result<(Vec<bool>, String), StatementError> {
-        let statement = statement(rows, columns);
-        // Allow sequential scans: an unselective index would be scanned once per given row, and the
-        // planner assumes that there are few of those.
-        let refused = |failure| StatementError { failure, statement: statement.clone() };
-        self.sql.text("SET LOCAL enable_seqscan = on").await.map_err(refused)?;
-        let found = self
-            .query(&statement, &parameters(rows, rows.column_indexes()))
-            .await
-            .map_err(refused)?;
-        self.sql.text("SET LOCAL enable_seqscan = off").await.map_err(refused)?;
+        let info = &rows.info;
+        let index = self.row_index(info).await.map_err(StatementError::at("pg_index"))?;
+        let index = index.filter(|index| index.is_within(columns));
+        let statement = statement(rows, columns, index.as_ref());
+        let parameters = parameters(rows, rows.column_indexes());
+        let found = async {
+            if index.is_some() {
+                return self.query(&statement, &parameters).await;
+            }
+            // Allow sequential scans: an unselective index would be scanned once per given row, and the
+            // planner assumes that there are few of those.
+            let before = self.allow_scans(info, true).await?;
+            let found = self.query(&statement, &parameters).await?;
+            let read = self.allow_scans(info, false).await? - before;
+            self.note_search(info, read, rows.count).await?;
+            Ok(found)
+        };
+        let found = Box::pin(found).await.map_err(StatementError::at(&statement))?;
         let mut missing = vec![true; rows.count as usize];
         for row in found {
             let number: i64 = row.get(0);
@@ -120,7 +135,7 @@ fn column_list(columns: &[usize], format_column: impl Fn(usize) -> String) -> St
 /// Builds the DELETE. Identical rows are numbered on both sides, and rows with the same number are
 /// paired. The planner assumes that the arrays are short, so the query must not allow a nested-loop
 /// join of all rows.
-fn statement(rows: &ColumnarRows, columns: &[usize]) -> String {
+fn statement(rows: &ColumnarRows, columns: &[usize], row_index: Option<&RowIndex>) -> String {
     let info = &rows.info;
     let Unnested { arrays, names, .. } = unnested(rows, rows.column_indexes());
     let arrays = arrays.join(", ");
@@ -138,7 +153,13 @@ fn statement(rows: &ColumnarRows, columns: &[usize]) -> String {
         COMPARABLE_TYPES.contains(&info.columns[*index].type_name.as_str()) && !has_null
     };
     let compared: Vec<usize> = columns.iter().copied().filter(is_compared).collect();
-    let candidates = if compared.is_empty() {
+    let candidates = if let Some(index) = row_index {
+        format!(
+            "{} = ANY (ARRAY(SELECT {} FROM gone))",
+            index.hash(stored_column),
+            index.hash(given_column)
+        )
+    } else if compared.is_empty() {
         format!("ROW({stored_list})::text IN (SELECT content FROM gone)")
     } else {
         format!(

@@ -11,6 +11,7 @@
 use super::change::not_locked;
 use super::sql::{KeyJoin, key_condition, key_join, parameters};
 use crate::error::{ReplicaError, StatementError};
+use crate::locks::briefly;
 use crate::rows::changes::{ColumnarRows, TableChanges};
 use crate::sessions::session::ReplicaSession;
 use crate::tables::find::MissingPolicy;
@@ -138,7 +139,7 @@ impl ReplicaSession {
         if !is_owned || self.is_early {
             return refuse(lacks);
         }
-        self.sql.text(&alter).await?;
+        self.sql.text(&briefly(&alter)).await?;
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use super::find::{Lineage, MissingPolicy, TableLookupError, find};
 use super::info::TableInfo;
 use crate::error::ReplicaError;
+use crate::promotion::jobs;
 use crate::servers::sharding::Sharding;
 use crate::sessions::all_servers::Sessions;
 use crate::tables::names::alter_type;
@@ -86,6 +87,10 @@ impl Sessions {
         let mut first: Option<(TableInfo, Server)> = None;
         for &server in sharding.servers() {
             let replica = self.at(server);
+            if schema.name == jobs::TABLE {
+                let has_rows = missing.has_rows || missing.replaces_rows || missing.adopts_rows;
+                jobs::suspend(&mut replica.sql, has_rows).await?;
+            }
             let label = replica.label().clone();
             let found = find(&mut replica.sql, schema, missing, lineage).await.map_err(
                 |error| match error {

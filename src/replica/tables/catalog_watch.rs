@@ -74,7 +74,7 @@ impl CatalogWatch {
     pub(crate) async fn take_session(&mut self) -> Result<Sql, Failure> {
         match self.sql.take().and_then(Sql::if_alive) {
             Some(sql) => Ok(sql),
-            // Use a short lock timeout, because readers queue behind a waiting ALTER TABLE.
+            // The check of all tables must not wait long for one.
             None => self.target.sql_with(&[("lock_timeout", "500ms")]).await,
         }
     }
@@ -96,6 +96,7 @@ impl CatalogWatch {
         let has_changed = version != self.version;
         if has_changed {
             self.read(&mut sql).await?;
+            crate::dump_roles::update(&mut sql).await?;
         }
         (self.sql, self.wal, self.version) = (Some(sql), wal, version);
         Ok(has_changed)

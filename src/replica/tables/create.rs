@@ -6,6 +6,7 @@ use super::find::{Lineage, MissingPolicy, TableLookupError, mismatch};
 use super::names::{parts, quoted, relation_expr, type_in_sql};
 use super::partitions;
 use crate::error::sql_state;
+use crate::locks::briefly;
 use rustc_hash::FxBuildHasher;
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
@@ -151,8 +152,9 @@ pub(super) async fn table(
     let create_schema = if has_schema { "" } else { &create_schema };
     let create = as_partition.and_then(|statements| statements.automatic).unwrap_or(create);
     let comment = if missing.follows { PROVISIONAL_COMMENT } else { CREATED_COMMENT };
-    let created =
-        sql.text(&format!("{create_schema}{create} COMMENT ON TABLE {name} IS '{comment}'")).await;
+    let created = sql
+        .text(&briefly(&format!("{create_schema}{create} COMMENT ON TABLE {name} IS '{comment}'")))
+        .await;
     created.map_err(|failure| {
         ddl_error(failure, absent("does not exist, and the role may not create it"))
     })?;
@@ -268,7 +270,7 @@ pub(super) async fn alter(
         "table {name} lacks columns that the source has, and the role, which does not own it, \
          may not add them"
     );
-    let altered = sql.text(&executed.join("\n")).await;
+    let altered = sql.text(&briefly(&executed.join("\n"))).await;
     altered.map_err(|failure| {
         ddl_error(failure, Problem::new(Kind::ColumnMissing, message).with_sql(printed.join("\n")))
     })?;

@@ -3,9 +3,10 @@
 use super::catalog::{CatalogColumn, CatalogTable, read_table};
 use super::create;
 use super::info::{ColumnInfo, StreamKey, TableInfo};
-use super::names::{alter_type, quoted, relation_expr, type_in_sql};
+use super::names::{alter_type, relation_expr, type_in_sql};
 use super::partitions;
 use super::renamed::current_name;
+use crate::promotion::jobs;
 use crate::servers::sharding::Sharding;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::definition::Partition;
@@ -141,7 +142,7 @@ pub async fn find(
     missing: MissingPolicy,
     lineage: &Lineage<'_>,
 ) -> Result<TableInfo, TableLookupError> {
-    let mut quoted = quoted(&schema.name);
+    let mut quoted = jobs::stored_in(sql, &schema.name).await?;
     if schema.columns.is_empty() && schema.version > 0 {
         let problem = Problem::new(
             Kind::TableDefinition,
@@ -270,6 +271,7 @@ fn table_info(
         is_order_sensitive: table.is_order_sensitive,
         may_suppress_rows: table.may_suppress_rows,
         has_check_functions: table.has_check_functions,
+        follows_source: false,
         awaits_copy: false,
         unlogged: table.unlogged,
         ancestors: table.ancestors.clone(),

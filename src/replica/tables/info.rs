@@ -73,6 +73,8 @@ pub struct TableInfo {
     /// Whether a CHECK constraint calls a function. The function may read other tables, so this
     /// table is written after them.
     pub has_check_functions: bool,
+    /// Whether untorn maintains its definition.
+    pub follows_source: bool,
     /// Whether a pending copy will supply missing rows.
     pub awaits_copy: bool,
     /// Whether a server crash empties the table.

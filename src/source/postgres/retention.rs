@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio_postgres::error::SqlState;
 use untorn_api::source::SourceError;
 use untorn_core::flow::Retention;
-use untorn_pg_client::notes;
+use untorn_pg_client::triggers::{self, Triggers};
 use untorn_pg_client::{Failure, Sql};
 
 /// Attempts to drop a slot whose reader was terminated. The reader may take a while to exit, or
@@ -29,11 +29,14 @@ pub enum DropOutcome {
 const READER_EXIT_WAIT: Duration = Duration::from_millis(2);
 
 impl PostgresSource {
-    /// Drops the event triggers that `untorn init` created, if any. They do no harm, so a failure is only logged.
+    /// Drops the event triggers that write if any. They do no harm, so a failure is only logged.
     pub async fn drop_event_triggers(&self) {
-        let dropped = async { notes::uninstall(&mut self.target.sql().await?).await };
+        let dropped = async {
+            let mut sql = self.target.sql().await?;
+            Triggers::read(&mut sql, self.target.user()).await?.uninstall(&mut sql).await
+        };
         if let Err(Failure { message, .. }) = dropped.await {
-            let schema = format!("{}{}", notes::PREFIX, self.target.user());
+            let schema = format!("{}{}", triggers::PREFIX, self.target.user());
             tracing::warn!(
                 server = self.target.name(),
                 cause = message,

@@ -106,8 +106,13 @@ impl PostgresSource {
             );
         }
         let catalog = self.renaming_catalog(Arc::new(UnloggedCatalog));
+        let mut guard = None;
+        if keys.is_none_or(|keys| !keys.is_empty()) {
+            sql.text("BEGIN").await.map_err(to_error)?;
+            guard = Some(self.guards.start(&self.target, &mut sql, "verification").await?);
+        }
         Ok(Some(Box::new(
-            TableReader::begin(self.target.clone(), sql, found, catalog.as_ref()).await?,
+            TableReader::begin(self.target.clone(), sql, guard, found, catalog.as_ref()).await?,
         )))
     }
 

@@ -13,6 +13,7 @@ use super::server::{inspect, slot_sessions};
 use super::stream::connection::{BlockAttempts, Connection, Positions};
 use super::stream::decoded::{DecodeState, PostgresStream};
 use super::tables::copy::PostgresSnapshot;
+use super::tables::guard::ReadGuards;
 use super::tables::publication_watch::{Publication, PublicationError, PublicationWatch};
 use super::tables::rules::{RenamingCatalog, TableRules};
 use super::tables::unpublished;
@@ -99,6 +100,7 @@ pub struct PostgresSource {
     definitions: Mutex<Option<Arc<[TableDefinition]>>>,
     flushes: Mutex<FlushHistory>,
     omits_first_copy: bool,
+    pub(super) guards: ReadGuards,
 }
 
 impl PostgresSource {
@@ -124,6 +126,7 @@ impl PostgresSource {
             definitions: Mutex::default(),
             flushes: Mutex::default(),
             omits_first_copy: false,
+            guards: ReadGuards::default(),
         })
     }
 
@@ -209,19 +212,24 @@ impl PostgresSource {
     /// Wraps the snapshot that creating a slot exported.
     pub(super) async fn wrap_snapshot(
         &self,
-        session: Sql,
+        mut session: Sql,
         position: u64,
     ) -> Result<Box<PostgresSnapshot>, SourceError> {
         let SourceOptions { publication, tables, .. } = &self.options;
         let (target, rules) = (self.target.clone(), Arc::clone(tables));
-        Ok(Box::new(PostgresSnapshot::new(target, session, publication, rules, position).await?))
+        let guard = self.guards.start(&target, &mut session, "copy").await?;
+        Ok(Box::new(
+            PostgresSnapshot::new(target, session, guard, publication, rules, position).await?,
+        ))
     }
 
     async fn read_publication(&self) -> Result<Publication, SourceError> {
         let (SourceOptions { publication, tables: rules, .. }, server) =
             (&self.options, self.target.label());
         let read = self
-            .query_followed(async |sql| self.publication_watch.read(sql, publication, rules).await)
+            .query_followed(async |sql| {
+                self.publication_watch.read(sql, self.target.user(), publication, rules).await
+            })
             .await?;
         let read = read.map_err(|unusable| match unusable {
             PublicationError::Missing => {
@@ -488,6 +496,7 @@ impl Source for PostgresSource {
             identity: encoded_identity,
             start,
             backlog_end: OpId::end_of_term(server.flushed),
+            may_send_generated: server.version >= 180_000,
         };
         Ok((Box::new(stream), task))
     }
@@ -528,8 +537,11 @@ impl Probe for PostgresSource {
         Some(self)
     }
 
-    fn warning(&self) -> Option<String> {
-        self.options.gid_watch.warning()
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.publication_watch.hazards.lock().warnings(&self.target);
+        warnings.extend(self.guards.warnings());
+        warnings.extend(self.options.gid_watch.warning());
+        warnings
     }
 
     fn lag(&self) -> Duration {
@@ -623,6 +635,10 @@ impl SourceTables for PostgresSource {
 
     fn last_definitions(&self) -> Option<Arc<[TableDefinition]>> {
         self.definitions.lock().clone()
+    }
+
+    fn without_identity(&self) -> usize {
+        self.publication_watch.hazards.lock().rejected.len()
     }
 
     fn altered_ago(&self) -> Option<Duration> {

@@ -10,6 +10,7 @@ use untorn_api::promotion::SequenceValue;
 use untorn_api::source::SourceError;
 use untorn_api::source::wal::{Wal, WalPoint};
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
+use untorn_pg_client::lock_guard::NAME_PREFIX;
 use untorn_pg_client::{Failure, Sql, quote};
 
 /// Writes an empty message, which its commit flushes. An unresponsive standby must not block it.
@@ -54,9 +55,10 @@ impl Wal for PostgresSource {
     async fn other_clients(&self) -> Result<Vec<String>, SourceError> {
         let query = "SELECT DISTINCT usename::text FROM pg_catalog.pg_stat_activity
             WHERE datname = pg_catalog.current_database() AND usename IS NOT NULL
-                AND (usename, application_name) <> (session_user, pg_catalog.current_setting('application_name'))
+                AND NOT (usename = session_user AND (pg_catalog.starts_with(application_name, $1)
+                    OR application_name = pg_catalog.current_setting('application_name')))
                 AND pid NOT IN (SELECT pid FROM pg_catalog.pg_stat_replication) ORDER BY 1";
-        let rows = self.query_followed(async |sql| sql.query(query, &[]).await).await?;
+        let rows = self.query_followed(async |sql| sql.query(query, &[&NAME_PREFIX]).await).await?;
         Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 

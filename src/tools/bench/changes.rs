@@ -4,13 +4,13 @@
 use super::CommonArgs;
 use super::daemon::{Daemon, Installation};
 use super::process::{peak_memory_bytes, reset_peak};
+use super::report::ratio_printer;
 use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
 use super::wait::{percentile, until, until_true};
 use clap::Args;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Instant;
-use untorn_daemon::admin::Format;
 use untorn_daemon::admin::client::AdminClient;
 
 /// `untorn bench changes`.
@@ -48,21 +48,7 @@ struct Site {
 /// # Errors
 /// Fails if a server or the daemon fails.
 pub async fn changes(args: &ChangesArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
-    let mut report = |name: &str, value: f64, baseline_name: &str, baseline: f64, unit: &str| {
-        let times = value / baseline;
-        match args.output.format {
-            Format::Text => writeln!(
-                out,
-                "{name}: {value:.1} {unit}; {baseline_name}: {baseline:.1} {unit}; ratio {times:.2}"
-            ),
-            Format::Json => {
-                let line = serde_json::json!({
-                    "name": name, "value": value, "baseline": baseline, "unit": unit, "times": times,
-                });
-                writeln!(out, "{line}")
-            }
-        }
-    };
+    let mut report = ratio_printer(args.output.format, out);
     let dir = args.output.scratch_dir(NAME);
     let start = async |name: &str| {
         BenchServer::start(&args.pg_bin, &dir.path.join(name), &PUBLISHER_SETTINGS).await

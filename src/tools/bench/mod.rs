@@ -19,6 +19,7 @@ pub mod copy;
 pub mod daemon;
 pub mod embedded;
 pub mod failover;
+pub mod impact;
 pub mod latency;
 #[cfg(feature = "shared-log")]
 pub mod log;
@@ -58,6 +59,8 @@ pub enum Bench {
     /// Add partitions, rebuild a PostgreSQL replica, and hold it, compared with steady replication
     /// and with the first copy
     Changes(changes::ChangesArgs),
+    /// Measure how long untorn makes DDL and readers wait, compared with the same statements without it
+    Impact(impact::ImpactArgs),
     /// Apply transactions from gRPC sources to embedded tablets, compared with writing to the store
     /// directly
     Embedded(EmbeddedArgs),

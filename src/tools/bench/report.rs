@@ -2,6 +2,8 @@
 
 use serde::Serialize;
 use std::fmt::Write;
+use std::io;
+use untorn_daemon::admin::Format;
 
 /// The result of one competitor draining one workload.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -107,4 +109,26 @@ pub fn table(drains: &[Drain]) -> String {
         );
     }
     out
+}
+
+/// Returns a function that prints a name and a value, the name and value of its baseline, and their unit.
+pub(super) fn ratio_printer(
+    format: Format,
+    out: &mut impl io::Write,
+) -> impl FnMut(&str, f64, &str, f64, &str) -> io::Result<()> {
+    move |name: &str, value: f64, baseline_name: &str, baseline: f64, unit: &str| {
+        let times = value / baseline;
+        match format {
+            Format::Text => writeln!(
+                out,
+                "{name}: {value:.1} {unit}; {baseline_name}: {baseline:.1} {unit}; ratio {times:.2}"
+            ),
+            Format::Json => {
+                let line = serde_json::json!({
+                    "name": name, "value": value, "baseline": baseline, "unit": unit, "times": times,
+                });
+                writeln!(out, "{line}")
+            }
+        }
+    }
 }

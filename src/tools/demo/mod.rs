@@ -193,6 +193,7 @@ async fn serve_admin(
                 listener,
                 Arc::clone(&inspect),
                 running(inspect),
+                untorn_api::proto::admin::Installation::default(),
                 std::future::pending(),
             )
             .await

@@ -16,6 +16,7 @@ impl From<Problem> for pb::Problem {
             sql_server,
             commands,
             offline,
+            is_lock_conflict: _,
         } = problem.into_details();
         let (server, label) = server.map(|Server { name, label }| (name, label)).unzip();
         let (kind, server_label) = (kind.name().to_owned(), label.unwrap_or_default());
@@ -63,6 +64,7 @@ impl From<pb::Problem> for Problem {
             sql_server,
             commands,
             offline,
+            is_lock_conflict: false,
         }
         .into()
     }

@@ -91,7 +91,13 @@ async fn serve() -> String {
     let address = listener.local_addr().unwrap();
     let health = Health::default();
     health.set_running(Some(Arc::new(Fake)));
-    tokio::spawn(admin(listener, Arc::new(Fake), health, std::future::pending()));
+    tokio::spawn(admin(
+        listener,
+        Arc::new(Fake),
+        health,
+        proto::Installation::default(),
+        std::future::pending(),
+    ));
     address.to_string()
 }
 

@@ -7,7 +7,9 @@ use super::events::{Events, ProgressReporter};
 use super::table::{ComparedTable, RowSink};
 use super::window::ComparedServers;
 use super::{Event, TableResult, keyless};
-use crate::limits::{VERIFY_DIFFERENCES_MAX, VERIFY_RANGES_MAX, VERIFY_SLICE_ROWS};
+use crate::limits::{
+    VERIFY_ATTEMPTS, VERIFY_DIFFERENCES_MAX, VERIFY_RANGES_MAX, VERIFY_SLICE_ROWS,
+};
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -15,7 +17,9 @@ use rand::{RngCore, SeedableRng};
 use std::collections::{BTreeSet, HashMap};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use untorn_api::source::SourceError;
 use untorn_applier::Inspector;
+use untorn_core::problem::Kind;
 use untorn_core::record::{Key, matches_table};
 
 /// How many events are buffered for the client.
@@ -74,7 +78,30 @@ impl Verifier {
         .boxed()
     }
 
+    /// Starts again if it had to give way at a source, unless that would report a difference twice.
     async fn run(&self, name: String, events: &Events) -> Result<TableResult, VerifyError> {
+        let mut attempts = 1;
+        loop {
+            let mut result = TableResult::default();
+            match self.compare(name.clone(), events, &mut result).await {
+                Err(VerifyError::Source(SourceError::Retry(problem)))
+                    if problem.kind == Kind::ReadYielded
+                        && result.differing == 0
+                        && attempts < VERIFY_ATTEMPTS =>
+                {
+                    attempts += 1
+                }
+                outcome => return outcome.map(|()| result),
+            }
+        }
+    }
+
+    async fn compare(
+        &self,
+        name: String,
+        events: &Events,
+        result: &mut TableResult,
+    ) -> Result<(), VerifyError> {
         let tables = self.tables().await?;
         let name = match tables.iter().find(|known| matches_table(&name, known)) {
             Some(known) => known.clone(),
@@ -97,7 +124,7 @@ impl Verifier {
         });
         let at = table.read(&checksums).await?;
         let Checksums { sums, reporter } = checksums.into_inner();
-        let mut result = TableResult {
+        *result = TableResult {
             source_rows: reporter.progress.source_rows,
             replica_rows: reporter.progress.replica_rows,
             at: at.time,
@@ -115,7 +142,7 @@ impl Verifier {
             }
             let ranges: BTreeSet<usize> = ranges.into_iter().collect();
             if table.is_keyless() {
-                keyless::narrow(&table, &sums, &ranges, events, total, &mut result).await?;
+                keyless::narrow(&table, &sums, &ranges, events, total, result).await?;
             } else {
                 let candidates = narrow(
                     &table,
@@ -124,11 +151,11 @@ impl Verifier {
                     ProgressReporter::new(events, "narrowing", total),
                 )
                 .await?;
-                table.settle(candidates, events, &mut result).await?;
+                table.settle(candidates, events, result).await?;
             }
             from = next;
         }
-        Ok(result)
+        Ok(())
     }
 }
 

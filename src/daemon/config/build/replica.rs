@@ -19,6 +19,7 @@ impl ConfigBuilder<'_> {
                 "missing_columns",
                 "source_column",
                 "reject_writes",
+                "cancel_readers_after",
                 "direct_copy_from",
                 "staging",
                 "follow_schema",

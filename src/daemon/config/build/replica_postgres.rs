@@ -5,6 +5,7 @@ use super::{ConfigBuilder, Section};
 use crate::config::{PostgresReplicaConfig, PostgresServerConfig, Secret};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use toml::Value;
 use untorn_core::record::split_table_name;
 use untorn_replica::servers::sharding::HashKind;
@@ -47,6 +48,9 @@ impl ConfigBuilder<'_> {
                 "direct_copy_from",
                 untorn_replica::DIRECT_COPY_FROM_BYTES,
             ),
+            cancel_readers_after: section
+                .text("cancel_readers_after")
+                .map(|_| self.duration(section, "cancel_readers_after", Duration::ZERO)),
             adopts_rows: false,
             source_column: is_set("source_column"),
             add_columns: self.one_of(section, "missing_columns", &[("stop", false), ("add", true)]),

@@ -105,7 +105,9 @@ async fn check_identity(
     let published: Vec<&str> = relation.columns.iter().map(|column| column.name.as_str()).collect();
     let generated =
         "SELECT FROM pg_catalog.pg_attribute WHERE attrelid = $1 AND attgenerated <> '' AND attname <> ALL ($2::text[])
-         AND pg_catalog.current_setting('server_version_num')::int >= 180000";
+         AND pg_catalog.current_setting('server_version_num')::int >= 180000
+         AND (attgenerated = 'v' OR NOT EXISTS (
+             SELECT FROM pg_catalog.pg_publication p WHERE pubname = $3 AND pg_catalog.to_jsonb(p) ->> 'pubgencols' = 's'))";
     if let Some(problem) = &relation.unreadable {
         let changes =
             "SELECT FROM pg_catalog.pg_publication WHERE pubname = $1 AND (pubupdate OR pubdelete)";
@@ -124,7 +126,7 @@ async fn check_identity(
         return Ok(());
     }
     if relation.replident == b'f'
-        && !sql.query(generated, &[&relation.id, &published]).await?.is_empty()
+        && !sql.query(generated, &[&relation.id, &published, &publication]).await?.is_empty()
     {
         let text = format!(
             "table {name} has REPLICA IDENTITY FULL and generated columns that are not \

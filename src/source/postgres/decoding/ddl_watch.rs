@@ -5,9 +5,9 @@ use crate::postgres::tables::relation::Relation;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use untorn_core::record::TableId;
-use untorn_pg_client::notes::PREFIX;
+use untorn_pg_client::triggers::PREFIX;
 
-/// A note's secret is a UUID.
+/// A note's token is a UUID.
 const NOTE_BYTES: usize = 36;
 /// Different notes that are kept of one transaction. At most one is genuine.
 const NOTES_MAX: usize = 64;
@@ -34,7 +34,7 @@ pub(crate) struct DdlWatch {
     open_notes: HashMap<u32, BTreeSet<Vec<u8>>>,
     open_relations: HashMap<u32, BTreeMap<u32, Relation>>,
     open_truncated: HashMap<u32, Vec<TableId>>,
-    /// The contents of the notes in committed transactions. They may be forged.
+    /// The contents of the notes in committed transactions. An application may have written them.
     pub(crate) notes: Vec<Vec<u8>>,
     /// The tables that the publication lacked while an ended transaction wrote to them.
     pub(crate) relations: Vec<Relation>,

@@ -13,6 +13,7 @@ pub(super) mod ddl_watch;
 pub mod frame;
 pub(super) mod gid;
 pub(super) mod gid_watch;
+pub(crate) mod ignored;
 pub(super) mod long_values;
 mod marker;
 pub(super) mod transaction;

@@ -11,6 +11,7 @@ use crate::postgres::decoding::ddl_watch::DdlWatch;
 use crate::postgres::decoding::frame::{Decoder, Frame};
 use crate::postgres::decoding::gid::GidPattern;
 use crate::postgres::decoding::gid_watch::GidWatch;
+use crate::postgres::decoding::ignored::{IgnoredColumns, tuples_of};
 use crate::postgres::decoding::long_values::TextConverter;
 use crate::postgres::decoding::transaction::UnreplicableChange;
 use crate::postgres::error::{SourceFailure, fatal, transient};
@@ -19,6 +20,7 @@ use crate::postgres::tables::column_watch::ColumnWatch;
 use crate::postgres::tables::new_tables::NewTables;
 use crate::postgres::tables::relation::Relation;
 use crate::postgres::tables::rules::TableRules;
+use untorn_pg_client::triggers::Triggers;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -31,7 +33,7 @@ use untorn_api::metrics::{CAUSE, MARKER_FAULTS};
 use untorn_api::source::{Catalog, SourceError, Stream, StreamEvent};
 use untorn_core::coordinator::MarkerError;
 use untorn_core::record::{HybridTime, OpId};
-use untorn_pg_client::{Failure, Sql, Target, notes};
+use untorn_pg_client::{Failure, Sql, Target};
 
 pub struct PostgresStream {
     pub target: Target,
@@ -63,6 +65,8 @@ pub struct PostgresStream {
     pub start: Option<OpId>,
     /// Where the server's WAL ended when the connection was opened.
     pub backlog_end: OpId,
+    /// Whether the server can publish generated columns.
+    pub may_send_generated: bool,
 }
 
 /// A transaction's unreplicable changes, each with the transaction's end position.
@@ -88,6 +92,7 @@ pub struct DecodeState {
     /// A change whose binary values must first be converted to text.
     binary_row: Option<HeldMessage>,
     converter: TextConverter,
+    ignored: IgnoredColumns,
     /// The tables whose rows are identified by user-defined types. `ALTER TYPE` silently changes the text
     /// by which their rows are found, so the catalog is checked before a removal is delivered.
     identified_by_types: BTreeSet<u32>,
@@ -118,6 +123,7 @@ impl DecodeState {
             missing: None,
             binary_row: None,
             converter: TextConverter::default(),
+            ignored: IgnoredColumns::default(),
             identified_by_types: BTreeSet::new(),
             needs_refresh: false,
             ddl: DdlWatch::default(),
@@ -127,6 +133,15 @@ impl DecodeState {
             failed: None,
             confirm_tracker: ConfirmTracker::default(),
             has_logged_markers: false,
+        }
+    }
+
+    /// Records a table's columns, and the positions in its rows of those that are not among them.
+    fn set_columns(&mut self, id: u32, relation: &Relation, ignored: Vec<usize>) {
+        self.ignored.set(id, ignored);
+        if self.in_binary.is_some() {
+            self.converter
+                .set_types(id, relation.columns.iter().map(|column| column.type_id).collect());
         }
     }
 
@@ -145,6 +160,7 @@ impl PostgresStream {
                 self.state.relation = Some(message);
             }
             Frame::Message { sent_at, wal_at, sub_xid, mut message } => {
+                self.state.ignored.remove_from(&mut message);
                 self.commits.observe(&message, sub_xid);
                 self.state.ddl.observe(&message, self.target.user());
                 if let LogicalReplicationMessage::Type { type_id, type_name, .. } = &*message {
@@ -244,19 +260,8 @@ impl PostgresStream {
             None => sql.insert(target.session().await?),
         };
         let Some(HeldMessage { message, .. }) = &mut state.binary_row else { return Ok(()) };
-        let (relation, tuples) = match &mut **message {
-            LogicalReplicationMessage::Insert { relation_id, tuple } => {
-                (*relation_id, [Some(tuple), None])
-            }
-            LogicalReplicationMessage::Update { relation_id, old_tuple, new_tuple, .. } => {
-                (*relation_id, [old_tuple.as_mut(), Some(new_tuple)])
-            }
-            LogicalReplicationMessage::Delete { relation_id, old_tuple, .. } => {
-                (*relation_id, [Some(old_tuple), None])
-            }
-            _ => return Ok(()),
-        };
-        for tuple in tuples.into_iter().flatten() {
+        let Some((relation, tuples)) = tuples_of(message) else { return Ok(()) };
+        for tuple in tuples {
             if let Err(failure) = state.converter.convert(session, relation, tuple).await {
                 *sql = None;
                 return Err(failure.to_source_error(&target.label()));
@@ -275,18 +280,13 @@ impl PostgresStream {
             return Ok(());
         };
         let id = relation.id;
-        if state.in_binary.is_some() {
-            state
-                .converter
-                .set_types(id, relation.columns.iter().map(|column| column.type_id).collect());
-        }
+        state.set_columns(id, &relation, Vec::new());
         let relation_id = self.citus.relation(&mut relation, &self.assembler);
         if relation_id.is_none() || rules.name_of(&relation.namespace, &relation.name).is_none() {
             self.assembler.exclude(id);
             self.state.relation = None;
             return Ok(());
         }
-        self.columns.note_streamed(&relation);
 
         let server = target.label();
         let session = match sql {
@@ -299,6 +299,11 @@ impl PostgresStream {
             if !is_known && !self.positions.visibility.wait(session, state.ddl.current).await? {
                 relation.uncommitted_types.clone_from(&state.types);
             }
+            if !is_known && self.may_send_generated {
+                let ignored = relation.remove_ignored_columns(session, publication).await?;
+                state.set_columns(id, &relation, ignored);
+            }
+            self.columns.note_streamed(&relation);
             relation.load_key(session, publication).await?;
             relation.has_alterable_identity(session).await
         };
@@ -342,8 +347,9 @@ impl PostgresStream {
             relation.layout(session, &target.label(), catalog.as_ref(), id).await?;
             ddl.relations.pop();
         }
-        match notes::secret(session).await {
-            Ok(Some(secret)) if ddl.notes.iter().any(|note| note == secret.as_bytes()) => {
+        let token = async { Triggers::read(session, target.user()).await?.token(session).await };
+        match token.await {
+            Ok(Some(token)) if ddl.notes.iter().any(|note| note == token.as_bytes()) => {
                 catalog.schema_changed().await?
             }
             Err(failure) if failure.code.is_empty() => {

@@ -1,5 +1,6 @@
 //! Copies the publication's tables from a snapshot that creating a slot exported.
 
+use super::guard::ReadGuard;
 use super::relation::{self, PublishedRelation, RelationColumn};
 use super::rules::{RenamingCatalog, TableRules};
 use super::{privileges, raw_copy};
@@ -38,6 +39,7 @@ pub struct PostgresSnapshot {
     published: Vec<PublishedRelation>,
     tables: Vec<SnapshotTable>,
     sizes: HashMap<String, u64>,
+    pub(super) guard: Arc<ReadGuard>,
     _exporter: Mutex<Sql>,
 }
 
@@ -46,17 +48,21 @@ impl PostgresSnapshot {
     pub async fn new(
         target: Target,
         mut exporter: Sql,
+        guard: Arc<ReadGuard>,
         publication: &str,
         rules: Arc<TableRules>,
         position: u64,
     ) -> Result<Self, SourceError> {
         let label = target.label();
         let to_error = |failure: Failure| failure.to_source_error(&label);
+        // Otherwise the transaction would keep its locks on the catalog for as long as the copies take.
+        exporter.text("SAVEPOINT described").await.map_err(to_error)?;
         let mut published =
             relation::published(&mut exporter, publication).await.map_err(to_error)?;
         relation::retain_replicated(&mut published, &rules)
             .map_err(|clash| fatal(&label, clash))?;
-        exporter.text("SET idle_in_transaction_session_timeout = 0").await.map_err(to_error)?;
+        let sizes = raw_copy::sizes(&mut exporter, &published).await.map_err(to_error)?;
+        exporter.text("ROLLBACK TO described; RELEASE described").await.map_err(to_error)?;
         let name = exporter
             .text("SELECT pg_catalog.pg_export_snapshot()")
             .await
@@ -69,7 +75,8 @@ impl PostgresSnapshot {
         });
         let tables = tables.collect();
         Ok(Self {
-            sizes: raw_copy::sizes(&mut exporter, &published).await.map_err(to_error)?,
+            sizes,
+            guard,
             target,
             position,
             visible_xids,
@@ -109,7 +116,10 @@ impl SourceSnapshot for PostgresSnapshot {
         let (table, catalog) =
             (self.find(table)?, RenamingCatalog { catalog, rules: Arc::clone(&self.rules) });
         let sql = self.session(table).await?;
-        Ok(Box::new(TableReader::begin(self.target.clone(), sql, table.clone(), &catalog).await?))
+        let guard = Some(Arc::clone(&self.guard));
+        Ok(Box::new(
+            TableReader::begin(self.target.clone(), sql, guard, table.clone(), &catalog).await?,
+        ))
     }
 
     fn bytes(&self, table: &str) -> u64 {
@@ -142,10 +152,12 @@ impl PostgresSnapshot {
     pub(super) async fn session(&self, published: &PublishedRelation) -> Result<Sql, SourceError> {
         let (label, mut sql) = (self.target.label(), self.target.session().await?);
         let begin = format!(
-            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}",
-            literal(&self.name)
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}; {}",
+            literal(&self.name),
+            self.guard.name.set_sql()
         );
-        sql.text(&begin).await.map_err(|failure| failure.to_source_error(&label))?;
+        // The exporting session may have given way, and then the next attempt takes a new snapshot.
+        sql.text(&begin).await.map_err(|failure| transient(&label, failure.message))?;
         if let Some(distributed) = &published.distributed {
             match distributed.misplaced_row(&mut sql).await {
                 Ok(None) => {}
@@ -301,6 +313,8 @@ fn parse_snapshot(snapshot: &str) -> Option<XidSnapshot> {
 pub struct TableReader {
     target: Target,
     sql: Sql,
+    /// `None` if no rows are read.
+    guard: Option<Arc<ReadGuard>>,
     table: PublishedRelation,
     pub(super) layout: TableLayout,
     /// `None` after the last row.
@@ -319,10 +333,11 @@ impl TableReader {
     pub async fn begin(
         target: Target,
         sql: Sql,
+        guard: Option<Arc<ReadGuard>>,
         table: PublishedRelation,
         catalog: &dyn Catalog,
     ) -> Result<Self, SourceError> {
-        let mut reader = Self::new(target, sql, table, catalog).await?;
+        let mut reader = Self::new(target, sql, guard, table, catalog).await?;
         reader.start(if reader.charset.is_some() { " (ENCODING 'SQL_ASCII')" } else { "" }).await?;
         Ok(reader)
     }
@@ -330,6 +345,7 @@ impl TableReader {
     pub(super) async fn new(
         target: Target,
         mut sql: Sql,
+        guard: Option<Arc<ReadGuard>>,
         table: PublishedRelation,
         catalog: &dyn Catalog,
     ) -> Result<Self, SourceError> {
@@ -346,6 +362,7 @@ impl TableReader {
         Ok(Self {
             target,
             sql,
+            guard,
             table,
             layout,
             rows: None,
@@ -373,13 +390,28 @@ impl TableReader {
             Ok(Some(data)) => Ok(Some(data)),
             Ok(None) => {
                 self.rows = None;
-                Box::pin(self.check_complete()).await.map(|()| None)
+                Box::pin(self.check_complete()).await?;
+                self.guard.iter().for_each(|guard| guard.note_finished(&self.table.name));
+                Ok(None)
             }
             Err(failure) if is_too_long(&failure) => {
                 Err(Box::pin(self.long_value_error(&failure)).await)
             }
             Err(failure) if is_unencodable(&failure) => Err(self.on_unencodable(&failure)),
-            Err(failure) => Err(failure.to_source_error(&self.target.label())),
+            Err(failure) => {
+                Box::pin(self.check_guard()).await?;
+                Err(failure.to_source_error(&self.target.label()))
+            }
+        }
+    }
+
+    /// Fails if the session has given way to a user. Its socket may still have megabytes of rows.
+    pub(super) async fn check_guard(&mut self) -> Result<(), SourceError> {
+        match &self.guard {
+            Some(guard) if self.rows.is_some() => {
+                guard.check(&mut self.sql, &self.table.name).await
+            }
+            _ => Ok(()),
         }
     }
 
@@ -475,6 +507,7 @@ impl CopyReader for TableReader {
     }
 
     async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {
+        self.check_guard().await?;
         let label = self.target.label();
         let (mut page, mut bytes) = (Vec::with_capacity(self.page_rows), 0);
         while (bytes < COPY_PAGE_BYTES || page.is_empty())

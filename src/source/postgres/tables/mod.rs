@@ -6,6 +6,8 @@
 pub mod column_watch;
 pub mod copy;
 pub mod definitions;
+pub mod guard;
+pub mod hazards;
 pub mod new_tables;
 pub mod privileges;
 pub mod publication_watch;

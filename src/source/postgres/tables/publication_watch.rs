@@ -4,6 +4,7 @@
 //! since.
 
 use super::column_watch::ColumnWatch;
+use super::hazards::Hazards;
 use super::new_tables::NewTables;
 use super::relation::{self, PublishedRelation};
 use super::rules::TableRules;
@@ -40,6 +41,8 @@ pub struct PublicationWatch {
     last: Mutex<Option<CachedPublication>>,
     pub columns: ColumnWatch,
     pub new_tables: NewTables,
+    /// As of the last reading.
+    pub hazards: parking_lot::Mutex<Hazards>,
 }
 
 struct CachedPublication {
@@ -77,6 +80,7 @@ impl PublicationWatch {
     pub async fn read(
         &self,
         sql: &mut Sql,
+        role: &str,
         publication: &str,
         rules: &TableRules,
     ) -> Result<Result<Publication, PublicationError>, Failure> {
@@ -102,6 +106,8 @@ impl PublicationWatch {
         if before.is_none() || before != relation::publication_id(sql, publication).await? {
             return Ok(Err(PublicationError::Missing));
         }
+        let hazards = Hazards::read(sql, role, publication).await?;
+        *self.hazards.lock() = hazards;
         self.new_tables.update(sql, publication, &tables).await?;
         let parts = || tables.iter().flat_map(|table| Scope::parse(&table.scope).types.split(','));
         let names = parts().filter(|part| part.starts_with(NAMES)).map(str::to_owned).collect();

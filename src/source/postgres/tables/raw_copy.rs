@@ -5,6 +5,7 @@ use super::relation::PublishedRelation;
 use async_trait::async_trait;
 use bytes::{Buf, Bytes};
 use std::collections::HashMap;
+use std::sync::Arc;
 use tokio_postgres::types::Type;
 use untorn_api::direct_copy::{RawCopy, RawFormat, RawReader};
 use untorn_api::limits::COPY_PAGE_BYTES;
@@ -107,7 +108,9 @@ impl PostgresSnapshot {
         let (mut schema, mut ranges) = (None, Vec::<Box<dyn RawReader>>::new());
         for (index, sql) in (0..).zip(sessions) {
             let range = range_of(table, blocks, index, count);
-            let mut reader = TableReader::new(self.target.clone(), sql, range, catalog).await?;
+            let guard = Some(Arc::clone(&self.guard));
+            let mut reader =
+                TableReader::new(self.target.clone(), sql, guard, range, catalog).await?;
             // Changes find a row without a key by its decoded contents.
             if reader.layout.is_keyless() || reader.charset.is_some() {
                 return Ok(None);
@@ -154,6 +157,7 @@ struct Range {
 #[async_trait]
 impl RawReader for Range {
     async fn next_raw(&mut self) -> Result<Option<Bytes>, SourceError> {
+        self.reader.check_guard().await?;
         let mut page = Vec::with_capacity(COPY_PAGE_BYTES + COPY_PAGE_BYTES / 8);
         // The server sends one message per row.
         while page.len() < COPY_PAGE_BYTES

@@ -16,6 +16,7 @@ use untorn_api::source::{Catalog, SourceError};
 use untorn_core::coordinator::{GENERATED, PublishedColumn, PublishedTable, RelationInfo, Scope};
 use untorn_core::problem::{Problem, Server};
 use untorn_core::record::{Column, table_name};
+use untorn_pg_client::triggers::generated;
 use untorn_pg_client::{Failure, Sql, quote};
 
 /// A column as the server describes it.
@@ -159,6 +160,27 @@ impl Relation {
         });
         self.later_columns = later.collect();
         Ok(())
+    }
+
+    /// Removes the [generated] columns that the publication sends only for the server's sake, and returns
+    /// their positions.
+    pub async fn remove_ignored_columns(
+        &mut self,
+        sql: &mut Sql,
+        publication: &str,
+    ) -> Result<Vec<usize>, Failure> {
+        let query = format!(
+            "SELECT attname::text FROM pg_catalog.pg_attribute, pg_catalog.pg_publication b
+             WHERE attrelid = $1 AND attgenerated <> '' AND pubname = $2 AND {}",
+            generated::are_ignored()
+        );
+        let rows = sql.query(&query, &[&self.id, &publication]).await?;
+        let is_ignored =
+            |column: &RelationColumn| rows.iter().any(|row| row.get::<_, &str>(0) == column.name);
+        let positions =
+            (0..self.columns.len()).filter(|at| is_ignored(&self.columns[*at])).collect();
+        self.columns.retain(|column| !is_ignored(column));
+        Ok(positions)
     }
 
     /// Whether `ALTER TYPE` can change the text that identifies a row.
@@ -314,7 +336,7 @@ impl PublishedRelation {
 const PUBLISHED: &str =
     "WITH t AS MATERIALIZED (
          SELECT c.oid, n.nspname, c.relname, c.relreplident, c.relkind, c.reltuples, p.rowfilter, p.attnames, r.prattrs,
-                b.oid AS publication,
+                b.oid AS publication, :ignores_generated AS ignores_generated,
                 pg_catalog.concat_ws('.', b.pubinsert, b.pubupdate, b.pubdelete, b.pubtruncate,
                     coalesce(r.oid::text,
                         (SELECT s.oid::text FROM pg_catalog.pg_publication_namespace s
@@ -347,7 +369,8 @@ const PUBLISHED: &str =
             t.publication::text, t.since, t.altered::text, t.file, a.atttypmod, t.generated
      FROM t LEFT JOIN pg_catalog.pg_attribute a ON a.attrelid = t.oid AND a.attname = ANY (t.attnames)
           -- Before 18 they are listed, and never sent.
-          AND (a.attgenerated = '' OR pg_catalog.current_setting('server_version_num')::int >= 180000)
+          AND (a.attgenerated = '' OR pg_catalog.current_setting('server_version_num')::int >= 180000
+               AND NOT t.ignores_generated)
      ORDER BY 2, 3, a.attnum";
 
 /// Returns the tables of a publication, sorted by name.
@@ -355,7 +378,8 @@ pub async fn published(
     sql: &mut Sql,
     publication: &str,
 ) -> Result<Vec<PublishedRelation>, Failure> {
-    let rows = sql.query(PUBLISHED, &[&publication]).await?;
+    let query = PUBLISHED.replace(":ignores_generated", &generated::are_ignored());
+    let rows = sql.query(&query, &[&publication]).await?;
     let mut tables: Vec<PublishedRelation> = Vec::new();
     let mut generated = HashMap::new();
     for row in rows {

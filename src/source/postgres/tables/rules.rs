@@ -1,5 +1,6 @@
 //! Which published tables are replicated, and under which names.
 
+use super::type_parts::FIRST_USER_OID;
 use async_trait::async_trait;
 use std::fmt;
 use std::sync::Arc;
@@ -133,7 +134,7 @@ pub struct TableRules {
 
 /// untorn's bookkeeping tables in a replica's `untorn` schema. They describe that replica's
 /// progress, and would be wrong on another replica.
-const INTERNAL_TABLES: [&str; 14] = [
+const INTERNAL_TABLES: [&str; 16] = [
     "progress",
     "layouts",
     "key_overlaps",
@@ -148,13 +149,22 @@ const INTERNAL_TABLES: [&str; 14] = [
     "promotion",
     "missing",
     "missing_sources",
+    "dump_roles",
+    "cron_job",
 ];
+
+/// Whether a table exists only while pg_repack rebuilds another, whose OID is in its name.
+fn is_repack_table(schema: &str, table: &str) -> bool {
+    let oid = table.strip_prefix("log_").or_else(|| table.strip_prefix("table_"));
+    schema == "repack" && oid.and_then(|oid| oid.parse().ok()) >= Some(FIRST_USER_OID)
+}
 
 impl TableRules {
     /// Returns a table's name on the replica as `schema.table`, or `None` if it is not replicated.
     #[must_use]
     pub fn name_of(&self, schema: &str, table: &str) -> Option<String> {
-        if schema == "untorn" && INTERNAL_TABLES.contains(&table) {
+        if schema == "untorn" && INTERNAL_TABLES.contains(&table) || is_repack_table(schema, table)
+        {
             return None;
         }
         let matches_any =

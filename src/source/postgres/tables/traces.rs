@@ -4,12 +4,13 @@
 use super::relation::PublishedRelation;
 use std::collections::HashMap;
 use untorn_core::coordinator::Traces;
+use untorn_pg_client::triggers::generated;
 use untorn_pg_client::{Failure, Sql};
 
 /// A partition that was attached by a later transaction than the one that created it may already
 /// have had rows.
 const TRACES: &str = "
-    SELECT c.oid, b.pubowner || '.' || b.xmin, t.typowner || '.' || t.xmin,
+    SELECT c.oid, b.pubowner || '.' || :options_version, t.typowner || '.' || t.xmin,
            (SELECT pg_catalog.min(d.xmin::text) FROM pg_catalog.pg_depend d
             WHERE d.classid = 'pg_catalog.pg_class'::regclass AND d.objid = c.oid AND d.objsubid = 0
               AND d.refclassid = 'pg_catalog.pg_namespace'::regclass),
@@ -36,7 +37,8 @@ pub(super) async fn load(
     tables: &[PublishedRelation],
 ) -> Result<HashMap<u32, String>, Failure> {
     let oids: Vec<u32> = tables.iter().map(|table| table.relation.id).collect();
-    let rows = sql.query(TRACES, &[&publication, &oids]).await?;
+    let query = TRACES.replace(":options_version", &generated::options_version());
+    let rows = sql.query(&query, &[&publication, &oids]).await?;
     let traces = |row: &tokio_postgres::Row| {
         let [options, name, schema, storage, partitions] =
             [1, 2, 3, 4, 5].map(|column| row.get(column));

@@ -1,0 +1,109 @@
+//! What tells one installation from another, so that a command never acts on the wrong daemon.
+
+use crate::config::{DaemonConfig, ReplicaConfig, Secret, SourceConfig};
+use std::path::Path;
+pub use untorn_api::proto::admin::Installation;
+use untorn_pg_client::parameters::Parameters;
+
+/// Returns the installation that a configuration describes.
+#[must_use]
+pub fn of(config: &DaemonConfig) -> Installation {
+    let sources = match &config.source {
+        SourceConfig::None => Vec::new(),
+        SourceConfig::Postgres(source) => source
+            .tablets
+            .iter()
+            .map(|server| format!("{} (slot {})", address(&server.url), server.slot))
+            .collect(),
+        SourceConfig::Cdc(tablets) => tablets
+            .iter()
+            .map(|tablet| format!("{} (tablet {})", tablet.urls.join(","), tablet.tablet))
+            .collect(),
+    };
+    let replica = match &config.replica {
+        ReplicaConfig::Embedded { .. } => Vec::new(),
+        ReplicaConfig::Grpc(tablets) => tablets
+            .iter()
+            .map(|tablet| format!("{} (tablet {})", tablet.url, tablet.name))
+            .collect(),
+        ReplicaConfig::Postgres(replica) => {
+            replica.servers.iter().map(|server| address(&server.url)).collect()
+        }
+    };
+    Installation {
+        config_file: config.file.as_deref().map(resolved).unwrap_or_default(),
+        data_dir: resolved(&config.data_dir),
+        sources,
+        replica,
+    }
+}
+
+/// Returns a URL's hosts and database.
+fn address(url: &Secret) -> String {
+    let parameters =
+        Parameters::from_url(url.expose(), &|name| std::env::var(name).ok()).unwrap_or_default();
+    let hosts: Vec<_> =
+        parameters.host_addresses().iter().flatten().map(ToString::to_string).collect();
+    let database = parameters.text("dbname").or_else(|| parameters.text("user"));
+    format!("{}/{}", hosts.join(","), database.unwrap_or_default())
+}
+
+fn resolved(path: &Path) -> String {
+    let resolved = path.canonicalize().or_else(|_| std::path::absolute(path));
+    resolved.as_deref().unwrap_or(path).to_string_lossy().into_owned()
+}
+
+/// Whether a daemon belongs to a configuration. The file may have been edited since the daemon read it, and
+/// a daemon in a container or a standby has its own copy.
+#[must_use]
+pub fn is_same(configured: &Installation, running: &Installation) -> bool {
+    let overlap = |one: &[String], other: &[String]| {
+        one == other || one.iter().any(|entry| other.contains(entry))
+    };
+    // Several embedded replicas can read one CDC service or have no source, but a slot has only one reader.
+    let has_slot = configured.sources.iter().any(|source| source.contains(" (slot "));
+    let is_distinctive =
+        has_slot || !configured.replica.is_empty() || configured.data_dir == running.data_dir;
+    configured.config_file == running.config_file
+        || is_distinctive
+            && overlap(&configured.sources, &running.sources)
+            && overlap(&configured.replica, &running.replica)
+}
+
+/// Describes an installation in several indented lines.
+#[must_use]
+pub fn describe(installation: &Installation) -> String {
+    let Installation { config_file, data_dir, sources, replica } = installation;
+    if config_file.is_empty() {
+        return "  no configuration file, like `untorn demo`".to_owned();
+    }
+    let replica =
+        if replica.is_empty() { format!("embedded in {data_dir}") } else { replica.join(", ") };
+    let sources = if sources.is_empty() { "none".to_owned() } else { sources.join(", ") };
+    format!("  configuration: {config_file}\n  sources: {sources}\n  replica: {replica}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn installation(directory: &str, sources: &[&str], replica: &[&str]) -> Installation {
+        Installation {
+            config_file: format!("{directory}/untorn.toml"),
+            data_dir: format!("{directory}/data"),
+            sources: sources.iter().map(|source| format!("{source} (slot untorn)")).collect(),
+            replica: replica.iter().map(|server| (*server).to_owned()).collect(),
+        }
+    }
+
+    #[test]
+    fn edits_and_copies_of_a_file_belong_to_its_installation() {
+        let running = installation("/live", &["a"], &["r"]);
+        assert!(is_same(&installation("/live", &["b"], &["r"]), &running));
+        assert!(is_same(&installation("/copy", &["a", "b"], &["r"]), &running));
+        assert!(!is_same(&installation("/drill", &["a"], &["other"]), &running));
+        assert!(!is_same(&installation("/drill", &["a"], &[]), &running));
+        assert!(!is_same(&installation("/back", &["r"], &["a"]), &running));
+        assert!(!is_same(&installation("/one", &[], &[]), &installation("/other", &[], &[])));
+    }
+}

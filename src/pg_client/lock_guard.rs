@@ -1,0 +1,136 @@
+//! Makes sessions that only read give way to users (rule "give way").
+//!
+//! A read keeps its locks until its transaction ends. A migration would wait for that, and all queries would
+//! queue behind the migration. A guard is a second session, which terminates a guarded one as soon as anybody
+//! waits for it. Its loop runs in the server, so it needs neither a round trip nor a responsive daemon, and
+//! ends with the last guarded session.
+//!
+//! A concurrent index build is only reported, because it blocks no query, and would end the copies of all
+//! tables.
+
+use crate::failover::IDLE;
+use crate::limits::{CATALOG_READ_GRACE, UNGUARDED_READ};
+use crate::login::Session;
+use crate::sql::REPORT_CODE;
+use crate::{Failure, Sql, Target};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::task::Context;
+use std::time::Duration;
+use tokio::sync::mpsc::Receiver;
+
+/// How the `application_name` of every guarded session begins.
+pub const NAME_PREFIX: &str = "untorn read ";
+
+/// The `application_name` by which a guard finds its sessions.
+#[derive(Clone)]
+pub struct GuardedName(String);
+
+impl GuardedName {
+    #[must_use]
+    pub fn random() -> Self {
+        Self(format!("{NAME_PREFIX}{:016x}", RandomState::new().hash_one(())))
+    }
+
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns the statement that makes the current transaction a guarded one.
+    #[must_use]
+    pub fn set_sql(&self) -> String {
+        format!("SET LOCAL application_name = '{}'", self.0)
+    }
+
+    /// Awaits a catalog read in a guarded transaction, and starts a guard if that takes long.
+    pub async fn read_catalog<T>(
+        &self,
+        target: &Target,
+        read: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let guard = async {
+            tokio::time::sleep(UNGUARDED_READ).await;
+            let _guard = LockGuard::start(target, self, CATALOG_READ_GRACE).await?;
+            std::future::pending().await
+        };
+        tokio::select! {
+            result = read => result,
+            failure = Box::pin(guard) => failure,
+        }
+    }
+}
+
+pub struct LockGuard {
+    /// The loop's statement, until it has ended.
+    statement: Option<BoxFuture<'static, Result<(), Failure>>>,
+    reports: Receiver<String>,
+    /// For each session that it has terminated, the process that waited.
+    yielded: HashMap<i32, i32>,
+    delayed_build: Option<i32>,
+}
+
+impl LockGuard {
+    /// Starts to guard the sessions of this name, of which there must be one already. A user has to wait
+    /// for `grace` before they give way.
+    pub async fn start(
+        target: &Target,
+        name: &GuardedName,
+        grace: Duration,
+    ) -> Result<Self, Failure> {
+        let mut sql = target.sql_with(&[("search_path", "")]).await?;
+        let mut reports = sql.take_reports();
+        let script = include_str!("lock_guard.sql")
+            .replace(":code", REPORT_CODE)
+            .replace(":name", name.as_str())
+            .replace(":grace", &grace.as_millis().to_string());
+        let mut statement = async move { sql.text(&script).await.map(drop) }.boxed();
+        let statement = tokio::select! {
+            result = &mut statement => result.map(|()| None)?,
+            _ = reports.recv() => Some(statement),
+        };
+        Ok(Self { statement, reports, yielded: HashMap::new(), delayed_build: None })
+    }
+
+    /// Whether the loop still runs. An administrator may have canceled it as a long query.
+    pub fn is_running(&mut self) -> bool {
+        self.receive();
+        self.statement.is_some()
+    }
+
+    /// Returns the process for which it has terminated a session, if it has.
+    pub fn yielded_to(&mut self, session: &Sql) -> Option<i32> {
+        self.receive();
+        self.yielded.get(&session.backend_pid()).copied()
+    }
+
+    /// The number of sessions that it has terminated.
+    pub fn yields(&mut self) -> usize {
+        self.receive();
+        self.yielded.len()
+    }
+
+    /// Returns a process whose concurrent index build waits for a guarded session.
+    pub fn delayed_build(&mut self) -> Option<i32> {
+        self.receive();
+        self.statement.as_ref().and(self.delayed_build)
+    }
+
+    /// Processes what the server has sent so far.
+    fn receive(&mut self) {
+        let mut context = Context::from_waker(IDLE);
+        self.statement.take_if(|statement| statement.poll_unpin(&mut context).is_ready());
+        while let Ok(report) = self.reports.try_recv() {
+            let mut words = report.split(' ');
+            let event = words.next();
+            let mut processes = words.filter_map(|word| word.parse::<i32>().ok());
+            match event {
+                Some("yielded") => self.yielded.extend(processes.next().zip(processes.next())),
+                Some("delays") => self.delayed_build = processes.next(),
+                _ => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Chooses replica identities. The server rejects UPDATE and DELETE on a published table that has none.
+//!
+//! Such a table gets FULL, and DEFAULT again once it has a primary key. `USING INDEX` is never chosen,
+//! because it would make a later `DROP NOT NULL` fail. A key with a generated column does not count,
+//! because untorn does not read such columns.
+//!
+//! One query, `identity.sql`, decides for the event trigger, for `untorn init` and for the status. It must
+//! run with an empty `search_path`.
+
+use crate::{Failure, Sql, literal};
+
+/// Tells untorn's FULL from a user's. It is a comment on the table's array type, which is transactional,
+/// survives a crash, disappears with the table, and is neither published nor dumped.
+const MARK: &str = "untorn set REPLICA IDENTITY FULL";
+
+/// Whether the running ALTER TABLE may ask for FULL itself. That changes nothing in the catalog if the table
+/// has it already, so only the statement's text shows it. A false match merely keeps FULL.
+const IS_REQUESTED: &str = r#"EXISTS (
+            SELECT FROM string_to_table(lower((callers || ';' || current_query()) COLLATE "C"), ';') AS statement
+            WHERE strpos(statement, 'full') > 0 AND statement ~ 'identity[[:space:]]+full'
+                AND strpos(statement, replace(lower(relname), '"', '""')) > 0)"#;
+
+/// Whether the server requires stored generated columns to be published, and they are not.
+const LACKS_STORED: &str = "EXISTS (SELECT FROM pg_publication p WHERE pubname = :publication AND to_jsonb(p) ->> 'pubgencols' = 'n')";
+
+/// A table whose replica identity does not suit the publication.
+#[derive(Clone)]
+pub struct Unsuitable {
+    /// The quoted name.
+    pub table: String,
+    /// Whether the server rejects its updates and deletes.
+    pub is_rejected: bool,
+    /// The statements that correct it, unless it has generated columns that no identity avoids.
+    pub fix: Option<String>,
+}
+
+fn query(tables: &str, lacks_stored: &str, is_requested: &str) -> String {
+    include_str!("identity.sql")
+        .trim_end()
+        .replace(":tables", tables)
+        .replace(":lacks_stored", lacks_stored)
+        .replace(":is_requested", is_requested)
+        .replace(":mark", MARK)
+}
+
+/// The query for one table, in terms of the trigger function's variables.
+pub(super) fn trigger_query() -> String {
+    query("c.oid = relation", "false", IS_REQUESTED)
+}
+
+/// Examines the tables of a publication, or all tables if it does not exist. It locks none of them.
+pub async fn unsuitable(sql: &mut Sql, publication: &str) -> Result<Vec<Unsuitable>, Failure> {
+    examine(sql, publication, LACKS_STORED).await
+}
+
+/// Like [`unsuitable`], as if the publication had its [generated columns](super::generated) already.
+pub async fn planned(sql: &mut Sql, publication: &str) -> Result<Vec<Unsuitable>, Failure> {
+    examine(sql, publication, "false").await
+}
+
+async fn examine(
+    sql: &mut Sql,
+    publication: &str,
+    lacks_stored: &str,
+) -> Result<Vec<Unsuitable>, Failure> {
+    let all = query("c.oid >= 16384", lacks_stored, "false")
+        .replace(":publication", &literal(publication));
+    let query = format!(
+        "SELECT name, is_rejected, CASE WHEN NOT is_unfixable THEN fix END FROM ({all}) t
+         WHERE is_rejected OR fix <> '' ORDER BY name"
+    );
+    let table = |row: &tokio_postgres::Row| {
+        Ok(Unsuitable {
+            table: row.try_get(0)?,
+            is_rejected: row.try_get(1)?,
+            fix: row.try_get(2)?,
+        })
+    };
+    sql.query(&query, &[]).await?.iter().map(table).collect()
+}

@@ -1,0 +1,36 @@
+SELECT c.oid::regclass::text AS name, is_rejected, is_rejected AND wanted = relreplident AS is_unfixable,
+    concat_ws(' ',
+        CASE WHEN wanted <> relreplident THEN format('ALTER TABLE %s REPLICA IDENTITY %s;',
+            c.oid::regclass, CASE wanted WHEN 'f' THEN 'FULL' ELSE 'DEFAULT' END) END,
+        CASE WHEN needs_mark <> is_marked THEN format('COMMENT ON TYPE %s[] IS %L;',
+            c.oid::regclass, CASE WHEN needs_mark THEN ':mark' END) END) AS fix
+FROM pg_class c,
+    -- Since version 18, an identity must not contain a generated column that is not published.
+    LATERAL (SELECT coalesce(array_agg(attnum), '{}') AS generated,
+            coalesce(array_agg(attnum) FILTER (WHERE attgenerated = 'v' OR :lacks_stored), '{}') AS unpublished
+        FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND attgenerated <> '') a,
+    LATERAL (SELECT min((indkey::int2[])[0:indnkeyatts - 1]) FILTER (WHERE indisprimary) AS primary_key,
+            min((indkey::int2[])[0:indnkeyatts - 1]) FILTER (
+                WHERE CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END) AS key
+        FROM pg_index WHERE indrelid = c.oid AND indisvalid AND indimmediate) i,
+    LATERAL (SELECT count(*) > 0 AS is_marked FROM pg_description
+        WHERE objoid = (SELECT typarray FROM pg_type WHERE oid = reltype)
+            AND classoid = 'pg_type'::regclass AND description = ':mark') d,
+    LATERAL (SELECT is_marked AND relreplident = 'f' AND NOT :is_requested AS is_automatic,
+            CASE relreplident WHEN 'f' THEN unpublished <> '{}' ELSE (key && unpublished) IS NOT FALSE END AS is_rejected
+        OFFSET 0) s,
+    LATERAL (SELECT CASE
+            WHEN (is_rejected OR is_automatic OR key && generated) IS NOT TRUE THEN relreplident
+            WHEN NOT primary_key && generated THEN 'd'
+            WHEN unpublished = '{}' THEN 'f'
+            WHEN NOT primary_key && unpublished THEN 'd'
+            ELSE relreplident END AS wanted OFFSET 0) w,
+    LATERAL (SELECT wanted = 'f' AND (relreplident <> 'f' OR is_automatic) AS needs_mark) m
+WHERE :tables AND relkind = 'r' AND relpersistence = 'p' AND relnamespace::regnamespace::text <> 'untorn'
+    -- A publication that does not exist is about to be created for all tables.
+    AND coalesce((SELECT (pubupdate OR pubdelete) AND (puballtables OR EXISTS (
+            SELECT FROM pg_class t WHERE t.oid = ANY (c.oid || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(c.oid)))
+                AND coalesce(
+                    (SELECT prattrs IS NULL FROM pg_publication_rel WHERE prrelid = t.oid AND prpubid = p.oid),
+                    (SELECT true FROM pg_publication_namespace WHERE pnnspid = t.relnamespace AND pnpubid = p.oid))))
+        FROM pg_publication p WHERE pubname = :publication), true)

@@ -1,0 +1,126 @@
+-- These event triggers tell untorn which transactions change the schema, and keep a replica identity on
+-- every published table, without which the server would reject its updates and deletes.
+DROP SCHEMA IF EXISTS :schema CASCADE;
+CREATE SCHEMA :schema;
+CREATE FUNCTION :schema.write_note() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF TG_EVENT = 'sql_drop' THEN
+        PERFORM FROM pg_event_trigger_dropped_objects() WHERE original AND NOT is_temporary;
+    ELSE
+        PERFORM FROM pg_event_trigger_ddl_commands()
+        WHERE schema_name IS DISTINCT FROM 'pg_temp' AND command_tag NOT IN ('REFRESH MATERIALIZED VIEW', 'REINDEX');
+    END IF;
+    IF FOUND THEN
+        PERFORM pg_logical_emit_message(true, ':schema', ':token');
+    END IF;
+EXCEPTION WHEN OTHERS THEN
+    NULL;  -- untorn also polls the catalog.
+END $$;
+CREATE FUNCTION :schema.keep_identity() RETURNS event_trigger LANGUAGE plpgsql SECURITY :security
+    SET search_path = pg_catalog, pg_temp SET lock_timeout = '500ms' SET plan_cache_mode = force_generic_plan
+    SET enable_seqscan = off SET enable_indexscan = on SET enable_nestloop = on SET jit = off
+    SET max_parallel_workers_per_gather = 0 AS $$
+DECLARE
+    tables oid[];
+    relation oid;
+    change record;
+    callers text;
+    former_role text;
+BEGIN
+    IF TG_EVENT = 'sql_drop' THEN
+        tables := ARRAY(
+            SELECT CASE object_type WHEN 'table column' THEN objid
+                ELSE to_regclass(format('%I.%I', address_names[1], address_names[2]))::oid END
+            FROM pg_event_trigger_dropped_objects()
+            WHERE object_type IN ('table column', 'table constraint') AND NOT is_temporary);
+        -- A dropped index does not name its table, but the statement has locked that.
+        IF EXISTS (SELECT FROM pg_event_trigger_dropped_objects()
+                   WHERE object_type = 'index' AND (original OR normal) AND NOT is_temporary) THEN
+            tables := tables || ARRAY(
+                SELECT l.relation FROM pg_locks l
+                WHERE pid = pg_backend_pid() AND mode IN ('AccessExclusiveLock', 'ShareUpdateExclusiveLock')
+                    AND (SELECT relreplident = 'i' FROM pg_class WHERE oid = l.relation));
+        END IF;
+        IF TG_TAG = 'DROP PUBLICATION' THEN
+            IF to_regproc(':schema.write_note') IS NULL
+                AND NOT EXISTS (SELECT FROM pg_publication WHERE pubname = :publication) THEN
+                DROP SCHEMA :schema CASCADE;
+            END IF;
+        END IF;
+    ELSE
+        tables := ARRAY(SELECT DISTINCT objid FROM pg_event_trigger_ddl_commands()
+            WHERE object_type = 'table' AND schema_name <> 'pg_temp');
+        IF TG_TAG = 'ALTER TABLE' THEN
+            GET DIAGNOSTICS callers = PG_CONTEXT;
+            -- Add the partitions that have just inherited a primary key.
+            FOREACH relation IN ARRAY tables LOOP
+                CONTINUE WHEN pg_partition_root(relation) IS NULL;
+                tables := tables || ARRAY(
+                    WITH RECURSIVE keys (key) AS (
+                        SELECT indexrelid FROM pg_index WHERE indrelid = relation AND indisprimary
+                        UNION ALL SELECT unnest(ARRAY(
+                            SELECT inhrelid FROM pg_inherits WHERE inhparent = key AND age(xmin) <= 0)) FROM keys)
+                    SELECT (SELECT indrelid FROM pg_index WHERE indexrelid = key) FROM keys);
+            END LOOP;
+        END IF;
+    END IF;
+    FOREACH relation IN ARRAY tables LOOP
+        :identity_query
+        INTO change;
+        IF change.is_unfixable THEN
+            RAISE WARNING 'table % cannot be updated or deleted from while untorn publishes it', change.name
+                USING DETAIL = 'It has a virtual generated column and no primary key.',
+                    HINT = 'Add a primary key, or make the column STORED.';
+        END IF;
+        CONTINUE WHEN (change.fix <> '') IS NOT TRUE;
+        BEGIN
+            -- Other event triggers must not log or reject a statement that the user never ran.
+            former_role := current_setting('session_replication_role');
+            IF EXISTS (SELECT FROM pg_event_trigger WHERE evtenabled = 'O')
+                AND has_parameter_privilege('session_replication_role', 'SET') THEN
+                PERFORM set_config('session_replication_role', 'replica', true);
+                EXECUTE change.fix;
+                PERFORM set_config('session_replication_role', former_role, true);
+            ELSE
+                EXECUTE change.fix;
+            END IF;
+        EXCEPTION WHEN OTHERS THEN
+            RAISE WARNING 'untorn could not set the replica identity of table %: %', change.name, SQLERRM
+                USING HINT = 'Run: ' || change.fix;
+        END;
+    END LOOP;
+EXCEPTION WHEN OTHERS THEN
+    RAISE WARNING 'untorn could not check the replica identities: %', SQLERRM USING HINT = 'See untorn status.';
+END $$;
+-- The tables need their identities for as long as the publication exists. Dropping it removes the rest.
+CREATE FUNCTION :schema.uninstall() RETURNS void LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s' AS $$
+BEGIN
+    -- A GRANT would put the role's name into every dump.
+    IF session_user NOT IN (':role', current_user) THEN
+        RAISE insufficient_privilege USING MESSAGE = 'only :role may remove untorn''s event triggers';
+    ELSIF EXISTS (SELECT FROM pg_publication WHERE pubname = :publication) THEN
+        DROP FUNCTION IF EXISTS :schema.write_note CASCADE;
+    ELSE
+        DROP SCHEMA :schema CASCADE;
+    END IF;
+END $$;
+DO $$ BEGIN  -- Undo any default privileges, so that nobody else can create objects in the schema.
+    EXECUTE (SELECT pg_catalog.concat('REVOKE ALL ON SCHEMA :schema FROM PUBLIC',
+            pg_catalog.string_agg(', ' || grantee::regrole, ''))
+        FROM pg_catalog.pg_namespace, pg_catalog.aclexplode(nspacl)
+        WHERE nspname = ':schema' AND grantee NOT IN (0, nspowner));
+END $$;
+GRANT USAGE ON SCHEMA :schema TO PUBLIC;
+GRANT EXECUTE ON FUNCTION :schema.uninstall() TO PUBLIC;
+CREATE EVENT TRIGGER :schema_ddl ON ddl_command_end EXECUTE FUNCTION :schema.write_note();
+CREATE EVENT TRIGGER :schema_drop ON sql_drop EXECUTE FUNCTION :schema.write_note();
+CREATE EVENT TRIGGER :schema_identity_ddl ON ddl_command_end
+    WHEN TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE')
+    EXECUTE FUNCTION :schema.keep_identity();
+CREATE EVENT TRIGGER :schema_identity_drop ON sql_drop EXECUTE FUNCTION :schema.keep_identity();
+ALTER EVENT TRIGGER :schema_ddl ENABLE ALWAYS;
+ALTER EVENT TRIGGER :schema_drop ENABLE ALWAYS;
+ALTER EVENT TRIGGER :schema_identity_ddl ENABLE ALWAYS;
+ALTER EVENT TRIGGER :schema_identity_drop ENABLE ALWAYS;

@@ -1,0 +1,192 @@
+//! Waiting for a lock without making readers queue (rule "give way").
+//!
+//! Readers queue behind a request for an exclusive lock, and wait for those that its transaction already has.
+//! So a transaction that runs DDL waits only briefly, and is rolled back if that is not enough. The server's
+//! error does not say who was in the way, so a second session watches the next attempt. After that, untorn
+//! requests nothing until those transactions have ended.
+
+mod observer;
+
+use crate::error::tablet_error;
+use crate::limits::{LOCK_CONFLICT_EXPIRES, LOCK_RECHECK_INTERVAL, LOCK_RETRY_ANYWAY};
+use futures::future::join_all;
+use observer::{Blocker, Observer};
+use parking_lot::Mutex;
+use std::pin::{Pin, pin};
+use std::time::{Duration, Instant};
+use untorn_api::tablet::TabletError;
+use untorn_core::problem::Problem;
+use untorn_pg_client::limits::BRIEF_LOCK_TIMEOUT;
+use untorn_pg_client::login::Session;
+use untorn_pg_client::{Failure, Sql, Target};
+use untorn_schema::GiveWay;
+
+/// The session that detects a deadlock is its victim. This also makes an autovacuum give way at once.
+pub(crate) const DETECT_DEADLOCKS_FIRST: &str =
+    "SELECT pg_catalog.set_config('deadlock_timeout', '1ms', false)
+    WHERE pg_catalog.has_parameter_privilege('deadlock_timeout', 'SET')";
+
+/// A condition on the role's row of `pg_roles`: whether [`install_sql`] has been run.
+pub const IS_INSTALLED: &str = "pg_catalog.has_parameter_privilege(oid, 'deadlock_timeout', 'SET')
+    AND pg_catalog.to_regproc('untorn.activity') IS NOT NULL
+    AND pg_catalog.to_regproc('untorn.cancel_blocker') IS NOT NULL";
+
+/// Returns what a superuser runs for untorn's role, whose name must need no quotes.
+#[must_use]
+pub fn install_sql(role: &str) -> String {
+    include_str!("install.sql").trim_end().replace(":role", role)
+}
+
+/// Makes DDL, and the rest of its transaction, wait only briefly for locks.
+pub(crate) fn briefly(statements: &str) -> String {
+    format!("SET LOCAL lock_timeout = '{BRIEF_LOCK_TIMEOUT}'; {statements}")
+}
+
+/// Returns the problem if another session's lock has caused the error.
+pub(crate) fn conflict<T>(result: &Result<T, TabletError>) -> Option<&Problem> {
+    match result {
+        Err(TabletError::Indeterminate(problem)) if problem.is_lock_conflict => Some(problem),
+        _ => None,
+    }
+}
+
+/// The session that does the work.
+#[derive(Clone, Copy)]
+pub(crate) enum Worker {
+    /// The one that `untorn.progress` names.
+    Owner,
+    Process(i32),
+}
+
+/// Paces the attempts at one kind of work.
+pub(crate) struct LockWait {
+    targets: Vec<Target>,
+    /// `replica.cancel_readers_after`.
+    cancel_after: Option<Duration>,
+    conflict: Mutex<Option<Conflict>>,
+}
+
+#[derive(Clone)]
+struct Conflict {
+    since: Instant,
+    problem: Problem,
+    /// For each server, whom the last attempt waited for.
+    blockers: Vec<Vec<Blocker>>,
+    check_at: Instant,
+    /// When to try although they are still there, because the work may no longer need that lock.
+    retry_at: Instant,
+}
+
+impl LockWait {
+    pub(crate) fn new(targets: Vec<Target>, cancel_after: Option<Duration>) -> Self {
+        Self { targets, cancel_after, conflict: Mutex::default() }
+    }
+
+    /// Returns what the work waits for, if anything.
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        Some(self.current()?.problem)
+    }
+
+    /// Records that the work is no longer needed.
+    pub(crate) fn clear(&self) {
+        *self.conflict.lock() = None;
+    }
+
+    fn current(&self) -> Option<Conflict> {
+        self.conflict
+            .lock()
+            .clone()
+            .filter(|conflict| conflict.check_at.elapsed() < LOCK_CONFLICT_EXPIRES)
+    }
+
+    /// Runs the work, unless it is known to be blocked. The caller repeats this after a lock conflict.
+    pub(crate) async fn attempt<T>(
+        &self,
+        worker: Worker,
+        work: Pin<&mut impl Future<Output = Result<T, TabletError>>>,
+    ) -> Result<T, TabletError> {
+        let Some(mut known) = self.current() else {
+            let result = work.await;
+            *self.conflict.lock() = conflict(&result).map(|problem| Conflict {
+                since: Instant::now(),
+                problem: problem.clone(),
+                blockers: vec![Vec::new(); self.targets.len()],
+                check_at: Instant::now(),
+                retry_at: Instant::now(),
+            });
+            return result;
+        };
+        if Instant::now() < known.check_at {
+            return Err(TabletError::Indeterminate(known.problem));
+        }
+        let result = Box::pin(self.attempt_again(&mut known, worker, work)).await;
+        *self.conflict.lock() = conflict(&result).map(|problem| Conflict {
+            problem: problem.clone(),
+            check_at: Instant::now() + LOCK_RECHECK_INTERVAL,
+            ..known
+        });
+        result
+    }
+
+    async fn attempt_again<T>(
+        &self,
+        known: &mut Conflict,
+        worker: Worker,
+        work: Pin<&mut impl Future<Output = Result<T, TabletError>>>,
+    ) -> Result<T, TabletError> {
+        let cancels = self.cancel_after.is_some_and(|delay| known.since.elapsed() >= delay);
+        let mut observers = Vec::new();
+        for (target, blockers) in self.targets.iter().zip(&mut known.blockers) {
+            let opened = Observer::open(target, blockers, self.cancel_after).await;
+            observers.push(
+                opened.map_err(|failure| tablet_error(&failure, &target.label(), target.user()))?,
+            );
+        }
+        for observer in &mut observers {
+            observer.cancel_autovacuum().await;
+            if Instant::now() < known.retry_at && !(cancels && observer.has_only_readers()) {
+                observer.require_released().await?;
+            }
+        }
+
+        let started_at = Instant::now();
+        let watch = async {
+            join_all(observers.iter_mut().map(|observer| observer.watch(worker, cancels))).await;
+            std::future::pending().await
+        };
+        let result = tokio::select! {
+            result = work => result,
+            never = watch => never,
+        };
+        if conflict(&result).is_some() {
+            // An attempt may have kept other tables locked for as long as it ran.
+            known.retry_at = Instant::now() + LOCK_RETRY_ANYWAY.max(started_at.elapsed() * 20);
+            for observer in &mut observers {
+                observer.require_released().await?;
+            }
+        }
+        result
+    }
+}
+
+impl GiveWay for LockWait {
+    async fn run(&self, sql: &mut Sql, statement: &str) -> Result<(), Failure> {
+        let worker = Worker::Process(sql.backend_pid());
+        let server = self.targets.first().map(Target::label).unwrap_or_default();
+        loop {
+            let work = async {
+                match sql.text(statement).await {
+                    Err(failure) if failure.is_lock_conflict() => {
+                        Err(tablet_error(&failure, &server, ""))
+                    }
+                    result => Ok(result.map(drop)),
+                }
+            };
+            let result = self.attempt(worker, pin!(work)).await;
+            if conflict(&result).is_none() {
+                return result.map_err(Failure::connection)?;
+            }
+            tokio::time::sleep(LOCK_RECHECK_INTERVAL).await;
+        }
+    }
+}

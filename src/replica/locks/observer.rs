@@ -1,0 +1,195 @@
+//! A session that finds, describes and cancels the transactions that another session waits for.
+
+use super::Worker;
+use crate::error::tablet_error;
+use crate::limits::LOCK_OBSERVE_INTERVAL;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tracing::warn;
+use untorn_api::tablet::TabletError;
+use untorn_core::problem::{Details, Kind};
+use untorn_pg_client::limits::AUTOVACUUM_LOCK_TIMEOUT;
+use untorn_pg_client::{Failure, Sql, Target};
+
+/// The number of blockers that a message names.
+const NAMED_MAX: usize = 3;
+
+/// Reading `pg_locks` is expensive, so that happens only while the session waits.
+const BLOCKERS: &str = "
+    WITH locks AS MATERIALIZED (SELECT *, (locktype, database, relation, page, tuple, transactionid, classid, objid)::text AS tag FROM pg_locks),
+    waiting AS MATERIALIZED (
+        SELECT pid, pg_blocking_pids(pid) AS blockers
+        FROM pg_stat_get_activity(coalesce($1, (SELECT backend FROM untorn.progress), 0)) WHERE wait_event_type = 'Lock')
+    SELECT virtualtransaction, l.pid, relation, bool_and(mode IN ('AccessShareLock', 'RowShareLock'))
+    FROM waiting, locks l
+    WHERE EXISTS (TABLE waiting) AND coalesce(l.pid, 0) = ANY (blockers)
+        AND tag IN (SELECT tag FROM locks JOIN waiting USING (pid) WHERE NOT granted)
+    GROUP BY 1, 2, 3";
+
+/// Those of the given transactions that still have their locks, oldest first, each with its description,
+/// what it has locked, and the statement that ends it.
+const DESCRIPTIONS: &str = "
+    WITH locks AS MATERIALIZED (TABLE pg_locks),
+    held AS (
+        SELECT DISTINCT virtualtransaction, pid, b.relation FROM unnest($1::text[], $2::oid[]) AS b (virtualtransaction, relation)
+        JOIN locks l USING (virtualtransaction) WHERE b.relation IS NULL OR l.relation = b.relation)
+    SELECT CASE WHEN h.pid IS NULL THEN format('the prepared transaction %L of user %s', gid, owner)
+            ELSE format('process %s (%s)', h.pid, concat_ws(', ', coalesce('user ' || usename, 'autovacuum'),
+                'application ' || quote_literal(nullif(a.application_name, '')), s.state,
+                'its query began ' || ceil(extract(epoch FROM clock_timestamp() - s.query_start)) || ' s ago',
+                'its transaction ' || ceil(extract(epoch FROM clock_timestamp() - s.xact_start)) || ' s ago')) END,
+        coalesce(relation::regclass::text, 'a row or another object'),
+        coalesce('SELECT pg_terminate_backend(' || h.pid || ')', 'COMMIT PREPARED or ROLLBACK PREPARED')
+    FROM held h LEFT JOIN pg_stat_activity a USING (pid) LEFT JOIN :activity(coalesce(h.pid, 0)) s ON true
+    LEFT JOIN LATERAL (
+        SELECT gid, owner FROM locks x JOIN pg_prepared_xacts p ON p.transaction = x.transactionid
+        WHERE x.virtualtransaction = h.virtualtransaction) p ON true
+    ORDER BY s.xact_start, h.pid";
+
+#[derive(Clone)]
+pub(super) struct Blocker {
+    /// Its virtual transaction ID.
+    transaction: String,
+    /// `None` for a prepared transaction.
+    process: Option<i32>,
+    relation: Option<u32>,
+    is_reader: bool,
+}
+
+pub(super) struct Observer<'a> {
+    target: &'a Target,
+    sql: Sql,
+    blockers: &'a mut Vec<Blocker>,
+    cancel_after: Option<Duration>,
+    /// Whether the functions of [`super::install_sql`] exist.
+    has_functions: bool,
+    /// Why a reader could not be canceled.
+    refusal: Option<String>,
+}
+
+impl<'a> Observer<'a> {
+    pub(super) async fn open(
+        target: &'a Target,
+        blockers: &'a mut Vec<Blocker>,
+        cancel_after: Option<Duration>,
+    ) -> Result<Self, Failure> {
+        let mut sql = target
+            .sql_with(&[("search_path", ""), ("lock_timeout", AUTOVACUUM_LOCK_TIMEOUT)])
+            .await?;
+        let query = "SELECT true WHERE has_function_privilege(to_regproc('untorn.cancel_blocker'), 'EXECUTE')
+            AND has_function_privilege(to_regproc('untorn.activity'), 'EXECUTE')";
+        let has_functions = sql.text(query).await?.is_some();
+        // The attempt may be over before a new session has loaded its caches.
+        sql.query_cached(BLOCKERS, &[&0_i32]).await?;
+        Ok(Self { target, sql, blockers, cancel_after, has_functions, refusal: None })
+    }
+
+    pub(super) fn has_only_readers(&self) -> bool {
+        self.blockers.iter().all(|blocker| blocker.is_reader && blocker.process.is_some())
+    }
+
+    /// An autovacuum gives way only to a session that has waited for `deadlock_timeout`. This one can wait
+    /// that long, because no query queues behind its request.
+    pub(super) async fn cancel_autovacuum(&mut self) {
+        let sql = &mut self.sql;
+        let query = "SELECT $2::oid::regclass::text FROM pg_stat_get_activity(coalesce($1, 0)) WHERE usesysid IS NULL";
+        for Blocker { process, relation, .. } in
+            self.blockers.iter().filter(|blocker| !blocker.is_reader)
+        {
+            // After any error, the vacuum is reported like another blocker.
+            let rows = sql.query(query, &[process, relation]).await.unwrap_or_default();
+            if let Some(table) = rows.first().and_then(|row| row.get::<_, Option<&str>>(0)) {
+                sql.text(&format!("LOCK ONLY {table} IN SHARE UPDATE EXCLUSIVE MODE; SELECT"))
+                    .await
+                    .ok();
+            }
+        }
+    }
+
+    /// Records whom the worker waits for. Returns only after an error, which must not end the work.
+    pub(super) async fn watch(&mut self, worker: Worker, cancels: bool) {
+        let worker = match worker {
+            Worker::Owner => None,
+            Worker::Process(process) => Some(process),
+        };
+        let mut canceled = BTreeSet::new();
+        self.blockers.clear();
+        while let Ok(rows) = self.sql.query_cached(BLOCKERS, &[&worker]).await {
+            if !rows.is_empty() {
+                let blocker = |row: &tokio_postgres::Row| Blocker {
+                    transaction: row.get(0),
+                    process: row.get(1),
+                    relation: row.get(2),
+                    is_reader: row.get(3),
+                };
+                *self.blockers = rows.iter().map(blocker).collect();
+                if cancels && self.has_only_readers() && self.refusal.is_none() {
+                    self.refusal = self
+                        .cancel_readers(&mut canceled)
+                        .await
+                        .err()
+                        .map(|failure| failure.message);
+                }
+            }
+            tokio::time::sleep(LOCK_OBSERVE_INTERVAL).await;
+        }
+    }
+
+    /// Cancels their queries. A transaction that is idle or survives that loses its connection at the next call.
+    async fn cancel_readers(&mut self, canceled: &mut BTreeSet<String>) -> Result<(), Failure> {
+        let cancel = if self.has_functions {
+            "SELECT untorn.cancel_blocker($1, $2)"
+        } else {
+            "SELECT CASE WHEN $2 THEN pg_terminate_backend($1) ELSE pg_cancel_backend($1) END"
+        };
+        for Blocker { transaction, process, .. } in self.blockers.iter() {
+            let terminate = !canceled.insert(transaction.clone());
+            self.sql.query_cached(cancel, &[process, &terminate]).await?;
+            warn!(parent: None, server = self.target.name(), process, terminate, "canceled a reader that blocked replication");
+        }
+        Ok(())
+    }
+
+    /// Fails with a description of the blockers, if any still has its lock.
+    pub(super) async fn require_released(&mut self) -> Result<(), TabletError> {
+        let server = self.target.label();
+        let transactions: Vec<_> =
+            self.blockers.iter().map(|blocker| &blocker.transaction).collect();
+        let relations: Vec<_> = self.blockers.iter().map(|blocker| blocker.relation).collect();
+        let activity = if self.has_functions { "untorn.activity" } else { "pg_stat_get_activity" };
+        let rows = self
+            .sql
+            .query(&DESCRIPTIONS.replace(":activity", activity), &[&transactions, &relations])
+            .await;
+        let rows = rows.map_err(|failure| tablet_error(&failure, &server, self.target.user()))?;
+        let Some(oldest) = rows.first() else { return Ok(()) };
+
+        let text = |row: &tokio_postgres::Row, column: usize| {
+            row.try_get::<_, String>(column).unwrap_or_default()
+        };
+        let mut names: Vec<String> = rows.iter().take(NAMED_MAX).map(|row| text(row, 0)).collect();
+        if rows.len() > NAMED_MAX {
+            names.push(format!("{} more", rows.len() - NAMED_MAX));
+        }
+        let message = format!(
+            "untorn needs a lock on {}, which is held by {}",
+            text(oldest, 1),
+            names.join(", and ")
+        );
+        let alternative = match (&self.refusal, self.cancel_after) {
+            _ if !self.has_only_readers() => String::new(),
+            (Some(cause), _) => {
+                format!("; untorn may not cancel it ({cause}), so run `untorn init` again")
+            }
+            (None, Some(delay)) => format!("; untorn cancels readers after {delay:?}"),
+            (None, None) => "; replica.cancel_readers_after limits such waits".to_owned(),
+        };
+        // It is not the problem's SQL, which scripts may run without asking.
+        let remedy =
+            format!("wait for its transaction, or end it with {}{alternative}", text(oldest, 2));
+        let problem = server.problem(Kind::ReplicaUnavailable, message).with_remedy(remedy);
+        Err(TabletError::Indeterminate(
+            Details { is_lock_conflict: true, ..problem.into_details() }.into(),
+        ))
+    }
+}

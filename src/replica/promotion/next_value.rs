@@ -1,0 +1,173 @@
+//! Decides where a sequence continues.
+
+use crate::limits::{SEQUENCE_MARGIN_MIN, SEQUENCE_RATE_FACTOR};
+
+/// The highest values of `integer` and of JavaScript's integers. Applications store IDs in such places
+/// without any trace in the catalog, so an estimated margin never crosses them.
+const COMMON_LIMITS: [i128; 2] = [(1 << 31) - 1, (1 << 53) - 1];
+
+pub(super) struct Sequence {
+    pub(super) start: i64,
+    pub(super) min: i64,
+    pub(super) max: i64,
+    pub(super) step: i64,
+    pub(super) cycles: bool,
+    /// The size of the narrowest column that it fills.
+    pub(super) column_bytes: i16,
+    /// Its last values at the sources, the newest last. An unused one has the value before its start.
+    pub(super) used: Vec<i64>,
+    /// Its last value at the replica.
+    pub(super) current: Option<i64>,
+    pub(super) may_go_back: bool,
+    /// Whether it keeps its own series of values, such as the odd numbers.
+    pub(super) is_shard: bool,
+}
+
+/// How far the sources may have come since their values were read.
+#[derive(Clone, Copy)]
+pub(super) enum Margin {
+    None,
+    /// `growth` is that distance at the highest known rate.
+    Estimated {
+        growth: f64,
+    },
+    Given(u64),
+}
+
+pub(super) struct Continuation {
+    /// The next value follows this one.
+    pub(super) after: i64,
+    pub(super) margin: u64,
+    pub(super) is_margin_short: bool,
+}
+
+impl Sequence {
+    /// Whether it could have returned the value, or the next one. Any other belongs to another server's
+    /// range, and cannot collide.
+    fn has(&self, value: i64) -> bool {
+        [value, value.saturating_add(self.step)]
+            .iter()
+            .any(|value| (self.min..=self.max).contains(value))
+    }
+
+    pub(super) fn has_all_used_values(&self) -> bool {
+        !self.used.is_empty() && self.used.iter().all(|value| self.has(*value))
+    }
+
+    /// Returns `None` if it needs no change.
+    pub(super) fn continuation(&self, margin: Margin) -> Option<Continuation> {
+        // A descending sequence is mirrored.
+        let mirror = |value: i64| i128::from(value) * i128::from(self.step.signum());
+        let step = mirror(self.step);
+        let mut known = self.used.iter().copied().filter(|value| self.has(*value)).map(mirror);
+        let used = match margin {
+            _ if self.cycles => known.next_back()?,
+            Margin::None => known.max()?,
+            _ => known.max().unwrap_or_else(|| mirror(self.start)),
+        };
+        let limit =
+            mirror(self.min).max(mirror(self.max)).min((1 << (8 * self.column_bytes - 1)) - 1);
+        let room = (limit - used).max(0);
+
+        let (needed, distance) = match margin {
+            // It repeats values by design, and a margin could wrap around to the newest ones.
+            _ if self.cycles => (0, 0),
+            Margin::None => (0, 0),
+            Margin::Given(given) => (given.into(), i128::from(given).min((room - step).max(0))),
+            Margin::Estimated { growth } => {
+                let needed = (growth * SEQUENCE_RATE_FACTOR) as i128;
+                let rooms =
+                    COMMON_LIMITS.iter().map(|limit| limit - used).filter(|room| *room >= 0);
+                // Three quarters of the remaining values are left to the application.
+                (
+                    needed,
+                    needed.max(SEQUENCE_MARGIN_MIN * step).min(rooms.fold(room, i128::min) / 4),
+                )
+            }
+        };
+        let mut after = used + distance - distance % step;
+        if let Some(current) = self.current
+            && !(self.may_go_back || self.cycles)
+        {
+            after = after.max(mirror(current));
+        }
+        if self.is_shard {
+            let own = mirror(self.current.unwrap_or(self.start));
+            after += (own - after).rem_euclid(step).min((limit - after).max(0));
+        }
+        Some(Continuation {
+            after: (after * mirror(1)) as i64,
+            margin: (after - used) as u64,
+            is_margin_short: distance < needed,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A `bigint` sequence that an earlier version has moved far ahead.
+    fn sequence(used: &[i64]) -> Sequence {
+        Sequence {
+            start: 1,
+            min: 1,
+            max: i64::MAX,
+            step: 1,
+            cycles: false,
+            column_bytes: 8,
+            used: used.to_vec(),
+            current: Some(1 << 32),
+            may_go_back: true,
+            is_shard: false,
+        }
+    }
+
+    fn after(sequence: &Sequence, margin: Margin) -> i64 {
+        sequence.continuation(margin).unwrap().after
+    }
+
+    #[test]
+    fn without_a_loss_the_value_is_exact() {
+        assert_eq!(after(&sequence(&[7, 3]), Margin::None), 7);
+        assert_eq!(after(&sequence(&[0]), Margin::None), 0);
+        assert_eq!(after(&Sequence { cycles: true, ..sequence(&[7, 3]) }, Margin::None), 3);
+        let descending = Sequence { step: -1, min: i64::MIN, max: -1, ..sequence(&[-7, -3]) };
+        assert_eq!(after(&descending, Margin::None), -7);
+        assert_eq!(after(&descending, Margin::Given(10)), -17);
+    }
+
+    #[test]
+    fn the_margin_grows_with_the_rate_and_leaves_most_values() {
+        let estimated = |growth| Margin::Estimated { growth };
+        assert_eq!(after(&sequence(&[7]), estimated(0.0)), 100_007);
+        assert_eq!(after(&sequence(&[7]), estimated(3e6)), 30_000_007);
+        assert_eq!(after(&sequence(&[1 << 31]), estimated(1e9)), (1 << 31) + 10_000_000_000);
+        let small = |used| Sequence { column_bytes: 2, ..sequence(&[used]) };
+        assert_eq!(after(&small(767), estimated(f64::INFINITY)), 8767);
+        assert_eq!(after(&small(40_000), estimated(0.0)), 40_000);
+    }
+
+    #[test]
+    fn only_an_operator_moves_a_value_out_of_the_range_of_integer() {
+        let highest = i64::from(i32::MAX);
+        for used in [1, highest - 1000, highest] {
+            let next = sequence(&[used]).continuation(Margin::Estimated { growth: 1e12 }).unwrap();
+            assert!((used..=highest).contains(&next.after) && next.is_margin_short, "{used}");
+        }
+        assert_eq!(after(&sequence(&[7]), Margin::Given(1 << 32)), (1 << 32) + 7);
+        assert_eq!(after(&sequence(&[7]), Margin::Given(u64::MAX)), i64::MAX - 1);
+    }
+
+    #[test]
+    fn a_shard_keeps_its_series() {
+        let odd = Sequence {
+            step: 2,
+            current: Some(3),
+            may_go_back: false,
+            is_shard: true,
+            ..sequence(&[8])
+        };
+        assert_eq!(after(&odd, Margin::None), 9);
+    }
+}

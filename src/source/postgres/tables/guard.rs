@@ -1,0 +1,108 @@
+//! Lets copies and verifications give way to a source's users, and reports when they do.
+
+use crate::postgres::error::SourceFailure;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use untorn_api::source::SourceError;
+use untorn_core::problem::Kind;
+use untorn_pg_client::lock_guard::{GuardedName, LockGuard};
+use untorn_pg_client::{Sql, Target};
+
+/// The guards of one server. Clones share them.
+#[derive(Clone, Default)]
+pub struct ReadGuards(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    guards: Vec<Weak<ReadGuard>>,
+    /// How often reading a table has given way since it last finished.
+    yields: BTreeMap<String, u32>,
+}
+
+/// Guards the sessions of one snapshot or verification.
+pub struct ReadGuard {
+    target: Target,
+    pub name: GuardedName,
+    /// What the sessions do, for messages.
+    purpose: &'static str,
+    guard: tokio::sync::Mutex<LockGuard>,
+    all: ReadGuards,
+}
+
+impl ReadGuards {
+    /// Starts a guard for the session's open transaction, which others may join while that lasts.
+    pub async fn start(
+        &self,
+        target: &Target,
+        sql: &mut Sql,
+        purpose: &'static str,
+    ) -> Result<Arc<ReadGuard>, SourceError> {
+        let name = GuardedName::random();
+        sql.text(&name.set_sql())
+            .await
+            .map_err(|failure| failure.to_source_error(&target.label()))?;
+        let guard = start_loop(target, &name).await?.into();
+        let guard =
+            Arc::new(ReadGuard { target: target.clone(), name, purpose, guard, all: self.clone() });
+        let mut state = self.0.lock();
+        state.guards.retain(|guard| guard.strong_count() > 0);
+        state.guards.push(Arc::downgrade(&guard));
+        Ok(guard)
+    }
+
+    pub fn warnings(&self) -> Vec<String> {
+        let guards: Vec<_> = self.0.lock().guards.iter().filter_map(Weak::upgrade).collect();
+        guards.iter().filter_map(|guard| guard.warning()).collect()
+    }
+}
+
+async fn start_loop(target: &Target, name: &GuardedName) -> Result<LockGuard, SourceError> {
+    let guard = Box::pin(LockGuard::start(target, name, Duration::ZERO)).await;
+    guard.map_err(|failure| failure.to_source_error(&target.label()))
+}
+
+impl ReadGuard {
+    /// Fails if the session has given way. Otherwise ensures that it still would.
+    pub async fn check(&self, sql: &mut Sql, table: &str) -> Result<(), SourceError> {
+        let mut guard = self.guard.lock().await;
+        let Some(process) = guard.yielded_to(sql) else {
+            if !guard.is_running() {
+                *guard = start_loop(&self.target, &self.name).await?;
+            }
+            return Ok(());
+        };
+        let count = *self
+            .all
+            .0
+            .lock()
+            .yields
+            .entry(table.to_owned())
+            .and_modify(|count| *count += 1)
+            .or_insert(1);
+        let mut message =
+            format!("the {} of table {table} yielded its lock to process {process}", self.purpose);
+        if count > 1 {
+            message += &format!(", and has yielded {count} times in a row");
+        }
+        let problem = self.target.label().problem(Kind::ReadYielded, message).with_table(table);
+        Err(SourceError::Retry(problem.with_remedy(
+            "it must start again; if that keeps happening, pause whatever locks the table exclusively",
+        )))
+    }
+
+    pub fn note_finished(&self, table: &str) {
+        self.all.0.lock().yields.remove(table);
+    }
+
+    fn warning(&self) -> Option<String> {
+        let process = self.guard.try_lock().ok()?.delayed_build()?;
+        Some(format!(
+            "a {} delays the concurrent index build of process {process} at {} until it has finished; \
+             queries are not blocked",
+            self.purpose,
+            self.target.name()
+        ))
+    }
+}

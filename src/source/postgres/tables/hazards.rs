@@ -1,0 +1,61 @@
+//! Finds what makes a source reject the application's statements because of untorn's publication, or may
+//! do so after the next migration. Replication itself is not affected, so these are warnings.
+
+use untorn_pg_client::triggers::identity::{self, Unsuitable};
+use untorn_pg_client::triggers::{State, Triggers};
+use untorn_pg_client::{Failure, Sql, Target};
+
+/// The number of tables that get a warning of their own.
+const TABLES_LISTED: usize = 5;
+
+#[derive(Default)]
+pub struct Hazards {
+    /// The tables whose updates and deletes the server rejects.
+    pub rejected: Vec<Unsuitable>,
+    /// `None` if nobody expects event triggers.
+    triggers: Option<State>,
+}
+
+impl Hazards {
+    pub async fn read(sql: &mut Sql, role: &str, publication: &str) -> Result<Self, Failure> {
+        let mut rejected = identity::unsuitable(sql, publication).await?;
+        rejected.retain(|table| table.is_rejected);
+        let state = Triggers::read(sql, role).await?.state;
+        let is_from_init = role.strip_suffix("_reader") == Some(publication);
+        Ok(Self { rejected, triggers: (is_from_init || state != State::Missing).then_some(state) })
+    }
+
+    pub fn warnings(&self, target: &Target) -> Vec<String> {
+        let server = target.name();
+        let mut warnings = Vec::new();
+        for Unsuitable { table, fix, .. } in self.rejected.iter().take(TABLES_LISTED) {
+            let remedy = match fix {
+                Some(fix) => format!("run there: {fix}"),
+                None => "its generated columns are not published, so run `untorn init` again, or give it a \
+                         primary key and REPLICA IDENTITY DEFAULT".to_owned(),
+            };
+            warnings.push(format!(
+                "{server} rejects UPDATE and DELETE on table {table}, which is published without a usable \
+                 replica identity; {remedy}"
+            ));
+        }
+        if let more @ 1.. = self.rejected.len().saturating_sub(TABLES_LISTED) {
+            warnings.push(format!(
+                "{server} has {more} more such tables; `untorn check --connect` lists them"
+            ));
+        }
+        let state = match self.triggers {
+            None | Some(State::Current) => return warnings,
+            Some(State::Outdated) => "outdated, so",
+            Some(State::Incomplete) => {
+                "disabled or incomplete, so definitions may arrive after their rows, and"
+            }
+            Some(State::Missing) => "missing, so definitions may arrive after their rows, and",
+        };
+        warnings.push(format!(
+            "untorn's event triggers at {server} are {state} a new table without a primary key may reject \
+             UPDATE and DELETE; run `untorn init` again to install them"
+        ));
+        warnings
+    }
+}
