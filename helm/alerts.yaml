@@ -42,6 +42,16 @@ groups:
           description: >-
             Nothing becomes visible until it responds again. `untorn status` prints the cause.
 
+      - alert: UntornSourceRejectsWrites
+        expr: untorn_source_tables_without_identity > 0
+        for: 0m
+        labels: { severity: critical }
+        annotations:
+          summary: Source {{ $labels.stream }} rejects UPDATE and DELETE on a table
+          description: >-
+            The table is published without a replica identity. `untorn status` prints its name, and
+            the SQL that fixes it.
+
       - alert: UntornSlotLeftBehind
         expr: untorn_server_problems{kind="slot-left"} > 0
         for: 10m

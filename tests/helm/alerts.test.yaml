@@ -387,6 +387,23 @@ tests:
               description: >-
                 Nothing becomes visible until it responds again. `untorn status` prints the cause.
 
+  - name: a table loses its replica identity
+    interval: 1m
+    input_series:
+      - series: untorn_source_tables_without_identity{stream="a"}
+        values: 0 0 1
+    alert_rule_test:
+      - { eval_time: 1m, alertname: UntornSourceRejectsWrites, exp_alerts: [] }
+      - eval_time: 2m
+        alertname: UntornSourceRejectsWrites
+        exp_alerts:
+          - exp_labels: { severity: critical, stream: a }
+            exp_annotations:
+              summary: Source a rejects UPDATE and DELETE on a table
+              description: >-
+                The table is published without a replica identity. `untorn status` prints its name,
+                and the SQL that fixes it.
+
   - name: a removed source's slot remains
     interval: 1m
     input_series:

@@ -33,3 +33,14 @@ fn race_ends_with_equal_rows() {
     let lines = bench("race --points small --rows 1000 --latency-seconds 0");
     assert_eq!(lines.iter().filter(|line| line["equal"] == true).count(), 4, "{lines:?}");
 }
+
+#[test]
+#[ignore = "another benchmark: tests/prove long"]
+fn impact_times_statements_and_waits() {
+    let lines = bench("impact --tables 3 --turns 1");
+    assert_eq!(
+        lines.iter().filter(|line| line["times"].as_f64() > Some(0.0)).count(),
+        11,
+        "{lines:?}"
+    );
+}

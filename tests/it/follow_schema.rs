@@ -339,13 +339,17 @@ async fn event_triggers_make_definitions_visible_with_their_rows() {
     site.daemon.until_green();
     assert_eq!(notes(), 3);
 
-    source.execute("DROP MATERIALIZED VIEW untorn_notes_untorn_reader.secret; CREATE VIEW polled AS SELECT 1").await;
+    source.execute("ALTER EVENT TRIGGER untorn_notes_untorn_reader_ddl DISABLE; CREATE VIEW polled AS SELECT 1").await;
     site.until_warning("event triggers at shard-a").await;
     site.replica.until_rows("SELECT 1 FROM pg_views WHERE viewname = 'polled'").await;
     assert!(site.daemon.terminate().success());
     run_init(&site.daemon, init_of(&site.daemon, &site.sources, &site.replica));
     assert_eq!(verify(&site.daemon).unwrap()["equal"], true);
     assert!(site.daemon.config_command(&["source", "drop"]).status.success());
+    // The publication outlives the slots, and its tables must stay writable.
+    site.sources[0]
+        .execute("CREATE TABLE keyless (n int); DELETE FROM keyless; DROP PUBLICATION untorn")
+        .await;
     assert_eq!(site.sources[0].execute("SELECT count(*) FROM pg_event_trigger").await, ["0"]);
 }
 

@@ -46,7 +46,7 @@ async fn it_sets_up_a_replica_with_the_schemas_of_all_sources() {
     };
 
     let fix = "ALTER TABLE public.audit REPLICA IDENTITY FULL;";
-    init(&["--yes"], 1, fix);
+    init(&["--dry-run"], 0, fix);
     for source in &sources {
         source.execute(fix).await;
     }

@@ -60,6 +60,7 @@ mod full_disk;
 mod green;
 #[cfg(feature = "full")]
 mod helm;
+mod impact;
 mod init;
 mod kubernetes;
 mod local_anomalies;

@@ -94,12 +94,19 @@ async fn run_seed(seed: u64, variant: Variant, old: &Path, counts: &mut Counts) 
     oracle.finish(&daemon, &bank, counts).await;
     if let (Variant::Init, Some(replica)) = (variant, &replica) {
         assert_schema_follows(&daemon, &bank, replica, "with_older_triggers").await;
+        let is_outdated =
+            |status: &serde_json::Value| status["warnings"].to_string().contains("event triggers");
+        daemon.until_status("a warning of outdated triggers", is_outdated).await;
         assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
         let sections = daemon.sections();
         assert_eq!(run_init(&daemon, init_of(&daemon, &bank, replica)).errors, None);
         daemon.reconfigure(&sections);
         daemon.start();
+        daemon.until_green();
+        assert_eq!(daemon.copied_rows(), 0, "running init again has copied rows");
+        assert!(!is_outdated(&daemon.status().unwrap()));
         assert_schema_follows(&daemon, &bank, replica, "after_another_init").await;
+        bank[0].execute("CREATE TABLE keyless (n int); DELETE FROM keyless").await;
     }
     assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
 }

@@ -144,8 +144,9 @@ impl LockWait {
         }
         for observer in &mut observers {
             observer.cancel_autovacuum().await;
+            let released = observer.require_released().await;
             if Instant::now() < known.retry_at && !(cancels && observer.has_only_readers()) {
-                observer.require_released().await?;
+                released?;
             }
         }
 

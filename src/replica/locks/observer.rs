@@ -27,7 +27,7 @@ const BLOCKERS: &str = "
     GROUP BY 1, 2, 3";
 
 /// Those of the given transactions that still have their locks, oldest first, each with its description,
-/// what it has locked, and the statement that ends it.
+/// what it has locked, the statement that ends it, and its ID.
 const DESCRIPTIONS: &str = "
     WITH locks AS MATERIALIZED (TABLE pg_locks),
     held AS (
@@ -39,7 +39,7 @@ const DESCRIPTIONS: &str = "
                 'its query began ' || ceil(extract(epoch FROM clock_timestamp() - s.query_start)) || ' s ago',
                 'its transaction ' || ceil(extract(epoch FROM clock_timestamp() - s.xact_start)) || ' s ago')) END,
         coalesce(relation::regclass::text, 'a row or another object'),
-        coalesce('SELECT pg_terminate_backend(' || h.pid || ')', 'COMMIT PREPARED or ROLLBACK PREPARED')
+        coalesce('SELECT pg_terminate_backend(' || h.pid || ')', 'COMMIT PREPARED or ROLLBACK PREPARED'), h.virtualtransaction
     FROM held h LEFT JOIN pg_stat_activity a USING (pid) LEFT JOIN :activity(coalesce(h.pid, 0)) s ON true
     LEFT JOIN LATERAL (
         SELECT gid, owner FROM locks x JOIN pg_prepared_xacts p ON p.transaction = x.transactionid
@@ -150,7 +150,7 @@ impl<'a> Observer<'a> {
         Ok(())
     }
 
-    /// Fails with a description of the blockers, if any still has its lock.
+    /// Forgets the blockers that have released their locks, and fails with a description of any others.
     pub(super) async fn require_released(&mut self) -> Result<(), TabletError> {
         let server = self.target.label();
         let transactions: Vec<_> =
@@ -162,6 +162,8 @@ impl<'a> Observer<'a> {
             .query(&DESCRIPTIONS.replace(":activity", activity), &[&transactions, &relations])
             .await;
         let rows = rows.map_err(|failure| tablet_error(&failure, &server, self.target.user()))?;
+        self.blockers
+            .retain(|blocker| rows.iter().any(|row| row.get::<_, &str>(3) == blocker.transaction));
         let Some(oldest) = rows.first() else { return Ok(()) };
 
         let text = |row: &tokio_postgres::Row, column: usize| {

@@ -523,6 +523,7 @@ mod tests {
             is_order_sensitive: false,
             may_suppress_rows: false,
             has_check_functions: false,
+            follows_source: false,
             awaits_copy: false,
             unlogged: false,
             ancestors: Vec::new(),

@@ -20,10 +20,10 @@ mod refused_rows;
 mod replica_schema;
 mod restarts;
 mod rewound;
-mod setup;
-mod site;
+pub mod setup;
+pub mod site;
 mod source_column;
-mod status;
+pub mod status;
 mod transactions;
 mod unpublished_briefly;
 

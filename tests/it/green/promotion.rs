@@ -132,9 +132,8 @@ async fn with_all_sources_dead_the_rest_is_listed_and_completed_when_they_return
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_planned_promotion_needs_idle_sources_and_sets_exact_sequences() {
-    // Where the schema follows, sequences are moved ahead after some seconds, and stay there.
-    let site = site(Variant::Manual).await;
-    site.at_replica("REVOKE UPDATE ON countdown FROM writer").await;
+    let site = site(Variant::Init).await;
+    site.at_replica("REVOKE UPDATE ON countdown FROM untorn_writer").await;
     let refusal = promote(&site, "--check", 1);
     site.at_replica(refusal.as_str().unwrap().split_once('\n').unwrap().1).await;
 
