@@ -12,7 +12,7 @@ pub const NEXT_HOST_AFTER: Duration = Duration::from_secs(1);
 /// such searches. Each search takes a login.
 pub const FAILOVER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long untorn requests a lock that other sessions would have to queue behind.
-pub const BRIEF_LOCK_TIMEOUT: &str = "100ms";
+pub const BRIEF_LOCK_TIMEOUT_MS: u64 = 100;
 /// How long untorn requests a lock that blocks only VACUUM and DDL. The server cancels an autovacuum
 /// that is in the way after `deadlock_timeout`, which is one second by default.
 pub const AUTOVACUUM_LOCK_TIMEOUT: &str = "1500ms";

@@ -2,6 +2,7 @@
 //! that affect the text form of a value or the behavior of untorn's statements.
 
 use super::error::Failure;
+use super::limits::BRIEF_LOCK_TIMEOUT_MS;
 use super::literal;
 use super::sql::Sql;
 
@@ -87,5 +88,19 @@ pub fn statement(overrides: &[(&str, &str)]) -> String {
          UNION ALL SELECT pg_catalog.set_config('lc_messages', 'C', false)
          WHERE pg_catalog.current_setting('is_superuser') = 'on'",
         rows.join(", ")
+    )
+}
+
+/// A setting with which a session overrides the timeout of [`briefly`].
+pub const DDL_LOCK_TIMEOUT: &str = "untorn.ddl_lock_timeout";
+
+/// Makes DDL wait only briefly for its locks. Readers wait for those until the transaction ends, so the
+/// timeout lasts that long too.
+#[must_use]
+pub fn briefly(statements: &str) -> String {
+    format!(
+        "SELECT pg_catalog.set_config('lock_timeout',
+            coalesce(nullif(pg_catalog.current_setting('{DDL_LOCK_TIMEOUT}', true), ''), '{BRIEF_LOCK_TIMEOUT_MS}'), true);
+         {statements}"
     )
 }

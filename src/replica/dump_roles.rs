@@ -5,6 +5,13 @@
 
 use untorn_pg_client::{Failure, Sql};
 
+/// A fingerprint of the roles, their memberships and the databases' owners.
+pub(crate) const VERSION: &str = "
+    SELECT pg_catalog.sum(pg_catalog.hashtextextended(entry, 0)) FROM (
+        SELECT m::text FROM pg_catalog.pg_auth_members m
+        UNION ALL SELECT (oid, rolname, rolsuper, rolinherit, rolbypassrls)::text FROM pg_catalog.pg_roles
+        UNION ALL SELECT (oid, datdba)::text FROM pg_catalog.pg_database) AS entries (entry)";
+
 /// Updates the privileges, in the open transaction or in one of its own.
 pub(crate) async fn update(sql: &mut Sql) -> Result<(), Failure> {
     sql.text(include_str!("dump_roles.sql")).await.map(drop)

@@ -1,6 +1,7 @@
 DO $$
 DECLARE
     allowed name[];
+    candidates name[];
     statement text;
 BEGIN
     WITH tables AS MATERIALIZED (
@@ -11,7 +12,8 @@ BEGIN
         SELECT * FROM pg_catalog.pg_roles WHERE NOT rolsuper AND rolname <> current_user AND oid IN (
             SELECT relowner FROM tables
             UNION SELECT datdba FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()))
-    SELECT coalesce(pg_catalog.array_agg(rolname), '{}') INTO allowed FROM owners r WHERE NOT EXISTS (
+    SELECT coalesce(pg_catalog.array_agg(rolname), '{}'), ARRAY(SELECT rolname FROM owners) INTO allowed, candidates
+    FROM owners r WHERE NOT EXISTS (
         SELECT FROM tables t
         WHERE NOT pg_catalog.has_table_privilege(r.oid, t.oid, 'SELECT')
             OR NOT pg_catalog.has_schema_privilege(r.oid, relnamespace, 'USAGE')
@@ -30,8 +32,11 @@ BEGIN
         IF allowed = '{}' THEN
             RETURN;
         END IF;
-        CREATE TABLE untorn.dump_roles (role name PRIMARY KEY);
+        CREATE TABLE untorn.dump_roles (role name PRIMARY KEY, had_usage boolean NOT NULL, may_read boolean NOT NULL);
     END IF;
+    INSERT INTO untorn.dump_roles
+    SELECT role, pg_catalog.has_schema_privilege(role, 'untorn', 'USAGE'), true FROM pg_catalog.unnest(allowed) AS role
+    ON CONFLICT DO NOTHING;
     FOR statement IN
         SELECT pg_catalog.format('GRANT USAGE ON SCHEMA untorn TO %I', role) FROM pg_catalog.unnest(allowed) AS role
         WHERE NOT pg_catalog.has_schema_privilege(role, 'untorn', 'USAGE')
@@ -42,12 +47,15 @@ BEGIN
             AND (relname !~ '^copy_' OR pg_catalog.split_part(relname, '_', 2) IN (SELECT table_id::text FROM untorn.relations))
         UNION ALL SELECT pg_catalog.format('REVOKE SELECT ON ALL TABLES IN SCHEMA untorn FROM %1$I;
             REVOKE SELECT ON ALL SEQUENCES IN SCHEMA untorn FROM %1$I', role)
-        FROM untorn.dump_roles JOIN pg_catalog.pg_roles ON rolname = role WHERE role <> ALL (allowed)
+        FROM untorn.dump_roles JOIN pg_catalog.pg_roles ON rolname = role WHERE role <> ALL (allowed) AND may_read
+        -- An owner may need it for untorn.wait_for. For any other role, it would only prevent DROP ROLE.
+        UNION ALL SELECT pg_catalog.format('REVOKE USAGE ON SCHEMA untorn FROM %I', role)
+        FROM untorn.dump_roles JOIN pg_catalog.pg_roles ON rolname = role WHERE role <> ALL (candidates) AND NOT had_usage
     LOOP
         EXECUTE statement;
     END LOOP;
-    DELETE FROM untorn.dump_roles WHERE role <> ALL (allowed);
-    INSERT INTO untorn.dump_roles SELECT pg_catalog.unnest(allowed) EXCEPT TABLE untorn.dump_roles;
+    DELETE FROM untorn.dump_roles WHERE role <> ALL (candidates);
+    UPDATE untorn.dump_roles SET may_read = NOT may_read WHERE may_read <> (role = ANY (allowed));
 EXCEPTION WHEN read_only_sql_transaction OR insufficient_privilege OR undefined_table OR lock_not_available THEN
     NULL;  -- Replication does not depend on this, and the next change of the catalog repeats it.
 END $$

@@ -28,7 +28,9 @@ pub const REPLICA_RUN_BYTES: usize = 4 << 20;
 
 /// The least number of values that a promotion skips after a loss. It covers a burst that began after the
 /// last reading.
-pub const SEQUENCE_MARGIN_MIN: i128 = 100_000;
+pub const SEQUENCE_MARGIN_MIN: i128 = 1_000_000;
+/// How far a sequence may have moved since it was last read, whatever its rate: half of `integer`'s range.
+pub const SEQUENCE_JUMP_MAX: i128 = 1 << 30;
 /// How much faster than ever before a source may have used a sequence since it was last read.
 pub const SEQUENCE_RATE_FACTOR: f64 = 10.0;
 /// The least time between two advances of the sequences of a schema that follows.
@@ -50,6 +52,9 @@ pub const COPY_TABLES_PER_DOUBLING: usize = 40;
 /// Sessions that load copy tables, for all sources together.
 pub const COPY_SESSIONS_MAX: usize = 8;
 
+/// How long a transaction that writes rows waits for a lock. It gives up before the default
+/// `deadlock_timeout` could make a user who begins to wait for it meanwhile the victim of a deadlock.
+pub const WRITE_LOCK_TIMEOUT_MS: u64 = 800;
 /// Interval at which an attempt to get a lock is observed. It fits several times into one.
 pub const LOCK_OBSERVE_INTERVAL: Duration = Duration::from_millis(15);
 /// The least time between two checks whether a lock is still held, and so between two attempts.

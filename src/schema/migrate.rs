@@ -8,7 +8,7 @@ use crate::steps::{Build, Phase, Planner, Step, rename_sql, set_aside_sql};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::error::SqlState;
 use tracing::debug;
-use untorn_pg_client::limits::BRIEF_LOCK_TIMEOUT;
+use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, Sql, quote};
 
 /// A pass resolves at least one level of dependencies. What remains is left to the next migration.
@@ -106,7 +106,7 @@ pub async fn adopt(sql: &mut Sql, sources: &SourceSchemas) -> Result<(), Failure
 
 /// Runs a statement that readers or rows would queue behind while it waits for its lock.
 pub trait GiveWay {
-    /// Repeats it until it gets the lock within the session's timeout.
+    /// Repeats it until it gets the lock without waiting long.
     fn run(
         &self,
         sql: &mut Sql,
@@ -157,7 +157,6 @@ async fn run_build_step(
         sql.text("SET lock_timeout = 0").await?;
         return sql.text(statement).await.map(drop);
     }
-    sql.text(&format!("SET lock_timeout = '{BRIEF_LOCK_TIMEOUT}'")).await?;
     waiter.run(sql, statement).await
 }
 
@@ -415,10 +414,7 @@ impl Migration<'_> {
     /// Runs all of the statements or none. The inner error is the server's reason for refusing.
     async fn attempt(&mut self, statements: &str) -> Result<Result<(), String>, Failure> {
         // A syntax error would prevent a savepoint in the same message.
-        // Readers wait for a step's locks until the transaction ends, so the timeout lasts that long too.
-        self.sql
-            .text(&format!("SET LOCAL lock_timeout = '{BRIEF_LOCK_TIMEOUT}'; SAVEPOINT step"))
-            .await?;
+        self.sql.text(&briefly("SAVEPOINT step")).await?;
         let result = match self.sql.text(&format!("{statements}\n; RELEASE step")).await {
             Ok(_) => Ok(()),
             Err(failure) if is_transient(&failure) => return Err(failure),

@@ -216,9 +216,9 @@ async fn check_names_what_a_replica_server_lacks_and_its_statements_fix_it() {
     let replica = Postgres::start().await;
     replica
         .execute(
-            "CREATE ROLE applier LOGIN; CREATE TABLE documents (id int8 PRIMARY KEY); INSERT INTO documents VALUES (1);
+            "CREATE ROLE applier LOGIN; CREATE TABLE documents (id int8 PRIMARY KEY);
              CREATE TABLE events (id int8 GENERATED ALWAYS AS IDENTITY PRIMARY KEY, number int8 GENERATED ALWAYS AS IDENTITY);
-             ALTER TABLE events ENABLE ROW LEVEL SECURITY; ALTER TABLE events ADD here serial;
+             ALTER TABLE events ENABLE ROW LEVEL SECURITY; ALTER TABLE events ADD here serial; INSERT INTO events DEFAULT VALUES;
              ALTER TABLE documents ADD event int8 REFERENCES events, REPLICA IDENTITY NOTHING; CREATE PUBLICATION onward FOR TABLE documents;
              DO $$ DECLARE t name; BEGIN
                  SELECT tgname INTO t FROM pg_trigger WHERE tgrelid = 'documents'::regclass AND tgisinternal LIMIT 1;

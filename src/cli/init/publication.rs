@@ -3,7 +3,7 @@
 
 use crate::limits::{INIT_RETRY_INTERVAL, INIT_WAIT_MAX};
 use tokio::time::{Instant, sleep};
-use untorn_pg_client::limits::{AUTOVACUUM_LOCK_TIMEOUT, BRIEF_LOCK_TIMEOUT};
+use untorn_pg_client::limits::{AUTOVACUUM_LOCK_TIMEOUT, BRIEF_LOCK_TIMEOUT_MS};
 use untorn_pg_client::triggers::identity::{self, Unsuitable};
 use untorn_pg_client::triggers::{ADMINISTRATORS, State, Triggers, generated};
 use untorn_pg_client::{Failure, Sql, citus_version, literal, quote};
@@ -72,7 +72,8 @@ impl Publication {
         self.tables.iter().filter(|table| self.is_new && table.fix.is_none()).map(|Unsuitable { table, .. }| {
             format!(
                 "once {table} is published, the server would reject its updates and deletes, because it has \
-                 a virtual generated column and no primary key; add one, or make the column STORED"
+                 a virtual generated column and no usable key; add a primary key that is not deferrable, use \
+                 REPLICA IDENTITY USING INDEX, or make the column STORED"
             )
         })
     }
@@ -124,7 +125,7 @@ impl Publication {
                 let alter = format!(
                     "SET LOCAL lock_timeout = '{AUTOVACUUM_LOCK_TIMEOUT}';
                      LOCK ONLY {table} IN SHARE UPDATE EXCLUSIVE MODE;
-                     SET LOCAL lock_timeout = '{BRIEF_LOCK_TIMEOUT}'; {fix}"
+                     SET LOCAL lock_timeout = {BRIEF_LOCK_TIMEOUT_MS}; {fix}"
                 );
                 match sql.text(&alter).await {
                     Ok(_) => deadline = Instant::now() + INIT_WAIT_MAX,

@@ -1,4 +1,5 @@
 SELECT c.oid::regclass::text AS name, is_rejected, is_rejected AND wanted = relreplident AS is_unfixable,
+    relreplident = 'f' AND wanted <> 'f' AND NOT is_automatic AS overrides_full,
     concat_ws(' ',
         CASE WHEN wanted <> relreplident THEN format('ALTER TABLE %s REPLICA IDENTITY %s;',
             c.oid::regclass, CASE wanted WHEN 'f' THEN 'FULL' ELSE 'DEFAULT' END) END,
@@ -20,13 +21,15 @@ FROM pg_class c,
             CASE relreplident WHEN 'f' THEN unpublished <> '{}' ELSE (key && unpublished) IS NOT FALSE END AS is_rejected
         OFFSET 0) s,
     LATERAL (SELECT CASE
-            WHEN (is_rejected OR is_automatic OR key && generated) IS NOT TRUE THEN relreplident
+            -- FULL would make updates fail under another publication that has a column list.
+            WHEN (is_rejected OR is_automatic OR key && generated AND NOT EXISTS (
+                SELECT FROM pg_publication_rel WHERE prrelid = c.oid AND prattrs IS NOT NULL)) IS NOT TRUE THEN relreplident
             WHEN NOT primary_key && generated THEN 'd'
             WHEN unpublished = '{}' THEN 'f'
             WHEN NOT primary_key && unpublished THEN 'd'
             ELSE relreplident END AS wanted OFFSET 0) w,
     LATERAL (SELECT wanted = 'f' AND (relreplident <> 'f' OR is_automatic) AS needs_mark) m
-WHERE :tables AND relkind = 'r' AND relpersistence = 'p' AND relnamespace::regnamespace::text <> 'untorn'
+WHERE :tables AND relkind = 'r' AND relpersistence = 'p'
     -- A publication that does not exist is about to be created for all tables.
     AND coalesce((SELECT (pubupdate OR pubdelete) AND (puballtables OR EXISTS (
             SELECT FROM pg_class t WHERE t.oid = ANY (c.oid || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(c.oid)))

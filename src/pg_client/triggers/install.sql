@@ -53,8 +53,14 @@ BEGIN
             WHERE object_type = 'table' AND schema_name <> 'pg_temp');
         IF TG_TAG = 'ALTER TABLE' THEN
             GET DIAGNOSTICS callers = PG_CONTEXT;
-            -- Add the partitions that have just inherited a primary key.
+            -- Add the tables that have just inherited a virtual column or a primary key.
             FOREACH relation IN ARRAY tables LOOP
+                IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = relation AND attgenerated = 'v' AND age(xmin) <= 0) THEN
+                    tables := tables || ARRAY(
+                        WITH RECURSIVE tree (part) AS (
+                            SELECT relation UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = part)
+                        SELECT part FROM tree WHERE part <> relation);
+                END IF;
                 CONTINUE WHEN pg_partition_root(relation) IS NULL;
                 tables := tables || ARRAY(
                     WITH RECURSIVE keys (key) AS (
@@ -70,8 +76,11 @@ BEGIN
         INTO change;
         IF change.is_unfixable THEN
             RAISE WARNING 'table % cannot be updated or deleted from while untorn publishes it', change.name
-                USING DETAIL = 'It has a virtual generated column and no primary key.',
-                    HINT = 'Add a primary key, or make the column STORED.';
+                USING DETAIL = 'It has a virtual generated column and no usable key.',
+                    HINT = 'Add a primary key that is not deferrable, use REPLICA IDENTITY USING INDEX, or make the column STORED.';
+        ELSIF change.overrides_full THEN
+            RAISE WARNING 'untorn sets REPLICA IDENTITY DEFAULT on table %', change.name
+                USING DETAIL = 'With FULL and a virtual generated column, a published table cannot be updated.';
         END IF;
         CONTINUE WHEN (change.fix <> '') IS NOT TRUE;
         BEGIN

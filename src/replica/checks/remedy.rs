@@ -184,8 +184,9 @@ pub(crate) async fn not_empty(
         let message = format!(
             "table {quoted} already contains rows, and this server is a source for another replica"
         );
-        return Ok(Problem::new(Kind::TableNotEmpty, message).with_remedy("check that source and replica are not exchanged; to reverse the direction, follow the manual's \
-             page on disaster recovery"));
+        let remedy = "check that source and replica are not exchanged, because a replica's tables must \
+                      start empty; to reverse the direction, use `untorn switchover`";
+        return Ok(Problem::new(Kind::TableNotEmpty, message).with_remedy(remedy));
     }
     Ok(Problem::new(Kind::TableNotEmpty, message).with_sql(fix))
 }

@@ -42,7 +42,7 @@ pub(crate) struct Follower {
     state: Mutex<State>,
     /// Emptied when they are finished.
     builds: watch::Sender<Vec<Build>>,
-    migration_locks: LockWait,
+    pub(crate) migration_locks: LockWait,
     build_locks: LockWait,
     pub(crate) sequences_changed: Notify,
 }

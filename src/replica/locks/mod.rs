@@ -4,11 +4,16 @@
 //! So a transaction that runs DDL waits only briefly, and is rolled back if that is not enough. The server's
 //! error does not say who was in the way, so a second session watches the next attempt. After that, untorn
 //! requests nothing until those transactions have ended.
+//!
+//! Short queries that always overlap would stop replication for good. So the timeout doubles whenever a
+//! somewhat longer wait would have been enough.
 
 mod observer;
 
 use crate::error::tablet_error;
-use crate::limits::{LOCK_CONFLICT_EXPIRES, LOCK_RECHECK_INTERVAL, LOCK_RETRY_ANYWAY};
+use crate::limits::{
+    LOCK_CONFLICT_EXPIRES, LOCK_RECHECK_INTERVAL, LOCK_RETRY_ANYWAY, WRITE_LOCK_TIMEOUT_MS,
+};
 use futures::future::join_all;
 use observer::{Blocker, Observer};
 use parking_lot::Mutex;
@@ -16,7 +21,7 @@ use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::Problem;
-use untorn_pg_client::limits::BRIEF_LOCK_TIMEOUT;
+use untorn_pg_client::limits::BRIEF_LOCK_TIMEOUT_MS;
 use untorn_pg_client::login::Session;
 use untorn_pg_client::{Failure, Sql, Target};
 use untorn_schema::GiveWay;
@@ -35,11 +40,6 @@ pub const IS_INSTALLED: &str = "pg_catalog.has_parameter_privilege(oid, 'deadloc
 #[must_use]
 pub fn install_sql(role: &str) -> String {
     include_str!("install.sql").trim_end().replace(":role", role)
-}
-
-/// Makes DDL, and the rest of its transaction, wait only briefly for locks.
-pub(crate) fn briefly(statements: &str) -> String {
-    format!("SET LOCAL lock_timeout = '{BRIEF_LOCK_TIMEOUT}'; {statements}")
 }
 
 /// Returns the problem if another session's lock has caused the error.
@@ -72,6 +72,7 @@ struct Conflict {
     problem: Problem,
     /// For each server, whom the last attempt waited for.
     blockers: Vec<Vec<Blocker>>,
+    timeout_ms: u64,
     check_at: Instant,
     /// When to try although they are still there, because the work may no longer need that lock.
     retry_at: Instant,
@@ -85,6 +86,11 @@ impl LockWait {
     /// Returns what the work waits for, if anything.
     pub(crate) fn problem(&self) -> Option<Problem> {
         Some(self.current()?.problem)
+    }
+
+    /// How long the next attempt's DDL may wait for a lock.
+    pub(crate) fn timeout_ms(&self) -> u64 {
+        self.current().map_or(BRIEF_LOCK_TIMEOUT_MS, |conflict| conflict.timeout_ms)
     }
 
     /// Records that the work is no longer needed.
@@ -111,6 +117,7 @@ impl LockWait {
                 since: Instant::now(),
                 problem: problem.clone(),
                 blockers: vec![Vec::new(); self.targets.len()],
+                timeout_ms: BRIEF_LOCK_TIMEOUT_MS,
                 check_at: Instant::now(),
                 retry_at: Instant::now(),
             });
@@ -162,9 +169,12 @@ impl LockWait {
         if conflict(&result).is_some() {
             // An attempt may have kept other tables locked for as long as it ran.
             known.retry_at = Instant::now() + LOCK_RETRY_ANYWAY.max(started_at.elapsed() * 20);
+            let waited = std::mem::replace(&mut known.timeout_ms, BRIEF_LOCK_TIMEOUT_MS);
+            let deadline = Instant::now() + Duration::from_millis(WRITE_LOCK_TIMEOUT_MS - waited);
             for observer in &mut observers {
-                observer.require_released().await?;
+                observer.until_released(deadline).await?;
             }
+            known.timeout_ms = (2 * waited).min(WRITE_LOCK_TIMEOUT_MS);
         }
         result
     }
@@ -175,6 +185,7 @@ impl GiveWay for LockWait {
         let worker = Worker::Process(sql.backend_pid());
         let server = self.targets.first().map(Target::label).unwrap_or_default();
         loop {
+            sql.text(&format!("SET lock_timeout = {}", self.timeout_ms())).await?;
             let work = async {
                 match sql.text(statement).await {
                     Err(failure) if failure.is_lock_conflict() => {

@@ -4,7 +4,7 @@ use super::Worker;
 use crate::error::tablet_error;
 use crate::limits::LOCK_OBSERVE_INTERVAL;
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tracing::warn;
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::{Details, Kind};
@@ -148,6 +148,18 @@ impl<'a> Observer<'a> {
             warn!(parent: None, server = self.target.name(), process, terminate, "canceled a reader that blocked replication");
         }
         Ok(())
+    }
+
+    /// Like [`Self::require_released`], but gives them until the deadline.
+    pub(super) async fn until_released(&mut self, deadline: Instant) -> Result<(), TabletError> {
+        loop {
+            match self.require_released().await {
+                Err(_) if Instant::now() < deadline => {
+                    tokio::time::sleep(4 * LOCK_OBSERVE_INTERVAL).await
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Forgets the blockers that have released their locks, and fails with a description of any others.

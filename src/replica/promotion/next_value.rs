@@ -1,6 +1,6 @@
 //! Decides where a sequence continues.
 
-use crate::limits::{SEQUENCE_MARGIN_MIN, SEQUENCE_RATE_FACTOR};
+use crate::limits::{SEQUENCE_JUMP_MAX, SEQUENCE_MARGIN_MIN, SEQUENCE_RATE_FACTOR};
 
 /// The highest values of `integer` and of JavaScript's integers. Applications store IDs in such places
 /// without any trace in the catalog, so an estimated margin never crosses them.
@@ -14,7 +14,7 @@ pub(super) struct Sequence {
     pub(super) cycles: bool,
     /// The size of the narrowest column that it fills.
     pub(super) column_bytes: i16,
-    /// Its last values at the sources, the newest last. An unused one has the value before its start.
+    /// Its last values at the sources. An unused one has the value before its start.
     pub(super) used: Vec<i64>,
     /// Its last value at the replica.
     pub(super) current: Option<i64>,
@@ -54,50 +54,97 @@ impl Sequence {
         !self.used.is_empty() && self.used.iter().all(|value| self.has(*value))
     }
 
+    /// Negates the values of a descending sequence, so that every sequence can be treated as ascending.
+    fn mirror(&self, value: i64) -> i128 {
+        i128::from(value) * i128::from(self.step.signum())
+    }
+
+    fn unmirror(&self, value: i128) -> i64 {
+        (value * self.mirror(1)) as i64
+    }
+
+    /// Returns its first and last value, mirrored.
+    fn ends(&self) -> [i128; 2] {
+        if self.step > 0 { [self.min, self.max] } else { [self.max, self.min] }
+            .map(|end| self.mirror(end))
+    }
+
+    /// Returns the last value that its columns can store, mirrored.
+    fn limit(&self) -> i128 {
+        self.ends()[1].min((1 << (8 * self.column_bytes - 1)) - 1)
+    }
+
+    /// Returns the used value that is furthest ahead, mirrored. In a cycle, that is the one before the
+    /// largest gap.
+    fn furthest(&self) -> Option<i128> {
+        let mut known: Vec<_> = self
+            .used
+            .iter()
+            .filter(|value| self.has(**value))
+            .map(|value| self.mirror(*value))
+            .collect();
+        known.sort_unstable();
+        if !self.cycles {
+            return known.pop();
+        }
+        let [first, last] = self.ends();
+        known.push(known.first()? + last - first + 1);
+        known.windows(2).max_by_key(|pair| pair[1] - pair[0]).map(|pair| pair[0])
+    }
+
+    /// Returns the lowest and highest value of its columns that it may have returned. Applications put
+    /// placeholders far beyond those.
+    pub(super) fn plausible_range(&self, growth: f64) -> [i64; 2] {
+        let reach = ((growth * SEQUENCE_RATE_FACTOR) as i128).max(SEQUENCE_JUMP_MAX);
+        let last = self
+            .furthest()
+            .map_or(i128::MAX, |used| used.saturating_add(reach))
+            .min(self.limit() - 1);
+        let mut range = [self.ends()[0], last].map(|end| self.unmirror(end));
+        range.sort_unstable();
+        range
+    }
+
     /// Returns `None` if it needs no change.
     pub(super) fn continuation(&self, margin: Margin) -> Option<Continuation> {
-        // A descending sequence is mirrored.
-        let mirror = |value: i64| i128::from(value) * i128::from(self.step.signum());
-        let step = mirror(self.step);
-        let mut known = self.used.iter().copied().filter(|value| self.has(*value)).map(mirror);
+        let step = self.mirror(self.step);
         let used = match margin {
-            _ if self.cycles => known.next_back()?,
-            Margin::None => known.max()?,
-            _ => known.max().unwrap_or_else(|| mirror(self.start)),
+            Margin::None => self.furthest()?,
+            _ => self.furthest().unwrap_or_else(|| self.mirror(self.start)),
         };
-        let limit =
-            mirror(self.min).max(mirror(self.max)).min((1 << (8 * self.column_bytes - 1)) - 1);
-        let room = (limit - used).max(0);
+        let [first, last] = self.ends();
+        let limit = self.limit();
+        let wraps = self.cycles && limit == last;
+        let room = if wraps { last - first } else { (limit - used).max(0) };
 
         let (needed, distance) = match margin {
-            // It repeats values by design, and a margin could wrap around to the newest ones.
-            _ if self.cycles => (0, 0),
             Margin::None => (0, 0),
             Margin::Given(given) => (given.into(), i128::from(given).min((room - step).max(0))),
             Margin::Estimated { growth } => {
                 let needed = (growth * SEQUENCE_RATE_FACTOR) as i128;
-                let rooms =
-                    COMMON_LIMITS.iter().map(|limit| limit - used).filter(|room| *room >= 0);
+                let ahead = COMMON_LIMITS.iter().filter(|common| (used..limit).contains(common));
+                let room = ahead.map(|common| common - used).fold(room, i128::min);
                 // Three quarters of the remaining values are left to the application.
-                (
-                    needed,
-                    needed.max(SEQUENCE_MARGIN_MIN * step).min(rooms.fold(room, i128::min) / 4),
-                )
+                (needed, needed.max(SEQUENCE_MARGIN_MIN * step).min(room / 4))
             }
         };
         let mut after = used + distance - distance % step;
         if let Some(current) = self.current
             && !(self.may_go_back || self.cycles)
         {
-            after = after.max(mirror(current));
+            after = after.max(self.mirror(current));
         }
         if self.is_shard {
-            let own = mirror(self.current.unwrap_or(self.start));
+            let own = self.mirror(self.current.unwrap_or(self.start));
             after += (own - after).rem_euclid(step).min((limit - after).max(0));
         }
+        let margin = (after - used) as u64;
+        if wraps && after > last {
+            after = first + (after - last - 1) / step * step;
+        }
         Some(Continuation {
-            after: (after * mirror(1)) as i64,
-            margin: (after - used) as u64,
+            after: self.unmirror(after),
+            margin,
             is_margin_short: distance < needed,
         })
     }
@@ -131,7 +178,6 @@ mod tests {
     fn without_a_loss_the_value_is_exact() {
         assert_eq!(after(&sequence(&[7, 3]), Margin::None), 7);
         assert_eq!(after(&sequence(&[0]), Margin::None), 0);
-        assert_eq!(after(&Sequence { cycles: true, ..sequence(&[7, 3]) }, Margin::None), 3);
         let descending = Sequence { step: -1, min: i64::MIN, max: -1, ..sequence(&[-7, -3]) };
         assert_eq!(after(&descending, Margin::None), -7);
         assert_eq!(after(&descending, Margin::Given(10)), -17);
@@ -140,7 +186,7 @@ mod tests {
     #[test]
     fn the_margin_grows_with_the_rate_and_leaves_most_values() {
         let estimated = |growth| Margin::Estimated { growth };
-        assert_eq!(after(&sequence(&[7]), estimated(0.0)), 100_007);
+        assert_eq!(after(&sequence(&[7]), estimated(0.0)), 1_000_007);
         assert_eq!(after(&sequence(&[7]), estimated(3e6)), 30_000_007);
         assert_eq!(after(&sequence(&[1 << 31]), estimated(1e9)), (1 << 31) + 10_000_000_000);
         let small = |used| Sequence { column_bytes: 2, ..sequence(&[used]) };
@@ -157,6 +203,21 @@ mod tests {
         }
         assert_eq!(after(&sequence(&[7]), Margin::Given(1 << 32)), (1 << 32) + 7);
         assert_eq!(after(&sequence(&[7]), Margin::Given(u64::MAX)), i64::MAX - 1);
+    }
+
+    #[test]
+    fn a_cycle_continues_after_the_source_that_is_ahead() {
+        let cycle = |used| Sequence { cycles: true, max: 100, ..sequence(used) };
+        assert_eq!(after(&cycle(&[11, 6]), Margin::None), 11);
+        assert_eq!(after(&cycle(&[3, 98]), Margin::None), 3);
+        assert_eq!(after(&cycle(&[98]), Margin::Given(5)), 3);
+        assert_eq!(after(&cycle(&[98]), Margin::Estimated { growth: 0.0 }), 22);
+    }
+
+    #[test]
+    fn placeholders_do_not_count_as_used() {
+        assert_eq!(sequence(&[7]).plausible_range(0.0), [1, 7 + (1 << 30)]);
+        assert_eq!(Sequence { column_bytes: 2, ..sequence(&[]) }.plausible_range(0.0), [1, 32_766]);
     }
 
     #[test]

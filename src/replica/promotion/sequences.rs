@@ -58,11 +58,13 @@ const SEQUENCES: &str = r#"
             AND pg_catalog.has_sequence_privilege(seqrelid, 'SELECT, USAGE') AS is_allowed,
         CASE WHEN pg_catalog.has_sequence_privilege(seqrelid, 'SELECT, USAGE')
             THEN pg_catalog.pg_sequence_last_value(seqrelid) END AS current,
+        seqrelid IN (SELECT sequence FROM uses JOIN pg_catalog.pg_sequence ON seqrelid = sequence WHERE CASE
+            WHEN relation NOT IN (SELECT relation FROM replicated) THEN pg_catalog.pg_relation_size(relation) > 0 END) AS is_shared,
         pg_catalog.quote_ident(nspname) AS schema
     FROM pg_catalog.pg_sequence JOIN pg_catalog.pg_class c ON c.oid = seqrelid
     JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace LEFT JOIN columns ON sequence = seqrelid,
     LATERAL (
-        SELECT coalesce(pg_catalog.array_agg(last_value ORDER BY changed_at) FILTER (WHERE last_value IS NOT NULL), '{}') AS used,
+        SELECT coalesce(pg_catalog.array_agg(last_value) FILTER (WHERE last_value IS NOT NULL), '{}') AS used,
             pg_catalog.bool_and(is_readable) AS is_known,
             coalesce(pg_catalog.max(highest_rate * ($3::float8 + least(extract(epoch FROM pg_catalog.now() - changed_at),
                 ($2::float8[])[pg_catalog.array_position($1::text[], source)]))), 0) AS growth
@@ -145,8 +147,8 @@ async fn last_in_tables(
     row: &Row,
     sequence: &Sequence,
 ) -> Result<Vec<i64>, Failure> {
-    let Sequence { min, max, step, .. } = sequence;
-    let last = if *step > 0 { "max" } else { "min" };
+    let [min, max] = sequence.plausible_range(row.get("growth"));
+    let last = if sequence.step > 0 { "max" } else { "min" };
     let mut found = Vec::new();
     for table in row.get::<_, Vec<&str>>("tables") {
         let query = format!(
@@ -227,18 +229,21 @@ pub(super) async fn plan(
     let mut plan = Vec::new();
     let mut unknown = Vec::new();
     let mut short = Vec::new();
+    let mut behind = Vec::new();
     for row in read(sql, target, readings).await? {
         let is_known = row.get::<_, Option<bool>>("is_known") == Some(true);
         let is_exact = is_known && report.is_lossless();
-        // Only on a single server can untorn itself have moved it ahead.
-        let mut sequence =
-            Sequence { may_go_back: is_known && !is_shard, is_shard, ..sequence_of(&row) };
-        // A single source has lived with any higher values in its table. But those of one source would
-        // collide with another's sequence.
-        let is_alone = report.sources.len() == 1 && !is_shard && sequence.has_all_used_values();
-        if !(sequence.cycles || is_exact && is_alone) {
-            let stored = last_in_tables(sql, &row, &sequence).await?;
-            sequence.used.extend(stored);
+        // A shard, or a table that only the replica has, may have taken values that no source knows.
+        let may_go_back = is_known && !is_shard && !row.get::<_, bool>("is_shared");
+        let mut sequence = Sequence { may_go_back, is_shard, ..sequence_of(&row) };
+        // In a cycle, a higher value may be an older one.
+        let stored = if sequence.cycles && is_known {
+            Vec::new()
+        } else {
+            last_in_tables(sql, &row, &sequence).await?
+        };
+        if !is_exact || is_shard || !sequence.has_all_used_values() {
+            sequence.used.extend(&stored);
         }
         let margin = match margin {
             _ if is_exact => Margin::None,
@@ -247,10 +252,17 @@ pub(super) async fn plan(
         };
         let Some(planned) = planned(&row, &sequence, margin) else { continue };
         unknown.extend((!is_known).then(|| planned.sequence.name.clone()));
+        let is_ahead = |stored: &i64| stored.cmp(&planned.sequence.value) == sequence.step.cmp(&0);
+        behind.extend(stored.iter().any(is_ahead).then(|| planned.sequence.name.clone()));
         short.extend(planned.is_margin_short.then(|| planned.sequence.name.clone()));
         plan.push(planned);
     }
     for (names, what, remedy) in [
+        (
+            behind,
+            "that are behind a value in their column",
+            "it did not come from the sources' sequence, and may collide",
+        ),
         (unknown, "whose values on the sources are unknown", "untorn needs SELECT on them there"),
         (
             short,

@@ -4,10 +4,11 @@ use super::citus::CitusSession;
 use super::joint_commit;
 use super::method_trial::{Trial, WriteMethod};
 use super::take_over::{
-    EARLY_APPLICATION_NAME, Leftovers, Owner, ProgressRow, WRITE_LOCK_TIMEOUT, from_bigint,
-    settings, take_over, to_bigint,
+    EARLY_APPLICATION_NAME, Leftovers, Owner, ProgressRow, from_bigint, settings, take_over,
+    to_bigint,
 };
 use crate::error::{ReplicaError, tablet_error};
+use crate::limits::WRITE_LOCK_TIMEOUT_MS;
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 use tokio_postgres::types::ToSql;
@@ -15,6 +16,8 @@ use tokio_postgres::{Row, Statement};
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::Server;
 use untorn_core::record::{LogPosition, SourceTabletId, TableId, TableSchema};
+use untorn_pg_client::limits::BRIEF_LOCK_TIMEOUT_MS;
+use untorn_pg_client::settings::DDL_LOCK_TIMEOUT;
 use untorn_pg_client::{Failure, Sql, Target, literal};
 
 /// How often to check whether triggers or rules have changed.
@@ -52,6 +55,8 @@ pub struct ReplicaSession {
     /// When the active triggers and rules were last checked, and their hash.
     triggers_checked: Option<(Instant, i64)>,
     citus: Option<CitusSession>,
+    /// The value of [`DDL_LOCK_TIMEOUT`].
+    ddl_lock_timeout_ms: u64,
 }
 
 /// The maximum number of cached prepared statements. Patches need one per set of columns. When the
@@ -87,7 +92,7 @@ impl ReplicaSession {
         })?;
         let synchronous = if durable { "on" } else { "off" };
         let settings = format!(
-            "SET synchronous_commit = {synchronous}; SET lock_timeout = '{WRITE_LOCK_TIMEOUT}'"
+            "SET synchronous_commit = {synchronous}; SET lock_timeout = {WRITE_LOCK_TIMEOUT_MS}"
         );
         sql.text(&settings).await.map_err(to_error)?;
         let citus = CitusSession::set_up(&mut sql).await.map_err(to_error)?;
@@ -113,6 +118,7 @@ impl ReplicaSession {
             relations: BTreeSet::new(),
             triggers_checked: None,
             citus: None,
+            ddl_lock_timeout_ms: BRIEF_LOCK_TIMEOUT_MS,
         }
     }
 
@@ -153,6 +159,15 @@ impl ReplicaSession {
         Ok(is_owned.then_some(session))
     }
 
+    /// Must be called outside of a transaction.
+    pub(crate) async fn set_ddl_lock_timeout(&mut self, milliseconds: u64) -> Result<(), Failure> {
+        if self.ddl_lock_timeout_ms != milliseconds {
+            self.sql.text(&format!("SET {DDL_LOCK_TIMEOUT} = {milliseconds}")).await?;
+            self.ddl_lock_timeout_ms = milliseconds;
+        }
+        Ok(())
+    }
+
     /// Whether another session is waiting for a lock that this session's transaction holds.
     pub async fn is_blocking_others(&mut self) -> Result<bool, Failure> {
         let waits = "SELECT EXISTS (SELECT FROM pg_catalog.pg_locks WHERE NOT granted
@@ -185,7 +200,7 @@ impl ReplicaSession {
         self.filled.clear();
         let begin = if std::mem::take(&mut self.is_early) {
             self.clear_caches();
-            format!("SET LOCAL lock_timeout = '{WRITE_LOCK_TIMEOUT}'; ")
+            format!("SET LOCAL lock_timeout = {WRITE_LOCK_TIMEOUT_MS}; ")
         } else if self.is_nested {
             String::new()
         } else {
@@ -212,7 +227,7 @@ impl ReplicaSession {
     /// See [`CitusSession::on_begin`].
     pub(crate) async fn set_up_workers(&mut self) -> Result<(), Failure> {
         let Some(citus) = &mut self.citus else { return Ok(()) };
-        citus.on_begin(&mut self.sql, WRITE_LOCK_TIMEOUT).await
+        citus.on_begin(&mut self.sql, &WRITE_LOCK_TIMEOUT_MS.to_string()).await
     }
 
     /// Checks deferred constraints and then commits. A violation is thus a definite failure,

@@ -92,9 +92,6 @@ pub const PROMOTED_FORMAT: i32 = 2;
 
 /// How long to wait for a lock on untorn's own tables, or during a promotion.
 pub(crate) const LOCK_TIMEOUT: &str = "5s";
-/// How long a transaction that writes rows waits for a lock. It gives up before the default
-/// `deadlock_timeout` could make a user who begins to wait for it meanwhile the victim of a deadlock.
-pub(crate) const WRITE_LOCK_TIMEOUT: &str = "800ms";
 /// The `application_name` of early sessions, by which a new owner finds and terminates them.
 pub(crate) const EARLY_APPLICATION_NAME: &str = "untorn early";
 /// How long to wait for a previous owner's backend to exit.

@@ -292,9 +292,21 @@ impl<S: Store> PostgresReplica<S> {
         &self,
         server: &mut ServerState,
     ) -> Result<Sessions, TabletError> {
-        if let Some(session) = server.session.take() {
-            return Ok(session);
+        let mut sessions = match server.session.take() {
+            Some(sessions) => sessions,
+            None => Box::pin(self.open_sessions(server)).await?,
+        };
+        let of_migration =
+            self.follower.as_ref().map_or(0, |follower| follower.migration_locks.timeout_ms());
+        let timeout = self.locks.timeout_ms().max(of_migration);
+        for index in 0..sessions.count() {
+            let result = sessions.at(index).set_ddl_lock_timeout(timeout).await;
+            result.map_err(|failure| sessions.tablet_error(&failure))?;
         }
+        Ok(sessions)
+    }
+
+    async fn open_sessions(&self, server: &mut ServerState) -> Result<Sessions, TabletError> {
         let owner = Owner { resets: server.hold.needs_reset, ..server.owner()? };
         let opened = Sessions::open(
             &self.servers,

@@ -5,10 +5,10 @@
 //! drop it, and a promotion does.
 
 use crate::limits::{SCAN_ROWS_MIN, SCAN_ROWS_PER_DELETE, SCANS_BEFORE_INDEX};
-use crate::locks::briefly;
 use crate::sessions::session::ReplicaSession;
 use crate::tables::info::TableInfo;
 use tracing::{info, warn};
+use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, Sql, quote};
 
 /// Followed by the table's OID, it names the index.

@@ -11,7 +11,6 @@
 use super::change::not_locked;
 use super::sql::{KeyJoin, key_condition, key_join, parameters};
 use crate::error::{ReplicaError, StatementError};
-use crate::locks::briefly;
 use crate::rows::changes::{ColumnarRows, TableChanges};
 use crate::sessions::session::ReplicaSession;
 use crate::tables::find::MissingPolicy;
@@ -21,6 +20,7 @@ use untorn_api::tablet::schema::TableProblems;
 use untorn_api::tablet::{Sources, TabletError};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::SourceTabletId;
+use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, literal, quote};
 
 pub(crate) const COLUMN: &str = "untorn_source";

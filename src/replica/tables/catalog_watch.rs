@@ -1,6 +1,7 @@
 //! The tables of one replica server, reloaded whenever its catalog changes.
 
 use super::layout::{Attribute, Layout};
+use crate::dump_roles;
 use crate::error::problem;
 use std::collections::BTreeMap;
 use untorn_core::problem::Problem;
@@ -91,12 +92,15 @@ impl CatalogWatch {
     pub(crate) async fn refresh(&mut self) -> Result<bool, Failure> {
         let mut sql = self.take_session().await?;
         let wal = sql.text(WAL).await?;
-        let version =
-            if wal == self.wal { self.version.clone() } else { sql.text(CATALOG).await? };
+        let version = if wal == self.wal {
+            self.version.clone()
+        } else {
+            sql.text(&format!("SELECT ({CATALOG}) || ({})", dump_roles::VERSION)).await?
+        };
         let has_changed = version != self.version;
         if has_changed {
             self.read(&mut sql).await?;
-            crate::dump_roles::update(&mut sql).await?;
+            dump_roles::update(&mut sql).await?;
         }
         (self.sql, self.wal, self.version) = (Some(sql), wal, version);
         Ok(has_changed)

@@ -6,13 +6,13 @@ use super::find::{Lineage, MissingPolicy, TableLookupError, mismatch};
 use super::names::{parts, quoted, relation_expr, type_in_sql};
 use super::partitions;
 use crate::error::sql_state;
-use crate::locks::briefly;
 use rustc_hash::FxBuildHasher;
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
 use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Column, TableSchema};
+use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, Sql, quote};
 use untorn_schema::{PROVISIONAL_COMMENT, PROVISIONAL_PREFIX};
 

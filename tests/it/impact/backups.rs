@@ -48,6 +48,10 @@ async fn owners_and_administrators_can_dump_and_restore() {
     let may_read = "has_table_privilege('app', 'untorn.displaced_rows', 'SELECT')";
     site.at_source("ALTER TABLE app.t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY").await;
     until_true(site.replica(), &format!("SELECT NOT {may_read}")).await;
+    site.at_replica("ALTER ROLE app BYPASSRLS").await;
+    until_true(site.replica(), &format!("SELECT {may_read}")).await;
+    site.at_replica("ALTER ROLE app NOBYPASSRLS").await;
+    until_true(site.replica(), &format!("SELECT NOT {may_read}")).await;
     site.at_source("ALTER TABLE app.t NO FORCE ROW LEVEL SECURITY").await;
     until_true(site.replica(), &format!("SELECT {may_read}")).await;
     site.at_replica("ALTER ROLE app LOGIN").await;

@@ -89,6 +89,18 @@ async fn every_table_keeps_an_identity() {
     site.at_source("ALTER TABLE t ADD PRIMARY KEY (a)").await;
     assert_eq!(site.sources[0].execute(IDENTITY).await, ["d"]);
     assert!(!site.sources[0].log().contains("WARNING"), "{}", site.sources[0].log());
+
+    if site.sources[0].execute("SELECT current_setting('server_version_num')::int >= 180000").await
+        == ["t"]
+    {
+        site.at_source(
+            "DROP TABLE t; CREATE TABLE p (a int) PARTITION BY LIST (a);
+             CREATE TABLE t PARTITION OF p (PRIMARY KEY (a)) DEFAULT; ALTER TABLE t REPLICA IDENTITY FULL;
+             CREATE TABLE keyless PARTITION OF p FOR VALUES IN (0); ALTER TABLE p ADD b int GENERATED ALWAYS AS (a) VIRTUAL",
+        ).await;
+        assert_eq!(site.sources[0].execute(IDENTITY).await, ["d"]);
+        assert!(site.sources[0].log().contains("table public.keyless cannot be updated"));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -131,3 +131,20 @@ async fn an_autovacuum_gives_way_even_without_the_privilege_for_deadlock_timeout
     site.green("the migration").await;
     assert!(site.replica().log().contains("canceling autovacuum task"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn short_queries_that_always_overlap_do_not_stop_replication() {
+    let site = replicating(Setup::default(), TABLES).await;
+    let mut readers = tokio::task::JoinSet::<()>::new();
+    for offset in [0.0, 0.1, 0.2, 0.3] {
+        let session = site.replica().connect().await;
+        readers.spawn(async move {
+            // Each query lasts until its next tick, so that a wait for untorn does not align them.
+            let query = format!("TABLE orders; SELECT pg_sleep(0.4 - (extract(epoch FROM clock_timestamp()) + {offset}) % 0.4)");
+            loop { execute(&session, &query).await; }
+        });
+    }
+    site.at_source("ALTER TABLE orders ADD a int; INSERT INTO orders VALUES (1, 1)").await;
+    site.green("the migration").await;
+    assert!(readers.try_join_next().is_none(), "a reader has failed");
+}

@@ -12,6 +12,7 @@ async fn without_a_loss_every_sequence_continues_as_at_the_source() {
         Setup::default(),
         "CREATE TABLE t (id bigserial PRIMARY KEY); INSERT INTO t VALUES (DEFAULT), (999999999);
          CREATE SEQUENCE unused; CREATE SEQUENCE unused_down INCREMENT -5; CREATE SEQUENCE blocks INCREMENT 50;
+         CREATE SCHEMA other; CREATE SEQUENCE other.shared;
          CREATE SEQUENCE restarted; CREATE SEQUENCE ticket MAXVALUE 99 START 95 CYCLE;
          SELECT nextval('blocks'), nextval('ticket'), setval('restarted', 500)",
     ).await;
@@ -21,7 +22,14 @@ async fn without_a_loss_every_sequence_continues_as_at_the_source() {
         "SELECT nextval('ticket') FROM generate_series(1, 9); SELECT setval('restarted', 7, false)",
     )
     .await;
-    site.run(&["promote", "--sequence-margin", "1000"]);
+    site.at_replica("CREATE TABLE own (id int PRIMARY KEY DEFAULT nextval('other.shared')); INSERT INTO own DEFAULT VALUES").await;
+    let printed = site.daemon.admin_command(&["promote", "--sequence-margin", "1000"]).stdout;
+    let printed = String::from_utf8(printed).unwrap();
+    assert!(
+        printed.starts_with("promoted") && printed.contains("behind a value in their column: 1"),
+        "{printed}"
+    );
+    assert_eq!(site.replica().execute("SELECT nextval('other.shared') > id FROM own").await, ["t"]);
     assert_eq!(
         site.replica().execute(NEXT_VALUES).await,
         site.sources[0].execute(NEXT_VALUES).await
@@ -44,7 +52,7 @@ async fn after_a_loss_the_margin_keeps_integers_in_range_unless_it_is_given() {
     let checked =
         String::from_utf8(site.daemon.admin_command(&["promote", "--check"]).stdout).unwrap();
     for phrase in [
-        "idle: continues after 100000,",
+        "idle: continues after 1000000,",
         "busy: continues after 2036870911,",
         "too close to a limit",
     ] {

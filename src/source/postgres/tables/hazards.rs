@@ -31,8 +31,8 @@ impl Hazards {
         for Unsuitable { table, fix, .. } in self.rejected.iter().take(TABLES_LISTED) {
             let remedy = match fix {
                 Some(fix) => format!("run there: {fix}"),
-                None => "its generated columns are not published, so run `untorn init` again, or give it a \
-                         primary key and REPLICA IDENTITY DEFAULT".to_owned(),
+                None => "it has a generated column, so give it a key as its identity; if that column is STORED, \
+                         running `untorn init` again is enough".to_owned(),
             };
             warnings.push(format!(
                 "{server} rejects UPDATE and DELETE on table {table}, which is published without a usable \
