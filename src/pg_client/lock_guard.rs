@@ -63,6 +63,15 @@ impl GuardedName {
     }
 }
 
+fn explain(failure: Failure) -> Failure {
+    let message = format!(
+        "could not watch for users who wait for untorn's locks, which needs PL/pgSQL, pg_locks and \
+         pg_sleep: {}",
+        failure.message
+    );
+    Failure { message, ..failure }
+}
+
 pub struct LockGuard {
     /// The loop's statement, until it has ended.
     statement: Option<BoxFuture<'static, Result<(), Failure>>>,
@@ -88,7 +97,7 @@ impl LockGuard {
             .replace(":grace", &grace.as_millis().to_string());
         let mut statement = async move { sql.text(&script).await.map(drop) }.boxed();
         let statement = tokio::select! {
-            result = &mut statement => result.map(|()| None)?,
+            result = &mut statement => result.map(|()| None).map_err(explain)?,
             _ = reports.recv() => Some(statement),
         };
         Ok(Self { statement, reports, yielded: HashMap::new(), delayed_build: None })

@@ -269,6 +269,21 @@ impl Sql {
         }))
     }
 
+    /// Runs all of the statements or none, in an open transaction that survives their failure. The inner
+    /// error is theirs.
+    pub async fn attempt(&mut self, statements: &str) -> Result<Result<(), Failure>, Failure> {
+        // A syntax error would prevent a savepoint in the same message.
+        self.text("SAVEPOINT attempt").await?;
+        let result = self.text(statements).await.map(drop);
+        self.text(if result.is_ok() {
+            "RELEASE attempt"
+        } else {
+            "ROLLBACK TO attempt; RELEASE attempt"
+        })
+        .await?;
+        Ok(result)
+    }
+
     /// Runs a statement without parameters and returns its rows in PostgreSQL's text format.
     pub async fn rows(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, Failure> {
         let messages = drive(&mut self.connection, self.client.simple_query(sql)).await?;

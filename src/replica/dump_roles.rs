@@ -12,7 +12,13 @@ pub(crate) const VERSION: &str = "
         UNION ALL SELECT (oid, rolname, rolsuper, rolinherit, rolbypassrls)::text FROM pg_catalog.pg_roles
         UNION ALL SELECT (oid, datdba)::text FROM pg_catalog.pg_database) AS entries (entry)";
 
-/// Updates the privileges, in the open transaction or in one of its own.
-pub(crate) async fn update(sql: &mut Sql) -> Result<(), Failure> {
-    sql.text(include_str!("dump_roles.sql")).await.map(drop)
+/// Updates the privileges, in the open transaction. Returns a warning if that fails, because neither
+/// replication nor a promotion depends on it.
+pub(crate) async fn update(sql: &mut Sql) -> Result<Option<String>, Failure> {
+    let Err(failure) = sql.attempt(include_str!("dump_roles.sql")).await? else { return Ok(None) };
+    Ok(Some(format!(
+        "could not update the owners' privileges on schema untorn, so pg_dump may need \
+         --exclude-schema=untorn: {}",
+        failure.message
+    )))
 }

@@ -56,6 +56,4 @@ BEGIN
     END LOOP;
     DELETE FROM untorn.dump_roles WHERE role <> ALL (candidates);
     UPDATE untorn.dump_roles SET may_read = NOT may_read WHERE may_read <> (role = ANY (allowed));
-EXCEPTION WHEN read_only_sql_transaction OR insufficient_privilege OR undefined_table OR lock_not_available THEN
-    NULL;  -- Replication does not depend on this, and the next change of the catalog repeats it.
 END $$

@@ -40,6 +40,13 @@ fn object(row: &Row) -> Option<(Id, Object)> {
     Some((Id { parent: text("parent")?, kind, name: text("name")? }, object))
 }
 
+async fn read_version(sql: &mut Sql) -> Result<Option<String>, Failure> {
+    // Planning this query takes longer than running it, and it has no join whose plan could
+    // become outdated.
+    let rows = sql.query_cached(include_str!("version.sql"), &[]).await?;
+    Ok(rows.first().map(|row| row.try_get("version")).transpose()?)
+}
+
 /// Polls a server's schema, and describes it again only if its catalog has changed.
 pub struct Watch {
     pub target: Target,
@@ -67,14 +74,15 @@ impl Watch {
         };
         let wal = sql.text(WAL).await?;
         if wal != self.wal {
-            // Planning this query takes longer than running it, and it has no join whose plan could
-            // become outdated.
-            let rows = sql.query_cached(include_str!("version.sql"), &[]).await?;
-            let version = rows.first().map(|row| row.try_get("version")).transpose()?;
+            let mut version = read_version(&mut sql).await?;
             if version != self.version {
                 // Describing a view locks its tables until the statement ends.
                 let name = GuardedName::random();
-                sql.text(&format!("BEGIN; {}", name.set_sql())).await?;
+                sql.text(&format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {}", name.set_sql()))
+                    .await?;
+                // It must come from the same snapshot. Otherwise an object that is created now and then dropped
+                // would stay in the description.
+                version = read_version(&mut sql).await?;
                 let schema = name.read_catalog(&self.target, describe(&mut sql)).await?;
                 sql.text("COMMIT").await?;
                 if self.last.as_deref() != Some(&schema) {

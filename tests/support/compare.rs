@@ -7,6 +7,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Formatter};
+use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 /// Makes the text format of values independent of the session's defaults.
@@ -157,7 +158,12 @@ pub async fn differences(
 type Row = Vec<Option<String>>;
 
 async fn rows(session: &Client, sql: &str) -> Result<Vec<Row>, String> {
-    let messages = session.simple_query(sql).await.map_err(|error| format!("{sql}: {error:?}"))?;
+    let mut messages = session.simple_query(sql).await;
+    // The planner inlines the functions of a table's indexes, which may rely on the search path.
+    if messages.as_ref().is_err_and(|error| error.code() == Some(&SqlState::UNDEFINED_FUNCTION)) {
+        messages = session.simple_query(&format!("SET LOCAL search_path = public; {sql}")).await;
+    }
+    let messages = messages.map_err(|error| format!("{sql}: {error:?}"))?;
     let row = |message: &SimpleQueryMessage| match message {
         SimpleQueryMessage::Row(row) => {
             Some((0..row.len()).map(|cell| row.get(cell).map(str::to_owned)).collect())

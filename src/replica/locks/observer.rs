@@ -145,7 +145,8 @@ impl<'a> Observer<'a> {
         for Blocker { transaction, process, .. } in self.blockers.iter() {
             let terminate = !canceled.insert(transaction.clone());
             self.sql.query_cached(cancel, &[process, &terminate]).await?;
-            warn!(parent: None, server = self.target.name(), process, terminate, "canceled a reader that blocked replication");
+            let server = self.target.name();
+            warn!(parent: None, server, process, terminate, "canceled a reader that blocked replication");
         }
         Ok(())
     }

@@ -77,10 +77,7 @@ pub(super) async fn resume(sql: &mut Sql) -> Result<Option<String>, Failure> {
     if sql.text(IS_SUSPENDED).await?.is_none() {
         return Ok(None);
     }
-    let Err(failure) = sql.text(&format!("SAVEPOINT jobs; {MOVE_BACK}; RELEASE jobs")).await else {
-        return Ok(None);
-    };
-    sql.text("ROLLBACK TO jobs; RELEASE jobs").await?;
+    let Err(failure) = sql.attempt(MOVE_BACK).await? else { return Ok(None) };
     Ok(Some(format!(
         "the pg_cron jobs do not run ({}); move them from untorn.cron_job to cron.job",
         failure.message

@@ -134,7 +134,7 @@ async fn hand_over(sql: &mut Sql) -> Result<Vec<String>, Failure> {
         sql.text(&switch).await?;
     }
     let mut warnings = Vec::from_iter(jobs::resume(sql).await?);
-    dump_roles::update(sql).await?;
+    warnings.extend(dump_roles::update(sql).await?);
     warnings.extend(row_index::drop_all(sql).await?);
     Ok(warnings)
 }

@@ -128,17 +128,18 @@ impl ReplicaSession {
         let rows = self.sql.query("SELECT $1::text::regclass::oid", &[table]).await?;
         let oid: u32 = rows.first().map_or(0, |row| row.get(0));
         let hash = index.hash(|position| info.columns[position].name.clone());
-        let create = format!(
-            "SAVEPOINT indexed; CREATE INDEX {PREFIX}{oid} ON {table} (({hash})); RELEASE indexed"
-        );
-        match self.sql.text(&create).await {
-            Ok(_) => info!(parent: None, table, "created an index for a table without a key"),
+        match self.sql.attempt(&format!("CREATE INDEX {PREFIX}{oid} ON {table} (({hash}))")).await?
+        {
+            Ok(()) => info!(parent: None, table, "created an index for a table without a key"),
+            Err(failure) if failure.is_lock_conflict() => {}
             Err(failure) => {
-                self.sql.text("ROLLBACK TO indexed; RELEASE indexed").await?;
-                if !failure.is_lock_conflict() {
-                    warn!(parent: None, table, cause = failure.message, "could not index a table without a key, so its changes scan it; give it a primary key");
-                    return Ok(());
-                }
+                warn!(
+                    parent: None,
+                    table,
+                    cause = failure.message,
+                    "could not index a table without a key, so its changes scan it; give it a primary key"
+                );
+                return Ok(());
             }
         }
         // The count starts again, in case the index is dropped or rolled back.
@@ -154,12 +155,7 @@ pub(crate) async fn drop_all(sql: &mut Sql) -> Result<Vec<String>, Failure> {
     let mut warnings = Vec::new();
     for row in sql.query(query, &[&PREFIX]).await? {
         let statement: &str = row.get(0);
-        if sql
-            .text(&format!("SAVEPOINT dropped; {}; RELEASE dropped", briefly(statement)))
-            .await
-            .is_err()
-        {
-            sql.text("ROLLBACK TO dropped; RELEASE dropped").await?;
+        if sql.attempt(&briefly(statement)).await?.is_err() {
             warnings.push(format!(
                 "an index that only untorn needed is in use; run later: {statement};"
             ));

@@ -92,15 +92,20 @@ impl CatalogWatch {
     pub(crate) async fn refresh(&mut self) -> Result<bool, Failure> {
         let mut sql = self.take_session().await?;
         let wal = sql.text(WAL).await?;
-        let version = if wal == self.wal {
-            self.version.clone()
-        } else {
-            sql.text(&format!("SELECT ({CATALOG}) || ({})", dump_roles::VERSION)).await?
-        };
+        let query = format!("SELECT ({CATALOG}) || ({})", dump_roles::VERSION);
+        let mut version =
+            if wal == self.wal { self.version.clone() } else { sql.text(&query).await? };
         let has_changed = version != self.version;
         if has_changed {
+            // One snapshot, because a table that is created and dropped leaves the version as it was.
+            version = sql.text(&format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {query}")).await?;
             self.read(&mut sql).await?;
-            dump_roles::update(&mut sql).await?;
+            sql.text("COMMIT; BEGIN").await?;
+            // The next change repeats it. A concurrent one is the usual cause of a failure.
+            if let Some(warning) = dump_roles::update(&mut sql).await? {
+                tracing::warn!(parent: None, server = self.target.name(), "{warning}");
+            }
+            sql.text("COMMIT").await?;
         }
         (self.sql, self.wal, self.version) = (Some(sql), wal, version);
         Ok(has_changed)

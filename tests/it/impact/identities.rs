@@ -127,6 +127,77 @@ async fn rows_with_generated_columns_arrive() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_work_table_that_comes_and_goes_during_a_catalog_read_is_forgotten() {
+    let site = replicating(Setup::default(), "CREATE TABLE first (a int)").await;
+    let source = &site.sources[0];
+    // A reading of the publication stops before its list of tables, and again after it.
+    let is_stopped_at = |relation| {
+        format!(
+            "SELECT count(*) > 0 FROM pg_locks WHERE relation = '{relation}'::regclass AND NOT granted"
+        )
+    };
+    source.execute("ALTER EVENT TRIGGER untorn_notes_untorn_reader_ddl DISABLE").await;
+    until_reported(&site, "disabled").await;
+    let (before, _) = open_transaction(
+        source,
+        "SET allow_system_table_mods = on; ALTER VIEW pg_publication_tables OWNER TO postgres",
+    )
+    .await;
+    let (after, _) = open_transaction(
+        source,
+        "SET allow_system_table_mods = on; ALTER VIEW pg_roles OWNER TO postgres",
+    )
+    .await;
+    source.execute("ALTER TABLE first ADD b int").await;
+    until_true(source, &is_stopped_at("pg_publication_tables")).await;
+    source.execute("CREATE TABLE work (a int)").await;
+    execute(&before, "ROLLBACK").await;
+    until_true(
+        source,
+        &format!(
+            "{} AND pid IN (SELECT pid FROM pg_stat_activity WHERE query ~ 'write_note')",
+            is_stopped_at("pg_roles")
+        ),
+    )
+    .await;
+    source.execute("DROP TABLE work").await;
+    execute(&after, "ROLLBACK").await;
+    site.green("the dropped table").await;
+    assert!(!site.daemon.status().unwrap().to_string().contains("public.work"));
+}
+
+on_both_replicas!(rows_need_not_fit_what_became_of_their_table);
+async fn rows_need_not_fit_what_became_of_their_table(variant: Variant) {
+    let mut site = Site::new(Setup::new(variant)).await;
+    site.at_source("CREATE TABLE t (a int, b int); INSERT INTO t VALUES (1, 1)").await;
+    if variant == Variant::Embedded {
+        let mut init = init_of(&site.daemon, &site.sources, &site.sources[0]);
+        init.replica = None;
+        run_init(&site.daemon, init);
+    }
+    site.start();
+    site.green("the first copy").await;
+    site.stop();
+    for statements in [
+        "CREATE TABLE work AS SELECT 1 AS a, NULL::json AS b; UPDATE work SET a = NULL; DROP TABLE work",
+        "CREATE TABLE new (LIKE t); INSERT INTO new VALUES (1, 1), (1, 2); DELETE FROM new WHERE b = 2",
+        "INSERT INTO t VALUES (1, 2), (NULL, 3)",
+        "DELETE FROM t WHERE b = 2; UPDATE t SET a = b; ALTER TABLE t ADD PRIMARY KEY (a)",
+        "ALTER TABLE new ADD PRIMARY KEY (a)",
+    ] {
+        site.at_source(statements).await;
+    }
+    site.start();
+    site.green("the backlog").await;
+    site.at_source(
+        "ALTER TABLE t DROP CONSTRAINT t_pkey, ALTER a DROP NOT NULL; UPDATE t SET a = NULL;
+         UPDATE t SET a = -b; ALTER TABLE t ADD PRIMARY KEY (a)",
+    )
+    .await;
+    site.green("the same key again").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn init_publishes_nothing_before_every_table_has_an_identity() {
     let site = Site::new(Setup::default()).await;
     let source = &site.sources[0];

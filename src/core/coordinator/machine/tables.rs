@@ -113,23 +113,29 @@ impl Coordinator {
         if planted(Bug::DroppedColumnIgnored) {
             is_content_changed = false;
         }
-        let before = copy.map(|copy| copy.relation_version);
-        if before == Some((*relation, version)) && !is_content_changed {
-            return false;
-        }
         let keys = |version: u32| {
             let columns = self.state().tables.get(table)?.columns(version)?;
             Some(columns.iter().filter(|c| c.key).map(|c| c.name.as_str()).collect::<Vec<_>>())
         };
+        // A copy may have brought another key since the stream last described the table. One transaction can
+        // then go back to the former key and forward again, which no publication check sees.
+        let contradicts_copied_key =
+            self.copied_key(stream, name).is_some_and(|known| Some(known) != keys(version));
+        let is_key_changed = contradicts_copied_key
+            && copy.is_some_and(|copy| !matches!(copy.state, CopyState::Pending));
+        let before = copy.map(|copy| copy.relation_version);
+        if before == Some((*relation, version)) && !is_content_changed && !is_key_changed {
+            return false;
+        }
         let copied = copy.map_or(0, |copy| copy.published.relation);
         let is_different_table = match before {
             None => true,
             Some((0, _)) if copied != 0 && copied != *relation => true,
             // The rows were copied, with the key that the publication reported.
-            Some((0, _)) => {
-                self.copied_key(stream, name).is_some_and(|known| Some(known) != keys(version))
+            Some((0, _)) => contradicts_copied_key,
+            Some((known, as_version)) => {
+                known != *relation || is_key_changed || keys(as_version) != keys(version)
             }
-            Some((known, as_version)) => known != *relation || keys(as_version) != keys(version),
         };
         let is_different_table =
             is_different_table || self.contradicts_empty_copy(stream, name, (table, version));

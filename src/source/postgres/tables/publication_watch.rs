@@ -54,14 +54,24 @@ struct CachedPublication {
     /// Transactions before this XID may still write values in their text form from before the
     /// catalog change. Once they have ended, the tables' scopes record that.
     open_below: Option<u64>,
+    /// The tables' OIDs, until they are known to belong to `catalog`. One that was created after that was
+    /// read leaves no trace in it once it is dropped.
+    unconfirmed: Vec<u32>,
     result: Result<Publication, PublicationError>,
 }
 
 impl CachedPublication {
     /// Whether reading the publication again would give the same result.
-    async fn is_current(&self, sql: &mut Sql, catalog: Option<&str>) -> Result<bool, Failure> {
+    async fn is_current(&mut self, sql: &mut Sql, catalog: Option<&str>) -> Result<bool, Failure> {
         if self.catalog.as_deref() != catalog {
             return Ok(false);
+        }
+        if !self.unconfirmed.is_empty() {
+            let dropped = "SELECT pg_catalog.unnest($1::oid[]) EXCEPT SELECT oid FROM pg_catalog.pg_class LIMIT 1";
+            if !sql.query(dropped, &[&self.unconfirmed]).await?.is_empty() {
+                return Ok(false);
+            }
+            self.unconfirmed.clear();
         }
         if let Some(open_below) = self.open_below {
             let oldest =
@@ -121,7 +131,15 @@ impl PublicationWatch {
             Err(clash) => Err(PublicationError::NameClash(clash)),
         };
         self.columns.note_published(tables.iter().map(|table| &table.relation));
-        *last = Some(CachedPublication { wal, catalog, names, open_below, result: result.clone() });
+        let unconfirmed = tables.iter().map(|table| table.relation.id).collect();
+        *last = Some(CachedPublication {
+            wal,
+            unconfirmed,
+            catalog,
+            names,
+            open_below,
+            result: result.clone(),
+        });
         Ok(result)
     }
 }

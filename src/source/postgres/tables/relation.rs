@@ -110,7 +110,7 @@ impl Relation {
     /// Reads the table's row identity from the catalog, because a RELATION message only reports the
     /// server's notion of the key. If rows are matched by all columns, also reads which columns may
     /// be filled and which were added later (none if the publication has a column list). A table
-    /// that has since been dropped is left unchanged.
+    /// that has since been dropped keeps the message's key, or has none if it logged full rows.
     pub async fn load_key(&mut self, sql: &mut Sql, publication: &str) -> Result<(), Failure> {
         let sent = self.columns.iter().map(|column| column.name.as_str()).collect();
         let identified = identify(

@@ -140,7 +140,7 @@ impl TableKeys {
 }
 
 /// Reads the row identity of these tables from the current catalog. Dropped tables are omitted from
-/// the result.
+/// the result, unless they logged full rows.
 pub async fn identify(
     sql: &mut Sql,
     requests: &[SentColumns<'_>],
@@ -177,11 +177,12 @@ pub async fn identify(
         load_partitions(sql, &partitioned, &mut found).await?;
     }
     for request in requests.iter().filter(|request| request.was_full) {
-        found
-            .get_mut(&request.table)
-            .into_iter()
-            .filter(|table| !table.is_partitioned)
-            .for_each(|table| table.replident = b'f');
+        let table = found.entry(request.table).or_default();
+        // A table loses FULL when it gets a key, which its earlier rows need not satisfy.
+        if !table.is_partitioned && table.replident != b'f' {
+            table.replident = b'f';
+            table.indexes.clear();
+        }
     }
     for table in found.values_mut().filter(|table| !table.is_partitioned) {
         let columns = if matches!(table.replident, b'd' | b'i') {
