@@ -505,7 +505,7 @@ impl ServerCheck<'_> {
             .query(can_create, &[&namespace])
             .await?
             .first()
-            .is_some_and(|row| !row.get::<_, bool>(0))
+            .is_some_and(|row| row.get::<_, Option<bool>>(0) == Some(false))
         {
             let role = quote(self.role);
             let fix = format!(

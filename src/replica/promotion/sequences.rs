@@ -166,8 +166,10 @@ async fn read(
     readings: &Readings,
 ) -> Result<Vec<Row>, ReplicaError> {
     let (sources, ages) = readings.ages();
-    let rows =
+    let mut rows =
         sql.query(SEQUENCES, &[&sources, &ages, &SEQUENCES_ADVANCE_EVERY.as_secs_f64()]).await?;
+    // Privilege functions return NULL for an object that was dropped after the query's snapshot.
+    rows.retain(|row| row.get::<_, Option<bool>>("is_allowed").is_some());
     let role = quote(target.user());
     let grant = |row: &Row| {
         let schema: &str = row.get("schema");

@@ -62,7 +62,9 @@ pub fn run(options: &Options) -> Report {
             continue;
         };
         options.log(&format!("{name}: {findings}"));
-        let failed = required.iter().filter(|check| findings.count(**check) > 0);
+        // Only the event triggers give a new table without a key a replica identity.
+        let applies = |check| check != Check::Statements || mode.variant != Variant::Polling;
+        let failed = required.iter().filter(|&&check| applies(check) && findings.count(check) > 0);
         let failed: Vec<&str> = failed.map(|check| check.name()).collect();
         if !failed.is_empty() {
             report.failures.push((format!("{name}: {}", failed.join(", ")), replay));

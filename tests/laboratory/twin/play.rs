@@ -97,9 +97,12 @@ pub async fn play(statements: &[Statement], mode: Mode, trace: bool) -> Findings
     site.compare(statements.last().map_or(0, |last| last.line)).await;
     site.stop();
     holds.abort();
+    let log = site.daemon.log();
     if trace {
-        eprintln!("{}", site.daemon.log());
+        eprintln!("{log}");
     }
+    // A background task can panic without an effect on the status.
+    assert!(!log.contains("panicked at"), "the daemon panicked\n{log}");
 
     let mut findings = site.findings;
     findings.longest_hold = *longest_hold.lock().unwrap();

@@ -10,8 +10,9 @@ pub async fn load(
     sql: &mut Sql,
     tables: &[PublishedRelation],
 ) -> Result<HashMap<u32, Privileges>, Failure> {
-    // One query for all tables, because there may be thousands.
-    let query = "SELECT c.oid, pg_catalog.has_schema_privilege(c.relnamespace, 'USAGE'),
+    // One query for all tables, because there may be thousands. The functions return NULL for an
+    // object that was dropped after the query's snapshot.
+    let query = "SELECT c.oid, pg_catalog.has_schema_privilege(c.relnamespace, 'USAGE') IS NOT FALSE,
              pg_catalog.bool_and(pg_catalog.has_table_privilege(c.oid, 'SELECT')
                  OR pg_catalog.has_column_privilege(c.oid, sent.number, 'SELECT')),
              pg_catalog.row_security_active(c.oid)
