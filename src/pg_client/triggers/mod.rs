@@ -5,8 +5,8 @@
 //! application's messages. The token is no secret, because any role can cause a note with DDL that needs no
 //! privilege, such as `ALTER DEFAULT PRIVILEGES`.
 //!
-//! The triggers' schema contains only functions, and grants nothing to a role by name. So it is in no
-//! publication, any role can dump it, and the dump can be restored on any server.
+//! The triggers' schema contains only functions, with privileges granted only to PUBLIC. So it is not
+//! published, any role can dump it, and the dump can be restored on any server.
 
 pub mod generated;
 pub mod identity;

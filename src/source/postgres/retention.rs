@@ -29,7 +29,7 @@ pub enum DropOutcome {
 const READER_EXIT_WAIT: Duration = Duration::from_millis(2);
 
 impl PostgresSource {
-    /// Drops the event triggers that write if any. They do no harm, so a failure is only logged.
+    /// Drops the event triggers that write notes, if any. They do no harm, so a failure is only logged.
     pub async fn drop_event_triggers(&self) {
         let dropped = async {
             let mut sql = self.target.sql().await?;
