@@ -44,3 +44,18 @@ fn impact_times_statements_and_waits() {
         "{lines:?}"
     );
 }
+
+#[test]
+fn changes_counts_the_rows_of_a_rewrite() {
+    let lines = bench("changes --only rewrite --servers 1 --rows 100");
+    assert_eq!(lines.len(), 2, "{lines:?}");
+    assert!(lines[0]["value"] == 100.0 && lines[0]["met"] == true, "{lines:?}");
+}
+
+#[test]
+#[ignore = "another benchmark: tests/prove long"]
+fn changes_runs_all_parts() {
+    let lines = bench("changes --servers 2 --rows 100 --tables 3 --seconds 1 --transactions 10");
+    // pg_repack adds two lines where it is installed.
+    assert!(matches!(lines.len(), 33 | 35), "{lines:?}");
+}

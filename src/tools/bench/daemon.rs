@@ -92,9 +92,19 @@ pub(super) fn write(
 
 /// Writes these sections with a data directory and free ports, and returns the admin address.
 pub(super) fn write_sections(name: &str, sections: &str, dir: &Path) -> io::Result<String> {
+    write_with_metrics(name, sections, "127.0.0.1:0", dir)
+}
+
+/// Like [`write_sections`], with the address of the metrics.
+pub(super) fn write_with_metrics(
+    name: &str,
+    sections: &str,
+    metrics: &str,
+    dir: &Path,
+) -> io::Result<String> {
     let admin = format!("127.0.0.1:{}", free_port()?);
     let text = format!(
-        "data_dir = {:?}\nadmin.listen = '{admin}'\nmetrics.listen = '127.0.0.1:0'\n{sections}\n",
+        "data_dir = {:?}\nadmin.listen = '{admin}'\nmetrics.listen = '{metrics}'\n{sections}\n",
         dir.join(name)
     );
     std::fs::write(config_file(name, dir), text)?;

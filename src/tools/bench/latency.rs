@@ -43,21 +43,8 @@ pub async fn measure(
         until(async || Ok(newest(replica).await? >= id)).await?;
     }
     load.run("SET synchronous_commit = off").await?;
-    let (committed, commits) = mpsc::channel(PROBES_WAITING);
-    let started_at = Instant::now();
-    let writing = async move {
-        let mut due = tokio::time::interval(PROBE_EVERY);
-        while started_at.elapsed() < Duration::from_secs(seconds) {
-            due.tick().await;
-            let id = commit(&probe).await?;
-            committed.send((id, Instant::now())).await.map_err(io::Error::other)?;
-        }
-        drop(committed);
-        Ok::<_, io::Error>(())
-    };
     let workload = paced(transactions_per_second, seconds);
-    let (mut millis, (), _) =
-        tokio::try_join!(watch(replica, commits), writing, load.run(&workload))?;
+    let (mut millis, _) = tokio::try_join!(delays(&probe, replica, seconds), load.run(&workload))?;
     millis.sort_unstable_by(f64::total_cmp);
     let quantile = |fraction: f64| {
         millis.get((millis.len() as f64 * fraction) as usize).copied().unwrap_or_default()
@@ -71,6 +58,28 @@ pub async fn measure(
         p99_ms: quantile(0.99),
         max_ms: millis.last().copied().unwrap_or_default(),
     })
+}
+
+/// Commits rows to the table `probe` for `seconds`, and returns the milliseconds until each was
+/// visible.
+pub(super) async fn delays(
+    source: &BenchSession,
+    replica: &BenchSession,
+    seconds: u64,
+) -> io::Result<Vec<f64>> {
+    let (committed, commits) = mpsc::channel(PROBES_WAITING);
+    let started_at = Instant::now();
+    let writing = async move {
+        let mut due = tokio::time::interval(PROBE_EVERY);
+        while started_at.elapsed() < Duration::from_secs(seconds) {
+            due.tick().await;
+            let id = commit(source).await?;
+            committed.send((id, Instant::now())).await.map_err(io::Error::other)?;
+        }
+        drop(committed);
+        Ok::<_, io::Error>(())
+    };
+    Ok(tokio::try_join!(watch(replica, commits), writing)?.0)
 }
 
 /// Returns, for each commit, the milliseconds from its acknowledgment until a poll of the replica

@@ -56,8 +56,8 @@ pub enum Bench {
     Servers(servers::ServersArgs),
     /// Replicate the same transfers between two servers with and without markers
     Markers(markers::MarkersArgs),
-    /// Add partitions, rebuild a PostgreSQL replica, and hold it, compared with steady replication
-    /// and with the first copy
+    /// Count what migrations cost at a PostgreSQL replica, and what untorn runs at an idle source,
+    /// compared with the required values
     Changes(changes::ChangesArgs),
     /// Measure how long untorn makes DDL and readers wait, compared with the same statements without it
     Impact(impact::ImpactArgs),

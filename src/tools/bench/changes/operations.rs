@@ -1,36 +1,15 @@
-//! Measures what changes of tables and servers cost at a PostgreSQL replica: a new partition, a
-//! rebuild, and a hold.
+//! Times a new partition, a rebuild, and a hold, with one source.
 
-use super::CommonArgs;
-use super::daemon::{Daemon, Installation};
-use super::process::{peak_memory_bytes, reset_peak};
-use super::report::ratio_printer;
-use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
-use super::wait::{percentile, until, until_true};
-use clap::Args;
+use super::{ChangesArgs, NAME};
+use crate::bench::daemon::{Daemon, Installation};
+use crate::bench::process::{peak_memory_bytes, reset_peak};
+use crate::bench::report::ratio_printer;
+use crate::bench::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
+use crate::bench::wait::{percentile, until, until_true};
 use std::io::{self, Write};
-use std::path::PathBuf;
 use std::time::Instant;
 use untorn_daemon::admin::client::AdminClient;
 
-/// `untorn bench changes`.
-#[derive(Args, Debug)]
-pub struct ChangesArgs {
-    /// Rows to copy and rebuild, about 110 bytes each
-    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(100..))]
-    pub rows: u32,
-    /// Single-row transactions during the hold; the default is ten minutes at 5,000 per second
-    #[arg(long, value_name = "N", default_value_t = 3_000_000, value_parser = clap::value_parser!(u32).range(1..))]
-    pub transactions: u32,
-    /// Directory that contains initdb and postgres
-    #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
-    pub pg_bin: PathBuf,
-    /// Working directory and output format.
-    #[command(flatten)]
-    pub output: CommonArgs,
-}
-
-const NAME: &str = "changes";
 const TABLES: &str = "
     CREATE TABLE items (id int PRIMARY KEY, n int, body text);
     CREATE TABLE migrated (id int PRIMARY KEY);
@@ -45,9 +24,7 @@ struct Site {
     daemon: Daemon,
 }
 
-/// # Errors
-/// Fails if a server or the daemon fails.
-pub async fn changes(args: &ChangesArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
+pub(super) async fn run(args: &ChangesArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
     let mut report = ratio_printer(args.output.format, out);
     let dir = args.output.scratch_dir(NAME);
     let start = async |name: &str| {

@@ -1,0 +1,123 @@
+//! Measures what a large catalog costs: while its source is idle, and for one DDL statement.
+
+use super::figure::{Figure, Limit, Printer};
+use super::site::{Node, Site};
+use super::{ChangesArgs, Part};
+use crate::bench::wait::until;
+use std::io::{self, Write};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until};
+
+const FEW_TABLES: u32 = 30;
+const STATEMENTS_PER_SECOND_MAX: f64 = 5.0;
+const CONNECTIONS_MAX: f64 = 3.0;
+/// Long enough that sampling adds little to the servers' CPU time.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// The units of the figures that [`work`] returns.
+const UNITS: [&str; 3] = ["statements at the sources", "statements at the replica", "CPU seconds"];
+
+pub(super) async fn run(
+    args: &ChangesArgs,
+    servers: u32,
+    printer: &mut Printer<'_, impl Write + Send>,
+) -> io::Result<()> {
+    let window = Duration::from_secs(args.seconds);
+    let site = start(args, servers, args.tables).await?;
+    if args.has(Part::Idle) {
+        idle(&site, &format!("idle with {} tables", args.tables), window, printer).await?;
+    }
+    if !args.has(Part::Catalog) {
+        return Ok(());
+    }
+    let many = one_ddl(&site, window).await?;
+    drop(site);
+    let few = one_ddl(&start(args, servers, FEW_TABLES).await?, window).await?;
+    for ((unit, value), few) in UNITS.into_iter().zip(many).zip(few) {
+        printer.print(&Figure {
+            name: &format!("one DDL among {} tables", args.tables),
+            value,
+            unit,
+            baseline: Some((&format!("among {FEW_TABLES}"), few)),
+            required: (!args.no_event_triggers).then_some(Limit::AtMost(2.0 * few)),
+        })?;
+    }
+    Ok(())
+}
+
+/// Returns a site whose work after the first copy has had time to end.
+async fn start(args: &ChangesArgs, servers: u32, tables: u32) -> io::Result<Site> {
+    let setup = |index| {
+        format!(
+            "DO $$ BEGIN FOR n IN 1..{tables} LOOP
+                EXECUTE format('CREATE TABLE t%s (id bigserial PRIMARY KEY, n int)', n);
+                EXECUTE format('INSERT INTO t%s VALUES ({index})', n);
+                COMMIT;
+             END LOOP; END $$"
+        )
+    };
+    let site = Site::start(args, servers, setup).await?;
+    sleep(Duration::from_secs(args.seconds)).await;
+    Ok(site)
+}
+
+/// Prints the figures of the source with the most statements, and of that with the most connections.
+async fn idle(
+    site: &Site,
+    name: &str,
+    window: Duration,
+    printer: &mut Printer<'_, impl Write + Send>,
+) -> io::Result<()> {
+    let mut before = Vec::new();
+    for source in &site.sources {
+        before.push(source.statements().await?);
+    }
+    let started_at = Instant::now();
+    let mut connections = 0.0;
+    while started_at.elapsed() < window {
+        for source in &site.sources {
+            connections = source.connections().await?.max(connections);
+        }
+        sleep(SAMPLE_INTERVAL).await;
+    }
+    let seconds = started_at.elapsed().as_secs_f64();
+    let mut statements = 0.0;
+    for (source, before) in site.sources.iter().zip(before) {
+        statements = (source.statements().await? - before).max(statements);
+    }
+    for (value, unit, limit) in [
+        (statements / seconds, "statements a second", Limit::Below(STATEMENTS_PER_SECOND_MAX)),
+        (connections, "connections", Limit::AtMost(CONNECTIONS_MAX)),
+    ] {
+        printer.print(&Figure { name, value, unit, baseline: None, required: Some(limit) })?;
+    }
+    Ok(())
+}
+
+/// Adds a column at one source after the other, and returns the work from then until the replica
+/// has it. The measurement lasts at least for `window`, because a migration also causes later work.
+async fn one_ddl(site: &Site, window: Duration) -> io::Result<[f64; 3]> {
+    let mut difference = work(site).await?;
+    let started_at = Instant::now();
+    for (index, source) in site.sources.iter().enumerate() {
+        source.sql.run("ALTER TABLE t1 ADD added int").await?;
+        source.sql.run("UPDATE t1 SET added = 1").await?;
+        // `status --wait` would make the daemon read the catalogs, and so add to the work.
+        let is_visible = format!("SELECT to_jsonb(t1) ->> 'added' FROM t1 WHERE id = {index}");
+        until(async || {
+            sleep(SAMPLE_INTERVAL).await;
+            Ok(site.replica.sql.run(&is_visible).await?.is_some())
+        })
+        .await?;
+    }
+    sleep_until(started_at + window).await;
+    for (before, after) in difference.iter_mut().zip(work(site).await?) {
+        *before = after - *before;
+    }
+    site.verify("t1").await?;
+    Ok(difference)
+}
+
+async fn work(site: &Site) -> io::Result<[f64; 3]> {
+    let at_sources = site.at_sources(Node::statements).await?;
+    Ok([at_sources, site.replica.statements().await?, site.cpu_seconds()])
+}

@@ -1,0 +1,67 @@
+//! Measures how much frequent DDL delays the rows of another table.
+
+use super::ChangesArgs;
+use super::figure::{Figure, Limit, Printer};
+use super::site::Site;
+use crate::bench::latency::delays;
+use crate::bench::wait::percentile;
+use std::io::{self, Write};
+use std::time::Duration;
+use tokio::time::{Instant, interval};
+
+const TABLES: &str = "CREATE TABLE probe (id bigserial PRIMARY KEY)";
+/// They leave nothing behind, and so can be repeated.
+const STATEMENTS: [&str; 4] = [
+    "CREATE TABLE work (id int PRIMARY KEY)",
+    "ALTER TABLE work ADD n int",
+    "CREATE INDEX ON work (n)",
+    "DROP TABLE work",
+];
+const DDL_EVERY: Duration = Duration::from_millis(100);
+/// A delay counts as unchanged up to this multiple, because equal runs differ too.
+const NOISE: f64 = 2.0;
+
+pub(super) async fn run(
+    args: &ChangesArgs,
+    servers: u32,
+    printer: &mut Printer<'_, impl Write + Send>,
+) -> io::Result<()> {
+    let site = Site::start(args, servers, |_| TABLES.to_owned()).await?;
+    let Some(first) = site.sources.first() else { return Ok(()) };
+    let writer = first.server.connect("postgres").await?;
+    // The first rows wait for the stream to look up their table.
+    delays(&writer, &site.replica.sql, 1).await?;
+    let mut without = delays(&writer, &site.replica.sql, args.seconds).await?;
+    let (mut with, ()) = tokio::try_join!(
+        delays(&writer, &site.replica.sql, args.seconds),
+        migrate(&site, Duration::from_secs(args.seconds))
+    )?;
+    site.until_followed().await?;
+    site.verify("probe").await?;
+    for (unit, fraction) in [("ms (median)", 0.5), ("ms (99th percentile)", 0.99)] {
+        let without = percentile(&mut without, fraction);
+        printer.print(&Figure {
+            name: "delay during ten DDL statements a second",
+            value: percentile(&mut with, fraction),
+            unit,
+            baseline: Some(("without DDL", without)),
+            required: (!args.no_event_triggers).then_some(Limit::AtMost(NOISE * without)),
+        })?;
+    }
+    Ok(())
+}
+
+/// Runs each statement at one source after the other. The rate is that of all sources together.
+async fn migrate(site: &Site, duration: Duration) -> io::Result<()> {
+    let started_at = Instant::now();
+    let mut due = interval(DDL_EVERY);
+    while started_at.elapsed() < duration {
+        for statement in STATEMENTS {
+            for source in &site.sources {
+                due.tick().await;
+                source.sql.run(statement).await?;
+            }
+        }
+    }
+    Ok(())
+}
