@@ -114,6 +114,10 @@ const _: () = assert!(
 
 /// Sequences that one transaction reads. Each takes an entry in the server's lock table.
 pub const SEQUENCES_AT_ONCE: usize = 500;
+/// Sequences in one `UNION ALL` of that transaction. The time to plan one grows quadratically.
+pub const SEQUENCES_PER_UNION: usize = 20;
+/// How often one reading lists the remaining sequences, because a listed one has been dropped.
+pub const SEQUENCE_LISTINGS_MAX: u32 = 5;
 
 /// How long a stream waits for a schema change to become visible before it reports that.
 pub const VISIBILITY_WAIT: Duration = Duration::from_secs(2);

@@ -1,60 +1,110 @@
 //! Reads the values of a server's sequences.
+//!
+//! They are read as relations. `pg_sequence_last_value` would be faster, but it returns NULL after a
+//! RESTART, and its lock conflicts with that of `ALTER SEQUENCE`.
 
 use super::PostgresSource;
-use crate::limits::SEQUENCES_AT_ONCE;
+use crate::limits::{SEQUENCE_LISTINGS_MAX, SEQUENCES_AT_ONCE, SEQUENCES_PER_UNION};
+use tokio_postgres::error::SqlState;
 use untorn_api::promotion::SequenceValue;
 use untorn_api::source::SourceError;
 use untorn_core::record::table_name;
-use untorn_pg_client::quote;
+use untorn_pg_client::{Failure, Sql, quote};
+
+/// Lists the sequences after an OID, without locking any.
+const LIST: &str = "
+    SELECT c.oid, nspname::text, relname::text, seqincrement,
+        coalesce(pg_catalog.has_sequence_privilege(c.oid, 'SELECT')
+            AND pg_catalog.has_schema_privilege(n.oid, 'USAGE'), false)
+    FROM pg_catalog.pg_sequence JOIN pg_catalog.pg_class c ON c.oid = seqrelid
+    JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
+    WHERE seqrelid > $1 AND relpersistence <> 't' ORDER BY seqrelid";
+
+struct Listed {
+    oid: u32,
+    schema: String,
+    name: String,
+    step: i64,
+    is_readable: bool,
+}
 
 impl PostgresSource {
     pub(super) async fn read_sequences(&self) -> Result<Vec<SequenceValue>, SourceError> {
-        let (mut values, mut after) = (Vec::new(), "0".to_owned());
-        loop {
-            let query = format!(
-                "SELECT s.oid, nspname, relname, is_readable, seqincrement
-                 FROM (SELECT c.oid, relname, relnamespace, seqincrement
-                     FROM pg_catalog.pg_sequence JOIN pg_catalog.pg_class c ON c.oid = seqrelid
-                     WHERE seqrelid > {after}::oid AND relpersistence <> 't'
-                     ORDER BY seqrelid LIMIT {SEQUENCES_AT_ONCE}) AS s
-                 JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace,
-                     LATERAL (SELECT pg_catalog.has_sequence_privilege(s.oid, 'SELECT')
-                         AND pg_catalog.has_schema_privilege(n.oid, 'USAGE')) AS p (is_readable)
-                 ORDER BY s.oid"
-            );
-            let rows = self.query_followed(async |sql| sql.rows(&query).await).await?;
-            let mut reads = Vec::new();
-            for row in &rows {
-                let [Some(oid), Some(schema), Some(name), Some(is_readable), Some(step)] = &row[..]
-                else {
-                    continue;
-                };
-                after.clone_from(oid);
-                let (is_readable, index) = (is_readable == "t", values.len());
-                // After a RESTART, `last_value` is the next value, and `pg_sequences` has NULL.
-                reads.extend(is_readable.then(|| format!("SELECT {index}, last_value::numeric - CASE WHEN is_called THEN 0 ELSE {step} END \
-                         FROM {}.{}", quote(schema), quote(name))));
-                let name = self
-                    .options
-                    .tables
-                    .name_of(schema, name)
-                    .unwrap_or_else(|| table_name(schema, name));
-                values.push(SequenceValue { name, last: None, is_readable });
-            }
-            // An open ALTER SEQUENCE must not delay discovery, which uses the same session.
-            let reads =
-                format!("BEGIN; SET LOCAL lock_timeout = '20ms'; {}; COMMIT", reads.join("; "));
-            for row in self.query_followed(async |sql| sql.rows(&reads).await).await? {
-                if let [Some(index), Some(last)] = &row[..]
-                    && let Some(value) =
-                        index.parse().ok().and_then(|index: usize| values.get_mut(index))
+        let mut values = Vec::new();
+        let mut after = 0;
+        let mut listings = 0;
+        'list: loop {
+            let listed = self.query_followed(async |sql| list(sql, after).await).await?;
+            listings += 1;
+            // Discovery uses the same session, and gets its turn between the batches.
+            for batch in listed.chunks(SEQUENCES_AT_ONCE) {
+                let read = self.query_followed(async |sql| match read(sql, batch).await {
+                    Err(failure) if is_gone(&failure) && listings < SEQUENCE_LISTINGS_MAX => {
+                        Ok(None)
+                    }
+                    result => result.map(Some),
+                });
+                let Some(read) = read.await? else { continue 'list };
+                for (Listed { oid, schema, name, is_readable, .. }, last) in batch.iter().zip(read)
                 {
-                    value.last = last.parse().ok();
+                    let renamed = self.options.tables.name_of(schema, name);
+                    let name = renamed.unwrap_or_else(|| table_name(schema, name));
+                    values.push(SequenceValue { name, last, is_readable: *is_readable });
+                    after = *oid;
                 }
             }
-            if rows.len() < SEQUENCES_AT_ONCE {
-                return Ok(values);
-            }
+            return Ok(values);
         }
     }
+}
+
+/// Whether a sequence or its schema was dropped or renamed after it was listed.
+fn is_gone(failure: &Failure) -> bool {
+    [SqlState::UNDEFINED_TABLE, SqlState::INVALID_SCHEMA_NAME]
+        .contains(&SqlState::from_code(&failure.code))
+}
+
+async fn list(sql: &mut Sql, after: u32) -> Result<Vec<Listed>, Failure> {
+    let mut listed = Vec::new();
+    for row in sql.query(LIST, &[&after]).await? {
+        listed.push(Listed {
+            oid: row.try_get(0)?,
+            schema: row.try_get(1)?,
+            name: row.try_get(2)?,
+            step: row.try_get(3)?,
+            is_readable: row.try_get(4)?,
+        });
+    }
+    Ok(listed)
+}
+
+/// Returns for each sequence the value before its next one, if it is readable.
+async fn read(sql: &mut Sql, batch: &[Listed]) -> Result<Vec<Option<i64>>, Failure> {
+    let mut values = vec![None; batch.len()];
+    let select = |(index, Listed { schema, name, is_readable, .. }): (usize, &Listed)| {
+        is_readable.then(|| {
+            format!("SELECT {index}, last_value, is_called FROM {}.{}", quote(schema), quote(name))
+        })
+    };
+    let selects: Vec<_> = batch.iter().enumerate().filter_map(select).collect();
+    if selects.is_empty() {
+        return Ok(values);
+    }
+    // OFFSET keeps the planner from merging the unions.
+    let unions: Vec<_> = selects
+        .chunks(SEQUENCES_PER_UNION)
+        .map(|selects| format!("({} OFFSET 0)", selects.join(" UNION ALL ")))
+        .collect();
+    // An open migration must not delay discovery. The statements of one message are one transaction.
+    let statements = format!("SET LOCAL lock_timeout = '20ms'; {}", unions.join(" UNION ALL "));
+    for row in sql.rows(&statements).await? {
+        if let [Some(index), Some(last), Some(is_called)] = &row[..]
+            && let (Ok(index), Ok(last)) = (index.parse::<usize>(), last.parse::<i64>())
+            && let Some((value, listed)) = values.get_mut(index).zip(batch.get(index))
+        {
+            // After a RESTART, `last_value` is the next value.
+            *value = if is_called == "t" { Some(last) } else { last.checked_sub(listed.step) };
+        }
+    }
+    Ok(values)
 }

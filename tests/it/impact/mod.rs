@@ -4,6 +4,7 @@ mod backups;
 mod commands;
 mod extensions;
 mod identities;
+mod idle;
 mod replica_locks;
 mod sequences;
 mod source_locks;
