@@ -26,7 +26,7 @@ use untorn_pg_client::Target;
 use untorn_replica::servers::Servers;
 use untorn_replica::{self as replica, PostgresReplica};
 use untorn_source::limits::SLOT_LOCK_TIMEOUT;
-use untorn_source::postgres::{GidPattern, GidWatch, PostgresSource, SourceOptions};
+use untorn_source::postgres::{GidPattern, GidWatch, LastResponse, PostgresSource, SourceOptions};
 use untorn_store::embedded::{self, Storage};
 use untorn_store::engine::{TabletOptions, Worker};
 use untorn_store::grpc::GrpcTablet;
@@ -40,7 +40,8 @@ pub(super) fn components(
     spawn: &impl Fn(Worker) -> io::Result<()>,
 ) -> Result<Components, CommandError> {
     let tablets = tablets(config, keys, spawn)?;
-    assemble(config, tablets, leadership(config, keys)?, keys)
+    let leadership = leadership(config, keys)?;
+    Ok(assemble(config, tablets, leadership, sources(config, keys, |_, source| source)?))
 }
 
 /// Like `components`, but for a daemon on a shared transaction log, which builds a new applier for
@@ -57,11 +58,20 @@ pub(super) fn candidacy(
         Some(_) => Tablets::new([], false),
         None => tablets(config, keys, spawn)?,
     };
+    // The candidate needs no sessions of its own while the servers respond to its applier.
+    let mut responses = Vec::new();
+    let pinged = sources(config, keys, |_, source| {
+        let response = LastResponse::default();
+        responses.push(response.clone());
+        source.relying_on(response)
+    })?;
     let components = {
         let config = config.clone();
         move |leadership, tablets| {
-            assemble(&config, tablets, leadership, &mut Keyring::default())
-                .map_err(|error| error.to_string())
+            let sources = sources(&config, &mut Keyring::default(), |index, source| {
+                source.reporting_to(responses.get(index).cloned().unwrap_or_default())
+            });
+            Ok(assemble(&config, tablets, leadership, sources.map_err(|error| error.to_string())?))
         }
     };
     Ok(CandidateConfig {
@@ -77,7 +87,7 @@ pub(super) fn candidacy(
             }
             _ => Vec::new(),
         },
-        sources: sources(config, keys)?,
+        sources: pinged,
         removed,
         components: Box::new(components),
     })
@@ -87,17 +97,17 @@ fn assemble(
     config: &DaemonConfig,
     tablets: Tablets,
     leadership: Leadership,
-    keys: &mut Keyring,
-) -> Result<Components, CommandError> {
-    Ok(Components {
+    sources: Vec<Arc<dyn Source>>,
+) -> Components {
+    Components {
         tablets,
         leadership,
-        sources: sources(config, keys)?,
+        sources,
         pull: Some(config.poll.clone()),
         copy: copy_options(config),
         memory_budget: usize::try_from(config.memory_budget).unwrap_or(usize::MAX),
         owner: format!("untorn {} (process {})", env!("CARGO_PKG_VERSION"), std::process::id()),
-    })
+    }
 }
 
 fn leadership(config: &DaemonConfig, keys: &mut Keyring) -> Result<Leadership, CommandError> {
@@ -317,15 +327,17 @@ pub(super) fn source_targets(config: &DaemonConfig) -> Result<Vec<Target>, Comma
     targets.collect::<Result<_, _>>().map_err(CommandError::of)
 }
 
+/// `adapt` receives each PostgreSQL server's source, and its index.
 fn sources(
     config: &DaemonConfig,
     keys: &mut Keyring,
+    mut adapt: impl FnMut(usize, PostgresSource) -> PostgresSource,
 ) -> Result<Vec<Arc<dyn Source>>, CommandError> {
     match &config.source {
         SourceConfig::None => Ok(Vec::new()),
         SourceConfig::Postgres(source) => {
-            let shared = |source| -> Arc<dyn Source> { Arc::new(source) };
-            Ok(postgres(source)?.into_iter().map(shared).collect())
+            let shared = |(index, source)| -> Arc<dyn Source> { Arc::new(adapt(index, source)) };
+            Ok(postgres(source)?.into_iter().enumerate().map(shared).collect())
         }
         SourceConfig::Cdc(tablets) => {
             let sources = CdcTabletConfig::sources(tablets, keys).map_err(CommandError::Failed)?;

@@ -119,6 +119,15 @@ pub const SEQUENCES_PER_UNION: usize = 20;
 /// How often one reading lists the remaining sequences, because a listed one has been dropped.
 pub const SEQUENCE_LISTINGS_MAX: u32 = 5;
 
+/// How long a stream keeps its SQL session after it last received a change. Opening another delays
+/// the stream by several round trips.
+pub const STREAM_SESSION_IDLE: Duration = Duration::from_secs(10);
+/// How often a stream that cannot connect checks whether the source's cached session is free.
+pub const BORROW_SESSION_POLL: Duration = Duration::from_millis(10);
+/// How long a server's response to one source answers the pings of another: two polls of the
+/// publication.
+pub const RESPONSE_VALID_FOR: Duration = Duration::from_secs(4);
+
 /// How long a stream waits for a schema change to become visible before it reports that.
 pub const VISIBILITY_WAIT: Duration = Duration::from_secs(2);
 /// How often it checks meanwhile.

@@ -30,6 +30,7 @@ pub use decoding::gid::GidPattern;
 pub use decoding::gid_watch::GidWatch;
 pub use ownership::{LoggedSlot, SlotOwner};
 pub use retention::DropOutcome;
+pub use server::last_response::LastResponse;
 pub use server::session::SourceSessions;
 pub use source::{PostgresSource, SourceOptions};
 pub use tables::rules::{Pattern, Rename, TableRules};

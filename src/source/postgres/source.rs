@@ -7,7 +7,9 @@ use super::decoding::gid::GidPattern;
 use super::decoding::gid_watch::GidWatch;
 use super::lag::FlushHistory;
 use super::server::failover::ServerIdentity;
+use super::server::last_response::LastResponse;
 use super::server::slot::{self, GrowingTimeout, SlotReadOptions};
+use super::server::stream_session::{CachedSession, StreamSessions};
 use super::server::tracker::{Continuation, ServerTracker};
 use super::server::{inspect, slot_sessions};
 use super::stream::connection::{BlockAttempts, Connection, Positions};
@@ -74,7 +76,10 @@ pub struct PostgresSource {
     pub(super) options: SourceOptions,
     /// A cached session for recurring queries, and the identity of its server. Used by one task at
     /// a time.
-    pub(super) sql: tokio::sync::Mutex<Option<(Sql, ServerIdentity)>>,
+    pub(super) sql: CachedSession,
+    last_response: LastResponse,
+    /// That of the source with which this process replicates the same server.
+    applier_response: LastResponse,
     /// The server that the stream is read from, once known. Responses from any other server are
     /// rejected: after a failover the old primary may still respond, and a transaction that is
     /// unknown to it may still be open.
@@ -114,7 +119,9 @@ impl PostgresSource {
             target,
             creation_timeout: GrowingTimeout::new(options.slot_lock_timeout),
             options,
-            sql: tokio::sync::Mutex::default(),
+            sql: CachedSession::default(),
+            last_response: LastResponse::default(),
+            applier_response: LastResponse::default(),
             followed: Mutex::default(),
             server_tracker: ServerTracker::default(),
             positions: Mutex::default(),
@@ -134,6 +141,18 @@ impl PostgresSource {
     #[must_use]
     pub fn without_first_copy(self) -> Self {
         Self { omits_first_copy: true, ..self }
+    }
+
+    /// Records the server's responses for a source that is [relying on](Self::relying_on) them.
+    #[must_use]
+    pub fn reporting_to(self, last_response: LastResponse) -> Self {
+        Self { last_response, ..self }
+    }
+
+    /// Makes a ping need no session while the server responds to another source.
+    #[must_use]
+    pub fn relying_on(self, applier_response: LastResponse) -> Self {
+        Self { applier_response, ..self }
     }
 
     pub(super) fn source_error(&self, failure: &Failure) -> SourceError {
@@ -167,6 +186,7 @@ impl PostgresSource {
         let (mut sql, identity) = match alive.filter(|(_, identity)| check(identity).is_ok()) {
             Some(known) => known,
             None => {
+                self.last_response.note(false);
                 let mut sql = self.target.session().await?;
                 let identity = ServerIdentity::query(&mut sql)
                     .await
@@ -178,6 +198,7 @@ impl PostgresSource {
         let result = tokio::time::timeout(CONNECT_TIMEOUT, run(&mut sql)).await;
         let result =
             result.unwrap_or_else(|_| Err(Failure::connection("the server does not respond")));
+        self.last_response.note(result.is_ok());
         // Do not cache a standby's session: it outlives a promotion, and would then match any
         // primary.
         if result.is_ok() && identity.timeline != 0 {
@@ -465,6 +486,7 @@ impl Source for PostgresSource {
             connection.start().await?;
         }
         self.server_tracker.on_opened(&identity, ServerIdentity::parse(&encoded_identity).xmin);
+        let sessions = StreamSessions::new(self.target.clone(), identity.clone(), self.sql.clone());
         self.follow(identity);
         *self.positions() = positions.clone();
         let task: ConnectionTask = match copy {
@@ -485,6 +507,7 @@ impl Source for PostgresSource {
             columns: self.publication_watch.columns.clone(),
             new_tables,
             sql: Some(sql),
+            sessions,
             assembler: TransactionAssembler::new(
                 self.target.name(),
                 gids.clone(),
@@ -531,6 +554,16 @@ impl Source for PostgresSource {
 impl Probe for PostgresSource {
     fn wal(&self) -> Option<&dyn Wal> {
         Some(self)
+    }
+
+    async fn ping(&self) -> Result<(), SourceError> {
+        if !self.applier_response.is_recent() {
+            return self.flushed().await.map(drop);
+        }
+        if !self.last_response.is_recent() {
+            *self.sql.lock().await = None;
+        }
+        Ok(())
     }
 
     fn tables(&self) -> Option<&dyn SourceTables> {

@@ -15,7 +15,7 @@ use crate::postgres::decoding::ignored::{IgnoredColumns, tuples_of};
 use crate::postgres::decoding::long_values::TextConverter;
 use crate::postgres::decoding::transaction::UnreplicableChange;
 use crate::postgres::error::{SourceFailure, fatal, transient};
-use crate::postgres::server::session::SourceSessions;
+use crate::postgres::server::stream_session::StreamSessions;
 use crate::postgres::tables::column_watch::ColumnWatch;
 use crate::postgres::tables::new_tables::NewTables;
 use crate::postgres::tables::relation::Relation;
@@ -55,6 +55,7 @@ pub struct PostgresStream {
     pub citus: CitusStream,
     /// A session for querying table columns.
     pub sql: Option<Sql>,
+    pub sessions: StreamSessions,
     pub assembler: TransactionAssembler,
     pub commits: CommitWatch,
     /// The decoding state, which is empty when the connection starts.
@@ -160,6 +161,7 @@ impl PostgresStream {
                 self.state.relation = Some(message);
             }
             Frame::Message { sent_at, wal_at, sub_xid, mut message } => {
+                self.sessions.note_received();
                 self.state.ignored.remove_from(&mut message);
                 self.commits.observe(&message, sub_xid);
                 self.state.ddl.observe(&message, self.target.user());
@@ -257,7 +259,7 @@ impl PostgresStream {
         let Self { target, sql, state, .. } = self;
         let session = match sql {
             Some(session) => session,
-            None => sql.insert(target.session().await?),
+            None => sql.insert(self.sessions.open().await?),
         };
         let Some(HeldMessage { message, .. }) = &mut state.binary_row else { return Ok(()) };
         let Some((relation, tuples)) = tuples_of(message) else { return Ok(()) };
@@ -291,7 +293,7 @@ impl PostgresStream {
         let server = target.label();
         let session = match sql {
             Some(session) => session,
-            None => sql.insert(target.session().await?),
+            None => sql.insert(self.sessions.open().await?),
         };
         let is_listed = self.new_tables.is_listed(&relation);
         let is_known = is_listed && self.columns.is_published(&relation);
@@ -334,7 +336,7 @@ impl PostgresStream {
         let Self { target, catalog, sql, state: DecodeState { ddl, .. }, .. } = self;
         let session = match sql {
             Some(session) => session,
-            None => sql.insert(target.session().await?),
+            None => sql.insert(self.sessions.open().await?),
         };
         while let Some(&transaction) = ddl.ended.last() {
             let waited = self.positions.visibility.wait(session, transaction).await;
@@ -457,6 +459,9 @@ impl PostgresStream {
 #[async_trait]
 impl Stream for PostgresStream {
     async fn next(&mut self) -> Result<StreamEvent, SourceError> {
+        if !self.state.has_pending() && self.state.unchecked.is_none() {
+            self.sessions.release(&mut self.sql);
+        }
         loop {
             if self.state.unchecked.is_some() && self.state.needs_refresh {
                 self.catalog.refresh().await;

@@ -1,0 +1,21 @@
+//! When a server last responded to a source's queries.
+
+use crate::limits::RESPONSE_VALID_FOR;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Clones share it.
+#[derive(Clone, Default)]
+pub struct LastResponse(Arc<Mutex<Option<Instant>>>);
+
+impl LastResponse {
+    /// Records the outcome of a query. A failure cancels earlier responses.
+    pub(crate) fn note(&self, has_responded: bool) {
+        *self.0.lock() = has_responded.then(Instant::now);
+    }
+
+    pub(crate) fn is_recent(&self) -> bool {
+        self.0.lock().is_some_and(|at| at.elapsed() < RESPONSE_VALID_FOR)
+    }
+}
