@@ -1,6 +1,7 @@
 //! Reads a server's schema from its catalog.
 
 use crate::object::{Id, Kind, Object, Schema};
+use crate::tokens::with_quoted_json;
 use serde::Deserialize;
 use serde::de::value::{Error, StrDeserializer};
 use std::sync::Arc;
@@ -14,10 +15,15 @@ const SETTINGS: &str = "SET LOCAL search_path = ''; SET LOCAL quote_all_identifi
     SET LOCAL enable_seqscan = on; SET LOCAL enable_nestloop = off;
     SET LOCAL work_mem = '64MB'";
 
-/// Describes the schema, in an open transaction.
+/// Describes the replica's schema, in an open transaction.
 pub(crate) async fn describe(sql: &mut Sql) -> Result<Schema, Failure> {
+    describe_server(sql, true).await
+}
+
+/// A source's definitions must be complete, so only a replica's may be [`crate::object::LOCKED`].
+async fn describe_server(sql: &mut Sql, is_replica: bool) -> Result<Schema, Failure> {
     sql.text(&format!("SAVEPOINT described; {SETTINGS}")).await?;
-    let rows = sql.query(include_str!("describe.sql"), &[]).await?;
+    let rows = sql.query(include_str!("describe.sql"), &[&is_replica]).await?;
     sql.text("ROLLBACK TO described; RELEASE described").await?;
     // The server's functions return NULL for an object that is dropped meanwhile.
     let objects = rows.iter().map(object).collect::<Option<_>>();
@@ -29,15 +35,18 @@ pub(crate) async fn describe(sql: &mut Sql) -> Result<Schema, Failure> {
 fn object(row: &Row) -> Option<(Id, Object)> {
     let text = |column| row.try_get::<_, String>(column).ok();
     let kind = Kind::deserialize(StrDeserializer::<Error>::new(&text("kind")?)).ok()?;
+    let sql = |column| text(column).map(with_quoted_json);
+    let mut parts: Vec<String> = row.try_get("parts").ok()?;
     let object = Object {
-        definition: text("definition")?,
-        removal: text("removal")?,
-        parts: row.try_get("parts").ok()?,
+        definition: sql("definition")?,
+        removal: sql("removal")?,
+        maintain: parts.pop_if(|_| kind == Kind::Privileges),
+        parts,
         owner: text("owner")?,
         origin: text("origin")?,
         rank: row.try_get("rank").ok()?,
     };
-    Some((Id { parent: text("parent")?, kind, name: text("name")? }, object))
+    Some((Id { parent: sql("parent")?, kind, name: sql("name")? }, object))
 }
 
 async fn read_version(sql: &mut Sql) -> Result<Option<String>, Failure> {
@@ -50,6 +59,7 @@ async fn read_version(sql: &mut Sql) -> Result<Option<String>, Failure> {
 /// Polls a server's schema, and describes it again only if its catalog has changed.
 pub struct Watch {
     pub target: Target,
+    is_replica: bool,
     sql: Option<Sql>,
     wal: Option<String>,
     version: Option<String>,
@@ -59,7 +69,13 @@ pub struct Watch {
 impl Watch {
     #[must_use]
     pub fn new(target: Target) -> Self {
-        Self { target, sql: None, wal: None, version: None, last: None }
+        Self { target, is_replica: false, sql: None, wal: None, version: None, last: None }
+    }
+
+    /// Such a watch does not wait for the refresh of a materialized view.
+    #[must_use]
+    pub fn of_replica(target: Target) -> Self {
+        Self { is_replica: true, ..Self::new(target) }
     }
 
     /// Returns the same `Arc` while the schema is unchanged. A schema that is being changed may be
@@ -83,7 +99,8 @@ impl Watch {
                 // It must come from the same snapshot. Otherwise an object that is created now and then dropped
                 // would stay in the description.
                 version = read_version(&mut sql).await?;
-                let schema = name.read_catalog(&self.target, describe(&mut sql)).await?;
+                let described = describe_server(&mut sql, self.is_replica);
+                let schema = name.read_catalog(&self.target, described).await?;
                 sql.text("COMMIT").await?;
                 if self.last.as_deref() != Some(&schema) {
                     self.last = Some(Arc::new(schema));

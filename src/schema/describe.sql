@@ -1,11 +1,17 @@
 -- One row for each object: see `Object` in object.rs. It runs with an empty search_path, and with
--- quote_all_identifiers.
+-- quote_all_identifiers. The parameter is whether to skip what a REFRESH has locked.
 WITH RECURSIVE members AS MATERIALIZED (
     SELECT classid, objid FROM pg_depend WHERE deptype IN ('e', 'i') AND objsubid = 0
     -- pg_repack creates its work tables and their types in its own schema.
     UNION ALL SELECT classid, objid FROM pg_depend
     WHERE refclassid = 'pg_namespace'::regclass AND refobjid = to_regnamespace('repack')
         AND EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_repack')),
+-- Printing these definitions would wait until a materialized view is refreshed.
+locked AS MATERIALIZED (
+    SELECT d.classid, d.objid FROM pg_locks JOIN pg_class c ON c.oid = relation AND relkind = 'm'
+    JOIN pg_depend d ON (refclassid, refobjid) = (c.tableoid, c.oid)
+    WHERE $1 AND mode = 'AccessExclusiveLock' AND granted AND pid IS DISTINCT FROM pg_backend_pid()
+        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())),
 schemas AS (
     SELECT *, quote_ident(nspname) AS name,
         CASE nspowner WHEN 'pg_database_owner'::regrole
@@ -26,9 +32,18 @@ bases (domain, typname, next) AS (
     SELECT oid, typname, typbasetype FROM pg_type WHERE typtype = 'd'
     UNION ALL SELECT domain, t.typname, typbasetype FROM bases JOIN pg_type t ON t.oid = next),
 routines AS (
-    SELECT *, oid::regprocedure::text AS name FROM pg_proc
-    WHERE prokind <> 'a' AND pronamespace IN (SELECT oid FROM schemas)
-        AND (tableoid, oid) NOT IN (TABLE members)),
+    SELECT *, tableoid AS catalog, oid::regprocedure::text AS name FROM pg_proc
+    WHERE pronamespace IN (SELECT oid FROM schemas) AND (tableoid, oid) NOT IN (TABLE members)),
+-- These have their own namespaces, so their names begin with their class.
+auxiliaries (catalog, oid, name, owner) AS MATERIALIZED (
+    SELECT tableoid, oid, name, owner FROM (
+        SELECT tableoid, oid, 'TEXT SEARCH DICTIONARY ' || oid::regdictionary, dictowner, dictnamespace FROM pg_ts_dict
+        UNION ALL SELECT tableoid, oid, 'TEXT SEARCH CONFIGURATION ' || oid::regconfig, cfgowner, cfgnamespace FROM pg_ts_config
+        UNION ALL SELECT tableoid, oid, 'collation ' || oid::regcollation, collowner, collnamespace FROM pg_collation
+        WHERE oid >= 16384
+        UNION ALL SELECT tableoid, oid, 'OPERATOR ' || oid::regoperator, oprowner, oprnamespace FROM pg_operator
+        WHERE oid >= 16384 AND oprcode <> 0) a (tableoid, oid, name, owner, namespace)
+    WHERE namespace IN (SELECT oid FROM schemas) AND (tableoid, oid) NOT IN (TABLE members)),
 columns AS MATERIALIZED (
     SELECT a.*, r.name AS parent, quote_ident(attname) AS name, relowner, relkind,
         relreplident, typname, typbasetype, typstorage, attrelid || '.' || attnum AS origin,
@@ -46,9 +61,10 @@ sequences AS NOT MATERIALIZED (
         AND refclassid = classid AND refobjsubid > 0),
 indexes AS MATERIALIZED (
     SELECT i.*, r.name AS parent, quote_ident(c.relname) AS name, r.relowner,
-        substr(pg_get_indexdef(c.oid), length(format('CREATE %sINDEX %I ON %s%s  ',
-            CASE WHEN indisunique THEN 'UNIQUE ' END, c.relname,
-            CASE c.relkind WHEN 'I' THEN 'ONLY ' END, r.name))) AS method,
+        CASE WHEN (c.tableoid, c.oid) IN (TABLE locked) THEN 'LOCKED'
+            ELSE substr(pg_get_indexdef(c.oid), length(format('CREATE %sINDEX %I ON %s%s  ',
+                CASE WHEN indisunique THEN 'UNIQUE ' END, c.relname,
+                CASE c.relkind WHEN 'I' THEN 'ONLY ' END, r.name))) END AS method,
         CASE WHEN indisunique AND indimmediate AND indpred IS NULL AND indexprs IS NULL THEN ARRAY(
             SELECT quote_ident(attname) FROM pg_attribute
             WHERE attrelid = r.oid AND attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1]) ORDER BY attname)
@@ -60,7 +76,8 @@ owned (catalog, oid, class, name, owner, acl) AS MATERIALIZED (
     WHERE ('pg_namespace'::regclass::oid, oid) NOT IN (TABLE members)
     UNION ALL SELECT 'pg_class', oid, class, name, relowner, relacl FROM relations
     UNION ALL SELECT 'pg_type', oid, 'TYPE', name, typowner, coalesce(typacl, acldefault('T', typowner)) FROM types
-    UNION ALL SELECT 'pg_proc', oid, 'ROUTINE', name, proowner, coalesce(proacl, acldefault('f', proowner)) FROM routines),
+    UNION ALL SELECT 'pg_proc', oid, 'ROUTINE', name, proowner, coalesce(proacl, acldefault('f', proowner)) FROM routines
+    UNION ALL SELECT catalog, oid, '', name, owner, NULL FROM auxiliaries),
 -- Triggers that would fire for untorn's own writes are described as ordinary or disabled ones.
 attached (catalog, oid, relation, class, name, definition, is_disabled) AS (
     SELECT tableoid, oid, tgrelid, 'TRIGGER', tgname, pg_get_triggerdef(oid), tgenabled IN ('D', 'R')
@@ -89,7 +106,11 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
     FROM owned WHERE class = 'SCHEMA'
     UNION ALL SELECT 'extension', '', quote_ident(extname),
         format('CREATE EXTENSION %I SCHEMA %s CASCADE', extname, extnamespace::regnamespace),
-        format('DROP EXTENSION %I', extname), NULL, extowner, oid::text, oid::int8
+        format('DROP EXTENSION %I', extname), ARRAY[extnamespace::regnamespace::text], extowner, oid::text, oid::int8
+    FROM pg_extension WHERE oid >= 16384
+    UNION ALL SELECT 'version', format('EXTENSION %I', extname), 'VERSION',
+        format('ALTER EXTENSION %I UPDATE TO %L', extname, extversion), '', ARRAY[quote_ident(extname), extversion],
+        extowner, oid::text, oid::int8
     FROM pg_extension WHERE oid >= 16384
     UNION ALL SELECT 'type', '', 'collation ' || oid::regcollation,
         format('CREATE COLLATION %s (provider = %s, deterministic = %s, %s%s)', oid::regcollation,
@@ -129,12 +150,66 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
     UNION ALL SELECT 'property', r.name, 'OWNED BY', format('ALTER SEQUENCE %s OWNED BY %s.%I', r.name, attrelid::regclass, attname),
         format('ALTER SEQUENCE %s OWNED BY NONE', r.name), NULL, r.relowner, r.oid || 'OWNED BY', 0
     FROM relations r JOIN sequences ON seqrelid = r.oid JOIN pg_attribute ON (attrelid, attnum) = (refobjid, refobjsubid)
-    UNION ALL SELECT 'function', '', name, pg_get_functiondef(oid), format('DROP ROUTINE %s CASCADE', name), NULL,
-        proowner, oid::text, oid::int8
-    FROM routines
+    UNION ALL SELECT 'dictionary', '', name, format('TEMPLATE = %s.%I', tmplnamespace::regnamespace, tmplname),
+        format('DROP %s CASCADE', name),
+        ARRAY(SELECT setting[1] FROM regexp_matches(dictinitoption,
+            '(?:[a-z0-9_]+|(?:"[^"]*")+) = (?:E?(?:''[^'']*'')+|[^,'']+)', 'g') setting),
+        owner, d.oid::text, d.oid::int8
+    FROM auxiliaries a JOIN pg_ts_dict d ON (d.tableoid, d.oid) = (catalog, a.oid) JOIN pg_ts_template t ON t.oid = dicttemplate
+    UNION ALL SELECT 'configuration', '', name, format('PARSER = %s.%I', prsnamespace::regnamespace, prsname),
+        format('DROP %s CASCADE', name),
+        ARRAY(SELECT format('%I WITH %s', alias, string_agg(mapdict::regdictionary::text, ', ' ORDER BY mapseqno))
+            FROM pg_ts_config_map JOIN ts_token_type(cfgparser) ON tokid = maptokentype
+            WHERE mapcfg = c.oid GROUP BY tokid, alias ORDER BY tokid),
+        owner, c.oid::text, c.oid::int8
+    FROM auxiliaries a JOIN pg_ts_config c ON (c.tableoid, c.oid) = (catalog, a.oid) JOIN pg_ts_parser p ON p.oid = cfgparser
+    UNION ALL SELECT 'function', '', name,
+        CASE WHEN (catalog, oid) IN (TABLE locked) THEN 'LOCKED' ELSE pg_get_functiondef(oid) END,
+        format('DROP ROUTINE %s CASCADE', name), NULL, proowner, oid::text, oid::int8
+    FROM routines WHERE prokind <> 'a'
+    UNION ALL SELECT 'function', '', name,
+        format('CREATE OR REPLACE AGGREGATE %s.%I(%s) (%s)', pronamespace::regnamespace, proname,
+            coalesce(nullif(pg_get_function_arguments(oid), ''), '*'), concat_ws(', ',
+                (SELECT string_agg(format('%s = %s.%I', role, f.pronamespace::regnamespace, f.proname), ', ' ORDER BY place)
+                 FROM unnest('{SFUNC,FINALFUNC,COMBINEFUNC,SERIALFUNC,DESERIALFUNC,MSFUNC,MINVFUNC,MFINALFUNC}'::text[],
+                    ARRAY[aggtransfn, aggfinalfn, aggcombinefn, aggserialfn, aggdeserialfn, aggmtransfn, aggminvtransfn, aggmfinalfn])
+                    WITH ORDINALITY u (role, used, place) JOIN pg_proc f ON f.oid = used),
+                'STYPE = ' || aggtranstype::regtype, 'SSPACE = ' || nullif(aggtransspace, 0),
+                'INITCOND = ' || quote_literal(agginitval), CASE WHEN aggfinalextra THEN 'FINALFUNC_EXTRA' END,
+                'FINALFUNC_MODIFY = ' || (ARRAY['READ_ONLY', 'SHAREABLE', 'READ_WRITE'])[strpos('rsw', aggfinalmodify::text)],
+                'MSTYPE = ' || nullif(aggmtranstype, 0)::regtype, 'MSSPACE = ' || nullif(aggmtransspace, 0),
+                'MINITCOND = ' || quote_literal(aggminitval), CASE WHEN aggmfinalextra THEN 'MFINALFUNC_EXTRA' END,
+                'MFINALFUNC_MODIFY = ' || (ARRAY['READ_ONLY', 'SHAREABLE', 'READ_WRITE'])[strpos('rsw', aggmfinalmodify::text)],
+                (SELECT format('SORTOP = OPERATOR(%s.%s)', oprnamespace::regnamespace, oprname) FROM pg_operator o WHERE o.oid = aggsortop),
+                'PARALLEL = ' || (ARRAY['SAFE', 'RESTRICTED', 'UNSAFE'])[strpos('sru', proparallel::text)],
+                CASE aggkind WHEN 'h' THEN 'HYPOTHETICAL' END)),
+        format('DROP ROUTINE %s CASCADE', name), NULL, proowner, oid::text, oid::int8
+    FROM routines JOIN pg_aggregate ON aggfnoid = oid
+    UNION ALL SELECT 'operator', '', name,
+        format('CREATE OPERATOR %s.%s (%s)', oprnamespace::regnamespace, oprname, concat_ws(', ',
+            'LEFTARG = ' || nullif(oprleft, 0)::regtype, 'RIGHTARG = ' || oprright::regtype,
+            (SELECT string_agg(format('%s = %s.%I', role, pronamespace::regnamespace, proname), ', ' ORDER BY role)
+             FROM (VALUES ('FUNCTION', oprcode), ('RESTRICT', oprrest), ('JOIN', oprjoin)) u (role, used)
+             JOIN pg_proc f ON f.oid = used),
+            (SELECT string_agg(format('%s = OPERATOR(%s.%s)', role, other.oprnamespace::regnamespace, other.oprname), ', ' ORDER BY role)
+             FROM (VALUES ('COMMUTATOR', o.oprcom), ('NEGATOR', o.oprnegate)) u (role, used)
+             JOIN pg_operator other ON other.oid = used),
+            CASE WHEN oprcanhash THEN 'HASHES' END, CASE WHEN oprcanmerge THEN 'MERGES' END)),
+        format('DROP %s CASCADE', name), NULL, owner, o.oid::text, o.oid::int8
+    FROM auxiliaries a JOIN pg_operator o ON (o.tableoid, o.oid) = (catalog, a.oid)
+    -- untorn writes and compares values by casting them from and to text, so a function must not take that over.
+    UNION ALL SELECT CASE WHEN castmethod = 'f' AND 'text'::regtype IN (castsource, casttarget) THEN 'other' ELSE 'cast' END,
+        '', name, format('CREATE %s %s%s', name,
+            CASE castmethod WHEN 'f' THEN 'WITH FUNCTION ' || castfunc::regprocedure WHEN 'i' THEN 'WITH INOUT' ELSE 'WITHOUT FUNCTION' END,
+            CASE castcontext WHEN 'a' THEN ' AS ASSIGNMENT' WHEN 'i' THEN ' AS IMPLICIT' END),
+        format('DROP %s CASCADE', name), NULL, coalesce((SELECT proowner FROM pg_proc f WHERE f.oid = castfunc), 10),
+        oid::text, oid::int8
+    FROM pg_cast c, format('CAST (%s AS %s)', castsource::regtype, casttarget::regtype) AS name
+    WHERE oid >= 16384 AND (c.tableoid, oid) NOT IN (TABLE members)
     UNION ALL SELECT CASE relkind WHEN 'v' THEN 'view' WHEN 'm' THEN 'materialized view' ELSE 'table' END, '', name,
-        CASE relkind WHEN 'r' THEN '' WHEN 'p' THEN 'PARTITION BY ' || pg_get_partkeydef(oid)
-            WHEN 'v' THEN format('CREATE OR REPLACE VIEW %s%s AS', name,
+        CASE WHEN relkind = 'r' THEN '' WHEN relkind = 'p' THEN 'PARTITION BY ' || pg_get_partkeydef(oid)
+            WHEN oid IN (SELECT ev_class FROM pg_rewrite w WHERE (w.tableoid, w.oid) IN (TABLE locked)) THEN 'LOCKED'
+            WHEN relkind = 'v' THEN format('CREATE OR REPLACE VIEW %s%s AS', name,
                 ' WITH (' || array_to_string(reloptions, ', ') || ')') || pg_get_viewdef(oid)
             ELSE 'CREATE MATERIALIZED VIEW ' || name || ' AS' || rtrim(pg_get_viewdef(oid), ';') || ' WITH NO DATA' END,
         format('DROP %s %s CASCADE', class, name),
@@ -192,7 +267,8 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
         ARRAY(SELECT 'restrictive' FROM pg_policy p WHERE (p.tableoid, p.oid) = (catalog, a.oid) AND NOT polpermissive),
         relowner, a.oid::text, 0
     FROM attached a JOIN relations r ON r.oid = relation
-    UNION ALL SELECT 'property', name, format('STATISTICS %I', stxname), pg_get_statisticsobjdef(s.oid),
+    UNION ALL SELECT 'property', name, format('STATISTICS %I', stxname),
+        CASE WHEN (s.tableoid, s.oid) IN (TABLE locked) THEN 'LOCKED' ELSE pg_get_statisticsobjdef(s.oid) END,
         format('DROP STATISTICS %s.%I', stxnamespace::regnamespace, stxname), NULL, relowner, s.oid::text, 0
     FROM pg_statistic_ext s JOIN relations r ON r.oid = stxrelid
     UNION ALL SELECT 'property', name, what, format('ALTER %s %s %s', class, name, added),
@@ -212,18 +288,21 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
         format('ALTER %s %s OWNER TO CURRENT_USER', class, name), NULL, owner, oid::text, 0
     FROM owned WHERE owner NOT IN (SELECT oid FROM pg_roles WHERE rolname = current_user AND NOT rolsuper)
     -- New types and functions have privileges for PUBLIC, so their absence is described too.
-    UNION ALL SELECT 'privileges', name, 'for ' || role, revoked || coalesce(granted, ''), revoked, NULL, owner, oid || role, 0
+    UNION ALL SELECT 'privileges', name, 'for ' || role, revoked || coalesce(granted, ''), revoked,
+        CASE WHEN to_regrole('pg_maintain') IS NOT NULL THEN ARRAY[coalesce(maintain, '')] END, owner, oid || role, 0
     FROM owned o, regexp_replace(class, '.*VIEW', 'TABLE') AS word, LATERAL (
-        SELECT role, format('REVOKE ALL ON %s %s FROM %s CASCADE', word, name, role), string_agg(DISTINCT
-            '; GRANT ' || privilege || format(' ON %s %s TO %s%s', word, name, role,
-                CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) COLLATE "C", '')
+        SELECT role, format('REVOKE ALL ON %s %s FROM %s CASCADE', word, name, role),
+            string_agg(DISTINCT statement COLLATE "C", '') FILTER (WHERE privilege <> 'MAINTAIN'),
+            string_agg(DISTINCT statement COLLATE "C", '') FILTER (WHERE privilege = 'MAINTAIN')
         FROM (SELECT grantee, privilege_type, is_grantable FROM aclexplode(acl)
             UNION ALL SELECT grantee, format('%s (%I)', privilege_type, attname), is_grantable
             FROM pg_attribute, aclexplode(attacl) WHERE attrelid = o.oid AND word = 'TABLE' AND NOT attisdropped
             UNION ALL SELECT 0, NULL, false WHERE class IN ('TYPE', 'ROUTINE')) g (grantee, privilege, is_grantable),
-            coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') AS role
+            coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') AS role,
+            format('; GRANT %s ON %s %s TO %s%s', privilege, word, name, role,
+                CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) AS statement
         WHERE grantee NOT IN (owner, 'pg_database_owner'::regrole) AND role <> quote_ident(current_user)
-        GROUP BY role) g (role, revoked, granted)
+        GROUP BY role) g (role, revoked, granted, maintain)
     UNION ALL SELECT 'property', parent, 'COMMENT' || what, format('COMMENT ON %s IS %L', target, description),
         format('COMMENT ON %s IS NULL', target), ARRAY[description], owner, objoid || '.' || objsubid, 0
     FROM pg_description JOIN (
@@ -253,9 +332,8 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
         UNION ALL SELECT DISTINCT 'the owner''s grant option on ' || name
         FROM owned, aclexplode(acl) WHERE grantee = owner AND is_grantable) d (what)
     UNION ALL SELECT 'other', '', pg_describe_object(catalog, oid, 0), '', '', NULL, 10, oid::text, 0
-    FROM (SELECT tableoid, oid FROM pg_proc WHERE prokind = 'a' UNION ALL SELECT tableoid, oid FROM pg_operator
-        UNION ALL SELECT tableoid, oid FROM pg_cast UNION ALL SELECT tableoid, oid FROM pg_opclass
-        UNION ALL SELECT tableoid, oid FROM pg_ts_config UNION ALL SELECT tableoid, oid FROM pg_ts_dict
+    FROM (SELECT tableoid, oid FROM pg_opclass
+        UNION ALL SELECT tableoid, oid FROM pg_ts_parser UNION ALL SELECT tableoid, oid FROM pg_ts_template
         UNION ALL SELECT tableoid, oid FROM pg_class WHERE relkind = 'f') o (catalog, oid)
     WHERE oid >= 16384 AND (catalog, oid) NOT IN (TABLE members))
 SELECT kind, parent, name, definition, removal, coalesce(parts, '{}') AS parts, owner::regrole::text, origin, rank

@@ -1,9 +1,10 @@
 //! Lists what differs between the sources and the replica, and why.
 
+use crate::extensions::Change;
 use crate::ledger::Ledger;
 use crate::merge::{SourceSchemas, Variants, merge, variants};
-use crate::object::{Id, Kind, Object, Schema};
-use crate::steps::create_sql;
+use crate::object::{Id, Kind, LOCKED, Object, Schema};
+use crate::steps::{create_sql, text_search_change};
 use serde::Serialize;
 use std::fmt;
 use untorn_pg_client::{Failure, Target, quote};
@@ -14,8 +15,8 @@ pub struct Difference {
     pub cause: String,
     /// What to run at the replica.
     pub sql: Option<String>,
-    /// Whether the replica merely has more, another order of columns, or differs in a detail that no
-    /// query depends on.
+    /// Whether the replica merely has more, another version of an extension, an order of columns that
+    /// no definition depends on, or differs in a detail that no query depends on.
     pub harmless: bool,
     /// The quoted table and column, if the replica does not generate it as every source does.
     #[serde(skip)]
@@ -61,22 +62,36 @@ fn compare(
         let (server, object) = variants[0];
         if let Some(cause) = disagreement(id, variants, sources) {
             // Servers that share a table use different values on purpose.
-            let is_sequence = id.kind == Kind::Sequence || id.name.starts_with("IDENTITY");
-            add(id, cause, None, is_sequence);
-        } else if !replica.has_like(id, object) && replica.has_parent_of(id) {
+            let is_sequence = id.kind == Kind::Sequence || id.is_identity();
+            add(id, cause, None, is_sequence || id.kind == Kind::Version);
+        } else if replica.0.get(id).is_some_and(|known| known.definition == LOCKED) {
+            let cause = "cannot be compared while the replica refreshes a materialized view";
+            add(id, cause.into(), None, false);
+        } else if !variants.iter().any(|(_, object)| replica.satisfies(id, object))
+            && replica.has_parent_of(id)
+        {
             let state = if replica.has(id) {
                 "differs at the replica"
             } else {
                 "is missing at the replica"
             };
-            let create = (!replica.has(id)).then(|| create_sql(&sources[server], id, object) + ";");
+            let create = match replica.0.get(id) {
+                Some(known) => change_sql(id, known, object),
+                None => Some(create_sql(&sources[server], id, object, replica)),
+            };
+            let create = create.filter(|sql| !sql.is_empty()).map(|sql| sql + ";");
             match (follower.zip(merged.untrusted.0.get(id)), failure(id)) {
                 _ if id.kind == Kind::Other => add(
                     id,
                     format!("{state}; create it by hand"),
-                    None,
+                    create,
                     object.has_part("harmless"),
                 ),
+                // Each version of PostgreSQL has its own. What needs a missing function is listed too.
+                _ if id.kind == Kind::Version => {
+                    let (_, version) = object.version();
+                    add(id, format!("{state}; {server} has {version}"), None, true)
+                }
                 (Some((role, Object { owner, .. })), _) => {
                     let exists = replica.has(&Id::new("", Kind::Role, owner));
                     let create =
@@ -97,7 +112,12 @@ fn compare(
         } else if id.kind == Kind::Table
             && !has_column_order_of(replica, &sources[server], &id.name)
         {
-            add(id, "has another order of columns at the replica".into(), None, true);
+            // Several servers need not agree on an order.
+            let cause = "has another order of columns at the replica";
+            match user_of_row_type(&sources[server], &id.name).filter(|_| sources.len() == 1) {
+                Some(user) => add(id, format!("{cause}, and {user} depends on it"), None, false),
+                None => add(id, cause.into(), None, true),
+            }
         }
     }
     let has_parent = |id: &Id| {
@@ -110,7 +130,9 @@ fn compare(
     }) {
         match failure(id) {
             Some(failure) => {
-                add(id, format!("could not be dropped at the replica: {failure}"), None, false)
+                let sql =
+                    (id.kind == Kind::Extension).then(|| Change::Drop.plain_sql(&id.name) + ";");
+                add(id, format!("could not be dropped at the replica: {failure}"), sql, false)
             }
             None => {
                 add(id, "exists only at the replica".into(), None, !ledger.follows(id, sources))
@@ -120,11 +142,38 @@ fn compare(
     found
 }
 
+/// Returns what an administrator runs for the objects that untorn's role may be unable to change.
+fn change_sql(id: &Id, known: &Object, wanted: &Object) -> Option<String> {
+    match id.kind {
+        Kind::Extension => Some(Change::Move(wanted.namespace()).plain_sql(&id.name)),
+        Kind::Dictionary | Kind::Configuration if known.definition == wanted.definition => {
+            Some(text_search_change(id, known, wanted))
+        }
+        _ => None,
+    }
+}
+
+/// Returns a function that returns a table's rows, or a column that stores them. Both fill the
+/// fields by position.
+fn user_of_row_type<'a>(schema: &'a Schema, table: &str) -> Option<&'a Id> {
+    let has_type = |id: &Id, object: &Object| match id.kind {
+        Kind::Function => {
+            let mut lines = object.definition.lines();
+            lines
+                .find(|line| line.starts_with(" RETURNS "))
+                .is_some_and(|line| line.contains(table))
+        }
+        Kind::Column => object.definition.contains(table),
+        _ => false,
+    };
+    schema.0.iter().find(|(id, object)| has_type(id, object)).map(|(id, _)| id)
+}
+
 /// Names the servers that lack a part of an object that they have, or define it differently.
 fn disagreement(id: &Id, variants: &Variants<'_>, sources: &SourceSchemas) -> Option<String> {
     let (first, object) = variants.first()?;
     let differs = |schema: &Schema| {
-        !schema.has_like(id, object) && (schema.has(id) || schema.has_named(&id.parent))
+        !schema.satisfies(id, object) && (schema.has(id) || schema.has_named(&id.parent))
     };
     let others: Vec<_> =
         sources.iter().filter(|(_, schema)| differs(schema)).map(|(server, _)| &**server).collect();

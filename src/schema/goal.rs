@@ -178,7 +178,7 @@ impl Situation<'_> {
     }
 
     /// Whether the object came from a source, and is no longer wanted.
-    fn is_obsolete(&self, id: &Id) -> bool {
+    pub(crate) fn is_obsolete(&self, id: &Id) -> bool {
         let Merged { wanted, untrusted } = self.merged;
         self.ledger.follows(id, self.sources)
             && !wanted.has(id)
@@ -276,6 +276,8 @@ impl Situation<'_> {
                 .filter(|(id, _)| !id.kind.is_constraint())
                 .for_each(|child| goal.put(child));
         }
+        // A newer version of an extension may have more types and functions.
+        wanted.0.iter().filter(|(id, _)| id.kind == Kind::Version).for_each(|new| goal.put(new));
     }
 
     /// Gives a table its wanted definition, and adds its missing ancestors. New constraints wait,
@@ -318,12 +320,18 @@ impl Situation<'_> {
                 && self.is_outdated(id, object))
                 || self.is_last_key(id, object)
         });
+        // An identity keeps its column NOT NULL.
+        goal.0.retain(|id, _| {
+            !(id.is_identity() && wanted.has_named(&id.parent) && self.is_obsolete(id))
+        });
         for (id, object) in wanted.children("") {
             match (id.kind, self.replica.0.get(id)) {
                 (Kind::Type, Some(known)) if known.definition == ENUM => {
                     goal.put((id, &with_labels_of(known, object)))
                 }
-                (Kind::Function, Some(_)) => goal.put((id, object)),
+                (Kind::Function | Kind::Dictionary | Kind::Configuration, Some(_)) => {
+                    goal.put((id, object))
+                }
                 (Kind::Table, Some(_)) => self.widen(goal, &id.name, Object::clone),
                 // A partition whose rows are sent under an ancestor's name.
                 (Kind::Table, None)

@@ -17,12 +17,15 @@
 
 mod describe;
 mod differences;
+pub mod extensions;
 mod goal;
 mod ledger;
 mod merge;
 mod migrate;
 mod object;
+mod renames;
 mod steps;
+mod tokens;
 
 pub use describe::Watch;
 pub use differences::{Difference, differences};

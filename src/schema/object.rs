@@ -1,6 +1,7 @@
 //! A schema as a set of objects, each of which is created and dropped separately. All names are
 //! quoted, and qualified where SQL allows it.
 
+use crate::tokens::are_equivalent;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,11 +13,21 @@ pub(crate) enum Kind {
     /// Never followed. Its parts say how the session's role is related to it.
     Role,
     Schema,
+    /// The part is its schema.
     Extension,
+    /// Of an extension. The parts are the extension's name and its version.
+    Version,
     /// The parts are the labels of an enum.
     Type,
     Sequence,
+    /// For text search. The definition names its template, and the parts are its options.
+    Dictionary,
+    /// For text search. The definition names its parser, and the parts are its mappings.
+    Configuration,
+    /// Or a procedure, or an aggregate.
     Function,
+    Operator,
+    Cast,
     /// The definition is its partition key. The parts are its schema and its unqualified name.
     Table,
     /// The definition is its type. The parts are its COLLATE clause, its type's `typname`, and that
@@ -99,6 +110,10 @@ impl Id {
     pub(crate) fn table(name: &str) -> Self {
         Self::new("", Kind::Table, name)
     }
+
+    pub(crate) fn is_identity(&self) -> bool {
+        self.kind == Kind::Default && self.name.starts_with("IDENTITY")
+    }
 }
 
 impl fmt::Display for Id {
@@ -106,7 +121,16 @@ impl fmt::Display for Id {
         // The names of these say what they are.
         if !matches!(
             self.kind,
-            Kind::Restriction | Kind::Default | Kind::Owner | Kind::Property | Kind::Other
+            Kind::Version
+                | Kind::Dictionary
+                | Kind::Configuration
+                | Kind::Operator
+                | Kind::Cast
+                | Kind::Restriction
+                | Kind::Default
+                | Kind::Owner
+                | Kind::Property
+                | Kind::Other
         ) {
             self.kind.serialize(&mut *f)?;
             f.write_str(" ")?;
@@ -120,6 +144,9 @@ impl fmt::Display for Id {
 pub(crate) const ENUM: &str = "ENUM";
 /// The definition of an index whose concurrent build has failed or is not finished.
 pub(crate) const INVALID: &str = "INVALID";
+/// The definition of a replica's object that cannot be read while a materialized view is refreshed.
+/// It is like any other, so the object is left alone.
+pub(crate) const LOCKED: &str = "LOCKED";
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Object {
@@ -129,6 +156,8 @@ pub(crate) struct Object {
     pub(crate) removal: String,
     /// See [`Kind`].
     pub(crate) parts: Vec<String>,
+    /// For privileges, if the server has MAINTAIN: the statements that grant it, if any.
+    pub(crate) maintain: Option<String>,
     /// The owner of the object or of its parent.
     pub(crate) owner: String,
     /// Identifies it on its own server, among those of its kind, even after a rename.
@@ -139,10 +168,19 @@ pub(crate) struct Object {
 
 impl Object {
     pub(crate) fn is_like(&self, other: &Self) -> bool {
-        (&self.definition, &self.parts) == (&other.definition, &other.parts)
+        let is_locked = || self.definition == LOCKED || other.definition == LOCKED;
+        self.parts == other.parts
+            && self.maintain.as_ref().zip(other.maintain.as_ref()).is_none_or(|(a, b)| a == b)
+            && (are_equivalent(&self.definition, &other.definition) || is_locked())
     }
 
-    /// A table's schema.
+    /// Whether a constraint is the same as `other`, except that only this one is validated.
+    pub(crate) fn validates(&self, other: &Self) -> bool {
+        let validated = other.definition.strip_suffix(" NOT VALID");
+        validated.is_some_and(|validated| are_equivalent(&self.definition, validated))
+    }
+
+    /// The schema of a table or an extension.
     pub(crate) fn namespace(&self) -> &str {
         self.part(0)
     }
@@ -165,6 +203,11 @@ impl Object {
     /// The same, with domains resolved.
     pub(crate) fn base_type_name(&self) -> &str {
         self.part(2)
+    }
+
+    /// The extension and the number of a version.
+    pub(crate) fn version(&self) -> (&str, &str) {
+        (self.part(0), self.part(1))
     }
 
     fn part(&self, index: usize) -> &str {
@@ -190,10 +233,45 @@ impl Schema {
 
     /// Whether an object of this name exists that can have others belonging to it.
     pub fn has_named(&self, name: &str) -> bool {
+        use Kind::{Configuration, Dictionary, Operator};
         use Kind::{Function, MaterializedView, Schema, Sequence, Table, Type, View};
-        [Table, View, MaterializedView, Function, Sequence, Type, Schema]
-            .into_iter()
-            .any(|kind| self.has(&Id::new("", kind, name)))
+        // An extension often has the name of its schema.
+        if let Some(extension) = name.strip_prefix("EXTENSION ") {
+            return self.has(&Id::new("", Kind::Extension, extension));
+        }
+        [
+            Table,
+            View,
+            MaterializedView,
+            Function,
+            Sequence,
+            Type,
+            Schema,
+            Dictionary,
+            Configuration,
+            Operator,
+        ]
+        .into_iter()
+        .any(|kind| self.has(&Id::new("", kind, name)))
+    }
+
+    /// Whether the server has the privilege MAINTAIN, which came with this role in version 17.
+    pub(crate) fn has_maintain(&self) -> bool {
+        self.has(&Id::new("", Kind::Role, "\"pg_maintain\""))
+    }
+
+    /// Whether it has an object, or as much of it as this server can have.
+    pub(crate) fn satisfies(&self, id: &Id, object: &Object) -> bool {
+        let Some(own) = self.0.get(id) else {
+            let grants_maintain = object.maintain.as_ref().is_some_and(|sql| !sql.is_empty());
+            return grants_maintain && object.definition == object.removal && !self.has_maintain();
+        };
+        // A new partition's inherited checks are validated, and nothing can undo that.
+        let is_inherited = || {
+            let mut parents = self.of_kind(&id.parent, Kind::Parent);
+            parents.any(|(parent, _)| self.has(&Id::new(&parent.name, id.kind, &id.name)))
+        };
+        own.is_like(object) || id.kind == Kind::Check && own.validates(object) && is_inherited()
     }
 
     /// Whether the object's parent exists, or it needs none.

@@ -3,10 +3,12 @@
 //! Dependencies are left to the server. A statement that comes too early fails and is tried again
 //! in the next pass, and that pass also restores what a `CASCADE` has dropped.
 
+use crate::extensions::Change;
 use crate::goal::Goal;
 use crate::ledger::PROVISIONAL_PREFIX;
 use crate::merge::{is_string, stores};
 use crate::object::{ENUM, Id, Kind, Object, Schema};
+use crate::tokens::tokens;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use untorn_pg_client::literal;
@@ -77,7 +79,7 @@ impl Planner<'_> {
                     is_due(id) && !object.removal.is_empty() && self.is_surplus(id)
                 });
                 let mut steps: Vec<_> =
-                    surplus.map(|(id, object)| step(id, vec![object.removal.clone()])).collect();
+                    surplus.map(|(id, object)| step(id, vec![drop_sql(id, object)])).collect();
                 steps.sort_by_key(|step| Reverse(step.id.kind));
                 steps
             }
@@ -95,7 +97,7 @@ impl Planner<'_> {
     fn unmet(&self) -> Vec<(&Id, &Object)> {
         let goal = &self.goal.schema;
         let has_parent = |id: &Id| goal.has_parent_of(id) && self.replica.has_parent_of(id);
-        let unmet = goal.0.iter().filter(|(id, object)| !self.replica.has_like(id, object));
+        let unmet = goal.0.iter().filter(|(id, object)| !self.replica.satisfies(id, object));
         let mut unmet: Vec<_> = unmet
             .filter(|(id, _)| {
                 !matches!(id.kind, Kind::Role | Kind::Other)
@@ -105,6 +107,10 @@ impl Planner<'_> {
             .collect();
         // A partitioned table's index adopts those of its partitions, so they come first.
         unmet.sort_by_cached_key(|(id, object)| {
+            // A replaced function is called at once, so what it newly uses comes first.
+            if id.kind == Kind::Function && self.replica.has(id) {
+                return (Kind::Table, 0, object.rank);
+            }
             let kind = if id.kind == Kind::Generated { Kind::Column } else { id.kind };
             let depth = goal.lineage(&id.parent).len() as i64;
             (kind, if kind >= Kind::Key { -depth } else { depth }, object.rank)
@@ -164,15 +170,31 @@ impl Planner<'_> {
     }
 
     fn attempts(&self, id: &Id, object: &Object) -> Vec<String> {
-        let (Id { parent, name, .. }, create) = (id, create_sql(&self.goal.schema, id, object));
+        let Id { parent, name, .. } = id;
+        let create = create_sql(&self.goal.schema, id, object, self.replica);
         let is_disposable = self.goal.disposable.contains(parent);
         let after_delete = |sql: &str| format!("{}; {sql}", self.replica.delete_sql(parent));
         let Some(known) = self.replica.0.get(id) else {
             let emptied = (is_disposable && id.kind == Kind::Key).then(|| after_delete(&create));
             return [create].into_iter().chain(emptied).collect();
         };
-        let replace = format!("{}; {create}", known.removal);
+        let replace = format!("{}; {create}", drop_sql(id, known));
         match id.kind {
+            // Moving it has failed already, and is repeated to report why.
+            Kind::Extension => vec![replace, Change::Move(object.namespace()).sql(name)],
+            Kind::Version => {
+                let (extension, version) = object.version();
+                vec![Change::Update(version).sql(extension)]
+            }
+            Kind::Dictionary | Kind::Configuration if known.definition != object.definition => {
+                vec![replace]
+            }
+            Kind::Dictionary | Kind::Configuration => {
+                vec![in_place(id, &text_search_change(id, known, object))]
+            }
+            Kind::Check | Kind::ForeignKey if object.validates(known) => {
+                vec![format!("ALTER TABLE {parent} VALIDATE CONSTRAINT {name}"), replace]
+            }
             Kind::Table if self.goal.disposable.contains(name) => vec![replace],
             Kind::Table if self.goal.may_replace(name) => {
                 let links = self
@@ -197,19 +219,9 @@ impl Planner<'_> {
             Kind::Sequence => ["", " RESTART"]
                 .map(|more| format!("ALTER SEQUENCE {name} {}{more}", object.definition))
                 .into(),
-            // The next pass computes them again.
-            Kind::Function if self.has_stored_results(name) => vec![replace, create],
+            Kind::Function => vec![in_place(id, &create), replace],
             _ => vec![create, replace],
         }
-    }
-
-    /// Whether an index or a generated column calls a function.
-    fn has_stored_results(&self, signature: &str) -> bool {
-        let call = signature.split_inclusive("\"(").next().unwrap_or(signature);
-        self.replica.0.iter().any(|(id, object)| {
-            matches!(id.kind, Kind::Generated | Kind::Key | Kind::UniqueIndex | Kind::Index)
-                && object.definition.contains(call)
-        })
     }
 
     fn build(&self, id: &Id, object: &Object) -> Option<Build> {
@@ -218,17 +230,20 @@ impl Planner<'_> {
             format!("CREATE {unique}INDEX CONCURRENTLY {name} ON {parent} {method}")
         };
         let add = |clause: &str| format!("ALTER TABLE {parent} ADD CONSTRAINT {name} {clause}");
+        let validate = format!("ALTER TABLE {parent} VALIDATE CONSTRAINT {name}");
+        // An inherited constraint cannot be dropped and added again.
+        let is_added = self.replica.0.get(id).is_some_and(|known| object.validates(known));
         let statements = match id.kind {
+            Kind::Check | Kind::ForeignKey if is_added => vec![validate],
             Kind::Index => vec![index("", definition)],
             Kind::UniqueIndex => vec![index("UNIQUE ", definition)],
             Kind::Key if definition.starts_with("UNIQUE (") && definition.ends_with(')') => vec![
                 index("UNIQUE ", definition.trim_start_matches("UNIQUE ")),
                 add(&format!("UNIQUE USING INDEX {name}")),
             ],
-            Kind::Check | Kind::ForeignKey if !definition.ends_with("NOT VALID") => vec![
-                add(&format!("{definition} NOT VALID")),
-                format!("ALTER TABLE {parent} VALIDATE CONSTRAINT {name}"),
-            ],
+            Kind::Check | Kind::ForeignKey if !definition.ends_with("NOT VALID") => {
+                vec![add(&format!("{definition} NOT VALID")), validate]
+            }
             _ => return None,
         };
         let cleanup = match id.kind {
@@ -240,13 +255,15 @@ impl Planner<'_> {
             .replica
             .0
             .get(id)
-            .or_else(|| self.replica.0.get(&Id::new(parent, Kind::UniqueIndex, name)));
+            .or_else(|| self.replica.0.get(&Id::new(parent, Kind::UniqueIndex, name)))
+            .filter(|_| !is_added);
         let statements = old.map(|old| old.removal.clone()).into_iter().chain(statements).collect();
         Some(Build { id: id.clone(), object: object.clone(), statements, cleanup })
     }
 }
 
-pub(crate) fn create_sql(schema: &Schema, id: &Id, object: &Object) -> String {
+/// Returns the statements that create an object of `schema` at the replica.
+pub(crate) fn create_sql(schema: &Schema, id: &Id, object: &Object, replica: &Schema) -> String {
     let (Id { parent, name, .. }, definition) = (id, &object.definition);
     let column = |(id, column): (&Id, &Object)| {
         format!("{} {}{}", id.name, column.definition, column.collate_clause())
@@ -268,8 +285,60 @@ pub(crate) fn create_sql(schema: &Schema, id: &Id, object: &Object) -> String {
         }
         Kind::UniqueIndex => format!("CREATE UNIQUE INDEX {name} ON {parent} {definition}"),
         Kind::Index => format!("CREATE INDEX {name} ON {parent} {definition}"),
+        Kind::Dictionary => {
+            let options = object.parts.iter().map(|option| format!(", {option}"));
+            format!("CREATE {name} ({definition}{})", String::from_iter(options))
+        }
+        Kind::Configuration => {
+            format!(
+                "CREATE {name} ({definition}); {}",
+                text_search_change(id, &Object::default(), object)
+            )
+        }
+        Kind::Privileges if replica.has_maintain() => {
+            format!("{definition}{}", object.maintain.as_deref().unwrap_or_default())
+        }
         _ => definition.clone(),
     }
+}
+
+fn drop_sql(id: &Id, known: &Object) -> String {
+    if id.kind == Kind::Extension { Change::Drop.sql(&id.name) } else { known.removal.clone() }
+}
+
+/// Returns the statements that replace a dictionary's options or a configuration's mappings.
+pub(crate) fn text_search_change(
+    Id { kind, name, .. }: &Id,
+    known: &Object,
+    wanted: &Object,
+) -> String {
+    let old = known.parts.iter().filter_map(|part| tokens(part).next());
+    let new = wanted.parts.iter().map(String::as_str);
+    if *kind == Kind::Dictionary {
+        // An option without a value is removed, so the others end up in the source's order.
+        return format!("ALTER {name} ({})", Vec::from_iter(old.chain(new)).join(", "));
+    }
+    let dropped = old.map(|token| format!("ALTER {name} DROP MAPPING FOR {token}"));
+    let added = new.map(|mapping| format!("ALTER {name} ADD MAPPING FOR {mapping}"));
+    Vec::from_iter(dropped.chain(added)).join("; ")
+}
+
+/// Wraps the statement that changes a function or an object of text search, so that indexes and
+/// generated columns agree with it afterward.
+fn in_place(id: &Id, statement: &str) -> String {
+    let (catalog, name_type) = match id.kind {
+        Kind::Dictionary => ("pg_ts_dict", "regdictionary"),
+        Kind::Configuration => ("pg_ts_config", "regconfig"),
+        _ => ("pg_proc", "regprocedure"),
+    };
+    let name = id.name.trim_start_matches(|letter| letter != '"');
+    let block = format!(
+        include_str!("change_in_place.sql"),
+        catalog = catalog,
+        object = format_args!("{}::pg_catalog.{name_type}", literal(name)),
+        statement = literal(statement)
+    );
+    format!("DO {}", literal(&block))
 }
 
 /// Returns the statements that rename a column, or a table that has the definition `known`.

@@ -26,6 +26,9 @@ FROM (
     UNION ALL SELECT oid, xmin FROM pg_operator
     UNION ALL SELECT oid, xmin FROM pg_opclass
     UNION ALL SELECT oid, xmin FROM pg_cast
+    UNION ALL SELECT oid, xmin FROM pg_ts_parser
+    UNION ALL SELECT oid, xmin FROM pg_ts_template
     UNION ALL SELECT oid, xmin FROM pg_ts_config
+    UNION ALL SELECT mapcfg, xmin FROM pg_ts_config_map
     UNION ALL SELECT oid, xmin FROM pg_ts_dict) written (entry, writer)
 WHERE entry >= 16384 AND entry NOT IN (TABLE temporary)

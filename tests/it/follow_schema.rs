@@ -256,10 +256,13 @@ async fn a_column_that_the_replica_does_not_generate_is_a_problem() {
         site.daemon.until_status(phrase, is_reported).await;
         assert!(!site.daemon.admin_command(&["status", "--wait", "--timeout=3s"]).status.success());
     };
-    let unfollowed = "CREATE TEXT SEARCH CONFIGURATION own (COPY = english)";
+    let unfollowed = "CREATE TEXT SEARCH PARSER own (START = prsd_start, GETTOKEN = prsd_nexttoken,
+        END = prsd_end, LEXTYPES = prsd_lextype)";
     for (id, source) in (1..).zip(&site.sources) {
         let migration = format!(
-            "{unfollowed}; INSERT INTO t VALUES ({id}, 'torn pages');
+            "{unfollowed}; CREATE TEXT SEARCH CONFIGURATION own (PARSER = own);
+             ALTER TEXT SEARCH CONFIGURATION own ADD MAPPING FOR asciiword WITH english_stem;
+             INSERT INTO t VALUES ({id}, 'torn pages');
              ALTER TABLE t ADD words tsvector GENERATED ALWAYS AS (to_tsvector('own', body)) STORED"
         );
         source.execute(&migration).await;

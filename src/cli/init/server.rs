@@ -12,7 +12,7 @@ use untorn_pg_client::lock_guard::{GuardedName, LockGuard};
 use untorn_pg_client::parameters::Parameters;
 use untorn_pg_client::{Sql, Target, literal, quote};
 use untorn_replica::locks;
-use untorn_schema::{SourceSchemas, Watch};
+use untorn_schema::{SourceSchemas, Watch, extensions};
 
 /// The roles that the database's owners, privileges and policies name.
 const NAMED_ROLES: &str = "
@@ -242,10 +242,11 @@ impl Server {
              nothing was changed. Check the order of the URLs. To reverse the direction, use `untorn switchover`"))
     }
 
-    /// Plans what the daemon needs to give way to readers, and to name them.
-    async fn plan_lock_handling(&mut self) -> Result<(), CommandError> {
+    /// Plans what the daemon needs to give way to readers, to name them, and to change extensions.
+    async fn plan_functions(&mut self) -> Result<(), CommandError> {
         if self.column("SHOW is_superuser").await? == ["on"] {
             self.plan_unless(locks::IS_INSTALLED, locks::install_sql(&self.role)).await?;
+            self.plan_unless(extensions::IS_INSTALLED, extensions::install_sql(&self.role)).await?;
         }
         Ok(())
     }
@@ -275,7 +276,7 @@ impl Server {
         let query =
             "SELECT nspowner::regrole FROM pg_catalog.pg_namespace WHERE nspname = 'untorn'";
         match self.column(query).await?.first() {
-            Some(owner) if *owner == role => return self.plan_lock_handling().await,
+            Some(owner) if *owner == role => return self.plan_functions().await,
             Some(owner) => {
                 return Err(self.error(&format!(
                     "schema untorn exists and belongs to {owner}; use a database that is not a \
@@ -340,7 +341,7 @@ impl Server {
         }
         self.plan.push(format!("GRANT SET ON PARAMETER session_replication_role TO {role};"));
         self.plan.push(format!("CREATE SCHEMA untorn AUTHORIZATION {role};"));
-        self.plan_lock_handling().await?;
+        self.plan_functions().await?;
         // FROM CURRENT keeps the quoting of lists such as `search_path`.
         for (name, value) in settings {
             let (database, setting) = (quote(self.target.database()), quote(&name));

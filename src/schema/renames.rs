@@ -1,0 +1,119 @@
+//! Renames and moves the objects that have no rows. Dropping one and creating another would restart
+//! a sequence, and rebuild whatever uses a type or a function.
+
+use crate::extensions;
+use crate::goal::{Situation, Stage};
+use crate::object::{Id, Kind};
+use crate::tokens::{split_name, tokens};
+use std::collections::BTreeMap;
+
+/// The kinds that are renamed, each in a round of its own. A function's name includes those of types.
+pub(crate) const RENAMED_KINDS: [Kind; 9] = [
+    Kind::Extension,
+    Kind::Type,
+    Kind::Sequence,
+    Kind::Default,
+    Kind::Dictionary,
+    Kind::Configuration,
+    Kind::Function,
+    Kind::View,
+    Kind::MaterializedView,
+];
+
+/// The parts of text such as `collation "public"."german"` or `"public"."twice"(integer)`.
+struct Name<'a> {
+    before: &'a str,
+    schema: &'a str,
+    name: &'a str,
+    after: &'a str,
+}
+
+impl<'a> Name<'a> {
+    fn parse(text: &'a str) -> Option<Self> {
+        let (before, rest) = text.split_at(text.find('"')?);
+        let qualified = tokens(rest).next()?;
+        let (schema, name) = split_name(qualified)?;
+        Some(Self { before, schema, name, after: &rest[qualified.len()..] })
+    }
+
+    /// Returns the name of the sequence in the definition of an identity.
+    fn of_identity(definition: &'a str) -> Option<Self> {
+        let (_, options) = definition.rsplit_once(" AS IDENTITY (SEQUENCE NAME ")?;
+        Some(Self { after: "", ..Self::parse(options)? })
+    }
+
+    fn rename_sql(&self, class: &str, new: &Self) -> Option<String> {
+        let Self { before, schema, name, after } = *self;
+        let class = if before.is_empty() { class } else { before.trim_end() };
+        let moved = (schema != new.schema).then(|| {
+            format!(
+                "CREATE SCHEMA IF NOT EXISTS {0}; ALTER {class} {schema}.{name}{after} SET SCHEMA {0};",
+                new.schema
+            )
+        });
+        let renamed = (name != new.name)
+            .then(|| format!("ALTER {class} {}.{name}{after} RENAME TO {}", new.schema, new.name));
+        let sql: String = moved.into_iter().chain(renamed).collect();
+        ((before, after) == (new.before, new.after) && !sql.is_empty()).then_some(sql)
+    }
+}
+
+impl Situation<'_> {
+    /// Returns the statements that rename the objects of a kind, once every source has. This cannot
+    /// wait for the rows, because an earlier stage would create another object with the new name.
+    pub(crate) fn object_renames(&self, kind: Kind, stage: &Stage) -> Vec<String> {
+        match kind {
+            Kind::Extension => self.extension_moves(),
+            Kind::Default => self.identity_renames(),
+            Kind::Type => self.renames_by_origin(kind, "TYPE"),
+            Kind::Sequence => self.renames_by_origin(kind, "SEQUENCE"),
+            Kind::Function => self.renames_by_origin(kind, "ROUTINE"),
+            Kind::Dictionary | Kind::Configuration => self.renames_by_origin(kind, ""),
+            // No table needs a view, and ALTER TABLE accepts both kinds.
+            _ if matches!(stage, Stage::CaughtUp) => self.renames_by_origin(kind, "TABLE"),
+            _ => Vec::new(),
+        }
+    }
+
+    fn renames_by_origin(&self, kind: Kind, class: &str) -> Vec<String> {
+        let obsolete = self.replica.of_kind("", kind).filter(|(id, _)| self.is_obsolete(id));
+        let by_origin: BTreeMap<_, _> = obsolete
+            .filter_map(|(id, _)| self.ledger.0.get_key_value(id))
+            .flat_map(|(id, entry)| entry.origins.iter().map(move |origin| (origin, id)))
+            .collect();
+        let statement = |new: &Id| {
+            let old = self.sources.iter().find_map(|(server, schema)| {
+                by_origin.get(&(server, &schema.0.get(new)?.origin))
+            })?;
+            Name::parse(&old.name)?.rename_sql(class, &Name::parse(&new.name)?)
+        };
+        let wanted = self.merged.wanted.of_kind("", kind).map(|(id, _)| id);
+        wanted.filter(|id| !self.replica.has(id)).filter_map(statement).collect()
+    }
+
+    /// An identity's sequence is identified by its column, and moves only with its table.
+    fn identity_renames(&self) -> Vec<String> {
+        let identities = self.merged.wanted.0.iter().filter(|(id, _)| id.is_identity()).filter_map(
+            |(id, wanted)| {
+                let old = Name::of_identity(&self.replica.0.get(id)?.definition)?;
+                let new = Name::of_identity(&wanted.definition)?;
+                old.rename_sql("SEQUENCE", &new).filter(|_| old.schema == new.schema)
+            },
+        );
+        identities.collect()
+    }
+
+    fn extension_moves(&self) -> Vec<String> {
+        let moved = self
+            .merged
+            .wanted
+            .of_kind("", Kind::Extension)
+            .filter(|(id, wanted)| self.replica.has(id) && !self.replica.has_like(id, wanted));
+        moved
+            .map(|(id, wanted)| {
+                let alter = extensions::Change::Move(wanted.namespace()).sql(&id.name);
+                format!("CREATE SCHEMA IF NOT EXISTS {}; {alter}", wanted.namespace())
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,119 @@
+//! Compares SQL as the servers print it, which depends on their versions.
+
+use std::iter::from_fn;
+
+/// Splits SQL into literals, quoted names with their qualifiers, words, and single characters.
+pub(crate) fn tokens(mut sql: &str) -> impl Iterator<Item = &str> {
+    from_fn(move || {
+        let (token, rest) = sql.split_at_checked(token_length(sql)?)?;
+        sql = rest;
+        Some(token)
+    })
+}
+
+fn token_length(sql: &str) -> Option<usize> {
+    let is_in_word = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+    let word_length = |text: &str| text.find(|letter| !is_in_word(letter)).unwrap_or(text.len());
+    let enclosed = |start: usize, mark: &str| {
+        let inside = start + mark.len();
+        sql[inside..].find(mark).map_or(sql.len(), |length| inside + length + mark.len())
+    };
+    Some(match sql.chars().next()? {
+        // The servers double a quote, even in a literal with escapes.
+        '\'' => enclosed(0, "'"),
+        '"' => {
+            let mut end = enclosed(0, "\"");
+            while let Some(more) = ["\"", ".\""].iter().find(|more| sql[end..].starts_with(**more))
+            {
+                end = enclosed(end + more.len() - 1, "\"");
+            }
+            end
+        }
+        '$' if sql.starts_with("$function") || sql.starts_with("$procedure") => {
+            sql.get(..word_length(&sql[1..]) + 2).map_or(sql.len(), |tag| enclosed(0, tag))
+        }
+        first if is_in_word(first) => word_length(sql),
+        first => first.len_utf8(),
+    })
+}
+
+/// Quotes the type `json`, as versions before 17 do. It is part of the names of functions, so
+/// tolerating the difference would not be enough.
+pub(crate) fn with_quoted_json(sql: String) -> String {
+    if !sql.contains("json") {
+        return sql;
+    }
+    tokens(&sql).map(|token| if token == "json" { "\"json\"" } else { token }).collect()
+}
+
+/// Whether two versions may print one definition in these ways.
+pub(crate) fn are_equivalent(first: &str, second: &str) -> bool {
+    if first == second {
+        return true;
+    }
+    let is_view = ["CREATE OR REPLACE VIEW ", "CREATE MATERIALIZED VIEW "]
+        .iter()
+        .any(|start| first.starts_with(start));
+    let mut others = tokens(second);
+    let mut own = tokens(first).peekable();
+    let mut previous = ["", ""];
+    while let Some(token) = own.next() {
+        let Some(other) = others.next() else { return false };
+        let may_be_column = is_view && previous[1] != ":" && own.peek() != Some(&"(");
+        let is_equal = token == other
+            || previous == ["EXTRACT", "("] && token.trim_matches('"') == other.trim_matches('"')
+            || may_be_column && (qualifies(token, other) || qualifies(other, token));
+        if !is_equal {
+            return false;
+        }
+        previous = [previous[1], token];
+    }
+    others.next().is_none()
+}
+
+/// Version 15 qualifies a view's columns even if it has only one table. The only tables that are
+/// printed without a qualifier are those of the catalog.
+fn qualifies(long: &str, short: &str) -> bool {
+    !short.starts_with("\"pg_") && split_name(long).is_some_and(|(_, name)| name == short)
+}
+
+/// Splits a quoted name after its first qualifier.
+pub(crate) fn split_name(name: &str) -> Option<(&str, &str)> {
+    let is_outside = |dot: &usize| name[..*dot].matches('"').count().is_multiple_of(2);
+    let dot = name.match_indices('.').map(|(dot, _)| dot).find(is_outside)?;
+    name.starts_with('"').then(|| (&name[..dot], &name[dot + 1..]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_type_json_is_quoted() {
+        let kept = r#" "a json" 'it''s json' to_json $function$ 'é json $function$ $1 "#;
+        assert_eq!(
+            with_quoted_json(format!("json{kept}json[]")),
+            format!(r#""json"{kept}"json"[]"#)
+        );
+    }
+
+    #[test]
+    fn only_the_spellings_of_versions_are_equivalent() {
+        for (first, second, expected) in [
+            (r#""t"."t", "o""."."id" FROM "s"."t""#, r#""t", "id" FROM "s"."t""#, true),
+            (r#"EXTRACT(year FROM "t"."at")"#, r#"EXTRACT("year" FROM "at")"#, true),
+            (r#""a"."id""#, r#""b"."id""#, false),
+            (r#""s"."lower"("v")"#, r#""lower"("v")"#, false),
+            (r#""v"::"s"."text""#, r#""v"::"text""#, false),
+            (r#"FROM "s"."pg_class""#, r#"FROM "pg_class""#, false),
+            (r#"'"t"."id"'"#, r#"'"id"'"#, false),
+            ("1", "1, 2", false),
+        ] {
+            let [first, second] =
+                [first, second].map(|query| format!("CREATE OR REPLACE VIEW v AS SELECT {query}"));
+            assert_eq!(are_equivalent(&first, &second), expected, "{first}");
+            assert_eq!(are_equivalent(&second, &first), expected, "{second}");
+        }
+        assert!(!are_equivalent(r#"COLLATE "s"."C""#, r#"COLLATE "C""#));
+    }
+}
