@@ -4,6 +4,7 @@ use crate::goal::{Goal, Published, Situation, Stage};
 use crate::ledger::Ledger;
 use crate::merge::{Merged, SourceSchemas, merge};
 use crate::object::{Id, Kind, Schema};
+use crate::renames::RENAMED_KINDS;
 use crate::steps::{Build, Phase, Planner, Step, rename_sql, set_aside_sql};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::error::SqlState;
@@ -224,6 +225,9 @@ impl Migration<'_> {
         self.rename(displaced).await?;
         self.rename(self.renames(Kind::Table, stage)).await?;
         self.rename(self.renames(Kind::Column, stage)).await?;
+        for kind in RENAMED_KINDS {
+            self.rename(self.situation().object_renames(kind, stage)).await?;
+        }
         let initial = self.replica.clone();
         let builds = if let Stage::Remedy(statements) = stage {
             self.attempt(statements).await?.ok();

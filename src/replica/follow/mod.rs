@@ -114,7 +114,7 @@ impl Follower {
             migration_locks: LockWait::new(vec![target.clone()], cancel_after),
             build_locks: LockWait::new(vec![target.clone()], cancel_after),
             sources: sources.into_iter().map(Watch::new).collect::<Vec<_>>().into(),
-            replica: Watch::new(target.clone()).into(),
+            replica: Watch::of_replica(target.clone()).into(),
             target,
             state: Mutex::default(),
             builds: watch::Sender::default(),
