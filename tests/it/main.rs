@@ -103,6 +103,7 @@ mod replica_tables;
 mod replica_tablet;
 mod replica_values;
 mod runtime;
+mod schema_objects;
 mod script;
 mod scripts;
 mod secrets;

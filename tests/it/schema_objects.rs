@@ -1,0 +1,269 @@
+//! `replica.follow_schema` for the objects other than tables: each changes as it did at the source.
+
+use crate::follow_schema::until_followed;
+use untorn_support::daemon::Daemon;
+use untorn_support::installation::{init_of, run_init};
+use untorn_support::postgres::Postgres;
+use untorn_support::schema::definitions;
+
+struct Site {
+    daemon: Daemon,
+    sources: Vec<Postgres>,
+    replica: Postgres,
+}
+
+impl Site {
+    async fn start(schema: &str) -> Self {
+        Self::start_with(vec![Postgres::start().await], schema).await
+    }
+
+    async fn start_with(sources: Vec<Postgres>, schema: &str) -> Self {
+        let replica = Postgres::start_replica().await;
+        let mut daemon = Daemon::new("");
+        for source in &sources {
+            source.execute(schema).await;
+        }
+        assert_eq!(run_init(&daemon, init_of(&daemon, &sources, &replica)).errors, None);
+        daemon.start();
+        until_followed(&daemon).await;
+        Self { daemon, sources, replica }
+    }
+
+    async fn migrate(&self, migration: &str) {
+        for source in &self.sources {
+            source.execute(migration).await;
+        }
+        until_followed(&self.daemon).await;
+    }
+
+    async fn assert_same(&self, query: &str) {
+        assert_eq!(self.replica.execute(query).await, self.sources[0].execute(query).await);
+    }
+
+    fn assert_same_definitions(&self) {
+        assert_eq!(definitions(&self.replica), definitions(&self.sources[0]));
+    }
+
+    /// Waits until `verify --schema` fails with this phrase, and returns what it printed.
+    async fn until_difference(&self, phrase: &str) -> String {
+        let printed = || {
+            let output = self.daemon.config_command(&["verify", "--schema"]);
+            let text = String::from_utf8(output.stdout).unwrap();
+            (!output.status.success() && text.contains(phrase)).then_some(text)
+        };
+        self.daemon.until(phrase, printed).await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_function_recomputes_only_what_changes() {
+    let site = Site::start(
+        "CREATE FUNCTION norm(t text) RETURNS text IMMUTABLE RETURN lower(t);
+         CREATE TABLE users (id int PRIMARY KEY, plain text GENERATED ALWAYS AS (norm(mail)) STORED, mail text);
+         CREATE INDEX by_mail ON users (norm(mail)); CREATE INDEX only_a ON users (id) WHERE norm(mail) = 'a';
+         INSERT INTO users (id, mail) VALUES (1, 'A')",
+    )
+    .await;
+    site.migrate("INSERT INTO users (id, mail) VALUES (2, 'B')").await;
+    let table_file = "SELECT pg_relation_filenode('users')";
+    let storage = "SELECT pg_relation_filenode('users'), pg_relation_filenode('by_mail'),
+        pg_relation_filenode('only_a'), xmin FROM users WHERE id = 1";
+    let indexed = |value| {
+        format!(
+            "SET enable_seqscan = off; SELECT id FROM users WHERE norm(mail) = '{value}' ORDER BY id + 0"
+        )
+    };
+    let file = site.replica.execute(table_file).await;
+    let before = site.replica.execute(storage).await;
+
+    // The new body differs only for later rows, and needs a function that is newer than itself.
+    site.migrate(
+        "CREATE FUNCTION bare(t text) RETURNS text IMMUTABLE RETURN btrim(t);
+         CREATE OR REPLACE FUNCTION norm(t text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT lower(public.bare(t))'",
+    )
+    .await;
+    site.migrate("INSERT INTO users (id, mail) VALUES (3, ' B ')").await;
+    assert_eq!(site.replica.execute(storage).await, before);
+    assert_eq!(site.replica.execute(&indexed("b")).await, ["2", "3"]);
+
+    site.migrate(
+        "CREATE OR REPLACE FUNCTION norm(t text) RETURNS text IMMUTABLE RETURN upper(t);
+         UPDATE users SET mail = mail; INSERT INTO users (id, mail) VALUES (4, 'a')",
+    )
+    .await;
+    site.assert_same("SELECT * FROM users ORDER BY id").await;
+    assert_eq!(site.replica.execute(&indexed("A")).await, ["1", "4"]);
+    assert!(site.replica.execute(&indexed("a")).await.is_empty());
+    assert_eq!(site.replica.execute(table_file).await, file);
+    site.assert_same_definitions();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn extensions_are_moved_updated_and_dropped() {
+    let site = Site::start(
+        "CREATE EXTENSION citext; CREATE EXTENSION hstore; CREATE EXTENSION pg_trgm VERSION '1.4';
+         CREATE TABLE users (id int PRIMARY KEY, mail citext UNIQUE); INSERT INTO users VALUES (1, 'A')",
+    )
+    .await;
+    // A dump has the default version, which is newer. That is harmless.
+    site.replica.execute("DROP EXTENSION pg_trgm; CREATE EXTENSION pg_trgm VERSION '1.3'").await;
+    site.migrate(
+        "CREATE SCHEMA extensions; ALTER EXTENSION citext SET SCHEMA extensions; DROP EXTENSION hstore;
+         ALTER EXTENSION pg_trgm UPDATE TO '1.5'; INSERT INTO users VALUES (2, 'B');
+         CREATE TABLE invites (id int PRIMARY KEY, mail extensions.citext); INSERT INTO invites VALUES (1, 'C')",
+    )
+    .await;
+    site.replica.until_rows("SELECT 1 FROM pg_extension WHERE extversion = '1.5'").await;
+    site.assert_same("TABLE users UNION TABLE invites ORDER BY 1, 2").await;
+    site.assert_same_definitions();
+
+    site.replica.execute("CREATE EXTENSION pageinspect").await;
+    let refused = "SET SESSION AUTHORIZATION untorn_writer;
+        SELECT untorn.change_extension('pageinspect', 'drop', NULL), untorn.change_extension('plpgsql', 'drop', NULL),
+            untorn.change_extension('citext', 'move', 'pg_catalog')";
+    assert_eq!(site.replica.execute(refused).await, ["f|f|f"]);
+
+    // An earlier `init` did not install the function.
+    site.replica.execute("DROP FUNCTION untorn.change_extension").await;
+    site.sources[0].execute("ALTER EXTENSION pg_trgm SET SCHEMA extensions").await;
+    let remedy = r#"ALTER EXTENSION "pg_trgm" SET SCHEMA "extensions";"#;
+    site.until_difference(remedy).await;
+    site.replica.execute(remedy).await;
+    until_followed(&site.daemon).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn text_search_operators_casts_and_aggregates_follow() {
+    let site = Site::start(
+        "CREATE ROLE app; CREATE SCHEMA app AUTHORIZATION app; CREATE EXTENSION unaccent;
+         CREATE TEXT SEARCH CONFIGURATION docs (COPY = simple);
+         CREATE TABLE docs (id int PRIMARY KEY, body text, words tsvector GENERATED ALWAYS AS (to_tsvector('docs', body)) STORED);
+         CREATE AGGREGATE total(int) (SFUNC = int4pl, STYPE = int); CREATE OPERATOR <<< (RIGHTARG = int, FUNCTION = int4um)",
+    )
+    .await;
+    for migration in [
+        "CREATE TEXT SEARCH DICTIONARY stems (TEMPLATE = snowball, language = english, stopwords = english);
+         ALTER TEXT SEARCH CONFIGURATION docs ALTER MAPPING FOR word, asciiword WITH unaccent, stems;
+         ALTER TEXT SEARCH CONFIGURATION docs DROP MAPPING FOR url; INSERT INTO docs VALUES (1, 'the cafés');
+         CREATE OR REPLACE AGGREGATE total(int) (SFUNC = int4pl, STYPE = int, INITCOND = 7); DROP OPERATOR <<< (NONE, int);
+         SET LOCAL ROLE app; CREATE TYPE app.mood AS ENUM ('ok'); CREATE FUNCTION app.score(app.mood) RETURNS int RETURN 1;
+         CREATE CAST (app.mood AS int) WITH FUNCTION app.score AS IMPLICIT; CREATE CAST (varchar AS app.mood) WITH INOUT;
+         CREATE OPERATOR app.=== (LEFTARG = int, RIGHTARG = int, FUNCTION = int4eq, NEGATOR = OPERATOR(app.!==), HASHES);
+         CREATE OPERATOR app.!== (LEFTARG = int, RIGHTARG = int, FUNCTION = int4ne, NEGATOR = OPERATOR(app.===), RESTRICT = neqsel);
+         CREATE AGGREGATE app.rows(*) (SFUNC = int8inc, STYPE = int8, INITCOND = 0); COMMENT ON AGGREGATE app.rows(*) IS 'all';
+         CREATE AGGREGATE app.top(int) (SFUNC = int4larger, STYPE = int, SORTOP = >, MSFUNC = int4pl, MINVFUNC = int4mi, MSTYPE = int);
+         CREATE TEXT SEARCH CONFIGURATION app.own (COPY = english); COMMENT ON TEXT SEARCH CONFIGURATION app.own IS 'own';
+         CREATE VIEW app.v AS SELECT app.rows(*), 'ok'::app.mood + 1 AS two WHERE 1 OPERATOR(app.===) 1",
+        "ALTER TEXT SEARCH DICTIONARY stems (stopwords); UPDATE docs SET body = body;
+         DROP CAST (varchar AS app.mood); CREATE CAST (varchar AS app.mood) WITH INOUT AS ASSIGNMENT;
+         DROP AGGREGATE app.top(int); DROP TEXT SEARCH CONFIGURATION app.own",
+    ] {
+        site.migrate(migration).await;
+        site.assert_same("TABLE docs").await;
+        site.assert_same_definitions();
+    }
+
+    // This cast would change the values that untorn writes.
+    let cast = "CREATE CAST (text AS app.mood) WITH FUNCTION app.parse(text)";
+    let function = "CREATE FUNCTION app.parse(text) RETURNS app.mood RETURN 'ok'::app.mood";
+    site.sources[0].execute(&format!("{function}; {cast}")).await;
+    site.until_difference("is missing at the replica; create it by hand").await;
+    site.replica.until_rows("SELECT 1 FROM pg_proc WHERE proname = 'parse'").await;
+    site.replica.execute(&format!("{cast} AS IMPLICIT")).await;
+    site.until_difference("differs at the replica; create it by hand").await;
+}
+
+/// The second source has the replica's version, which `tests/prove versions` varies.
+#[tokio::test(flavor = "multi_thread")]
+async fn equal_definitions_are_equal_in_every_version() {
+    let (first, second) = tokio::join!(Postgres::start(), Postgres::start_replica());
+    let objects = |schema| {
+        format!(
+            "CREATE SCHEMA {schema}; GRANT USAGE ON SCHEMA {schema} TO shop; SET LOCAL search_path = {schema};
+             CREATE TABLE t (id int PRIMARY KEY, j json DEFAULT '[]', day date CHECK (extract(year FROM day) > 0));
+             CREATE VIEW v AS SELECT id, (SELECT max(id) FROM t u WHERE u.id < t.id) FROM t ORDER BY day;
+             CREATE MATERIALIZED VIEW m AS TABLE t; CREATE FUNCTION f(json) RETURNS json RETURN $1;
+             GRANT ALL ON t, v TO shop"
+        )
+    };
+    let schema = format!("CREATE ROLE shop; CREATE EXTENSION citext; {}", objects("old"));
+    let site = Site::start_with(vec![first, second], &schema).await;
+    site.migrate(&objects("new")).await;
+    site.assert_same("SET ROLE shop; SELECT pg_typeof(new.f(max(j::text)::json)) FROM new.t").await;
+    site.assert_same("SELECT count(*) FROM pg_constraint WHERE conname = 't_day_check'").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renamed_objects_keep_their_identity() {
+    let site = Site::start(
+        "CREATE SEQUENCE s; CREATE TYPE e AS ENUM ('a'); CREATE COLLATION c (locale = 'C');
+         CREATE FUNCTION f(e) RETURNS int IMMUTABLE RETURN 1; CREATE TEXT SEARCH CONFIGURATION words (COPY = simple);
+         CREATE TABLE t (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, n int DEFAULT nextval('s'), e e, v text COLLATE c);
+         CREATE INDEX i ON t (f(e), to_tsvector('words', v)); CREATE VIEW v AS SELECT n FROM t;
+         CREATE MATERIALIZED VIEW m AS SELECT 1 AS one; INSERT INTO t (e) VALUES ('a')",
+    )
+    .await;
+    site.replica.execute("REFRESH MATERIALIZED VIEW m; CREATE VIEW own AS TABLE v").await;
+    let oids = "SELECT oid FROM (SELECT oid FROM pg_class UNION SELECT oid FROM pg_type UNION SELECT oid FROM pg_proc
+        UNION SELECT oid FROM pg_collation UNION SELECT oid FROM pg_ts_config) o
+        WHERE oid >= 16384 AND oid < 'own'::regclass ORDER BY 1";
+    let before = site.replica.execute(oids).await;
+    site.migrate(
+        r#"CREATE SCHEMA "a.b"; ALTER SEQUENCE s RENAME TO "s"".2"; ALTER SEQUENCE t_id_seq RENAME TO ids;
+         ALTER FUNCTION f RENAME TO g; ALTER FUNCTION g SET SCHEMA "a.b"; ALTER TYPE e RENAME TO e2; ALTER COLLATION c RENAME TO c2;
+         ALTER TEXT SEARCH CONFIGURATION words SET SCHEMA "a.b"; ALTER VIEW v RENAME TO v2; ALTER VIEW v2 SET SCHEMA "a.b";
+         ALTER MATERIALIZED VIEW m RENAME TO m2; INSERT INTO t (e) VALUES ('a')"#,
+    )
+    .await;
+    assert_eq!(site.replica.execute(oids).await, before);
+    assert_eq!(site.replica.execute("SELECT count(*) FROM own, m2; DROP VIEW own").await, ["2"]);
+    site.assert_same("SELECT * FROM t ORDER BY id").await;
+    site.assert_same_definitions();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn identities_inherited_checks_and_refreshes_stop_nothing() {
+    let site = Site::start(
+        "CREATE TABLE tickets (id int PRIMARY KEY, number int GENERATED BY DEFAULT AS IDENTITY);
+         CREATE TABLE p (id int PRIMARY KEY, v int) PARTITION BY LIST (id); CREATE TABLE p1 PARTITION OF p FOR VALUES IN (1);
+         CREATE TABLE p2 PARTITION OF p FOR VALUES IN (2); ALTER TABLE p ADD CONSTRAINT positive CHECK (v > 0) NOT VALID",
+    )
+    .await;
+    site.migrate(
+        "ALTER TABLE tickets ALTER number DROP IDENTITY; ALTER TABLE tickets ALTER number DROP NOT NULL;
+         INSERT INTO tickets VALUES (1)",
+    )
+    .await;
+    site.assert_same("TABLE tickets").await;
+
+    // A partition that is created for its rows has validated checks.
+    site.replica.execute("ALTER TABLE p2 VALIDATE CONSTRAINT positive").await;
+    site.migrate("ALTER TABLE p1 VALIDATE CONSTRAINT positive").await;
+    site.assert_same(
+        "SELECT convalidated FROM pg_constraint WHERE conrelid = 'p1'::regclass AND contype = 'c'",
+    )
+    .await;
+
+    site.replica
+        .execute("CREATE MATERIALIZED VIEW own AS SELECT 1 AS n; CREATE INDEX ON own (n); CREATE VIEW report AS TABLE own")
+        .await;
+    let refresh = site.replica.connect().await;
+    refresh.batch_execute("BEGIN; REFRESH MATERIALIZED VIEW own").await.unwrap();
+    site.migrate("CREATE TABLE refunds (id int PRIMARY KEY); INSERT INTO refunds VALUES (1)").await;
+    site.assert_same("TABLE refunds").await;
+    refresh.batch_execute("COMMIT").await.unwrap();
+    assert_eq!(site.replica.execute("TABLE report").await, ["1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_order_of_columns_is_harmful_if_a_function_returns_the_rows() {
+    let site = Site::start("CREATE TABLE items (id int PRIMARY KEY, price int, total int GENERATED ALWAYS AS (1) STORED, quantity int)").await;
+    site.replica
+        .execute("ALTER TABLE items DROP total, ADD total int GENERATED ALWAYS AS (1) STORED")
+        .await;
+    until_followed(&site.daemon).await;
+    site.sources[0]
+        .execute("CREATE FUNCTION offers() RETURNS SETOF items LANGUAGE sql AS 'SELECT 1, 2, 3, 4'")
+        .await;
+    site.until_difference("another order of columns at the replica, and function").await;
+}
