@@ -196,6 +196,25 @@ pub trait TransactionLeader: Send + Sync {
         Ok(())
     }
 
+    /// See [`crate::source::Catalog::rewritten`].
+    async fn rewritten(
+        &self,
+        _stream: SourceTabletId,
+        _relations: std::collections::BTreeSet<u32>,
+        _rewrite: untorn_core::coordinator::Rewrite,
+    ) -> Result<(), LeaderError> {
+        Ok(())
+    }
+
+    /// Returns the tables that have another name at a stream's server than in the log, and
+    /// [`untorn_core::coordinator::Coordinator::lost_bindings`]. There are none unless the schema follows.
+    async fn table_names(
+        &self,
+        _stream: SourceTabletId,
+    ) -> Result<(untorn_core::coordinator::TableNames, u64), LeaderError> {
+        Ok(Default::default())
+    }
+
     /// Succeeds if the changes may be omitted because a requested copy contains them; see
     /// [`crate::source::Catalog::leave_out`].
     async fn leave_out(&self, _puller: PullerId, left_out: LeftOut) -> Result<(), LeaderError> {

@@ -92,7 +92,7 @@ pub(super) struct SchemaPacer {
     error: Option<Problem>,
 }
 
-/// Returns the position of the last copy, unless a copy is under way.
+/// Returns the position of the last copy or alteration, unless a copy is under way.
 fn last_copy(coordinator: &Coordinator) -> Option<LogPosition> {
     let state = coordinator.state();
     let live = || state.streams.iter().filter(|record| !record.left);
@@ -101,7 +101,7 @@ fn last_copy(coordinator: &Coordinator) -> Option<LogPosition> {
             record.joining.is_none() && record.copies.iter().all(TableCopy::is_complete)
         });
     let last_copy = live().flat_map(|record| &record.copies).map(|copy| copy.visible_at).max();
-    is_settled.then(|| last_copy.unwrap_or_default())
+    is_settled.then(|| last_copy.unwrap_or_default().max(state.bound.last_altered_at()))
 }
 
 pub(super) async fn awaited_change(view: &LeaderView) -> Option<u64> {

@@ -22,7 +22,9 @@ use untorn_api::leader::StreamState;
 use untorn_api::source::SourceError;
 use untorn_api::source::tables::Absence;
 use untorn_api::tablet::schema::{ExpectedTable, ReplicaSchema, SchemaComparison};
-use untorn_core::coordinator::{Coordinator, IncidentItem, TableCopy, TableEvent, TableIncident};
+use untorn_core::coordinator::{
+    BoundTables, Coordinator, IncidentItem, TableCopy, TableEvent, TableIncident,
+};
 use untorn_core::definition::TableDefinition;
 use untorn_core::problem::{Kind, Problem, Server, command};
 use untorn_core::record::{HybridTime, LogPosition, OpId, SourceTabletId, TableSchema};
@@ -67,14 +69,22 @@ struct SourceDefinitions {
     flushed: OpId,
     /// When the leader received that reading of the publication.
     received_at: HybridTime,
+    /// Under the source's names.
     tables: Arc<[TableDefinition]>,
+}
+
+impl SourceDefinitions {
+    /// Returns the tables under the replica's names.
+    fn bound(&self, bound: &BoundTables) -> Arc<[TableDefinition]> {
+        bound.bind_definitions(self.stream, &self.tables)
+    }
 }
 
 /// The part of the transaction log's state that the results depend on.
 #[derive(Clone, PartialEq, Default)]
 struct LoggedTables {
     visible_copies: usize,
-    /// The position of the entry that made the last copy visible.
+    /// The position of the entry that made the last copy visible, or altered the last table.
     last_visible_at: LogPosition,
     incidents: Vec<OpenIncident>,
 }
@@ -93,7 +103,9 @@ impl LoggedTables {
         let open = state.incidents.tables.iter().filter(|(_, incident)| incident.is_open);
         Self {
             visible_copies: visible().count(),
-            last_visible_at: visible().map(|(_, copy)| copy.visible_at).max().unwrap_or_default(),
+            last_visible_at: visible()
+                .map(|(_, copy)| copy.visible_at)
+                .fold(state.bound.last_altered_at(), Ord::max),
             incidents: open
                 .map(|((stream, table), incident)| OpenIncident {
                     stream: *stream,
@@ -175,6 +187,10 @@ impl TableChecker {
         self.view.leader.query(query).await.map_err(|error| error.to_string().into())
     }
 
+    async fn bound_tables(&self) -> Result<BoundTables, Problem> {
+        self.query(|coordinator, _| coordinator.state().bound.clone()).await
+    }
+
     async fn check(&mut self) -> Result<(), Problem> {
         self.define_missing_types().await;
         let before = self.definitions.clone();
@@ -198,6 +214,7 @@ impl TableChecker {
         if !(is_due || log_changed && self.view.reader.is_visible(logged.last_visible_at)) {
             return Ok(());
         }
+        self.hold_for_dropped_parts().await?;
         if Box::pin(self.follow_schema()).await {
             self.is_complete = false;
             return Ok(());
@@ -255,6 +272,47 @@ impl TableChecker {
         }
     }
 
+    /// Asks a stream's server why these tables of the log have left its publication.
+    async fn absences(
+        &self,
+        context: &StreamContext,
+        stream: SourceTabletId,
+        tables: &[String],
+    ) -> Result<BTreeMap<String, Absence>, Problem> {
+        let Some(source) = context.source.tables().filter(|_| !tables.is_empty()) else {
+            return Ok(BTreeMap::new());
+        };
+        let names = self.bound_tables().await?.names_at(stream);
+        let asked: Vec<String> =
+            tables.iter().map(|table| names.at_source(table).to_owned()).collect();
+        let found = source.absences(&asked).await.map_err(SourceError::into_problem)?;
+        let with_absence =
+            |(table, asked): (&String, &String)| Some((table.clone(), found.get(asked)?.clone()));
+        Ok(tables.iter().zip(&asked).filter_map(with_absence).collect())
+    }
+
+    /// Extends the hold for a migration until the rows of the tables that it dropped are gone. It
+    /// must see the reports that the pacer is about to rely on.
+    async fn hold_for_dropped_parts(&self) -> Result<(), Problem> {
+        if awaited_change(&self.view).await.is_none() {
+            return Ok(());
+        }
+        let leftover = self.query(|coordinator, _| coordinator.leftover_parts()).await?;
+        for SourceDefinitions { context, stream, .. } in self.definitions.values() {
+            let own = leftover.iter().filter(|(of, _)| of == stream);
+            let tables: Vec<String> = own.map(|(_, table)| table.clone()).collect();
+            let absences = self.absences(context, *stream, &tables).await?;
+            for (table, _) in absences.into_iter().filter(|(_, why)| *why == Absence::Dropped) {
+                let held = self
+                    .view
+                    .leader
+                    .update(move |coordinator, now| coordinator.handle_dropped_part(now, &table));
+                held.await.map_err(|error| error.to_string())?;
+            }
+        }
+        Ok(())
+    }
+
     /// Lets the replica's schema follow the sources', and returns whether it is about to change.
     async fn follow_schema(&mut self) -> bool {
         let Some(follower) = self.view.reader.replica_schema().and_then(ReplicaSchema::follower)
@@ -263,8 +321,9 @@ impl TableChecker {
         };
         let read_at =
             |context: &Arc<StreamContext>| Some(self.definitions.get(&context.name)?.as_of);
+        let bound = self.bound_tables().await.unwrap_or_default();
         let publications = Publications {
-            tables: self.definitions.values().map(|known| Arc::clone(&known.tables)).collect(),
+            tables: self.definitions.values().map(|known| known.bound(&bound)).collect(),
             as_of: self.streams.iter().map(read_at).min().flatten().unwrap_or(HybridTime::MIN),
         };
         self.pacer.step(follower, &self.view, &self.streams, &publications, &self.clock).await;
@@ -354,9 +413,15 @@ impl TableChecker {
         let schemas: HashMap<&str, &TableSchema> =
             schemas.iter().map(|schema| (&*schema.name, schema)).collect();
         let (mut expected, mut streams) = (Vec::new(), Vec::new());
-        for (name, definitions) in &self.definitions {
-            for definition in definitions.tables.iter() {
+        let bound = self.bound_tables().await?;
+        let tables: Vec<_> = self.definitions.values().map(|known| known.bound(&bound)).collect();
+        for ((name, definitions), tables) in self.definitions.iter().zip(&tables) {
+            for definition in tables.iter() {
                 let Some(schema) = schemas.get(&*definition.name) else { continue };
+                // Until then, the replica's table has its old name and columns.
+                if !self.view.reader.is_visible(bound.altered_at(&definition.name)) {
+                    continue;
+                }
                 let visible_at = visible.get(&(definitions.stream, definition.name.clone()));
                 expected.push(ExpectedTable {
                     id: schema.table,
@@ -451,9 +516,7 @@ impl TableChecker {
                 .filter(|open| open.incident.event.is_left())
                 .map(|open| open.table.clone())
                 .collect();
-            let absences =
-                if left.is_empty() { Ok(BTreeMap::new()) } else { source.absences(&left).await };
-            let mut absences = absences.map_err(SourceError::into_problem)?;
+            let mut absences = self.absences(context, *stream, &left).await?;
             for OpenIncident { table, incident, .. } in open() {
                 let problem = match (&incident.event, absences.remove(table)) {
                     (TableEvent::Restricted, _) => Some(source.restricted_problem()),

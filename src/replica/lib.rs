@@ -300,6 +300,7 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
     fn set_sources(&self, sources: Sources) {
         if *self.sources() != sources {
             *self.sources.lock() = Arc::new(sources);
+            self.share_bindings();
             self.clear_table_cache();
         }
     }
@@ -309,6 +310,7 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         if self.staging.record_rebuild(position).await?.needs_reset {
             *server = ServerState::default();
             self.incomplete.clear();
+            self.unaltered.lock().clear();
             self.lost_copies.send_modify(|lost| lost.clear());
             self.visible.send_replace(LogPosition::default());
         }
@@ -365,7 +367,10 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
 
     fn emptied_tables(&self) -> Vec<String> {
         let mut tables: Vec<_> = self.incomplete.emptied().into_values().collect();
-        tables.extend(self.lost_copies.borrow().iter().map(|(table, _)| table.clone()));
+        let unaltered: Vec<LogPosition> = self.unaltered.lock().values().copied().collect();
+        let lost = self.lost_copies.borrow();
+        let lost = lost.iter().filter(|(_, position)| !unaltered.contains(position));
+        tables.extend(lost.map(|(table, _)| table.clone()));
         tables.dedup();
         tables
     }

@@ -32,6 +32,8 @@ pub enum Stage {
         writers: BTreeMap<String, BTreeSet<u32>>,
         is_first: bool,
     },
+    /// A transaction needs types or enum labels, which must be committed before it.
+    Prerequisites,
     /// The replica has rejected rows, perhaps from after a migration.
     Rejected,
     /// It still rejects them, and these statements would help.
@@ -96,6 +98,16 @@ impl Situation<'_> {
                 goal.schema.0.retain(|id, object| {
                     !(tables.contains_key(&id.parent) && self.is_former_key(id, object))
                 });
+            }
+            Stage::Prerequisites => {
+                self.add_prerequisites(&mut goal.schema);
+                for (id, wanted) in self.merged.wanted.of_kind("", Kind::Type) {
+                    if let Some(known) =
+                        self.replica.0.get(id).filter(|known| known.definition == ENUM)
+                    {
+                        goal.schema.put((id, &with_labels_of(known, wanted)));
+                    }
+                }
             }
             Stage::Rejected => self.loosen(&mut goal.schema),
             Stage::Remedy(_) => {}

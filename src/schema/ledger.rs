@@ -5,6 +5,7 @@ use crate::describe::describe;
 use crate::goal::Published;
 use crate::merge::{SourceSchemas, variants};
 use crate::object::{INVALID, Id, Kind, Object, Schema};
+use crate::tokens::pieces;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,6 +33,20 @@ pub(crate) struct Entry {
 struct Spelling {
     source: String,
     replica: String,
+}
+
+impl Spelling {
+    /// Makes the same replacements in the source's text that lead to the replica's new one.
+    fn follow_renames(&mut self, replica: &str) {
+        let pairs = || pieces(&self.replica).zip(pieces(replica)).filter(|(old, new)| old != new);
+        let are_names = pairs().all(|(old, new)| old.starts_with('"') && new.starts_with('"'));
+        if replica == self.source || !are_names {
+            return;
+        }
+        let renamed: BTreeMap<&str, &str> = pairs().collect();
+        let source = pieces(&self.source).map(|token| renamed.get(token).copied().unwrap_or(token));
+        *self = Self { source: source.collect(), replica: replica.to_owned() };
+    }
 }
 
 /// Has an entry for each object that is followed.
@@ -185,11 +200,22 @@ impl Ledger {
     pub(crate) fn note_renames(&mut self, before: &Schema, after: &Schema) {
         let now: BTreeMap<_, _> =
             after.0.iter().map(|(id, object)| ((id.kind, &object.origin), id)).collect();
-        for (old, object) in before.0.iter().filter(|(id, _)| !after.has(id)) {
-            if let Some((new, entry)) = now.get(&(old.kind, &object.origin)).zip(self.0.remove(old))
-            {
-                self.0.insert((*new).clone(), entry);
+        // One object may have got the name of another, so none is inserted before all are removed.
+        let mut moved = Vec::new();
+        for (old, object) in &before.0 {
+            let is_unchanged =
+                |found: &Object| found.origin == object.origin && found.is_like(object);
+            if after.0.get(old).is_some_and(is_unchanged) {
+                continue;
+            }
+            let new = now.get(&(old.kind, &object.origin));
+            if let Some((&new, mut entry)) = new.zip(self.0.remove(old)) {
+                if let Some((spelling, renamed)) = entry.spelling.as_mut().zip(after.0.get(new)) {
+                    spelling.follow_renames(&renamed.definition);
+                }
+                moved.push((new.clone(), entry));
             }
         }
+        self.0.extend(moved);
     }
 }

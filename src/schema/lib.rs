@@ -7,7 +7,7 @@
 //! they are.
 //!
 //! 1. `describe` reads each server's catalog into a [`Schema`].
-//! 2. `merge` combines the sources' schemas.
+//! 2. `names` gives the sources' schemas the replica's names, and `merge` combines them.
 //! 3. `goal` chooses how much of that the replica may have now. A catalog is read later than the
 //!    rows that are being applied, so this is everything only once the replica has caught up.
 //! 4. `steps` writes the statements that lead to the goal, and `migrate` runs them.
@@ -22,6 +22,7 @@ mod goal;
 mod ledger;
 mod merge;
 mod migrate;
+mod names;
 mod object;
 mod renames;
 mod steps;
@@ -33,5 +34,6 @@ pub use goal::{CopiedTable, Published, PublishedTable, Stage};
 pub use ledger::{PROVISIONAL_COMMENT, PROVISIONAL_PREFIX};
 pub use merge::SourceSchemas;
 pub use migrate::{GiveWay, Outcome, adopt, build, migrate};
+pub use names::{Bound, OtherNames, Renaming, bind};
 pub use object::Schema;
 pub use steps::Build;

@@ -396,6 +396,9 @@ fn retype(Id { parent, name, .. }: &Id, known: &Object, wanted: &Object) -> Vec<
         literal(&drop_index)
     );
     let has_exact_cast = if is_string(wanted) { is_string(known) } else { stores(wanted, known) };
+    // A domain and its base type store their values alike, so the server need not rewrite them.
+    let has_same_base = known.base_type_name() == wanted.base_type_name();
+    let without_rewrite = (has_same_base && !has_exact_cast).then(|| alter.clone());
     if !has_exact_cast {
         // `concat` uses the output function, as the stream does. A cast to text may differ.
         alter += &format!(
@@ -413,9 +416,10 @@ fn retype(Id { parent, name, .. }: &Id, known: &Object, wanted: &Object) -> Vec<
     };
     // The server refuses to change a column that these use. It adapts the others if it can.
     let blockers = "pg_rewrite,pg_policy,pg_trigger,pg_proc,pg_attrdef";
-    vec![
+    let attempts = [
         alter.clone(),
         after_dropping(blockers),
         after_dropping(&format!("{blockers},pg_constraint,pg_class")),
-    ]
+    ];
+    without_rewrite.into_iter().chain(attempts).collect()
 }

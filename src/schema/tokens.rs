@@ -11,6 +11,19 @@ pub(crate) fn tokens(mut sql: &str) -> impl Iterator<Item = &str> {
     })
 }
 
+/// Like [`tokens`], with qualified names split into their identifiers and dots.
+pub(crate) fn pieces(sql: &str) -> impl Iterator<Item = &str> {
+    tokens(sql).flat_map(|mut rest| {
+        let mut pieces = Vec::new();
+        while let Some((qualifier, name)) = split_name(rest) {
+            pieces.extend([qualifier, "."]);
+            rest = name;
+        }
+        pieces.push(rest);
+        pieces
+    })
+}
+
 fn token_length(sql: &str) -> Option<usize> {
     let is_in_word = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
     let word_length = |text: &str| text.find(|letter| !is_in_word(letter)).unwrap_or(text.len());

@@ -79,6 +79,8 @@ pub enum KeyKind {
     HeldWrites = 29,
     /// The schema version of a copy's rows, by table, stream and base.
     CopySchema = 30,
+    /// A change of a PostgreSQL replica's table that needs no copy, by position and index.
+    Alteration = 31,
     /// A version, by table, key, time descending, stream.
     Version = 32,
     /// A record of the tablet's WAL, by index.
@@ -124,6 +126,20 @@ fn key(kind: KeyKind, capacity: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + capacity);
     out.push(kind as u8);
     out
+}
+
+#[must_use]
+pub fn alteration(position: LogPosition, index: u32) -> Vec<u8> {
+    let mut out = held_from(KeyKind::Alteration, position);
+    out.extend(index.to_be_bytes());
+    out
+}
+
+/// The inverse of [`alteration`].
+#[must_use]
+pub fn parse_alteration(key: &[u8]) -> Option<(LogPosition, u32)> {
+    let (position, index) = key.get(1..)?.split_first_chunk()?;
+    Some((LogPosition(u64::from_be_bytes(*position)), u32::from_be_bytes(index.try_into().ok()?)))
 }
 
 /// Returns the lower bound of the keys of a held kind at this position.

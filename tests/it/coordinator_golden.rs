@@ -129,6 +129,7 @@ fn items() -> Vec<Item> {
         Item::Published {
             stream: STREAM,
             table: PublishedTable {
+                details: None,
                 is_new: false,
                 name: table(),
                 relation: 49,

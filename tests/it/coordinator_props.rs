@@ -499,7 +499,8 @@ impl<'h> Run<'h> {
                         Work::TableSwitch { .. }
                         | Work::Left { .. }
                         | Work::Local(_)
-                        | Work::Hold(_) => {}
+                        | Work::Hold(_)
+                        | Work::Alter(_) => {}
                         Work::Discard { branches } => {
                             self.discarded.extend(branches.iter().map(|b| (tablet, *b)))
                         }

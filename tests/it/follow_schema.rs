@@ -9,12 +9,12 @@ use untorn_support::postgres::Postgres;
 use untorn_support::remedy;
 use untorn_support::schema::definitions;
 
-const POLLING: &[&str] = &["--no-event-triggers"];
+pub const POLLING: &[&str] = &["--no-event-triggers"];
 
-struct Site {
-    daemon: Daemon,
-    sources: Vec<Postgres>,
-    replica: Postgres,
+pub struct Site {
+    pub daemon: Daemon,
+    pub sources: Vec<Postgres>,
+    pub replica: Postgres,
 }
 
 /// Returns the report of `verify --schema`, unless a migration holds a lock.
@@ -31,11 +31,11 @@ pub async fn until_followed(daemon: &Daemon) {
 }
 
 impl Site {
-    async fn start(count: usize, tables: &str) -> Self {
+    pub async fn start(count: usize, tables: &str) -> Self {
         Self::start_with(count, tables, &[]).await
     }
 
-    async fn start_with(count: usize, tables: &str, options: &[&str]) -> Self {
+    pub async fn start_with(count: usize, tables: &str, options: &[&str]) -> Self {
         let sources = futures::future::join_all((0..count).map(|_| Postgres::start())).await;
         let replica = Postgres::start_replica_with(&["track_commit_timestamp=on"]).await;
         let mut daemon = Daemon::new("");
@@ -50,7 +50,7 @@ impl Site {
     }
 
     /// Asserts that the replica has each source's rows under that source's names, and no others.
-    async fn assert_rows(&self, case: &str) {
+    pub async fn assert_rows(&self, case: &str) {
         let queries = "SELECT format('SELECT ROW(%s)::text FROM ONLY %s',
                 string_agg(quote_ident(attname), ', '), c.oid::regclass), c.oid::regclass
             FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
@@ -72,11 +72,11 @@ impl Site {
         assert!(surplus.values().all(|count| *count == 0), "{case}: {surplus:?}");
     }
 
-    async fn until_logged(&self, phrase: &str) {
+    pub async fn until_logged(&self, phrase: &str) {
         self.daemon.until(phrase, || self.daemon.log().contains(phrase).then_some(())).await;
     }
 
-    async fn until_warning(&self, phrase: &str) {
+    pub async fn until_warning(&self, phrase: &str) {
         self.daemon
             .until_status(phrase, |status| status["warnings"].to_string().contains(phrase))
             .await;
@@ -467,7 +467,7 @@ async fn a_copy_is_applied_after_the_next_key_is_known() {
     // The replica does not have the second table before its copy.
     source
         .execute(
-            "ALTER TABLE t ADD n int DEFAULT 1; CREATE TABLE u (LIKE t INCLUDING ALL);
+            "ALTER TABLE t ADD n int DEFAULT random(); CREATE TABLE u (LIKE t INCLUDING ALL);
         INSERT INTO u VALUES ('a'); ALTER TABLE u ADD id int; ALTER TABLE u DROP n;
         INSERT INTO u VALUES ('b', 7), ('c', 7)",
         )

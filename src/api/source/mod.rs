@@ -127,6 +127,16 @@ pub trait Catalog: Send + Sync {
         Ok(())
     }
 
+    /// Announces that the next batch has a transaction that changes the rows of the tables with these
+    /// OIDs without sending them.
+    async fn rewritten(
+        &self,
+        _relations: &std::collections::BTreeSet<u32>,
+        _is_committed: bool,
+    ) -> Result<(), SourceError> {
+        Ok(())
+    }
+
     /// Requests permission to omit unreplicable changes of a table. Their transaction ends at
     /// `end`, or is only prepared (`None`). They may be omitted if a copy that includes them has
     /// been requested, or is requested by this call (`requests_copy`). The table is then hidden

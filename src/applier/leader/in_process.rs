@@ -9,8 +9,8 @@ use untorn_api::leader::{
 };
 use untorn_api::proto::transaction::{self as pb, TransactionRecord};
 use untorn_core::coordinator::{
-    Coordinator, Notice, NoticeResult, Outcome, PublishedTable, RelationInfo, Report,
-    TransactionStatus,
+    Coordinator, Notice, NoticeResult, Outcome, PublishedTable, RelationInfo, Report, Rewrite,
+    TableNames, TransactionStatus,
 };
 use untorn_core::record::{
     Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema, TransactionId,
@@ -53,6 +53,25 @@ impl TransactionLeader for LeaderHandle {
     ) -> Result<(), LeaderError> {
         self.update(move |coordinator, now| coordinator.handle_truncated(now, stream, &tables))
             .await
+    }
+
+    async fn rewritten(
+        &self,
+        stream: SourceTabletId,
+        relations: BTreeSet<u32>,
+        rewrite: Rewrite,
+    ) -> Result<(), LeaderError> {
+        self.update(move |coordinator, now| {
+            coordinator.handle_rewritten(now, stream, &relations, rewrite)
+        })
+        .await
+    }
+
+    async fn table_names(&self, stream: SourceTabletId) -> Result<(TableNames, u64), LeaderError> {
+        self.query(move |coordinator, _| {
+            (coordinator.state().bound.names_at(stream), coordinator.lost_bindings(stream))
+        })
+        .await
     }
 
     async fn slot(&self, puller: PullerId, slot: CreatedSlot) -> Result<HybridTime, LeaderError> {

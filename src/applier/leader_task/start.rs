@@ -296,7 +296,10 @@ async fn copy_emptied(tablet: Arc<dyn TabletLeader>, leader: LeaderHandle) {
         let mut known = LostCopies::new();
         while let Ok(now) = lost.wait_for(|now| *now != known).await.map(|now| now.clone()) {
             for (table, position) in now.difference(&known).cloned() {
-                warn!(table, "a crash of the replica server discarded a copy; repeating it");
+                warn!(
+                    table,
+                    "a crash of the replica server discarded a copy, or the table could not be altered; copying it again"
+                );
                 leader
                     .update(move |coordinator, now| {
                         coordinator.handle_lost_copy(now, &table, position)

@@ -202,7 +202,8 @@ impl LeaderTask {
             | Work::TableSwitch { .. }
             | Work::Left { .. }
             | Work::Local(_)
-            | Work::Hold(_) => {}
+            | Work::Hold(_)
+            | Work::Alter(_) => {}
             Work::Discard { branches } => {
                 counter!(TRANSACTIONS_FINISHED, STATUS => "aborted")
                     .increment(branches.len() as u64);
@@ -454,6 +455,9 @@ impl LeaderTask {
     /// Publishes the current read points, schemas and map to readers.
     fn publish_read_state(&mut self) {
         let (latest, safe) = (self.coordinator.latest(), self.coordinator.safe());
+        for (table, reason) in self.coordinator.take_copy_reasons() {
+            info!(parent: None, table, reason, "a table needs a new copy");
+        }
         let changed_schemas = self.coordinator.take_changed_schemas();
         let map = self.coordinator.map();
         // Readers of a PostgreSQL replica are served only once its servers have applied the first

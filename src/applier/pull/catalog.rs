@@ -2,10 +2,11 @@
 
 use super::context::StreamContext;
 use async_trait::async_trait;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_api::leader::{LeaderError, LeftOut, PullerId, TransactionLeader};
 use untorn_api::source::{Catalog, SourceError};
-use untorn_core::coordinator::RelationInfo;
+use untorn_core::coordinator::{RelationInfo, Rewrite};
 use untorn_core::problem::Problem;
 use untorn_core::record::{Column, OpId, TableId, TableSchema};
 
@@ -22,16 +23,26 @@ impl Catalog for LeaderCatalog {
         &self,
         name: &str,
         columns: Vec<Column>,
-        relation_info: Option<RelationInfo>,
+        mut relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, SourceError> {
         let StreamContext { reports, source, .. } = &*self.context;
         let relation = relation_info.as_ref().map(|info| info.relation);
         let is_streamed = relation.is_some() && source.tables().is_some();
+        let mut is_reported = false;
         if let Some(relation) =
             relation.filter(|_| is_streamed && self.context.progress().publication_error.is_none())
         {
-            reports.wait_if_unknown(name, relation, &columns).await;
+            is_reported = reports.wait_if_unknown(name, relation, &columns).await;
         }
+        // The leader finds a stream's table by its OID, which a copy does not pass.
+        let names = reports.names();
+        let name = match &mut relation_info {
+            Some(info) => {
+                info.is_read &= is_reported;
+                name
+            }
+            None => names.in_log(name),
+        };
         let schema = self.leader.table(self.puller.stream, name, columns, relation_info).await;
         if is_streamed {
             reports.end_wait();
@@ -47,6 +58,26 @@ impl Catalog for LeaderCatalog {
 
     async fn truncated(&self, tables: &[TableId]) -> Result<(), SourceError> {
         self.leader.truncated(self.puller.stream, tables.to_vec()).await.map_err(to_source_error)
+    }
+
+    async fn rewritten(
+        &self,
+        relations: &BTreeSet<u32>,
+        is_committed: bool,
+    ) -> Result<(), SourceError> {
+        let reports = &self.context.reports;
+        let rewrite = if !is_committed {
+            Rewrite::Uncommitted
+        } else if self.context.progress().publication_error.is_none()
+            && reports.wait_for_new().await
+        {
+            Rewrite::Reported
+        } else {
+            Rewrite::Committed
+        };
+        let result = self.leader.rewritten(self.puller.stream, relations.clone(), rewrite).await;
+        reports.end_wait();
+        result.map_err(to_source_error)
     }
 
     async fn refresh(&self) {

@@ -24,7 +24,7 @@ use untorn_api::limits::{COPY_PAGE_BYTES, RETRY_FIRST_MS};
 use untorn_api::metrics::{STREAM, STREAM_COPIED_ROWS};
 use untorn_api::source::{CopyReader, SourceError, SourceSnapshot};
 use untorn_api::tablet::{CopyBatch, TabletError};
-use untorn_core::coordinator::{CommitOrder, Notice, StreamLifecycle, StreamTerms};
+use untorn_core::coordinator::{CommitOrder, Notice, StreamLifecycle, StreamTerms, TableNames};
 use untorn_core::flow::RateLimiter;
 use untorn_core::planted::{Bug, planted};
 use untorn_core::problem::Problem;
@@ -65,6 +65,8 @@ enum NextRound {
 pub(super) struct SnapshotCopy<'a> {
     copier: &'a Copier,
     pub(super) snapshot: Box<dyn SourceSnapshot>,
+    /// The snapshot has the tables under the server's names.
+    pub(super) names: Arc<TableNames>,
     base: HybridTime,
     opened: Arc<StreamOpened>,
     pub(super) tablets: Vec<Tablet>,
@@ -140,6 +142,8 @@ impl Copier {
     async fn round(&self) -> Result<NextRound, SessionError> {
         let Some(opened) = self.context.opened() else { return Ok(NextRound::Later) };
         if let Some((base, snapshot)) = self.context.take_snapshot() {
+            // A stream that has rejoined is bound to no table yet.
+            self.update_names(&opened).await?;
             let tables =
                 snapshot.tables().iter().map(|table| table.published.name.clone()).collect();
             return self.copy(opened, base, snapshot, tables).await;
@@ -238,6 +242,7 @@ impl Copier {
             parallel,
             connections: Semaphore::new(parallel),
             copier: self,
+            names: self.context.reports.names(),
             base,
             tablets: self.tablets.resolve(&opened.map).map_err(SessionError::Stop)?,
             router: Router::new(opened.map.clone()),
@@ -247,7 +252,8 @@ impl Copier {
             opened,
         };
         for table in &tables {
-            let found = copy.snapshot.tables().iter().find(|known| known.published.name == *table);
+            let name = copy.names.at_source(table);
+            let found = copy.snapshot.tables().iter().find(|known| known.published.name == name);
             self.context.copy_progress().begin_table(table, found.and_then(|table| table.estimate));
         }
         self.context.copy_progress().interrupted.clear();
@@ -300,7 +306,7 @@ impl SnapshotCopy<'_> {
     /// Sends a table's decoded rows to their tablets, and returns their number.
     async fn copy_rows(&self, table: &str) -> Result<u64, SessionError> {
         let _connection = self.connections.acquire().await;
-        let mut reader = self.snapshot.read(table, self.catalog()).await?;
+        let mut reader = self.snapshot.read(self.names.at_source(table), self.catalog()).await?;
         let schema = reader.schema().clone();
         for other in reader.other_schemas().to_vec() {
             try_join_all(

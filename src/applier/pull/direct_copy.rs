@@ -12,13 +12,14 @@ impl SnapshotCopy<'_> {
         let Some(direct) = self.tablets.first().and_then(|only| only.leader.direct_copies()) else {
             return Ok(None);
         };
-        let bytes = self.snapshot.bytes(table);
+        let bytes = self.snapshot.bytes(self.names.at_source(table));
         if !direct.accepts(table, bytes).await {
             return Ok(None);
         }
         let count = (bytes / COPY_RANGE_BYTES_MIN).clamp(1, self.parallel as u64);
         let _connections = self.connections.acquire_many(count as u32).await;
-        let raw = self.snapshot.read_raw(table, self.catalog(), count).await?;
+        let raw =
+            self.snapshot.read_raw(self.names.at_source(table), self.catalog(), count).await?;
         let Some(RawCopy { schema, format, ranges }) = raw else { return Ok(None) };
         let to_error = |error| self.tablet_error(&self.tablets[0], &error);
         let writer = direct.begin(self.empty_batch(&schema, 0), format).await.map_err(to_error)?;

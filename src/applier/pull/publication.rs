@@ -12,6 +12,7 @@ use futures::future::try_join_all;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -19,7 +20,7 @@ use tracing::{debug, info};
 use untorn_api::leader::{CopyFinished, StreamOpened};
 use untorn_api::source::SourceError;
 use untorn_api::tablet::CopyBatch;
-use untorn_core::coordinator::{CommitOrder, PublishedTable};
+use untorn_core::coordinator::{CommitOrder, PublishedTable, TableNames};
 use untorn_core::definition::TableDefinition;
 use untorn_core::record::{Column, OpId, XidSnapshot};
 
@@ -35,6 +36,10 @@ pub(super) struct PublicationReports {
     /// The request that the stream waits for, and its deadline. The stream's calls are cancelled and
     /// repeated, and must not request another report each time.
     wait: Mutex<Option<(u64, Instant)>>,
+    /// The newest request for which the leader has received a report.
+    reported: AtomicU64,
+    /// See [`untorn_api::leader::TransactionLeader::table_names`].
+    names: Mutex<(Arc<TableNames>, u64)>,
 }
 
 #[derive(Default)]
@@ -46,11 +51,22 @@ struct Reported {
 }
 
 impl PublicationReports {
-    /// Waits for a new report, unless the last one had the table as the stream describes it.
-    pub(super) async fn wait_if_unknown(&self, name: &str, relation: u32, columns: &[Column]) {
-        if self.wait.lock().is_some() || !self.last.lock().has(name, relation, columns) {
-            self.wait_for_new().await;
-        }
+    /// Waits for a new report, unless the last one had the table as the stream describes it. Returns
+    /// whether a new one was made.
+    pub(super) async fn wait_if_unknown(
+        &self,
+        name: &str,
+        relation: u32,
+        columns: &[Column],
+    ) -> bool {
+        let is_unknown =
+            self.wait.lock().is_some() || !self.last.lock().has(name, relation, columns);
+        is_unknown && self.wait_for_new().await
+    }
+
+    /// Returns the tables that had another name in the last report than in the transaction log.
+    pub(super) fn names(&self) -> Arc<TableNames> {
+        Arc::clone(&self.names.lock().0)
     }
 
     /// Requests a report, and returns the number of the request.
@@ -59,7 +75,8 @@ impl PublicationReports {
         *self.requested.borrow()
     }
 
-    pub(super) async fn wait_for_new(&self) {
+    /// Returns whether the leader has received a report that was read after this call.
+    pub(super) async fn wait_for_new(&self) -> bool {
         let (request, deadline) = *self
             .wait
             .lock()
@@ -67,6 +84,7 @@ impl PublicationReports {
         timeout_at(deadline, self.served.subscribe().wait_for(|served| *served >= request))
             .await
             .ok();
+        self.reported.load(Ordering::Acquire) >= request
     }
 
     pub(super) fn end_wait(&self) {
@@ -126,6 +144,7 @@ impl Copier {
     ) -> Result<Option<Vec<String>>, SessionError> {
         let _lock = self.context.reports.lock.lock().await;
         let read_at = self.clock.now();
+        let request = *self.context.reports.requested.borrow();
         let (tables, flushed) = match self.context.source.publication().await {
             Ok(Some(published)) => published,
             Ok(None) => return Ok(None),
@@ -152,6 +171,8 @@ impl Copier {
             async move { leader.published(puller, flushed, tables).await }.boxed()
         });
         let mut requested = requested.await?;
+        self.update_names(opened).await?;
+        self.context.reports.reported.store(request, Ordering::Release);
         let is_new = |definition: &&TableDefinition| {
             requested.contains(&definition.name)
                 && tables.iter().any(|table| table.is_new && table.name == definition.name)
@@ -170,6 +191,16 @@ impl Copier {
         self.note_reported(&tables, changed);
         self.context.record_publication_read(read_at);
         Ok(Some(requested))
+    }
+
+    pub(super) async fn update_names(&self, opened: &StreamOpened) -> Result<(), SessionError> {
+        let (names, lost) = self.leader.table_names(opened.stream).await?;
+        let known = &mut *self.context.reports.names.lock();
+        if lost > known.1 {
+            self.context.request_reopen("a renamed table needs a copy under its new name".into());
+        }
+        *known = (Arc::new(names), lost);
+        Ok(())
     }
 
     fn note_reported(&self, tables: &[PublishedTable], changed: Option<Arc<[TableDefinition]>>) {

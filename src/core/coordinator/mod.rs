@@ -143,8 +143,8 @@ mod state;
 pub use log::*;
 pub use machine::{
     Cause, Coordinator, CountsView, InvolvedView, NewTablets, Notice, NoticeResult, OpenBranchView,
-    Output, Promise, Settings, SkipResult, StreamLifecycle, StreamOpening, StreamTerms, StreamView,
-    Subscription, TransactionView, Wait, dispute_remedies,
+    Output, Promise, Rewrite, Settings, SkipResult, StreamLifecycle, StreamOpening, StreamTerms,
+    StreamView, Subscription, TransactionView, Wait, dispute_remedies,
 };
 pub use machine::{
     CreateTableError, CutBounds, LocalSettings, SourcePositions, StreamCut, invariants,
@@ -156,6 +156,6 @@ pub use state::{
     TransactionStatus, Transactions, Work,
 };
 pub use state::{
-    Hold, HoldChange, Holds, Incidents, LocalOutcome, LocalState, PartialTransactions, Removals,
-    TableEvent, TableIncident,
+    BoundTables, Hold, HoldChange, Holds, Incidents, LocalOutcome, LocalState, PartialTransactions,
+    Removals, TableEvent, TableIncident, TableNames,
 };

@@ -251,6 +251,7 @@ impl InspectedApplier {
         let evidence = Evidence {
             blocking,
             copies: &view.copies,
+            copy_reasons: &view.copy_reasons,
             incidents,
             overlaps: &self.inspector.overlaps(),
             progress: &progress,

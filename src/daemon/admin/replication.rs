@@ -424,8 +424,11 @@ mod tests {
     fn replication_runs_only_if_every_table_does() {
         for state in TableState::ALL {
             let mut status = status_with(&[StreamHealth::Running]);
-            status.streams[0].tables =
-                vec![super::super::status::TableStatus { name: "public.t".into(), state }];
+            status.streams[0].tables = vec![super::super::status::TableStatus {
+                name: "public.t".into(),
+                state,
+                copy_reason: None,
+            }];
             assert_eq!(
                 summary(&status).0 == ReplicationState::Running,
                 state == TableState::Running,

@@ -177,6 +177,9 @@ pub struct TableStatus {
     /// `schema.table`.
     pub name: String,
     pub state: TableState,
+    /// Why it is being copied again, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_reason: Option<String>,
 }
 
 /// A process's role with respect to its transaction log.

@@ -165,6 +165,12 @@ impl fmt::Display for Status {
         if !unhealthy.is_empty() {
             write!(f, "\n{tables}")?;
         }
+        let copied = self.streams.iter().flat_map(|stream| &stream.tables);
+        let reasons: std::collections::BTreeMap<_, _> =
+            copied.filter_map(|table| Some((&table.name, table.copy_reason.as_ref()?))).collect();
+        for (table, reason) in reasons.iter().take(PROBLEMS_PRINTED) {
+            writeln!(f, "copying table {table} again: {reason}")?;
+        }
         let counts = &self.transactions;
         writeln!(
             f,

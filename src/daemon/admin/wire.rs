@@ -195,15 +195,15 @@ impl TryFrom<proto::StreamStatus> for StreamStatus {
 }
 
 impl From<TableStatus> for proto::TableStatus {
-    fn from(TableStatus { name, state }: TableStatus) -> Self {
-        Self { name, state: state.to_string() }
+    fn from(TableStatus { name, state, copy_reason }: TableStatus) -> Self {
+        Self { name, state: state.to_string(), copy_reason }
     }
 }
 
 impl From<proto::TableStatus> for TableStatus {
-    fn from(proto::TableStatus { name, state }: proto::TableStatus) -> Self {
+    fn from(proto::TableStatus { name, state, copy_reason }: proto::TableStatus) -> Self {
         let known = TableState::ALL.into_iter().find(|known| known.to_string() == state);
-        Self { name, state: known.unwrap_or(TableState::Unchecked) }
+        Self { name, state: known.unwrap_or(TableState::Unchecked), copy_reason }
     }
 }
 

@@ -5,7 +5,11 @@ CREATE SCHEMA :schema;
 CREATE FUNCTION :schema.write_note() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    IF TG_EVENT = 'sql_drop' THEN
+    IF TG_EVENT = 'table_rewrite' THEN
+        PERFORM pg_logical_emit_message(true, ':schema', ':rewrite' || oid) FROM pg_class
+        WHERE oid = pg_event_trigger_table_rewrite_oid() AND relpersistence <> 't';
+        RETURN;
+    ELSIF TG_EVENT = 'sql_drop' THEN
         PERFORM FROM pg_event_trigger_dropped_objects() WHERE original AND NOT is_temporary;
     ELSE
         PERFORM FROM pg_event_trigger_ddl_commands()
@@ -125,11 +129,13 @@ GRANT USAGE ON SCHEMA :schema TO PUBLIC;
 GRANT EXECUTE ON FUNCTION :schema.uninstall() TO PUBLIC;
 CREATE EVENT TRIGGER :schema_ddl ON ddl_command_end EXECUTE FUNCTION :schema.write_note();
 CREATE EVENT TRIGGER :schema_drop ON sql_drop EXECUTE FUNCTION :schema.write_note();
+CREATE EVENT TRIGGER :schema_rewrite ON table_rewrite EXECUTE FUNCTION :schema.write_note();
 CREATE EVENT TRIGGER :schema_identity_ddl ON ddl_command_end
     WHEN TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE')
     EXECUTE FUNCTION :schema.keep_identity();
 CREATE EVENT TRIGGER :schema_identity_drop ON sql_drop EXECUTE FUNCTION :schema.keep_identity();
 ALTER EVENT TRIGGER :schema_ddl ENABLE ALWAYS;
 ALTER EVENT TRIGGER :schema_drop ENABLE ALWAYS;
+ALTER EVENT TRIGGER :schema_rewrite ENABLE ALWAYS;
 ALTER EVENT TRIGGER :schema_identity_ddl ENABLE ALWAYS;
 ALTER EVENT TRIGGER :schema_identity_drop ENABLE ALWAYS;

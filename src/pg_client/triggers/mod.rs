@@ -3,7 +3,8 @@
 //!
 //! A note is a logical message that says only that. It contains a token, which tells it from an
 //! application's messages. The token is no secret, because any role can cause a note with DDL that needs no
-//! privilege, such as `ALTER DEFAULT PRIVILEGES`.
+//! privilege, such as `ALTER DEFAULT PRIVILEGES`. A statement that rewrites a table also writes a note with
+//! that table's OID, which `VACUUM FULL`, `CLUSTER` and pg_repack do not.
 //!
 //! The triggers' schema contains only functions, with privileges granted only to PUBLIC. So it is not
 //! published, any role can dump it, and the dump can be restored on any server.
@@ -15,6 +16,10 @@ use crate::{Failure, Sql, literal, quote};
 
 /// Followed by untorn's role, it names the triggers' schema, and is the prefix of their messages.
 pub const PREFIX: &str = "untorn_notes_";
+/// Followed by a table's OID, it is the note that a statement has rewritten that table.
+pub const REWRITE_NOTE: &str = "rewrite ";
+/// An expression for the name of the trigger that writes those notes for the session's role.
+pub const REWRITE_TRIGGER: &str = "('untorn_notes_' || session_user || '_rewrite')::name";
 /// The roles that may create event triggers.
 pub const ADMINISTRATORS: &str = "SELECT r.oid FROM pg_catalog.pg_roles r WHERE rolsuper OR EXISTS (
     SELECT FROM pg_catalog.pg_roles g WHERE g.rolname = 'rds_superuser' AND pg_catalog.pg_has_role(r.oid, g.oid, 'USAGE'))";
@@ -54,7 +59,7 @@ impl Triggers {
             triggers.token.clone_from(token);
             triggers.state = match (has_view.as_deref(), enabled.as_deref()) {
                 (Some("t"), _) => State::Outdated,
-                (_, Some("4")) => State::Current,
+                (_, Some("5")) => State::Current,
                 _ => State::Incomplete,
             };
         }
@@ -90,6 +95,7 @@ impl Triggers {
             .replace(":security", if is_superuser { "DEFINER" } else { "INVOKER" })
             .replace(":publication", &literal(publication))
             .replace(":schema", &self.schema())
+            .replace(":rewrite", REWRITE_NOTE)
             .replace(":role", &self.role)
             .replace("':token'", &literal(&token)))
     }

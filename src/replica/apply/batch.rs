@@ -41,6 +41,7 @@ impl<S: Store> PostgresReplica<S> {
         server: &mut ServerState,
         batch: ApplyBatch,
     ) -> Result<(), TabletError> {
+        let has_alterations = self.staging.record_alterations(&batch.work).await?;
         if !server.progress.started && server.session.is_none() {
             // Opening a session reveals whether a first cut committed although its response was
             // lost.
@@ -53,6 +54,7 @@ impl<S: Store> PostgresReplica<S> {
         self.apply_to_copies(server, &work).await?;
         // A direct copy may turn out to be lost, and then what follows it must be queued.
         if server.is_held()
+            || has_alterations
             || work.iter().any(|decided| matches!(decided.work, Work::Hold(_)))
             || self.shows_direct_copy(&work).await?
         {

@@ -23,7 +23,8 @@ impl<S: Store> PostgresReplica<S> {
             | Work::Discard { .. }
             | Work::Left { .. }
             | Work::Local(_)
-            | Work::Hold(_) => None,
+            | Work::Hold(_)
+            | Work::Alter(_) => None,
         });
         let newest = newest.max();
         self.large_transactions.on_applied(&batch.work);

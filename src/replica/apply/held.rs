@@ -34,10 +34,12 @@ impl<S: Store> PostgresReplica<S> {
             self.staging.queue_held(Arc::clone(&work), through, server.progress.position).await?;
         let to = server.hold.consistent_through(server.hold.queued_through);
         if to > server.progress.position {
+            let from = server.progress.position;
             let released = self.release(server, to).await;
             self.clear_table_cache();
             self.refresh_hidden_parts(server);
             released?;
+            self.log_alterations((from, server.progress.position));
             server.copies_applied_at = Some(server.progress.position);
             self.sync_server(server).await?;
         }
@@ -65,6 +67,7 @@ impl<S: Store> PostgresReplica<S> {
             is_copying: true,
             to_skip: server.to_skip.clone(),
             releasing_to: to,
+            adaptations: server.adaptations,
             ..ServerState::default()
         };
         let mut attempted = [].into();
@@ -94,6 +97,8 @@ impl<S: Store> PostgresReplica<S> {
         self.refresh_hidden_parts(trial);
         let due = Box::pin(self.due_migration(to)).await;
         session.begin_nesting().await?;
+        Box::pin(self.alter_tables(session, (trial.progress.position, to), trial.adaptations > 0))
+            .await?;
         while trial.progress.position < to {
             let mut work = self
                 .staging

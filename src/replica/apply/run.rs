@@ -40,7 +40,8 @@ fn has_several_streams(decided: &Decided) -> bool {
         | Work::TableSwitch { .. }
         | Work::Left { .. }
         | Work::Local(_)
-        | Work::Hold(_) => false,
+        | Work::Hold(_)
+        | Work::Alter(_) => false,
     }
 }
 

@@ -42,6 +42,8 @@ impl<S: Store> PostgresReplica<S> {
             MissingPolicy { is_full_copy: true, replaces_rows: is_rebuild, ..self.options.missing },
             visible_tables(&self.staging),
         );
+        self.refresh_bindings(to);
+        Box::pin(self.alter_tables(session, (server.hold.rebuild_at, to), false)).await?;
         let copies = if is_rebuild { Copies::Rebuild(&visible) } else { Copies::First(&visible) };
         Box::pin(self.migrate_for_copies(session, copies)).await?;
         let schemas: BTreeMap<TableId, TableSchema> = self

@@ -65,9 +65,10 @@ impl<S: Store> PostgresReplica<S> {
         Ok(())
     }
 
-    /// Recomputes the hidden parts as of the server's position. Called when the server has passed a part
+    /// Recomputes the hidden parts and the bindings as of the server's position. Called when the server has passed a part
     /// switch, or may have done so before its session was opened.
     pub(crate) fn refresh_hidden_parts(&self, server: &ServerState) {
+        self.refresh_bindings(server.progress.position.max(server.releasing_to));
         let (mut hidden, mut bases) = (TableParts::new(), BTreeMap::new());
         let (sources, mut replaced) = (self.sources(), TableParts::new());
         for (table, stream, switch) in self.staging.switches() {

@@ -193,7 +193,7 @@ impl ReplicaSession {
                     narrow_columns::check_length(info, index, limit, value).map_err(refused)?;
                 }
             }
-            line(&row.cells, &mut text);
+            line(&row.cells, info.fills_after(row.cells.len()), &mut text);
         }
         let mut copy = self.sql.copy_in(&statement).await.map_err(refused)?;
         self.sql.send_copy_data(&mut copy, Bytes::from(text)).await.map_err(refused)?;
@@ -215,14 +215,12 @@ fn custom_type_values<'a>(info: &TableInfo, rows: impl Iterator<Item = &'a Row>)
 }
 
 /// Appends a row in COPY's text format.
-fn line(cells: &[Cell], out: &mut Vec<u8>) {
-    copy_format::line(
-        cells.iter().map(|cell| match cell {
-            Cell::Text(text) => Some(&text[..]),
-            Cell::Null | Cell::Unchanged => None,
-        }),
-        out,
-    );
+fn line<'a>(cells: &'a [Cell], fills: impl Iterator<Item = &'a str>, out: &mut Vec<u8>) {
+    let cells = cells.iter().map(|cell| match cell {
+        Cell::Text(text) => Some(&text[..]),
+        Cell::Null | Cell::Unchanged => None,
+    });
+    copy_format::line(cells.chain(fills.map(|fill| Some(fill.as_bytes()))), out);
 }
 
 #[cfg(test)]
@@ -233,7 +231,7 @@ mod tests {
     fn lines_use_the_copy_text_format() {
         let text = |text: &'static [u8]| Cell::Text(Bytes::from_static(text));
         let mut out = Vec::new();
-        line(&[text(b"a\tb\\N\nc\r"), Cell::Null, text(b"")], &mut out);
+        line(&[text(b"a\tb\\N\nc\r"), Cell::Null, text(b"")], std::iter::empty(), &mut out);
         assert_eq!(out, b"a\\tb\\\\N\\nc\\r\t\\N\t\n");
     }
 }

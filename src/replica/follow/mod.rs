@@ -1,8 +1,11 @@
 //! `replica.follow_schema`: runs the migrations of [`untorn_schema`] between the rows.
 //!
 //! `rows` changes only what the rows at hand need. This file changes everything else, once the rows
-//! have caught up with the sources' catalogs.
+//! have caught up with the sources' catalogs. `alterations` makes the changes that would otherwise
+//! need a copy.
 
+mod alter_table;
+mod alterations;
 mod rows;
 mod with_rows;
 
@@ -31,7 +34,9 @@ use untorn_core::definition::{ColumnDefinition, TableDefinition};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Target, literal, quote};
-use untorn_schema::{Build, Outcome, Published, Schema, SourceSchemas, Stage, Watch, migrate};
+use untorn_schema::{
+    Bound, Build, OtherNames, Outcome, Published, Schema, SourceSchemas, Stage, Watch, migrate,
+};
 use untorn_store::store::Store;
 use with_rows::Due;
 
@@ -68,6 +73,7 @@ struct State {
     /// The tables that are not redefined until then, because their copies may be older than the
     /// sources' definitions. No remedy can change a definition that is rolled back with its copy.
     outdated_copies: BTreeSet<String>,
+    other_names: Arc<[OtherNames]>,
 }
 
 /// The schemas with which the last migration began. Another would do the same.
@@ -173,12 +179,19 @@ impl Follower {
         stage: &Stage,
     ) -> Result<Outcome, Failure> {
         let published = Arc::clone(&self.state.lock().published);
+        let sources = self.bind(sources).sources;
         session.forget_statements();
-        Box::pin(migrate(&mut session.sql, sources, &published, stage)).await
+        Box::pin(migrate(&mut session.sql, &sources, &published, stage)).await
+    }
+
+    fn bind(&self, sources: &SourceSchemas) -> Bound {
+        let names = Arc::clone(&self.state.lock().other_names);
+        untorn_schema::bind(sources, &names)
     }
 
     async fn summarize(&self, refusal: Option<String>) -> Result<(), Failure> {
         let sources = self.state.lock().sources.clone();
+        let Bound { sources, differences: other_names } = self.bind(&sources);
         let mut found = untorn_schema::differences(&self.target, &sources, true).await?;
         found.retain(|difference| !difference.harmless);
         let mut generated = BTreeMap::<_, BTreeMap<_, _>>::new();
@@ -190,11 +203,10 @@ impl Follower {
         let mut state = self.state.lock();
         state.has_generated_changed |= state.generated != generated;
         state.generated = generated;
-        let summary = found.first().map(|first| {
-            format!(
-                "schema differences: {}, such as {first}; see `untorn verify --schema`",
-                found.len()
-            )
+        let count = found.len() + other_names.len();
+        let first = found.first().map(ToString::to_string).or(other_names.into_iter().next());
+        let summary = first.map(|first| {
+            format!("schema differences: {count}, such as {first}; see `untorn verify --schema`")
         });
         state.warning =
             refusal.map(|cause| format!("the schema is not followed: {cause}")).or(summary);

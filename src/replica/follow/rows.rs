@@ -29,7 +29,7 @@ pub(crate) enum Copies<'a> {
 
 impl Follower {
     /// Returns the sources' schemas. Rows do not wait long for one that is locked or unreachable.
-    async fn recent_sources(&self) -> SourceSchemas {
+    pub(super) async fn recent_sources(&self) -> SourceSchemas {
         let started_at = Instant::now();
         while self.read_sources().await.is_err() && started_at.elapsed() < SCHEMA_READ_TIMEOUT / 10
         {
@@ -204,6 +204,11 @@ impl<S: Store> PostgresReplica<S> {
             return Ok(false);
         }
         server.adaptations += 1;
+        if self.adapt_for_alterations(server, &problem).await? {
+            // Each further failure gives up on one table, so they need no limit.
+            server.adaptations = 1;
+            return Ok(true);
+        }
         let sources = follower.recent_sources().await;
         // These remedies change no rows.
         let is_safe =

@@ -103,8 +103,10 @@ impl ColumnarRows {
         }
     }
 
-    /// Appends the included cells of a row.
+    /// Appends the included cells of a row, and those that it lacks.
     fn push(&mut self, cells: &[CellRef<'_>]) -> Result<(), RunError> {
+        let fills = self.info.fills_after(cells.len()).map(|fill| CellRef::Text(fill.as_bytes()));
+        let cells = cells.iter().copied().chain(fills);
         let included = self.included.iter().zip(cells).filter(|(given, _)| **given);
         for ((_, cell), column) in included.zip(&mut self.texts) {
             match cell {
@@ -435,7 +437,7 @@ impl<'a> ChangesBuilder<'a> {
             .cache
             .get(&(self.id, version))
             .ok_or(RunError::UnknownTables(vec![(self.id, version)]))?;
-        if info.columns.len() != cells {
+        if info.columns.len() != cells + info.fills_after(cells).count() {
             let message = format!("a staged row of {} has {cells} cells", info.quoted);
             return Err(RunError::Tablet(TabletError::Poisoned(message)));
         }
@@ -459,12 +461,13 @@ impl<'a> ChangesBuilder<'a> {
         row: &RowRef<'_>,
     ) -> Result<(), RunError> {
         if let Some(rows) = target(self).get_mut(&row.version)
-            && rows.included.len() == row.cells.len()
+            && rows.included.len()
+                == row.cells.len() + rows.info.fills_after(row.cells.len()).count()
         {
             return rows.push(&row.cells);
         }
         let info = self.version_info(row.version, row.cells.len())?;
-        let mut rows = ColumnarRows::new(&info, vec![true; row.cells.len()]);
+        let mut rows = ColumnarRows::new(&info, vec![true; info.columns.len()]);
         rows.push(&row.cells)?;
         target(self).insert(row.version, rows);
         Ok(())
@@ -472,8 +475,9 @@ impl<'a> ChangesBuilder<'a> {
 
     fn patch(&mut self, row: &RowRef<'_>) -> Result<(), RunError> {
         let info = self.version_info(row.version, row.cells.len())?;
-        let included: Vec<bool> =
+        let mut included: Vec<bool> =
             row.cells.iter().map(|cell| *cell != CellRef::Unchanged).collect();
+        included.resize(info.columns.len(), true);
         let rows = self
             .patches
             .entry((row.version, included.clone()))
@@ -488,11 +492,9 @@ impl<'a> ChangesBuilder<'a> {
             CellRef::Text(text) => Some(Some(text.to_vec())),
             CellRef::Unchanged => None,
         };
-        self.moved.push(MovedRow {
-            info,
-            cells: row.cells.iter().map(cell).collect(),
-            from: columns(from)?,
-        });
+        let fills = info.fills_after(row.cells.len()).map(|fill| Some(Some(fill.into())));
+        let cells = row.cells.iter().map(cell).chain(fills).collect();
+        self.moved.push(MovedRow { info, cells, from: columns(from)? });
         Ok(())
     }
 

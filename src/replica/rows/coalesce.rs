@@ -515,6 +515,7 @@ mod tests {
             columns: ["id", "a", "b"].map(column).into(),
             exact_types: vec!["bigint".into(); 3],
             added: Vec::new(),
+            fills: Vec::new(),
             retyped: Vec::new(),
             ambiguous_keys: Vec::new(),
             integer_key: true,

@@ -88,6 +88,8 @@ pub struct PostgresReplica<S: Store> {
     /// `None` with several servers.
     pub(super) loader: Option<Loader>,
     pub(super) lost_copies: watch::Sender<LostCopies>,
+    /// The tables that could not be altered in place, each with the position of that change.
+    pub(super) unaltered: Mutex<BTreeMap<TableId, LogPosition>>,
     table_cache: Mutex<TableCache>,
     pub(super) catalogs: tokio::sync::Mutex<Vec<CatalogWatch>>,
     /// The statements that create the sources' types, keyed by their names in the transaction log.
@@ -230,6 +232,7 @@ impl<S: Store> PostgresReplica<S> {
             follower: None,
             sources: Mutex::default(),
             options: ReplicaOptions { synchronous_commit, ..options },
+            unaltered: Mutex::default(),
             table_cache: Mutex::default(),
             incomplete: IncompleteTables::default(),
             copied_bases: Mutex::default(),

@@ -9,7 +9,7 @@ use crate::tables::info::{StreamKey, TableCache, TableInfo, newest};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_api::tablet::TabletError;
-use untorn_core::record::{SourceTabletId, TableId, TableSchema};
+use untorn_core::record::{Column, SourceTabletId, TableId, TableSchema};
 use untorn_store::engine::CopyId;
 use untorn_store::store::Store;
 
@@ -78,6 +78,10 @@ impl<S: Store> PostgresReplica<S> {
             found
                 .check_not_partition_of(others)
                 .map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
+            if let Some(bindings) = self.staging.bindings().get(&table) {
+                let value = |column: &Column| Some(bindings.fills.get(&column.name)?.value.clone());
+                found.fills = found.schema.columns.iter().map(value).collect();
+            }
             found.stream_keys = stream_keys;
             found.follows_source = missing.follows;
             found.compare_with(versions);

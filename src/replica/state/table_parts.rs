@@ -41,7 +41,8 @@ pub(crate) fn part_switches(work: &[Decided]) -> Vec<PartSwitch> {
         | Work::Discard { .. }
         | Work::Left { .. }
         | Work::Local(_)
-        | Work::Hold(_) => None,
+        | Work::Hold(_)
+        | Work::Alter(_) => None,
     });
     switches.collect()
 }

@@ -263,6 +263,7 @@ fn table_info(
         columns,
         exact_types,
         added: Vec::new(),
+        fills: Vec::new(),
         retyped: Vec::new(),
         ambiguous_keys,
         integer_key,

@@ -56,6 +56,8 @@ pub struct TableInfo {
     /// The columns that some version of the source's table lacks. They are NULL in rows that
     /// predate them.
     pub added: Vec<usize>,
+    /// Each column's value in the rows that lack it, unless that is NULL. It may be empty if none has one.
+    pub fills: Vec<Option<String>>,
     /// The columns that have a different type in some version.
     pub retyped: Vec<usize>,
     /// The key columns whose type has equal values with different texts, such as `1.0` and `1.00`.
@@ -117,6 +119,11 @@ impl TableInfo {
     pub fn has_mixed_keys(&self) -> bool {
         let keys = || self.stream_keys.values().map(|key| &key.columns);
         keys().min() != keys().max()
+    }
+
+    /// Returns the values that complete a row with this many cells. Some are missing if it is corrupt.
+    pub fn fills_after(&self, cells: usize) -> impl Iterator<Item = &str> {
+        self.fills.iter().skip(cells).map_while(Option::as_deref)
     }
 
     /// Whether a missing row is acceptable.

@@ -103,6 +103,8 @@ pub struct PostgresSource {
     /// The publication as it was last read.
     pub(super) publication_watch: PublicationWatch,
     definitions: Mutex<Option<Arc<[TableDefinition]>>>,
+    /// The last result of [`Source::publication`].
+    reported: Mutex<Option<Arc<[PublishedTable]>>>,
     flushes: Mutex<FlushHistory>,
     omits_first_copy: bool,
     pub(super) guards: ReadGuards,
@@ -131,6 +133,7 @@ impl PostgresSource {
             has_long_value: Arc::default(),
             publication_watch: PublicationWatch::default(),
             definitions: Mutex::default(),
+            reported: Mutex::default(),
             flushes: Mutex::default(),
             omits_first_copy: false,
             guards: ReadGuards::default(),
@@ -382,7 +385,15 @@ impl Source for PostgresSource {
             let problem = self.target.label().problem(Kind::SourceError, cause);
             return Err(SourceError::Retry(problem.with_remedy("commit it or roll it back")));
         }
-        let mut tables = self.read_publication().await?.tables.to_vec();
+        let read = self.read_publication().await?.tables;
+        let is_changed =
+            self.reported.lock().as_ref().is_some_and(|last| !Arc::ptr_eq(last, &read));
+        if is_changed {
+            // The position that is returned must follow a migration that committed asynchronously.
+            Wal::flush(self).await.ok();
+        }
+        let mut tables = read.to_vec();
+        *self.reported.lock() = Some(read);
         for table in &mut tables {
             table.is_new = new_tables.take(table.relation, &table.name);
         }

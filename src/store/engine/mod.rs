@@ -37,6 +37,7 @@ mod worker;
 pub use crate::format::HoldState;
 pub use changes::TabletWals;
 pub use handle::Engine;
+pub use parts::alterations::TableBindings;
 pub use parts::chunks::StreamedTransaction;
 pub use parts::placeholder;
 pub use staging::{CopyId, Cursor, StagedWrites, WrittenChunks};

@@ -73,6 +73,7 @@ fn published_tables(server: &Server) -> Vec<PublishedTable> {
             Scope { publication: "1", since: &since, columns: "", types: "", file: "", sent: "" }
                 .to_string();
         PublishedTable {
+            details: None,
             is_new: false,
             name: name.to_owned(),
             relation,
@@ -377,7 +378,7 @@ impl SimStream {
                 let TableDescription { relation, layout: now, .. } = description;
                 let content =
                     if number as usize == ENTRIES { shapes::published(now) } else { Vec::new() };
-                let info = Some(RelationInfo { relation, content });
+                let info = Some(RelationInfo { relation, content, is_read: false });
                 let schema = self.catalog.table(table, shapes::columns(number, now), info).await?;
                 self.schemas.insert(number, (description, schema.clone()));
                 self.assembler.relation(number, Arc::new(shape(number, schema)));

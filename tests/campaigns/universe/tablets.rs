@@ -185,7 +185,8 @@ impl TabletProcess {
             | Work::TableSwitch { .. }
             | Work::Left { .. }
             | Work::Local(_)
-            | Work::Hold(_) => None,
+            | Work::Hold(_)
+            | Work::Alter(_) => None,
         };
         let mut committed = batch.work.iter().filter_map(committed);
         let (position, transaction) = match *refusing {

@@ -151,7 +151,7 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
                 now,
                 &table,
                 key_columns,
-                Some((stream, RelationInfo { relation, content })),
+                Some((stream, RelationInfo { relation, content, is_read: false })),
             );
         }
         "recopy" => {
@@ -419,7 +419,7 @@ fn published(tables: &str) -> Result<Vec<PublishedTable>, String> {
         } else {
             scope.to_owned()
         };
-        Ok(PublishedTable { name, relation, columns, scope, is_new: false })
+        Ok(PublishedTable { name, relation, columns, scope, is_new: false, details: None })
     };
     tables.split_whitespace().map(one).collect()
 }

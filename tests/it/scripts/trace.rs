@@ -90,6 +90,7 @@ pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
                 Work::Discard { branches: parts } => {
                     format!("{tablet}: discard {}, {position}", branches(state, parts))
                 }
+                Work::Alter(alterations) => format!("{tablet}: alter: {alterations:?}, {position}"),
                 Work::Hold(change) => format!("{tablet}: hold: {change:?}, {position}"),
                 Work::Local(item) => format!("{tablet}: {item:?}, {position}"),
                 Work::Left { stream, retained } => {
@@ -352,6 +353,7 @@ impl Printer {
             }
             Item::Hold(item) => format!("hold: {item:?}"),
             Item::Discovered(transaction) => format!("discovered {transaction}"),
+            Item::Binding(item) => format!("binding: {item:?}"),
             Item::Removal(item) => format!("removal: {item:?}"),
             Item::Incident(item) => format!("{item:?}"),
             Item::CurrentColumns { table, version } => {

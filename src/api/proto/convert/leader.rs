@@ -50,7 +50,7 @@ impl TryFrom<pb::PublishedColumn> for PublishedColumn {
 
 impl From<PublishedTable> for pb::PublishedTable {
     fn from(table: PublishedTable) -> Self {
-        let PublishedTable { name, relation, columns, scope, is_new } = table;
+        let PublishedTable { name, relation, columns, scope, is_new, details: _ } = table;
         Self {
             name,
             relation,
@@ -68,7 +68,7 @@ impl TryFrom<pb::PublishedTable> for PublishedTable {
         let pb::PublishedTable { name, relation, columns, scope, is_new } = table;
         let columns =
             columns.into_iter().map(PublishedColumn::try_from).collect::<Result<_, _>>()?;
-        Ok(Self { name, relation, columns, scope, is_new })
+        Ok(Self { name, relation, columns, scope, is_new, details: None })
     }
 }
 

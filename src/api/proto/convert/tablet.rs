@@ -407,7 +407,7 @@ impl From<Decided> for pb::Decided {
             }
             Work::Local(item) => item.into(),
             // A tablet server has no readers that bypass untorn, and is never sent this.
-            Work::Hold(_) => pb::decided::Work::Discard(Default::default()),
+            Work::Hold(_) | Work::Alter(_) => pb::decided::Work::Discard(Default::default()),
         };
         Self { position: decided.position.0, work: Some(work) }
     }

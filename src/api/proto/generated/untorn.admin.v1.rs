@@ -253,6 +253,9 @@ pub struct TableStatus {
     /// For example, `running` or `copy-pending`. Later versions may add values.
     #[prost(string, tag = "2")]
     pub state: ::prost::alloc::string::String,
+    /// Why the table is being copied again, if that is known.
+    #[prost(string, optional, tag = "3")]
+    pub copy_reason: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// The daemons that share a transaction log.
 #[derive(Clone, PartialEq, ::prost::Message)]

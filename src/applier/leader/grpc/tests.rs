@@ -51,6 +51,7 @@ fn created_slot() -> CreatedSlot {
     let column = PublishedColumn { number: 3, name: "id".to_owned(), type_id: 20, filled: true };
     let scope = "columns 1 3".to_owned();
     let table = PublishedTable {
+        details: None,
         is_new: false,
         name: "public.a".to_owned(),
         relation: 16_384,
@@ -150,7 +151,7 @@ impl TransactionLeader for MockLeader {
         columns: Vec<Column>,
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, LeaderError> {
-        let version = relation_info.map_or(2, |RelationInfo { relation, content }| {
+        let version = relation_info.map_or(2, |RelationInfo { relation, content, .. }| {
             assert_eq!(content, created_slot().tables[0].columns);
             relation
         });
@@ -234,6 +235,7 @@ async fn requests_and_responses_round_trip() {
     let columns = vec![Column { name: "id".to_owned(), type_name: "int8".to_owned(), key: true }];
     for (relation, version) in [(None, 2), (Some(7), 7)] {
         let relation_info = relation.map(|relation| RelationInfo {
+            is_read: false,
             relation,
             content: created_slot().tables.swap_remove(0).columns,
         });

@@ -287,6 +287,7 @@ pub enum Item {
     Removal(RemovalItem),
     /// All branches of a transaction are known, although no round has shown that.
     Discovered(TransactionId),
+    Binding(super::BindingItem),
 }
 
 /// Identifies a joint commit: what the servers of one replica tablet commit together. Never reused.

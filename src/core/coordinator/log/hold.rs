@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 pub enum Awaited {
     /// The source server of this name, until it has joined.
     Server(String),
-    /// A table, until the copies of all its parts are visible.
+    /// A table, until the copies of all its parts are visible, and the transactions that altered
+    /// it are decided.
     Table(String),
     /// The sources' new definitions, until the replica can apply them.
     Schema,

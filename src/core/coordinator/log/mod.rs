@@ -1,6 +1,7 @@
 //! The contents of the transaction log: facts and decisions, IDs, counts, tablets and times, but
 //! never rows.
 
+mod binding;
 mod cdc;
 mod distribution;
 mod entry;
@@ -12,6 +13,7 @@ mod published;
 mod scope;
 mod traces;
 
+pub use binding::{Alteration, BindingItem, Bindings, ColumnHistory, Fill, Step};
 pub use cdc::{Adoption, CdcItem, Dispute};
 pub use distribution::Distribution;
 pub use entry::{
@@ -22,6 +24,7 @@ pub use fact::{ApplyingFact, Fact, InvolvedStream, Involvement, Report};
 pub use hold::{Awaited, HoldItem, RemovalItem};
 pub use incident::IncidentItem;
 pub use local::LocalItem;
-pub use published::{PublishedColumn, PublishedTable, RelationInfo};
+pub use published::{ColumnDetails, OldValue, PublishedColumn, PublishedTable, RelationInfo};
+pub(crate) use scope::REWRITTEN;
 pub use scope::{GENERATED, KEY, NAMES, NOW, RENAMES, Scope};
 pub use traces::Traces;

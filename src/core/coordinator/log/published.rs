@@ -1,6 +1,8 @@
 //! A source server's description of the tables that its stream carries.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// A column as the source's catalog describes it.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
@@ -32,13 +34,55 @@ pub struct PublishedTable {
     /// stored in the log.
     #[serde(skip)]
     pub is_new: bool,
+    /// By attribute number, or `None` if the source has none. Not stored in the log.
+    #[serde(skip)]
+    pub details: Option<Arc<BTreeMap<i16, ColumnDetails>>>,
+}
+
+/// What a replica needs to add a column without a copy.
+#[derive(Clone, PartialEq, Eq, Debug, Hash)]
+pub struct ColumnDetails {
+    /// The type in SQL, with its schema and modifiers.
+    pub sql_type: String,
+    pub old_value: OldValue,
+}
+
+/// What a column contains in the rows that existed when it was added, provided that the table has
+/// not been rewritten since.
+#[derive(Clone, PartialEq, Eq, Debug, Hash)]
+pub enum OldValue {
+    Null,
+    Constant {
+        /// See [`crate::record::Column::type_name`].
+        type_name: String,
+        value: String,
+    },
+    Unknown,
 }
 
 impl PublishedTable {
     /// Returns the description without the fields that the log does not store with it.
     #[must_use]
     pub fn as_logged(&self) -> Self {
-        Self { scope: String::new(), is_new: false, ..self.clone() }
+        Self { scope: String::new(), is_new: false, details: None, ..self.clone() }
+    }
+
+    /// Returns what the log stores for `newer` if the existing rows stay. A dropped column is
+    /// remembered while they contain it: rows without a key are identified by it, and another
+    /// column of the same name may be added.
+    #[must_use]
+    pub fn succeeded_by(&self, newer: &Self) -> Self {
+        let is_dropped = |known: &&PublishedColumn| {
+            newer.columns.iter().all(|column| column.number != known.number)
+        };
+        let mut described = newer.as_logged();
+        described.columns.extend(self.columns.iter().filter(is_dropped).cloned());
+        described
+    }
+
+    #[must_use]
+    pub fn details_of(&self, number: i16) -> Option<&ColumnDetails> {
+        self.details.as_ref()?.get(&number)
     }
 
     /// Whether rows copied with these columns would be incomplete or different compared with a copy
@@ -88,6 +132,8 @@ pub struct RelationInfo {
     /// The columns that identify a row of a table without a key: all of them. Empty if the table
     /// has a key or its rows are never changed. Columns that have since been dropped have number 0.
     pub content: Vec<PublishedColumn>,
+    /// Whether the publication was reported after the changes' transaction had committed.
+    pub is_read: bool,
 }
 
 #[cfg(test)]
@@ -106,7 +152,7 @@ mod tests {
             name: "public.t".into(),
             relation: 1,
             columns: columns.clone(),
-            scope: String::new(),
+            ..PublishedTable::default()
         };
         assert!(!known.needs_copy_for(&columns));
         assert!(!known.needs_copy_for(&columns[..1]), "a dropped column");
@@ -144,7 +190,7 @@ mod tests {
             name: "public.t".into(),
             relation: 1,
             columns: columns.clone(),
-            scope: String::new(),
+            ..PublishedTable::default()
         };
         let changes_with =
             |second: PublishedColumn| known.changes_row_content(&[columns[0].clone(), second]);

@@ -7,7 +7,7 @@
 
 use super::distribution::{Distribution, SHARDS};
 use super::traces::{self, Traces};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// The key in [`Scope::types`] for types whose values are names of the source's tables, types and
@@ -33,6 +33,9 @@ pub const NOW: &str = "now";
 /// running: the upper bound of their xids. They may still send rows with the old text forms, even
 /// after the base of a copy that started in the meantime.
 const OPEN: &str = "open";
+
+/// The reason for copying a table whose values were changed without being sent.
+pub(crate) const REWRITTEN: &str = "the source rewrote its rows";
 
 /// How a table is published, as its source describes it. The log stores it as one string.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -76,17 +79,29 @@ impl<'a> Scope<'a> {
     /// `newer`.
     #[must_use]
     pub fn lacks(&self, newer: &Self) -> bool {
+        self.lack(newer).is_some()
+    }
+
+    /// Returns the reason, if [`Self::lacks`] is true.
+    pub(crate) fn lack(&self, newer: &Self) -> Option<&'static str> {
         let is_known = !self.publication.is_empty() && !newer.publication.is_empty();
         let was_unpublished = self.publication == newer.publication
             && (self.since != newer.since
                 || self.types != newer.types
                     && Traces::parse(self.types).indicate_gap(&Traces::parse(newer.types)));
-        self.sent != newer.sent
-            || self.have_values_changed(newer)
-            || is_known
-                && (was_unpublished
-                    || self.is_rekeyed(newer)
-                    || self.have_open_transactions_ended(newer))
+        if self.sent != newer.sent {
+            Some("the publication sends other rows or columns of it")
+        } else if !is_known {
+            None
+        } else if self.is_text_form_changed(newer) || self.have_open_transactions_ended(newer) {
+            Some("a type or an object that its values refer to was altered")
+        } else if self.have_values_changed(newer) {
+            Some(REWRITTEN)
+        } else if self.is_rekeyed(newer) {
+            Some("its key has changed")
+        } else {
+            was_unpublished.then_some("it may have been unlogged or unpublished for a while")
+        }
     }
 
     /// Whether existing rows have other values under `newer`: the table was rewritten, or the text
@@ -94,12 +109,74 @@ impl<'a> Scope<'a> {
     #[must_use]
     pub fn have_values_changed(&self, newer: &Self) -> bool {
         let is_known = !self.publication.is_empty() && !newer.publication.is_empty();
-        let rewritten = self.columns != newer.columns
+        let rewritten = self.are_columns_altered(newer)
             && match (self.file.split_once(':'), newer.file.split_once(':')) {
                 (Some((table, file)), Some((same, newer))) => table == same && file != newer,
                 _ => false,
             };
         is_known && (rewritten || self.is_text_form_changed(newer))
+    }
+
+    fn are_columns_altered(&self, newer: &Self) -> bool {
+        if self.columns == newer.columns {
+            return false;
+        }
+        let raised = self.traces().raised_by_vacuum(&newer.traces());
+        let expected = self.columns.parse::<i64>().ok().map(|sum| sum.saturating_add(raised));
+        expected.is_none() || expected != newer.columns.parse().ok()
+    }
+
+    /// Whether the stored rows are untouched under `newer`, and none is missing.
+    pub(crate) fn keeps_values(&self, newer: &Self) -> bool {
+        self.file == newer.file && !self.lacks(newer)
+    }
+
+    /// Whether the table has another file under `newer`, and only a note would reveal other rows.
+    pub(crate) fn relies_on_notes(&self, newer: &Self) -> bool {
+        let traces = self.traces();
+        let newer_traces = newer.traces();
+        traces.are_rewrites_noted(&newer_traces)
+            && (self.file != newer.file || traces.may_have_been_unlogged(&newer_traces))
+    }
+
+    fn traces(&self) -> Traces<'a> {
+        Traces::parse(self.types)
+    }
+
+    /// Returns this scope with the traces that the table's rename has left in `newer`.
+    pub(crate) fn renamed_as(&self, newer: &Self) -> String {
+        let mut traces = self.traces();
+        let renamed = newer.traces();
+        traces.name = renamed.name;
+        if traces.namespace != renamed.namespace {
+            traces.schema = renamed.schema;
+            traces.namespace = renamed.namespace;
+        }
+        let others = self.types.split(',').filter(|part| !part.starts_with(traces::PREFIX));
+        let types = format!("{}{traces}", others.collect::<Vec<_>>().join(","));
+        Scope { types: &types, ..*self }.to_string()
+    }
+
+    /// Returns the OID of the table's schema.
+    pub(crate) fn namespace(&self) -> Option<&'a str> {
+        self.traces().namespace
+    }
+
+    /// Returns the highest attribute number that the table has ever had.
+    pub(crate) fn highest_column(&self) -> Option<i16> {
+        self.traces().numbers?.split('.').next()?.parse().ok()
+    }
+
+    /// Returns the attribute numbers of the dropped columns.
+    pub(crate) fn dropped_columns(&self) -> BTreeSet<i16> {
+        let numbers = self.traces().numbers.unwrap_or_default().split('.');
+        numbers.skip(1).filter_map(|number| number.parse().ok()).collect()
+    }
+
+    /// Returns the OID of the base type of a column whose type is a domain.
+    pub(crate) fn base_type(&self, column: i16) -> Option<u32> {
+        let mut bases = traces::pairs(self.traces().bases);
+        bases.find(|(number, _)| *number == column).map(|(_, base)| base)
     }
 
     /// Returns how many of INSERT, UPDATE, DELETE and TRUNCATE the publication omits.

@@ -2,7 +2,8 @@
 //! same in both.
 //!
 //! PostgreSQL sends nothing about that, but a catalog row that was changed and changed back has a
-//! new `xmin`. A false alarm costs a copy of the table; a missed one loses rows.
+//! new `xmin`. A false alarm costs a copy of the table; a missed one loses rows. Further traces
+//! show which changes of a table left its rows as they were.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,10 +28,43 @@ pub struct Traces<'a> {
     /// `oid-xmin-storage` of each partition of a table published via its root, with `+` if the
     /// partition may have been attached with rows.
     pub partitions: Option<&'a str>,
+    /// Changes when the event trigger that reports rewritten tables is altered. `None` while it
+    /// does not fire.
+    pub trigger: Option<&'a str>,
+    /// The OID of the table's schema, which tells a renamed schema from a moved table.
+    pub namespace: Option<&'a str>,
+    /// The highest attribute number, followed by those of the dropped columns.
+    pub numbers: Option<&'a str>,
+    /// `number-oid` of the base type of each column whose type is a domain.
+    pub bases: Option<&'a str>,
+    /// `number-xmin` of each column whose value in old rows is stored in the catalog.
+    pub missing: Option<&'a str>,
+    /// `number-xmin` of each column that was updated after the table's new file was in place.
+    pub cleared: Option<&'a str>,
+}
+
+/// Returns the pairs of numbers in a list such as `1-7.2-8`.
+pub(super) fn pairs(list: Option<&str>) -> impl Iterator<Item = (i16, u32)> {
+    list.unwrap_or_default().split('.').filter_map(|pair| {
+        let (number, value) = pair.split_once('-')?;
+        number.parse().ok().zip(value.parse().ok())
+    })
 }
 
 impl<'a> Traces<'a> {
-    const NAMES: [&'static str; 5] = ["options", "name", "schema", "storage", "partitions"];
+    const NAMES: [&'static str; 11] = [
+        "options",
+        "name",
+        "schema",
+        "storage",
+        "partitions",
+        "trigger",
+        "namespace",
+        "numbers",
+        "bases",
+        "missing",
+        "cleared",
+    ];
 
     pub(super) fn parse(parts: &'a str) -> Self {
         let value = |name: &str| {
@@ -38,8 +72,65 @@ impl<'a> Traces<'a> {
                 .split(',')
                 .find_map(|part| part.strip_prefix(PREFIX)?.strip_prefix(name)?.strip_prefix(':'))
         };
-        let [options, name, schema, storage, partitions] = Self::NAMES.map(value);
-        Self { options, name, schema, storage, partitions }
+        Self::from_values(Self::NAMES.map(value))
+    }
+
+    /// Takes the values in the order of the fields.
+    #[must_use]
+    pub fn from_values(values: [Option<&'a str>; 11]) -> Self {
+        let [options, name, schema, storage, partitions, trigger, rest @ ..] = values;
+        let [namespace, numbers, bases, missing, cleared] = rest;
+        Self {
+            options,
+            name,
+            schema,
+            storage,
+            partitions,
+            trigger,
+            namespace,
+            numbers,
+            bases,
+            missing,
+            cleared,
+        }
+    }
+
+    fn values(&self) -> [Option<&'a str>; 11] {
+        [
+            self.options,
+            self.name,
+            self.schema,
+            self.storage,
+            self.partitions,
+            self.trigger,
+            self.namespace,
+            self.numbers,
+            self.bases,
+            self.missing,
+            self.cleared,
+        ]
+    }
+
+    /// Whether the stream has a note for every rewrite between these traces and the newer ones.
+    pub(super) fn are_rewrites_noted(&self, newer: &Self) -> bool {
+        self.trigger.is_some() && self.trigger == newer.trigger
+    }
+
+    pub(super) fn may_have_been_unlogged(&self, newer: &Self) -> bool {
+        let mut both = self.storage.zip(newer.storage).into_iter();
+        both.any(|(old, new)| old != new && may_have_been_unlogged(old, new))
+    }
+
+    /// Returns by how much `VACUUM FULL` or `CLUSTER` has raised the sum of the columns' `xmin`.
+    /// They write the values of old rows into the table, and then clear them in the catalog,
+    /// whereas `ALTER TYPE` clears a value before it rewrites the table.
+    pub(super) fn raised_by_vacuum(&self, newer: &Self) -> i64 {
+        if !self.are_rewrites_noted(newer) {
+            return 0;
+        }
+        let cleared: BTreeMap<i16, u32> = pairs(newer.cleared).collect();
+        let raised = |(number, xmin)| Some(i64::from(*cleared.get(&number)?) - i64::from(xmin));
+        pairs(self.missing).filter_map(raised).sum()
     }
 
     /// Whether changes may have gone unsent between these traces and the newer ones.
@@ -50,7 +141,7 @@ impl<'a> Traces<'a> {
         differ(self.options, newer.options, has_same_owner)
             || differ(self.name, newer.name, has_same_owner)
             || differ(self.schema, newer.schema, |_, _| true)
-            || differ(self.storage, newer.storage, may_have_been_unlogged)
+            || !self.are_rewrites_noted(newer) && self.may_have_been_unlogged(newer)
             || differ(self.partitions, newer.partitions, have_rows_moved)
     }
 }
@@ -87,7 +178,7 @@ fn have_rows_moved(old: &str, new: &str) -> bool {
 impl fmt::Display for Traces<'_> {
     /// Writes each part with a leading comma.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let values = [self.options, self.name, self.schema, self.storage, self.partitions];
+        let values = self.values();
         let mut known =
             Self::NAMES.iter().zip(values).filter_map(|(name, value)| Some((name, value?)));
         known.try_for_each(|(name, value)| write!(f, ",{PREFIX}{name}:{value}"))

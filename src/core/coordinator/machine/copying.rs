@@ -44,6 +44,7 @@ impl Coordinator {
             self.copy_requests().request_copy(now, stream, &table.name, OpId::ZERO, OldRows::Hide);
             self.log.add(now, Item::Published { stream, table: table.as_logged() });
             self.add_scope(now, stream, table);
+            self.check_bindings(now, &table.name);
         }
         let names: Vec<_> = tables.iter().map(|table| table.name.clone()).collect();
         let base = self.begin_copies(now, stream, &names);

@@ -148,6 +148,8 @@ pub struct StreamView {
     pub checkpointed: OpId,
     /// The progress of each table's copy.
     pub copies: Vec<TableCopy>,
+    /// Why tables are being copied again, by table name.
+    pub copy_reasons: std::collections::BTreeMap<String, String>,
     /// A human-readable description of what a finished copy needs from other streams.
     pub copy_awaited: Option<String>,
     /// Whether the stream has finished joining. Until then nothing of it is visible.
@@ -474,6 +476,7 @@ impl Coordinator {
             durable: s.checkpoint,
             checkpointed: s.acknowledged,
             copies: s.copies.clone(),
+            copy_reasons: self.copy_reasons().clone(),
             copy_awaited: self.copy_awaited(s),
             has_joined: s.joining.is_none(),
             has_slot: s.slot.is_some()

@@ -8,7 +8,8 @@
 //! | decisions, safe time, and what is visible to readers | `deciding`, `reading`, `source_positions` |
 //! | marked transactions: which are decided together, and when a part is abandoned | `groups`, `marked_parts` |
 //! | delivering decisions to the replica tablets | `delivery`, `joint_commits` |
-//! | tables and their copies | `tables`, `copying`, `copy_requests`, `replacing`, `recopying` |
+//! | tables and their copies | `tables`, `copying`, `copy_requests`, `replacing`, `recopying`, `dropping` |
+//! | changes that need no copy; why the others do | `binding`, `renaming`, `column_changes`, `rewrites`; `copy_reasons` |
 //! | tables that a cluster distributes over its nodes | `distributed` |
 //! | streams that join and leave; changes that a source cannot send | `joining`, `omitted_changes` |
 //! | holds and rebuilds; removed servers | `holding`; `removing` |
@@ -26,11 +27,15 @@
 mod backlog;
 mod backpressure;
 mod backup_cut;
+mod binding;
+mod column_changes;
+mod copy_reasons;
 mod copy_requests;
 mod copying;
 mod deciding;
 mod delivery;
 mod distributed;
+mod dropping;
 mod explain;
 mod generations;
 mod groups;
@@ -52,7 +57,9 @@ mod pulling;
 mod reading;
 mod recopying;
 mod removing;
+mod renaming;
 mod replacing;
+mod rewrites;
 mod schema_hold;
 mod skipping;
 mod source_positions;
@@ -65,6 +72,7 @@ pub use explain::{Cause, CountsView, InvolvedView, StreamView, TransactionView, 
 pub use local::{CreateTableError, LocalSettings};
 pub use notices::{NewTablets, Notice, NoticeResult, StreamLifecycle, StreamTerms, Subscription};
 pub use output::{OpenBranchView, Output, Promise, StreamOpening};
+pub use rewrites::Rewrite;
 pub use skipping::{SkipResult, dispute_remedies};
 pub use source_positions::SourcePositions;
 
@@ -178,6 +186,9 @@ pub struct Coordinator {
     schema_hold: SchemaHold,
     /// When streams recently truncated tables that they do not share.
     truncated_at: BTreeMap<(SourceTabletId, String), HybridTime>,
+    /// See [`Self::lost_bindings`].
+    lost_bindings: BTreeMap<SourceTabletId, u64>,
+    copy_reasons: copy_reasons::CopyReasons,
 }
 
 impl Coordinator {
@@ -206,6 +217,8 @@ impl Coordinator {
             groups: Groups::default(),
             schema_hold: SchemaHold::default(),
             truncated_at: BTreeMap::new(),
+            lost_bindings: BTreeMap::new(),
+            copy_reasons: copy_reasons::CopyReasons::default(),
         })
     }
 
@@ -281,7 +294,7 @@ impl Coordinator {
         let changed = self.log.agenda().take_changed_tables();
         let state = self.state();
         let changed = changed.unwrap_or_else(|| state.tables.all().collect());
-        changed.into_iter().map(|table| (table, state.tables.schemas(table))).collect()
+        changed.into_iter().map(|table| (table, state.bound_schemas(table))).collect()
     }
 
     /// Whether the table no longer exists for readers. On a replica that is read directly it does.

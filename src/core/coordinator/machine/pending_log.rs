@@ -3,7 +3,7 @@
 
 use super::Promise;
 use super::Settings;
-use crate::coordinator::log::{Entry, Fact, Involvement, Item, LocalItem};
+use crate::coordinator::log::{BindingItem, Entry, Fact, Involvement, Item, LocalItem};
 use crate::coordinator::state::{Agenda, State};
 use crate::coordinator::{Awaited, CommitOrder, HoldItem};
 use crate::limits::ENTRY_BYTES;
@@ -189,6 +189,7 @@ fn estimated_bytes(item: &Item) -> usize {
         | Item::Copy { table, .. }
         | Item::CopyHidden { table, .. }
         | Item::CopyShown { table, .. } => 24 + table.len(),
+        Item::Binding(BindingItem::Altered(alterations)) => 256 * alterations.len(),
         Item::Round { positions, .. } => 16 + positions.len() * 16,
         Item::CommittedTogether { transactions, .. } => 16 + transactions.len() * 8,
         Item::Local(LocalItem::Committed { records, .. }) => 32 + records.len() * 4,

@@ -244,6 +244,7 @@ impl Coordinator {
             copy.state == CopyState::Pending && copy.after < OpId::MAX && head < copy.after
         };
         waits
+            || self.state().is_behind_alteration(stream)
             || copies.iter().any(|copy| {
                 blocks_start(copy) || copy.as_ready().is_some_and(|(_, snapshot)| head < snapshot)
             })

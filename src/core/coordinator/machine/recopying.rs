@@ -57,6 +57,7 @@ impl Coordinator {
             // been read before the event that prompted this request.
             let after =
                 self.state().table_copy(*stream, table).map_or(OpId::ZERO, |copy| copy.after);
+            self.copy_reasons.note(table, "a copy was requested");
             self.copy_requests().request_copy(now, *stream, table, after, OldRows::Keep);
         }
         self.settle(now);
@@ -77,6 +78,7 @@ impl Coordinator {
         for (stream, after) in
             lost.map(|(record, copy)| (record.stream, copy.after)).collect::<Vec<_>>()
         {
+            self.copy_reasons.note(table, "the replica could not make its last change visible");
             self.copy_requests().request_other_parts(now, stream, table);
             self.copy_requests().request_copy(now, stream, table, after, OldRows::Keep);
         }

@@ -19,10 +19,24 @@ use std::collections::BTreeSet;
 struct CopyRequirement {
     /// Whether the table must be copied.
     needs_copy: bool,
+    /// Why, unless that is known already or the table is new.
+    reason: Option<String>,
+    /// Whether the existing rows have their values under other names.
+    has_other_columns: bool,
     /// Whether the existing rows must be hidden until then.
     must_hide: bool,
     /// Whether the existing rows have wrong values, so that readers are held until then.
     is_outdated: bool,
+}
+
+impl CopyRequirement {
+    const FIRST: Self = Self {
+        needs_copy: true,
+        reason: None,
+        has_other_columns: false,
+        must_hide: true,
+        is_outdated: false,
+    };
 }
 
 impl Coordinator {
@@ -37,6 +51,10 @@ impl Coordinator {
         columns: Vec<Column>,
         relation_info: Option<(SourceTabletId, RelationInfo)>,
     ) -> Promise<TableSchema> {
+        let bound = relation_info
+            .as_ref()
+            .map(|(stream, info)| self.bound_name(*stream, name, info.relation));
+        let name = bound.as_deref().unwrap_or(name);
         let tables = &self.state().tables;
         let (table, version, is_known) = match tables.find(name) {
             Some((table, known)) => {
@@ -101,8 +119,13 @@ impl Coordinator {
         stream: SourceTabletId,
         name: &str,
         (table, version): (TableId, u32),
-        RelationInfo { relation, content }: &RelationInfo,
+        RelationInfo { relation, content, is_read }: &RelationInfo,
     ) -> bool {
+        let is_settled = self
+            .settled_part(stream, name)
+            .is_some_and(|copy| copy.published.relation == *relation);
+        let is_ambiguous =
+            is_settled && !self.attribute_columns(now, stream, (table, version), *is_read);
         let copy = self.state().table_copy(stream, name);
         let mut is_content_changed = copy.is_some_and(|copy| {
             // On a server that is read directly, existing rows are located by the columns that they
@@ -115,7 +138,8 @@ impl Coordinator {
         }
         let keys = |version: u32| {
             let columns = self.state().tables.get(table)?.columns(version)?;
-            Some(columns.iter().filter(|c| c.key).map(|c| c.name.as_str()).collect::<Vec<_>>())
+            let key = columns.iter().filter(|column| column.key);
+            Some(key.map(|column| self.bound_column(name, &column.name)).collect::<Vec<_>>())
         };
         // A copy may have brought another key since the stream last described the table. One transaction can
         // then go back to the former key and forward again, which no publication check sees.
@@ -124,7 +148,8 @@ impl Coordinator {
         let is_key_changed = contradicts_copied_key
             && copy.is_some_and(|copy| !matches!(copy.state, CopyState::Pending));
         let before = copy.map(|copy| copy.relation_version);
-        if before == Some((*relation, version)) && !is_content_changed && !is_key_changed {
+        let is_changed = is_content_changed || is_key_changed || is_ambiguous;
+        if before == Some((*relation, version)) && !is_changed {
             return false;
         }
         let copied = copy.map_or(0, |copy| copy.published.relation);
@@ -139,10 +164,23 @@ impl Coordinator {
         };
         let is_different_table =
             is_different_table || self.contradicts_empty_copy(stream, name, (table, version));
-        let needs_copy = is_different_table || is_content_changed;
+        let needs_copy = is_different_table || is_content_changed || is_ambiguous;
+        let was_visible = copy.is_some_and(|copy| copy.visible_base.is_some());
         let has_joined = self.state().stream(stream).is_some_and(|record| record.joining.is_none());
-        if has_joined && (needs_copy || copy.is_none_or(|copy| copy.visible_base.is_none())) {
+        if has_joined && (needs_copy || !was_visible) {
             self.log.hold_for(now, Awaited::Table(name.to_owned()));
+        }
+        if needs_copy && was_visible {
+            let reason = match is_ambiguous {
+                true => {
+                    "rows were written between migrations that gave a name to different columns"
+                }
+                false => "it was replaced, or its rows are identified by other columns",
+            };
+            self.copy_reasons.note(name, reason);
+        }
+        if is_ambiguous {
+            self.unbind_columns(now, name);
         }
         if is_different_table {
             self.copy_former_names(now, stream, name, *relation);
@@ -159,7 +197,11 @@ impl Coordinator {
                 OldRows::hidden_if(must_hide),
             );
         }
-        self.add_columns(now, stream, name, content);
+        let has_fills =
+            self.state().bound.get(name).is_some_and(|bindings| !bindings.fills.is_empty());
+        if !is_settled && !has_fills {
+            self.add_columns(now, stream, name, content);
+        }
         self.log.add(
             now,
             Item::Spoken { stream, table: name.to_owned(), relation: *relation, version },
@@ -190,6 +232,7 @@ impl Coordinator {
         for ((stream, name), at) in std::mem::take(&mut self.truncated_at) {
             if self.replacement_rules().is_shared(stream, &name) {
                 self.log.hold_for(now, Awaited::Table(name.clone()));
+                self.copy_reasons.note(&name, "one of the servers that share it truncated it");
                 self.copy_requests().request_other_parts(now, stream, &name);
                 self.copy_requests().request_copy(now, stream, &name, OpId::MAX, OldRows::Hide);
             } else {
@@ -214,7 +257,11 @@ impl Coordinator {
         let columns =
             state.tables.get(table).and_then(|table| table.columns(version)).unwrap_or_default();
         let is_listed = |column: &Column| {
-            copy.published.columns.iter().any(|listed| listed.name == column.name)
+            let sent = self.bound_column(name, &column.name);
+            copy.published
+                .columns
+                .iter()
+                .any(|listed| self.bound_column(name, &listed.name) == sent)
         };
         match copy.state {
             CopyState::Pending => copy.after == OpId::ZERO && copy.visible_at == LogPosition(0),
@@ -262,7 +309,7 @@ impl Coordinator {
         let key = Scope::parse(self.state().scope(stream, name)).key()?;
         let columns = &self.state().table_copy(stream, name)?.published.columns;
         let found = key.iter().map(|number| columns.iter().find(|column| column.number == *number));
-        found.map(|column| column.map(|column| column.name.as_str())).collect()
+        found.map(|column| column.map(|column| self.bound_column(name, &column.name))).collect()
     }
 
     /// Records the columns that rows without a key are about to contain, because one of them may be
@@ -304,6 +351,8 @@ impl Coordinator {
         if !self.copies_per_stream() {
             return Ok(self.log.promise(Vec::new()));
         }
+        let tables = &*self.follow_tables(now, stream, flushed, tables);
+        let mut unfollowed = self.follow_columns(now, stream, flushed, tables);
         let known = self.state().copies(stream);
         let published: BTreeSet<&str> = tables.iter().map(|table| table.name.as_str()).collect();
         let removed = known.iter().filter(|copy| !published.contains(copy.table.as_str()));
@@ -320,21 +369,32 @@ impl Coordinator {
             .collect();
         for (name, relations, has_rows) in removed {
             // A renamed table keeps its old name for readers until its copy is visible under the new one.
-            if let Some(renamed) =
-                tables.iter().find(|table| has_rows && relations.contains(&table.relation))
-            {
+            let renamed =
+                tables.iter().find(|table| has_rows && relations.contains(&table.relation));
+            if let Some(renamed) = renamed {
                 self.log.hold_for(now, Awaited::Table(renamed.name.clone()));
+                self.copy_reasons
+                    .note(&renamed.name, &format!("it could not be renamed from {name}"));
             }
             distributed::hide(&mut self.log, now, stream, &name, Hide::Permanently);
+            // Its rows must disappear under the old name at the same time.
+            if renamed.is_some() && self.alters_in_place() && self.has_removable_rows(&name) {
+                self.copy_remaining_parts(
+                    now,
+                    &name,
+                    "one of the servers that share it renamed it",
+                );
+            }
         }
-        // The copier makes an empty copy of every new table that may begin. That is wrong for a table that
-        // the log already knows, which gets an ordinary copy after the next report.
-        let is_known =
-            |table: &&PublishedTable| self.state().table_copy(stream, &table.name).is_some();
+        // The copier makes an empty copy of every new table that may begin. One for which that is
+        // wrong gets an ordinary copy after the next report.
+        let needs_rows = |table: &&PublishedTable| !self.may_copy_empty(stream, table);
         let not_empty: Vec<_> =
-            tables.iter().filter(|table| table.is_new).filter(is_known).collect();
+            tables.iter().filter(|table| table.is_new).filter(needs_rows).collect();
         for table in tables {
-            self.handle_published_table(now, stream, flushed, table);
+            let reason = unfollowed.remove(&table.name);
+            self.handle_published_table(now, (stream, flushed), table, reason);
+            self.check_bindings(now, &table.name);
         }
         self.pullers.note_publication(stream, self.log.state().last_time);
         self.pullers.flush_heads(&mut self.log, now);
@@ -352,34 +412,46 @@ impl Coordinator {
         Ok(self.log.promise(may_begin))
     }
 
+    /// Whether the stream's rows alone make up a table. Those that lack a later column would get
+    /// the value that another server's, or an earlier table's, old rows have in it.
+    fn may_copy_empty(&self, stream: SourceTabletId, table: &PublishedTable) -> bool {
+        let state = self.state();
+        table.is_new
+            && state.table_copy(stream, &table.name).is_none()
+            && state.bound.get(&table.name).is_none_or(|bindings| bindings.fills.is_empty())
+    }
+
+    /// `unfollowed` is why the change of its columns needs a copy, if they were examined.
     fn handle_published_table(
         &mut self,
         now: HybridTime,
-        stream: SourceTabletId,
-        flushed: OpId,
+        (stream, flushed): (SourceTabletId, OpId),
         table: &PublishedTable,
+        unfollowed: Option<String>,
     ) {
         let known = self.state().table_copy(stream, &table.name);
         let scope = Scope::parse(self.state().scope(stream, &table.name));
-        let required = known.map_or(
-            CopyRequirement { needs_copy: true, must_hide: true, is_outdated: false },
-            |copy| copy_requirement(copy, &scope, table),
-        );
-        let mut described = table.as_logged();
-        if let Some(copy) =
-            known.filter(|copy| !required.needs_copy && copy.state != CopyState::Pending)
-        {
-            // A dropped column is remembered while existing rows contain it: rows without a key are
-            // identified by it, and another column of the same name may be added.
-            let is_dropped = |known: &&PublishedColumn| {
-                table.columns.iter().all(|column| column.number != known.number)
-            };
-            described.columns.extend(copy.published.columns.iter().filter(is_dropped).cloned());
-        }
+        let unfollowed = unfollowed.or_else(|| self.wrongly_filled(known?, table));
+        let required = match known {
+            Some(copy) => copy_requirement(copy, &scope, table, unfollowed),
+            None => CopyRequirement::FIRST,
+        };
+        let described = match known {
+            Some(copy) if !required.needs_copy && copy.state != CopyState::Pending => {
+                copy.published.succeeded_by(table)
+            }
+            _ => table.as_logged(),
+        };
         let is_changed = known.is_none_or(|copy| copy.published != described);
-        let after = if table.is_new && known.is_none() { OpId::ZERO } else { flushed };
+        let after = if self.may_copy_empty(stream, table) { OpId::ZERO } else { flushed };
         if required.is_outdated {
             self.log.hold_for(now, Awaited::Table(table.name.clone()));
+        }
+        if let Some(reason) = &required.reason {
+            self.copy_reasons.note(&table.name, reason);
+        }
+        if required.has_other_columns {
+            self.unbind_columns(now, &table.name);
         }
         if required.needs_copy {
             self.copy_requests().request_other_parts(now, stream, &table.name);
@@ -390,6 +462,8 @@ impl Coordinator {
                 after,
                 OldRows::hidden_if(required.must_hide),
             );
+        } else {
+            self.note_new_file(now, stream, table);
         }
         if is_changed {
             self.log.add(now, Item::Published { stream, table: described });
@@ -399,7 +473,12 @@ impl Coordinator {
 }
 
 /// Compares the publication's current description of a table with the known one.
-fn copy_requirement(copy: &TableCopy, scope: &Scope, table: &PublishedTable) -> CopyRequirement {
+fn copy_requirement(
+    copy: &TableCopy,
+    scope: &Scope,
+    table: &PublishedTable,
+    unfollowed: Option<String>,
+) -> CopyRequirement {
     let now = Scope::parse(&table.scope);
     let is_different_table =
         copy.published.relation != 0 && copy.published.relation != table.relation;
@@ -409,10 +488,22 @@ fn copy_requirement(copy: &TableCopy, scope: &Scope, table: &PublishedTable) -> 
     let was_generated = |column: &PublishedColumn| {
         scope.is_generated(column.number) && !now.is_generated(column.number)
     };
-    let has_other_columns =
-        copy.published.needs_copy_for(&table.columns) || table.columns.iter().any(was_generated);
+    let has_other_columns = unfollowed.is_some()
+        || copy.published.needs_copy_for(&table.columns)
+        || table.columns.iter().any(was_generated);
+    let reason = if is_different_table {
+        Some("another table has replaced it".to_owned())
+    } else if let Some(reason) = scope.lack(&now) {
+        Some(reason.to_owned())
+    } else if has_other_columns {
+        unfollowed.or_else(|| Some("its columns have changed".to_owned()))
+    } else {
+        None
+    };
     CopyRequirement {
-        needs_copy: is_different_table || lacks_position || scope.lacks(&now) || has_other_columns,
+        needs_copy: lacks_position || reason.is_some(),
+        reason: reason.filter(|_| copy.visible_base.is_some()),
+        has_other_columns,
         must_hide: is_different_table || scope.is_rekeyed(&now),
         // A suspected gap holds nobody: it is often a false alarm, and otherwise readers have passed it.
         is_outdated: copy.visible_base.is_some()
@@ -457,7 +548,7 @@ mod tests {
         for (stream, version, expected) in
             [(a, 1, 1), (a, 2, 2), (b, 1, 2), (a, 1, 1), (b, 2, 2), (b, 1, 1)]
         {
-            let info = RelationInfo { relation: 7, content: Vec::new() };
+            let info = RelationInfo { relation: 7, content: Vec::new(), is_read: false };
             let columns = registered[version - 1].columns.clone();
             machine.handle_table(now, "public.t", columns, Some((stream, info)));
             assert_eq!(last(&machine), Some(expected), "after version {version} of {stream:?}");

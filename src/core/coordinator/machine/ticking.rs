@@ -19,6 +19,7 @@ impl Coordinator {
         self.admit_streams(now);
         self.finish_removals(now);
         self.end_hold(now);
+        self.forget_copy_reasons();
         self.settle(now);
         self.backpressure.update(Laggards {
             state: self.log.state(),

@@ -109,6 +109,7 @@ impl State {
             Item::Copy { stream, table, state } => self.apply_copy(*stream, table, *state),
             Item::CopyAsked { stream, table, after } => {
                 self.note_created(table);
+                self.forget_column_history(*stream, table);
                 self.incidents.end(*stream, table, |event| matches!(event, TableEvent::Skipped(_)));
                 if let Some(copy) = self.table_copy_mut(*stream, table) {
                     (copy.state, copy.after) = (CopyState::Pending, *after);
@@ -194,6 +195,7 @@ impl State {
             Item::Incident(item) => self.apply_incident(item),
             Item::Hold(item) => self.apply_hold(item),
             Item::Removal(item) => self.apply_removal(item),
+            Item::Binding(item) => self.apply_binding(item),
             Item::CurrentColumns { table, version } => {
                 self.tables.observe_version(*table, *version, true);
                 self.agenda.schema_changed(*table);
@@ -230,6 +232,7 @@ impl State {
         let table_id = self.tables.get_or_assign_id(table);
         self.last_time = self.last_time.max(time);
         self.push_switch(stream, table_id, TableSwitch::Hidden { time });
+        self.forget_column_history(stream, table);
         if let Some(copy) = self.table_copy_mut(stream, table) {
             copy.visible_base = None;
         }

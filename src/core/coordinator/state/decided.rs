@@ -36,6 +36,8 @@ pub enum Work {
     Local(LocalItem),
     /// Sent only to a replica that is read directly.
     Hold(HoldChange),
+    /// Change tables without a copy. Sent only to a replica whose schema follows.
+    Alter(Vec<crate::coordinator::Alteration>),
 }
 
 impl Work {
@@ -44,7 +46,11 @@ impl Work {
     pub fn branches(&self) -> &[BranchId] {
         match self {
             Self::Commit { branches, .. } | Self::Discard { branches } => branches,
-            Self::TableSwitch { .. } | Self::Left { .. } | Self::Local(_) | Self::Hold(_) => &[],
+            Self::TableSwitch { .. }
+            | Self::Left { .. }
+            | Self::Local(_)
+            | Self::Hold(_)
+            | Self::Alter(_) => &[],
         }
     }
 
@@ -52,7 +58,11 @@ impl Work {
     pub(crate) fn streams(&self) -> impl Iterator<Item = SourceTabletId> + '_ {
         let switched = match self {
             Self::TableSwitch { stream, .. } | Self::Left { stream, .. } => Some(*stream),
-            Self::Commit { .. } | Self::Discard { .. } | Self::Local(_) | Self::Hold(_) => None,
+            Self::Commit { .. }
+            | Self::Discard { .. }
+            | Self::Local(_)
+            | Self::Hold(_)
+            | Self::Alter(_) => None,
         };
         self.branches().iter().map(|branch| branch.stream).chain(switched)
     }

@@ -185,6 +185,12 @@ impl State {
                     .any(|at| record.head < at)
         };
         let copied = || self.streams.iter().find(waits).map(|record| record.stream);
-        self.discovery.laggard(|stream| self.head(stream)).or(joining).or_else(copied)
+        let mut streams = self.streams.iter().map(|record| record.stream);
+        let altered = || streams.find(|stream| self.is_behind_alteration(*stream));
+        self.discovery
+            .laggard(|stream| self.head(stream))
+            .or(joining)
+            .or_else(copied)
+            .or_else(altered)
     }
 }

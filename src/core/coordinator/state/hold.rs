@@ -64,6 +64,15 @@ impl Holds {
         (time < until).then_some((hold.time, until))
     }
 
+    pub(super) fn rename_table(&mut self, from: &str, to: &str) {
+        if self.awaited.remove(&Awaited::Table(from.to_owned())) {
+            self.awaited.insert(Awaited::Table(to.to_owned()));
+        }
+        if let Some(since) = self.readable.remove(from) {
+            self.readable.insert(to.to_owned(), since);
+        }
+    }
+
     /// Whether the table is visible at a position before the last hold, whatever happened to it
     /// since.
     pub(crate) fn was_readable(&self, table: &str, position: LogPosition) -> bool {
@@ -143,9 +152,11 @@ impl State {
                 self.live_streams().any(|record| record.name == *name && !is_visible(record))
             }
             Awaited::Table(table) => {
-                let joined = self.live_streams().filter(|record| record.joining.is_none());
-                let mut parts = joined.filter_map(|record| self.table_copy(record.stream, table));
-                parts.any(|copy| !copy.is_complete())
+                let mut joined = self.live_streams().filter(|record| record.joining.is_none());
+                joined.any(|&StreamRecord { stream, .. }| {
+                    self.table_copy(stream, table).is_some_and(|copy| !copy.is_complete())
+                        || self.is_alteration_undecided(stream, table)
+                })
             }
         })
     }

@@ -8,7 +8,7 @@
 //! | marked transactions and their parts | `markers`, `marked`, `recent_ids`, `apply_markers` |
 //! | streams, their copies, and how they join | `stream`, `copies`, `joining` |
 //! | with a common clock: copies as of one time; records that contradict each other | `generation`; `disputes` |
-//! | tables and their columns; local tables | `tables`; `local` |
+//! | tables and their columns; their other names; local tables | `tables`; `bindings`; `local` |
 //! | holds; removed servers and dropped tables | `hold`; `removal` |
 //! | problems that outlive a restart | `incidents` |
 //! | work for the replica tablets | `work`, `decided` |
@@ -18,6 +18,7 @@
 mod agenda;
 mod apply;
 mod apply_markers;
+mod bindings;
 mod check;
 mod copies;
 mod counts;
@@ -53,6 +54,7 @@ use crate::record::{
     BranchId, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, TransactionId,
 };
 pub(crate) use agenda::Agenda;
+pub use bindings::{BoundTables, TableNames};
 pub use copies::TableCopy;
 pub(crate) use copies::Undecided;
 pub use decided::{Applied, Decided, HoldChange, ReadPoint, TableSwitch, Work};
@@ -162,6 +164,10 @@ pub struct State {
     pub holds: Holds,
     #[serde(skip)]
     pub removals: Removals,
+    #[serde(skip)]
+    pub bound: BoundTables,
+    #[serde(skip)]
+    column_histories: bindings::ColumnHistories,
     /// Transient bookkeeping that is not derived from the log.
     #[serde(skip)]
     pub(crate) agenda: Agenda,

@@ -4,9 +4,10 @@
 //! version that can represent the state, so that older builds can read it if possible. The order of
 //! the fields below is part of the format.
 
+use super::bindings::ColumnHistories;
 use super::markers::Markers;
 use super::{Absence, Disputes, Generation, Incidents, LocalState, OpenBranchName, State};
-use super::{Holds, Removals};
+use super::{BoundTables, Holds, Removals};
 use crate::coordinator::log::{Adoption, JointCommitId};
 use crate::planted::{Bug, planted};
 use crate::record::codec::{self, CodecError};
@@ -16,7 +17,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The version byte of the newest snapshot format.
-pub const SNAPSHOT_VERSION: u8 = 12;
+pub const SNAPSHOT_VERSION: u8 = 13;
 
 /// The oldest format that this build reads.
 #[derive(Serialize, Deserialize)]
@@ -61,6 +62,14 @@ struct Version12<'a> {
     base: Version11<'a>,
     holds: Cow<'a, Holds>,
     removals: Cow<'a, Removals>,
+}
+
+/// Adds the bindings of tables that were altered without a copy.
+#[derive(Serialize, Deserialize)]
+struct Version13<'a> {
+    base: Version12<'a>,
+    bound: Cow<'a, BoundTables>,
+    column_histories: Cow<'a, ColumnHistories>,
 }
 
 impl<'a> Version8<'a> {
@@ -171,6 +180,28 @@ impl<'a> Version12<'a> {
     }
 }
 
+impl<'a> Version13<'a> {
+    fn is_needed_for(state: &State) -> bool {
+        state.bound != BoundTables::default() || !state.column_histories.is_empty()
+    }
+
+    fn of(state: &'a State) -> Self {
+        Self {
+            base: Version12::of(state),
+            bound: Cow::Borrowed(&state.bound),
+            column_histories: Cow::Borrowed(&state.column_histories),
+        }
+    }
+
+    fn into_state(self) -> State {
+        State {
+            bound: self.bound.into_owned(),
+            column_histories: self.column_histories.into_owned(),
+            ..self.base.into_state()
+        }
+    }
+}
+
 impl State {
     /// Restores the state from a snapshot.
     ///
@@ -182,7 +213,8 @@ impl State {
             Some(9) => codec::decode::<Version9<'_>>(9, bytes)?.into_state(),
             Some(10) => codec::decode::<Version10<'_>>(10, bytes)?.into_state(),
             Some(11) => codec::decode::<Version11<'_>>(11, bytes)?.into_state(),
-            _ => codec::decode::<Version12<'_>>(SNAPSHOT_VERSION, bytes)?.into_state(),
+            Some(12) => codec::decode::<Version12<'_>>(12, bytes)?.into_state(),
+            _ => codec::decode::<Version13<'_>>(SNAPSHOT_VERSION, bytes)?.into_state(),
         };
         if planted(Bug::SnapshotWithoutUndecided) {
             state.streams.iter_mut().for_each(|stream| stream.cut_queue.clear());
@@ -201,8 +233,10 @@ impl State {
     }
 
     pub(crate) fn snapshot(&self) -> Result<Vec<u8>, CodecError> {
-        if Version12::is_needed_for(self) {
-            codec::encode(SNAPSHOT_VERSION, &Version12::of(self))
+        if Version13::is_needed_for(self) {
+            codec::encode(SNAPSHOT_VERSION, &Version13::of(self))
+        } else if Version12::is_needed_for(self) {
+            codec::encode(12, &Version12::of(self))
         } else if Version11::is_needed_for(self) {
             codec::encode(11, &Version11::of(self))
         } else if Version10::is_needed_for(self) {
@@ -220,7 +254,9 @@ mod tests {
     use super::*;
     use crate::coordinator::log::{CdcItem, IncidentItem, Item, LocalItem};
     use crate::coordinator::state::{Branch, MarkedPart, Transaction};
-    use crate::coordinator::{Awaited, HoldItem};
+    use crate::coordinator::{
+        Alteration, Awaited, BindingItem, Bindings, ColumnHistory, Fill, HoldItem, Step,
+    };
     use crate::pg_text::scalar::{from_hex, hex};
     use crate::record::{
         Epoch, HybridTime, LocalTransactionId, Marker, OpId, SourceTransactionId, TransactionId,
@@ -229,9 +265,9 @@ mod tests {
     const STREAM: SourceTabletId = SourceTabletId(0);
     const POSITION: LogPosition = LogPosition(5);
 
-    /// The snapshots of [`state_of`] versions 8 to 11. Existing logs contain these formats, so the
+    /// The snapshots of [`state_of`] versions 8 to 13. Existing logs contain these formats, so the
     /// bytes must never change.
-    const GOLDEN: [&str; 5] = [
+    const GOLDEN: [&str; 6] = [
         "08db8f1e44000000050400000100016100000000000000000001000000000000000000000000000003000000\
          000000000001010203010006070100010761626f7274656400090a8080a0cb980101000101740173010b0c",
         "09f5ac2970000000050400000100016100000000000000000001000000000000000000000000000003000000\
@@ -251,6 +287,13 @@ mod tests {
          000000000000010001056368696c64016100000107736b6970706564000001010101016d0201010d000e0f01\
          016d0100010d0101010000000000000000000005120110111200000113141500010001720000010101740401\
          0400000000000001017401620000",
+        "0d48f0d6ec000000050400000100016100000000000000000001000000000000000000000000000003000105\
+         080116040001740175010101610162020163016e017301760301640173017501017401000174010161016201\
+         0163016e0173017600000000000001010203010006070100010761626f7274656400090a8080a0cb98010100\
+         0101740173010b0c00000000000000010001056368696c64016100000107736b697070656400000101010101\
+         6d0201010d000e0f01016d0100010d0101010000000000000000000005120110111200000113141500010001\
+         7200000101017404010400000000000001017401620000010175017501017401000174010161016201016301\
+         6e0173017605010001751718320100010178013401",
     ];
 
     fn time(time: u64) -> HybridTime {
@@ -264,7 +307,7 @@ mod tests {
     type Change = fn(&mut State);
 
     /// Changes that each set one field, with the version that introduced the field.
-    const CHANGES: [(u8, Change); 14] = [
+    const CHANGES: [(u8, Change); 16] = [
         (8, |state| {
             let joint_commit = JointCommitId { epoch: Epoch(2), number: 3 };
             state.joint_commits.insert(ReplicaTabletId(1), joint_commit);
@@ -307,6 +350,35 @@ mod tests {
             state.apply(&Item::Hold(HoldItem::Awaits(Awaited::Table("t".into()))));
         }),
         (12, |state| _ = state.removals.kept_rows.insert(("t".into(), "b".into()))),
+        (13, |state| {
+            let mut bindings = Bindings::new("u");
+            bindings.former_names.insert("t".into());
+            bindings.source_names.insert(STREAM, "t".into());
+            bindings.aliases.insert("a".into(), "b".into());
+            let fill = Fill { type_name: "n".into(), sql_type: "s".into(), value: "v".into() };
+            bindings.fills.insert("c".into(), fill.clone());
+            let steps = vec![
+                Step::RenameTable { from: "t".into(), to: "u".into(), with_schema: true },
+                Step::RenameColumn { from: "a".into(), to: "b".into() },
+                Step::AddColumn { name: "c".into(), fill },
+                Step::AddNullColumn { name: "d".into(), sql_type: "s".into() },
+            ];
+            let alteration = Alteration { table: TableId(22), steps, bindings };
+            state.apply(&Item::Binding(BindingItem::Altered(vec![alteration])));
+        }),
+        (13, |state| {
+            let history = ColumnHistory {
+                until: OpId::new(23, 24),
+                highest_before: 25,
+                has_new_names: true,
+                has_drops: false,
+                unexplained: ["x".to_owned()].into(),
+                unadded: [26].into(),
+                has_new_file: true,
+            };
+            let item = BindingItem::History { stream: STREAM, table: "u".into(), history };
+            state.apply(&Item::Binding(item));
+        }),
     ];
 
     fn with_one_stream() -> State {
@@ -349,7 +421,7 @@ mod tests {
     fn other_versions_and_positions_are_rejected() {
         let restore = |version| State::restore(POSITION, &codec::encode(version, &()).unwrap());
         assert_eq!(restore(7), Err(CodecError::Older { found: 7, oldest: 8 }));
-        assert_eq!(restore(13), Err(CodecError::Newer { found: 13, known: 12 }));
+        assert_eq!(restore(14), Err(CodecError::Newer { found: 14, known: 13 }));
         let bytes = with_one_stream().snapshot().unwrap();
         assert!(matches!(State::restore(POSITION.next(), &bytes), Err(CodecError::Damaged(_))));
     }

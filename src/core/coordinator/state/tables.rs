@@ -70,6 +70,12 @@ impl Tables {
         new
     }
 
+    /// Changes a table's name, and returns the old one.
+    pub(super) fn rename(&mut self, table: TableId, name: &str) -> Option<String> {
+        let known = self.tables.get_mut(table.0 as usize)?;
+        Some(std::mem::replace(&mut known.name, name.to_owned()))
+    }
+
     /// Adds a new version of a table's columns, which differs from all earlier versions.
     pub(super) fn add_version(&mut self, table: TableId, name: &str, columns: &[Column]) {
         if table == self.next_id() {

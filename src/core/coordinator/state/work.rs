@@ -4,7 +4,7 @@
 use super::HoldChange;
 use super::transaction::tablets_of;
 use super::{Branch, State, TableSwitch, Work};
-use crate::coordinator::log::{LocalItem, Outcome};
+use crate::coordinator::log::{Alteration, LocalItem, Outcome};
 use crate::planted::{Bug, planted};
 use crate::record::{
     BranchId, LogPosition, ReplicaTabletId, SourceTabletId, TableId, TransactionId,
@@ -45,6 +45,7 @@ pub(crate) enum WorkItem {
     Together(Box<[TransactionId]>),
     Local(Box<LocalItem>),
     Hold(HoldChange),
+    Alter(Vec<Alteration>),
 }
 
 impl WorkItem {
@@ -63,7 +64,8 @@ impl WorkItem {
             | Self::Switched { .. }
             | Self::Left { .. }
             | Self::Local(_)
-            | Self::Hold(_) => &[],
+            | Self::Hold(_)
+            | Self::Alter(_) => &[],
         }
     }
 }
@@ -140,9 +142,10 @@ impl State {
     pub(crate) fn affected_tablets(&self, work_item: &WorkItem) -> Vec<ReplicaTabletId> {
         match work_item {
             WorkItem::Discarded { tablets, .. } => tablets.to_vec(),
-            WorkItem::Switched { .. } | WorkItem::Left { .. } | WorkItem::Hold(_) => {
-                self.map.tablets.iter().map(|tablet| tablet.id).collect()
-            }
+            WorkItem::Switched { .. }
+            | WorkItem::Left { .. }
+            | WorkItem::Hold(_)
+            | WorkItem::Alter(_) => self.map.tablets.iter().map(|tablet| tablet.id).collect(),
             WorkItem::Local(item) => self
                 .map
                 .tablets
@@ -182,6 +185,7 @@ impl State {
                 return item.concerns(tablet).then(|| Work::Local(LocalItem::clone(item)));
             }
             WorkItem::Hold(change) => return Some(Work::Hold(*change)),
+            WorkItem::Alter(alterations) => return Some(Work::Alter(alterations.clone())),
             WorkItem::Decided(_) | WorkItem::Together(_) => None,
             WorkItem::Late { branch, .. } => Some(*branch),
         };
@@ -212,9 +216,10 @@ impl State {
         };
         match work_item {
             WorkItem::Discarded { tablets, .. } => tablets.iter().all(done),
-            WorkItem::Switched { .. } | WorkItem::Left { .. } | WorkItem::Hold(_) => {
-                self.map.tablets.iter().all(|tablet| done(&tablet.id))
-            }
+            WorkItem::Switched { .. }
+            | WorkItem::Left { .. }
+            | WorkItem::Hold(_)
+            | WorkItem::Alter(_) => self.map.tablets.iter().all(|tablet| done(&tablet.id)),
             WorkItem::Local(item) => {
                 self.map.tablets.iter().all(|tablet| !item.concerns(tablet.id) || done(&tablet.id))
             }

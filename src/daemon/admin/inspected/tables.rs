@@ -13,6 +13,7 @@ pub(super) struct Evidence<'a> {
     pub(super) copies: &'a [TableCopy],
     /// The stream's open incidents, by table.
     pub(super) incidents: BTreeMap<&'a str, &'a TableEvent>,
+    pub(super) copy_reasons: &'a BTreeMap<String, String>,
     /// Tables in which two source servers had the same key.
     pub(super) overlaps: &'a TableProblems,
     pub(super) progress: &'a StreamProgress,
@@ -38,9 +39,11 @@ impl Evidence<'_> {
             .filter(|(_, event)| event.is_left())
             .map(|(table, _)| (*table, None));
         let state = |(name, copy): (&str, Option<&TableCopy>)| {
-            let (state, problem) = self.state(name, copy.filter(|copy| !is_visible(copy)));
+            let unfinished = copy.filter(|copy| !is_visible(copy));
+            let (state, problem) = self.state(name, unfinished);
             problems.extend(problem.cloned());
-            TableStatus { name: name.to_owned(), state }
+            let copy_reason = unfinished.and(self.copy_reasons.get(name)).cloned();
+            TableStatus { name: name.to_owned(), state, copy_reason }
         };
         published.chain(unpublished).map(state).collect()
     }

@@ -22,6 +22,7 @@
 //! how often each row occurs, allowing for the rows inserted and deleted in the meantime
 //! (`keyless`).
 
+mod bound;
 pub mod digest;
 mod error;
 mod events;

@@ -201,7 +201,11 @@ impl ComparedTable {
     async fn read_source_rows(&self, keys: &[Key]) -> Result<HashMap<Key, SourceRow>, VerifyError> {
         let mut source_rows: HashMap<Key, SourceRow> = HashMap::new();
         for source in &self.servers.sources {
-            let Some(mut rows) = source.rows(&self.name, Some(keys)).await? else { continue };
+            let Some(mut rows) =
+                self.servers.rows_of(source.as_ref(), &self.name, Some(keys)).await?
+            else {
+                continue;
+            };
             let columns = self.secret.columns(&rows.schema().columns);
             while let Some((page, _)) = rows.next().await? {
                 for (key, row) in page {

@@ -52,7 +52,10 @@ impl ComparedTable {
     pub(super) async fn describe(&mut self) -> Result<Option<u64>, VerifyError> {
         let mut total = Some(0);
         for source in &self.servers.sources {
-            let Some(rows) = source.rows(&self.name, Some(&[])).await? else { continue };
+            let Some(rows) = self.servers.rows_of(source.as_ref(), &self.name, Some(&[])).await?
+            else {
+                continue;
+            };
             total = total.zip(rows.estimate()).map(|(total, estimate)| total + estimate);
             for column in &rows.schema().columns {
                 if self.columns.iter().all(|known| known.name != column.name) {
@@ -85,7 +88,7 @@ impl ComparedTable {
     pub(super) async fn read(&self, sink: &Mutex<impl RowSink>) -> Result<ReadPoint, VerifyError> {
         let opened = self.servers.sources.iter().map(|source| async move {
             // The statement starts here, which fixes the server's snapshot.
-            Ok::<_, VerifyError>(source.rows(&self.name, None).await?)
+            self.servers.rows_of(source.as_ref(), &self.name, None).await
         });
         let opened: Vec<_> = try_join_all(opened).await?.into_iter().flatten().collect();
         let at = self.servers.wait_for_catch_up().await?;

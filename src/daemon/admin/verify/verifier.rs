@@ -54,8 +54,9 @@ impl Verifier {
     /// Returns the names of the tables that the servers publish.
     pub async fn tables(&self) -> Result<Vec<String>, VerifyError> {
         let mut tables = BTreeSet::new();
-        for source in &self.servers()?.sources {
-            tables.extend(source.published_tables().await?.ok_or(VerifyError::NotReadable)?);
+        let servers = self.servers()?;
+        for source in &servers.sources {
+            tables.extend(servers.tables_of(source.as_ref()).await?);
         }
         Ok(tables.into_iter().collect())
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use untorn_api::limits::PAGE_BYTES;
 use untorn_api::tablet::VersionedRow;
 use untorn_core::record::{Cell, Key, LogPosition, Row};
-use untorn_pg_client::{Failure, Sql};
+use untorn_pg_client::{Failure, Sql, literal};
 use untorn_store::engine::{CopyId, Engine, placeholder};
 use untorn_store::store::Store;
 
@@ -149,8 +149,8 @@ impl CopyTable {
     ) -> Result<(), ReplicaError> {
         let (columns, limits) =
             (&self.info.columns, HashMap::<_, _>::from_iter(length_limits(&self.info)));
-        let names = self.each_column(", ", |index| columns[index].name.clone());
-        let values = self.each_column(", ", |index| {
+        let mut names = self.each_column(", ", |index| columns[index].name.clone());
+        let mut values = self.each_column(", ", |index| {
             let (text, wanted) = (self.text(index), &columns[index].type_name);
             match limits.get(&index) {
                 // Excess spaces must cause an error too.
@@ -159,6 +159,11 @@ impl CopyTable {
                 None => format!("{text}::{wanted}"),
             }
         });
+        let copied = self.types.len();
+        for (column, fill) in columns.iter().skip(copied).zip(self.info.fills_after(copied)) {
+            names += &format!(", {}", column.name);
+            values += &format!(", {}::{}", literal(fill), column.type_name);
+        }
         session.set_source(&self.info, self.id.stream).await?;
         let insert = format!(
             "INSERT INTO {table} ({names}) OVERRIDING SYSTEM VALUE SELECT {values} FROM {}",

@@ -30,7 +30,7 @@ impl<S: Store> PostgresReplica<S> {
     }
 
     /// Returns `None` if the server cannot advance from one position to another, because a copy is
-    /// lost. Otherwise returns the swaps to omit: their copies are lost, but later ones replace them.
+    /// lost or a table could not be altered. Otherwise returns the swaps to omit: their copies are lost, but later ones replace them.
     /// The result holds for as long as the session lasts.
     pub(crate) async fn check_copy_tables(
         &self,
@@ -42,7 +42,8 @@ impl<S: Store> PostgresReplica<S> {
         switches.retain(|(.., switch)| from < switch.position && switch.position <= to);
         let last: BTreeMap<_, _> =
             switches.iter().map(|(table, stream, switch)| ((*table, *stream), *switch)).collect();
-        let (mut omitted, mut needed) = (BTreeSet::new(), Vec::new());
+        let mut omitted = BTreeSet::new();
+        let mut needed = self.unaltered_tables((from, to));
         for (copy, position) in self.staging.direct_copies_of(switches).await? {
             let found = has_rows(&mut session.first().sql, &table_name(copy)).await;
             if !found.map_err(|failure| session.tablet_error(&failure))? {
@@ -56,8 +57,14 @@ impl<S: Store> PostgresReplica<S> {
         }
         let schemas =
             if needed.is_empty() { Vec::new() } else { self.staging.known_schemas().await? };
+        // The transaction leader knows the tables by their newest names.
+        let renamed = self.staging.alterations(from, LogPosition(u64::MAX));
         let lost = needed.iter().filter_map(|(table, position)| {
-            Some((schemas.iter().find(|schema| schema.table == *table)?.name.clone(), *position))
+            let name = match renamed.iter().rfind(|(_, alteration)| alteration.table == *table) {
+                Some((_, alteration)) => &alteration.bindings.name,
+                None => &schemas.iter().find(|schema| schema.table == *table)?.name,
+            };
+            Some((name.clone(), *position))
         });
         self.lost_copies.send_replace(LostCopies::from_iter(lost));
         Ok(needed.is_empty().then_some(omitted))

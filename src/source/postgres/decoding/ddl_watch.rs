@@ -3,9 +3,9 @@
 
 use crate::postgres::tables::relation::Relation;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use untorn_core::record::TableId;
-use untorn_pg_client::triggers::PREFIX;
+use untorn_pg_client::triggers::{PREFIX, REWRITE_NOTE};
 
 /// A note's token is a UUID.
 const NOTE_BYTES: usize = 36;
@@ -34,6 +34,16 @@ pub(crate) struct DdlWatch {
     open_notes: HashMap<u32, BTreeSet<Vec<u8>>>,
     open_relations: HashMap<u32, BTreeMap<u32, Relation>>,
     open_truncated: HashMap<u32, Vec<TableId>>,
+    open_rewritten: HashMap<u32, BTreeSet<u32>>,
+    /// The OIDs of the tables that committed transactions have rewritten, according to their notes.
+    pub(crate) rewritten: BTreeSet<u32>,
+    /// The OIDs of the tables that may get changes which the stream does not carry. That includes those
+    /// of prepared transactions, because a later connection would not know their notes at the commit.
+    pub(crate) unreliable: BTreeSet<u32>,
+    /// The uncommitted transactions that have sent columns which the publication does not list.
+    open_altering: HashSet<u32>,
+    /// Whether one of those has committed.
+    pub(crate) has_altered: bool,
     /// The contents of the notes in committed transactions. An application may have written them.
     pub(crate) notes: Vec<Vec<u8>>,
     /// The tables that the publication lacked while an ended transaction wrote to them.
@@ -51,27 +61,63 @@ impl DdlWatch {
             Message::BeginPrepare { xid, .. } => self.begin(*xid, Phase::Prepared),
             Message::StreamStart { xid, .. } => self.begin(*xid, Phase::InProgress),
             Message::Message { flags, prefix, content, .. }
-                if flags & 1 == 1
-                    && content.len() == NOTE_BYTES
-                    && prefix.strip_prefix(PREFIX) == Some(role) =>
+                if flags & 1 == 1 && prefix.strip_prefix(PREFIX) == Some(role) =>
             {
-                let notes = self.open_notes.entry(self.current.xid).or_default();
-                if notes.len() < NOTES_MAX {
-                    notes.insert(content.to_vec());
-                }
+                self.add_note(content)
             }
-            Message::Commit { .. } if !self.open_notes.is_empty() => self.commit(self.current.xid),
+            Message::Commit { .. }
+                if !(self.open_notes.is_empty() && self.open_rewritten.is_empty()) =>
+            {
+                self.commit(self.current.xid)
+            }
+            Message::Prepare { xid, .. } => self.prepare(*xid),
             Message::StreamCommit { xid, .. } | Message::CommitPrepared { xid, .. } => {
                 self.commit(*xid)
             }
-            Message::StreamPrepare { xid, .. } => self.end_writes(*xid, Phase::Prepared),
+            Message::StreamPrepare { xid, .. } => {
+                self.prepare(*xid);
+                self.end_writes(*xid, Phase::Prepared);
+            }
             Message::StreamAbort { xid, subtransaction_xid, .. } if xid != subtransaction_xid => {}
             Message::StreamAbort { xid, .. } | Message::RollbackPrepared { xid, .. } => {
                 self.open_notes.remove(xid);
+                self.open_rewritten.remove(xid);
+                self.open_altering.remove(xid);
                 self.open_relations.remove(xid);
                 self.open_truncated.remove(xid);
             }
             _ => {}
+        }
+    }
+
+    fn add_note(&mut self, content: &[u8]) {
+        let xid = self.current.xid;
+        let rewritten =
+            str::from_utf8(content).ok().and_then(|note| note.strip_prefix(REWRITE_NOTE));
+        if let Some(relation) = rewritten.and_then(|oid| oid.parse().ok()) {
+            self.open_rewritten.entry(xid).or_default().insert(relation);
+        } else if content.len() == NOTE_BYTES {
+            let notes = self.open_notes.entry(xid).or_default();
+            if notes.len() < NOTES_MAX {
+                notes.insert(content.to_vec());
+            }
+        }
+    }
+
+    fn prepare(&mut self, xid: u32) {
+        self.unreliable.extend(self.open_rewritten.remove(&xid).unwrap_or_default());
+    }
+
+    /// Whether the transaction leader must be told something before the next event.
+    pub(crate) fn has_news(&self) -> bool {
+        self.has_altered
+            || !(self.notes.is_empty() && self.relations.is_empty() && self.rewritten.is_empty())
+    }
+
+    /// Records that the current transaction has sent other columns than the catalog shows.
+    pub(crate) fn add_altered(&mut self) {
+        if self.current.phase != Phase::Committed {
+            self.open_altering.insert(self.current.xid);
         }
     }
 
@@ -95,6 +141,14 @@ impl DdlWatch {
     }
 
     fn commit(&mut self, xid: u32) {
+        if self.open_altering.remove(&xid) {
+            self.has_altered = true;
+            self.ended.push(SentTransaction { xid, phase: Phase::Committed });
+        }
+        if let Some(relations) = self.open_rewritten.remove(&xid) {
+            self.rewritten.extend(relations);
+            self.ended.push(SentTransaction { xid, phase: Phase::Committed });
+        }
         if let Some(notes) = self.open_notes.remove(&xid) {
             self.notes.extend(notes);
             self.ended.push(SentTransaction { xid, phase: Phase::Committed });

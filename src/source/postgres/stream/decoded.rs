@@ -7,7 +7,7 @@ use crate::postgres::decoding::assemble::{Change, TransactionAssembler};
 use crate::postgres::decoding::charset::Charset;
 use crate::postgres::decoding::commit_watch::CommitWatch;
 use crate::postgres::decoding::confirm::ConfirmTracker;
-use crate::postgres::decoding::ddl_watch::DdlWatch;
+use crate::postgres::decoding::ddl_watch::{DdlWatch, Phase};
 use crate::postgres::decoding::frame::{Decoder, Frame};
 use crate::postgres::decoding::gid::GidPattern;
 use crate::postgres::decoding::gid_watch::GidWatch;
@@ -32,7 +32,7 @@ use tokio::sync::mpsc;
 use untorn_api::metrics::{CAUSE, MARKER_FAULTS};
 use untorn_api::source::{Catalog, SourceError, Stream, StreamEvent};
 use untorn_core::coordinator::MarkerError;
-use untorn_core::record::{HybridTime, OpId};
+use untorn_core::record::{HybridTime, OpId, split_table_name};
 use untorn_pg_client::{Failure, Sql, Target};
 
 pub struct PostgresStream {
@@ -285,6 +285,12 @@ impl PostgresStream {
         state.set_columns(id, &relation, Vec::new());
         let relation_id = self.citus.relation(&mut relation, &self.assembler);
         if relation_id.is_none() || rules.name_of(&relation.namespace, &relation.name).is_none() {
+            // A replicated table misses the rows that were written while it had an excluded name.
+            let listed = self.new_tables.listed_name(id).filter(|_| relation_id.is_some());
+            let listed = listed.as_deref().and_then(split_table_name);
+            if listed.is_some_and(|(schema, table)| rules.name_of(&schema, table).is_some()) {
+                state.ddl.unreliable.insert(id);
+            }
             self.assembler.exclude(id);
             self.state.relation = None;
             return Ok(());
@@ -298,8 +304,15 @@ impl PostgresStream {
         let is_listed = self.new_tables.is_listed(&relation);
         let is_known = is_listed && self.columns.is_published(&relation);
         let loaded = async {
-            if !is_known && !self.positions.visibility.wait(session, state.ddl.current).await? {
-                relation.uncommitted_types.clone_from(&state.types);
+            if !is_known {
+                let transaction = state.ddl.current;
+                if self.positions.visibility.wait(session, transaction).await? {
+                    // Any other transaction may have ended with a rollback.
+                    relation.is_committed = transaction.phase == Phase::Committed;
+                } else {
+                    relation.uncommitted_types.clone_from(&state.types);
+                    state.ddl.add_altered();
+                }
             }
             if !is_known && self.may_send_generated {
                 let ignored = relation.remove_ignored_columns(session, publication).await?;
@@ -348,6 +361,14 @@ impl PostgresStream {
             let id = Some(relation.id);
             relation.layout(session, &target.label(), catalog.as_ref(), id).await?;
             ddl.relations.pop();
+        }
+        if ddl.has_altered {
+            catalog.refresh().await;
+            ddl.has_altered = false;
+        }
+        if !ddl.rewritten.is_empty() {
+            catalog.rewritten(&ddl.rewritten, true).await?;
+            ddl.rewritten.clear();
         }
         let token = async { Triggers::read(session, target.user()).await?.token(session).await };
         match token.await {
@@ -471,8 +492,11 @@ impl Stream for PostgresStream {
                 self.catalog.truncated(&self.state.ddl.truncated).await?;
                 self.state.ddl.truncated.clear();
             }
-            let DdlWatch { notes, relations, .. } = &self.state.ddl;
-            if self.state.unchecked.is_some() && !(notes.is_empty() && relations.is_empty()) {
+            if self.state.unchecked.is_some() && !self.state.ddl.unreliable.is_empty() {
+                self.catalog.rewritten(&self.state.ddl.unreliable, false).await?;
+                self.state.ddl.unreliable.clear();
+            }
+            if self.state.unchecked.is_some() && self.state.ddl.has_news() {
                 Box::pin(self.announce_ddl()).await.inspect_err(|_| self.sql = None)?;
             }
             match self.state.unchecked.take() {

@@ -97,6 +97,7 @@ mod tests {
             columns: vec![price],
             later_columns: Vec::new(),
             uncommitted_types: HashMap::new(),
+            is_committed: false,
         }
     }
 

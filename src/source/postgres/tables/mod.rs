@@ -9,6 +9,7 @@ pub mod definitions;
 pub mod guard;
 pub mod hazards;
 pub mod new_tables;
+mod old_values;
 pub mod privileges;
 pub mod publication_watch;
 mod raw_copy;

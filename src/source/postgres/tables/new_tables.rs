@@ -53,7 +53,17 @@ const CREATIONS: &str = "
       AND EXISTS (SELECT FROM pg_catalog.pg_type t WHERE t.oid = c.reltype AND t.xmin = made.xmin AND t.cmin = made.cmin)
       -- The rows of a detached partition were sent under the name of its root.
       AND (NOT b.pubviaroot OR c.xmin = made.xmin)
-      AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND (attisdropped OR atthasmissing))";
+      AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND (attisdropped OR atthasmissing))
+      -- A value that was sent with a composite type's dropped attribute would get it as a new one.
+      AND NOT EXISTS (
+          WITH RECURSIVE types(type) AS (
+              SELECT atttypid FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND atttypid >= 16384
+              UNION SELECT part FROM types JOIN pg_catalog.pg_type t ON t.oid = type, LATERAL (
+                  SELECT typelem UNION ALL SELECT typbasetype
+                  UNION ALL SELECT atttypid FROM pg_catalog.pg_attribute WHERE attrelid = typrelid) p (part)
+              WHERE part >= 16384)
+          SELECT FROM types JOIN pg_catalog.pg_type t ON t.oid = type
+          JOIN pg_catalog.pg_attribute ON attrelid = typrelid AND attisdropped)";
 
 /// A prepared transaction that has created or renamed one of these tables. With NULL: one that has
 /// created any table and written to it.
@@ -169,6 +179,11 @@ impl NewTables {
     pub fn is_listed(&self, relation: &Relation) -> bool {
         let state = self.0.lock();
         state.listed.as_ref().and_then(|listed| listed.get(&relation.id)) == Some(&relation.name())
+    }
+
+    /// Returns a table's name in the last reading.
+    pub fn listed_name(&self, id: u32) -> Option<String> {
+        self.0.lock().listed.as_ref()?.get(&id).cloned()
     }
 
     /// Records the stream's description of a table.

@@ -8,7 +8,7 @@ use super::hazards::Hazards;
 use super::new_tables::NewTables;
 use super::relation::{self, PublishedRelation};
 use super::rules::TableRules;
-use super::{definitions, shards, type_parts};
+use super::{definitions, old_values, shards, type_parts};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -110,7 +110,12 @@ impl PublicationWatch {
         }
         let has_changed = last.take().is_none_or(|found| found.catalog != catalog);
         let before = relation::publication_id(sql, publication).await?;
+        // Otherwise a migration between two of the queries could look like one that needs a copy,
+        // or hide one that does.
+        sql.text("BEGIN ISOLATION LEVEL REPEATABLE READ").await?;
         let mut tables = relation::published(sql, publication).await?;
+        let details = old_values::load(sql, &tables).await?;
+        sql.text("COMMIT").await?;
         // A dropped publication, which may be about to be recreated, says nothing about its tables.
         // Treating them all as unpublished would remove their rows for readers.
         if before.is_none() || before != relation::publication_id(sql, publication).await? {
@@ -123,9 +128,13 @@ impl PublicationWatch {
         let names = parts().filter(|part| part.starts_with(NAMES)).map(str::to_owned).collect();
         let next = |part: &str| part.strip_prefix(NOW)?.split_once('.')?.1.parse().ok();
         let open_below = parts().find_map(next).filter(|_| has_changed);
+        let describe = |table: &PublishedRelation| PublishedTable {
+            details: details.get(&table.relation.id).cloned(),
+            ..table.to_published_table()
+        };
         let result = match relation::retain_replicated(&mut tables, rules) {
             Ok(()) => Ok(Publication {
-                tables: tables.iter().map(PublishedRelation::to_published_table).collect(),
+                tables: tables.iter().map(describe).collect(),
                 definitions: definitions::load(sql, &tables, rules).await?.into(),
             }),
             Err(clash) => Err(PublicationError::NameClash(clash)),

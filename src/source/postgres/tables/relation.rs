@@ -64,6 +64,8 @@ pub struct Relation {
     pub later_columns: Vec<RelationColumn>,
     /// The stream's names for its types, by OID, if the catalog may not show them yet.
     pub uncommitted_types: HashMap<u32, String>,
+    /// Whether the catalog shows the transaction whose changes the stream describes.
+    pub is_committed: bool,
 }
 
 impl Relation {
@@ -95,6 +97,7 @@ impl Relation {
             columns: columns.iter().map(described).collect(),
             later_columns: Vec::new(),
             uncommitted_types: HashMap::new(),
+            is_committed: false,
         })
     }
 
@@ -240,8 +243,11 @@ impl Relation {
             type_names(sql, &types).await.map_err(|failure| failure.to_source_error(server))?,
         );
         let columns = self.columns.iter().map(|column| column.to_column(&names)).collect();
-        let relation_info =
-            relation.map(|relation| RelationInfo { relation, content: self.content() });
+        let relation_info = relation.map(|relation| RelationInfo {
+            relation,
+            content: self.content(),
+            is_read: self.is_committed,
+        });
         let schema = catalog.table(&self.name(), columns, relation_info).await?;
         Ok(TableLayout { schema, identity: self.identity, unreadable: self.unreadable })
     }
@@ -326,6 +332,7 @@ impl PublishedRelation {
             columns: Relation::describe_columns(&self.relation.columns),
             scope: self.scope.clone(),
             is_new: false,
+            details: None,
         }
     }
 }
@@ -414,6 +421,7 @@ pub async fn published(
                     columns: Vec::new(),
                     later_columns: Vec::new(),
                     uncommitted_types: HashMap::new(),
+                    is_committed: false,
                 },
                 partitioned: row.get(4),
                 // -1 means that the table was never analyzed.

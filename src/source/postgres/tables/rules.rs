@@ -2,6 +2,7 @@
 
 use super::type_parts::FIRST_USER_OID;
 use async_trait::async_trait;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use untorn_api::source::{Catalog, SourceError};
@@ -214,6 +215,14 @@ impl Catalog for RenamingCatalog {
 
     async fn truncated(&self, tables: &[TableId]) -> Result<(), SourceError> {
         self.catalog.truncated(tables).await
+    }
+
+    async fn rewritten(
+        &self,
+        relations: &BTreeSet<u32>,
+        is_committed: bool,
+    ) -> Result<(), SourceError> {
+        self.catalog.rewritten(relations, is_committed).await
     }
 
     async fn refresh(&self) {

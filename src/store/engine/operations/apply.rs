@@ -101,7 +101,7 @@ impl<S: Store> TabletState<S> {
                         }
                     }
                 }
-                Work::Hold(_) => {}
+                Work::Hold(_) | Work::Alter(_) => {}
                 Work::Left { stream, retained } => {
                     self.remove_stream(&mut step, *stream, retained)?
                 }

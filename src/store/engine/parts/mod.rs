@@ -17,6 +17,7 @@
 //! | atomic write steps; key helpers | `step`; `keyspace` |
 
 pub(super) mod abandoned_copies;
+pub(super) mod alterations;
 pub(super) mod branch;
 pub(super) mod branches;
 pub(super) mod chunks;

@@ -22,13 +22,19 @@ impl Schemas {
         Ok(Self(schemas))
     }
 
-    /// Stores the schemas that are new or have changed.
+    /// Stores the schemas that are new or have changed. A replicated table keeps the name under
+    /// which it first arrived, because a rename takes effect only at its position in the log.
     pub(crate) fn register<S: Store>(&mut self, store: &S, schemas: &[TableSchema]) -> Result {
         for schema in schemas {
             let id = (schema.table, schema.version);
-            if self.0.get(&id) != Some(schema) {
-                put_one(store, keys::schema(id.0, id.1), encode(schema)?)?;
-                self.0.insert(id, schema.clone());
+            let known = self.get(schema.table, None).filter(|_| !schema.table.is_local());
+            let name = known.map_or(&schema.name, |known| &known.name);
+            let is_stored =
+                |stored: &TableSchema| stored.name == *name && stored.columns == schema.columns;
+            if !self.0.get(&id).is_some_and(is_stored) {
+                let schema = TableSchema { name: name.clone(), ..schema.clone() };
+                put_one(store, keys::schema(id.0, id.1), encode(&schema)?)?;
+                self.0.insert(id, schema);
             }
         }
         Ok(())

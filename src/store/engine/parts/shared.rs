@@ -1,5 +1,6 @@
 //! The tablet state that readers use concurrently with the write worker.
 
+use super::alterations::Alterations;
 use super::chunks::each_in_chunk;
 use super::copies::parse_part;
 use super::histories::Histories;
@@ -39,6 +40,7 @@ pub(crate) struct Shared<S> {
     pub(crate) local_limits: RwLock<LocalReadLimits>,
     /// Only the worker changes the runs, but readers may cache their records.
     runs: Mutex<Runs>,
+    pub(crate) alterations: Mutex<Alterations>,
 }
 
 impl<S> Shared<S> {
@@ -95,6 +97,7 @@ impl<S: Store> Shared<S> {
             received: watch::Sender::new(received),
             wal,
             histories,
+            alterations: Mutex::new(Alterations::recover(store)?),
             id: OnceLock::new(),
             truncations: RwLock::new(Arc::new(recover_truncations(store)?)),
             horizon: RwLock::new(ReadPoint { position, time }),

@@ -38,7 +38,8 @@ impl<S: Store> Engine<S> {
                 | Work::Discard { .. }
                 | Work::Left { .. }
                 | Work::Local(_)
-                | Work::Hold(_) => 1,
+                | Work::Hold(_)
+                | Work::Alter(_) => 1,
                 Work::TableSwitch {
                     switch: TableSwitch::Visible { .. } | TableSwitch::Hidden { .. },
                     ..
@@ -155,7 +156,11 @@ impl<S: Store> TabletState<S> {
                         self.commit_to_copies(applying, branches)?;
                     }
                 }
-                Work::Discard { .. } | Work::Left { .. } | Work::Local(_) | Work::Hold(_) => {}
+                Work::Discard { .. }
+                | Work::Left { .. }
+                | Work::Local(_)
+                | Work::Hold(_)
+                | Work::Alter(_) => {}
             }
             if step.batch.bytes >= APPLY_BYTES {
                 self.write_step(&mut step)?;

@@ -202,7 +202,8 @@ impl<S: Store> TabletState<S> {
                     | Work::Discard { .. }
                     | Work::Left { .. }
                     | Work::Local(_)
-                    | Work::Hold(_) => continue,
+                    | Work::Hold(_)
+                    | Work::Alter(_) => continue,
                     Work::TableSwitch { stream, table, switch } => {
                         HeldWork::Switch { stream, table, switch }
                     }

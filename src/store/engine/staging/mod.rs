@@ -2,6 +2,7 @@
 //! stored here by the usual rules, read when their transactions are decided, and deleted once the
 //! server has them durably.
 
+mod alterations;
 mod copies;
 mod direct;
 mod held;
@@ -190,9 +191,14 @@ impl<S: Store> Engine<S> {
         self.call(ReplyWhen::Now, record).await
     }
 
-    /// Returns every table schema that the tablet has received.
+    /// Returns every table schema that the tablet has received, under the names of [`Self::bindings`].
     pub async fn known_schemas(&self) -> Result<Vec<TableSchema>> {
-        self.call(ReplyWhen::Now, |state| Ok(state.schemas.all().cloned().collect())).await
+        let bindings = self.bindings();
+        let bind = move |schema: &TableSchema| match bindings.get(&schema.table) {
+            Some(bindings) => bindings.bind(schema),
+            None => schema.clone(),
+        };
+        self.call(ReplyWhen::Now, move |state| Ok(state.schemas.all().map(bind).collect())).await
     }
 }
 
@@ -238,7 +244,8 @@ fn read_items<S: Store>(
                 | Work::TableSwitch { .. }
                 | Work::Left { .. }
                 | Work::Local(_)
-                | Work::Hold(_),
+                | Work::Hold(_)
+                | Work::Alter(_),
             )
             | None => &[],
         };

@@ -1,0 +1,48 @@
+//! Why tables are copied again, for the status and for the daemon's log. A new leader does not
+//! know the reasons of its predecessor.
+
+use super::Coordinator;
+use super::binding::all_parts;
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, Default, Hash, PartialEq)]
+pub(super) struct CopyReasons {
+    by_table: BTreeMap<String, String>,
+    /// The tables whose reasons have not been taken yet.
+    new: Vec<String>,
+}
+
+impl CopyReasons {
+    /// Keeps the first reason, because later ones are often its consequences.
+    pub(super) fn note(&mut self, table: &str, reason: &str) {
+        if !self.by_table.contains_key(table) {
+            self.by_table.insert(table.to_owned(), reason.to_owned());
+            self.new.push(table.to_owned());
+        }
+    }
+}
+
+impl Coordinator {
+    /// Returns why each of the tables that are being copied again needs that.
+    #[must_use]
+    pub fn copy_reasons(&self) -> &BTreeMap<String, String> {
+        &self.copy_reasons.by_table
+    }
+
+    /// Returns the tables that were found to need a copy since the last call, with the reasons.
+    pub fn take_copy_reasons(&mut self) -> Vec<(String, String)> {
+        let CopyReasons { by_table, new } = &mut self.copy_reasons;
+        let with_reason = |table: String| {
+            let reason = by_table.get(&table)?.clone();
+            Some((table, reason))
+        };
+        new.drain(..).filter_map(with_reason).collect()
+    }
+
+    pub(super) fn forget_copy_reasons(&mut self) {
+        let state = self.log.state();
+        let CopyReasons { by_table, new } = &mut self.copy_reasons;
+        by_table.retain(|table, _| all_parts(state, table).any(|(_, copy)| !copy.is_complete()));
+        new.retain(|table| by_table.contains_key(table));
+    }
+}

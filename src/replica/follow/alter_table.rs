@@ -1,0 +1,356 @@
+//! Runs the statements for changes that touch no rows.
+
+use crate::error::{ReplicaError, is_transient};
+use crate::sessions::session::ReplicaSession;
+use crate::tables::names::{parts, quoted};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+use untorn_api::tablet::TabletError;
+use untorn_core::coordinator::{Alteration, Fill, Step};
+use untorn_core::problem::Kind;
+use untorn_core::record::{LogPosition, TableId, table_name};
+use untorn_pg_client::settings::briefly;
+use untorn_pg_client::{Failure, Sql, literal, quote};
+use untorn_schema::{PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, Renaming};
+use untorn_store::engine::TableBindings;
+
+/// A table and its ancestors, each with whether it is a partition and has the column $2.
+const ANCESTORS: &str = "
+    WITH RECURSIVE above (relation, height) AS (
+        SELECT pg_catalog.to_regclass($1)::oid, 0
+        UNION ALL SELECT inhparent, height + 1
+        FROM above JOIN pg_catalog.pg_inherits ON inhrelid = relation AND inhseqno = 1)
+    SELECT nspname::text, relname::text, relispartition, EXISTS (
+        SELECT FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attname = $2::text) AS has_column
+    FROM above JOIN pg_catalog.pg_class c ON c.oid = relation
+    JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace ORDER BY height";
+
+/// A table and its descendants.
+const DESCENDANTS: &str = "
+    WITH RECURSIVE below (relation) AS (
+        SELECT pg_catalog.to_regclass($1)::oid
+        UNION SELECT inhrelid FROM below JOIN pg_catalog.pg_inherits ON inhparent = relation)
+    SELECT nspname::text, relname::text FROM below JOIN pg_catalog.pg_class c ON c.oid = relation
+    JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace";
+
+/// The relation of a name, with the replicated tables that were written to it.
+const OCCUPANT: &str = "
+    SELECT c.oid, relkind = 'p' AS is_partitioned,
+        ARRAY(SELECT table_id FROM untorn.relations WHERE relation = c.oid) AS tables
+    FROM pg_catalog.pg_class c WHERE c.oid = pg_catalog.to_regclass($1)";
+
+/// The first step that failed for each table: its position, and the cause.
+pub(super) type Failures = BTreeMap<TableId, (LogPosition, String)>;
+
+/// The cause, if the server refused.
+type Attempt = Result<(), String>;
+
+pub(super) struct TableAlterer {
+    /// The tables whose rows stay, with their final names.
+    pub(super) kept: BTreeMap<TableId, String>,
+    /// The final bindings.
+    pub(super) bindings: Arc<TableBindings>,
+}
+
+/// A table that a change of columns may have to start at.
+struct Ancestor {
+    name: String,
+    is_partition: bool,
+    has_column: bool,
+}
+
+/// The steps of one log entry, each with the final name of its table.
+type EntrySteps<'a> = HashSet<(&'a str, &'a Step)>;
+
+impl TableAlterer {
+    /// Takes the steps in the open transaction.
+    pub(super) async fn run(
+        &self,
+        session: &mut ReplicaSession,
+        alterations: &[(LogPosition, Alteration)],
+    ) -> Result<Failures, ReplicaError> {
+        let mut steps = alterations.iter().flat_map(|(_, alteration)| &alteration.steps);
+        let is_rename =
+            |step: &Step| matches!(step, Step::RenameTable { .. } | Step::RenameColumn { .. });
+        let renaming = match steps.any(is_rename) {
+            true => Some(Renaming::begin(&mut session.sql).await?),
+            false => None,
+        };
+        let mut failures = Failures::new();
+        let entries = || alterations.chunk_by(|(one, _), (next, _)| one == next);
+        // The tables come first, so that their columns are found under the final names.
+        if let Some(renaming) = &renaming {
+            for entry in entries() {
+                self.rename_tables(session, renaming, entry, &mut failures).await?;
+            }
+        }
+        for entry in entries() {
+            self.alter_columns(&mut session.sql, entry, &mut failures).await?;
+        }
+        if let Some(renaming) = renaming {
+            renaming.finish(&mut session.sql).await?;
+        }
+        Ok(failures)
+    }
+
+    async fn rename_tables(
+        &self,
+        session: &mut ReplicaSession,
+        renaming: &Renaming,
+        entry: &[(LogPosition, Alteration)],
+        failures: &mut Failures,
+    ) -> Result<(), ReplicaError> {
+        let mut renamed_schemas = BTreeMap::new();
+        for (position, Alteration { table, steps, .. }) in entry {
+            let Some(Step::RenameTable { from, to, with_schema }) = steps.first() else { continue };
+            if failures.contains_key(table) {
+                continue;
+            }
+            let (old_schema, old_name) = parts(from);
+            let (new_schema, _) = parts(to);
+            if *with_schema
+                && old_schema != new_schema
+                && !renamed_schemas.contains_key(&old_schema)
+            {
+                let is_renamed =
+                    self.rename_schema(&mut session.sql, (&old_schema, &new_schema), entry).await?;
+                renamed_schemas.insert(old_schema.clone(), is_renamed.then_some(new_schema));
+            }
+            let current = match renamed_schemas.get(&old_schema) {
+                Some(Some(schema)) => table_name(schema, old_name),
+                _ => from.clone(),
+            };
+            if current != *to && exists(&mut session.sql, to).await? && renaming.is_own(&quoted(to))
+            {
+                let message = format!(
+                    "the source renamed table {} to {}, but the replica has its own object of that name",
+                    quoted(from),
+                    quoted(to)
+                );
+                let problem = session.label().problem(Kind::TableNotEmpty, message).with_table(to);
+                return Err(TabletError::Refused(
+                    problem.with_remedy("rename or drop that object"),
+                )
+                .into());
+            }
+            match self.rename_table(&mut session.sql, &current, to).await? {
+                Ok(()) => rename_in_records(session, *table, from, to).await?,
+                Err(cause) => _ = failures.insert(*table, (*position, cause)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Renames a schema, unless a replicated table is to stay in it, or that would give a table the
+    /// name that another one needs. Returns whether it has.
+    async fn rename_schema(
+        &self,
+        sql: &mut Sql,
+        (from, to): (&str, &str),
+        entry: &[(LogPosition, Alteration)],
+    ) -> Result<bool, Failure> {
+        if self.kept.values().any(|name| parts(name).0 == from) {
+            return Ok(false);
+        }
+        for step in entry.iter().flat_map(|(_, alteration)| &alteration.steps) {
+            let Step::RenameTable { from: old, to: new, .. } = step else { continue };
+            let (schema, name) = parts(new);
+            let displaced = table_name(from, name);
+            if schema == to && displaced != *old && exists(sql, &displaced).await? {
+                return Ok(false);
+            }
+        }
+        let statement = format!("ALTER SCHEMA {} RENAME TO {}", quote(from), quote(to));
+        Ok(attempt(sql, &statement).await?.is_ok())
+    }
+
+    /// Renames a table, in place of one that no longer has its name at the source.
+    async fn rename_table(&self, sql: &mut Sql, from: &str, to: &str) -> Result<Attempt, Failure> {
+        if from == to {
+            return Ok(Ok(()));
+        }
+        let (old_schema, old_name) = parts(from);
+        let (new_schema, new_name) = parts(to);
+        let mut statements = Vec::new();
+        if let Some(occupant) = sql.query(OCCUPANT, &[&quoted(to)]).await?.first() {
+            let written_as: Vec<i64> = occupant.get("tables");
+            if self.kept.keys().any(|table| written_as.contains(&i64::from(table.0))) {
+                return Ok(Err(format!("another replicated table is still called {to}")));
+            }
+            // The source may only have renamed a partitioned table. The next migration finds out.
+            statements.push(match occupant.get("is_partitioned") {
+                true => {
+                    let oid: u32 = occupant.get("oid");
+                    format!("ALTER TABLE {} RENAME TO {PROVISIONAL_PREFIX}{oid}", quoted(to))
+                }
+                false => format!("DROP TABLE {}", quoted(to)),
+            });
+        }
+        let schema = quote(&new_schema);
+        let mut name = quote(old_name);
+        if old_schema != new_schema {
+            // Even with IF NOT EXISTS, CREATE SCHEMA requires the privilege to create a schema.
+            let found = format!("SELECT pg_catalog.to_regnamespace({})", literal(&schema));
+            if sql.text(&found).await?.is_none() {
+                statements.push(format!("CREATE SCHEMA {schema}"));
+            }
+            // The old name may be taken in the new schema, and the new name in the old one.
+            name = format!("{PROVISIONAL_PREFIX}moved");
+            statements.push(format!("ALTER TABLE {} RENAME TO {name}", quoted(from)));
+            statements
+                .push(format!("ALTER TABLE {}.{name} SET SCHEMA {schema}", quote(&old_schema)));
+        }
+        statements.push(format!("ALTER TABLE {schema}.{name} RENAME TO {}", quote(new_name)));
+        let result = attempt(sql, &statements.join("; ")).await?;
+        Ok(result.map_err(|cause| format!("could not rename table {from} to {to}: {cause}")))
+    }
+
+    async fn alter_columns(
+        &self,
+        sql: &mut Sql,
+        entry: &[(LogPosition, Alteration)],
+        failures: &mut Failures,
+    ) -> Result<(), Failure> {
+        let name_of = |table| self.bindings.get(table).map_or("", |bindings| &*bindings.name);
+        let mut pending = EntrySteps::new();
+        for (_, Alteration { table, steps, .. }) in entry {
+            pending.extend(steps.iter().map(|step| (name_of(table), step)));
+        }
+        for (position, Alteration { table, steps, .. }) in entry {
+            let name = name_of(table);
+            for step in steps {
+                if failures.contains_key(table) || !pending.contains(&(name, step)) {
+                    continue;
+                }
+                let result = self.alter_column(sql, name, step, &mut pending).await?;
+                if let Err(cause) = result {
+                    failures.insert(*table, (*position, format!("could not {step}: {cause}")));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes a step for a table and all tables that share its column, and removes it from
+    /// `pending` for each of them.
+    async fn alter_column(
+        &self,
+        sql: &mut Sql,
+        table: &str,
+        step: &Step,
+        pending: &mut EntrySteps<'_>,
+    ) -> Result<Attempt, Failure> {
+        let column = match step {
+            Step::RenameTable { .. } => return Ok(Ok(())),
+            Step::RenameColumn { from: name, .. }
+            | Step::AddColumn { name, .. }
+            | Step::AddNullColumn { name, .. } => name,
+        };
+        let ancestors = ancestors(sql, table, column).await?;
+        let is_shared = |pair: &&[Ancestor]| match step {
+            Step::RenameColumn { .. } => pair[1].has_column,
+            _ => pair[0].is_partition || pending.contains(&(&*pair[1].name, step)),
+        };
+        let Some(top) = ancestors.get(ancestors.windows(2).take_while(is_shared).count()) else {
+            return Ok(Err("the table does not exist".into()));
+        };
+        if let Step::AddNullColumn { sql_type, .. } = step {
+            // Its first row, or another server's migration, may have added it already.
+            return match top.has_column {
+                true => Ok(Ok(())),
+                false => attempt(sql, &add_column_sql(&top.name, column, sql_type, None)).await,
+            };
+        }
+        let rows = sql.query(DESCENDANTS, &[&quoted(&top.name)]).await?;
+        let affected: BTreeSet<String> =
+            rows.iter().map(|row| table_name(row.get(0), row.get(1))).collect();
+        let mut kept = self.kept.values().filter(|name| affected.contains(*name));
+        if let Some(other) = kept.find(|name| !pending.contains(&(&***name, step))) {
+            return Ok(Err(format!(
+                "that would also change {other}, which no source has changed so"
+            )));
+        }
+        let shown = "SELECT FROM untorn.displaced_rows WHERE table_name = ANY ($1) LIMIT 1";
+        if !sql.query(shown, &[&Vec::from_iter(&affected)]).await?.is_empty() {
+            return Ok(Err("several servers have rows with the same key".into()));
+        }
+        let statement = match step {
+            Step::AddColumn { fill: Fill { sql_type, value, .. }, .. } => {
+                add_column_sql(&top.name, column, sql_type, Some(value))
+            }
+            Step::RenameColumn { to, .. } => {
+                format!(
+                    "ALTER TABLE {} RENAME {} TO {}",
+                    quoted(&top.name),
+                    quote(column),
+                    quote(to)
+                )
+            }
+            Step::RenameTable { .. } | Step::AddNullColumn { .. } => return Ok(Ok(())),
+        };
+        let result = attempt(sql, &statement).await?;
+        if result.is_ok() {
+            pending.retain(|(name, other)| *other != step || !affected.contains(*name));
+        }
+        Ok(result)
+    }
+}
+
+async fn ancestors(sql: &mut Sql, table: &str, column: &str) -> Result<Vec<Ancestor>, Failure> {
+    let ancestor = |row: &tokio_postgres::Row| Ancestor {
+        name: table_name(row.get("nspname"), row.get("relname")),
+        is_partition: row.get("relispartition"),
+        has_column: row.get("has_column"),
+    };
+    Ok(sql.query(ANCESTORS, &[&quoted(table), &column]).await?.iter().map(ancestor).collect())
+}
+
+/// The server keeps the value for the existing rows in its catalog. The source's own default, which
+/// may be another one by now, arrives with its other definitions.
+fn add_column_sql(table: &str, column: &str, sql_type: &str, value: Option<&str>) -> String {
+    let table = quoted(table);
+    let column = quote(column);
+    // An explicit NULL overrides the default of a domain.
+    let value = value.map_or_else(|| "NULL".to_owned(), literal);
+    format!(
+        "ALTER TABLE {table} ADD {column} {sql_type} DEFAULT {value};
+         ALTER TABLE {table} ALTER {column} DROP DEFAULT;
+         COMMENT ON COLUMN {table}.{column} IS '{PROVISIONAL_COMMENT}'"
+    )
+}
+
+async fn exists(sql: &mut Sql, table: &str) -> Result<bool, Failure> {
+    let query = format!("SELECT pg_catalog.to_regclass({})", literal(&quoted(table)));
+    Ok(sql.text(&query).await?.is_some())
+}
+
+/// Updates untorn's own tables.
+async fn rename_in_records(
+    session: &mut ReplicaSession,
+    table: TableId,
+    from: &str,
+    to: &str,
+) -> Result<(), Failure> {
+    let statement = "
+        WITH relations AS (UPDATE untorn.relations SET name = $4 WHERE table_id = $1),
+            overlaps_ AS (UPDATE untorn.key_overlaps SET name = $3 WHERE table_id = $1),
+            displaced AS (UPDATE untorn.displaced_rows SET table_name = $3 WHERE table_name = $2)
+        DELETE FROM untorn.layouts WHERE name IN ($2, $3)";
+    session.execute(statement, &[&i64::from(table.0), &from, &to, &quoted(to)]).await?;
+    session.are_overlaps_known = false;
+    Ok(())
+}
+
+/// Runs all of the statements or none.
+async fn attempt(sql: &mut Sql, statements: &str) -> Result<Attempt, Failure> {
+    // A syntax error would prevent a savepoint in the same message.
+    sql.text(&briefly("SAVEPOINT altered")).await?;
+    match sql.text(&format!("{statements}; RELEASE altered")).await {
+        Ok(_) => Ok(Ok(())),
+        Err(failure) if !is_transient(&failure) => {
+            sql.text("ROLLBACK TO altered; RELEASE altered").await?;
+            Ok(Err(failure.message))
+        }
+        Err(failure) => Err(failure),
+    }
+}

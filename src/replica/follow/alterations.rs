@@ -1,0 +1,190 @@
+//! Makes the changes that the transaction leader follows without a copy, and keeps the bindings by
+//! which rows with other names reach their columns.
+//!
+//! Bindings hold for older and newer rows alike. So all changes of a hold are made first, in the
+//! transaction that then applies its rows. If one cannot be made, or the altered table rejects a
+//! row, the replica stays where it is until a copy of that table has arrived.
+
+use super::alter_table::TableAlterer;
+use crate::error::ReplicaError;
+use crate::sessions::all_servers::Sessions;
+use crate::state::table_parts::visible_tables;
+use crate::state::{PostgresReplica, ServerState};
+use crate::tables::names::quoted;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tracing::{info, warn};
+use untorn_api::tablet::TabletError;
+use untorn_core::coordinator::{Alteration, Bindings};
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{LogPosition, TableId};
+use untorn_pg_client::quote;
+use untorn_schema::{OtherNames, Stage};
+use untorn_store::store::Store;
+
+/// The positions after which, and up to which, one transaction applies decisions.
+pub(crate) type Span = (LogPosition, LogPosition);
+
+impl<S: Store> PostgresReplica<S> {
+    /// Makes the bindings those of the position that the server has, or is about to commit.
+    pub(crate) fn refresh_bindings(&self, position: LogPosition) {
+        let before = self.staging.bindings();
+        self.staging.bind_through(position);
+        let bindings = self.staging.bindings();
+        if !Arc::ptr_eq(&before, &bindings) {
+            self.clear_table_cache();
+        }
+        self.share_bindings();
+    }
+
+    /// Tells the follower under which names the sources' schemas have the replica's tables.
+    pub(crate) fn share_bindings(&self) {
+        let Some(follower) = &self.follower else { return };
+        let sources = self.sources();
+        let other_names = |bindings: &Bindings| {
+            let live =
+                bindings.source_names.iter().filter(|(stream, _)| sources.live.contains(stream));
+            let at_servers = live.filter_map(|(stream, name)| {
+                Some((sources.names.get(stream)?.clone(), quoted(name)))
+            });
+            let columns = bindings.aliases.iter().map(|(alias, name)| (quote(alias), quote(name)));
+            OtherNames {
+                table: quoted(&bindings.name),
+                at_servers: at_servers.collect(),
+                columns: columns.collect(),
+            }
+        };
+        follower.state.lock().other_names =
+            self.staging.bindings().values().map(other_names).collect();
+    }
+
+    fn alterations_with_steps(&self, (from, to): Span) -> Vec<(LogPosition, Alteration)> {
+        let mut alterations = self.staging.alterations(from, to);
+        alterations.retain(|(_, alteration)| !alteration.steps.is_empty());
+        alterations
+    }
+
+    /// Returns the tables whose rows are all written by copies, or that have none afterward.
+    fn replaced_tables(&self, (from, to): Span) -> BTreeSet<TableId> {
+        let mut keeps_rows = BTreeMap::new();
+        for (table, stream, switch) in self.staging.switches() {
+            if switch.position <= to {
+                keeps_rows
+                    .insert((table, stream), switch.base.is_some() && switch.position <= from);
+            }
+        }
+        let live = &self.sources().live;
+        let mut tables: BTreeSet<TableId> = keeps_rows.keys().map(|(table, _)| *table).collect();
+        for ((table, stream), keeps) in keeps_rows {
+            if keeps && live.contains(&stream) {
+                tables.remove(&table);
+            }
+        }
+        tables
+    }
+
+    /// Returns the tables that must be copied before the server can advance, each with the position
+    /// of the change that needs it.
+    pub(crate) fn unaltered_tables(&self, span: Span) -> Vec<(TableId, LogPosition)> {
+        let mut unaltered = self.unaltered.lock();
+        unaltered.retain(|_, position| *position > span.0);
+        if unaltered.is_empty() {
+            return Vec::new();
+        }
+        let replaced = self.replaced_tables(span);
+        let needed = unaltered.iter().filter(|(table, _)| !replaced.contains(table));
+        needed.map(|(table, position)| (*table, *position)).collect()
+    }
+
+    /// Makes the changes within a span, in the open transaction. `is_retry` says that an earlier
+    /// attempt has failed.
+    pub(crate) async fn alter_tables(
+        &self,
+        session: &mut Sessions,
+        span: Span,
+        is_retry: bool,
+    ) -> Result<(), ReplicaError> {
+        let alterations = self.alterations_with_steps(span);
+        if alterations.is_empty() {
+            return Ok(());
+        }
+        let replaced = self.replaced_tables(span);
+        let schemas = self.staging.known_schemas().await?;
+        let visible = visible_tables(&self.staging);
+        let kept = schemas
+            .iter()
+            .filter(|schema| visible.contains(&schema.table) && !replaced.contains(&schema.table));
+        let alterer = TableAlterer {
+            kept: kept.map(|schema| (schema.table, schema.name.clone())).collect(),
+            bindings: self.staging.bindings(),
+        };
+        session.first().forget_statements();
+        let mut failures = alterer.run(session.first(), &alterations).await?;
+        self.clear_table_cache();
+        failures.retain(|table, _| alterer.kept.contains_key(table));
+        if let Some((table, (_, cause))) = failures.first_key_value() {
+            let name = &alterer.kept[table];
+            let problem = Problem::new(Kind::TableDefinition, cause).with_table(name);
+            for (table, (position, cause)) in failures.iter().filter(|_| is_retry) {
+                self.copy_instead((*table, *position), &alterer.kept[table], cause);
+            }
+            return Err(TabletError::Refused(problem.at(session.label())).into());
+        }
+        // The rows may violate constraints that the same migration has dropped.
+        if let Some(follower) = self.follower.as_ref().filter(|_| is_retry) {
+            let sources = follower.recent_sources().await;
+            follower.migrate(session.first(), &sources, &Stage::Rejected).await?;
+        }
+        Ok(())
+    }
+
+    /// Logs the changes that the server has committed.
+    pub(crate) fn log_alterations(&self, span: Span) {
+        let replaced = self.replaced_tables(span);
+        for (_, Alteration { table, steps, bindings }) in self.alterations_with_steps(span) {
+            for step in steps.iter().filter(|_| !replaced.contains(&table)) {
+                info!(parent: None, table = bindings.name, change = %step, "altered a table without a copy");
+            }
+        }
+    }
+
+    fn copy_instead(&self, (table, position): (TableId, LogPosition), name: &str, cause: &str) {
+        if self.unaltered.lock().insert(table, position).is_none() {
+            warn!(parent: None, table = name, cause, "could not alter a table in place; copying it again");
+        }
+    }
+
+    /// Reacts to a problem with a transaction that alters tables. Returns whether that transaction
+    /// is worth another try, which is otherwise up to the ordinary adaptations.
+    pub(super) async fn adapt_for_alterations(
+        &self,
+        server: &mut ServerState,
+        problem: &Problem,
+    ) -> Result<bool, TabletError> {
+        let span =
+            (server.progress.position, server.hold.consistent_through(server.hold.queued_through));
+        let alterations = self.alterations_with_steps(span);
+        let Some(follower) = self.follower.as_ref().filter(|_| server.progress.started) else {
+            return Ok(false);
+        };
+        if alterations.is_empty() {
+            return Ok(false);
+        }
+        if server.adaptations == 1 {
+            // A new enum label cannot be used by the transaction that adds it.
+            let sources = follower.recent_sources().await;
+            self.migrate(follower, server, &sources, &Stage::Prerequisites).await?;
+            return Ok(true);
+        }
+        let all = self.staging.alterations(span.0, span.1);
+        let last = all.iter().rfind(|(_, one)| Some(&one.bindings.name) == problem.table.as_ref());
+        let first =
+            last.and_then(|(_, last)| alterations.iter().find(|(_, one)| one.table == last.table));
+        let Some((position, Alteration { table, bindings, .. })) = first else { return Ok(false) };
+        if self.replaced_tables(span).contains(table) {
+            return Ok(false);
+        }
+        self.copy_instead((*table, *position), &bindings.name, &problem.message);
+        Ok(true)
+    }
+}

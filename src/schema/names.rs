@@ -1,0 +1,258 @@
+//! Renames at the replica, and the sources that have yet to make them.
+//!
+//! The replica renames a table or column with the first server. Before the schemas are merged, those
+//! of the other servers get the replica's names, so that a rename is not mistaken for two objects.
+
+use crate::ledger::{Ledger, PROVISIONAL_COMMENT};
+use crate::merge::SourceSchemas;
+use crate::object::{Id, Kind, Object, Schema};
+use crate::tokens::pieces;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use untorn_pg_client::{Failure, Sql};
+
+/// The other names of one of the replica's tables. All names are quoted.
+#[derive(Clone, Debug, Default)]
+pub struct OtherNames {
+    pub table: String,
+    /// The table's name at the servers that use another one.
+    pub at_servers: BTreeMap<String, String>,
+    /// The replica's name for each other name of a column.
+    pub columns: BTreeMap<String, String>,
+}
+
+/// The sources' schemas under the replica's names.
+pub struct Bound {
+    pub sources: SourceSchemas,
+    /// Says which names are still in use where.
+    pub differences: Vec<String>,
+}
+
+/// Returns the schema of a qualified name.
+fn namespace(table: &str) -> &str {
+    pieces(table).next().unwrap_or_default()
+}
+
+/// The names of one server's schemas and tables that differ from the replica's.
+#[derive(Default)]
+struct Relabeling<'a> {
+    schemas: BTreeMap<&'a str, &'a str>,
+    tables: BTreeMap<&'a str, &'a str>,
+}
+
+impl Relabeling<'_> {
+    fn text(&self, text: &str) -> String {
+        let pieces: Vec<&str> = pieces(text).collect();
+        let mut result = String::with_capacity(text.len());
+        let mut rest = &pieces[..];
+        while let [first, after @ ..] = rest {
+            rest = after;
+            let schema = self.schemas.get(first);
+            if let [".", name, after @ ..] = after {
+                match self.tables.get(&*format!("{first}.{name}")) {
+                    Some(table) => result.push_str(table),
+                    None => result.extend([schema.unwrap_or(first), ".", name]),
+                }
+                rest = after;
+            } else if let Some(literal) =
+                first.strip_prefix('\'').filter(|_| is_cast_to_name(after))
+            {
+                result.push('\'');
+                result.push_str(&self.text(literal.trim_end_matches('\'')));
+                result.push('\'');
+            } else {
+                let is_schema = result.ends_with("SCHEMA ");
+                result.push_str(schema.filter(|_| is_schema).unwrap_or(first));
+            }
+        }
+        result
+    }
+
+    /// Like [`Self::text`], for a text that may be just the name of a schema.
+    fn name(&self, name: &str) -> String {
+        self.schemas.get(name).map_or_else(|| self.text(name), |schema| (*schema).to_owned())
+    }
+
+    fn object(&self, (id, object): (&Id, &Object)) -> (Id, Object) {
+        let name = if id.kind == Kind::Schema { self.name(&id.name) } else { self.text(&id.name) };
+        let mut object = Object {
+            definition: self.text(&object.definition),
+            removal: self.text(&object.removal),
+            ..object.clone()
+        };
+        if id.kind == Kind::Table {
+            object.parts = pieces(&name).filter(|token| *token != ".").map(str::to_owned).collect();
+        }
+        (Id { parent: self.name(&id.parent), kind: id.kind, name }, object)
+    }
+}
+
+/// Whether the literal before these pieces is an object's name, as in `nextval('s'::regclass)`.
+fn is_cast_to_name(after: &[&str]) -> bool {
+    matches!(after, [":", ":", name, ..] if name.starts_with("\"reg"))
+}
+
+/// Gives the sources' schemas the replica's names.
+#[must_use]
+pub fn bind(sources: &SourceSchemas, names: &[OtherNames]) -> Bound {
+    let mut bound = Bound { sources: sources.clone(), differences: Vec::new() };
+    for (server, schema) in &mut bound.sources {
+        let relabeling = relabeling(sources, server, names);
+        for (used, table) in &relabeling.tables {
+            bound.differences.push(format!("table {table} is called {used} at {server}"));
+        }
+        if !relabeling.tables.is_empty() {
+            *schema = Arc::new(Schema(schema.0.iter().map(|one| relabeling.object(one)).collect()));
+        }
+    }
+    let mut aliases = BTreeMap::new();
+    for (server, schema) in &mut bound.sources {
+        for OtherNames { table, columns, .. } in names {
+            for (alias, column) in columns {
+                let has = |name| schema.has(&Id::new(table, Kind::Column, name));
+                if has(alias) && !has(column) {
+                    rename_column(Arc::make_mut(schema), table, alias, column);
+                    aliases.insert(&**alias, &**column);
+                    let difference =
+                        format!("column {column} of {table} is called {alias} at {server}");
+                    bound.differences.push(difference);
+                }
+            }
+        }
+    }
+    if !aliases.is_empty() {
+        align_definitions(&mut bound.sources, &aliases);
+    }
+    bound
+}
+
+fn relabeling<'a>(
+    sources: &SourceSchemas,
+    server: &str,
+    names: &'a [OtherNames],
+) -> Relabeling<'a> {
+    let has_schema = |schema: &Schema, name: &str| schema.has(&Id::new("", Kind::Schema, name));
+    let mut relabeling = Relabeling::default();
+    let Some(schema) = sources.get(server) else { return relabeling };
+    for OtherNames { table, at_servers, .. } in names {
+        let Some(used) = at_servers.get(server) else { continue };
+        if !schema.has(&Id::table(used)) || schema.has_named(table) {
+            continue;
+        }
+        relabeling.tables.insert(used, table);
+        let old = namespace(used);
+        let new = namespace(table);
+        let has_renamed = |other: &Arc<Schema>| has_schema(other, new) && !has_schema(other, old);
+        if !has_schema(schema, new) && sources.values().any(has_renamed) {
+            relabeling.schemas.insert(old, new);
+        }
+    }
+    relabeling
+}
+
+/// Renames a column of a table and of its ancestors, with the objects that are named after it.
+fn rename_column(schema: &mut Schema, table: &str, from: &str, to: &str) {
+    let new_name = |id: &Id| {
+        let prefix = id.name.strip_suffix(from)?;
+        let is_named_after = match id.kind {
+            Kind::Column => prefix.is_empty(),
+            _ => prefix.ends_with(" of ") || prefix == "COMMENT on ",
+        };
+        is_named_after.then(|| format!("{prefix}{to}"))
+    };
+    let children = schema.lineage(table).into_iter().flat_map(|table| schema.children(table));
+    let children: Vec<Id> = children.map(|(id, _)| id.clone()).collect();
+    for id in children {
+        let Some(mut object) = schema.0.remove(&id) else { continue };
+        if matches!(id.kind, Kind::Key | Kind::UniqueIndex) {
+            for part in object.parts.iter_mut().filter(|part| *part == from) {
+                to.clone_into(part);
+            }
+        }
+        let name = new_name(&id).unwrap_or_else(|| id.name.clone());
+        schema.0.insert(Id { name, ..id }, object);
+    }
+}
+
+/// Where two servers' definitions differ only in the names of renamed columns, gives both the one
+/// with the new names. Replacing a name in the text could also hit another table's column.
+fn align_definitions(sources: &mut SourceSchemas, aliases: &BTreeMap<&str, &str>) {
+    let is_renamed_in = |old: &Object, new: &Object| {
+        let pairs = || pieces(&old.definition).zip(pieces(&new.definition));
+        old.definition != new.definition
+            && pieces(&old.definition).count() == pieces(&new.definition).count()
+            && pairs().all(|(old, new)| old == new || aliases.get(old) == Some(&new))
+    };
+    let all = sources.clone();
+    for schema in sources.values_mut() {
+        let newer = |(id, old): (&Id, &Object)| {
+            let mut variants = all.values().filter_map(|other| other.0.get(id));
+            let new = variants.find(|new| is_renamed_in(old, new))?;
+            Some((id.clone(), Object { origin: old.origin.clone(), ..new.clone() }))
+        };
+        let aligned: Vec<(Id, Object)> = schema.0.iter().filter_map(newer).collect();
+        if !aligned.is_empty() {
+            Arc::make_mut(schema).0.extend(aligned);
+        }
+    }
+}
+
+/// The replica's schema before some of its objects are renamed.
+pub struct Renaming {
+    ledger: Ledger,
+    before: Schema,
+}
+
+impl Renaming {
+    /// Begins in the open transaction.
+    pub async fn begin(sql: &mut Sql) -> Result<Self, Failure> {
+        let ledger = Ledger::load(sql).await?;
+        let before = crate::describe::describe(sql).await?;
+        Ok(Self { ledger, before })
+    }
+
+    /// Whether an object of this quoted name exists that did not come from a source.
+    #[must_use]
+    pub fn is_own(&self, name: &str) -> bool {
+        let mut children = self.before.children(name);
+        let is_provisional = children.any(|(_, child)| child.has_part(PROVISIONAL_COMMENT));
+        let kinds = [Kind::Table, Kind::View, Kind::MaterializedView, Kind::Sequence, Kind::Type];
+        let mut ids = kinds.into_iter().map(|kind| Id::new("", kind, name));
+        !is_provisional && ids.any(|id| self.before.has(&id) && !self.ledger.0.contains_key(&id))
+    }
+
+    /// Records the new names, so that the objects are still followed.
+    pub async fn finish(mut self, sql: &mut Sql) -> Result<(), Failure> {
+        let after = crate::describe::describe(sql).await?;
+        self.ledger.note_renames(&self.before, &after);
+        self.ledger.save(sql).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_qualified_names_are_replaced() {
+        let relabeling = Relabeling {
+            schemas: [("\"old\"", "\"new\"")].into(),
+            tables: [("\"s\".\"t\"", "\"s\".\"u\"")].into(),
+        };
+        for (text, expected) in [
+            (
+                r#"ALTER TABLE "s"."t" ADD "t" "old"."e""#,
+                r#"ALTER TABLE "s"."u" ADD "t" "new"."e""#,
+            ),
+            (r#"COLUMN "s"."t"."old" IS '"s"."t"'"#, r#"COLUMN "s"."u"."old" IS '"s"."t"'"#),
+            (
+                r#"CREATE SCHEMA "old"; "old" "s"."t""x""#,
+                r#"CREATE SCHEMA "new"; "old" "s"."t""x""#,
+            ),
+            (r#""nextval"('"old"."q"'::"regclass")"#, r#""nextval"('"new"."q"'::"regclass")"#),
+            (r#"'it''s "old"."e"#, r#"'it''s "old"."e"#),
+        ] {
+            assert_eq!(relabeling.text(text), expected);
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The changes that a PostgreSQL replica makes to its tables without a copy, and the [`Bindings`]
+//! that result from them.
+//!
+//! They are kept with their log positions. The server's position then says which of them it has
+//! made, so that none is repeated or lost.
+
+use super::keyspace::{damaged, scan};
+use crate::format::{decode, encode};
+use crate::keys::{self, KeyKind};
+use crate::store::{Space, Store, StoreBatch};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use untorn_api::tablet::{Decided, Result, Work};
+use untorn_core::coordinator::{Alteration, Bindings};
+use untorn_core::record::{LogPosition, TableId};
+
+/// The bindings of the tables that have any.
+pub type TableBindings = BTreeMap<TableId, Bindings>;
+
+#[derive(Default)]
+pub(crate) struct Alterations {
+    /// By position, and index within that entry.
+    all: BTreeMap<(LogPosition, u32), Alteration>,
+    /// The position for which `bindings` was last computed.
+    through: LogPosition,
+    bindings: Arc<TableBindings>,
+}
+
+impl Alterations {
+    pub(crate) fn recover<S: Store>(store: &S) -> Result<Self> {
+        let mut all = BTreeMap::new();
+        for entry in scan(store, KeyKind::Alteration) {
+            let (key, value) = entry?;
+            let id =
+                keys::parse_alteration(key.as_ref()).ok_or_else(|| damaged("table alteration"))?;
+            all.insert(id, decode("an alteration", value.as_ref())?);
+        }
+        Ok(Self { all, ..Self::default() })
+    }
+
+    /// Adds the alterations among these decisions. Up to `durable`, only each table's last one is
+    /// still needed.
+    pub(crate) fn add(
+        &mut self,
+        batch: &mut StoreBatch,
+        work: &[Decided],
+        durable: LogPosition,
+    ) -> Result {
+        for entry in work.chunk_by(|one, next| one.position == next.position) {
+            let alterations = entry.iter().flat_map(|Decided { position, work }| match work {
+                Work::Alter(alterations) => {
+                    Vec::from_iter(alterations.iter().map(|one| (*position, one)))
+                }
+                _ => Vec::new(),
+            });
+            for (index, (position, alteration)) in (0..).zip(alterations) {
+                batch.put(Space::Undecided, keys::alteration(position, index), encode(alteration)?);
+                self.all.insert((position, index), alteration.clone());
+            }
+        }
+        let mut seen = BTreeSet::new();
+        let old = self.all.range(..(durable.next(), 0)).rev();
+        let superseded = old.filter(|(_, alteration)| !seen.insert(alteration.table));
+        for (position, index) in superseded.map(|(id, _)| *id).collect::<Vec<_>>() {
+            batch.delete(Space::Undecided, keys::alteration(position, index));
+            self.all.remove(&(position, index));
+        }
+        self.compute_bindings();
+        Ok(())
+    }
+
+    /// Returns the alterations after one position and up to another, in order.
+    pub(crate) fn between(
+        &self,
+        after: LogPosition,
+        through: LogPosition,
+    ) -> Vec<(LogPosition, Alteration)> {
+        let later = self.all.range((after.next(), 0)..);
+        let within = later.take_while(|((position, _), _)| *position <= through);
+        within.map(|((position, _), alteration)| (*position, alteration.clone())).collect()
+    }
+
+    pub(crate) fn bindings(&self) -> Arc<TableBindings> {
+        Arc::clone(&self.bindings)
+    }
+
+    /// Makes [`Self::bindings`] those at a position.
+    pub(crate) fn bind_through(&mut self, position: LogPosition) {
+        let before = std::mem::replace(&mut self.through, position);
+        let crossed = (before.min(position).next(), 0)..(before.max(position).next(), 0);
+        if self.all.range(crossed).next().is_some() {
+            self.compute_bindings();
+        }
+    }
+
+    fn compute_bindings(&mut self) {
+        let passed = self.all.range(..(self.through.next(), 0));
+        let bindings = passed.map(|(_, one)| (one.table, one.bindings.clone())).collect();
+        if *self.bindings != bindings {
+            self.bindings = Arc::new(bindings);
+        }
+    }
+}

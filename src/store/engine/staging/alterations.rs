@@ -1,0 +1,52 @@
+//! Access to the [alterations](crate::engine::parts::alterations) of a PostgreSQL replica's tables.
+
+use crate::engine::Engine;
+use crate::engine::parts::alterations::TableBindings;
+use crate::engine::state::TabletState;
+use crate::engine::worker::ReplyWhen;
+use crate::store::{Store, StoreBatch};
+use std::sync::Arc;
+use untorn_api::tablet::{Decided, Result, Work};
+use untorn_core::coordinator::Alteration;
+use untorn_core::record::LogPosition;
+
+impl<S: Store> Engine<S> {
+    /// Stores the alterations among these decisions, and returns whether there are any. They are
+    /// durable before the server can make them.
+    pub async fn record_alterations(&self, work: &[Decided]) -> Result<bool> {
+        let altering = work.iter().filter(|decided| matches!(decided.work, Work::Alter(_)));
+        let altering: Vec<Decided> = altering.cloned().collect();
+        if altering.is_empty() {
+            return Ok(false);
+        }
+        let durable = self.applied_at_server().await?;
+        let record = move |state: &mut TabletState<S>| {
+            let mut batch = StoreBatch::default();
+            state.shared.alterations.lock().add(&mut batch, &altering, durable)?;
+            state.store.write(batch)?;
+            Ok(true)
+        };
+        self.call(ReplyWhen::Durable, record).await
+    }
+
+    /// Returns the alterations after one position and up to another, in order.
+    #[must_use]
+    pub fn alterations(
+        &self,
+        after: LogPosition,
+        through: LogPosition,
+    ) -> Vec<(LogPosition, Alteration)> {
+        self.shared.alterations.lock().between(after, through)
+    }
+
+    /// Sets the position whose bindings [`Self::bindings`] and [`Self::known_schemas`] use.
+    pub fn bind_through(&self, position: LogPosition) {
+        self.shared.alterations.lock().bind_through(position);
+    }
+
+    /// Returns the same `Arc` while the bindings are unchanged.
+    #[must_use]
+    pub fn bindings(&self) -> Arc<TableBindings> {
+        self.shared.alterations.lock().bindings()
+    }
+}
