@@ -62,6 +62,7 @@ mod green;
 mod helm;
 mod impact;
 mod init;
+mod instant_migrations;
 mod kubernetes;
 mod local_anomalies;
 mod local_life;

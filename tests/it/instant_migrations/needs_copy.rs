@@ -1,0 +1,138 @@
+//! Migrations that look instant in the catalog, but change or misplace values.
+
+use crate::follow_schema::{POLLING, Site, until_followed};
+
+const CASES: [&str; 14] = [
+    "ALTER TABLE # RENAME a TO x; ALTER TABLE # RENAME b TO a; ALTER TABLE # RENAME x TO b; UPDATE # SET a = 5",
+    "ALTER TABLE # RENAME a TO x; ALTER TABLE # RENAME b TO a; ALTER TABLE # RENAME x TO b; UPDATE # SET a = 5;
+     ALTER TABLE # RENAME a TO x; ALTER TABLE # RENAME b TO a; ALTER TABLE # RENAME x TO b",
+    "ALTER TABLE # RENAME b TO old; ALTER TABLE # ADD b int DEFAULT 9; INSERT INTO # VALUES (3, 3, 3)",
+    "ALTER TABLE # ADD c int; UPDATE # SET c = 1; ALTER TABLE # DROP c; ALTER TABLE # ADD c int",
+    "ALTER TABLE # DROP b; ALTER TABLE # ADD b int DEFAULT 4; UPDATE # SET b = 8 WHERE id = 1; ALTER TABLE # RENAME b TO c",
+    "ALTER TABLE # ADD c int DEFAULT 4; ALTER TABLE # ALTER c TYPE int USING c + id",
+    "ALTER TABLE # DROP b; ALTER TABLE # ADD b bigint DEFAULT 4; UPDATE # SET b = 8; ALTER TABLE # RENAME b TO c",
+    "ALTER TABLE # DROP b; ALTER TABLE # ADD b int; UPDATE # SET b = 8; ALTER TABLE # RENAME b TO c",
+    "BEGIN; ALTER TABLE # DROP a; ALTER TABLE # RENAME b TO a; UPDATE # SET a = 7; ALTER TABLE # RENAME a TO c;
+     PREPARE TRANSACTION 'p'",
+    "BEGIN; ALTER TABLE # RENAME a TO x; UPDATE # SET x = 7; ALTER TABLE # RENAME x TO a; PREPARE TRANSACTION 'p'",
+    // The others need no copy. A domain's default is not the column's.
+    "CREATE DOMAIN five AS int DEFAULT 5; ALTER TABLE # ADD n five DEFAULT NULL, ADD c int DEFAULT 1",
+    "CREATE DOMAIN six AS int DEFAULT 6; ALTER TABLE # ADD n six DEFAULT NULL",
+    // These rows use a name that the catalog never shows.
+    "ALTER TABLE # ADD x int; UPDATE # SET x = id; ALTER TABLE # RENAME x TO c",
+    "ALTER TABLE # RENAME a TO x; UPDATE # SET x = 7; ALTER TABLE # RENAME x TO a",
+];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_value_ends_up_in_another_column() {
+    let table = "CREATE TABLE # (id int PRIMARY KEY, a int, b int); INSERT INTO # VALUES (1, 10, 100), (2, 20, 200);";
+    let named = |sql: &str, number: usize| sql.replace('#', &format!("t{number}"));
+    let tables: String = (0..CASES.len()).map(|number| named(table, number)).collect();
+    let site = Site::start(1, &format!("{tables} CREATE TABLE log (id int PRIMARY KEY)")).await;
+    // The prepared ones come first, because a copy would wait for them.
+    let mut cases = Vec::from_iter(CASES.iter().enumerate());
+    cases.sort_by_key(|(_, case)| !case.contains("PREPARE"));
+    for (number, case) in cases {
+        site.sources[0].execute(&named(case, number)).await;
+        if case.contains("PREPARE") {
+            // The stream reads the catalog while that does not show the transaction.
+            site.sources[0].execute(&format!("INSERT INTO log VALUES ({number})")).await;
+            site.replica.until_rows(&format!("SELECT 1 FROM log WHERE id = {number}")).await;
+            site.sources[0].execute("COMMIT PREPARED 'p'").await;
+            until_followed(&site.daemon).await;
+        }
+    }
+    until_followed(&site.daemon).await;
+    site.assert_rows("all cases").await;
+    let log = site.daemon.log();
+    let is_copied = |number: &usize| {
+        log.contains(&format!("a table needs a new copy table=\"public.t{number}\""))
+    };
+    assert_eq!(Vec::from_iter((0..CASES.len()).filter(is_copied)), Vec::from_iter(0..10), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rewrite_is_not_mistaken_for_vacuum_full() {
+    let site =
+        Site::start(1, "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)").await;
+    let source = &site.sources[0];
+    let migrate = async |statements: &str| {
+        source.execute(statements).await;
+        until_followed(&site.daemon).await;
+        site.assert_rows(statements).await;
+    };
+    let trigger = "ALTER EVENT TRIGGER untorn_notes_untorn_reader_rewrite";
+    let unlogged = "ALTER TABLE t SET UNLOGGED; INSERT INTO t SELECT max(id) + 1 FROM t; ALTER TABLE t SET LOGGED";
+    migrate(unlogged).await;
+    migrate(&format!("{trigger} DISABLE; {unlogged}; {trigger} ENABLE ALWAYS")).await;
+    migrate("ALTER TABLE t ADD n int DEFAULT 1").await;
+    migrate("ALTER TABLE t ALTER n TYPE int USING n + id; ALTER TABLE t ALTER n SET NOT NULL")
+        .await;
+    source.execute(&format!("BEGIN; {unlogged}; PREPARE TRANSACTION 'p'")).await;
+    migrate("COMMIT PREPARED 'p'").await;
+
+    let before = site.copies();
+    migrate("SELECT pg_logical_emit_message(true, 'untorn_notes_untorn_reader', 'rewrite ' || 't'::regclass::oid)").await;
+    migrate("BEGIN; SAVEPOINT s; ALTER TABLE t ALTER n TYPE bigint; ROLLBACK TO s; UPDATE t SET n = 0; COMMIT").await;
+    site.assert_no_copy(before, "a forged and a rolled-back note");
+
+    // The copy waits for this transaction, so that the status shows it.
+    let open = source.connect().await;
+    open.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.unwrap();
+    source.execute("ALTER TABLE t ADD r float8 DEFAULT random()").await;
+    let has_reason = |status: &serde_json::Value| {
+        status["streams"][0]["tables"][0]["copy_reason"] == "the source rewrote its rows"
+    };
+    site.daemon.until_status("the reason", has_reason).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_table_does_not_get_the_default_of_its_namesake() {
+    let site = Site::start(2, "CREATE TABLE kept (id int PRIMARY KEY)").await;
+    let create = "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (inet_server_port())";
+    for (server, statements) in [
+        (0, create.to_owned()),
+        (0, "ALTER TABLE t ADD c int DEFAULT 4".to_owned()),
+        (0, "DROP TABLE t".to_owned()),
+        (0, format!("{create}; ALTER TABLE t ADD c int")),
+        (0, "ALTER TABLE t ADD d int DEFAULT 5".to_owned()),
+        (
+            1,
+            format!(
+                "{create}; ALTER TABLE t ADD c int, ADD d int; ALTER TABLE t ALTER d SET DEFAULT 5"
+            ),
+        ),
+    ] {
+        site.sources[server].execute(&statements).await;
+        until_followed(&site.daemon).await;
+        site.assert_rows(&statements).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_attribute_does_not_get_the_values_of_a_dropped_one() {
+    let site = Site::start(1, "CREATE TYPE price AS (net int, discount int)").await;
+    let migration = "CREATE TABLE offers (id int PRIMARY KEY, prices price[]);
+        INSERT INTO offers VALUES (1, ARRAY[(100, 15)::price]);
+        ALTER TYPE price DROP ATTRIBUTE discount, ADD ATTRIBUTE tax int";
+    site.sources[0].execute(migration).await;
+    until_followed(&site.daemon).await;
+    site.assert_rows(migration).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_column_does_not_get_the_values_of_one_that_no_reading_has_shown() {
+    let tables = "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE TABLE log (LIKE t INCLUDING ALL)";
+    let site = Site::start_with(1, tables, POLLING).await;
+    let source = &site.sources[0];
+    // The lock keeps the replica from dropping the column in between.
+    let reader = site.replica.connect().await;
+    source.execute("ALTER TABLE t ADD x int; UPDATE t SET x = 1; ALTER TABLE t DROP x; INSERT INTO log VALUES (1)").await;
+    site.replica.until_rows("TABLE log").await;
+    reader.batch_execute("BEGIN; TABLE t").await.unwrap();
+    source.execute("ALTER TABLE t ADD x int").await;
+    site.until_logged("a table needs a new copy").await;
+    drop(reader);
+    until_followed(&site.daemon).await;
+    site.assert_rows("added again").await;
+}

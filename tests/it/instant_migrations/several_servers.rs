@@ -1,0 +1,171 @@
+//! Migrations that are rolled over several servers while all of them are written to.
+
+use crate::cdc_source::output_text;
+use crate::follow_schema::{Site, until_followed};
+
+impl Site {
+    async fn assert_verified(&self, case: &str) {
+        let verified = self.daemon.admin_command(&["verify"]);
+        assert!(verified.status.success(), "{case}: {}", output_text(&verified));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rename_is_a_rename_while_only_some_servers_have_made_it() {
+    let tables = "CREATE SCHEMA app; CREATE TYPE app.size AS ENUM ('s', 'l');
+        CREATE TABLE app.t (id int PRIMARY KEY, note text NOT NULL CHECK (note <> ''), size app.size);
+        CREATE INDEX by_note ON app.t (note); CREATE TABLE app.u (id int PRIMARY KEY REFERENCES app.t)";
+    let mut site = Site::start(3, tables).await;
+    for (id, source) in (1..).zip(&site.sources) {
+        source.execute(&format!("INSERT INTO app.t VALUES ({id}, 'first')")).await;
+    }
+    site.daemon.until_green();
+    let before = site.copies();
+    let files = site.files().await;
+    let constraints = "SELECT oid FROM pg_constraint WHERE oid >= 16384 AND contype IN ('c', 'f', 'p') ORDER BY 1";
+    let kept = site.replica.execute(constraints).await;
+    let migration = "ALTER TABLE app.t RENAME note TO remark; ALTER TABLE app.t RENAME id TO number;
+        ALTER TABLE app.t ADD paid boolean NOT NULL DEFAULT false; ALTER TABLE app.t ALTER paid DROP DEFAULT;
+        ALTER TABLE app.t RENAME TO orders; ALTER SCHEMA app RENAME TO shop";
+    let mut expected = vec!["1|first|f".to_owned(), "2|first|f".to_owned(), "3|first|f".to_owned()];
+    for migrated in 0..3 {
+        site.sources[migrated].execute(migration).await;
+        site.daemon.until_green();
+        for (index, source) in site.sources.iter().enumerate() {
+            let id = 10 * (migrated + 1) + index;
+            let is_migrated = index <= migrated;
+            let insert = match is_migrated {
+                true => format!("INSERT INTO shop.orders VALUES ({id}, 'new', 's', true)"),
+                false => format!("INSERT INTO app.t VALUES ({id}, 'old', 'l')"),
+            };
+            source.execute(&insert).await;
+            expected.push(format!("{id}|{}", if is_migrated { "new|t" } else { "old|f" }));
+        }
+        site.daemon.until_green();
+        let rows =
+            site.replica.execute("SELECT number, remark, paid FROM shop.orders ORDER BY 1").await;
+        assert_eq!(rows, expected, "{}", site.daemon.log());
+        assert_eq!(site.replica.execute("SELECT to_regnamespace('app') IS NULL").await, ["t"]);
+        site.assert_verified("during the roll").await;
+        if migrated == 0 {
+            site.until_warning("differs between shard-a and shard-b, shard-c").await;
+            site.daemon.kill();
+            site.daemon.start();
+        }
+    }
+    until_followed(&site.daemon).await;
+    site.assert_rows("all have migrated").await;
+    site.assert_no_copy(before, "all have migrated");
+    assert_eq!(site.files().await, files);
+    assert_eq!(site.replica.execute(constraints).await, kept);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_lags_is_copied_under_the_new_names() {
+    // The table is large enough for a direct copy.
+    let tables = "CREATE TABLE t (id int PRIMARY KEY, note text); CREATE TABLE small (LIKE t INCLUDING ALL);
+        INSERT INTO t SELECT inet_server_port() * 10000 + i, repeat('x', 1000) FROM generate_series(1, 2000) i;
+        INSERT INTO small VALUES (inet_server_port(), 'y')";
+    let site = Site::start(2, tables).await;
+    for table in ["t", "small"] {
+        let migration = format!(
+            "ALTER TABLE {table} RENAME note TO remark; ALTER TABLE {table} ADD n int DEFAULT 7;
+             ALTER TABLE {table} RENAME TO {table}_renamed"
+        );
+        site.sources[0].execute(&migration).await;
+    }
+    site.daemon.until_green();
+    for table in ["public.t_renamed", "public.small_renamed"] {
+        assert!(site.daemon.admin_command(&["recopy", "--table", table]).status.success());
+    }
+    site.daemon.until_green();
+    let counts = "SELECT count(*), count(remark), sum(n) FROM (TABLE t_renamed UNION ALL TABLE small_renamed) t";
+    assert_eq!(site.replica.execute(counts).await, ["4002|4002|28014"]);
+    site.assert_verified("after the copy").await;
+
+    // The other server's rows belong in a new table with the name that it still uses.
+    site.sources[0]
+        .execute("CREATE TABLE small (id int PRIMARY KEY, note text); INSERT INTO small VALUES (1)")
+        .await;
+    site.replica.until_rows("SELECT 1 FROM pg_class WHERE relname = 'small'").await;
+    site.replica.until_rows("SELECT 1 FROM small WHERE note = 'y'").await;
+    site.sources[1].execute("INSERT INTO small VALUES (2)").await;
+    site.daemon.until_green();
+    let counts = "SELECT (SELECT count(*) FROM small), (SELECT count(*) FROM small_renamed)";
+    assert_eq!(site.replica.execute(counts).await, ["3|1"], "{}", site.daemon.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_with_different_defaults_or_partitions_get_the_right_values() {
+    let tables = "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (inet_server_port());
+        CREATE TABLE p (id int PRIMARY KEY, a int) PARTITION BY LIST (id)";
+    let site = Site::start(2, tables).await;
+    for (id, source) in (1..).zip(&site.sources) {
+        let partition = format!(
+            "CREATE TABLE p{id} PARTITION OF p FOR VALUES IN ({id}, {id}0); INSERT INTO p VALUES ({id}, 5)"
+        );
+        source.execute(&partition).await;
+    }
+    site.daemon.until_green();
+    for (id, source) in (1..).zip(&site.sources) {
+        source.execute(&format!("INSERT INTO p VALUES ({id}0, 6)")).await;
+        site.daemon.until_green();
+        let default = if id == 1 { "DEFAULT 1" } else { "" };
+        let migration = format!(
+            "ALTER TABLE t ADD own int DEFAULT {id}, ADD first int {default}; ALTER TABLE t ALTER own DROP DEFAULT;
+             ALTER TABLE t ALTER first DROP DEFAULT; ALTER TABLE p RENAME a TO b; ALTER TABLE p ADD c int DEFAULT 3"
+        );
+        source.execute(&migration).await;
+        site.daemon.until_green();
+        site.assert_rows(&migration).await;
+    }
+    until_followed(&site.daemon).await;
+    site.assert_rows("both have migrated").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_one_server_drops_loses_its_rows_with_that_transaction() {
+    let tables =
+        "CREATE TABLE orders (id int PRIMARY KEY); CREATE TABLE old (LIKE orders INCLUDING ALL);
+        INSERT INTO old VALUES (inet_server_port())";
+    let site = Site::start(2, tables).await;
+    site.sources[0].execute("INSERT INTO orders TABLE old; DROP TABLE old").await;
+    let moved =
+        "SELECT count(*) FROM (TABLE orders UNION ALL TABLE old) t HAVING EXISTS (TABLE orders)";
+    assert_eq!(site.replica.until_rows(moved).await, ["2"]);
+    site.daemon.until_green();
+    site.assert_rows("dropped at one server").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_keeps_its_tables_while_another_swaps_them() {
+    let tables = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE t_new (LIKE t INCLUDING ALL);
+        INSERT INTO t VALUES (inet_server_port()); INSERT INTO t_new VALUES (-inet_server_port())";
+    let site = Site::start(2, tables).await;
+    site.sources[0].execute("ALTER TABLE t RENAME TO t_old").await;
+    site.daemon.until_green();
+    let reader = site.replica.connect().await;
+    let read = async {
+        let count =
+            "SELECT count(*) FROM (TABLE t_old UNION ALL TABLE t_new UNION ALL TABLE t) rows";
+        loop {
+            // The query fails while one of the names does not exist.
+            if let Ok(row) = reader.query_one(count, &[]).await {
+                assert_eq!(row.get::<_, i64>(0), 4, "{}", site.daemon.log());
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+    };
+    let migrate = async {
+        site.sources[0].execute("ALTER TABLE t_new RENAME TO t").await;
+        site.replica.until_rows("SELECT 1 FROM pg_class WHERE relname = 't'").await;
+        site.replica.until_rows("SELECT 1 FROM t WHERE id > 0").await;
+        site.replica.until_rows("SELECT 1 FROM t_old HAVING count(*) = 1").await;
+    };
+    tokio::select! {
+        () = read => {}
+        () = migrate => {}
+    }
+    site.daemon.until_green();
+    site.assert_rows("swapped at one server").await;
+}
