@@ -127,7 +127,7 @@ impl Situation<'_> {
     }
 
     /// Returns the old and new IDs of the tables or columns that every source has renamed. Rows
-    /// never depend on this, because a rename at a source causes a copy.
+    /// never depend on this: a rename at a source is either an alteration or causes a copy.
     pub(crate) fn renames(&self, kind: Kind, stage: &Stage) -> Vec<(Id, Id)> {
         let obsolete = self
             .ledger

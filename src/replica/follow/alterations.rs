@@ -25,6 +25,10 @@ use untorn_store::store::Store;
 /// The positions after which, and up to which, one transaction applies decisions.
 pub(crate) type Span = (LogPosition, LogPosition);
 
+fn next_span(server: &ServerState) -> Span {
+    (server.progress.position, server.hold.consistent_through(server.hold.queued_through))
+}
+
 impl<S: Store> PostgresReplica<S> {
     /// Makes the bindings those of the position that the server has, or is about to commit.
     pub(crate) fn refresh_bindings(&self, position: LogPosition) {
@@ -154,6 +158,17 @@ impl<S: Store> PostgresReplica<S> {
         }
     }
 
+    /// Returns the next transaction's last alteration that leaves a table with this name.
+    pub(super) fn pending_alteration(
+        &self,
+        server: &ServerState,
+        name: &str,
+    ) -> Option<Alteration> {
+        let (from, to) = next_span(server);
+        let all = self.staging.alterations(from, to).into_iter();
+        all.map(|(_, alteration)| alteration).rfind(|one| one.bindings.name == name)
+    }
+
     /// Reacts to a problem with a transaction that alters tables. Returns whether that transaction
     /// is worth another try, which is otherwise up to the ordinary adaptations.
     pub(super) async fn adapt_for_alterations(
@@ -161,8 +176,7 @@ impl<S: Store> PostgresReplica<S> {
         server: &mut ServerState,
         problem: &Problem,
     ) -> Result<bool, TabletError> {
-        let span =
-            (server.progress.position, server.hold.consistent_through(server.hold.queued_through));
+        let span = next_span(server);
         let alterations = self.alterations_with_steps(span);
         let Some(follower) = self.follower.as_ref().filter(|_| server.progress.started) else {
             return Ok(false);
@@ -176,10 +190,9 @@ impl<S: Store> PostgresReplica<S> {
             self.migrate(follower, server, &sources, &Stage::Prerequisites).await?;
             return Ok(true);
         }
-        let all = self.staging.alterations(span.0, span.1);
-        let last = all.iter().rfind(|(_, one)| Some(&one.bindings.name) == problem.table.as_ref());
+        let last = problem.table.as_ref().and_then(|name| self.pending_alteration(server, name));
         let first =
-            last.and_then(|(_, last)| alterations.iter().find(|(_, one)| one.table == last.table));
+            last.and_then(|last| alterations.iter().find(|(_, one)| one.table == last.table));
         let Some((position, Alteration { table, bindings, .. })) = first else { return Ok(false) };
         if self.replaced_tables(span).contains(table) {
             return Ok(false);

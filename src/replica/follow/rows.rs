@@ -222,16 +222,27 @@ impl<S: Store> PostgresReplica<S> {
         }
         let Some(table) = &problem.table else { return Ok(false) };
         let schemas = self.staging.known_schemas().await?;
-        let versions: Vec<_> = schemas.iter().filter(|schema| schema.name == *table).collect();
+        // The problem uses the names of the rejected transaction, whose renames were rolled back.
+        let pending = self.pending_alteration(server, table);
+        let is_version = |schema: &&TableSchema| match &pending {
+            Some(alteration) => schema.table == alteration.table,
+            None => schema.name == *table,
+        };
+        let versions: Vec<_> = schemas.iter().filter(is_version).collect();
+        let with_new_names = |columns: BTreeSet<String>| -> BTreeSet<String> {
+            let new_name = |name| pending.as_ref()?.bindings.aliases.get(name);
+            columns.iter().chain(columns.iter().filter_map(new_name)).cloned().collect()
+        };
         let suspected =
-            suspected_columns(&problem, follower.state.lock().rejection.as_ref(), &versions);
+            suspected_columns(&problem, follower.state.lock().rejection.as_ref(), &versions)
+                .map(with_new_names);
         let as_text = follower.state.lock().as_text.get(table).cloned().unwrap_or_default();
         let Some(columns) = suspected.into_iter().find(|columns| !columns.is_subset(&as_text))
         else {
             return Ok(is_safe && follower.state.lock().outdated_copies.insert(table.clone()));
         };
         let stage = Stage::AsText {
-            table: quoted(table),
+            table: quoted(versions.first().map_or(table, |schema| &schema.name)),
             columns: columns.iter().map(|name| quote(name)).collect(),
         };
         if self.migrate(follower, server, &sources, &stage).await?.refusal.is_some() {

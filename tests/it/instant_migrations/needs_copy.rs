@@ -136,3 +136,23 @@ async fn a_new_column_does_not_get_the_values_of_one_that_no_reading_has_shown()
     until_followed(&site.daemon).await;
     site.assert_rows("added again").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_is_renamed_while_its_type_changes_is_copied() {
+    let tables = "CREATE SCHEMA archive; CREATE TYPE pair AS (a int, b text);
+        CREATE TABLE t (id int PRIMARY KEY, p pair, c int); INSERT INTO t VALUES (1, (1, 'x'), 1), (2, (2, 'y'), 2)";
+    let mut site = Site::start(1, tables).await;
+    for migration in [
+        "ALTER TYPE pair ADD ATTRIBUTE c int; ALTER TABLE t DROP c; ALTER TABLE t SET SCHEMA archive;
+         UPDATE archive.t SET p.c = 3 WHERE id = 1",
+        "ALTER TYPE pair DROP ATTRIBUTE b; ALTER TABLE archive.t RENAME TO u; INSERT INTO archive.u VALUES (3, (3, 3))",
+        "ALTER TYPE pair ADD ATTRIBUTE d int; ALTER TABLE archive.u RENAME p TO q; UPDATE archive.u SET q.d = 4",
+        "ALTER TYPE pair ADD ATTRIBUTE e int; ALTER TABLE archive.u RENAME q TO r; ALTER TABLE archive.u SET SCHEMA public",
+    ] {
+        site.daemon.kill();
+        site.sources[0].execute(migration).await;
+        site.daemon.start();
+        until_followed(&site.daemon).await;
+        site.assert_rows(migration).await;
+    }
+}
