@@ -279,7 +279,10 @@ impl TableChecker {
         stream: SourceTabletId,
         tables: &[String],
     ) -> Result<BTreeMap<String, Absence>, Problem> {
-        let Some(source) = context.source.tables().filter(|_| !tables.is_empty()) else {
+        if tables.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let Some(source) = context.source.tables() else {
             return Ok(BTreeMap::new());
         };
         let names = self.bound_tables().await?.names_at(stream);

@@ -167,8 +167,10 @@ impl Coordinator {
         let state = self.state();
         let name = &*table.name;
         let known_scope = state.scope(stream, name);
-        let Some(copy) = self.settled_part(stream, name).filter(|_| known_scope != table.scope)
-        else {
+        if known_scope == table.scope {
+            return Ok(());
+        }
+        let Some(copy) = self.settled_part(stream, name) else {
             return Ok(());
         };
         let known_scope = Scope::parse(known_scope);
@@ -178,7 +180,10 @@ impl Coordinator {
             && !copy.published.columns.is_empty()
             && known_scope.keeps_values(&scope)
             && table.columns.iter().all(|column| !known_scope.is_generated(column.number));
-        let Some((id, _)) = state.tables.find(name).filter(|_| is_comparable) else {
+        if !is_comparable {
+            return Ok(());
+        }
+        let Some((id, _)) = state.tables.find(name) else {
             return Ok(());
         };
 

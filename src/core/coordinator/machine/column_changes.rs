@@ -236,7 +236,10 @@ impl ColumnChange<'_> {
         }
         let is_first = !bindings.fills.contains_key(current)
             && self.other_known.iter().all(|other| bindings.column(other) != current);
-        let fill = fill.filter(|_| is_first).ok_or_else(differs)?;
+        if !is_first {
+            return Err(differs());
+        }
+        let fill = fill.ok_or_else(differs)?;
         bindings.fills.insert(name.clone(), fill.clone());
         Ok(Some(Step::AddColumn { name: name.clone(), fill }))
     }

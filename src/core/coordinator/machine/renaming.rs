@@ -138,8 +138,10 @@ impl Coordinator {
     ) -> bool {
         let &Reading { stream, flushed, .. } = reading;
         let state = self.state();
-        let can_rename = self.can_give_up(reading, name) && self.can_take(reading, &table.name);
-        let Some((id, _)) = state.tables.find(name).filter(|_| can_rename) else { return false };
+        if !self.can_give_up(reading, name) || !self.can_take(reading, &table.name) {
+            return false;
+        }
+        let Some((id, _)) = state.tables.find(name) else { return false };
 
         let mut bindings = bindings_of(state, name);
         for (other, _) in all_parts(state, name) {
@@ -214,8 +216,8 @@ impl Coordinator {
             let name = &*table.name;
             let was_lagging =
                 state.bound.get(name).is_some_and(|b| b.source_names.contains_key(&stream));
-            let copy = state.table_copy(stream, name).filter(|_| was_lagging);
-            if copy.is_some_and(|copy| copy.published.relation == table.relation) {
+            let copy = state.table_copy(stream, name);
+            if was_lagging && copy.is_some_and(|copy| copy.published.relation == table.relation) {
                 changes.items.extend(self.explain_rename(stream, (name, name), table, flushed));
             }
         }
