@@ -179,7 +179,8 @@ impl Auditor {
         let page_bytes = self.world.with_rng(|rng| rng.skewed(500, 1 << 20)) as usize;
         for tablet in 0..reader.tablet_count() {
             for (number, name) in TABLES.iter().enumerate() {
-                let Some(schema) = reader.table(name) else { continue };
+                // A table that has been dropped since still has its rows at an older read point.
+                let Some(schema) = reader.table_ever(name) else { continue };
                 let mut after = None;
                 loop {
                     let request = ReadRequest {
