@@ -6,7 +6,7 @@
 //!
 //! **Uses** `untorn-core`.
 
-pub mod catalog_version;
+pub mod catalog_changes;
 mod certificate;
 mod chain;
 pub mod column_types;

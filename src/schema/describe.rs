@@ -1,38 +1,92 @@
-//! Reads a server's schema from its catalog.
+//! Reads a server's schema from its catalog, and describes again only what has changed.
 
-use crate::object::{Id, Kind, Object, Schema};
+use crate::catalog::Catalog;
+use crate::object::{Id, Kind, LOCKED, Object};
 use crate::tokens::with_quoted_json;
 use serde::Deserialize;
 use serde::de::value::{Error, StrDeserializer};
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, LazyLock};
 use tokio_postgres::Row;
-use untorn_pg_client::catalog_version::WAL;
+use untorn_pg_client::catalog_changes::{Changes, Fingerprints, WAL};
 use untorn_pg_client::lock_guard::GuardedName;
 use untorn_pg_client::{Failure, Sql, Target};
 
-/// The catalog often has no statistics, and its plans must not depend on them.
-const SETTINGS: &str = "SET LOCAL search_path = ''; SET LOCAL quote_all_identifiers = on;
-    SET LOCAL enable_seqscan = on; SET LOCAL enable_nestloop = off;
-    SET LOCAL work_mem = '64MB'";
+const BEGIN: &str = "SAVEPOINT described; SET LOCAL search_path = '';
+    SET LOCAL quote_all_identifiers = on";
 
-/// Describes the replica's schema, in an open transaction.
-pub(crate) async fn describe(sql: &mut Sql) -> Result<Schema, Failure> {
-    describe_server(sql, true).await
+// The catalog often has no statistics, and the plans must not depend on them.
+const ALL_UNITS: &str = include_str!("describe.sql");
+const FOR_ALL_UNITS: &str =
+    "SET LOCAL enable_seqscan = on; SET LOCAL enable_nestloop = off; SET LOCAL work_mem = '64MB'";
+/// Planning this takes ten times as long as running it, so each session keeps one plan.
+static SOME_UNITS: LazyLock<String> = LazyLock::new(|| ALL_UNITS.replace(" OR $2 IS NULL", ""));
+const FOR_SOME_UNITS: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_nestloop = on;
+    SET LOCAL plan_cache_mode = force_generic_plan";
+
+/// A server's last description. It is valid in any session and after any rollback, because it is
+/// compared with the catalog's rows before it is used.
+#[derive(Clone, Default)]
+pub struct Describer {
+    /// A source's definitions must be complete, so only a replica's may be [`LOCKED`].
+    is_replica: bool,
+    fingerprints: Fingerprints,
+    /// The units with a definition that could not be read.
+    locked: BTreeSet<u32>,
+    catalog: Arc<Catalog>,
 }
 
-/// A source's definitions must be complete, so only a replica's may be [`crate::object::LOCKED`].
-async fn describe_server(sql: &mut Sql, is_replica: bool) -> Result<Schema, Failure> {
-    sql.text(&format!("SAVEPOINT described; {SETTINGS}")).await?;
-    let rows = sql.query(include_str!("describe.sql"), &[&is_replica]).await?;
-    sql.text("ROLLBACK TO described; RELEASE described").await?;
-    // The server's functions return NULL for an object that is dropped meanwhile.
-    let objects = rows.iter().map(object).collect::<Option<_>>();
-    objects.map(Schema).ok_or_else(|| {
-        Failure::connection("the schema changed while it was read, or has names that are not UTF-8")
-    })
+impl Describer {
+    /// Such a describer does not wait for the refresh of a materialized view.
+    #[must_use]
+    pub fn of_replica() -> Self {
+        Self { is_replica: true, ..Self::default() }
+    }
+
+    /// Returns the last description.
+    #[must_use]
+    pub fn catalog(&self) -> &Arc<Catalog> {
+        &self.catalog
+    }
+
+    /// Describes the server, in an open transaction. Returns the same `Arc` while nothing changes.
+    pub(crate) async fn describe(&mut self, sql: &mut Sql) -> Result<Arc<Catalog>, Failure> {
+        if let Some(changes) = self.fingerprints.changes(sql).await? {
+            self.update(sql, changes).await?;
+        }
+        Ok(Arc::clone(&self.catalog))
+    }
+
+    async fn update(&mut self, sql: &mut Sql, changes: Changes) -> Result<(), Failure> {
+        let mut oids = changes.affected(sql).await?;
+        let rows = if let Some(oids) = &mut oids {
+            oids.extend(&self.locked);
+            sql.text(&format!("{BEGIN}; {FOR_SOME_UNITS}")).await?;
+            sql.query_cached(&SOME_UNITS, &[&self.is_replica, oids]).await?
+        } else {
+            sql.text(&format!("{BEGIN}; {FOR_ALL_UNITS}")).await?;
+            sql.query(ALL_UNITS, &[&self.is_replica, &oids]).await?
+        };
+        sql.text("ROLLBACK TO described; RELEASE described").await?;
+        // The server's functions return NULL for an object that is dropped meanwhile.
+        let objects: Vec<_> = rows.iter().map(object).collect::<Option<_>>().ok_or_else(|| {
+            Failure::connection(
+                "the schema changed while it was read, or has names that are not UTF-8",
+            )
+        })?;
+        let locked = objects.iter().filter(|(_, _, object)| object.definition == LOCKED);
+        self.locked = locked.map(|(unit, ..)| *unit).collect();
+        let catalog = self.catalog.updated(oids.as_deref(), objects);
+        if catalog != *self.catalog {
+            self.catalog = Arc::new(catalog);
+        }
+        self.fingerprints = changes.fingerprints;
+        Ok(())
+    }
 }
 
-fn object(row: &Row) -> Option<(Id, Object)> {
+/// Returns an object with the OID of its unit.
+fn object(row: &Row) -> Option<(u32, Id, Object)> {
     let text = |column| row.try_get::<_, String>(column).ok();
     let kind = Kind::deserialize(StrDeserializer::<Error>::new(&text("kind")?)).ok()?;
     let sql = |column| text(column).map(with_quoted_json);
@@ -46,41 +100,39 @@ fn object(row: &Row) -> Option<(Id, Object)> {
         origin: text("origin")?,
         rank: row.try_get("rank").ok()?,
     };
-    Some((Id { parent: sql("parent")?, kind, name: sql("name")? }, object))
+    let id = Id { parent: sql("parent")?, kind, name: sql("name")? };
+    Some((row.try_get("unit").ok()?, id, object))
 }
 
-async fn read_version(sql: &mut Sql) -> Result<Option<String>, Failure> {
-    // Planning this query takes longer than running it, and it has no join whose plan could
-    // become outdated.
-    let rows = sql.query_cached(include_str!("version.sql"), &[]).await?;
-    Ok(rows.first().map(|row| row.try_get("version")).transpose()?)
-}
-
-/// Polls a server's schema, and describes it again only if its catalog has changed.
+/// Polls a server's schema in a session of its own.
 pub struct Watch {
     pub target: Target,
-    is_replica: bool,
     sql: Option<Sql>,
     wal: Option<String>,
-    version: Option<String>,
-    last: Option<Arc<Schema>>,
+    describer: Describer,
 }
 
 impl Watch {
     #[must_use]
     pub fn new(target: Target) -> Self {
-        Self { target, is_replica: false, sql: None, wal: None, version: None, last: None }
+        Self { target, sql: None, wal: None, describer: Describer::default() }
     }
 
-    /// Such a watch does not wait for the refresh of a materialized view.
+    /// See [`Describer::of_replica`].
     #[must_use]
     pub fn of_replica(target: Target) -> Self {
-        Self { is_replica: true, ..Self::new(target) }
+        Self { describer: Describer::of_replica(), ..Self::new(target) }
     }
 
-    /// Returns the same `Arc` while the schema is unchanged. A schema that is being changed may be
+    /// Returns the last reading, from which another session can continue.
+    #[must_use]
+    pub fn describer(&self) -> &Describer {
+        &self.describer
+    }
+
+    /// Returns the same `Arc` while the schema is unchanged. An object that is being changed may be
     /// described inconsistently, but never twice in a row.
-    pub async fn read(&mut self) -> Result<Arc<Schema>, Failure> {
+    pub async fn read(&mut self) -> Result<Arc<Catalog>, Failure> {
         // The lock timeout is below the default `deadlock_timeout`, so this session is canceled
         // before a migration can become a deadlock victim.
         let settings = [("search_path", ""), ("lock_timeout", "300ms")];
@@ -90,25 +142,16 @@ impl Watch {
         };
         let wal = sql.text(WAL).await?;
         if wal != self.wal {
-            let mut version = read_version(&mut sql).await?;
-            if version != self.version {
-                // Describing a view locks its tables until the statement ends.
-                let name = GuardedName::random();
-                sql.text(&format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {}", name.set_sql()))
-                    .await?;
-                // It must come from the same snapshot. Otherwise an object that is created now and then dropped
-                // would stay in the description.
-                version = read_version(&mut sql).await?;
-                let described = describe_server(&mut sql, self.is_replica);
-                let schema = name.read_catalog(&self.target, described).await?;
-                sql.text("COMMIT").await?;
-                if self.last.as_deref() != Some(&schema) {
-                    self.last = Some(Arc::new(schema));
-                }
+            // Describing a view locks its tables until the statement ends.
+            let name = GuardedName::random();
+            sql.text(&format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {}", name.set_sql())).await?;
+            if let Some(changes) = self.describer.fingerprints.changes(&mut sql).await? {
+                name.read_catalog(&self.target, self.describer.update(&mut sql, changes)).await?;
             }
-            (self.wal, self.version) = (wal, version);
+            sql.text("COMMIT").await?;
+            self.wal = wal;
         }
         self.sql = Some(sql);
-        Ok(self.last.clone().unwrap_or_default())
+        Ok(Arc::clone(&self.describer.catalog))
     }
 }

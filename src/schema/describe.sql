@@ -1,7 +1,11 @@
 -- One row for each object: see `Object` in object.rs. It runs with an empty search_path, and with
--- quote_all_identifiers. The parameter is whether to skip what a REFRESH has locked.
+-- quote_all_identifiers. $1 is whether to skip what a REFRESH has locked. $2 has the OIDs of the units
+-- to describe (see catalog.rs), or is NULL for all.
 WITH RECURSIVE members AS MATERIALIZED (
     SELECT classid, objid FROM pg_depend WHERE deptype IN ('e', 'i') AND objsubid = 0
+        AND classid = ANY ('{pg_class, pg_type, pg_proc, pg_namespace, pg_collation, pg_operator, pg_opclass, pg_cast,
+            pg_ts_config, pg_ts_dict, pg_ts_parser, pg_ts_template}'::regclass[]::oid[])
+        AND (objid = ANY ($2::oid[] || ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = ANY ($2))) OR $2 IS NULL)
     -- pg_repack creates its work tables and their types in its own schema.
     UNION ALL SELECT classid, objid FROM pg_depend
     WHERE refclassid = 'pg_namespace'::regclass AND refobjid = to_regnamespace('repack')
@@ -23,17 +27,18 @@ relations AS MATERIALIZED (
         CASE relkind WHEN 'v' THEN 'VIEW' WHEN 'm' THEN 'MATERIALIZED VIEW' WHEN 'S' THEN 'SEQUENCE'
             ELSE 'TABLE' END AS class
     FROM pg_class WHERE relkind IN ('r', 'p', 'v', 'm', 'S') AND relnamespace IN (SELECT oid FROM schemas)
-        AND (tableoid, oid) NOT IN (TABLE members)),
+        AND (tableoid, oid) NOT IN (TABLE members) AND (oid = ANY ($2) OR $2 IS NULL)),
 types AS (
     SELECT *, format_type(oid, NULL) AS name FROM pg_type
     WHERE typtype IN ('e', 'c', 'd', 'r') AND typnamespace IN (SELECT oid FROM schemas)
-        AND (tableoid, oid) NOT IN (TABLE members)),
+        AND (tableoid, oid) NOT IN (TABLE members) AND (oid = ANY ($2) OR $2 IS NULL)),
 bases (domain, typname, next) AS (
     SELECT oid, typname, typbasetype FROM pg_type WHERE typtype = 'd'
     UNION ALL SELECT domain, t.typname, typbasetype FROM bases JOIN pg_type t ON t.oid = next),
 routines AS (
     SELECT *, tableoid AS catalog, oid::regprocedure::text AS name FROM pg_proc
-    WHERE pronamespace IN (SELECT oid FROM schemas) AND (tableoid, oid) NOT IN (TABLE members)),
+    WHERE pronamespace IN (SELECT oid FROM schemas) AND (tableoid, oid) NOT IN (TABLE members)
+        AND (oid = ANY ($2) OR $2 IS NULL)),
 -- These have their own namespaces, so their names begin with their class.
 auxiliaries (catalog, oid, name, owner) AS MATERIALIZED (
     SELECT tableoid, oid, name, owner FROM (
@@ -43,7 +48,8 @@ auxiliaries (catalog, oid, name, owner) AS MATERIALIZED (
         WHERE oid >= 16384
         UNION ALL SELECT tableoid, oid, 'OPERATOR ' || oid::regoperator, oprowner, oprnamespace FROM pg_operator
         WHERE oid >= 16384 AND oprcode <> 0) a (tableoid, oid, name, owner, namespace)
-    WHERE namespace IN (SELECT oid FROM schemas) AND (tableoid, oid) NOT IN (TABLE members)),
+    WHERE namespace IN (SELECT oid FROM schemas) AND (tableoid, oid) NOT IN (TABLE members)
+        AND (oid = ANY ($2) OR $2 IS NULL)),
 columns AS MATERIALIZED (
     SELECT a.*, r.name AS parent, quote_ident(attname) AS name, relowner, relkind,
         relreplident, typname, typbasetype, typstorage, attrelid || '.' || attnum AS origin,
@@ -73,7 +79,7 @@ indexes AS MATERIALIZED (
     WHERE NOT starts_with(c.relname, 'untorn_rows_')),
 owned (catalog, oid, class, name, owner, acl) AS MATERIALIZED (
     SELECT 'pg_namespace'::regclass, oid, 'SCHEMA', name, owner, nspacl FROM schemas
-    WHERE ('pg_namespace'::regclass::oid, oid) NOT IN (TABLE members)
+    WHERE ('pg_namespace'::regclass::oid, oid) NOT IN (TABLE members) AND (oid = ANY ($2) OR $2 IS NULL)
     UNION ALL SELECT 'pg_class', oid, class, name, relowner, relacl FROM relations
     UNION ALL SELECT 'pg_type', oid, 'TYPE', name, typowner, coalesce(typacl, acldefault('T', typowner)) FROM types
     UNION ALL SELECT 'pg_proc', oid, 'ROUTINE', name, proowner, coalesce(proacl, acldefault('f', proowner)) FROM routines
@@ -95,32 +101,33 @@ attached (catalog, oid, relation, class, name, definition, is_disabled) AS (
             ' USING (' || pg_get_expr(polqual, polrelid) || ')',
             ' WITH CHECK (' || pg_get_expr(polwithcheck, polrelid) || ')'), false
     FROM pg_policy WHERE polrelid IN (SELECT oid FROM relations)),
-objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS (
+objects (kind, parent, name, definition, removal, parts, owner, origin, rank, unit) AS (
     SELECT 'role', '', quote_ident(rolname) COLLATE "C", '' COLLATE "C", '' COLLATE "C",
         array_remove(ARRAY[CASE WHEN rolsuper THEN 'superuser' END,
             CASE WHEN pg_has_role(oid, 'USAGE') THEN 'inherited' END,
             CASE WHEN pg_has_role(oid, 'MEMBER') THEN 'member' END], NULL) COLLATE "C",
-        oid, oid::text, 0::int8
-    FROM pg_roles
-    UNION ALL SELECT 'schema', '', name, 'CREATE SCHEMA ' || name, 'DROP SCHEMA ' || name, NULL, owner, oid::text, 0
+        oid, oid::text, 0::int8, 0::oid
+    FROM pg_roles WHERE $2 IS NULL
+    UNION ALL SELECT 'schema', '', name, 'CREATE SCHEMA ' || name, 'DROP SCHEMA ' || name, NULL, owner, oid::text, 0, oid
     FROM owned WHERE class = 'SCHEMA'
     UNION ALL SELECT 'extension', '', quote_ident(extname),
         format('CREATE EXTENSION %I SCHEMA %s CASCADE', extname, extnamespace::regnamespace),
-        format('DROP EXTENSION %I', extname), ARRAY[extnamespace::regnamespace::text], extowner, oid::text, oid::int8
-    FROM pg_extension WHERE oid >= 16384
+        format('DROP EXTENSION %I', extname), ARRAY[extnamespace::regnamespace::text], extowner, oid::text, oid::int8, oid
+    FROM pg_extension WHERE oid >= 16384 AND (oid = ANY ($2) OR $2 IS NULL)
     UNION ALL SELECT 'version', format('EXTENSION %I', extname), 'VERSION',
         format('ALTER EXTENSION %I UPDATE TO %L', extname, extversion), '', ARRAY[quote_ident(extname), extversion],
-        extowner, oid::text, oid::int8
-    FROM pg_extension WHERE oid >= 16384
+        extowner, oid::text, oid::int8, oid
+    FROM pg_extension WHERE oid >= 16384 AND (oid = ANY ($2) OR $2 IS NULL)
     UNION ALL SELECT 'type', '', 'collation ' || oid::regcollation,
         format('CREATE COLLATION %s (provider = %s, deterministic = %s, %s%s)', oid::regcollation,
             CASE collprovider WHEN 'i' THEN 'icu' WHEN 'b' THEN 'builtin' ELSE 'libc' END, collisdeterministic::text,
             coalesce('locale = ' || quote_literal(coalesce(j ->> 'colllocale', j ->> 'colliculocale')),
                 format('lc_collate = %L, lc_ctype = %L', collcollate, collctype)),
             ', rules = ' || quote_literal(j ->> 'collicurules')),
-        'DROP COLLATION ' || oid::regcollation, NULL, collowner, oid::text, oid::int8
+        'DROP COLLATION ' || oid::regcollation, NULL, collowner, oid::text, oid::int8, oid
     FROM pg_collation c, to_jsonb(c) j
     WHERE oid >= 16384 AND collnamespace IN (SELECT oid FROM schemas) AND (c.tableoid, oid) NOT IN (TABLE members)
+        AND (oid = ANY ($2) OR $2 IS NULL)
     UNION ALL SELECT 'type', '', name, CASE typtype
             WHEN 'e' THEN 'ENUM'
             WHEN 'd' THEN format('CREATE DOMAIN %s AS %s%s', name, format_type(typbasetype, typtypmod),
@@ -134,10 +141,10 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
                 FROM pg_attribute WHERE attrelid = typrelid AND NOT attisdropped) END,
         format('DROP TYPE %s CASCADE', name),
         ARRAY(SELECT quote_literal(enumlabel) FROM pg_enum WHERE enumtypid = t.oid ORDER BY enumsortorder),
-        typowner, oid::text, oid::int8
+        typowner, oid::text, oid::int8, oid
     FROM types t
     UNION ALL SELECT p.kind, name, p.what, format('ALTER DOMAIN %s %s', name, p.added),
-        format('ALTER DOMAIN %s DROP %s', name, p.what), NULL, typowner, t.oid || p.what, 0
+        format('ALTER DOMAIN %s DROP %s', name, p.what), NULL, typowner, t.oid || p.what, 0, t.oid
     FROM types t, LATERAL (
         SELECT 'default', 'DEFAULT', 'SET DEFAULT ' || pg_get_expr(typdefaultbin, 0) WHERE typdefaultbin IS NOT NULL
         UNION ALL SELECT 'restriction', 'NOT NULL', 'SET NOT NULL' WHERE typnotnull
@@ -145,27 +152,27 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
             format('ADD CONSTRAINT %I %s', conname, pg_get_constraintdef(k.oid))
         FROM pg_constraint k WHERE contypid = t.oid AND contype = 'c') p (kind, what, added)
     UNION ALL SELECT 'sequence', '', name, format('AS %s %s', seqtypid::regtype, options),
-        format('DROP SEQUENCE %s CASCADE', name), NULL, relowner, oid::text, 0
+        format('DROP SEQUENCE %s CASCADE', name), NULL, relowner, oid::text, 0, oid
     FROM relations JOIN sequences ON seqrelid = oid
     UNION ALL SELECT 'property', r.name, 'OWNED BY', format('ALTER SEQUENCE %s OWNED BY %s.%I', r.name, attrelid::regclass, attname),
-        format('ALTER SEQUENCE %s OWNED BY NONE', r.name), NULL, r.relowner, r.oid || 'OWNED BY', 0
+        format('ALTER SEQUENCE %s OWNED BY NONE', r.name), NULL, r.relowner, r.oid || 'OWNED BY', 0, r.oid
     FROM relations r JOIN sequences ON seqrelid = r.oid JOIN pg_attribute ON (attrelid, attnum) = (refobjid, refobjsubid)
     UNION ALL SELECT 'dictionary', '', name, format('TEMPLATE = %s.%I', tmplnamespace::regnamespace, tmplname),
         format('DROP %s CASCADE', name),
         ARRAY(SELECT setting[1] FROM regexp_matches(dictinitoption,
             '(?:[a-z0-9_]+|(?:"[^"]*")+) = (?:E?(?:''[^'']*'')+|[^,'']+)', 'g') setting),
-        owner, d.oid::text, d.oid::int8
+        owner, d.oid::text, d.oid::int8, d.oid
     FROM auxiliaries a JOIN pg_ts_dict d ON (d.tableoid, d.oid) = (catalog, a.oid) JOIN pg_ts_template t ON t.oid = dicttemplate
     UNION ALL SELECT 'configuration', '', name, format('PARSER = %s.%I', prsnamespace::regnamespace, prsname),
         format('DROP %s CASCADE', name),
         ARRAY(SELECT format('%I WITH %s', alias, string_agg(mapdict::regdictionary::text, ', ' ORDER BY mapseqno))
             FROM pg_ts_config_map JOIN ts_token_type(cfgparser) ON tokid = maptokentype
             WHERE mapcfg = c.oid GROUP BY tokid, alias ORDER BY tokid),
-        owner, c.oid::text, c.oid::int8
+        owner, c.oid::text, c.oid::int8, c.oid
     FROM auxiliaries a JOIN pg_ts_config c ON (c.tableoid, c.oid) = (catalog, a.oid) JOIN pg_ts_parser p ON p.oid = cfgparser
     UNION ALL SELECT 'function', '', name,
         CASE WHEN (catalog, oid) IN (TABLE locked) THEN 'LOCKED' ELSE pg_get_functiondef(oid) END,
-        format('DROP ROUTINE %s CASCADE', name), NULL, proowner, oid::text, oid::int8
+        format('DROP ROUTINE %s CASCADE', name), NULL, proowner, oid::text, oid::int8, oid
     FROM routines WHERE prokind <> 'a'
     UNION ALL SELECT 'function', '', name,
         format('CREATE OR REPLACE AGGREGATE %s.%I(%s) (%s)', pronamespace::regnamespace, proname,
@@ -183,7 +190,7 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
                 (SELECT format('SORTOP = OPERATOR(%s.%s)', oprnamespace::regnamespace, oprname) FROM pg_operator o WHERE o.oid = aggsortop),
                 'PARALLEL = ' || (ARRAY['SAFE', 'RESTRICTED', 'UNSAFE'])[strpos('sru', proparallel::text)],
                 CASE aggkind WHEN 'h' THEN 'HYPOTHETICAL' END)),
-        format('DROP ROUTINE %s CASCADE', name), NULL, proowner, oid::text, oid::int8
+        format('DROP ROUTINE %s CASCADE', name), NULL, proowner, oid::text, oid::int8, oid
     FROM routines JOIN pg_aggregate ON aggfnoid = oid
     UNION ALL SELECT 'operator', '', name,
         format('CREATE OPERATOR %s.%s (%s)', oprnamespace::regnamespace, oprname, concat_ws(', ',
@@ -195,7 +202,7 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
              FROM (VALUES ('COMMUTATOR', o.oprcom), ('NEGATOR', o.oprnegate)) u (role, used)
              JOIN pg_operator other ON other.oid = used),
             CASE WHEN oprcanhash THEN 'HASHES' END, CASE WHEN oprcanmerge THEN 'MERGES' END)),
-        format('DROP %s CASCADE', name), NULL, owner, o.oid::text, o.oid::int8
+        format('DROP %s CASCADE', name), NULL, owner, o.oid::text, o.oid::int8, o.oid
     FROM auxiliaries a JOIN pg_operator o ON (o.tableoid, o.oid) = (catalog, a.oid)
     -- untorn writes and compares values by casting them from and to text, so a function must not take that over.
     UNION ALL SELECT CASE WHEN castmethod = 'f' AND 'text'::regtype IN (castsource, casttarget) THEN 'other' ELSE 'cast' END,
@@ -203,9 +210,9 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
             CASE castmethod WHEN 'f' THEN 'WITH FUNCTION ' || castfunc::regprocedure WHEN 'i' THEN 'WITH INOUT' ELSE 'WITHOUT FUNCTION' END,
             CASE castcontext WHEN 'a' THEN ' AS ASSIGNMENT' WHEN 'i' THEN ' AS IMPLICIT' END),
         format('DROP %s CASCADE', name), NULL, coalesce((SELECT proowner FROM pg_proc f WHERE f.oid = castfunc), 10),
-        oid::text, oid::int8
+        oid::text, oid::int8, oid
     FROM pg_cast c, format('CAST (%s AS %s)', castsource::regtype, casttarget::regtype) AS name
-    WHERE oid >= 16384 AND (c.tableoid, oid) NOT IN (TABLE members)
+    WHERE oid >= 16384 AND (c.tableoid, oid) NOT IN (TABLE members) AND (oid = ANY ($2) OR $2 IS NULL)
     UNION ALL SELECT CASE relkind WHEN 'v' THEN 'view' WHEN 'm' THEN 'materialized view' ELSE 'table' END, '', name,
         CASE WHEN relkind = 'r' THEN '' WHEN relkind = 'p' THEN 'PARTITION BY ' || pg_get_partkeydef(oid)
             WHEN oid IN (SELECT ev_class FROM pg_rewrite w WHERE (w.tableoid, w.oid) IN (TABLE locked)) THEN 'LOCKED'
@@ -214,7 +221,7 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
             ELSE 'CREATE MATERIALIZED VIEW ' || name || ' AS' || rtrim(pg_get_viewdef(oid), ';') || ' WITH NO DATA' END,
         format('DROP %s %s CASCADE', class, name),
         CASE WHEN relkind IN ('r', 'p') THEN ARRAY[relnamespace::regnamespace::text, quote_ident(relname)] END,
-        relowner, oid::text, oid::int8
+        relowner, oid::text, oid::int8, oid
     FROM relations WHERE relkind <> 'S'
     UNION ALL SELECT CASE attgenerated WHEN '' THEN 'column' ELSE 'generated column' END, parent, name,
         type || CASE attgenerated WHEN '' THEN '' ELSE collated || ' GENERATED ALWAYS AS (' || expression
@@ -222,10 +229,10 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
         format('ALTER TABLE %s DROP %s CASCADE', parent, name),
         CASE attgenerated WHEN '' THEN ARRAY[collated, typname::text, CASE typbasetype WHEN 0 THEN typname::text
             ELSE (SELECT b.typname::text FROM bases b WHERE b.domain = atttypid AND b.next = 0) END] END,
-        relowner, origin, attnum
+        relowner, origin, attnum, attrelid
     FROM columns WHERE relkind IN ('r', 'p')
     UNION ALL SELECT p.kind, parent, p.what || ' of ' || name, altered || p.added, altered || p.removed, NULL,
-        relowner, origin || p.what, 0
+        relowner, origin || p.what, 0, attrelid
     FROM columns, LATERAL (VALUES
         (attnotnull, 'restriction', 'NOT NULL', 'SET NOT NULL', 'DROP NOT NULL'),
         (atthasdef AND attgenerated = '', 'default', 'DEFAULT', 'SET DEFAULT ' || expression, 'DROP DEFAULT'),
@@ -242,16 +249,16 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
             CASE WHEN attidentity = 'a' AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid
                 AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END AND attnum <> ALL (indkey))
             THEN 'ALWAYS' ELSE 'BY DEFAULT' END, seqrelid::regclass, options),
-        altered || 'DROP IDENTITY', NULL, relowner, origin || 'IDENTITY', 0
+        altered || 'DROP IDENTITY', NULL, relowner, origin || 'IDENTITY', 0, attrelid
     FROM columns JOIN sequences ON (refobjid, refobjsubid, deptype) = (attrelid, attnum, 'i')
     UNION ALL SELECT CASE contype WHEN 'c' THEN 'check' WHEN 'f' THEN 'foreign key' ELSE 'key' END, r.name,
         quote_ident(conname), pg_get_constraintdef(k.oid),
-        format('ALTER TABLE %s DROP CONSTRAINT %I CASCADE', r.name, conname), i.key, r.relowner, k.oid::text, k.oid::int8
+        format('ALTER TABLE %s DROP CONSTRAINT %I CASCADE', r.name, conname), i.key, r.relowner, k.oid::text, k.oid::int8, r.oid
     FROM relations r JOIN pg_constraint k ON conrelid = r.oid LEFT JOIN indexes i ON indexrelid = conindid AND contype <> 'f'
     WHERE contype IN ('c', 'p', 'u', 'x') OR contype = 'f' AND conparentid = 0
     UNION ALL SELECT CASE WHEN indisunique THEN 'unique index' ELSE 'index' END, parent, name,
         CASE WHEN indisvalid THEN method ELSE 'INVALID' END, format('DROP INDEX %s CASCADE', indexrelid::regclass),
-        key, relowner, indexrelid::text, indexrelid::int8
+        key, relowner, indexrelid::text, indexrelid::int8, indrelid
     FROM indexes WHERE ('pg_class'::regclass::oid, indexrelid) NOT IN (TABLE members)
     UNION ALL SELECT 'parent', name, inhparent::regclass::text,
         CASE WHEN relispartition
@@ -259,20 +266,20 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
             ELSE format('ALTER TABLE %s INHERIT %s', name, inhparent::regclass) END,
         CASE WHEN relispartition THEN format('ALTER TABLE %s DETACH PARTITION %s', inhparent::regclass, name)
             ELSE format('ALTER TABLE %s NO INHERIT %s', name, inhparent::regclass) END,
-        NULL, relowner, oid || '.' || inhparent, inhseqno
+        NULL, relowner, oid || '.' || inhparent, inhseqno, oid
     FROM relations JOIN pg_inherits ON inhrelid = oid
     UNION ALL SELECT lower(a.class), r.name, quote_ident(a.name),
         definition || CASE WHEN is_disabled THEN format('; ALTER TABLE %s DISABLE %s %I', r.name, a.class, a.name) ELSE '' END,
         format('DROP %s %I ON %s', a.class, a.name, r.name),
         ARRAY(SELECT 'restrictive' FROM pg_policy p WHERE (p.tableoid, p.oid) = (catalog, a.oid) AND NOT polpermissive),
-        relowner, a.oid::text, 0
+        relowner, a.oid::text, 0, r.oid
     FROM attached a JOIN relations r ON r.oid = relation
     UNION ALL SELECT 'property', name, format('STATISTICS %I', stxname),
         CASE WHEN (s.tableoid, s.oid) IN (TABLE locked) THEN 'LOCKED' ELSE pg_get_statisticsobjdef(s.oid) END,
-        format('DROP STATISTICS %s.%I', stxnamespace::regnamespace, stxname), NULL, relowner, s.oid::text, 0
+        format('DROP STATISTICS %s.%I', stxnamespace::regnamespace, stxname), NULL, relowner, s.oid::text, 0, r.oid
     FROM pg_statistic_ext s JOIN relations r ON r.oid = stxrelid
     UNION ALL SELECT 'property', name, what, format('ALTER %s %s %s', class, name, added),
-        format('ALTER %s %s %s', class, name, removed), NULL, relowner, oid || what, 0
+        format('ALTER %s %s %s', class, name, removed), NULL, relowner, oid || what, 0, oid
     FROM relations r, LATERAL (
         VALUES (relrowsecurity, 'ROW LEVEL SECURITY', 'ENABLE ROW LEVEL SECURITY', 'DISABLE ROW LEVEL SECURITY'),
             (relforcerowsecurity, 'FORCE ROW LEVEL SECURITY', 'FORCE ROW LEVEL SECURITY', 'NO FORCE ROW LEVEL SECURITY'),
@@ -285,11 +292,11 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
         FROM pg_options_to_table(reloptions)) p (applies, what, added, removed)
     WHERE applies AND relkind IN ('r', 'p')
     UNION ALL SELECT 'owner', name, 'OWNER', format('ALTER %s %s OWNER TO %s', class, name, owner::regrole),
-        format('ALTER %s %s OWNER TO CURRENT_USER', class, name), NULL, owner, oid::text, 0
+        format('ALTER %s %s OWNER TO CURRENT_USER', class, name), NULL, owner, oid::text, 0, oid
     FROM owned WHERE owner NOT IN (SELECT oid FROM pg_roles WHERE rolname = current_user AND NOT rolsuper)
     -- New types and functions have privileges for PUBLIC, so their absence is described too.
     UNION ALL SELECT 'privileges', name, 'for ' || role, revoked || coalesce(granted, ''), revoked,
-        CASE WHEN to_regrole('pg_maintain') IS NOT NULL THEN ARRAY[coalesce(maintain, '')] END, owner, oid || role, 0
+        CASE WHEN to_regrole('pg_maintain') IS NOT NULL THEN ARRAY[coalesce(maintain, '')] END, owner, oid || role, 0, oid
     FROM owned o, regexp_replace(class, '.*VIEW', 'TABLE') AS word, LATERAL (
         SELECT role, format('REVOKE ALL ON %s %s FROM %s CASCADE', word, name, role),
             string_agg(DISTINCT statement COLLATE "C", '') FILTER (WHERE privilege <> 'MAINTAIN'),
@@ -304,37 +311,40 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank) AS
         WHERE grantee NOT IN (owner, 'pg_database_owner'::regrole) AND role <> quote_ident(current_user)
         GROUP BY role) g (role, revoked, granted, maintain)
     UNION ALL SELECT 'property', parent, 'COMMENT' || what, format('COMMENT ON %s IS %L', target, description),
-        format('COMMENT ON %s IS NULL', target), ARRAY[description], owner, objoid || '.' || objsubid, 0
+        format('COMMENT ON %s IS NULL', target), ARRAY[description], owner, objoid || '.' || objsubid, 0, unit
     FROM pg_description JOIN (
-        SELECT catalog::oid, oid, 0, name, '', class || ' ' || name, owner FROM owned
+        SELECT catalog::oid, oid, 0, name, '', class || ' ' || name, owner, oid FROM owned
         UNION ALL SELECT 'pg_class'::regclass, attrelid, attnum, parent, ' on ' || name,
-            format('COLUMN %s.%s', parent, name), relowner FROM columns
+            format('COLUMN %s.%s', parent, name), relowner, attrelid FROM columns
         UNION ALL SELECT 'pg_class'::regclass, indexrelid, 0, parent, ' on INDEX ' || name,
-            'INDEX ' || indexrelid::regclass, relowner FROM indexes
+            'INDEX ' || indexrelid::regclass, relowner, indrelid FROM indexes
         UNION ALL SELECT catalog, a.oid, 0, r.name, format(' on %s %I', a.class, a.name),
-            format('%s %I ON %s', a.class, a.name, r.name), relowner
+            format('%s %I ON %s', a.class, a.name, r.name), relowner, r.oid
         FROM (SELECT catalog, oid, relation, class, name FROM attached
-            UNION ALL SELECT tableoid, oid, conrelid, 'CONSTRAINT', conname FROM pg_constraint) a
+            UNION ALL SELECT tableoid, oid, conrelid, 'CONSTRAINT', conname FROM pg_constraint
+            WHERE (conrelid = ANY ($2) OR $2 IS NULL)) a
         JOIN relations r ON r.oid = relation
-        ) t (classoid, objoid, objsubid, parent, what, target, owner) USING (classoid, objoid, objsubid)
+        ) t (classoid, objoid, objsubid, parent, what, target, owner, unit) USING (classoid, objoid, objsubid)
     UNION ALL SELECT 'other', '', format('%s, granting %s to %s', pg_describe_object(d.tableoid, d.oid, 0),
-        string_agg(privilege_type, ', ' ORDER BY privilege_type), role), '', '', NULL, 10, d.oid || role, 0
+        string_agg(privilege_type, ', ' ORDER BY privilege_type), role), '', '', NULL, 10, d.oid || role, 0, d.oid
     FROM pg_default_acl d, aclexplode(defaclacl), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') AS role
     WHERE grantee <> defaclrole AND role <> quote_ident(current_user) AND privilege_type <> 'MAINTAIN'
+        AND (d.oid = ANY ($2) OR $2 IS NULL)
     GROUP BY d.tableoid, d.oid, role
-    UNION ALL SELECT 'other', '', what, '', '', '{harmless}', 10, what, 0 FROM (
-        SELECT format('the name %I of NOT NULL of %I of %s', conname, attname, name)
+    UNION ALL SELECT 'other', '', what, '', '', '{harmless}', 10, what, 0, unit FROM (
+        SELECT format('the name %I of NOT NULL of %I of %s', conname, attname, name), r.oid
         FROM relations r JOIN pg_constraint ON conrelid = r.oid AND contype = 'n'
         JOIN pg_attribute ON (attrelid, attnum) = (conrelid, conkey[1])
         WHERE conname <> relname || '_' || attname || '_not_null' AND conislocal AND octet_length(conname) < 63
-        UNION ALL SELECT format('the owner %I of statistics %s.%I', rolname, stxnamespace::regnamespace, stxname)
+        UNION ALL SELECT format('the owner %I of statistics %s.%I', rolname, stxnamespace::regnamespace, stxname), stxrelid
         FROM pg_statistic_ext JOIN pg_roles o ON o.oid = stxowner AND NOT rolsuper AND rolname <> current_user
-        UNION ALL SELECT DISTINCT 'the owner''s grant option on ' || name
-        FROM owned, aclexplode(acl) WHERE grantee = owner AND is_grantable) d (what)
-    UNION ALL SELECT 'other', '', pg_describe_object(catalog, oid, 0), '', '', NULL, 10, oid::text, 0
+        WHERE (stxrelid = ANY ($2) OR $2 IS NULL)
+        UNION ALL SELECT DISTINCT 'the owner''s grant option on ' || name, oid
+        FROM owned, aclexplode(acl) WHERE grantee = owner AND is_grantable) d (what, unit)
+    UNION ALL SELECT 'other', '', pg_describe_object(catalog, oid, 0), '', '', NULL, 10, oid::text, 0, oid
     FROM (SELECT tableoid, oid FROM pg_opclass
         UNION ALL SELECT tableoid, oid FROM pg_ts_parser UNION ALL SELECT tableoid, oid FROM pg_ts_template
         UNION ALL SELECT tableoid, oid FROM pg_class WHERE relkind = 'f') o (catalog, oid)
-    WHERE oid >= 16384 AND (catalog, oid) NOT IN (TABLE members))
-SELECT kind, parent, name, definition, removal, coalesce(parts, '{}') AS parts, owner::regrole::text, origin, rank
+    WHERE oid >= 16384 AND (catalog, oid) NOT IN (TABLE members) AND (oid = ANY ($2) OR $2 IS NULL))
+SELECT kind, parent, name, definition, removal, coalesce(parts, '{}') AS parts, owner::regrole::text, origin, rank, unit
 FROM objects

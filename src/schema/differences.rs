@@ -1,13 +1,19 @@
 //! Lists what differs between the sources and the replica, and why.
 
+use crate::catalog::{Catalog, SourceCatalogs};
+use crate::describe::Describer;
 use crate::extensions::Change;
+use crate::goal::Stage;
 use crate::ledger::Ledger;
 use crate::merge::{SourceSchemas, Variants, merge, variants};
+use crate::names::Bound;
 use crate::object::{Id, Kind, LOCKED, Object, Schema};
+use crate::scope::{Baseline, Scope, Sources};
 use crate::steps::{create_sql, text_search_change};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::fmt;
-use untorn_pg_client::{Failure, Target, quote};
+use untorn_pg_client::{Failure, Sql, Target, quote};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Difference {
@@ -29,35 +35,67 @@ impl fmt::Display for Difference {
     }
 }
 
-/// `follows` is whether untorn makes the replica's schema follow.
+/// The result of comparing some or all objects.
+pub struct Comparison {
+    pub differences: Vec<Difference>,
+    /// Says which of the names that the replica has replaced are still in use, and where.
+    pub other_names: Vec<String>,
+    /// The names of the objects that must be compared again, even if they do not change.
+    pub(crate) open: BTreeSet<String>,
+}
+
+/// Compares everything. `follows` is whether untorn makes the replica's schema follow.
 pub async fn differences(
     replica: &Target,
-    sources: &SourceSchemas,
+    catalogs: SourceCatalogs,
     follows: bool,
 ) -> Result<Vec<Difference>, Failure> {
     let mut sql = replica.sql_with(&[("lock_timeout", "5s")]).await?;
-    sql.text("BEGIN").await?;
-    let mut ledger = Ledger::load(&mut sql).await?;
-    let schema = ledger.describe(&mut sql, &[]).await?;
-    sql.text("COMMIT").await?;
-    Ok(compare(sources, &schema, &ledger, follows.then(|| replica.user())))
+    let sources = Sources { catalogs, ..Sources::default() };
+    let follower = follows.then(|| replica.user());
+    let mut describer = Describer::of_replica();
+    Ok(compare_changed(&mut sql, &mut describer, (&sources, None), follower).await?.differences)
 }
 
-fn compare(
-    sources: &SourceSchemas,
+/// Compares what may have changed since a baseline. The session must be in no transaction.
+/// `follower` is the role that makes the replica's schema follow, if any does.
+pub async fn compare_changed(
+    sql: &mut Sql,
+    describer: &mut Describer,
+    (sources, baseline): (&Sources, Option<&Baseline>),
+    follower: Option<&str>,
+) -> Result<Comparison, Failure> {
+    sql.text("BEGIN").await?;
+    let catalog = describer.describe(sql).await?;
+    let scope = Scope::of_changes(baseline, sources, &catalog, &Stage::CaughtUp);
+    let mut ledger = Ledger::load(sql, scope.ledger_names(sources, &catalog).as_ref()).await?;
+    sql.text("COMMIT").await?;
+    let replica = ledger.respell(catalog.select(|_, unit| scope.includes(unit)), &[]);
+    Ok(compare((&sources.catalogs, scope.of_sources(sources)), &replica, &ledger, follower))
+}
+
+/// `bound` and `replica` are the same part of their catalogs.
+pub(crate) fn compare(
+    (catalogs, bound): (&SourceCatalogs, Bound),
     replica: &Schema,
     ledger: &Ledger,
     follower: Option<&str>,
-) -> Vec<Difference> {
+) -> Comparison {
+    let Bound { sources, differences: other_names, tables: mut open } = bound;
+    let sources = &sources;
     let (merged, all, mut found) = (merge(sources, replica), variants(sources), Vec::new());
-    let mut add = |id: &Id, cause: String, sql, harmless| {
+    let mut add = |id: &Id, cause: String, sql, harmless: bool| {
+        // Another object can make the order of a table's columns matter.
+        if !harmless || id.kind == Kind::Table && all.contains_key(id) {
+            open.insert(id.top_name().to_owned());
+        }
         let mut variants = all.get(id).into_iter().flatten();
         let generated = (id.kind == Kind::Generated
             && variants.any(|(_, object)| !replica.has_like(id, object)))
         .then(|| (id.parent.clone(), id.name.clone()));
         found.push(Difference { object: id.to_string(), cause, sql, harmless, generated })
     };
-    let failure = |id| ledger.0.get(id).and_then(|entry| entry.failure.as_ref());
+    let failure = |id| ledger.entries.get(id).and_then(|entry| entry.failure.as_ref());
     for (&id, variants) in &all {
         let (server, object) = variants[0];
         if let Some(cause) = disagreement(id, variants, sources) {
@@ -114,7 +152,7 @@ fn compare(
         {
             // Several servers need not agree on an order.
             let cause = "has another order of columns at the replica";
-            match user_of_row_type(&sources[server], &id.name).filter(|_| sources.len() == 1) {
+            match user_of_row_type(&catalogs[server], &id.name).filter(|_| sources.len() == 1) {
                 Some(user) => add(id, format!("{cause}, and {user} depends on it"), None, false),
                 None => add(id, cause.into(), None, true),
             }
@@ -124,7 +162,7 @@ fn compare(
         id.parent.is_empty() || sources.values().any(|schema| schema.has_named(&id.parent))
     };
     for id in replica.0.keys().filter(|id| {
-        (ledger.0.contains_key(id) || !matches!(id.kind, Kind::Role | Kind::Owner))
+        (ledger.entries.contains_key(id) || !matches!(id.kind, Kind::Role | Kind::Owner))
             && !all.contains_key(id)
             && has_parent(id)
     }) {
@@ -139,7 +177,7 @@ fn compare(
             }
         }
     }
-    found
+    Comparison { differences: found, other_names, open }
 }
 
 /// Returns what an administrator runs for the objects that untorn's role may be unable to change.
@@ -155,7 +193,7 @@ fn change_sql(id: &Id, known: &Object, wanted: &Object) -> Option<String> {
 
 /// Returns a function that returns a table's rows, or a column that stores them. Both fill the
 /// fields by position.
-fn user_of_row_type<'a>(schema: &'a Schema, table: &str) -> Option<&'a Id> {
+fn user_of_row_type<'a>(catalog: &'a Catalog, table: &str) -> Option<&'a Id> {
     let has_type = |id: &Id, object: &Object| match id.kind {
         Kind::Function => {
             let mut lines = object.definition.lines();
@@ -166,7 +204,7 @@ fn user_of_row_type<'a>(schema: &'a Schema, table: &str) -> Option<&'a Id> {
         Kind::Column => object.definition.contains(table),
         _ => false,
     };
-    schema.0.iter().find(|(id, object)| has_type(id, object)).map(|(id, _)| id)
+    catalog.objects().find(|(id, object)| has_type(id, object)).map(|(id, _)| id)
 }
 
 /// Names the servers that lack a part of an object that they have, or define it differently.

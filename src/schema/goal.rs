@@ -131,7 +131,7 @@ impl Situation<'_> {
     pub(crate) fn renames(&self, kind: Kind, stage: &Stage) -> Vec<(Id, Id)> {
         let obsolete = self
             .ledger
-            .0
+            .entries
             .iter()
             .filter(|(id, _)| id.kind == kind && self.replica.has(id) && self.is_obsolete(id));
         let by_origin: BTreeMap<_, _> = obsolete

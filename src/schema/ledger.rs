@@ -1,7 +1,8 @@
 //! What the replica remembers about its objects, in `untorn.schema_ledger`. It is written in the
 //! transaction that changes them.
 
-use crate::describe::describe;
+use crate::catalog::SourceCatalogs;
+use crate::describe::Describer;
 use crate::goal::Published;
 use crate::merge::{SourceSchemas, variants};
 use crate::object::{INVALID, Id, Kind, Object, Schema};
@@ -9,6 +10,7 @@ use crate::tokens::pieces;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, Sql};
 
 /// The comment on a table or column that was created for rows, without the source's definition.
@@ -49,42 +51,131 @@ impl Spelling {
     }
 }
 
-/// Has an entry for each object that is followed.
-#[derive(Clone, PartialEq, Default)]
-pub(crate) struct Ledger(pub(crate) BTreeMap<Id, Entry>);
+/// Has a row for each object that belongs to no other, with the entries of all that belong to it. The
+/// key is a digest of its name, because a function's name may be too long for an index.
+const CREATE: &str = "DROP TABLE IF EXISTS untorn.schema_ledger;
+    CREATE TABLE untorn.schema_ledger (digest bytea PRIMARY KEY, entries text NOT NULL)";
+
+/// Has no row if the table is missing. In version 0.2.0, it has no digests, and only one row.
+const HAS_DIGESTS: &str = "SELECT attname = 'digest' FROM pg_catalog.pg_attribute
+    WHERE attrelid = pg_catalog.to_regclass('untorn.schema_ledger') AND attnum = 1";
+
+const LOAD: &str = "SELECT EXISTS (SELECT FROM untorn.schema_ledger), ARRAY(
+    SELECT entries FROM untorn.schema_ledger
+    WHERE digest = ANY (ARRAY(SELECT pg_catalog.sha256(pg_catalog.unnest($1::bytea[])))))";
+const LOAD_ALL: &str = "SELECT EXISTS (SELECT FROM untorn.schema_ledger), ARRAY(
+    SELECT entries FROM untorn.schema_ledger)";
+
+const SAVE: &str = "
+    WITH changed (digest, entries) AS (
+        SELECT pg_catalog.sha256(name), entries
+        FROM ROWS FROM (pg_catalog.unnest($1::bytea[]), pg_catalog.unnest($2::text[])) AS c (name, entries)),
+    removed AS (
+        DELETE FROM untorn.schema_ledger WHERE digest = ANY (ARRAY(SELECT digest FROM changed WHERE entries IS NULL)))
+    INSERT INTO untorn.schema_ledger SELECT * FROM changed WHERE entries IS NOT NULL
+    ON CONFLICT (digest) DO UPDATE SET entries = excluded.entries";
+
+/// Records which of the replica's objects came from the sources, in the open transaction.
+pub async fn adopt(sql: &mut Sql, sources: &SourceCatalogs) -> Result<(), Failure> {
+    let replica = Describer::of_replica().describe(sql).await?.schema();
+    let sources = sources.iter().map(|(name, catalog)| (name.clone(), Arc::new(catalog.schema())));
+    let mut ledger = Ledger::default();
+    ledger.adopt(&sources.collect(), &replica, true);
+    ledger.entries.retain(|id, _| replica.has(id));
+    ledger.save(sql).await
+}
+
+/// The entries of some or all of the objects that are followed.
+#[derive(Clone, Default)]
+pub(crate) struct Ledger {
+    pub(crate) entries: BTreeMap<Id, Entry>,
+    /// What the table has for the same objects, or `None` if it has to be created.
+    stored: Option<BTreeMap<Id, Entry>>,
+    /// Whether any object is followed, even one that was not loaded.
+    is_in_use: bool,
+    /// The other entries, if the table must be created again with them.
+    unloaded: BTreeMap<Id, Entry>,
+}
+
+/// Groups entries by the rows that store them.
+fn rows<'a>(
+    entries: impl IntoIterator<Item = (&'a Id, &'a Entry)>,
+) -> BTreeMap<&'a str, Vec<(&'a Id, &'a Entry)>> {
+    let mut rows: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (id, entry) in entries {
+        rows.entry(id.top_name()).or_default().push((id, entry));
+    }
+    rows
+}
 
 impl Ledger {
-    pub(crate) async fn load(sql: &mut Sql) -> Result<Self, Failure> {
-        if sql.text("SELECT pg_catalog.to_regclass('untorn.schema_ledger')").await?.is_none() {
-            return Ok(Self::default());
-        }
-        let json = sql.text("SELECT entries FROM untorn.schema_ledger").await?;
-        let entries: Vec<_> =
-            serde_json::from_str(json.as_deref().unwrap_or("[]")).map_err(Failure::connection)?;
-        Ok(Self(entries.into_iter().collect()))
-    }
-
-    pub(crate) async fn save(&self, sql: &mut Sql) -> Result<(), Failure> {
-        let json = serde_json::to_string(&Vec::from_iter(&self.0)).map_err(Failure::connection)?;
-        sql.text("CREATE TABLE IF NOT EXISTS untorn.schema_ledger (one boolean PRIMARY KEY, entries text NOT NULL)").await?;
-        let upsert = "INSERT INTO untorn.schema_ledger VALUES (true, $1) ON CONFLICT (one) DO UPDATE SET entries = $1";
-        sql.query(upsert, &[&json]).await.map(drop)
-    }
-
-    /// Describes the replica in the sources' spelling. `created` are the objects that were just
-    /// created, with the definitions that were used.
-    pub(crate) async fn describe(
-        &mut self,
+    /// Loads the entries of the objects with these names and of what belongs to them, or all.
+    pub(crate) async fn load(
         sql: &mut Sql,
-        created: &[(&Id, &Object)],
-    ) -> Result<Schema, Failure> {
-        let mut schema = describe(sql).await?;
+        names: Option<&BTreeSet<&str>>,
+    ) -> Result<Self, Failure> {
+        let Some(has_digests) = sql.text(HAS_DIGESTS).await?.map(|found| found == "t") else {
+            return Ok(Self::default());
+        };
+        let rows = match names {
+            Some(names) if has_digests => {
+                let names: Vec<&[u8]> = names.iter().map(|name| name.as_bytes()).collect();
+                sql.query(LOAD, &[&names]).await?
+            }
+            _ => sql.query(LOAD_ALL, &[]).await?,
+        };
+        let mut ledger = Self::default();
+        let Some(row) = rows.first() else { return Ok(ledger) };
+        for json in row.try_get::<_, Vec<&str>>(1)? {
+            let entries: Vec<(Id, Entry)> =
+                serde_json::from_str(json).map_err(Failure::connection)?;
+            for (id, entry) in entries {
+                match names.is_none_or(|names| names.contains(id.top_name())) {
+                    true => ledger.entries.insert(id, entry),
+                    false => ledger.unloaded.insert(id, entry),
+                };
+            }
+        }
+        if has_digests {
+            ledger.is_in_use = row.try_get(0)?;
+            ledger.stored = Some(ledger.entries.clone());
+        } else {
+            ledger.is_in_use = !(ledger.entries.is_empty() && ledger.unloaded.is_empty());
+        }
+        Ok(ledger)
+    }
+
+    /// Writes the rows that have changed.
+    pub(crate) async fn save(&self, sql: &mut Sql) -> Result<(), Failure> {
+        if self.stored.is_none() {
+            sql.text(&briefly(CREATE)).await?;
+        }
+        let before = rows(self.stored.iter().flatten());
+        let now = rows(self.unloaded.iter().chain(&self.entries));
+        let (mut names, mut texts) = (Vec::new(), Vec::new());
+        for name in before.keys().filter(|name| !now.contains_key(*name)) {
+            names.push(name.as_bytes());
+            texts.push(None);
+        }
+        for (name, entries) in now.iter().filter(|(name, row)| before.get(*name) != Some(row)) {
+            names.push(name.as_bytes());
+            texts.push(Some(serde_json::to_string(entries).map_err(Failure::connection)?));
+        }
+        if !names.is_empty() {
+            sql.query(SAVE, &[&names, &texts]).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns a description of the replica in the sources' spelling. `created` are the objects that
+    /// were just created, with the definitions that were used.
+    pub(crate) fn respell(&mut self, mut schema: Schema, created: &[(&Id, &Object)]) -> Schema {
         // GRANT only warns if it has no effect.
         let has_expressions =
             |id: &Id| !matches!(id.kind, Kind::Privileges | Kind::Column | Kind::Type);
         for &(id, Object { definition, .. }) in created.iter().filter(|(id, _)| has_expressions(id))
         {
-            if let Some((entry, found)) = self.0.get_mut(id).zip(schema.0.get(id)) {
+            if let Some((entry, found)) = self.entries.get_mut(id).zip(schema.0.get(id)) {
                 entry.spelling =
                     (![definition, INVALID].contains(&&*found.definition)).then(|| Spelling {
                         source: definition.clone(),
@@ -92,7 +183,7 @@ impl Ledger {
                     });
             }
         }
-        for (id, entry) in &self.0 {
+        for (id, entry) in &self.entries {
             if let Some(Spelling { source, replica }) = &entry.spelling
                 && let Some(found) =
                     schema.0.get_mut(id).filter(|found| found.definition == *replica)
@@ -100,7 +191,7 @@ impl Ledger {
                 found.definition.clone_from(source);
             }
         }
-        Ok(schema)
+        schema
     }
 
     /// Returns the sources' schemas without the objects whose names the replica uses for its own.
@@ -115,8 +206,8 @@ impl Ledger {
             replica.children(&id.name).any(|(_, child)| child.has_part(PROVISIONAL_COMMENT))
         };
         let conflicts = |(id, object): &(&Id, &Object)| {
-            !self.0.is_empty()
-                && !self.0.contains_key(id)
+            self.is_in_use
+                && !self.entries.contains_key(id)
                 && replica.has(id)
                 && match id.kind {
                     Kind::Table => {
@@ -145,7 +236,7 @@ impl Ledger {
     /// only if `is_caught_up`, because they are needed to recognize a rename.
     pub(crate) fn adopt(&mut self, sources: &SourceSchemas, replica: &Schema, is_caught_up: bool) {
         for (id, variants) in variants(sources) {
-            let origins = &mut self.0.entry(id.clone()).or_default().origins;
+            let origins = &mut self.entries.entry(id.clone()).or_default().origins;
             if is_caught_up || origins.is_empty() {
                 *origins = variants
                     .iter()
@@ -175,23 +266,30 @@ impl Ledger {
             }
         }
         for id in provisional {
-            self.0.entry(id).or_default();
+            self.entries.entry(id).or_default();
         }
         // A partition keeps its inherited columns when it is detached.
         for id in replica.0.keys().filter(|id| id.kind == Kind::Column) {
             if replica.lineage(&id.parent)[1..]
                 .iter()
-                .any(|ancestor| self.0.contains_key(&Id::new(ancestor, id.kind, &id.name)))
+                .any(|ancestor| self.entries.contains_key(&Id::new(ancestor, id.kind, &id.name)))
             {
-                self.0.entry(id.clone()).or_default();
+                self.entries.entry(id.clone()).or_default();
             }
         }
+    }
+
+    /// Returns the wanted columns that the replica had, and that somebody else has dropped.
+    pub(crate) fn lost_columns(&self, replica: &Schema, wanted: &Schema) -> BTreeSet<Id> {
+        let columns = self.entries.iter().filter(|(id, _)| id.kind == Kind::Column);
+        let had = columns.filter(|(_, entry)| entry.failure.is_none()).map(|(id, _)| id);
+        had.filter(|id| !replica.has(id) && wanted.has(id)).cloned().collect()
     }
 
     /// Whether an object may be dropped. One that only a removed server had is kept, like its rows.
     pub(crate) fn follows(&self, id: &Id, sources: &SourceSchemas) -> bool {
         id.kind != Kind::Other
-            && self.0.get(id).is_some_and(|Entry { origins, .. }| {
+            && self.entries.get(id).is_some_and(|Entry { origins, .. }| {
                 origins.is_empty() || origins.keys().any(|server| sources.contains_key(server))
             })
     }
@@ -209,13 +307,13 @@ impl Ledger {
                 continue;
             }
             let new = now.get(&(old.kind, &object.origin));
-            if let Some((&new, mut entry)) = new.zip(self.0.remove(old)) {
+            if let Some((&new, mut entry)) = new.zip(self.entries.remove(old)) {
                 if let Some((spelling, renamed)) = entry.spelling.as_mut().zip(after.0.get(new)) {
                     spelling.follow_renames(&renamed.definition);
                 }
                 moved.push((new.clone(), entry));
             }
         }
-        self.0.extend(moved);
+        self.entries.extend(moved);
     }
 }

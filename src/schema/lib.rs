@@ -6,15 +6,18 @@
 //! **Uses** `untorn-pg-client`. It knows nothing about rows: the caller says at which [`Stage`]
 //! they are.
 //!
-//! 1. `describe` reads each server's catalog into a [`Schema`].
-//! 2. `names` gives the sources' schemas the replica's names, and `merge` combines them.
-//! 3. `goal` chooses how much of that the replica may have now. A catalog is read later than the
+//! 1. `describe` keeps a [`Catalog`] of each server, and reads only the objects that have changed.
+//! 2. `scope` selects the objects that may differ at the replica. The other steps see only those.
+//! 3. `names` gives the sources' objects the replica's names, and `merge` combines them.
+//! 4. `goal` chooses how much of that the replica may have now. A catalog is read later than the
 //!    rows that are being applied, so this is everything only once the replica has caught up.
-//! 4. `steps` writes the statements that lead to the goal, and `migrate` runs them.
+//! 5. `steps` writes the statements that lead to the goal, and `migrate` runs them.
 //!
-//! `merge`, `goal` and `steps` are pure. The `ledger` records which of the replica's objects came
-//! from a source.
+//! `scope`, `merge`, `goal` and `steps` are pure. The `ledger` records which of the replica's
+//! objects came from a source.
 
+mod builds;
+mod catalog;
 mod describe;
 mod differences;
 pub mod extensions;
@@ -25,15 +28,20 @@ mod migrate;
 mod names;
 mod object;
 mod renames;
+mod renaming;
+mod scope;
 mod steps;
 mod tokens;
 
-pub use describe::Watch;
-pub use differences::{Difference, differences};
+pub use builds::{GiveWay, build};
+pub use catalog::{Catalog, SourceCatalogs};
+pub use describe::{Describer, Watch};
+pub use differences::{Comparison, Difference, compare_changed, differences};
 pub use goal::{CopiedTable, Published, PublishedTable, Stage};
-pub use ledger::{PROVISIONAL_COMMENT, PROVISIONAL_PREFIX};
-pub use merge::SourceSchemas;
-pub use migrate::{GiveWay, Outcome, adopt, build, migrate};
-pub use names::{Bound, OtherNames, Renaming, bind};
+pub use ledger::{PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, adopt};
+pub use migrate::{Outcome, migrate};
+pub use names::OtherNames;
 pub use object::Schema;
+pub use renaming::Renaming;
+pub use scope::{Baseline, Sources};
 pub use steps::Build;

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// By server name.
-pub type SourceSchemas = BTreeMap<String, Arc<Schema>>;
+pub(crate) type SourceSchemas = BTreeMap<String, Arc<Schema>>;
 
 /// An object as each server that has it defines it.
 pub(crate) type Variants<'a> = Vec<(&'a str, &'a Object)>;

@@ -1,16 +1,20 @@
 //! Runs the statements that bring the replica to its goal.
 
+use crate::catalog::{Catalog, Unit};
+use crate::describe::Describer;
+use crate::differences::{Comparison, compare};
 use crate::goal::{Goal, Published, Situation, Stage};
 use crate::ledger::Ledger;
 use crate::merge::{Merged, SourceSchemas, merge};
-use crate::object::{Id, Kind, Schema};
+use crate::object::{Id, Kind, Object, Schema};
 use crate::renames::RENAMED_KINDS;
+use crate::scope::{Baseline, Scope, Sources};
 use crate::steps::{Build, Phase, Planner, Step, rename_sql, set_aside_sql};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::error::SqlState;
 use tracing::debug;
 use untorn_pg_client::settings::briefly;
-use untorn_pg_client::{Failure, Sql, quote};
+use untorn_pg_client::{Failure, Sql};
 
 /// A pass resolves at least one level of dependencies. What remains is left to the next migration.
 const PASSES_MAX: usize = 12;
@@ -18,151 +22,101 @@ const PASSES_MAX: usize = 12;
 /// The policy that denies all rows while a restrictive policy cannot be created.
 const DENY_ALL: &str = "\"untorn_deny_all\"";
 
-/// The tables on which building an index would delay rows noticeably.
-const LARGE_TABLES: &str = "
-    SELECT nspname::text, relname::text FROM pg_catalog.pg_class c
-    JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
-    WHERE CASE WHEN relkind = 'r' AND relpersistence <> 't' AND c.oid >= 16384
-        THEN pg_catalog.pg_relation_size(c.oid) > 4 << 20 END";
+/// How often a migration is repeated with a wider scope, before it looks at everything.
+const WIDENINGS_MAX: usize = 3;
+
+/// Those of these tables on which building an index would delay rows noticeably.
+const LARGE_TABLES: &str = "SELECT origin FROM pg_catalog.unnest($1::text[]) AS origin
+    WHERE pg_catalog.pg_relation_size(origin::oid) > 4 << 20";
 
 #[derive(Default)]
 pub struct Outcome {
     pub has_changed: bool,
-    /// What remains to be done by [`build`], after the commit.
+    /// What remains to be done by [`crate::build`], after the commit.
     pub builds: Vec<Build>,
     /// Why nothing was changed, and how to fix that.
     pub refusal: Option<String>,
+    /// What still differs, if the replica has caught up and nothing more can be done about it.
+    pub comparison: Option<Comparison>,
+    /// Lets later migrations skip what is equal now. It is valid once the transaction has committed.
+    pub baseline: Option<Baseline>,
 }
 
 /// Changes the replica's schema as far as the stage allows, in the open transaction. An object that
 /// cannot be changed is recorded for [`crate::differences()`], and is no error.
 pub async fn migrate(
     sql: &mut Sql,
-    sources: &SourceSchemas,
-    published: &Published,
+    describer: &mut Describer,
+    (sources, baseline): (&Sources, Option<&Baseline>),
+    role: &str,
     stage: &Stage,
 ) -> Result<Outcome, Failure> {
+    let initial = describer.describe(sql).await?;
+    let mut scope = Scope::of_changes(baseline, sources, &initial, stage);
     let scans = sql.text("SHOW enable_seqscan").await?.unwrap_or_default();
-    sql.text(
-        "SAVEPOINT migration; SET LOCAL check_function_bodies = off; SET LOCAL enable_seqscan = on",
-    )
-    .await?;
-    let stored = Ledger::load(sql).await?;
-    let mut ledger = stored.clone();
-    let replica = ledger.describe(sql, &[]).await?;
-    let sources = &ledger.without_conflicts(sources, &replica, published);
-    let (merged, before) = (merge(sources, &replica), replica.clone());
-    let had =
-        stored.0.iter().filter(|(id, entry)| id.kind == Kind::Column && entry.failure.is_none());
-    let lost = had
-        .map(|(id, _)| id)
-        .filter(|id| !replica.has(id) && merged.wanted.has(id))
-        .cloned()
-        .collect();
-    let mut migration = Migration {
-        sql,
-        lost,
-        sources,
-        published,
-        merged,
-        replica,
-        ledger,
-        failures: BTreeMap::new(),
-        attempted: BTreeSet::new(),
-    };
-    match migration.run(stage).await {
-        Err(Abort::Server(failure)) => Err(failure),
-        Err(Abort::Refused(cause)) => {
-            sql.text("ROLLBACK TO migration; RELEASE migration").await?;
-            Ok(Outcome { refusal: Some(cause), ..Outcome::default() })
-        }
-        Ok(builds) => {
-            let Migration { replica, mut ledger, lost, .. } = migration;
-            let built: BTreeSet<_> = builds.iter().map(|build| &build.id).collect();
-            ledger.0.retain(|id, entry| {
-                replica.has(id)
-                    || entry.failure.is_some()
-                    || built.contains(id)
-                    || lost.contains(id)
-            });
-            if ledger != stored {
+    let mut widenings = 0;
+    loop {
+        sql.text("SAVEPOINT migration; SET LOCAL check_function_bodies = off; SET LOCAL enable_seqscan = on")
+            .await?;
+        let bound = scope.of_sources(sources);
+        let mut ledger = Ledger::load(sql, scope.ledger_names(sources, &initial).as_ref()).await?;
+        let before = ledger.respell(initial.select(|_, unit| scope.includes(unit)), &[]);
+        let followed = &ledger.without_conflicts(&bound.sources, &before, &sources.published);
+        let merged = merge(followed, &before);
+        let mut migration = Migration {
+            sql,
+            describer,
+            initial: &initial,
+            scope: &scope,
+            lost: ledger.lost_columns(&before, &merged.wanted),
+            sources: followed,
+            published: &sources.published,
+            merged,
+            replica: before.clone(),
+            ledger: ledger.clone(),
+            failures: BTreeMap::new(),
+            attempted: BTreeSet::new(),
+        };
+        let mut outcome = Outcome::default();
+        match migration.run(stage).await {
+            Err(Abort::Server(failure)) => return Err(failure),
+            Err(Abort::OutOfScope(names)) => {
+                sql.text("ROLLBACK TO migration; RELEASE migration").await?;
+                widenings += 1;
+                scope = match widenings > WIDENINGS_MAX {
+                    true => Scope::ALL,
+                    false => scope.with(names, sources, &initial),
+                };
+                continue;
+            }
+            Err(Abort::Refused(cause)) => {
+                sql.text("ROLLBACK TO migration; RELEASE migration").await?;
+                outcome.refusal = Some(cause);
+            }
+            Ok(builds) => {
+                outcome.has_changed = migration.replica.0.len() != before.0.len()
+                    || before.0.iter().any(|(id, object)| !migration.replica.has_like(id, object));
+                ledger = migration.into_ledger(&builds);
                 ledger.save(sql).await?;
+                sql.text(&format!("RELEASE migration; SET LOCAL enable_seqscan = {scans}")).await?;
+                outcome.builds = builds;
             }
-            sql.text(&format!("RELEASE migration; SET LOCAL enable_seqscan = {scans}")).await?;
-            let is_same = replica.0.len() == before.0.len()
-                && before.0.iter().all(|(id, object)| replica.has_like(id, object));
-            Ok(Outcome { has_changed: !is_same, builds, refusal: None })
         }
-    }
-}
-
-/// Records which of the replica's objects came from the sources, in the open transaction.
-pub async fn adopt(sql: &mut Sql, sources: &SourceSchemas) -> Result<(), Failure> {
-    let mut ledger = Ledger::default();
-    let replica = ledger.describe(sql, &[]).await?;
-    ledger.adopt(sources, &replica, true);
-    ledger.0.retain(|id, _| replica.has(id));
-    ledger.save(sql).await
-}
-
-/// Runs a statement that readers or rows would queue behind while it waits for its lock.
-pub trait GiveWay {
-    /// Repeats it until it gets the lock without waiting long.
-    fn run(
-        &self,
-        sql: &mut Sql,
-        statement: &str,
-    ) -> impl Future<Output = Result<(), Failure>> + Send;
-}
-
-/// Creates indexes and constraints while rows are written. The session must be in no transaction.
-pub async fn build(sql: &mut Sql, builds: &[Build], waiter: &impl GiveWay) -> Result<(), Failure> {
-    let mut failures = BTreeMap::new();
-    for Build { id, statements, cleanup, .. } in builds {
-        for statement in statements {
-            let Err(failure) = run_build_step(sql, statement, waiter).await else { continue };
-            if is_transient(&failure) {
-                return Err(failure);
+        if matches!(stage, Stage::CaughtUp) && !outcome.has_changed && outcome.builds.is_empty() {
+            let comparison = compare((&sources.catalogs, bound), &before, &ledger, Some(role));
+            if outcome.refusal.is_none() {
+                let open = comparison.open.clone();
+                outcome.baseline =
+                    Some(Baseline { sources: sources.clone(), replica: initial, open });
             }
-            // The name may belong to one of the replica's own objects.
-            if !matches!(
-                SqlState::from_code(&failure.code),
-                SqlState::DUPLICATE_TABLE | SqlState::DUPLICATE_OBJECT
-            ) {
-                // This fails if nothing was left.
-                run_build_step(sql, cleanup, waiter).await.ok();
-            }
-            failures.insert(id, failure.message);
-            break;
+            outcome.comparison = Some(comparison);
         }
+        return Ok(outcome);
     }
-    sql.text("SET lock_timeout = 0; BEGIN; SELECT FROM untorn.progress FOR UPDATE").await?;
-    let mut ledger = Ledger::load(sql).await?;
-    for Build { id, .. } in builds {
-        ledger.0.entry(id.clone()).or_default().failure = failures.get(id).cloned();
-    }
-    let built = builds.iter().filter(|build| !failures.contains_key(&build.id));
-    let built: Vec<_> = built.map(|build| (&build.id, &build.object)).collect();
-    ledger.describe(sql, &built).await?;
-    ledger.save(sql).await?;
-    sql.text("COMMIT").await.map(drop)
-}
-
-async fn run_build_step(
-    sql: &mut Sql,
-    statement: &str,
-    waiter: &impl GiveWay,
-) -> Result<(), Failure> {
-    // A concurrent build or drop waits for other transactions without blocking any.
-    if statement.starts_with("CREATE") || statement.starts_with("DROP INDEX CONCURRENTLY") {
-        sql.text("SET lock_timeout = 0").await?;
-        return sql.text(statement).await.map(drop);
-    }
-    waiter.run(sql, statement).await
 }
 
 /// Whether an error says nothing about the statement.
-fn is_transient(failure: &Failure) -> bool {
+pub(crate) fn is_transient(failure: &Failure) -> bool {
     failure.code.is_empty()
         || matches!(
             SqlState::from_code(&failure.code),
@@ -176,6 +130,8 @@ fn is_transient(failure: &Failure) -> bool {
 enum Abort {
     Server(Failure),
     Refused(String),
+    /// A statement has also changed or dropped these objects, which the plan knew nothing of.
+    OutOfScope(BTreeSet<String>),
 }
 
 impl From<Failure> for Abort {
@@ -192,6 +148,10 @@ fn would_drop(id: &Id) -> Abort {
 
 struct Migration<'a> {
     sql: &'a mut Sql,
+    describer: &'a mut Describer,
+    /// The whole replica before the first step.
+    initial: &'a Catalog,
+    scope: &'a Scope,
     sources: &'a SourceSchemas,
     published: &'a Published,
     merged: Merged,
@@ -208,6 +168,42 @@ impl Migration<'_> {
     fn situation(&self) -> Situation<'_> {
         let Self { sources, merged, replica, ledger, published, lost, .. } = self;
         Situation { sources, merged, replica, ledger, published, lost }
+    }
+
+    /// Describes the part of the replica that is in scope, and whatever the steps have added to it.
+    async fn describe(&mut self, created: &[(&Id, &Object)]) -> Result<Schema, Abort> {
+        let Self { initial, scope, .. } = *self;
+        let now = self.describer.describe(self.sql).await?;
+        let changed = initial.differing_from(&now).map(|(_, unit)| unit);
+        let outside = changed.filter(|unit| !scope.includes(unit));
+        let names: BTreeSet<String> = outside.filter_map(|unit| unit.name.clone()).collect();
+        if !names.is_empty() {
+            return Err(Abort::OutOfScope(names));
+        }
+        let is_included = |oid, _: &Unit| initial.unit(oid).is_none_or(|unit| scope.includes(unit));
+        Ok(self.ledger.respell(now.select(is_included), created))
+    }
+
+    /// Returns the ledger without the objects that neither exist nor are expected.
+    fn into_ledger(self, builds: &[Build]) -> Ledger {
+        let Self { replica, mut ledger, lost, .. } = self;
+        let built: BTreeSet<_> = builds.iter().map(|build| &build.id).collect();
+        ledger.entries.retain(|id, entry| {
+            replica.has(id) || entry.failure.is_some() || built.contains(id) || lost.contains(id)
+        });
+        ledger
+    }
+
+    async fn large_tables(&mut self) -> Result<BTreeSet<String>, Failure> {
+        let tables = self.replica.of_kind("", Kind::Table);
+        let names: BTreeMap<&str, &String> =
+            tables.map(|(id, table)| (&*table.origin, &id.name)).collect();
+        let rows = self.sql.query(LARGE_TABLES, &[&Vec::from_iter(names.keys())]).await?;
+        Ok(rows
+            .iter()
+            .filter_map(|row| names.get(row.get::<_, &str>(0)).copied())
+            .cloned()
+            .collect())
     }
 
     async fn run(&mut self, stage: &Stage) -> Result<Vec<Build>, Abort> {
@@ -231,7 +227,7 @@ impl Migration<'_> {
         let initial = self.replica.clone();
         let builds = if let Stage::Remedy(statements) = stage {
             self.attempt(statements).await?.ok();
-            self.replica = self.ledger.describe(self.sql, &[]).await?;
+            self.replica = self.describe(&[]).await?;
             Vec::new()
         } else {
             self.reach(&self.situation().goal(stage)).await?
@@ -239,7 +235,7 @@ impl Migration<'_> {
         if let Stage::CaughtUp = stage {
             self.ledger.adopt(self.sources, &self.replica, true);
             self.ledger
-                .0
+                .entries
                 .iter_mut()
                 .for_each(|(id, entry)| entry.failure = self.failures.remove(id));
         } else {
@@ -251,21 +247,23 @@ impl Migration<'_> {
                 || id.parent.is_empty()
                 || matches!(id.kind, Kind::Trigger | Kind::Rule | Kind::Policy)
         };
-        let mut dropped =
-            initial.0.keys().filter(|id| !self.replica.has(id) && !self.ledger.0.contains_key(id));
+        let mut dropped = initial
+            .0
+            .keys()
+            .filter(|id| !self.replica.has(id) && !self.ledger.entries.contains_key(id));
         match dropped.find(|id| {
             is_protected(id)
                 && !matches!(id.kind, Kind::Role | Kind::Sequence)
                 && self.replica.has_parent_of(id)
         }) {
             Some(id) => Err(would_drop(id)),
-            None => Ok(self.deny_unprotected(stage).await.map(|()| builds)?),
+            None => self.deny_unprotected(stage).await.map(|()| builds),
         }
     }
 
     /// Keeps a failed step from showing readers more than the sources do. A view or function that
     /// lacks its owner would run with the privileges of untorn's role.
-    async fn deny_unprotected(&mut self, stage: &Stage) -> Result<(), Failure> {
+    async fn deny_unprotected(&mut self, stage: &Stage) -> Result<(), Abort> {
         let attempted =
             self.attempted.iter().filter_map(|id| self.merged.wanted.0.get_key_value(id));
         let (mut statements, mut denied) = (Vec::new(), BTreeSet::new());
@@ -300,7 +298,7 @@ impl Migration<'_> {
             self.attempt(statement).await?.ok();
         }
         if !statements.is_empty() {
-            self.replica = self.ledger.describe(self.sql, &[]).await?;
+            self.replica = self.describe(&[]).await?;
         }
         Ok(())
     }
@@ -318,13 +316,13 @@ impl Migration<'_> {
         self.situation().renames(kind, stage).iter().map(statement).collect()
     }
 
-    async fn rename(&mut self, statements: Vec<String>) -> Result<(), Failure> {
+    async fn rename(&mut self, statements: Vec<String>) -> Result<(), Abort> {
         for statement in &statements {
             // Otherwise one is created and the other dropped.
             self.attempt(statement).await?.ok();
         }
         if !statements.is_empty() {
-            let renamed = self.ledger.describe(self.sql, &[]).await?;
+            let renamed = self.describe(&[]).await?;
             self.ledger.note_renames(&self.replica, &renamed);
             self.replica = renamed;
         }
@@ -348,11 +346,7 @@ impl Migration<'_> {
         if goal.schema == self.replica {
             return Ok(Vec::new());
         }
-        let rows = self.sql.query(LARGE_TABLES, &[]).await?;
-        let large_tables = &rows
-            .iter()
-            .map(|row| format!("{}.{}", quote(row.get(0)), quote(row.get(1))))
-            .collect();
+        let large_tables = &self.large_tables().await?;
         let initial = &self.replica.clone();
         for _ in 0..PASSES_MAX {
             self.failures.clear();
@@ -391,11 +385,12 @@ impl Migration<'_> {
         }
         let created: Vec<_> =
             done.iter().filter_map(|id| goal.schema.0.get_key_value(id)).collect();
-        let now = self.ledger.describe(self.sql, &created).await?;
+        let now = self.describe(&created).await?;
         // The next pass would create these again, but without their values.
         let has_values = |id: &Id| {
             let table = id.top_name();
-            let is_own_view = id.kind == Kind::MaterializedView && !self.ledger.0.contains_key(id);
+            let is_own_view =
+                id.kind == Kind::MaterializedView && !self.ledger.entries.contains_key(id);
             (id.kind.stores_values() || is_own_view)
                 && goal.schema.has_named(table)
                 && !goal.may_replace(table)

@@ -3,16 +3,14 @@
 //! The replica renames a table or column with the first server. Before the schemas are merged, those
 //! of the other servers get the replica's names, so that a rename is not mistaken for two objects.
 
-use crate::ledger::{Ledger, PROVISIONAL_COMMENT};
 use crate::merge::SourceSchemas;
 use crate::object::{Id, Kind, Object, Schema};
 use crate::tokens::pieces;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use untorn_pg_client::{Failure, Sql};
 
 /// The other names of one of the replica's tables. All names are quoted.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct OtherNames {
     pub table: String,
     /// The table's name at the servers that use another one.
@@ -21,11 +19,20 @@ pub struct OtherNames {
     pub columns: BTreeMap<String, String>,
 }
 
+impl OtherNames {
+    /// Returns the table's names at the replica and at the servers.
+    pub(crate) fn tables(&self) -> impl Iterator<Item = &String> {
+        [&self.table].into_iter().chain(self.at_servers.values())
+    }
+}
+
 /// The sources' schemas under the replica's names.
-pub struct Bound {
-    pub sources: SourceSchemas,
+pub(crate) struct Bound {
+    pub(crate) sources: SourceSchemas,
     /// Says which names are still in use where.
-    pub differences: Vec<String>,
+    pub(crate) differences: Vec<String>,
+    /// The tables that those are about.
+    pub(crate) tables: BTreeSet<String>,
 }
 
 /// Returns the schema of a qualified name.
@@ -93,13 +100,14 @@ fn is_cast_to_name(after: &[&str]) -> bool {
 }
 
 /// Gives the sources' schemas the replica's names.
-#[must_use]
-pub fn bind(sources: &SourceSchemas, names: &[OtherNames]) -> Bound {
-    let mut bound = Bound { sources: sources.clone(), differences: Vec::new() };
+pub(crate) fn bind(sources: &SourceSchemas, names: &[OtherNames]) -> Bound {
+    let mut bound =
+        Bound { sources: sources.clone(), differences: Vec::new(), tables: BTreeSet::new() };
     for (server, schema) in &mut bound.sources {
         let relabeling = relabeling(sources, server, names);
         for (used, table) in &relabeling.tables {
             bound.differences.push(format!("table {table} is called {used} at {server}"));
+            bound.tables.insert((*table).to_owned());
         }
         if !relabeling.tables.is_empty() {
             *schema = Arc::new(Schema(schema.0.iter().map(|one| relabeling.object(one)).collect()));
@@ -116,6 +124,7 @@ pub fn bind(sources: &SourceSchemas, names: &[OtherNames]) -> Bound {
                     let difference =
                         format!("column {column} of {table} is called {alias} at {server}");
                     bound.differences.push(difference);
+                    bound.tables.insert(table.clone());
                 }
             }
         }
@@ -194,38 +203,6 @@ fn align_definitions(sources: &mut SourceSchemas, aliases: &BTreeMap<&str, &str>
         if !aligned.is_empty() {
             Arc::make_mut(schema).0.extend(aligned);
         }
-    }
-}
-
-/// The replica's schema before some of its objects are renamed.
-pub struct Renaming {
-    ledger: Ledger,
-    before: Schema,
-}
-
-impl Renaming {
-    /// Begins in the open transaction.
-    pub async fn begin(sql: &mut Sql) -> Result<Self, Failure> {
-        let ledger = Ledger::load(sql).await?;
-        let before = crate::describe::describe(sql).await?;
-        Ok(Self { ledger, before })
-    }
-
-    /// Whether an object of this quoted name exists that did not come from a source.
-    #[must_use]
-    pub fn is_own(&self, name: &str) -> bool {
-        let mut children = self.before.children(name);
-        let is_provisional = children.any(|(_, child)| child.has_part(PROVISIONAL_COMMENT));
-        let kinds = [Kind::Table, Kind::View, Kind::MaterializedView, Kind::Sequence, Kind::Type];
-        let mut ids = kinds.into_iter().map(|kind| Id::new("", kind, name));
-        !is_provisional && ids.any(|id| self.before.has(&id) && !self.ledger.0.contains_key(&id))
-    }
-
-    /// Records the new names, so that the objects are still followed.
-    pub async fn finish(mut self, sql: &mut Sql) -> Result<(), Failure> {
-        let after = crate::describe::describe(sql).await?;
-        self.ledger.note_renames(&self.before, &after);
-        self.ledger.save(sql).await
     }
 }
 

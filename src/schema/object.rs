@@ -84,6 +84,12 @@ impl Kind {
         self < Self::Table
     }
 
+    /// Whether a database may have thousands of them.
+    pub(crate) fn is_numerous(self) -> bool {
+        use Kind::{Function, MaterializedView, Sequence, Table, Type, View};
+        matches!(self, Table | View | MaterializedView | Sequence | Type | Function)
+    }
+
     pub(crate) fn stores_values(self) -> bool {
         matches!(self, Self::Table | Self::Column)
     }
@@ -232,7 +238,7 @@ impl Schema {
     }
 
     /// Whether an object of this name exists that can have others belonging to it.
-    pub fn has_named(&self, name: &str) -> bool {
+    pub(crate) fn has_named(&self, name: &str) -> bool {
         use Kind::{Configuration, Dictionary, Operator};
         use Kind::{Function, MaterializedView, Schema, Sequence, Table, Type, View};
         // An extension often has the name of its schema.

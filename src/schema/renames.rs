@@ -78,7 +78,7 @@ impl Situation<'_> {
     fn renames_by_origin(&self, kind: Kind, class: &str) -> Vec<String> {
         let obsolete = self.replica.of_kind("", kind).filter(|(id, _)| self.is_obsolete(id));
         let by_origin: BTreeMap<_, _> = obsolete
-            .filter_map(|(id, _)| self.ledger.0.get_key_value(id))
+            .filter_map(|(id, _)| self.ledger.entries.get_key_value(id))
             .flat_map(|(id, entry)| entry.origins.iter().map(move |origin| (origin, id)))
             .collect();
         let statement = |new: &Id| {

@@ -12,7 +12,7 @@ use untorn_pg_client::lock_guard::{GuardedName, LockGuard};
 use untorn_pg_client::parameters::Parameters;
 use untorn_pg_client::{Sql, Target, literal, quote};
 use untorn_replica::locks;
-use untorn_schema::{SourceSchemas, Watch, extensions};
+use untorn_schema::{SourceCatalogs, Watch, extensions};
 
 /// The roles that the database's owners, privileges and policies name.
 const NAMED_ROLES: &str = "
@@ -51,7 +51,7 @@ pub(super) struct Server {
     pub(super) role: String,
     creates_role: bool,
     /// The schemas that the plan creates here.
-    followed: SourceSchemas,
+    followed: SourceCatalogs,
     plan: Vec<String>,
     /// For a source: what follows the plan, in several transactions.
     publication: Option<Publication>,
@@ -107,7 +107,7 @@ impl Server {
             cluster: Vec::new(),
             role,
             creates_role: false,
-            followed: SourceSchemas::new(),
+            followed: SourceCatalogs::new(),
             plan: Vec::new(),
             publication: None,
             log: None,
@@ -308,11 +308,12 @@ impl Server {
             }
             self.plan.extend(source.dump(&mut schemas).await?);
             last.extend(source.column(ORDINARY_TRIGGERS).await?);
-            let schema = Watch::new(source.target.clone()).read().await;
-            let schema = schema.map_err(|failure| source.error(&failure.message))?;
+            let catalog = Watch::new(source.target.clone()).read().await;
+            let catalog = catalog.map_err(|failure| source.error(&failure.message))?;
+            let schema = catalog.schema();
             last.extend(schema.ownership_sql(&role));
             last.extend(schema.ordinary_owners().map(|owner| format!("GRANT {owner} TO {role};")));
-            self.followed.insert(source.target.name().to_owned(), schema);
+            self.followed.insert(source.target.name().to_owned(), catalog);
             last.extend(source.column(SCHEMAS).await?.iter().map(|schema| quote(schema)).map(
                 |schema| {
                     format!(

@@ -5,7 +5,7 @@ use crate::{CommandError, Format, VerifyArgs};
 use std::io::Write;
 use untorn_daemon::config::{self, Configuration, ReplicaConfig};
 use untorn_pg_client::{Failure, Target};
-use untorn_schema::{SourceSchemas, Watch, differences};
+use untorn_schema::{SourceCatalogs, Watch, differences};
 
 /// Returns whether the replica has everything that the sources have.
 pub(super) async fn verify(
@@ -24,7 +24,7 @@ pub(super) async fn verify(
             failure.message
         ))
     };
-    let mut sources = SourceSchemas::new();
+    let mut sources = SourceCatalogs::new();
     for target in source_targets(&config)? {
         let schema = Watch::new(target.clone()).read().await;
         sources
@@ -32,7 +32,7 @@ pub(super) async fn verify(
     }
     let target = Target::parse(&server.name, server.url.expose(), server.password_file.clone())
         .map_err(CommandError::of)?;
-    let found = differences(&target, &sources, replica.follow_schema).await;
+    let found = differences(&target, sources, replica.follow_schema).await;
     let found = found.map_err(|failure| failed(&target, failure))?;
     let count = found.iter().filter(|difference| !difference.harmless).count();
     if args.format == Format::Json {

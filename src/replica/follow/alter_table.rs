@@ -11,7 +11,7 @@ use untorn_core::problem::Kind;
 use untorn_core::record::{LogPosition, TableId, table_name};
 use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, Sql, literal, quote};
-use untorn_schema::{PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, Renaming};
+use untorn_schema::{Describer, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, Renaming};
 use untorn_store::engine::TableBindings;
 
 /// A table and its ancestors, each with whether it is a partition and has the column $2.
@@ -50,6 +50,7 @@ pub(super) struct TableAlterer {
     pub(super) kept: BTreeMap<TableId, String>,
     /// The final bindings.
     pub(super) bindings: Arc<TableBindings>,
+    pub(super) describer: Describer,
 }
 
 /// A table that a change of columns may have to start at.
@@ -73,7 +74,7 @@ impl TableAlterer {
         let is_rename =
             |step: &Step| matches!(step, Step::RenameTable { .. } | Step::RenameColumn { .. });
         let renaming = match steps.any(is_rename) {
-            true => Some(Renaming::begin(&mut session.sql).await?),
+            true => Some(Renaming::begin(&mut session.sql, self.describer.clone()).await?),
             false => None,
         };
         let mut failures = Failures::new();
@@ -120,7 +121,9 @@ impl TableAlterer {
                 Some(Some(schema)) => table_name(schema, old_name),
                 _ => from.clone(),
             };
-            if current != *to && exists(&mut session.sql, to).await? && renaming.is_own(&quoted(to))
+            if current != *to
+                && exists(&mut session.sql, to).await?
+                && renaming.is_own(&mut session.sql, &quoted(to)).await?
             {
                 let message = format!(
                     "the source renamed table {} to {}, but the replica has its own object of that name",

@@ -5,6 +5,7 @@
 //! transaction that then applies its rows. If one cannot be made, or the altered table rejects a
 //! row, the replica stays where it is until a copy of that table has arrived.
 
+use super::Follower;
 use super::alter_table::TableAlterer;
 use crate::error::ReplicaError;
 use crate::sessions::all_servers::Sessions;
@@ -19,7 +20,7 @@ use untorn_core::coordinator::{Alteration, Bindings};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{LogPosition, TableId};
 use untorn_pg_client::quote;
-use untorn_schema::{OtherNames, Stage};
+use untorn_schema::{Describer, OtherNames, Stage};
 use untorn_store::store::Store;
 
 /// The positions after which, and up to which, one transaction applies decisions.
@@ -121,6 +122,10 @@ impl<S: Store> PostgresReplica<S> {
         let alterer = TableAlterer {
             kept: kept.map(|schema| (schema.table, schema.name.clone())).collect(),
             bindings: self.staging.bindings(),
+            describer: self
+                .follower
+                .as_ref()
+                .map_or_else(Describer::of_replica, Follower::describer),
         };
         session.first().forget_statements();
         let mut failures = alterer.run(session.first(), &alterations).await?;

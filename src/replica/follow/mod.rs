@@ -35,7 +35,8 @@ use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Target, literal, quote};
 use untorn_schema::{
-    Bound, Build, OtherNames, Outcome, Published, Schema, SourceSchemas, Stage, Watch, migrate,
+    Baseline, Build, Catalog, Comparison, Describer, OtherNames, Outcome, Published,
+    SourceCatalogs, Sources, Stage, Watch, compare_changed, migrate,
 };
 use untorn_store::store::Store;
 use with_rows::Due;
@@ -55,7 +56,7 @@ pub(crate) struct Follower {
 #[derive(Default)]
 struct State {
     /// The last reading of each source, and how often any of them has changed.
-    sources: SourceSchemas,
+    sources: SourceCatalogs,
     version: u64,
     published: Arc<Published>,
     /// The columns of each published table, from the source that reported it last.
@@ -74,12 +75,15 @@ struct State {
     /// sources' definitions. No remedy can change a definition that is rolled back with its copy.
     outdated_copies: BTreeSet<String>,
     other_names: Arc<[OtherNames]>,
+    /// The newest description of the replica, which may include uncommitted changes.
+    describer: Option<Describer>,
+    baseline: Option<Arc<Baseline>>,
 }
 
 /// The schemas with which the last migration began. Another would do the same.
 struct Settled {
     version: u64,
-    replica: Arc<Schema>,
+    replica: Arc<Catalog>,
     at: Instant,
 }
 
@@ -95,8 +99,18 @@ fn add_published(published: &mut Published, table: &TableDefinition) {
 }
 
 impl State {
+    /// Returns what a migration to these catalogs depends on.
+    fn inputs(&self, catalogs: &SourceCatalogs) -> (Sources, Option<Arc<Baseline>>) {
+        let sources = Sources {
+            catalogs: catalogs.clone(),
+            published: Arc::clone(&self.published),
+            other_names: Arc::clone(&self.other_names),
+        };
+        (sources, self.baseline.clone())
+    }
+
     /// Forgets what only older rows needed, and returns the schemas to migrate to.
-    fn catch_up(&mut self, tables: &[Arc<[TableDefinition]>]) -> SourceSchemas {
+    fn catch_up(&mut self, tables: &[Arc<[TableDefinition]>]) -> SourceCatalogs {
         let mut published = Published::new();
         tables
             .iter()
@@ -167,32 +181,41 @@ impl Follower {
         error.map_or(Ok(state.version), Err)
     }
 
-    async fn read_replica(&self) -> Result<Arc<Schema>, Problem> {
-        self.replica.lock().await.read().await.map_err(|failure| self.problem(&failure))
+    async fn read_replica(&self) -> Result<Arc<Catalog>, Problem> {
+        let mut watch = self.replica.lock().await;
+        let before = Arc::clone(watch.describer().catalog());
+        let catalog = watch.read().await.map_err(|failure| self.problem(&failure))?;
+        // Only this session reads in one snapshot, so its description replaces the migrations' own.
+        if !Arc::ptr_eq(&before, &catalog) {
+            self.state.lock().describer = Some(watch.describer().clone());
+        }
+        Ok(catalog)
+    }
+
+    fn describer(&self) -> Describer {
+        self.state.lock().describer.clone().unwrap_or_else(Describer::of_replica)
     }
 
     /// Migrates in the session's open transaction.
     async fn migrate(
         &self,
         session: &mut ReplicaSession,
-        sources: &SourceSchemas,
+        sources: &SourceCatalogs,
         stage: &Stage,
     ) -> Result<Outcome, Failure> {
-        let published = Arc::clone(&self.state.lock().published);
-        let sources = self.bind(sources).sources;
+        let (sources, baseline) = self.state.lock().inputs(sources);
+        let mut describer = self.describer();
         session.forget_statements();
-        Box::pin(migrate(&mut session.sql, &sources, &published, stage)).await
+        let inputs = (&sources, baseline.as_deref());
+        let migration =
+            migrate(&mut session.sql, &mut describer, inputs, self.target.user(), stage);
+        let outcome = Box::pin(migration).await;
+        self.state.lock().describer = Some(describer);
+        outcome
     }
 
-    fn bind(&self, sources: &SourceSchemas) -> Bound {
-        let names = Arc::clone(&self.state.lock().other_names);
-        untorn_schema::bind(sources, &names)
-    }
-
-    async fn summarize(&self, refusal: Option<String>) -> Result<(), Failure> {
-        let sources = self.state.lock().sources.clone();
-        let Bound { sources, differences: other_names } = self.bind(&sources);
-        let mut found = untorn_schema::differences(&self.target, &sources, true).await?;
+    fn summarize(&self, comparison: Comparison, refusal: Option<String>) {
+        let Comparison { differences: mut found, other_names, .. } = comparison;
         found.retain(|difference| !difference.harmless);
         let mut generated = BTreeMap::<_, BTreeMap<_, _>>::new();
         for difference in &found {
@@ -210,7 +233,6 @@ impl Follower {
         });
         state.warning =
             refusal.map(|cause| format!("the schema is not followed: {cause}")).or(summary);
-        Ok(())
     }
 
     /// Whether [`Self::generated_problem`] has other results than at the last call.
@@ -247,8 +269,20 @@ impl Follower {
                 let mut sql =
                     self.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
                 sql.text(DETECT_DEADLOCKS_FIRST).await?;
-                untorn_schema::build(&mut sql, &builds, &self.build_locks).await?;
-                self.summarize(None).await
+                let mut describer = self.describer();
+                untorn_schema::build(&mut sql, &mut describer, &builds, &self.build_locks).await?;
+                let (sources, baseline) = {
+                    let state = self.state.lock();
+                    state.inputs(&state.sources)
+                };
+                let inputs = (&sources, baseline.as_deref());
+                sql.text("SET lock_timeout = '5s'").await?;
+                let role = Some(self.target.user());
+                self.summarize(
+                    compare_changed(&mut sql, &mut describer, inputs, role).await?,
+                    None,
+                );
+                Ok::<_, Failure>(())
             };
             if let Err(failure) = built.await {
                 debug!(cause = failure.message, "a build was interrupted");
@@ -277,7 +311,7 @@ impl<S: Store> PostgresReplica<S> {
         &self,
         follower: &Follower,
         server: &mut ServerState,
-        sources: &SourceSchemas,
+        sources: &SourceCatalogs,
         stage: &Stage,
     ) -> Result<Outcome, TabletError> {
         let Owner { log_id, epoch, .. } = server.owner()?;
@@ -358,14 +392,18 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
             follower.migration_locks.attempt(Worker::Owner, migration).await
         };
         drop(server);
-        let Outcome { has_changed, builds, refusal } =
+        let Outcome { has_changed, builds, refusal, comparison, baseline } =
             migrated.map_err(|error| error.problem(follower.target.name()))?;
         if has_changed {
             // That causes another migration, which finds what remains.
             info!(parent: None, "migrated the replica's schema");
             follower.sequences_changed.notify_one();
-        } else if builds.is_empty() {
-            follower.summarize(refusal).await.map_err(|failure| follower.problem(&failure))?;
+        }
+        if let Some(comparison) = comparison {
+            follower.summarize(comparison, refusal);
+        }
+        if let Some(baseline) = baseline {
+            follower.state.lock().baseline = Some(Arc::new(baseline));
         }
         follower.state.lock().settled = Some(Settled { version, replica, at: Instant::now() });
         follower.builds.send_replace(builds);

@@ -15,7 +15,7 @@ use untorn_api::tablet::TabletError;
 use untorn_core::problem::{Details, Kind, Problem, REBUILD};
 use untorn_core::record::{Column, SourceTabletId, TableId, TableSchema};
 use untorn_pg_client::{Failure, quote};
-use untorn_schema::{CopiedTable, PROVISIONAL_PREFIX, SourceSchemas, Stage};
+use untorn_schema::{CopiedTable, PROVISIONAL_PREFIX, SourceCatalogs, Stage};
 use untorn_store::store::Store;
 
 const SIZED_TYPES: [&str; 5] = ["varchar", "bpchar", "numeric", "bit", "varbit"];
@@ -29,7 +29,7 @@ pub(crate) enum Copies<'a> {
 
 impl Follower {
     /// Returns the sources' schemas. Rows do not wait long for one that is locked or unreachable.
-    pub(super) async fn recent_sources(&self) -> SourceSchemas {
+    pub(super) async fn recent_sources(&self) -> SourceCatalogs {
         let started_at = Instant::now();
         while self.read_sources().await.is_err() && started_at.elapsed() < SCHEMA_READ_TIMEOUT / 10
         {

@@ -14,7 +14,7 @@ use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::LogPosition;
 use untorn_core::record::TableSchema;
 use untorn_pg_client::{Target, literal, quote};
-use untorn_schema::{SourceSchemas, Watch};
+use untorn_schema::{SourceCatalogs, Watch};
 
 /// Returns a text that is equal for all addresses and users of a database.
 pub async fn database_id(target: &Target) -> Result<String, Problem> {
@@ -145,7 +145,7 @@ pub async fn require_schema_privileges(target: &Target) -> Result<(), Problem> {
 
 /// Makes the server's objects follow those of the same names on the sources.
 pub async fn adopt_schema(target: &Target, sources: &[Target]) -> Result<(), Problem> {
-    let mut schemas = SourceSchemas::new();
+    let mut schemas = SourceCatalogs::new();
     for source in sources {
         let schema = Watch::new(source.clone()).read().await;
         schemas.insert(

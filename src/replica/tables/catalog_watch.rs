@@ -1,12 +1,12 @@
-//! The tables of one replica server, reloaded whenever its catalog changes.
+//! The tables of one replica server, each of which is read again when its catalog rows change.
 
 use super::layout::{Attribute, Layout};
 use crate::dump_roles;
 use crate::error::problem;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use untorn_core::problem::Problem;
 use untorn_core::record::table_name;
-use untorn_pg_client::catalog_version::{CATALOG, WAL};
+use untorn_pg_client::catalog_changes::{Fingerprints, WAL};
 use untorn_pg_client::column_types::read_column_types;
 use untorn_pg_client::{Failure, Sql, Target};
 
@@ -26,7 +26,14 @@ const TABLES: &str = "
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace, LATERAL (
         SELECT pg_catalog.array_agg(attname::text), pg_catalog.array_agg(attnum), pg_catalog.array_agg(xmin::text::int8)
         FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped) a (names, numbers, xmins)
-    WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'";
+    WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
+        AND ($1::oid[] IS NULL OR c.oid = ANY ($1))";
+
+/// The names of all stored layouts, and those of the tables $1.
+const LAYOUTS: &str = "
+    SELECT ARRAY(SELECT name FROM untorn.layouts), coalesce(pg_catalog.array_agg(name), '{}'),
+        coalesce(pg_catalog.array_agg(layout), '{}')
+    FROM untorn.layouts WHERE $1::text[] IS NULL OR name = ANY ($1)";
 
 pub(crate) struct WatchedTable {
     pub(crate) layout: Layout,
@@ -42,7 +49,9 @@ pub(crate) struct CatalogWatch {
     /// A separate session, because the one that applies changes may be busy for hours.
     pub(crate) sql: Option<Sql>,
     wal: Option<String>,
-    version: Option<String>,
+    fingerprints: Fingerprints,
+    /// See [`dump_roles::VERSION`].
+    roles: Option<String>,
     /// The tables, keyed by their names in the transaction log.
     pub(crate) tables: BTreeMap<String, WatchedTable>,
     /// The layouts that the replicated tables had when they were last compared, from
@@ -59,7 +68,8 @@ impl CatalogWatch {
             target,
             sql: None,
             wal: None,
-            version: None,
+            fingerprints: Fingerprints::default(),
+            roles: None,
             tables,
             stored_layouts,
             changed_layouts,
@@ -88,31 +98,45 @@ impl CatalogWatch {
         Ok(!rows.is_empty())
     }
 
-    /// Reloads the tables if the catalog has changed, and returns whether it has.
+    /// Reads the tables that have changed, and returns whether the catalog has.
     pub(crate) async fn refresh(&mut self) -> Result<bool, Failure> {
         let mut sql = self.take_session().await?;
         let wal = sql.text(WAL).await?;
-        let query = format!("SELECT ({CATALOG}) || ({})", dump_roles::VERSION);
-        let mut version =
-            if wal == self.wal { self.version.clone() } else { sql.text(&query).await? };
-        let has_changed = version != self.version;
+        if wal == self.wal {
+            self.sql = Some(sql);
+            return Ok(false);
+        }
+        let begin = format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {}", dump_roles::VERSION);
+        let roles = sql.text(&begin).await?;
+        let changes = self.fingerprints.changes(&mut sql).await?;
+        let has_changed = changes.is_some() || roles != self.roles;
+        if let Some(changes) = &changes {
+            let mut oids = changes.affected(&mut sql).await?;
+            // A partitioned table's layout has the file of one of its partitions.
+            let partitioned = self.tables.values().filter(|table| table.is_partitioned);
+            if let Some(oids) = &mut oids {
+                oids.extend(partitioned.map(|table| table.layout.oid));
+            }
+            self.read(&mut sql, oids).await?;
+        }
         if has_changed {
-            // One snapshot, because a table that is created and dropped leaves the version as it was.
-            version = sql.text(&format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {query}")).await?;
-            self.read(&mut sql).await?;
             sql.text("COMMIT; BEGIN").await?;
             // The next change repeats it. A concurrent one is the usual cause of a failure.
             if let Some(warning) = dump_roles::update(&mut sql).await? {
                 tracing::warn!(parent: None, server = self.target.name(), "{warning}");
             }
-            sql.text("COMMIT").await?;
         }
-        (self.sql, self.wal, self.version) = (Some(sql), wal, version);
+        sql.text("COMMIT").await?;
+        if let Some(changes) = changes {
+            self.fingerprints = changes.fingerprints;
+        }
+        (self.sql, self.wal, self.roles) = (Some(sql), wal, roles);
         Ok(has_changed)
     }
 
-    async fn read(&mut self, sql: &mut Sql) -> Result<(), Failure> {
-        let tables = sql.query(TABLES, &[]).await?;
+    /// Reads the tables of these OIDs, or all.
+    async fn read(&mut self, sql: &mut Sql, only: Option<Vec<u32>>) -> Result<(), Failure> {
+        let tables = sql.query(TABLES, &[&only]).await?;
         let oids: Vec<u32> = tables.iter().map(|row| row.get(0)).collect();
         let mut types = read_column_types(sql, &oids).await?;
         let watched = tables.iter().map(|row| {
@@ -133,11 +157,22 @@ impl CatalogWatch {
                 WatchedTable { layout, is_partitioned: row.get(3), parent, inherited: row.get(5) };
             (table_name(row.get(1), row.get(2)), table)
         });
-        self.tables = watched.collect();
-        let stored = sql.query("SELECT name, layout FROM untorn.layouts", &[]).await?;
-        let parse =
-            |row: &tokio_postgres::Row| Some((row.get(0), serde_json::from_str(row.get(1)).ok()?));
-        self.stored_layouts = stored.iter().filter_map(parse).collect();
+        let watched: BTreeMap<String, WatchedTable> = watched.collect();
+        let names = only.as_ref().map(|_| Vec::from_iter(watched.keys()));
+        let stored = sql.query(LAYOUTS, &[&names]).await?;
+
+        let only: Option<HashSet<u32>> = only.map(HashSet::from_iter);
+        self.tables
+            .retain(|_, table| only.as_ref().is_some_and(|only| !only.contains(&table.layout.oid)));
+        self.tables.extend(watched);
+        if let Some(row) = stored.first() {
+            // A migration deletes the layouts of the tables that it replaces.
+            let all = HashSet::<&str>::from_iter(row.get::<_, Vec<&str>>(0));
+            self.stored_layouts.retain(|name, _| all.contains(&**name));
+            let layouts = row.get::<_, Vec<String>>(1).into_iter().zip(row.get::<_, Vec<&str>>(2));
+            let parse = |(name, layout)| Some((name, serde_json::from_str(layout).ok()?));
+            self.stored_layouts.extend(layouts.filter_map(parse));
+        }
         self.changed_layouts.clear();
         Ok(())
     }

@@ -132,7 +132,7 @@ impl NewTables {
         &self,
         sql: &mut Sql,
         publication: &str,
-        tables: &[PublishedRelation],
+        tables: &[&PublishedRelation],
     ) -> Result<(), Failure> {
         let ids = || {
             tables.iter().filter(|table| table.distributed.is_none()).map(|table| table.relation.id)

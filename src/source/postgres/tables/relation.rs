@@ -370,7 +370,7 @@ const PUBLISHED: &str =
          JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = p.tablename
          JOIN pg_catalog.pg_publication b ON b.pubname = p.pubname
          LEFT JOIN pg_catalog.pg_publication_rel r ON r.prpubid = b.oid AND r.prrelid = c.oid
-         WHERE p.pubname = $1)
+         WHERE p.pubname = $1 AND ($2::oid[] IS NULL OR c.oid = ANY ($2)))
      SELECT t.oid, t.nspname::text, t.relname::text, t.relreplident, t.relkind = 'p', t.reltuples::float8,
             t.rowfilter::text, a.attname::text, a.atttypid, a.attnum, a.atthasdef OR a.atthasmissing OR a.attnotnull, t.prattrs::text,
             t.publication::text, t.since, t.altered::text, t.file, a.atttypmod, t.generated
@@ -385,8 +385,17 @@ pub async fn published(
     sql: &mut Sql,
     publication: &str,
 ) -> Result<Vec<PublishedRelation>, Failure> {
+    published_among(sql, publication, None).await
+}
+
+/// Like [`published`], but only those of these OIDs, if there are any.
+pub(super) async fn published_among(
+    sql: &mut Sql,
+    publication: &str,
+    oids: Option<&[u32]>,
+) -> Result<Vec<PublishedRelation>, Failure> {
     let query = PUBLISHED.replace(":ignores_generated", &generated::are_ignored());
-    let rows = sql.query(&query, &[&publication]).await?;
+    let rows = sql.query(&query, &[&publication, &oids]).await?;
     let mut tables: Vec<PublishedRelation> = Vec::new();
     let mut generated = HashMap::new();
     for row in rows {
@@ -508,19 +517,26 @@ pub fn retain_replicated(
     tables: &mut Vec<PublishedRelation>,
     rules: &TableRules,
 ) -> Result<(), String> {
-    let mut names: HashMap<String, String> = HashMap::new();
-    let mut clash = None;
+    let clash = name_clash(&Vec::from_iter(tables.iter()), rules);
     tables.retain_mut(|table| {
-        let relation = &table.relation;
-        let Some(name) = rules.name_of(&relation.namespace, &relation.name) else { return false };
-        if let Some(other) = names.insert(name.clone(), relation.quoted()) {
-            clash.get_or_insert(format!(
-                "tables {other} and {} would both be named {name}",
+        let name = rules.name_of(&table.relation.namespace, &table.relation.name);
+        name.map(|name| table.name = name).is_some()
+    });
+    clash.map_or(Ok(()), Err)
+}
+
+/// Returns the error for two tables that would have the same name on the replica, if there are any.
+pub(super) fn name_clash(tables: &[&PublishedRelation], rules: &TableRules) -> Option<String> {
+    let mut names: HashMap<String, &Relation> = HashMap::new();
+    for PublishedRelation { relation, .. } in tables {
+        let Some(name) = rules.name_of(&relation.namespace, &relation.name) else { continue };
+        if let Some(other) = names.insert(name.clone(), relation) {
+            return Some(format!(
+                "tables {} and {} would both be named {name}; correct `rename`, or exclude one of them",
+                other.quoted(),
                 relation.quoted()
             ));
         }
-        table.name = name;
-        true
-    });
-    clash.map_or(Ok(()), |clash| Err(format!("{clash}; correct `rename`, or exclude one of them")))
+    }
+    None
 }

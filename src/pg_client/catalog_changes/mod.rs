@@ -1,0 +1,132 @@
+//! Finds the objects of a server's catalog that have changed since it was last read, so that only
+//! those have to be described again.
+//!
+//! PostgreSQL writes a new version of a catalog row for every change. An object's fingerprint is a
+//! hash of the versions of its rows, so it also reveals DDL that fires no event trigger.
+
+use crate::{Failure, Sql};
+use std::cmp::Ordering;
+use std::sync::Arc;
+
+/// A fingerprint of the server's write activity: the end of the WAL; the start time, because
+/// another server may reach the same LSN; and the current snapshot, because a commit becomes
+/// visible some time after its WAL is written. While it is the same, so is the catalog.
+pub const WAL: &str = "SELECT pg_catalog.concat_ws(' ', pg_catalog.pg_current_wal_insert_lsn(),
+    pg_catalog.pg_postmaster_start_time(), pg_catalog.pg_current_snapshot())";
+
+/// The entry for the roles, the extensions and the database's owner. Any description may name them.
+const GLOBAL: u32 = 0;
+/// The entry for the publications and the event triggers.
+const PUBLICATIONS: u32 = 1;
+/// The entry for the labels of all enums.
+const ENUMS: u32 = 2;
+
+/// If more objects have changed, it is cheaper to describe all than to look each of them up.
+const LOOKED_UP_MAX: usize = 2000;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Entry {
+    oid: u32,
+    hash: u32,
+}
+
+/// The state of a catalog at one reading.
+#[derive(Clone, Default)]
+pub struct Fingerprints {
+    total: Option<i64>,
+    /// Sorted by OID.
+    entries: Arc<[Entry]>,
+}
+
+/// What differs between two readings of a catalog.
+pub struct Changes {
+    /// Pass them to the next reading, once the changed objects have been described.
+    pub fingerprints: Fingerprints,
+    /// `None` at the first reading.
+    changed: Option<Vec<u32>>,
+}
+
+impl Fingerprints {
+    /// Returns what has changed since these were read, if anything has. The objects should be
+    /// described in the same snapshot. Otherwise one that exists only for a moment may be described,
+    /// and leave no trace in the next fingerprints.
+    pub async fn changes(&self, sql: &mut Sql) -> Result<Option<Changes>, Failure> {
+        let known = self.total.unwrap_or(i64::MIN);
+        let rows = sql.query_cached(include_str!("fingerprints.sql"), &[&known]).await?;
+        let row = rows.first().ok_or_else(|| Failure::connection("the catalog is empty"))?;
+        let Some(bytes) = row.try_get::<_, Option<&[u8]>>("entries")? else { return Ok(None) };
+        let entry = |&[a, b, c, d, e, f, g, h]: &[u8; 8]| Entry {
+            oid: u32::from_be_bytes([a, b, c, d]),
+            hash: u32::from_be_bytes([e, f, g, h]),
+        };
+        let entries: Arc<[Entry]> = bytes.as_chunks().0.iter().map(entry).collect();
+        let changed = self.total.map(|_| different(&self.entries, &entries));
+        let fingerprints = Self { total: Some(row.try_get("total")?), entries };
+        Ok(Some(Changes { fingerprints, changed }))
+    }
+}
+
+/// Returns the OIDs that only one list has, or that have different hashes, in ascending order.
+fn different(mut old: &[Entry], mut new: &[Entry]) -> Vec<u32> {
+    let mut found = Vec::new();
+    while let ([before, old_rest @ ..], [after, new_rest @ ..]) = (old, new) {
+        if before != after {
+            found.push(before.oid.min(after.oid));
+        }
+        match before.oid.cmp(&after.oid) {
+            Ordering::Less => old = old_rest,
+            Ordering::Greater => new = new_rest,
+            Ordering::Equal => (old, new) = (old_rest, new_rest),
+        }
+    }
+    found.extend(old.iter().chain(new).map(|entry| entry.oid));
+    found
+}
+
+impl Changes {
+    fn has(&self, entry: u32) -> bool {
+        self.changed.as_ref().is_none_or(|changed| changed.binary_search(&entry).is_ok())
+    }
+
+    /// Whether a publication or an event trigger has changed.
+    #[must_use]
+    pub fn has_publications(&self) -> bool {
+        self.has(PUBLICATIONS)
+    }
+
+    /// Whether any enum's labels have changed.
+    #[must_use]
+    pub fn has_enums(&self) -> bool {
+        self.has(ENUMS)
+    }
+
+    /// Returns the OIDs of the objects to describe again, or `None` for all of them. That includes
+    /// dropped objects, and those that depend on a changed one, because they may mention its name.
+    pub async fn affected(&self, sql: &mut Sql) -> Result<Option<Vec<u32>>, Failure> {
+        let Some(changed) = &self.changed else { return Ok(None) };
+        if self.has(GLOBAL) || changed.len() > LOOKED_UP_MAX {
+            return Ok(None);
+        }
+        let objects: Vec<u32> = changed.iter().copied().filter(|oid| *oid > ENUMS).collect();
+        let rows = sql.query_cached(include_str!("affected.sql"), &[&objects]).await?;
+        let affected: Option<Vec<u32>> = rows.first().map(|row| row.try_get(0)).transpose()?;
+        Ok(affected.filter(|affected| affected.len() <= LOOKED_UP_MAX))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn added_removed_and_changed_entries_differ() {
+        let entries = |pairs: &[(u32, u32)]| -> Vec<Entry> {
+            pairs.iter().map(|&(oid, hash)| Entry { oid, hash }).collect()
+        };
+        let old = entries(&[(0, 7), (10, 1), (11, 1), (12, 1), (u32::MAX, 1)]);
+        let new = entries(&[(0, 7), (9, 1), (11, 2), (12, 1), (13, 1)]);
+        assert_eq!(different(&old, &new), [9, 10, 11, 13, u32::MAX]);
+        assert_eq!(different(&new, &old), [9, 10, 11, 13, u32::MAX]);
+        assert!(different(&old, &old).is_empty());
+    }
+}

@@ -1,0 +1,75 @@
+//! Creates the indexes and constraints of large tables outside a migration's transaction.
+
+use crate::describe::Describer;
+use crate::ledger::Ledger;
+use crate::migrate::is_transient;
+use crate::steps::Build;
+use std::collections::BTreeMap;
+use tokio_postgres::error::SqlState;
+use untorn_pg_client::{Failure, Sql};
+
+/// Runs a statement that readers or rows would queue behind while it waits for its lock.
+pub trait GiveWay {
+    /// Repeats it until it gets the lock without waiting long.
+    fn run(
+        &self,
+        sql: &mut Sql,
+        statement: &str,
+    ) -> impl Future<Output = Result<(), Failure>> + Send;
+}
+
+/// Creates indexes and constraints while rows are written. The session must be in no transaction.
+pub async fn build(
+    sql: &mut Sql,
+    describer: &mut Describer,
+    builds: &[Build],
+    waiter: &impl GiveWay,
+) -> Result<(), Failure> {
+    let mut failures = BTreeMap::new();
+    for Build { id, statements, cleanup, .. } in builds {
+        for statement in statements {
+            let Err(failure) = run_build_step(sql, statement, waiter).await else { continue };
+            if is_transient(&failure) {
+                return Err(failure);
+            }
+            // The name may belong to one of the replica's own objects.
+            if !matches!(
+                SqlState::from_code(&failure.code),
+                SqlState::DUPLICATE_TABLE | SqlState::DUPLICATE_OBJECT
+            ) {
+                // This fails if nothing was left.
+                run_build_step(sql, cleanup, waiter).await.ok();
+            }
+            failures.insert(id, failure.message);
+            break;
+        }
+    }
+    sql.text("SET lock_timeout = 0; BEGIN; SELECT FROM untorn.progress FOR UPDATE").await?;
+    let tables = builds.iter().map(|build| build.id.top_name()).collect();
+    let mut ledger = Ledger::load(sql, Some(&tables)).await?;
+    for Build { id, .. } in builds {
+        ledger.entries.entry(id.clone()).or_default().failure = failures.get(id).cloned();
+    }
+    let built = builds.iter().filter(|build| !failures.contains_key(&build.id));
+    let built: Vec<_> = built.map(|build| (&build.id, &build.object)).collect();
+    let replica = describer.describe(sql).await?;
+    ledger.respell(
+        replica.select(|_, unit| unit.top_names().any(|name| tables.contains(name))),
+        &built,
+    );
+    ledger.save(sql).await?;
+    sql.text("COMMIT").await.map(drop)
+}
+
+async fn run_build_step(
+    sql: &mut Sql,
+    statement: &str,
+    waiter: &impl GiveWay,
+) -> Result<(), Failure> {
+    // A concurrent build or drop waits for other transactions without blocking any.
+    if statement.starts_with("CREATE") || statement.starts_with("DROP INDEX CONCURRENTLY") {
+        sql.text("SET lock_timeout = 0").await?;
+        return sql.text(statement).await.map(drop);
+    }
+    waiter.run(sql, statement).await
+}

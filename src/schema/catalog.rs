@@ -1,0 +1,127 @@
+//! One server's schema, divided into units that are described and compared separately.
+//!
+//! A unit is a table, view, sequence, type, function or another object that has an OID of its own,
+//! with everything that belongs to it. The roles form the unit 0. Two descriptions of a server share
+//! the units that have not changed, so comparing them reads no definition.
+
+use crate::object::{Id, Kind, Object, Schema};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// By server name.
+pub type SourceCatalogs = BTreeMap<String, Arc<Catalog>>;
+
+const ROLES: u32 = 0;
+
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) struct Unit {
+    /// `None` for the kinds of which a database has few. Those are part of every migration.
+    pub(crate) name: Option<String>,
+    pub(crate) objects: Schema,
+}
+
+impl Unit {
+    fn new(objects: Schema) -> Self {
+        let name =
+            match Vec::from_iter(objects.children("").filter(|(id, _)| id.kind != Kind::Other))[..]
+            {
+                [(id, _)] if id.kind.is_numerous() => Some(id.name.clone()),
+                _ => None,
+            };
+        Self { name, objects }
+    }
+
+    /// The names under which the ledger has its objects.
+    pub(crate) fn top_names(&self) -> impl Iterator<Item = &str> {
+        self.objects.0.keys().map(Id::top_name)
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Catalog {
+    /// By OID.
+    units: BTreeMap<u32, Arc<Unit>>,
+}
+
+impl Catalog {
+    /// Returns this catalog with other units for these OIDs, or for all if there are none. An OID
+    /// without objects has been dropped.
+    pub(crate) fn updated(
+        &self,
+        oids: Option<&[u32]>,
+        objects: impl IntoIterator<Item = (u32, Id, Object)>,
+    ) -> Self {
+        let mut described: BTreeMap<u32, Schema> = BTreeMap::new();
+        for (oid, id, object) in objects {
+            described.entry(oid).or_default().0.insert(id, object);
+        }
+        let mut units = BTreeMap::new();
+        if let Some(oids) = oids {
+            units.clone_from(&self.units);
+            for oid in oids {
+                units.remove(oid);
+            }
+        }
+        for (oid, objects) in described {
+            let same = self.units.get(&oid).filter(|known| known.objects == objects);
+            units.insert(oid, same.cloned().unwrap_or_else(|| Arc::new(Unit::new(objects))));
+        }
+        Self { units }
+    }
+
+    pub(crate) fn units(&self) -> impl Iterator<Item = (u32, &Unit)> {
+        self.units.iter().map(|(oid, unit)| (*oid, &**unit))
+    }
+
+    pub(crate) fn unit(&self, oid: u32) -> Option<&Unit> {
+        self.units.get(&oid).map(|unit| &**unit)
+    }
+
+    /// Returns the units that `other` lacks, or describes differently.
+    pub(crate) fn differing_from<'a>(
+        &'a self,
+        other: &'a Self,
+    ) -> impl Iterator<Item = (u32, &'a Unit)> {
+        // Both are sorted, which saves a lookup for each unit.
+        let mut others = other.units.iter().peekable();
+        let differs = move |(oid, unit): &(&u32, &Arc<Unit>)| {
+            while others.next_if(|(known, _)| known < oid).is_some() {}
+            others.peek() != Some(&(*oid, *unit))
+        };
+        self.units.iter().filter(differs).map(|(oid, unit)| (*oid, &**unit))
+    }
+
+    /// Returns the old and new names of all objects whose units differ between the two.
+    pub(crate) fn changed_names(&self, other: &Self) -> BTreeSet<String> {
+        let changed = self.differing_from(other).chain(other.differing_from(self));
+        let names: BTreeSet<&str> = changed.flat_map(|(_, unit)| unit.top_names()).collect();
+        names.into_iter().map(str::to_owned).collect()
+    }
+
+    pub(crate) fn has_roles_of(&self, other: &Self) -> bool {
+        self.units.get(&ROLES) == other.units.get(&ROLES)
+    }
+
+    /// Returns the objects of the chosen units.
+    pub(crate) fn select(&self, is_chosen: impl Fn(u32, &Unit) -> bool) -> Schema {
+        let chosen = self.units().filter(|(oid, unit)| is_chosen(*oid, unit));
+        let objects = chosen.flat_map(|(_, unit)| &unit.objects.0);
+        Schema(objects.map(|(id, object)| (id.clone(), object.clone())).collect())
+    }
+
+    pub(crate) fn objects(&self) -> impl Iterator<Item = (&Id, &Object)> {
+        self.units.values().flat_map(|unit| &unit.objects.0)
+    }
+
+    /// Returns all of its objects.
+    #[must_use]
+    pub fn schema(&self) -> Schema {
+        self.select(|_, _| true)
+    }
+
+    /// Whether it has a table, view, sequence, type or function of this quoted name.
+    #[must_use]
+    pub fn has_named(&self, name: &str) -> bool {
+        self.units.values().any(|unit| unit.name.as_deref() == Some(name))
+    }
+}

@@ -1,0 +1,160 @@
+//! Chooses the part of the catalogs that a migration has to look at: the units that have changed
+//! on any server since the replica was last found to be equal, and those that differed then.
+
+use crate::catalog::{Catalog, SourceCatalogs, Unit};
+use crate::goal::{Published, Stage};
+use crate::names::{Bound, OtherNames, bind};
+use crate::object::Kind;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Everything that decides which schema the replica should have.
+#[derive(Clone, Default)]
+pub struct Sources {
+    pub catalogs: SourceCatalogs,
+    pub published: Arc<Published>,
+    pub other_names: Arc<[OtherNames]>,
+}
+
+/// A state in which a migration found nothing left to do.
+pub struct Baseline {
+    pub(crate) sources: Sources,
+    pub(crate) replica: Arc<Catalog>,
+    /// The names of the objects that differed nevertheless.
+    pub(crate) open: BTreeSet<String>,
+}
+
+/// The names of the objects to look at. `None` stands for all.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) struct Scope(pub(crate) Option<BTreeSet<String>>);
+
+impl Baseline {
+    /// Returns `None` if any object may need a change.
+    fn changed_names(&self, now: &Sources, replica: &Catalog) -> Option<BTreeSet<String>> {
+        let Sources { catalogs, published, other_names } = &self.sources;
+        if catalogs.keys().ne(now.catalogs.keys()) {
+            return None;
+        }
+        let mut names = self.open.clone();
+        let sources = catalogs.values().zip(now.catalogs.values()).map(|(old, new)| (old, &**new));
+        for (old, new) in sources.chain([(&self.replica, replica)]) {
+            // The roles decide whose objects are trusted.
+            if !old.has_roles_of(new) {
+                return None;
+            }
+            names.extend(old.changed_names(new));
+        }
+        if !Arc::ptr_eq(published, &now.published) {
+            for (one, other) in [(published, &now.published), (&now.published, published)] {
+                let changed = one.iter().filter(|(name, table)| other.get(*name) != Some(table));
+                names.extend(changed.map(|(name, _)| name.clone()));
+            }
+        }
+        let old: BTreeSet<&OtherNames> = other_names.iter().collect();
+        for changed in old.symmetric_difference(&now.other_names.iter().collect()) {
+            names.extend(changed.tables().cloned());
+        }
+        Some(names)
+    }
+}
+
+impl Scope {
+    pub(crate) const ALL: Self = Self(None);
+
+    pub(crate) fn of_changes(
+        baseline: Option<&Baseline>,
+        sources: &Sources,
+        replica: &Catalog,
+        stage: &Stage,
+    ) -> Self {
+        let Some(mut names) = baseline.and_then(|known| known.changed_names(sources, replica))
+        else {
+            return Self::ALL;
+        };
+        match stage {
+            Stage::Copies { tables, .. } => names.extend(tables.keys().cloned()),
+            Stage::AsText { table, .. } => _ = names.insert(table.clone()),
+            Stage::CaughtUp | Stage::Prerequisites | Stage::Rejected | Stage::Remedy(_) => {}
+        }
+        Self(Some(BTreeSet::new())).with(names, sources, replica)
+    }
+
+    /// Adds these names, and those that the planner needs with them.
+    pub(crate) fn with(self, more: BTreeSet<String>, sources: &Sources, replica: &Catalog) -> Self {
+        let Some(mut names) = self.0 else { return Self::ALL };
+        names.extend(more);
+        names.extend(users_of_types(replica, &names));
+        loop {
+            let mut related = BTreeSet::new();
+            for table in sources.other_names.iter() {
+                if table.tables().any(|name| names.contains(name)) {
+                    related.extend(table.tables());
+                }
+            }
+            for catalog in sources.catalogs.values().map(|catalog| &**catalog).chain([replica]) {
+                for (name, unit) in named(catalog, &names) {
+                    related
+                        .extend(unit.objects.of_kind(name, Kind::Parent).map(|(id, _)| &id.name));
+                }
+            }
+            let count = names.len();
+            names.extend(related.into_iter().cloned());
+            if names.len() == count {
+                return Self(Some(names));
+            }
+        }
+    }
+
+    pub(crate) fn includes(&self, unit: &Unit) -> bool {
+        self.0.as_ref().zip(unit.name.as_ref()).is_none_or(|(names, name)| names.contains(name))
+    }
+
+    /// Returns the sources' objects, under the replica's names.
+    pub(crate) fn of_sources(&self, sources: &Sources) -> Bound {
+        let select = |(server, catalog): (&String, &Arc<Catalog>)| {
+            (server.clone(), Arc::new(catalog.select(|_, unit| self.includes(unit))))
+        };
+        bind(&sources.catalogs.iter().map(select).collect(), &sources.other_names)
+    }
+
+    /// Returns the names whose entries in the ledger are needed, or `None` for all.
+    pub(crate) fn ledger_names<'a>(
+        &'a self,
+        sources: &'a Sources,
+        replica: &'a Catalog,
+    ) -> Option<BTreeSet<&'a str>> {
+        let mut names: BTreeSet<&str> = self.0.as_ref()?.iter().map(String::as_str).collect();
+        for catalog in sources.catalogs.values().map(|catalog| &**catalog).chain([replica]) {
+            let included = catalog.units().filter(|(_, unit)| self.includes(unit));
+            names.extend(included.flat_map(|(_, unit)| unit.top_names()));
+        }
+        Some(names)
+    }
+}
+
+/// Returns the units that have one of these names.
+fn named<'a>(
+    catalog: &'a Catalog,
+    names: &BTreeSet<String>,
+) -> impl Iterator<Item = (&'a str, &'a Unit)> {
+    let with_name = catalog.units().filter_map(|(_, unit)| Some((unit.name.as_deref()?, unit)));
+    with_name.filter(|(name, _)| names.contains(*name))
+}
+
+/// Returns the tables and types that use one of these names as a type. It must not be dropped before
+/// them, and they are converted if it is replaced.
+fn users_of_types(replica: &Catalog, names: &BTreeSet<String>) -> Vec<String> {
+    let is_type = |(_, unit): &(&str, &Unit)| unit.objects.of_kind("", Kind::Type).next().is_some();
+    let types: Vec<&str> = named(replica, names).filter(is_type).map(|(name, _)| name).collect();
+    if types.is_empty() {
+        return Vec::new();
+    }
+    let users = replica.objects().filter(|(id, object)| {
+        matches!(id.kind, Kind::Column | Kind::Type)
+            && types.iter().any(|name| object.definition.contains(name))
+    });
+    users.map(|(id, _)| id.top_name().to_owned()).collect()
+}
+
+#[cfg(test)]
+mod tests;
