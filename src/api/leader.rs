@@ -183,8 +183,9 @@ pub trait TransactionLeader: Send + Sync {
     async fn copied(&self, puller: PullerId, copied: CopyFinished) -> Result<(), LeaderError>;
 
     /// See [`crate::source::Catalog::schema_changed`]. A replica whose schema follows is in this process.
-    async fn schema_changed(&self) -> Result<(), LeaderError> {
-        Ok(())
+    /// Returns the position from which the decisions are kept together.
+    async fn schema_changed(&self) -> Result<untorn_core::record::LogPosition, LeaderError> {
+        Ok(untorn_core::record::LogPosition::default())
     }
 
     /// See [`crate::source::Catalog::truncated`]. It too matters only if the schema follows.

@@ -24,6 +24,7 @@ pub mod leader;
 mod leader_task;
 pub mod limits;
 pub mod local;
+mod noted_changes;
 mod positions;
 mod promotion;
 mod pull;

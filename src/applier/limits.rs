@@ -130,6 +130,12 @@ pub const PROMOTION_CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between readings of an active source server's sequences. A promotion's margin covers it.
 pub const SEQUENCES_READ_EVERY: Duration = Duration::from_secs(5);
 
+/// The first and the longest interval between checks whether a schema change is decided.
+pub const NOTED_CHANGE_POLL: (Duration, Duration) =
+    (Duration::from_millis(1), Duration::from_millis(16));
+/// How long a stream lets its previous schema change become visible, before it adds the next one to
+/// the same hold. That transaction may wait for records that follow.
+pub const NOTED_CHANGE_WAIT: Duration = Duration::from_millis(200);
 /// How long after a migration at a source the replica's schema is checked at every tick.
 pub const SCHEMA_FAST_POLL: Duration = Duration::from_secs(5);
 /// How long the results of table checks are withheld while the replica's schema catches up. It is

@@ -11,9 +11,10 @@ use super::inspector::LeaderView;
 use super::leader::LeaderCommand;
 use super::pull::StreamContext;
 use crate::limits::{PUBLICATION_WAIT, TABLE_CHECK_TICK};
+use crate::noted_changes::follow_notes;
 use crate::positions::prove_visible;
 use crate::schema_pacer::{Publications, SchemaPacer, awaited_change};
-use futures::future::{join, join_all};
+use futures::future::{join_all, join3};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -162,7 +163,7 @@ impl TableChecker {
         let (view, streams, checks) =
             (self.view.clone(), self.streams.clone(), self.checks.clone());
         let proofs = streams.iter().map(|context| prove_visible(&view, context, &checks));
-        join(self.check_periodically(), join_all(proofs)).await;
+        join3(self.check_periodically(), join_all(proofs), follow_notes(&view, &streams)).await;
     }
 
     async fn check_periodically(mut self) {

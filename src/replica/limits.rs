@@ -40,6 +40,8 @@ pub const SEQUENCES_ADVANCE_EVERY: Duration = Duration::from_secs(5);
 pub const SCHEMA_READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between attempts to create an object. The rows that violated a constraint may be gone.
 pub const SCHEMA_RETRY_AFTER: Duration = Duration::from_secs(600);
+/// How many schemas from the streams are kept for a replica that has yet to reach them.
+pub const NOTED_SCHEMAS_MAX: usize = 256;
 /// How often in a row the schema is adapted to rejected rows before the rejection is reported.
 pub const SCHEMA_ADAPTATIONS_MAX: u32 = 100;
 /// Rows of each table and server that a switchover compares with the sharding rule.

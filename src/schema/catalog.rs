@@ -44,29 +44,30 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Returns this catalog with other units for these OIDs, or for all if there are none. An OID
-    /// without objects has been dropped.
-    pub(crate) fn updated(
-        &self,
+    /// Replaces the units of these OIDs, or all if there are none. An OID without objects has been
+    /// dropped.
+    pub(crate) fn update(
+        &mut self,
         oids: Option<&[u32]>,
         objects: impl IntoIterator<Item = (u32, Id, Object)>,
-    ) -> Self {
+    ) {
         let mut described: BTreeMap<u32, Schema> = BTreeMap::new();
         for (oid, id, object) in objects {
             described.entry(oid).or_default().0.insert(id, object);
         }
-        let mut units = BTreeMap::new();
-        if let Some(oids) = oids {
-            units.clone_from(&self.units);
-            for oid in oids {
-                units.remove(oid);
+        match oids {
+            None => self.units.retain(|oid, _| described.contains_key(oid)),
+            Some(oids) => {
+                for oid in oids.iter().filter(|oid| !described.contains_key(oid)) {
+                    self.units.remove(oid);
+                }
             }
         }
         for (oid, objects) in described {
-            let same = self.units.get(&oid).filter(|known| known.objects == objects);
-            units.insert(oid, same.cloned().unwrap_or_else(|| Arc::new(Unit::new(objects))));
+            if self.units.get(&oid).is_none_or(|known| known.objects != objects) {
+                self.units.insert(oid, Arc::new(Unit::new(objects)));
+            }
         }
-        Self { units }
     }
 
     pub(crate) fn units(&self) -> impl Iterator<Item = (u32, &Unit)> {

@@ -8,8 +8,11 @@ use serde::de::value::{Error, StrDeserializer};
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use tokio_postgres::Row;
+use untorn_core::pg_text::lsn::parse_lsn;
+use untorn_core::record::XidSnapshot;
 use untorn_pg_client::catalog_changes::{Changes, Fingerprints, WAL};
 use untorn_pg_client::lock_guard::GuardedName;
+use untorn_pg_client::triggers::notes::ARE_RELIABLE;
 use untorn_pg_client::{Failure, Sql, Target};
 
 const BEGIN: &str = "SAVEPOINT described; SET LOCAL search_path = '';
@@ -20,7 +23,8 @@ const ALL_UNITS: &str = include_str!("describe.sql");
 const FOR_ALL_UNITS: &str =
     "SET LOCAL enable_seqscan = on; SET LOCAL enable_nestloop = off; SET LOCAL work_mem = '64MB'";
 /// Planning this takes ten times as long as running it, so each session keeps one plan.
-static SOME_UNITS: LazyLock<String> = LazyLock::new(|| ALL_UNITS.replace(" OR $2 IS NULL", ""));
+pub(crate) static SOME_UNITS: LazyLock<String> =
+    LazyLock::new(|| ALL_UNITS.replace(" OR $2 IS NULL", ""));
 const FOR_SOME_UNITS: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_nestloop = on;
     SET LOCAL plan_cache_mode = force_generic_plan";
 
@@ -69,6 +73,7 @@ impl Describer {
         };
         sql.text("ROLLBACK TO described; RELEASE described").await?;
         // The server's functions return NULL for an object that is dropped meanwhile.
+        let object = |row| Described::from_row(row).ok()?.into_object();
         let objects: Vec<_> = rows.iter().map(object).collect::<Option<_>>().ok_or_else(|| {
             Failure::connection(
                 "the schema changed while it was read, or has names that are not UTF-8",
@@ -76,7 +81,8 @@ impl Describer {
         })?;
         let locked = objects.iter().filter(|(_, _, object)| object.definition == LOCKED);
         self.locked = locked.map(|(unit, ..)| *unit).collect();
-        let catalog = self.catalog.updated(oids.as_deref(), objects);
+        let mut catalog = Catalog::clone(&self.catalog);
+        catalog.update(oids.as_deref(), objects);
         if catalog != *self.catalog {
             self.catalog = Arc::new(catalog);
         }
@@ -85,23 +91,71 @@ impl Describer {
     }
 }
 
-/// Returns an object with the OID of its unit.
-fn object(row: &Row) -> Option<(u32, Id, Object)> {
-    let text = |column| row.try_get::<_, String>(column).ok();
-    let kind = Kind::deserialize(StrDeserializer::<Error>::new(&text("kind")?)).ok()?;
-    let sql = |column| text(column).map(with_quoted_json);
-    let mut parts: Vec<String> = row.try_get("parts").ok()?;
-    let object = Object {
-        definition: sql("definition")?,
-        removal: sql("removal")?,
-        maintain: parts.pop_if(|_| kind == Kind::Privileges),
-        parts,
-        owner: text("owner")?,
-        origin: text("origin")?,
-        rank: row.try_get("rank").ok()?,
-    };
-    let id = Id { parent: sql("parent")?, kind, name: sql("name")? };
-    Some((row.try_get("unit").ok()?, id, object))
+/// A row of describe.sql.
+#[derive(Deserialize)]
+pub(crate) struct Described {
+    kind: String,
+    parent: String,
+    name: String,
+    definition: String,
+    removal: String,
+    parts: Vec<String>,
+    owner: String,
+    origin: String,
+    rank: i64,
+    unit: i64,
+}
+
+impl Described {
+    fn from_row(row: &Row) -> Result<Self, tokio_postgres::Error> {
+        Ok(Self {
+            kind: row.try_get("kind")?,
+            parent: row.try_get("parent")?,
+            name: row.try_get("name")?,
+            definition: row.try_get("definition")?,
+            removal: row.try_get("removal")?,
+            parts: row.try_get("parts")?,
+            owner: row.try_get("owner")?,
+            origin: row.try_get("origin")?,
+            rank: row.try_get("rank")?,
+            unit: row.try_get("unit")?,
+        })
+    }
+
+    /// Returns the object with the OID of its unit.
+    pub(crate) fn into_object(self) -> Option<(u32, Id, Object)> {
+        let Self { kind, parent, name, definition, removal, mut parts, owner, origin, rank, unit } =
+            self;
+        let kind = Kind::deserialize(StrDeserializer::<Error>::new(&kind)).ok()?;
+        let [parent, name, definition, removal] =
+            [parent, name, definition, removal].map(with_quoted_json);
+        let maintain = if kind == Kind::Privileges { parts.pop() } else { None };
+        let object = Object { definition, removal, parts, maintain, owner, origin, rank };
+        Some((unit.try_into().ok()?, Id { parent, kind, name }, object))
+    }
+}
+
+/// A source's catalog as one snapshot saw it.
+#[derive(Clone)]
+pub struct Reading {
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) snapshot: XidSnapshot,
+    /// Every transaction that the snapshot sees ends at or before this position.
+    pub(crate) wal: u64,
+    /// See [`ARE_RELIABLE`].
+    pub(crate) has_notes: bool,
+}
+
+impl Reading {
+    fn new(catalog: &Arc<Catalog>, row: &[Option<String>]) -> Option<Self> {
+        let [Some(snapshot), Some(wal), Some(has_notes)] = row else { return None };
+        Some(Self {
+            catalog: Arc::clone(catalog),
+            snapshot: XidSnapshot::parse(snapshot)?,
+            wal: parse_lsn(wal)?,
+            has_notes: has_notes == "t",
+        })
+    }
 }
 
 /// Polls a server's schema in a session of its own.
@@ -110,12 +164,13 @@ pub struct Watch {
     sql: Option<Sql>,
     wal: Option<String>,
     describer: Describer,
+    reading: Option<Reading>,
 }
 
 impl Watch {
     #[must_use]
     pub fn new(target: Target) -> Self {
-        Self { target, sql: None, wal: None, describer: Describer::default() }
+        Self { target, sql: None, wal: None, describer: Describer::default(), reading: None }
     }
 
     /// See [`Describer::of_replica`].
@@ -128,6 +183,12 @@ impl Watch {
     #[must_use]
     pub fn describer(&self) -> &Describer {
         &self.describer
+    }
+
+    /// Returns the last result of [`Self::read`] with its place in the WAL, unless this is a replica.
+    #[must_use]
+    pub fn reading(&self) -> Option<&Reading> {
+        self.reading.as_ref()
     }
 
     /// Returns the same `Arc` while the schema is unchanged. An object that is being changed may be
@@ -144,10 +205,17 @@ impl Watch {
         if wal != self.wal {
             // Describing a view locks its tables until the statement ends.
             let name = GuardedName::random();
-            sql.text(&format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {}", name.set_sql())).await?;
+            let mut begin = format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {}", name.set_sql());
+            if !self.describer.is_replica {
+                begin += &format!(
+                    "; SELECT pg_current_snapshot(), pg_current_wal_insert_lsn(), {ARE_RELIABLE}"
+                );
+            }
+            let place = sql.rows(&begin).await?;
             if let Some(changes) = self.describer.fingerprints.changes(&mut sql).await? {
                 name.read_catalog(&self.target, self.describer.update(&mut sql, changes)).await?;
             }
+            self.reading = place.first().and_then(|row| Reading::new(&self.describer.catalog, row));
             sql.text("COMMIT").await?;
             self.wal = wal;
         }

@@ -346,5 +346,6 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank, un
         UNION ALL SELECT tableoid, oid FROM pg_ts_parser UNION ALL SELECT tableoid, oid FROM pg_ts_template
         UNION ALL SELECT tableoid, oid FROM pg_class WHERE relkind = 'f') o (catalog, oid)
     WHERE oid >= 16384 AND (catalog, oid) NOT IN (TABLE members) AND (oid = ANY ($2) OR $2 IS NULL))
-SELECT kind, parent, name, definition, removal, coalesce(parts, '{}') AS parts, owner::regrole::text, origin, rank, unit
+SELECT kind, parent, name, definition, removal, coalesce(parts, '{}') AS parts, owner::regrole::text AS owner, origin, rank,
+    unit::int8
 FROM objects

@@ -8,7 +8,7 @@ use crate::ledger::Ledger;
 use crate::merge::{SourceSchemas, Variants, merge, variants};
 use crate::names::Bound;
 use crate::object::{Id, Kind, LOCKED, Object, Schema};
-use crate::scope::{Baseline, Scope, Sources};
+use crate::scope::{Baseline, Extent, Scope, Sources};
 use crate::steps::{create_sql, text_search_change};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -67,7 +67,7 @@ pub async fn compare_changed(
 ) -> Result<Comparison, Failure> {
     sql.text("BEGIN").await?;
     let catalog = describer.describe(sql).await?;
-    let scope = Scope::of_changes(baseline, sources, &catalog, &Stage::CaughtUp);
+    let scope = Scope::new(Extent::Changed(baseline), sources, &catalog, &Stage::CaughtUp);
     let mut ledger = Ledger::load(sql, scope.ledger_names(sources, &catalog).as_ref()).await?;
     sql.text("COMMIT").await?;
     let replica = ledger.respell(catalog.select(|_, unit| scope.includes(unit)), &[]);

@@ -8,7 +8,7 @@ use crate::ledger::Ledger;
 use crate::merge::{Merged, SourceSchemas, merge};
 use crate::object::{Id, Kind, Object, Schema};
 use crate::renames::RENAMED_KINDS;
-use crate::scope::{Baseline, Scope, Sources};
+use crate::scope::{Baseline, Extent, Scope, Sources};
 use crate::steps::{Build, Phase, Planner, Step, rename_sql, set_aside_sql};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::error::SqlState;
@@ -47,12 +47,12 @@ pub struct Outcome {
 pub async fn migrate(
     sql: &mut Sql,
     describer: &mut Describer,
-    (sources, baseline): (&Sources, Option<&Baseline>),
+    (sources, extent): (&Sources, Extent<'_>),
     role: &str,
     stage: &Stage,
 ) -> Result<Outcome, Failure> {
     let initial = describer.describe(sql).await?;
-    let mut scope = Scope::of_changes(baseline, sources, &initial, stage);
+    let mut scope = Scope::new(extent, sources, &initial, stage);
     let scans = sql.text("SHOW enable_seqscan").await?.unwrap_or_default();
     let mut widenings = 0;
     loop {
@@ -102,7 +102,8 @@ pub async fn migrate(
                 outcome.builds = builds;
             }
         }
-        if matches!(stage, Stage::CaughtUp) && !outcome.has_changed && outcome.builds.is_empty() {
+        let is_complete = matches!((stage, extent), (Stage::CaughtUp, Extent::Changed(_)));
+        if is_complete && !outcome.has_changed && outcome.builds.is_empty() {
             let comparison = compare((&sources.catalogs, bound), &before, &ledger, Some(role));
             if outcome.refusal.is_none() {
                 let open = comparison.open.clone();

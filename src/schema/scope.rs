@@ -24,6 +24,15 @@ pub struct Baseline {
     pub(crate) open: BTreeSet<String>,
 }
 
+/// Which objects a migration is for.
+#[derive(Clone, Copy)]
+pub enum Extent<'a> {
+    /// Those that may have changed since a baseline, or all if there is none.
+    Changed(Option<&'a Baseline>),
+    /// Those of these quoted names.
+    Named(&'a BTreeSet<String>),
+}
+
 /// The names of the objects to look at. `None` stands for all.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Scope(pub(crate) Option<BTreeSet<String>>);
@@ -61,16 +70,19 @@ impl Baseline {
 impl Scope {
     pub(crate) const ALL: Self = Self(None);
 
-    pub(crate) fn of_changes(
-        baseline: Option<&Baseline>,
+    pub(crate) fn new(
+        extent: Extent<'_>,
         sources: &Sources,
         replica: &Catalog,
         stage: &Stage,
     ) -> Self {
-        let Some(mut names) = baseline.and_then(|known| known.changed_names(sources, replica))
-        else {
-            return Self::ALL;
+        let names = match extent {
+            Extent::Changed(baseline) => {
+                baseline.and_then(|known| known.changed_names(sources, replica))
+            }
+            Extent::Named(names) => Some(names.clone()),
         };
+        let Some(mut names) = names else { return Self::ALL };
         match stage {
             Stage::Copies { tables, .. } => names.extend(tables.keys().cloned()),
             Stage::AsText { table, .. } => _ = names.insert(table.clone()),

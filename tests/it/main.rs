@@ -48,6 +48,7 @@ mod coordinator_markers;
 mod coordinator_props;
 mod damaged_rows;
 mod dashboards;
+mod definitions_in_stream;
 mod demo;
 mod diskless;
 mod docs;

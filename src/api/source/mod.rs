@@ -100,6 +100,16 @@ impl SourceError {
     }
 }
 
+/// A committed transaction that changed the schema.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SchemaChange {
+    pub xid: u32,
+    /// Its end in the WAL.
+    pub end: u64,
+    /// The new definitions, for each statement. `None` unless all of them have theirs.
+    pub definitions: Option<Vec<bytes::Bytes>>,
+}
+
 /// The table catalog in the transaction log. A stream consults it before it yields the first write
 /// under a new schema.
 #[async_trait]
@@ -117,8 +127,14 @@ pub trait Catalog: Send + Sync {
     /// Waits until the transaction leader knows the source's current definitions.
     async fn refresh(&self) {}
 
-    /// Announces that the next batch has a commit that changed the schema.
-    async fn schema_changed(&self) -> Result<(), SourceError> {
+    /// Announces that the changes which follow belong to a committed transaction that changes the
+    /// schema. [`Self::schema_changed`] follows at its end.
+    async fn schema_changing(&self) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    /// Announces the commits in the next batch that changed the schema.
+    async fn schema_changed(&self, _changes: &[SchemaChange]) -> Result<(), SourceError> {
         Ok(())
     }
 

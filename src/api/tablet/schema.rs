@@ -1,8 +1,10 @@
 //! Comparing the tables of a replica server with those of the sources.
 
+use crate::source::SchemaChange;
 use async_trait::async_trait;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use untorn_core::coordinator::SourcePositions;
 use untorn_core::definition::TableDefinition;
 use untorn_core::problem::Problem;
 use untorn_core::record::{LogPosition, TableId};
@@ -62,8 +64,60 @@ pub trait ReplicaSchema: Send + Sync {
     fn follower(&self) -> Option<&dyn SchemaFollower>;
 }
 
+/// What the notes of some transactions say.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NotedChange {
+    /// They changed nothing that the rows depend on.
+    Definitions,
+    /// The transaction leader must see the publication after them.
+    Tables,
+    /// The schema after them has to be read from the catalog.
+    Undescribed,
+}
+
+/// How far the transaction log has come.
+pub struct DecidedRows {
+    pub position: LogPosition,
+    /// Each server's commits up to its position are decided.
+    pub reached: SourcePositions,
+    /// The tables that are being copied.
+    pub copying: Vec<String>,
+}
+
+/// Whether the definitions in the streams can be applied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Readiness {
+    /// The transaction that ends the current hold applies them.
+    Due,
+    /// One of their transactions is not decided yet.
+    Undecided,
+    /// A table that they change is being copied.
+    Copying,
+    /// They are incomplete, or no migration can run now.
+    Unknown,
+}
+
 #[async_trait]
 pub trait SchemaFollower: Send + Sync {
+    /// Records that a server's stream is being opened, and may repeat transactions.
+    fn restart_notes(&self, server: &str);
+
+    /// Passes on the definitions of transactions that a stream is about to report. They are decided
+    /// at or after `position`.
+    fn add_notes(
+        &self,
+        server: &str,
+        position: LogPosition,
+        changes: &[SchemaChange],
+    ) -> NotedChange;
+
+    /// Like [`Self::catch_up_with_rows`], with the definitions of [`Self::add_notes`].
+    fn catch_up_with_notes(
+        &self,
+        decided: &DecidedRows,
+        published: &[Arc<[TableDefinition]>],
+    ) -> Readiness;
+
     /// Returns the version of the sources' schemas, and whether the replica has been migrated to it.
     async fn version(&self) -> Result<(u64, bool), Problem>;
 

@@ -42,7 +42,7 @@ impl TransactionLeader for LeaderHandle {
         self.request(|reply| LeaderCommand::Table { name, columns, relation_info, reply }).await
     }
 
-    async fn schema_changed(&self) -> Result<(), LeaderError> {
+    async fn schema_changed(&self) -> Result<untorn_core::record::LogPosition, LeaderError> {
         self.update(|coordinator, now| coordinator.handle_schema_change(now)).await
     }
 

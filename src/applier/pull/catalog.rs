@@ -1,20 +1,59 @@
 //! The table catalog that a stream queries, which is the transaction leader's.
 
 use super::context::StreamContext;
+use crate::tablets::Tablet;
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_api::leader::{LeaderError, LeftOut, PullerId, TransactionLeader};
-use untorn_api::source::{Catalog, SourceError};
+use untorn_api::source::{Catalog, SchemaChange, SourceError};
+use untorn_api::tablet::TabletLeader;
+use untorn_api::tablet::schema::{NotedChange, SchemaFollower};
 use untorn_core::coordinator::{RelationInfo, Rewrite};
 use untorn_core::problem::Problem;
-use untorn_core::record::{Column, OpId, TableId, TableSchema};
+use untorn_core::record::{Column, LogPosition, OpId, TableId, TableSchema};
 
 /// The leader's catalog, as seen by one stream.
 pub(crate) struct LeaderCatalog {
-    pub(crate) leader: Arc<dyn TransactionLeader>,
-    pub(crate) puller: PullerId,
-    pub(crate) context: Arc<StreamContext>,
+    leader: Arc<dyn TransactionLeader>,
+    puller: PullerId,
+    context: Arc<StreamContext>,
+    /// The tablet of a PostgreSQL replica.
+    replica: Option<Arc<dyn TabletLeader>>,
+    /// The end of the last schema change that the replica has received, and what its notes said.
+    /// The stream's calls are canceled and repeated.
+    announced: Mutex<Option<(Option<u64>, Option<NotedChange>)>>,
+}
+
+impl LeaderCatalog {
+    pub(crate) fn new(
+        leader: &Arc<dyn TransactionLeader>,
+        puller: PullerId,
+        context: &Arc<StreamContext>,
+    ) -> Self {
+        let (leader, context) = (Arc::clone(leader), Arc::clone(context));
+        Self { leader, puller, context, replica: None, announced: Mutex::default() }
+    }
+
+    /// Makes it pass on the notes of a stream that is being opened.
+    pub(crate) fn with_notes_for(mut self, tablets: &[Tablet]) -> Self {
+        self.replica = tablets.first().map(|tablet| Arc::clone(&tablet.leader));
+        if let Some(follower) = self.follower() {
+            follower.restart_notes(&self.context.name);
+        }
+        self.context.notes.close(false);
+        self
+    }
+
+    fn follower(&self) -> Option<&dyn SchemaFollower> {
+        self.replica.as_ref()?.schema()?.follower()
+    }
+
+    async fn begin_schema_change(&self) -> Result<LogPosition, SourceError> {
+        self.context.notes.open().await;
+        self.leader.schema_changed().await.map_err(to_source_error)
+    }
 }
 
 #[async_trait]
@@ -50,9 +89,42 @@ impl Catalog for LeaderCatalog {
         schema.map_err(to_source_error)
     }
 
-    async fn schema_changed(&self) -> Result<(), SourceError> {
-        self.leader.schema_changed().await.map_err(to_source_error)?;
-        tracing::info!(parent: None, stream = self.context.name, "a transaction changed the schema");
+    async fn schema_changing(&self) -> Result<(), SourceError> {
+        self.begin_schema_change().await.map(drop)
+    }
+
+    async fn schema_changed(&self, changes: &[SchemaChange]) -> Result<(), SourceError> {
+        let StreamContext { name, notes, reports, .. } = &*self.context;
+        let end = changes.last().map(|change| change.end);
+        let known = self.announced.lock().filter(|(announced, _)| *announced == end);
+        let noted = match known {
+            Some((_, noted)) => noted,
+            None => {
+                let position = self.begin_schema_change().await?;
+                let follower = self.follower();
+                let noted = follower.map(|follower| follower.add_notes(name, position, changes));
+                *self.announced.lock() = Some((end, noted));
+                noted
+            }
+        };
+        let definitions = match noted {
+            None => "not followed",
+            Some(NotedChange::Definitions) => "from the stream",
+            Some(NotedChange::Tables) => {
+                let is_readable = self.context.progress().publication_error.is_none();
+                if !(is_readable && reports.wait_for_new().await) {
+                    notes.require_report(reports.request());
+                }
+                reports.end_wait();
+                "from the stream"
+            }
+            Some(NotedChange::Undescribed) => {
+                notes.require_report(reports.request());
+                "from the catalog"
+            }
+        };
+        notes.close(matches!(noted, Some(NotedChange::Definitions | NotedChange::Tables)));
+        tracing::info!(parent: None, stream = name, definitions, "a transaction changed the schema");
         Ok(())
     }
 

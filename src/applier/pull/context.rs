@@ -1,5 +1,6 @@
 //! The per-stream state that the applier's tasks share.
 
+use super::notes::Announcements;
 use super::progress::{CopyProgress, CopyProgressGuard, StreamProgress};
 use super::publication::PublicationReports;
 use super::puller::puller_id;
@@ -19,6 +20,7 @@ pub(crate) struct StreamContext {
     pub(crate) name: String,
     pub(crate) source: Arc<dyn Source>,
     pub(super) reports: PublicationReports,
+    pub(crate) notes: Announcements,
     /// Locked while the source's sequences are read and recorded, so that older values never replace newer ones.
     pub(crate) sequence_turn: tokio::sync::Mutex<()>,
     progress: Mutex<StreamProgress>,
@@ -59,6 +61,7 @@ impl StreamContext {
             progress: Mutex::default(),
             sequence_turn: tokio::sync::Mutex::default(),
             reports: PublicationReports::default(),
+            notes: Announcements::default(),
             not_running: Mutex::default(),
             reply: Mutex::default(),
             terms: watch::Sender::default(),
@@ -138,6 +141,11 @@ impl StreamContext {
     pub(crate) fn request_check(&self) {
         self.checks_requested.fetch_add(1, Ordering::AcqRel);
         self.reports.request();
+    }
+
+    /// Whether the leader or the replica has yet to learn something about a schema change.
+    pub(crate) fn is_announcing(&self) -> bool {
+        self.notes.is_incomplete(self.reports.reported())
     }
 
     /// Returns how often [`Self::request_check`] has been called.

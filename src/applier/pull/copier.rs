@@ -288,11 +288,7 @@ async fn read_page(reader: &mut dyn CopyReader) -> Result<CopiedPage, SourceErro
 impl SnapshotCopy<'_> {
     pub(super) fn catalog(&self) -> Arc<LeaderCatalog> {
         let Copier { context, leader, .. } = self.copier;
-        Arc::new(LeaderCatalog {
-            leader: Arc::clone(leader),
-            puller: puller_id(&self.opened),
-            context: Arc::clone(context),
-        })
+        Arc::new(LeaderCatalog::new(leader, puller_id(&self.opened), context))
     }
 
     pub(super) async fn throttle(&self, bytes: usize) {

@@ -84,7 +84,12 @@ impl PublicationReports {
         timeout_at(deadline, self.served.subscribe().wait_for(|served| *served >= request))
             .await
             .ok();
-        self.reported.load(Ordering::Acquire) >= request
+        self.reported() >= request
+    }
+
+    /// Returns the newest request for which the leader has received a report.
+    pub(super) fn reported(&self) -> u64 {
+        self.reported.load(Ordering::Acquire)
     }
 
     pub(super) fn end_wait(&self) {

@@ -204,11 +204,8 @@ impl Puller {
             tablets.into_iter().map(|tablet| tablet.with_stream_names(&streams)).collect();
         let watermarks = announce(&self.context.name, &tablets, &opened).await?;
         self.evict(&holders).await?;
-        let catalog = Arc::new(LeaderCatalog {
-            leader: Arc::clone(&self.leader),
-            puller: puller_id(&opened),
-            context: Arc::clone(&self.context),
-        });
+        let catalog = LeaderCatalog::new(&self.leader, puller_id(&opened), &self.context);
+        let catalog = Arc::new(catalog.with_notes_for(&tablets));
         let creation_guard = slot_guard.take();
         if !opened.slot_exists {
             drop(creation_guard);

@@ -53,16 +53,20 @@ impl Publication {
         let is_administrator = format!(
             "SELECT true FROM pg_roles WHERE rolname = current_user AND oid IN ({ADMINISTRATORS})"
         );
-        if triggers.state == State::Current {
+        let describe = untorn_schema::describe_query();
+        let is_current = triggers.state == State::Current;
+        // Without the privilege to replace them, triggers of another version are still of use.
+        let may_install = wants_triggers && sql.text(&is_administrator).await?.is_some();
+        if is_current && (!may_install || triggers.format.as_deref() == Some(describe.format())) {
             return Ok(plan);
         } else if !wants_triggers {
             plan.lacks_triggers = Some("--no-event-triggers is given");
-        } else if sql.text(&is_administrator).await?.is_none() {
+        } else if !may_install {
             plan.lacks_triggers = Some("this user may not create them");
         } else if citus_version(sql).await?.is_some() {
             plan.lacks_triggers = Some("Citus would send their functions to its workers");
         } else {
-            plan.triggers = Some(triggers.install_sql(sql, name).await?);
+            plan.triggers = Some(triggers.install_sql(sql, name, describe).await?);
         }
         Ok(plan)
     }

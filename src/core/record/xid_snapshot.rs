@@ -18,6 +18,19 @@ pub struct XidSnapshot {
 }
 
 impl XidSnapshot {
+    /// Parses a `pg_snapshot`: `xmin:xmax:running,running,…`, with 64-bit XIDs.
+    #[must_use]
+    pub fn parse(snapshot: &str) -> Option<Self> {
+        // The stream carries only the lower 32 bits of each XID.
+        let number = |text: &str| text.parse::<u64>().ok().map(|number| number as u32);
+        let mut parts = snapshot.split(':');
+        let (xmin, xmax) = (number(parts.next()?)?, number(parts.next()?)?);
+        let running = parts.next()?.split(',').filter(|number| !number.is_empty());
+        let mut running: Vec<u32> = running.map(number).collect::<Option<_>>()?;
+        running.sort_unstable();
+        Some(Self { xmin, xmax, running })
+    }
+
     /// Whether the snapshot sees the writes of the transaction with this xid, if it committed.
     #[must_use]
     pub fn contains(&self, xid: u32) -> bool {

@@ -14,6 +14,9 @@ use std::sync::Arc;
 pub const WAL: &str = "SELECT pg_catalog.concat_ws(' ', pg_catalog.pg_current_wal_insert_lsn(),
     pg_catalog.pg_postmaster_start_time(), pg_catalog.pg_current_snapshot())";
 
+/// The query of [`Changes::affected`].
+pub(crate) const AFFECTED: &str = include_str!("affected.sql");
+
 /// The entry for the roles, the extensions and the database's owner. Any description may name them.
 const GLOBAL: u32 = 0;
 /// The entry for the publications and the event triggers.
@@ -108,7 +111,7 @@ impl Changes {
             return Ok(None);
         }
         let objects: Vec<u32> = changed.iter().copied().filter(|oid| *oid > ENUMS).collect();
-        let rows = sql.query_cached(include_str!("affected.sql"), &[&objects]).await?;
+        let rows = sql.query_cached(AFFECTED, &[&objects]).await?;
         let affected: Option<Vec<u32>> = rows.first().map(|row| row.try_get(0)).transpose()?;
         Ok(affected.filter(|affected| affected.len() <= LOOKED_UP_MAX))
     }

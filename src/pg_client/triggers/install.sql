@@ -2,6 +2,7 @@
 -- every published table, without which the server would reject its updates and deletes.
 DROP SCHEMA IF EXISTS :schema CASCADE;
 CREATE SCHEMA :schema;
+:definitions
 CREATE FUNCTION :schema.write_note() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
@@ -17,6 +18,11 @@ BEGIN
     END IF;
     IF FOUND THEN
         PERFORM pg_logical_emit_message(true, ':schema', ':token');
+        BEGIN
+            PERFORM pg_logical_emit_message(true, ':schema', :schema.definitions(TG_EVENT, TG_TAG));
+        EXCEPTION WHEN OTHERS THEN
+            NULL;  -- The first message makes untorn read the catalog.
+        END;
     END IF;
 EXCEPTION WHEN OTHERS THEN
     NULL;  -- untorn also polls the catalog.
@@ -126,7 +132,8 @@ DO $$ BEGIN  -- Undo any default privileges, so that nobody else can create obje
         WHERE nspname = ':schema' AND grantee NOT IN (0, nspowner));
 END $$;
 GRANT USAGE ON SCHEMA :schema TO PUBLIC;
-GRANT EXECUTE ON FUNCTION :schema.uninstall() TO PUBLIC;
+GRANT EXECUTE ON FUNCTION :schema.uninstall(), :schema.signing_key() TO PUBLIC;
+REVOKE EXECUTE ON FUNCTION :schema.definitions FROM PUBLIC;
 CREATE EVENT TRIGGER :schema_ddl ON ddl_command_end EXECUTE FUNCTION :schema.write_note();
 CREATE EVENT TRIGGER :schema_drop ON sql_drop EXECUTE FUNCTION :schema.write_note();
 CREATE EVENT TRIGGER :schema_rewrite ON table_rewrite EXECUTE FUNCTION :schema.write_note();

@@ -1,28 +1,61 @@
 //! The event triggers at a source. They keep a replica [`identity`] on every published table, and write
-//! a **note** into each transaction that changes the schema.
-//!
-//! A note is a logical message that says only that. It contains a token, which tells it from an
-//! application's messages. The token is no secret, because any role can cause a note with DDL that needs no
-//! privilege, such as `ALTER DEFAULT PRIVILEGES`. A statement that rewrites a table also writes a note with
-//! that table's OID, which `VACUUM FULL`, `CLUSTER` and pg_repack do not.
+//! [`notes`], which are logical messages, into each transaction that changes the schema. A statement that
+//! rewrites a table also writes a note with that table's OID, which `VACUUM FULL`, `CLUSTER` and pg_repack
+//! do not.
 //!
 //! The triggers' schema contains only functions, with privileges granted only to PUBLIC. So it is not
 //! published, any role can dump it, and the dump can be restored on any server.
 
 pub mod generated;
 pub mod identity;
+pub mod notes;
 
+use crate::catalog_changes::AFFECTED;
 use crate::{Failure, Sql, literal, quote};
+use notes::{DEFINITIONS_BYTES_MAX, DEFINITIONS_NOTE, REWRITE_NOTE, Signer};
+use sha2::{Digest, Sha256};
 
 /// Followed by untorn's role, it names the triggers' schema, and is the prefix of their messages.
 pub const PREFIX: &str = "untorn_notes_";
-/// Followed by a table's OID, it is the note that a statement has rewritten that table.
-pub const REWRITE_NOTE: &str = "rewrite ";
-/// An expression for the name of the trigger that writes those notes for the session's role.
+/// An expression for the name of the trigger that writes notes about rewrites for the session's role.
 pub const REWRITE_TRIGGER: &str = "('untorn_notes_' || session_user || '_rewrite')::name";
 /// The roles that may create event triggers.
 pub const ADMINISTRATORS: &str = "SELECT r.oid FROM pg_catalog.pg_roles r WHERE rolsuper OR EXISTS (
     SELECT FROM pg_catalog.pg_roles g WHERE g.rolname = 'rds_superuser' AND pg_catalog.pg_has_role(r.oid, g.oid, 'USAGE'))";
+
+/// A statement that affects more objects is not described, because that would delay it noticeably. A
+/// table counts with its indexes, constraints, defaults and types.
+const UNITS_MAX: usize = 300;
+/// The settings with which a catalog query uses indexes, whatever the user has set.
+const PLAN_SETTINGS: &str = "\n    SET enable_seqscan = off SET enable_indexscan = on SET enable_nestloop = on \
+    SET jit = off SET max_parallel_workers_per_gather = 0";
+
+/// The query with which the triggers describe objects. `$1` is false, and `$2` has their OIDs.
+pub struct DescribeQuery {
+    text: &'static str,
+    format: String,
+}
+
+impl DescribeQuery {
+    #[must_use]
+    pub fn new(text: &'static str) -> Self {
+        let sources = [text, AFFECTED, include_str!("definitions.sql")].concat();
+        let digest = Sha256::digest(sources).into_iter().take(8);
+        Self {
+            text,
+            format: format!(
+                "format {:016x}",
+                digest.fold(0, |all: u64, byte| all << 8 | u64::from(byte))
+            ),
+        }
+    }
+
+    /// Returns a text that is different in a version of untorn that describes anything differently.
+    #[must_use]
+    pub fn format(&self) -> &str {
+        &self.format
+    }
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum State {
@@ -39,6 +72,8 @@ pub struct Triggers {
     role: String,
     pub state: State,
     token: Option<String>,
+    /// See [`DescribeQuery::format`]. `None` if their notes have no definitions.
+    pub format: Option<String>,
 }
 
 impl Triggers {
@@ -49,14 +84,19 @@ impl Triggers {
                 (SELECT pg_catalog.count(*) FROM pg_catalog.pg_event_trigger WHERE evtenabled = 'A'
                     AND n.oid = (SELECT pronamespace FROM pg_catalog.pg_proc WHERE oid = evtfoid)),
                 (SELECT pg_catalog.substring(prosrc, '[-0-9a-f]{{36}}') FROM pg_catalog.pg_proc
-                 WHERE proname = 'write_note' AND pronamespace = n.oid)
+                 WHERE proname = 'write_note' AND pronamespace = n.oid),
+                (SELECT pg_catalog.substring(prosrc, 'format [0-9a-f]{{16}}') FROM pg_catalog.pg_proc
+                 WHERE proname = 'definitions' AND pronamespace = n.oid)
              FROM pg_catalog.pg_namespace n WHERE nspname = {} AND nspowner IN ({ADMINISTRATORS})",
             literal(&format!("{PREFIX}{role}"))
         );
-        let mut triggers = Self { role: role.to_owned(), state: State::Missing, token: None };
-        if let Some([has_view, enabled, token]) = sql.rows(&query).await?.first().map(Vec::as_slice)
+        let mut triggers =
+            Self { role: role.to_owned(), state: State::Missing, token: None, format: None };
+        if let Some([has_view, enabled, token, format]) =
+            sql.rows(&query).await?.first().map(Vec::as_slice)
         {
             triggers.token.clone_from(token);
+            triggers.format.clone_from(format);
             triggers.state = match (has_view.as_deref(), enabled.as_deref()) {
                 (Some("t"), _) => State::Outdated,
                 (_, Some("5")) => State::Current,
@@ -70,8 +110,18 @@ impl Triggers {
         format!("{PREFIX}{}", self.role)
     }
 
-    /// Returns what their notes contain.
-    pub async fn token(&self, sql: &mut Sql) -> Result<Option<String>, Failure> {
+    /// Returns what identifies their notes. The session must be one of untorn's role.
+    pub async fn signer(&self, sql: &mut Sql) -> Result<Signer, Failure> {
+        let mut signer = Signer { token: self.token(sql).await?, key: None };
+        if self.format.is_some() {
+            let rows =
+                sql.query(&format!("SELECT {}.signing_key()", quote(&self.schema())), &[]).await?;
+            signer.key = rows.first().map(|row| row.try_get(0)).transpose()?.flatten();
+        }
+        Ok(signer)
+    }
+
+    async fn token(&self, sql: &mut Sql) -> Result<Option<String>, Failure> {
         if self.state != State::Outdated {
             return Ok(self.token.clone());
         }
@@ -81,7 +131,12 @@ impl Triggers {
 
     /// Returns the SQL with which the session's user creates or replaces them. The role's name must need
     /// no quotes.
-    pub async fn install_sql(&self, sql: &mut Sql, publication: &str) -> Result<String, Failure> {
+    pub async fn install_sql(
+        &self,
+        sql: &mut Sql,
+        publication: &str,
+        describe: &DescribeQuery,
+    ) -> Result<String, Failure> {
         // The notes in a backlog stay valid. An old view cannot be read if it was restored without data.
         let token = match self.token(sql).await {
             Ok(Some(token)) => token,
@@ -91,13 +146,24 @@ impl Triggers {
         let is_superuser = sql.text("SHOW is_superuser").await?.as_deref() == Some("on");
         Ok(include_str!("install.sql")
             .trim_end()
+            .replace(":definitions", include_str!("definitions.sql").trim_end())
+            .replace(":plan_settings", PLAN_SETTINGS)
+            .replace(":units_max", &UNITS_MAX.to_string())
+            .replace(":bytes_max", &DEFINITIONS_BYTES_MAX.to_string())
+            .replace(":define", DEFINITIONS_NOTE)
+            .replace(":format", &describe.format)
             .replace(":identity_query", &identity::trigger_query().replace('\n', "\n        "))
             .replace(":security", if is_superuser { "DEFINER" } else { "INVOKER" })
             .replace(":publication", &literal(publication))
             .replace(":schema", &self.schema())
             .replace(":rewrite", REWRITE_NOTE)
             .replace(":role", &self.role)
-            .replace("':token'", &literal(&token)))
+            .replace("':token'", &literal(&token))
+            .replace(":affected_query", AFFECTED.trim_end())
+            .replace(
+                ":describe_query",
+                &describe.text.trim_end().replace("current_user", &literal(&self.role)),
+            ))
     }
 
     /// Stops the notes. The other triggers disappear with the publication.

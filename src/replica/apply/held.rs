@@ -7,6 +7,7 @@
 
 use super::group::DecisionBatch;
 use crate::error::ReplicaError;
+use crate::follow::Follower;
 use crate::limits::HELD_GROUP_DECISIONS;
 use crate::sessions::all_servers::Sessions;
 use crate::state::group_size::GroupSize;
@@ -36,6 +37,7 @@ impl<S: Store> PostgresReplica<S> {
         if to > server.progress.position {
             let from = server.progress.position;
             let released = self.release(server, to).await;
+            self.follower.iter().for_each(Follower::end_migration);
             self.clear_table_cache();
             self.refresh_hidden_parts(server);
             released?;
@@ -95,7 +97,7 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<(), ReplicaError> {
         let to = trial.releasing_to;
         self.refresh_hidden_parts(trial);
-        let due = Box::pin(self.due_migration(to)).await;
+        let due = Box::pin(self.due_migration((trial.progress.position, to))).await;
         session.begin_nesting().await?;
         Box::pin(self.alter_tables(session, (trial.progress.position, to), trial.adaptations > 0))
             .await?;

@@ -6,6 +6,7 @@
 
 mod alter_table;
 mod alterations;
+mod notes;
 mod rows;
 mod with_rows;
 
@@ -21,6 +22,7 @@ use crate::state::{PostgresReplica, ServerState};
 use crate::tables::names::quoted;
 use async_trait::async_trait;
 use futures::future::join_all;
+use notes::{Noted, Notes};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -28,14 +30,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use tracing::{debug, info};
+use untorn_api::source::SchemaChange;
 use untorn_api::tablet::TabletError;
-use untorn_api::tablet::schema::{ReplicaSchema, SchemaFollower};
+use untorn_api::tablet::schema::{
+    DecidedRows, NotedChange, Readiness, ReplicaSchema, SchemaFollower,
+};
 use untorn_core::definition::{ColumnDefinition, TableDefinition};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Target, literal, quote};
 use untorn_schema::{
-    Baseline, Build, Catalog, Comparison, Describer, OtherNames, Outcome, Published,
+    Baseline, Build, Catalog, Comparison, Describer, Extent, OtherNames, Outcome, Published,
     SourceCatalogs, Sources, Stage, Watch, compare_changed, migrate,
 };
 use untorn_store::store::Store;
@@ -46,6 +51,7 @@ pub(crate) struct Follower {
     sources: tokio::sync::Mutex<Vec<Watch>>,
     replica: tokio::sync::Mutex<Watch>,
     state: Mutex<State>,
+    notes: Mutex<Notes>,
     /// Emptied when they are finished.
     builds: watch::Sender<Vec<Build>>,
     pub(crate) migration_locks: LockWait,
@@ -63,6 +69,8 @@ struct State {
     columns: BTreeMap<String, Vec<ColumnDefinition>>,
     settled: Option<Settled>,
     due: Option<Due>,
+    /// The definitions that belong to the transaction which is being applied.
+    noted: Option<Noted>,
     warning: Option<String>,
     /// What is wrong with generated columns, by table and column.
     generated: BTreeMap<String, BTreeMap<String, String>>,
@@ -133,6 +141,7 @@ impl Follower {
         Self {
             migration_locks: LockWait::new(vec![target.clone()], cancel_after),
             build_locks: LockWait::new(vec![target.clone()], cancel_after),
+            notes: Notes::new(sources.iter().map(|source| source.name().to_owned())).into(),
             sources: sources.into_iter().map(Watch::new).collect::<Vec<_>>().into(),
             replica: Watch::of_replica(target.clone()).into(),
             target,
@@ -161,6 +170,11 @@ impl Follower {
             watches.iter_mut().map(|watch| tokio::time::timeout(SCHEMA_READ_TIMEOUT, watch.read())),
         )
         .await;
+        for (watch, result) in watches.iter().zip(&results) {
+            if let (Ok(Ok(_)), Some(reading)) = (result, watch.reading()) {
+                self.notes.lock().add_reading(watch.target.name(), reading);
+            }
+        }
         let (mut state, mut error) = (self.state.lock(), None);
         for (Watch { target, .. }, result) in watches.iter().zip(results) {
             match result.unwrap_or_else(|_| Err(Failure::connection("timed out"))) {
@@ -203,10 +217,21 @@ impl Follower {
         sources: &SourceCatalogs,
         stage: &Stage,
     ) -> Result<Outcome, Failure> {
+        self.migrate_named(session, sources, stage, None).await
+    }
+
+    /// Like [`Self::migrate`], but only for the objects of these names, if there are any.
+    async fn migrate_named(
+        &self,
+        session: &mut ReplicaSession,
+        sources: &SourceCatalogs,
+        stage: &Stage,
+        names: Option<&BTreeSet<String>>,
+    ) -> Result<Outcome, Failure> {
         let (sources, baseline) = self.state.lock().inputs(sources);
         let mut describer = self.describer();
         session.forget_statements();
-        let inputs = (&sources, baseline.as_deref());
+        let inputs = (&sources, names.map_or(Extent::Changed(baseline.as_deref()), Extent::Named));
         let migration =
             migrate(&mut session.sql, &mut describer, inputs, self.target.user(), stage);
         let outcome = Box::pin(migration).await;
@@ -344,6 +369,36 @@ impl<S: Store> PostgresReplica<S> {
 
 #[async_trait]
 impl<S: Store> SchemaFollower for PostgresReplica<S> {
+    fn restart_notes(&self, server: &str) {
+        if let Some(follower) = &self.follower {
+            follower.notes.lock().restart(server);
+        }
+    }
+
+    fn add_notes(
+        &self,
+        server: &str,
+        position: LogPosition,
+        changes: &[SchemaChange],
+    ) -> NotedChange {
+        let Some(follower) = &self.follower else { return NotedChange::Undescribed };
+        follower.notes.lock().announce(server, position, changes)
+    }
+
+    fn catch_up_with_notes(
+        &self,
+        decided: &DecidedRows,
+        published: &[Arc<[TableDefinition]>],
+    ) -> Readiness {
+        match &self.follower {
+            Some(follower) if self.builds() == 0 => {
+                let copying = decided.copying.iter().map(|table| quoted(table)).collect();
+                follower.notes.lock().make_due(decided, &copying, published)
+            }
+            _ => Readiness::Unknown,
+        }
+    }
+
     fn builds(&self) -> usize {
         self.follower.as_ref().map_or(0, |follower| follower.builds.borrow().len())
     }

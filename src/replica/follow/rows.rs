@@ -172,9 +172,13 @@ impl<S: Store> PostgresReplica<S> {
                 );
             }
         }
+        let (sources, names) = match follower.noted_for(tables.keys()) {
+            Some(noted) => (noted.catalogs, noted.names),
+            None => (follower.recent_sources().await, None),
+        };
         let stage = Stage::Copies { tables, writers, is_first: matches!(copies, Copies::First(_)) };
         if follower
-            .migrate(session.first(), &follower.recent_sources().await, &stage)
+            .migrate_named(session.first(), &sources, &stage, names.as_ref())
             .await?
             .has_changed
         {

@@ -1,9 +1,13 @@
 //! The migration that runs in the transaction that ends a hold, so that readers get a source's new
 //! definitions and its rows in one step. If it cannot, the rows go first.
 
+use super::Follower;
+use super::alterations::Span;
+use super::notes::Noted;
 use crate::limits::MIGRATION_LOCK_ATTEMPTS;
 use crate::sessions::session::ReplicaSession;
 use crate::state::PostgresReplica;
+use crate::tables::names::quoted;
 use std::sync::Arc;
 use tracing::info;
 use untorn_core::definition::TableDefinition;
@@ -20,14 +24,46 @@ pub(crate) struct Due {
     pub(super) tables: Vec<Arc<[TableDefinition]>>,
 }
 
+/// Where a migration's definitions come from.
+pub(crate) enum Definitions {
+    Stream(Noted),
+    Catalog(Due),
+}
+
+impl Follower {
+    /// Returns the definitions of the transaction that is being applied, if it changes all of these
+    /// tables. Unlike the catalog, they are no newer than its rows.
+    pub(super) fn noted_for<'a>(
+        &self,
+        mut tables: impl Iterator<Item = &'a String>,
+    ) -> Option<Noted> {
+        let noted = self.state.lock().noted.clone()?;
+        let names = noted.names.as_ref()?;
+        let is_defined = |table: &String| {
+            names.contains(table) && noted.catalogs.values().any(|catalog| catalog.has_named(table))
+        };
+        tables.all(is_defined).then_some(noted)
+    }
+
+    /// Call it when the transaction of [`PostgresReplica::due_migration`] has ended.
+    pub(crate) fn end_migration(&self) {
+        self.state.lock().noted = None;
+    }
+}
+
 impl<S: Store> PostgresReplica<S> {
-    /// Returns the migration that belongs to the rows up to `to`.
-    pub(crate) async fn due_migration(&self, to: LogPosition) -> Option<Due> {
+    /// Returns the migration that belongs to the rows of a span.
+    pub(crate) async fn due_migration(&self, (from, to): Span) -> Option<Definitions> {
         let follower = self.follower.as_ref()?;
+        let noted = follower.notes.lock().due_between(from, to);
+        if let Some(noted) = noted {
+            follower.state.lock().noted = Some(noted.clone());
+            return Some(Definitions::Stream(noted));
+        }
         let due = follower.state.lock().due.clone().filter(|due| due.position <= to)?;
         // If the version is unchanged, none of those rows is newer than it.
         if follower.read_sources().await.ok() == Some(due.version) {
-            return Some(due);
+            return Some(Definitions::Catalog(due));
         }
         follower.state.lock().due.take_if(|known| known.version == due.version);
         None
@@ -37,21 +73,38 @@ impl<S: Store> PostgresReplica<S> {
     pub(crate) async fn migrate_with_rows(
         &self,
         session: &mut ReplicaSession,
-        due: Option<Due>,
+        definitions: Option<Definitions>,
     ) -> Result<(), Failure> {
-        let Some((follower, due)) = self.follower.as_ref().zip(due) else { return Ok(()) };
-        let sources = {
+        let Some((follower, definitions)) = self.follower.as_ref().zip(definitions) else {
+            return Ok(());
+        };
+        let (sources, names) = {
             let mut state = follower.state.lock();
-            state.due.take_if(|known| known.position == due.position);
-            if state.version != due.version {
-                return Ok(());
+            match definitions {
+                Definitions::Catalog(due) => {
+                    state.due.take_if(|known| known.position == due.position);
+                    if state.version != due.version {
+                        return Ok(());
+                    }
+                    state.settled = None;
+                    (state.catch_up(&due.tables), None)
+                }
+                Definitions::Stream(Noted { catalogs, mut names, published, .. }) => {
+                    if let Some(names) = &mut names {
+                        let adapted = state.as_text.keys().chain(&state.outdated_copies);
+                        names.extend(adapted.map(|table| quoted(table)));
+                    }
+                    state.settled = None;
+                    state.catch_up(&published);
+                    (catalogs, names)
+                }
             }
-            state.settled = None;
-            state.catch_up(&due.tables)
         };
         session.sql.text("SAVEPOINT migrated").await?;
         for attempt in 1.. {
-            let Err(failure) = follower.migrate(session, &sources, &Stage::CaughtUp).await else {
+            let Err(failure) =
+                follower.migrate_named(session, &sources, &Stage::CaughtUp, names.as_ref()).await
+            else {
                 follower.sequences_changed.notify_one();
                 break;
             };

@@ -22,7 +22,9 @@ fn update(catalog: &Catalog, oids: Option<&[u32]>, rows: &[Row<'_>]) -> Arc<Cata
         let object = Object { definition: definition.to_owned(), ..Object::default() };
         (oid, Id::new(parent, kind, name), object)
     };
-    Arc::new(catalog.updated(oids, rows.iter().map(object)))
+    let mut catalog = catalog.clone();
+    catalog.update(oids, rows.iter().map(object));
+    Arc::new(catalog)
 }
 
 fn baseline() -> Baseline {
@@ -33,7 +35,7 @@ fn baseline() -> Baseline {
 }
 
 fn scope(baseline: &Baseline, now: &Sources) -> Option<Vec<String>> {
-    Scope::of_changes(Some(baseline), now, &baseline.replica, &Stage::CaughtUp)
+    Scope::new(Extent::Changed(Some(baseline)), now, &baseline.replica, &Stage::CaughtUp)
         .0
         .map(Vec::from_iter)
 }

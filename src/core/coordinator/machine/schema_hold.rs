@@ -6,7 +6,7 @@
 use super::{Coordinator, Promise};
 use crate::coordinator::Awaited;
 use crate::limits::SCHEMA_HOLD_MAX;
-use crate::record::HybridTime;
+use crate::record::{HybridTime, LogPosition};
 
 /// Not logged: a new leader waits again.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
@@ -26,13 +26,14 @@ impl SchemaHold {
 }
 
 impl Coordinator {
-    /// Records that a stream is about to report a commit that changed the schema.
-    pub fn handle_schema_change(&mut self, now: HybridTime) -> Promise<()> {
+    /// Records that a stream is about to report a commit that changed the schema. Returns a
+    /// position of the log that is after every earlier hold, and not after the end of this one.
+    pub fn handle_schema_change(&mut self, now: HybridTime) -> Promise<LogPosition> {
         if self.settings.follows_schema && self.settings.holds {
             self.schema_hold.changes += 1;
             self.log.hold_for(now, Awaited::Schema);
         }
-        self.log.promise(())
+        self.log.promise(self.state().position)
     }
 
     /// Returns the number of the newest change, while readers are held for it.

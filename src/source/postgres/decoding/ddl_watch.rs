@@ -5,12 +5,11 @@ use crate::postgres::tables::relation::Relation;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use untorn_core::record::TableId;
-use untorn_pg_client::triggers::{PREFIX, REWRITE_NOTE};
+use untorn_pg_client::triggers::PREFIX;
+use untorn_pg_client::triggers::notes::{Notes, REWRITE_NOTE};
 
-/// A note's token is a UUID.
-const NOTE_BYTES: usize = 36;
-/// Different notes that are kept of one transaction. At most one is genuine.
-const NOTES_MAX: usize = 64;
+/// The memory for the definitions of all transactions that are not yet announced.
+const DEFINITIONS_BYTES_MAX: usize = 32 << 20;
 
 /// How far a transaction had come in the WAL when the server sent it.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -27,11 +26,18 @@ pub(crate) struct SentTransaction {
     pub(crate) phase: Phase,
 }
 
+pub(crate) struct NotedTransaction {
+    pub(crate) xid: u32,
+    /// Its end in the WAL.
+    pub(crate) end: u64,
+    pub(crate) notes: Notes,
+}
+
 #[derive(Default)]
 pub(crate) struct DdlWatch {
     /// The transaction whose changes are arriving.
     pub(crate) current: SentTransaction,
-    open_notes: HashMap<u32, BTreeSet<Vec<u8>>>,
+    open_notes: HashMap<u32, Notes>,
     open_relations: HashMap<u32, BTreeMap<u32, Relation>>,
     open_truncated: HashMap<u32, Vec<TableId>>,
     open_rewritten: HashMap<u32, BTreeSet<u32>>,
@@ -44,8 +50,8 @@ pub(crate) struct DdlWatch {
     open_altering: HashSet<u32>,
     /// Whether one of those has committed.
     pub(crate) has_altered: bool,
-    /// The contents of the notes in committed transactions. An application may have written them.
-    pub(crate) notes: Vec<Vec<u8>>,
+    /// The committed transactions with notes, which an application may have written.
+    pub(crate) notes: Vec<NotedTransaction>,
     /// The tables that the publication lacked while an ended transaction wrote to them.
     pub(crate) relations: Vec<Relation>,
     /// The transactions that `notes` and `relations` come from.
@@ -65,20 +71,24 @@ impl DdlWatch {
             {
                 self.add_note(content)
             }
-            Message::Commit { .. }
+            Message::Commit { end_lsn, .. }
                 if !(self.open_notes.is_empty() && self.open_rewritten.is_empty()) =>
             {
-                self.commit(self.current.xid)
+                self.commit(self.current.xid, *end_lsn)
             }
             Message::Prepare { xid, .. } => self.prepare(*xid),
-            Message::StreamCommit { xid, .. } | Message::CommitPrepared { xid, .. } => {
-                self.commit(*xid)
-            }
+            Message::StreamCommit { xid, end_lsn, .. }
+            | Message::CommitPrepared { xid, end_lsn, .. } => self.commit(*xid, *end_lsn),
             Message::StreamPrepare { xid, .. } => {
                 self.prepare(*xid);
                 self.end_writes(*xid, Phase::Prepared);
             }
-            Message::StreamAbort { xid, subtransaction_xid, .. } if xid != subtransaction_xid => {}
+            Message::StreamAbort { xid, subtransaction_xid, .. } if xid != subtransaction_xid => {
+                // A message does not name its subtransaction.
+                if let Some(notes) = self.open_notes.get_mut(xid) {
+                    notes.discard_definitions();
+                }
+            }
             Message::StreamAbort { xid, .. } | Message::RollbackPrepared { xid, .. } => {
                 self.open_notes.remove(xid);
                 self.open_rewritten.remove(xid);
@@ -96,11 +106,18 @@ impl DdlWatch {
             str::from_utf8(content).ok().and_then(|note| note.strip_prefix(REWRITE_NOTE));
         if let Some(relation) = rewritten.and_then(|oid| oid.parse().ok()) {
             self.open_rewritten.entry(xid).or_default().insert(relation);
-        } else if content.len() == NOTE_BYTES {
-            let notes = self.open_notes.entry(xid).or_default();
-            if notes.len() < NOTES_MAX {
-                notes.insert(content.to_vec());
-            }
+        } else {
+            let all = self.open_notes.values().chain(self.notes.iter().map(|noted| &noted.notes));
+            let room = DEFINITIONS_BYTES_MAX.saturating_sub(all.map(Notes::bytes).sum());
+            self.open_notes.entry(xid).or_default().add(content, room);
+        }
+    }
+
+    /// Returns the notes so far of the transaction that is arriving, if it has committed.
+    pub(crate) fn current_notes(&self) -> Option<&Notes> {
+        match self.current.phase {
+            Phase::Committed => self.open_notes.get(&self.current.xid),
+            Phase::InProgress | Phase::Prepared => None,
         }
     }
 
@@ -140,7 +157,7 @@ impl DdlWatch {
         self.current = SentTransaction { xid, phase };
     }
 
-    fn commit(&mut self, xid: u32) {
+    fn commit(&mut self, xid: u32, end: u64) {
         if self.open_altering.remove(&xid) {
             self.has_altered = true;
             self.ended.push(SentTransaction { xid, phase: Phase::Committed });
@@ -150,7 +167,7 @@ impl DdlWatch {
             self.ended.push(SentTransaction { xid, phase: Phase::Committed });
         }
         if let Some(notes) = self.open_notes.remove(&xid) {
-            self.notes.extend(notes);
+            self.notes.push(NotedTransaction { xid, end, notes });
             self.ended.push(SentTransaction { xid, phase: Phase::Committed });
         }
         self.end_writes(xid, Phase::Committed);

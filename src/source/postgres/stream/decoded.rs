@@ -7,7 +7,7 @@ use crate::postgres::decoding::assemble::{Change, TransactionAssembler};
 use crate::postgres::decoding::charset::Charset;
 use crate::postgres::decoding::commit_watch::CommitWatch;
 use crate::postgres::decoding::confirm::ConfirmTracker;
-use crate::postgres::decoding::ddl_watch::{DdlWatch, Phase};
+use crate::postgres::decoding::ddl_watch::{DdlWatch, NotedTransaction, Phase};
 use crate::postgres::decoding::frame::{Decoder, Frame};
 use crate::postgres::decoding::gid::GidPattern;
 use crate::postgres::decoding::gid_watch::GidWatch;
@@ -21,6 +21,7 @@ use crate::postgres::tables::new_tables::NewTables;
 use crate::postgres::tables::relation::Relation;
 use crate::postgres::tables::rules::TableRules;
 use untorn_pg_client::triggers::Triggers;
+use untorn_pg_client::triggers::notes::Signer;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -30,7 +31,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
 use untorn_api::metrics::{CAUSE, MARKER_FAULTS};
-use untorn_api::source::{Catalog, SourceError, Stream, StreamEvent};
+use untorn_api::source::{Catalog, SchemaChange, SourceError, Stream, StreamEvent};
 use untorn_core::coordinator::MarkerError;
 use untorn_core::record::{HybridTime, OpId, split_table_name};
 use untorn_pg_client::{Failure, Sql, Target};
@@ -99,6 +100,8 @@ pub struct DecodeState {
     identified_by_types: BTreeSet<u32>,
     needs_refresh: bool,
     ddl: DdlWatch,
+    /// As of the last time that a note did not match it.
+    signer: Signer,
     /// The event that waits until the leader knows of those changes.
     unchecked: Option<StreamEvent>,
     /// Present while values arrive in binary format. The flag is cleared once that is no longer
@@ -128,6 +131,7 @@ impl DecodeState {
             identified_by_types: BTreeSet::new(),
             needs_refresh: false,
             ddl: DdlWatch::default(),
+            signer: Signer::default(),
             unchecked: None,
             in_binary,
             text_from: None,
@@ -151,6 +155,17 @@ impl DecodeState {
     fn has_pending(&self) -> bool {
         self.relation.is_some() || self.binary_row.is_some() || self.missing.is_some()
     }
+}
+
+/// Reads again what identifies the triggers' notes. Only a connection failure is an error, because
+/// polling finds a change whose notes are ignored.
+async fn update_signer(sql: &mut Sql, target: &Target, signer: &mut Signer) -> Result<(), Failure> {
+    match async { Triggers::read(sql, target.user()).await?.signer(sql).await }.await {
+        Ok(read) => *signer = read,
+        Err(failure) if failure.code.is_empty() || !sql.is_alive() => return Err(failure),
+        Err(_) => {}
+    }
+    Ok(())
 }
 
 impl PostgresStream {
@@ -318,11 +333,21 @@ impl PostgresStream {
                 let ignored = relation.remove_ignored_columns(session, publication).await?;
                 state.set_columns(id, &relation, ignored);
             }
+            if state.ddl.current_notes().is_some_and(|notes| notes.has_foreign(&state.signer)) {
+                update_signer(session, target, &mut state.signer).await?;
+            }
             self.columns.note_streamed(&relation);
             relation.load_key(session, publication).await?;
             relation.has_alterable_identity(session).await
         };
         let loaded = loaded.await.map_err(|failure| failure.to_source_error(&server));
+        // Otherwise readers would see a new table before its first rows.
+        if !is_known
+            && loaded.is_ok()
+            && state.ddl.current_notes().is_some_and(|notes| notes.has_mark(&state.signer))
+        {
+            catalog.schema_changing().await?;
+        }
         if relation_id == Some(id) && !is_listed {
             self.new_tables.note_described(&relation);
             state.ddl.add_unlisted(relation.clone());
@@ -346,7 +371,7 @@ impl PostgresStream {
 
     /// Tells the leader how the transactions that have ended changed the schema. May be canceled and repeated.
     async fn announce_ddl(&mut self) -> Result<(), SourceError> {
-        let Self { target, catalog, sql, state: DecodeState { ddl, .. }, .. } = self;
+        let Self { target, catalog, sql, state: DecodeState { ddl, signer, .. }, .. } = self;
         let session = match sql {
             Some(session) => session,
             None => sql.insert(self.sessions.open().await?),
@@ -370,16 +395,19 @@ impl PostgresStream {
             catalog.rewritten(&ddl.rewritten, true).await?;
             ddl.rewritten.clear();
         }
-        let token = async { Triggers::read(session, target.user()).await?.token(session).await };
-        match token.await {
-            Ok(Some(token)) if ddl.notes.iter().any(|note| note == token.as_bytes()) => {
-                catalog.schema_changed().await?
-            }
-            Err(failure) if failure.code.is_empty() => {
-                return Err(failure.to_source_error(&target.label()));
-            }
-            // Polling finds the change.
-            Ok(_) | Err(_) => *sql = sql.take().and_then(Sql::if_alive),
+        if ddl.notes.iter().any(|noted| noted.notes.has_foreign(signer)) {
+            let updated = update_signer(session, target, signer).await;
+            updated.map_err(|failure| failure.to_source_error(&target.label()))?;
+        }
+        let change = |NotedTransaction { xid, end, notes }: &NotedTransaction| SchemaChange {
+            xid: *xid,
+            end: *end,
+            definitions: notes.definitions(signer),
+        };
+        let genuine = ddl.notes.iter().filter(|noted| noted.notes.has_mark(signer));
+        let changes: Vec<SchemaChange> = genuine.map(change).collect();
+        if !changes.is_empty() {
+            catalog.schema_changed(&changes).await?;
         }
         ddl.notes.clear();
         Ok(())

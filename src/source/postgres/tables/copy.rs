@@ -294,19 +294,7 @@ pub async fn current_snapshot(sql: &mut Sql) -> Result<XidSnapshot, Failure> {
     let snapshot = sql.text("SELECT pg_catalog.pg_current_snapshot()").await?.unwrap_or_default();
     let invalid =
         || Failure::connection(format!("the server returned an invalid snapshot: {snapshot:?}"));
-    parse_snapshot(&snapshot).ok_or_else(invalid)
-}
-
-/// Parses a `pg_snapshot`: `xmin:xmax:running,running,…`, with 64-bit XIDs.
-fn parse_snapshot(snapshot: &str) -> Option<XidSnapshot> {
-    // The stream carries only the lower 32 bits of each XID.
-    let number = |text: &str| text.parse::<u64>().ok().map(|number| number as u32);
-    let mut parts = snapshot.split(':');
-    let (xmin, xmax) = (number(parts.next()?)?, number(parts.next()?)?);
-    let running = parts.next()?.split(',').filter(|number| !number.is_empty());
-    let mut running: Vec<u32> = running.map(number).collect::<Option<_>>()?;
-    running.sort_unstable();
-    Some(XidSnapshot { xmin, xmax, running })
+    XidSnapshot::parse(&snapshot).ok_or_else(invalid)
 }
 
 /// A table that is being read, in one statement.
@@ -551,12 +539,15 @@ mod tests {
     #[test]
     fn snapshots_are_parsed() {
         let some = XidSnapshot { xmin: 753, xmax: 760, running: vec![753, 755] };
-        assert_eq!(parse_snapshot("753:760:753,755"), Some(some));
+        assert_eq!(XidSnapshot::parse("753:760:753,755"), Some(some));
         let round = XidSnapshot { xmin: u32::MAX, xmax: 1, running: vec![0, u32::MAX] };
-        assert_eq!(parse_snapshot("8589934591:8589934593:8589934591,8589934592"), Some(round));
-        assert_eq!(parse_snapshot("9:9:"), Some(XidSnapshot { xmin: 9, xmax: 9, running: vec![] }));
+        assert_eq!(XidSnapshot::parse("8589934591:8589934593:8589934591,8589934592"), Some(round));
         assert_eq!(
-            (parse_snapshot(""), parse_snapshot("9:9"), parse_snapshot("9:x:")),
+            XidSnapshot::parse("9:9:"),
+            Some(XidSnapshot { xmin: 9, xmax: 9, running: vec![] })
+        );
+        assert_eq!(
+            (XidSnapshot::parse(""), XidSnapshot::parse("9:9"), XidSnapshot::parse("9:x:")),
             (None, None, None)
         );
     }

@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
-use untorn_api::source::{Catalog, SourceError};
+use untorn_api::source::{Catalog, SchemaChange, SourceError};
 use untorn_core::coordinator::RelationInfo;
 use untorn_core::record::{Column, OpId, TableId, TableSchema, split_table_name, table_name};
 
@@ -209,8 +209,12 @@ pub struct RenamingCatalog {
 
 #[async_trait]
 impl Catalog for RenamingCatalog {
-    async fn schema_changed(&self) -> Result<(), SourceError> {
-        self.catalog.schema_changed().await
+    async fn schema_changing(&self) -> Result<(), SourceError> {
+        self.catalog.schema_changing().await
+    }
+
+    async fn schema_changed(&self, changes: &[SchemaChange]) -> Result<(), SourceError> {
+        self.catalog.schema_changed(changes).await
     }
 
     async fn truncated(&self, tables: &[TableId]) -> Result<(), SourceError> {

@@ -1,0 +1,75 @@
+-- These functions give a note the new definitions of what its statement has changed. They print
+-- values as untorn's own sessions do, and wait for no lock.
+CREATE FUNCTION :schema.affected(oid[]) RETURNS oid[] LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan :plan_settings AS $$
+BEGIN RETURN (
+:affected_query
+); END $$;
+CREATE FUNCTION :schema.describe(boolean, oid[]) RETURNS json LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan :plan_settings
+    SET lock_timeout = '1ms' SET quote_all_identifiers = on SET standard_conforming_strings = on
+    SET datestyle = 'ISO, MDY' SET intervalstyle = postgres SET timezone = 'UTC' SET lc_monetary = 'C'
+    SET extra_float_digits = 3 SET bytea_output = hex SET transform_null_equals = off AS $$
+BEGIN RETURN (SELECT coalesce(json_agg(described), '[]') FROM (
+:describe_query
+) described); END $$;
+CREATE FUNCTION :schema.signing_key() RETURNS bytea LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    -- A GRANT would put the role's name into every dump.
+    IF session_user <> ':role' OR NOT has_table_privilege('pg_authid', 'SELECT') THEN
+        RETURN NULL;
+    END IF;
+    RETURN (SELECT sha256(textsend(rolpassword)) FROM pg_authid WHERE rolname = ':role');
+END $$;
+-- Returns NULL if the event does not name all that it has changed. It must be called by an event trigger.
+CREATE FUNCTION :schema.definitions(event text, tag text) RETURNS bytea LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan :plan_settings AS $$
+DECLARE
+    described constant regclass[] := '{pg_class, pg_attrdef, pg_constraint, pg_trigger, pg_rewrite, pg_policy,
+        pg_statistic_ext, pg_type, pg_proc, pg_namespace, pg_collation, pg_operator, pg_cast, pg_ts_config, pg_ts_dict}';
+    key bytea := (SELECT sha256(textsend(rolpassword)) FROM pg_authid WHERE rolname = ':role');
+    began pg_lsn := pg_current_wal_insert_lsn();
+    snapshot text := pg_current_snapshot();
+    units oid[];
+    is_named boolean;
+    body bytea;
+BEGIN
+    -- A transaction's own snapshot would hide what others have committed since it began.
+    IF key IS NULL OR tag = 'DROP OWNED' OR current_setting('transaction_isolation') <> 'read committed' THEN
+        RETURN NULL;
+    ELSIF event = 'sql_drop' THEN
+        SELECT array_agg(CASE WHEN object_type IN ('table constraint', 'default value', 'trigger', 'rule', 'policy')
+                THEN to_regclass(format('%I.%I', address_names[1], address_names[2]))::oid ELSE objid END),
+            bool_and(CASE WHEN object_type IN ('statistics object', 'domain constraint') THEN NOT (original OR normal)
+                ELSE NOT original OR classid = ANY (described) END)
+        INTO units, is_named FROM pg_event_trigger_dropped_objects() WHERE NOT is_temporary;
+        -- A dropped index does not name its table, but the statement has locked that.
+        IF EXISTS (SELECT FROM pg_event_trigger_dropped_objects() WHERE object_type = 'index' AND (original OR normal)) THEN
+            units := units || ARRAY(SELECT relation FROM pg_locks
+                WHERE pid = pg_backend_pid() AND mode IN ('AccessExclusiveLock', 'ShareUpdateExclusiveLock'));
+        END IF;
+    ELSE
+        -- GRANT names no object, and DETACH PARTITION only the parent. A schema may have thousands.
+        SELECT array_agg(objid), bool_and((classid = ANY (described) AND NOT in_extension
+            AND (classid <> 'pg_namespace'::regclass OR command_tag = 'CREATE SCHEMA')
+            AND (tag <> 'ALTER TABLE' OR NOT EXISTS (SELECT FROM pg_partitioned_table WHERE partrelid = objid))) IS TRUE)
+        INTO units, is_named FROM pg_event_trigger_ddl_commands();
+    END IF;
+    IF NOT is_named OR cardinality(units) > :units_max THEN
+        RETURN NULL;
+    END IF;
+    units := :schema.affected(array_remove(units, NULL));
+    IF cardinality(units) > :units_max THEN
+        RETURN NULL;
+    END IF;
+    BEGIN
+        body := convert_to(json_build_object('format', ':format', 'began', began, 'snapshot', snapshot,
+            'units', units::int8[], 'objects', :schema.describe(false, units))::text, 'UTF8');
+        -- The rollback releases the locks that describing has taken.
+        RAISE SQLSTATE 'UT001';
+    EXCEPTION WHEN SQLSTATE 'UT001' THEN
+        NULL;
+    END;
+    RETURN CASE WHEN length(body) <= :bytes_max THEN ':define'::bytea || sha256(key || sha256(body)) || body END;
+END $$;

@@ -1,0 +1,169 @@
+//! The notes that the event triggers write, and how to tell them from an application's messages.
+//!
+//! Each DDL statement writes a **mark**, which is the triggers' token. The token is no secret: a forged
+//! mark only makes untorn read the catalog, and any role can cause that with DDL that needs no privilege.
+//!
+//! Most statements also write the new **definitions** of what they changed. The replica runs those, so
+//! they are signed. The key is derived from the password verifier of untorn's role, which is the one
+//! secret that needs no object of its own. A table or a sequence would make other roles' dumps fail.
+
+use bytes::Bytes;
+use sha2::{Digest, Sha256};
+use std::collections::BTreeMap;
+
+/// Followed by a table's OID, it is the note that a statement has rewritten that table.
+pub const REWRITE_NOTE: &str = "rewrite ";
+/// Followed by a signature and JSON, it is a note with definitions.
+pub(super) const DEFINITIONS_NOTE: &str = "define ";
+/// The triggers write no longer definitions.
+pub(super) const DEFINITIONS_BYTES_MAX: usize = 1 << 20;
+
+/// A token is a UUID.
+const TOKEN_BYTES: usize = 36;
+const SIGNATURE_BYTES: usize = 32;
+/// How many different tokens are kept of one transaction. At most one is genuine.
+const TOKENS_MAX: usize = 64;
+
+/// Whether the session's role has triggers that mark every DDL statement, and no role can read the key that
+/// could not take a base backup anyway.
+pub const ARE_RELIABLE: &str = "(SELECT pg_catalog.count(*) = 2 FROM pg_catalog.pg_event_trigger
+        WHERE evtname IN (('untorn_notes_' || session_user || '_ddl')::name, ('untorn_notes_' || session_user || '_drop')::name)
+            AND evtenabled = 'A')
+    AND NOT EXISTS (SELECT FROM pg_catalog.pg_roles r, pg_catalog.pg_roles s
+        WHERE r.oid >= 16384 AND r.rolcanlogin AND NOT r.rolsuper AND NOT r.rolreplication AND r.rolname <> session_user
+            AND s.oid = ANY (ARRAY(SELECT oid FROM pg_catalog.pg_roles
+                WHERE NOT rolsuper AND pg_catalog.has_column_privilege(oid, 'pg_catalog.pg_authid', 'rolpassword', 'SELECT')))
+            AND pg_catalog.pg_has_role(r.oid, s.oid, 'MEMBER'))";
+
+/// What identifies the notes of one role's triggers.
+#[derive(Clone, Default)]
+pub struct Signer {
+    pub(super) token: Option<String>,
+    pub(super) key: Option<Vec<u8>>,
+}
+
+/// The messages of one transaction that may be marks or definitions.
+#[derive(Default)]
+pub struct Notes {
+    /// How often each token occurs.
+    marks: BTreeMap<Bytes, usize>,
+    /// With their signatures.
+    definitions: Vec<Bytes>,
+    bytes: usize,
+    /// Whether definitions were discarded, or may belong to a statement that was rolled back.
+    is_unreliable: bool,
+}
+
+impl Notes {
+    /// Adds a message. Definitions are kept only if they fit into `room`.
+    pub fn add(&mut self, content: &[u8], room: usize) {
+        if let Some(signed) = content.strip_prefix(DEFINITIONS_NOTE.as_bytes()) {
+            if self.is_unreliable || signed.len() > room {
+                return self.discard_definitions();
+            }
+            self.bytes += signed.len() + size_of::<Bytes>();
+            self.definitions.push(Bytes::copy_from_slice(signed));
+        } else if let Some(count) = self.marks.get_mut(content) {
+            *count += 1;
+        } else if self.marks.len() == TOKENS_MAX {
+            self.discard_definitions();
+        } else if content.len() == TOKEN_BYTES {
+            self.marks.insert(Bytes::copy_from_slice(content), 1);
+        }
+    }
+
+    pub fn discard_definitions(&mut self) {
+        (self.definitions, self.bytes, self.is_unreliable) = (Vec::new(), 0, true);
+    }
+
+    /// The memory that the definitions take.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn statements(&self, signer: &Signer) -> usize {
+        let marks = signer.token.as_ref().and_then(|token| self.marks.get(token.as_bytes()));
+        marks.copied().unwrap_or_default()
+    }
+
+    /// Whether the transaction has changed the schema.
+    #[must_use]
+    pub fn has_mark(&self, signer: &Signer) -> bool {
+        self.statements(signer) > 0
+    }
+
+    /// Whether another signer might accept more of these notes.
+    #[must_use]
+    pub fn has_foreign(&self, signer: &Signer) -> bool {
+        let is_foreign = |note| signer.verify(note).is_none();
+        self.marks.len() > usize::from(self.has_mark(signer))
+            || self.definitions.iter().any(is_foreign)
+    }
+
+    /// Returns the genuine definitions in order, unless a statement lacks them.
+    #[must_use]
+    pub fn definitions(&self, signer: &Signer) -> Option<Vec<Bytes>> {
+        let genuine: Vec<Bytes> =
+            self.definitions.iter().filter_map(|note| signer.verify(note)).collect();
+        (!self.is_unreliable && genuine.len() == self.statements(signer)).then_some(genuine)
+    }
+}
+
+impl Signer {
+    /// Returns what follows the signature, if that is correct.
+    fn verify(&self, note: &Bytes) -> Option<Bytes> {
+        let (signature, body) = note.split_at_checked(SIGNATURE_BYTES)?;
+        let expected = sign(self.key.as_ref()?, body);
+        (*signature == expected).then(|| note.slice(SIGNATURE_BYTES..))
+    }
+}
+
+/// Both inputs of the outer hash have a fixed length, so a signed note cannot be extended.
+fn sign(key: &[u8], body: &[u8]) -> [u8; SIGNATURE_BYTES] {
+    Sha256::new().chain_update(key).chain_update(Sha256::digest(body)).finalize().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TOKEN: &str = "3f2b8c1e-9d4a-4b6f-8a7c-5e1d2c3b4a59";
+
+    fn signer() -> Signer {
+        Signer { token: Some(TOKEN.to_owned()), key: Some(b"key".to_vec()) }
+    }
+
+    fn signed(key: &[u8], body: &str) -> Vec<u8> {
+        [DEFINITIONS_NOTE.as_bytes(), &sign(key, body.as_bytes()), body.as_bytes()].concat()
+    }
+
+    fn notes(messages: &[&[u8]], room: usize) -> Notes {
+        let mut notes = Notes::default();
+        messages.iter().for_each(|message| notes.add(message, room));
+        notes
+    }
+
+    #[test]
+    fn definitions_count_only_if_every_statement_has_genuine_ones() {
+        let (mark, first, second) = (TOKEN.as_bytes(), signed(b"key", "a"), signed(b"key", "b"));
+        let forged = signed(b"guess", "c");
+        let definitions = |messages: &[&[u8]]| notes(messages, 100).definitions(&signer());
+        let both = Some(vec![Bytes::from("a"), Bytes::from("b")]);
+        assert_eq!(definitions(&[mark, &first, mark, &second]), both);
+        assert_eq!(definitions(&[mark, &first, &forged, b"define ", b"?", mark, &second]), both);
+        assert_eq!(definitions(&[mark, &first, mark]), None);
+        assert_eq!(definitions(&[mark, &forged]), None);
+        assert_eq!(notes(&[mark, &first], 10).definitions(&signer()), None);
+        let keyless = Signer { key: None, ..signer() };
+        assert_eq!(notes(&[mark, &first], 100).definitions(&keyless), None);
+    }
+
+    #[test]
+    fn other_tokens_and_keys_are_noticed() {
+        let other = notes(&[&[b'x'; TOKEN_BYTES]], 100);
+        assert!(!other.has_mark(&signer()) && other.has_foreign(&signer()));
+        assert!(notes(&[TOKEN.as_bytes(), &signed(b"new", "a")], 100).has_foreign(&signer()));
+        assert!(!notes(&[TOKEN.as_bytes(), &signed(b"key", "a")], 100).has_foreign(&signer()));
+    }
+}

@@ -1,0 +1,53 @@
+//! The definitions that a source's event trigger writes into the stream. The trigger runs the query
+//! with which a [`crate::Describer`] reads the catalog, so both describe an object alike.
+
+use crate::describe::{Described, SOME_UNITS};
+use crate::object::{Id, Object};
+use serde::Deserialize;
+use std::sync::LazyLock;
+use untorn_core::pg_text::lsn::parse_lsn;
+use untorn_core::record::XidSnapshot;
+use untorn_pg_client::triggers::DescribeQuery;
+
+static QUERY: LazyLock<DescribeQuery> = LazyLock::new(|| DescribeQuery::new(&SOME_UNITS));
+
+/// Returns what the event triggers must run.
+#[must_use]
+pub fn describe_query() -> &'static DescribeQuery {
+    &QUERY
+}
+
+/// The units that one statement may have changed.
+pub(crate) struct Note {
+    /// The end of the WAL, and the transactions that had committed, before they were described.
+    pub(crate) began: u64,
+    pub(crate) snapshot: XidSnapshot,
+    pub(crate) units: Vec<u32>,
+    pub(crate) objects: Vec<(u32, Id, Object)>,
+}
+
+#[derive(Deserialize)]
+struct Json {
+    format: String,
+    began: String,
+    snapshot: String,
+    units: Vec<u32>,
+    objects: Vec<Described>,
+}
+
+impl Note {
+    /// Returns `None` if another version of untorn installed the trigger, or if an object was dropped
+    /// while it was described.
+    pub(crate) fn parse(json: &[u8]) -> Option<Self> {
+        let Json { format, began, snapshot, units, objects } = serde_json::from_slice(json).ok()?;
+        if format != QUERY.format() {
+            return None;
+        }
+        Some(Self {
+            began: parse_lsn(&began)?,
+            snapshot: XidSnapshot::parse(&snapshot)?,
+            units,
+            objects: objects.into_iter().map(Described::into_object).collect::<Option<_>>()?,
+        })
+    }
+}
