@@ -21,6 +21,7 @@ pub(super) async fn follow_notes(view: &LeaderView, streams: &[Arc<StreamContext
     loop {
         select_all(streams.iter().map(|context| Box::pin(context.notes.arrived()))).await;
         let (mut pause, longest) = NOTED_CHANGE_POLL;
+        let mut has_woken = false;
         loop {
             let counts: Vec<u64> = streams.iter().map(|context| context.notes.count()).collect();
             let readiness = step(follower, view, streams).await;
@@ -31,6 +32,10 @@ pub(super) async fn follow_notes(view: &LeaderView, streams: &[Arc<StreamContext
             }
             if matches!(readiness, Readiness::Due | Readiness::Unknown) {
                 break;
+            }
+            // A new table appears only once every server has reported whether it has one too.
+            if readiness == Readiness::Copying && !std::mem::replace(&mut has_woken, true) {
+                streams.iter().for_each(|context| context.wake_copier());
             }
             tokio::time::sleep(pause).await;
             pause = longest.min(pause * 2);

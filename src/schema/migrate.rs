@@ -32,6 +32,8 @@ const LARGE_TABLES: &str = "SELECT origin FROM pg_catalog.unnest($1::text[]) AS 
 #[derive(Default)]
 pub struct Outcome {
     pub has_changed: bool,
+    /// Whether a sequence may be new, or feed other columns than before.
+    pub affects_sequences: bool,
     /// What remains to be done by [`crate::build`], after the commit.
     pub builds: Vec<Build>,
     /// Why nothing was changed, and how to fix that.
@@ -96,6 +98,7 @@ pub async fn migrate(
             Ok(builds) => {
                 outcome.has_changed = migration.replica.0.len() != before.0.len()
                     || before.0.iter().any(|(id, object)| !migration.replica.has_like(id, object));
+                outcome.affects_sequences = affects_sequences(&before, &migration.replica);
                 ledger = migration.into_ledger(&builds);
                 ledger.save(sql).await?;
                 sql.text(&format!("RELEASE migration; SET LOCAL enable_seqscan = {scans}")).await?;
@@ -114,6 +117,15 @@ pub async fn migrate(
         }
         return Ok(outcome);
     }
+}
+
+fn affects_sequences(before: &Schema, after: &Schema) -> bool {
+    let mut changed = after.0.iter().filter(|(id, object)| before.0.get(id) != Some(object));
+    changed.any(|(id, _)| match id.kind {
+        Kind::Sequence | Kind::Default | Kind::Property | Kind::ForeignKey | Kind::Parent => true,
+        Kind::Column => before.has(id),
+        _ => false,
+    })
 }
 
 /// Whether an error says nothing about the statement.

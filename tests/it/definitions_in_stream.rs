@@ -5,7 +5,8 @@ use crate::follow_schema::{Site, until_followed};
 use untorn_support::postgres::execute;
 use untorn_support::schema::definitions;
 
-const TABLES: &str = "CREATE ROLE app; CREATE TABLE log (id serial PRIMARY KEY); GRANT SELECT ON log TO app;
+const TABLES: &str =
+    "CREATE ROLE app; CREATE TABLE log (id serial PRIMARY KEY); GRANT SELECT ON log TO app;
     CREATE TABLE t (id int PRIMARY KEY, n int); INSERT INTO t VALUES (1, 1)";
 const LOG: &str = "INSERT INTO log DEFAULT VALUES";
 const PREFIX: &str = "untorn_notes_untorn_reader";

@@ -10,7 +10,7 @@ use crate::limits::{PUBLICATION_POLL_MS, PUBLICATION_WAIT};
 use futures::FutureExt;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -189,9 +189,10 @@ impl Copier {
             .flat_map(|all| all.iter())
             .filter(is_new)
             .collect();
-        for definition in new {
-            self.copy_empty(opened, definition).await?;
-            requested.retain(|table| *table != definition.name);
+        if !new.is_empty() {
+            self.copy_empty(opened, &new).await?;
+            let copied: HashSet<&String> = new.iter().map(|table| &table.name).collect();
+            requested.retain(|table| !copied.contains(table));
         }
         self.note_reported(&tables, changed);
         self.context.record_publication_read(read_at);
@@ -221,47 +222,52 @@ impl Copier {
         }
     }
 
-    /// Makes the copy of a new table, whose rows all come from the stream. It needs no snapshot, and
-    /// so waits for no transaction at the source.
+    /// Makes the copies of new tables, whose rows all come from the stream. They need no snapshot,
+    /// and so wait for no transaction at the source. They are reported together, so that the replica
+    /// creates the tables in one migration.
     async fn copy_empty(
         &self,
         opened: &StreamOpened,
-        definition: &TableDefinition,
+        definitions: &[&TableDefinition],
     ) -> Result<(), SessionError> {
-        let (StreamOpened { stream, owner, map, .. }, table) = (opened, &definition.name);
+        let StreamOpened { stream, owner, map, .. } = opened;
+        let names: Vec<String> = definitions.iter().map(|table| table.name.clone()).collect();
         let base = self.call_leader(*stream, |leader, puller| {
-            let tables = vec![table.clone()];
+            let tables = names.clone();
             async move { leader.copy_begun(puller, tables).await }.boxed()
         });
         let base = base.await?;
-        let columns = definition.logged_columns().cloned().collect();
-        let batch = CopyBatch {
-            stream: *stream,
-            owner: *owner,
-            base,
-            at_source_time: false,
-            last: true,
-            follows: Some(0),
-            seen: XidSnapshot::default(),
-            schema: self.leader.table(*stream, table, columns, None).await?,
-            rows: Vec::new(),
-        };
         let tablets = self.tablets.resolve(map).map_err(SessionError::Stop)?;
-        let ends = tablets.iter().map(|tablet| async {
-            tablet
-                .leader
-                .copy_rows(batch.clone())
-                .await
-                .map_err(|error| tablet.session_error(&error))
+        for definition in definitions {
+            let columns = definition.logged_columns().cloned().collect();
+            let batch = CopyBatch {
+                stream: *stream,
+                owner: *owner,
+                base,
+                at_source_time: false,
+                last: true,
+                follows: Some(0),
+                seen: XidSnapshot::default(),
+                schema: self.leader.table(*stream, &definition.name, columns, None).await?,
+                rows: Vec::new(),
+            };
+            let ends = tablets.iter().map(|tablet| async {
+                let ended = tablet.leader.copy_rows(batch.clone()).await;
+                ended.map_err(|error| tablet.session_error(&error))
+            });
+            try_join_all(ends).await?;
+        }
+        let reports = names.iter().map(|table| {
+            let done = CopyFinished { table: table.clone(), base, snapshot: OpId::ZERO, rows: 0 };
+            self.call_leader(*stream, move |leader, puller| {
+                let done = done.clone();
+                async move { leader.copied(puller, done).await }.boxed()
+            })
         });
-        try_join_all(ends).await?;
-        let done = CopyFinished { table: table.clone(), base, snapshot: OpId::ZERO, rows: 0 };
-        let reported = self.call_leader(*stream, |leader, puller| {
-            let done = done.clone();
-            async move { leader.copied(puller, done).await }.boxed()
-        });
-        reported.await?;
-        info!(parent: None, stream = %self.context.name, table, "replicating a new table");
+        try_join_all(reports).await?;
+        for table in names {
+            info!(parent: None, stream = %self.context.name, table, "replicating a new table");
+        }
         Ok(())
     }
 }

@@ -62,9 +62,10 @@ impl Fingerprints {
             oid: u32::from_be_bytes([a, b, c, d]),
             hash: u32::from_be_bytes([e, f, g, h]),
         };
-        let entries: Arc<[Entry]> = bytes.as_chunks().0.iter().map(entry).collect();
+        let mut entries: Vec<Entry> = bytes.as_chunks().0.iter().map(entry).collect();
+        entries.sort_unstable_by_key(|entry| entry.oid);
         let changed = self.total.map(|_| different(&self.entries, &entries));
-        let fingerprints = Self { total: Some(row.try_get("total")?), entries };
+        let fingerprints = Self { total: Some(row.try_get("total")?), entries: entries.into() };
         Ok(Some(Changes { fingerprints, changed }))
     }
 }

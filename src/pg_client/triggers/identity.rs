@@ -26,6 +26,7 @@ const LACKS_STORED: &str = "EXISTS (SELECT FROM pg_publication p WHERE pubname =
 /// A table whose replica identity does not suit the publication.
 #[derive(Clone)]
 pub struct Unsuitable {
+    pub oid: u32,
     /// The quoted name.
     pub table: String,
     /// Whether the server rejects its updates and deletes.
@@ -50,23 +51,34 @@ pub(super) fn trigger_query() -> String {
 
 /// Examines the tables of a publication, or all tables if it does not exist. It locks none of them.
 pub async fn unsuitable(sql: &mut Sql, publication: &str) -> Result<Vec<Unsuitable>, Failure> {
-    examine(sql, publication, LACKS_STORED).await
+    unsuitable_among(sql, publication, None).await
+}
+
+/// Like [`unsuitable`], but only those of these OIDs, if there are any.
+pub async fn unsuitable_among(
+    sql: &mut Sql,
+    publication: &str,
+    oids: Option<&[u32]>,
+) -> Result<Vec<Unsuitable>, Failure> {
+    examine(sql, publication, LACKS_STORED, oids).await
 }
 
 /// Like [`unsuitable`], as if the publication had its [generated columns](super::generated) already.
 pub async fn planned(sql: &mut Sql, publication: &str) -> Result<Vec<Unsuitable>, Failure> {
-    examine(sql, publication, "false").await
+    examine(sql, publication, "false", None).await
 }
 
 async fn examine(
     sql: &mut Sql,
     publication: &str,
     lacks_stored: &str,
+    oids: Option<&[u32]>,
 ) -> Result<Vec<Unsuitable>, Failure> {
-    let all = query("c.oid >= 16384", lacks_stored, "false")
-        .replace(":publication", &literal(publication));
+    let all =
+        query("c.oid >= 16384 AND ($1::oid[] IS NULL OR c.oid = ANY ($1))", lacks_stored, "false")
+            .replace(":publication", &literal(publication));
     let query = format!(
-        "SELECT name, is_rejected, CASE WHEN NOT is_unfixable THEN fix END FROM ({all}) t
+        "SELECT name, is_rejected, CASE WHEN NOT is_unfixable THEN fix END, oid FROM ({all}) t
          WHERE is_rejected OR fix <> '' ORDER BY name"
     );
     let table = |row: &tokio_postgres::Row| {
@@ -74,7 +86,8 @@ async fn examine(
             table: row.try_get(0)?,
             is_rejected: row.try_get(1)?,
             fix: row.try_get(2)?,
+            oid: row.try_get(3)?,
         })
     };
-    sql.query(&query, &[]).await?.iter().map(table).collect()
+    sql.query(&query, &[&oids]).await?.iter().map(table).collect()
 }

@@ -1,4 +1,4 @@
-SELECT c.oid::regclass::text AS name, is_rejected, is_rejected AND wanted = relreplident AS is_unfixable,
+SELECT c.oid, c.oid::regclass::text AS name, is_rejected, is_rejected AND wanted = relreplident AS is_unfixable,
     relreplident = 'f' AND wanted <> 'f' AND NOT is_automatic AS overrides_full,
     concat_ws(' ',
         CASE WHEN wanted <> relreplident THEN format('ALTER TABLE %s REPLICA IDENTITY %s;',

@@ -75,6 +75,8 @@ struct State {
     /// What is wrong with generated columns, by table and column.
     generated: BTreeMap<String, BTreeMap<String, String>>,
     has_generated_changed: bool,
+    /// Whether a migration has affected sequences since they were last advanced.
+    are_sequences_changed: bool,
     /// The server's reason for the last rejection.
     rejection: Option<Failure>,
     /// The columns that must accept any value until the rows have caught up, by table.
@@ -235,7 +237,9 @@ impl Follower {
         let migration =
             migrate(&mut session.sql, &mut describer, inputs, self.target.user(), stage);
         let outcome = Box::pin(migration).await;
-        self.state.lock().describer = Some(describer);
+        let mut state = self.state.lock();
+        state.describer = Some(describer);
+        state.are_sequences_changed |= outcome.as_ref().is_ok_and(|done| done.affects_sequences);
         outcome
     }
 
@@ -447,11 +451,13 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
             follower.migration_locks.attempt(Worker::Owner, migration).await
         };
         drop(server);
-        let Outcome { has_changed, builds, refusal, comparison, baseline } =
+        let Outcome { has_changed, builds, refusal, comparison, baseline, .. } =
             migrated.map_err(|error| error.problem(follower.target.name()))?;
         if has_changed {
             // That causes another migration, which finds what remains.
             info!(parent: None, "migrated the replica's schema");
+        }
+        if std::mem::take(&mut follower.state.lock().are_sequences_changed) {
             follower.sequences_changed.notify_one();
         }
         if let Some(comparison) = comparison {

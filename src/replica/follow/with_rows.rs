@@ -105,7 +105,9 @@ impl<S: Store> PostgresReplica<S> {
             let Err(failure) =
                 follower.migrate_named(session, &sources, &Stage::CaughtUp, names.as_ref()).await
             else {
-                follower.sequences_changed.notify_one();
+                if follower.state.lock().are_sequences_changed {
+                    follower.sequences_changed.notify_one();
+                }
                 break;
             };
             // This lets the readers that have queued go first, unless they wait for an earlier

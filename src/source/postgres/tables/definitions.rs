@@ -2,6 +2,7 @@
 
 use super::relation::{PublishedRelation, type_names};
 use super::rules::TableRules;
+use super::type_parts::FIRST_USER_OID;
 use std::collections::HashMap;
 use untorn_core::definition::{ColumnDefinition, Partition, TableDefinition};
 use untorn_pg_client::column_types::read_column_types;
@@ -60,6 +61,9 @@ pub async fn load(
     tables: &[PublishedRelation],
     rules: &TableRules,
 ) -> Result<Vec<TableDefinition>, Failure> {
+    if tables.is_empty() {
+        return Ok(Vec::new());
+    }
     let oids: Vec<u32> = tables.iter().map(|table| table.relation.id).collect();
     let mut types: Vec<u32> = tables
         .iter()
@@ -70,12 +74,11 @@ pub async fn load(
     types.dedup();
     let names = type_names(sql, &types).await?;
     let exact = read_column_types(sql, &oids).await?;
-    let create: HashMap<u32, Option<String>> = sql
-        .query(CREATE_TYPES, &[&types])
-        .await?
-        .iter()
-        .map(|row| (row.get(0), row.get(1)))
-        .collect();
+    let mut create: HashMap<u32, Option<String>> = HashMap::new();
+    if types.last().is_some_and(|highest| *highest >= FIRST_USER_OID) {
+        let rows = sql.query(CREATE_TYPES, &[&types]).await?;
+        create.extend(rows.iter().map(|row| (row.get(0), row.get(1))));
+    }
     let mut partitions = HashMap::new();
     for row in sql.query(PARTITIONS, &[&oids]).await? {
         if let Some(parent) = rules.name_of(row.get(1), row.get(2)) {
@@ -83,8 +86,10 @@ pub async fn load(
         }
     }
     let mut unlogged: HashMap<u32, Vec<String>> = HashMap::new();
-    for row in sql.query(UNLOGGED_PARTITIONS, &[]).await? {
-        unlogged.entry(row.get(0)).or_default().push(row.get(1));
+    if tables.iter().any(|table| table.partitioned) {
+        for row in sql.query(UNLOGGED_PARTITIONS, &[]).await? {
+            unlogged.entry(row.get(0)).or_default().push(row.get(1));
+        }
     }
     let define = |PublishedRelation { name, relation, .. }: &PublishedRelation| {
         let columns = relation.columns.iter().map(|column| ColumnDefinition {

@@ -8,7 +8,7 @@ use untorn_pg_client::{Failure, Sql, Target};
 /// The number of tables that get a warning of their own.
 const TABLES_LISTED: usize = 5;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Hazards {
     /// The tables whose updates and deletes the server rejects.
     pub rejected: Vec<Unsuitable>,
@@ -23,6 +23,20 @@ impl Hazards {
         let state = Triggers::read(sql, role).await?.state;
         let is_from_init = role.strip_suffix("_reader") == Some(publication);
         Ok(Self { rejected, triggers: (is_from_init || state != State::Missing).then_some(state) })
+    }
+
+    /// Examines the tables of these OIDs again. The publication and the triggers must be unchanged.
+    pub async fn update(
+        mut self,
+        sql: &mut Sql,
+        publication: &str,
+        oids: &[u32],
+    ) -> Result<Self, Failure> {
+        let found = identity::unsuitable_among(sql, publication, Some(oids)).await?;
+        self.rejected.retain(|table| !oids.contains(&table.oid));
+        self.rejected.extend(found.into_iter().filter(|table| table.is_rejected));
+        self.rejected.sort_by(|one, other| one.table.cmp(&other.table));
+        Ok(self)
     }
 
     pub fn warnings(&self, target: &Target) -> Vec<String> {

@@ -146,7 +146,10 @@ impl NewTables {
                 })
                 .collect()
         };
-        let creations = sql.query(CREATIONS, &[&publication, &candidates]).await?;
+        let mut creations = Vec::new();
+        if !candidates.is_empty() {
+            creations = sql.query(CREATIONS, &[&publication, &candidates]).await?;
+        }
         let mut rules = read_rules(sql, publication).await?;
         let mut state = self.0.lock();
         for (name, rule) in &mut rules {

@@ -177,7 +177,11 @@ impl PublicationWatch {
             *last = None;
             return Ok(Err(PublicationError::Missing));
         }
-        let hazards = Hazards::read(sql, role, publication).await?;
+        let known_hazards = self.hazards.lock().clone();
+        let hazards = match &oids {
+            Some(oids) => known_hazards.update(sql, publication, oids).await?,
+            None => Hazards::read(sql, role, publication).await?,
+        };
         *self.hazards.lock() = hazards;
         let described = describe(sql, read, &details, rules).await?;
 
