@@ -2,7 +2,8 @@
 //! rows may arrive that need the old columns, or violate the new constraints.
 //!
 //! If an event trigger announced the change, readers are held, and it is enough that those rows are
-//! decided: the replica then applies them and the definitions in one transaction.
+//! decided: the replica then applies them and the definitions in one transaction. `noted_changes`
+//! does that sooner if the definitions are in the stream.
 
 use crate::host::Clock;
 use crate::inspector::LeaderView;
@@ -148,8 +149,7 @@ impl SchemaPacer {
         self.pending_since.get_or_insert_with(|| clock.now());
         let step = async {
             let change = awaited_change(view).await;
-            if let count @ 1.. = follower.builds() {
-                end_hold(view, change).await;
+            if let (count @ 1.., None) = (follower.builds(), change) {
                 return Err(format!("indexes and constraints are being built: {count}").into());
             }
             let (number, is_settled) = follower.version().await?;

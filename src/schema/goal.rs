@@ -34,6 +34,9 @@ pub enum Stage {
     },
     /// A transaction needs types or enum labels, which must be committed before it.
     Prerequisites,
+    /// The replica has caught up, but cannot be migrated now. Revoking a privilege needs no lock, and
+    /// must not come after the rows.
+    Revocations,
     /// The replica has rejected rows, perhaps from after a migration.
     Rejected,
     /// It still rejects them, and these statements would help.
@@ -42,17 +45,20 @@ pub enum Stage {
     AsText { table: String, columns: Vec<String> },
 }
 
+#[derive(Default)]
 pub(crate) struct Goal {
     pub(crate) schema: Schema,
     /// The tables whose rows may be deleted.
     pub(crate) disposable: BTreeSet<String>,
     /// The tables that may be dropped and created again, because their rows are in partitions.
     pub(crate) replaceable: BTreeSet<String>,
+    /// The columns that are dropped and added again, because a copy brings their values.
+    pub(crate) misplaced: BTreeSet<Id>,
 }
 
 impl Goal {
     pub(crate) fn unchanged(replica: &Schema) -> Self {
-        Self { schema: replica.clone(), disposable: BTreeSet::new(), replaceable: BTreeSet::new() }
+        Self { schema: replica.clone(), ..Self::default() }
     }
 
     pub(crate) fn may_replace(&self, table: &str) -> bool {
@@ -84,6 +90,7 @@ impl Situation<'_> {
                     {
                         self.redefine(&mut goal.schema, name);
                         goal.disposable.extend(writers.map(|_| name.clone()));
+                        goal.misplaced.extend(self.misplaced_columns(name));
                     }
                 }
                 let lineages: BTreeSet<_> =
@@ -109,6 +116,7 @@ impl Situation<'_> {
                     }
                 }
             }
+            Stage::Revocations => self.revoke(&mut goal.schema),
             Stage::Rejected => self.loosen(&mut goal.schema),
             Stage::Remedy(_) => {}
             Stage::AsText { table, columns } => {
@@ -274,6 +282,53 @@ impl Situation<'_> {
                 && !self.is_published(id)
         });
         goal.replaceable.extend(tables.map(|(id, _)| id.name.clone()));
+    }
+
+    /// Removes the privileges that the sources no longer grant. New ones wait, because they may rely on
+    /// a new policy or view. A role that has both lost and gained privileges on an object has none
+    /// until then.
+    fn revoke(&self, goal: &mut Schema) {
+        let privileges = self.replica.0.iter().filter(|(id, _)| id.kind == Kind::Privileges);
+        for (id, known) in privileges.filter(|(id, known)| self.is_outdated(id, known)) {
+            match self.merged.wanted.0.get(id) {
+                Some(wanted) if wanted.grants().is_subset(&known.grants()) => {
+                    goal.put((id, wanted))
+                }
+                Some(wanted) if known.grants().is_subset(&wanted.grants()) => {}
+                // A dropped or renamed object is left to the migration.
+                _ if !self.merged.wanted.has_named(&id.parent) => {}
+                _ => _ = goal.0.remove(id),
+            }
+        }
+    }
+
+    /// Returns the columns of a table that must be added again to get the only source's order. That
+    /// source has replaced each of them with another of its name.
+    fn misplaced_columns(&self, table: &str) -> Vec<Id> {
+        let Some((server, _)) = self.sources.first_key_value().filter(|_| self.sources.len() == 1)
+        else {
+            return Vec::new();
+        };
+        let mut columns = self.merged.wanted.columns(table);
+        columns.retain(|(id, _)| self.replica.has(id));
+        let rank = |id: &Id| self.replica.0.get(id).map(|column| column.rank);
+        let in_order =
+            columns.windows(2).take_while(|pair| rank(pair[0].0) < rank(pair[1].0)).count();
+        let misplaced = columns.get(in_order + 1..).unwrap_or_default();
+        let is_replaced = |(id, wanted): &(&Id, &Object)| {
+            let known = self.ledger.entries.get(id).and_then(|entry| entry.origins.get(server));
+            known.is_some_and(|origin| *origin != wanted.origin)
+        };
+        // A column that is inherited, either way, is not the table's alone.
+        let has_relatives = self
+            .replica
+            .0
+            .keys()
+            .any(|id| id.kind == Kind::Parent && (id.parent == table || id.name == table));
+        if has_relatives || !misplaced.iter().all(is_replaced) {
+            return Vec::new();
+        }
+        misplaced.iter().map(|(id, _)| (*id).clone()).collect()
     }
 
     /// Adds the missing objects that tables may need. Readers do not notice them.

@@ -230,6 +230,9 @@ impl Migration<'_> {
             return Err(Abort::Refused(cause.into()));
         }
         self.ledger.adopt(self.sources, &self.replica, false);
+        if let Stage::Revocations = stage {
+            return self.reach(&self.situation().goal(stage)).await;
+        }
         let displaced = self.situation().displaced(stage).map(set_aside_sql).collect();
         self.rename(displaced).await?;
         self.rename(self.renames(Kind::Table, stage)).await?;
@@ -243,7 +246,9 @@ impl Migration<'_> {
             self.replica = self.describe(&[]).await?;
             Vec::new()
         } else {
-            self.reach(&self.situation().goal(stage)).await?
+            let goal = self.situation().goal(stage);
+            self.drop_misplaced(&goal).await?;
+            self.reach(&goal).await?
         };
         if let Stage::CaughtUp = stage {
             self.ledger.adopt(self.sources, &self.replica, true);
@@ -338,6 +343,18 @@ impl Migration<'_> {
             let renamed = self.describe(&[]).await?;
             self.ledger.note_renames(&self.replica, &renamed);
             self.replica = renamed;
+        }
+        Ok(())
+    }
+
+    /// Drops the columns that the goal has in another place, so that they are added again. One that a
+    /// view depends on stays where it is.
+    async fn drop_misplaced(&mut self, goal: &Goal) -> Result<(), Abort> {
+        for Id { parent, name, .. } in &goal.misplaced {
+            self.attempt(&format!("ALTER TABLE {parent} DROP {name}")).await?.ok();
+        }
+        if !goal.misplaced.is_empty() {
+            self.replica = self.describe(&[]).await?;
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 
 use crate::tokens::are_equivalent;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// In the order of creation.
@@ -184,6 +184,12 @@ impl Object {
     pub(crate) fn validates(&self, other: &Self) -> bool {
         let validated = other.definition.strip_suffix(" NOT VALID");
         validated.is_some_and(|validated| are_equivalent(&self.definition, validated))
+    }
+
+    /// The statements with which privileges are granted, for comparing them.
+    pub(crate) fn grants(&self) -> BTreeSet<&str> {
+        let texts = [&self.definition].into_iter().chain(&self.maintain);
+        texts.flat_map(|text| text.split("; GRANT ").skip(1)).collect()
     }
 
     /// The schema of a table or an extension.

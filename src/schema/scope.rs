@@ -86,7 +86,11 @@ impl Scope {
         match stage {
             Stage::Copies { tables, .. } => names.extend(tables.keys().cloned()),
             Stage::AsText { table, .. } => _ = names.insert(table.clone()),
-            Stage::CaughtUp | Stage::Prerequisites | Stage::Rejected | Stage::Remedy(_) => {}
+            Stage::CaughtUp
+            | Stage::Revocations
+            | Stage::Prerequisites
+            | Stage::Rejected
+            | Stage::Remedy(_) => {}
         }
         Self(Some(BTreeSet::new())).with(names, sources, replica)
     }

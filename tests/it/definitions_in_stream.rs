@@ -244,3 +244,21 @@ async fn definitions_count_only_with_a_signature_that_no_other_role_can_make() {
     site.assert_fallback(before, "a role that can read the key").await;
     assert_eq!(site.announced().0, before.0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revoke_precedes_later_rows_although_a_reader_blocks_the_migration() {
+    let site = Site::start(1, &format!("{TABLES}; GRANT SELECT, INSERT ON t TO app")).await;
+    let reader = site.replica.connect().await;
+    execute(&reader, "BEGIN; TABLE t").await;
+    let migration = "ALTER TABLE t ENABLE ROW LEVEL SECURITY; REVOKE SELECT ON log FROM app;
+        REVOKE INSERT ON t FROM app; GRANT SELECT ON t TO PUBLIC";
+    site.sources[0].execute(&format!("{migration}; {LOG}")).await;
+    site.until_logged_row().await;
+    // The new privilege waits for the row security that came with it.
+    let privileges = "SELECT has_table_privilege('app', 'log', 'SELECT'), has_table_privilege('app', 't', 'INSERT'),
+        has_table_privilege('app', 't', 'SELECT'), has_table_privilege('public', 't', 'SELECT')";
+    assert_eq!(site.replica.execute(privileges).await, ["f|f|t|f"], "{}", site.daemon.log());
+    execute(&reader, "COMMIT").await;
+    until_followed(&site.daemon).await;
+    assert_eq!(site.replica.execute(privileges).await, ["f|f|t|t"]);
+}

@@ -65,6 +65,7 @@ mod impact;
 mod init;
 mod instant_migrations;
 mod kubernetes;
+mod large_catalog;
 mod local_anomalies;
 mod local_life;
 mod local_service;

@@ -93,7 +93,7 @@ pub enum Readiness {
     Undecided,
     /// A table that they change is being copied.
     Copying,
-    /// They are incomplete, or no migration can run now.
+    /// They are incomplete.
     Unknown,
 }
 
@@ -121,7 +121,8 @@ pub trait SchemaFollower: Send + Sync {
     /// Returns the version of the sources' schemas, and whether the replica has been migrated to it.
     async fn version(&self) -> Result<(u64, bool), Problem>;
 
-    /// The number of indexes and constraints that are being built. No migration can run meanwhile.
+    /// The number of indexes and constraints that are being built. Meanwhile, a migration only
+    /// revokes privileges.
     fn builds(&self) -> usize;
 
     /// Like [`Self::catch_up`], but in the transaction that ends a hold at or after `position`.

@@ -119,8 +119,8 @@ impl State {
         (sources, self.baseline.clone())
     }
 
-    /// Forgets what only older rows needed, and returns the schemas to migrate to.
-    fn catch_up(&mut self, tables: &[Arc<[TableDefinition]>]) -> SourceCatalogs {
+    /// Forgets what only older rows needed.
+    fn catch_up(&mut self, tables: &[Arc<[TableDefinition]>]) {
         let mut published = Published::new();
         tables
             .iter()
@@ -130,7 +130,6 @@ impl State {
         self.as_text.clear();
         self.outdated_copies.clear();
         self.published = Arc::new(published);
-        self.sources.clone()
     }
 }
 
@@ -394,13 +393,9 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
         decided: &DecidedRows,
         published: &[Arc<[TableDefinition]>],
     ) -> Readiness {
-        match &self.follower {
-            Some(follower) if self.builds() == 0 => {
-                let copying = decided.copying.iter().map(|table| quoted(table)).collect();
-                follower.notes.lock().make_due(decided, &copying, published)
-            }
-            _ => Readiness::Unknown,
-        }
+        let Some(follower) = &self.follower else { return Readiness::Unknown };
+        let copying = decided.copying.iter().map(|table| quoted(table)).collect();
+        follower.notes.lock().make_due(decided, &copying, published)
     }
 
     fn builds(&self) -> usize {
@@ -445,7 +440,8 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
         if follower.read_sources().await? != version || server.is_held() {
             return Ok(());
         }
-        let sources = follower.state.lock().catch_up(tables);
+        follower.state.lock().catch_up(tables);
+        let sources = follower.state.lock().sources.clone();
         let migrated = {
             let migration = pin!(self.migrate(follower, &mut server, &sources, &Stage::CaughtUp));
             follower.migration_locks.attempt(Worker::Owner, migration).await

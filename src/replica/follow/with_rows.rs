@@ -1,5 +1,6 @@
 //! The migration that runs in the transaction that ends a hold, so that readers get a source's new
-//! definitions and its rows in one step. If it cannot, the rows go first.
+//! definitions and its rows in one step. If it cannot, the rows go first, with only the revoked
+//! privileges.
 
 use super::Follower;
 use super::alterations::Span;
@@ -8,12 +9,13 @@ use crate::limits::MIGRATION_LOCK_ATTEMPTS;
 use crate::sessions::session::ReplicaSession;
 use crate::state::PostgresReplica;
 use crate::tables::names::quoted;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tracing::info;
 use untorn_core::definition::TableDefinition;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::Failure;
-use untorn_schema::Stage;
+use untorn_schema::{SourceCatalogs, Stage};
 use untorn_store::store::Store;
 
 /// A version of the sources' schemas whose rows and copies are all decided at a position.
@@ -43,6 +45,39 @@ impl Follower {
             names.contains(table) && noted.catalogs.values().any(|catalog| catalog.has_named(table))
         };
         tables.all(is_defined).then_some(noted)
+    }
+
+    /// Returns whether the schema has caught up. Otherwise nothing has changed since the savepoint.
+    async fn try_migration(
+        &self,
+        session: &mut ReplicaSession,
+        sources: &SourceCatalogs,
+        names: Option<&BTreeSet<String>>,
+    ) -> Result<bool, Failure> {
+        let mut attempts = 0;
+        loop {
+            let failure = match self.migrate_named(session, sources, &Stage::CaughtUp, names).await
+            {
+                Ok(outcome) => {
+                    if self.state.lock().are_sequences_changed {
+                        self.sequences_changed.notify_one();
+                    }
+                    return Ok(outcome.refusal.is_none());
+                }
+                Err(failure) => failure,
+            };
+            // This lets the readers that have queued go first, unless they wait for an earlier
+            // lock of this transaction.
+            session.sql.text("ROLLBACK TO migrated").await?;
+            attempts += 1;
+            if !failure.is_lock_conflict()
+                || attempts == MIGRATION_LOCK_ATTEMPTS
+                || session.is_blocking_others().await?
+            {
+                info!(parent: None, cause = failure.message, "the schema will be migrated after its rows");
+                return Ok(false);
+            }
+        }
     }
 
     /// Call it when the transaction of [`PostgresReplica::due_migration`] has ended.
@@ -78,49 +113,36 @@ impl<S: Store> PostgresReplica<S> {
         let Some((follower, definitions)) = self.follower.as_ref().zip(definitions) else {
             return Ok(());
         };
-        let (sources, names) = {
-            let mut state = follower.state.lock();
-            match definitions {
-                Definitions::Catalog(due) => {
-                    state.due.take_if(|known| known.position == due.position);
-                    if state.version != due.version {
-                        return Ok(());
-                    }
-                    state.settled = None;
-                    (state.catch_up(&due.tables), None)
+        let (sources, mut names, published) = match definitions {
+            Definitions::Stream(noted) => (noted.catalogs, noted.names, noted.published),
+            Definitions::Catalog(due) => {
+                let mut state = follower.state.lock();
+                state.due.take_if(|known| known.position == due.position);
+                if state.version != due.version {
+                    return Ok(());
                 }
-                Definitions::Stream(Noted { catalogs, mut names, published, .. }) => {
-                    if let Some(names) = &mut names {
-                        let adapted = state.as_text.keys().chain(&state.outdated_copies);
-                        names.extend(adapted.map(|table| quoted(table)));
-                    }
-                    state.settled = None;
-                    state.catch_up(&published);
-                    (catalogs, names)
-                }
+                (state.sources.clone(), None, due.tables)
             }
         };
         session.sql.text("SAVEPOINT migrated").await?;
-        for attempt in 1.. {
-            let Err(failure) =
-                follower.migrate_named(session, &sources, &Stage::CaughtUp, names.as_ref()).await
-            else {
-                if follower.state.lock().are_sequences_changed {
-                    follower.sequences_changed.notify_one();
-                }
-                break;
-            };
-            // This lets the readers that have queued go first, unless they wait for an earlier
-            // lock of this transaction.
-            session.sql.text("ROLLBACK TO migrated").await?;
-            if !failure.is_lock_conflict()
-                || attempt == MIGRATION_LOCK_ATTEMPTS
-                || session.is_blocking_others().await?
+        // A migration would take the index that is being built for one that has failed.
+        if follower.builds.borrow().is_empty() {
             {
-                info!(parent: None, cause = failure.message, "the schema will be migrated after its rows");
-                break;
+                let mut state = follower.state.lock();
+                if let Some(names) = &mut names {
+                    let adapted = state.as_text.keys().chain(&state.outdated_copies);
+                    names.extend(adapted.map(|table| quoted(table)));
+                }
+                state.settled = None;
+                state.catch_up(&published);
+            }
+            if follower.try_migration(session, &sources, names.as_ref()).await? {
+                return Ok(());
             }
         }
-        Ok(())
+        follower
+            .migrate_named(session, &sources, &Stage::Revocations, names.as_ref())
+            .await
+            .map(drop)
     }
 }

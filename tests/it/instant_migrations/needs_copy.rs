@@ -156,3 +156,21 @@ async fn a_table_that_is_renamed_while_its_type_changes_is_copied() {
         site.assert_rows(migration).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_column_moves_to_the_end_as_at_the_source() {
+    let tables =
+        "CREATE TABLE t (id int PRIMARY KEY, payer text, payee int, price int NOT NULL, n int);
+        CREATE INDEX by_price ON t (price); INSERT INTO t VALUES (1, 'x', 2, 100, 3)";
+    let site = Site::start(1, tables).await;
+    for migration in [
+        "ALTER TABLE t DROP payer, ADD payer int; UPDATE t SET payer = 9",
+        "ALTER TABLE t ADD new_price bigint; UPDATE t SET new_price = price; ALTER TABLE t DROP price;
+         ALTER TABLE t RENAME new_price TO price; CREATE INDEX by_price ON t (price)",
+    ] {
+        site.sources[0].execute(migration).await;
+        until_followed(&site.daemon).await;
+        let expected = site.sources[0].execute("TABLE t").await;
+        assert_eq!(site.replica.execute("TABLE t").await, expected, "{migration}\n{}", site.daemon.log());
+    }
+}
