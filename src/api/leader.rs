@@ -200,7 +200,7 @@ pub trait TransactionLeader: Send + Sync {
     async fn rewritten(
         &self,
         _stream: SourceTabletId,
-        _relations: std::collections::BTreeSet<u32>,
+        _relations: std::collections::BTreeSet<untorn_core::coordinator::RewriteNote>,
         _rewrite: untorn_core::coordinator::Rewrite,
     ) -> Result<(), LeaderError> {
         Ok(())

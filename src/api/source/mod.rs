@@ -127,11 +127,11 @@ pub trait Catalog: Send + Sync {
         Ok(())
     }
 
-    /// Announces that the next batch has a transaction that changes the rows of the tables with these
-    /// OIDs without sending them.
+    /// Announces that the next batch has a transaction that changes the rows of these tables without
+    /// sending them.
     async fn rewritten(
         &self,
-        _relations: &std::collections::BTreeSet<u32>,
+        _relations: &std::collections::BTreeSet<untorn_core::coordinator::RewriteNote>,
         _is_committed: bool,
     ) -> Result<(), SourceError> {
         Ok(())

@@ -10,7 +10,7 @@ use untorn_api::leader::{
 use untorn_api::proto::transaction::{self as pb, TransactionRecord};
 use untorn_core::coordinator::{
     Coordinator, Notice, NoticeResult, Outcome, PublishedTable, RelationInfo, Report, Rewrite,
-    TableNames, TransactionStatus,
+    RewriteNote, TableNames, TransactionStatus,
 };
 use untorn_core::record::{
     Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema, TransactionId,
@@ -58,7 +58,7 @@ impl TransactionLeader for LeaderHandle {
     async fn rewritten(
         &self,
         stream: SourceTabletId,
-        relations: BTreeSet<u32>,
+        relations: BTreeSet<RewriteNote>,
         rewrite: Rewrite,
     ) -> Result<(), LeaderError> {
         self.update(move |coordinator, now| {

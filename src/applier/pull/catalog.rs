@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_api::leader::{LeaderError, LeftOut, PullerId, TransactionLeader};
 use untorn_api::source::{Catalog, SourceError};
-use untorn_core::coordinator::{RelationInfo, Rewrite};
+use untorn_core::coordinator::{RelationInfo, Rewrite, RewriteNote};
 use untorn_core::problem::Problem;
 use untorn_core::record::{Column, OpId, TableId, TableSchema};
 
@@ -62,7 +62,7 @@ impl Catalog for LeaderCatalog {
 
     async fn rewritten(
         &self,
-        relations: &BTreeSet<u32>,
+        relations: &BTreeSet<RewriteNote>,
         is_committed: bool,
     ) -> Result<(), SourceError> {
         let reports = &self.context.reports;

@@ -143,8 +143,8 @@ mod state;
 pub use log::*;
 pub use machine::{
     Cause, Coordinator, CountsView, InvolvedView, NewTablets, Notice, NoticeResult, OpenBranchView,
-    Output, Promise, Rewrite, Settings, SkipResult, StreamLifecycle, StreamOpening, StreamTerms,
-    StreamView, Subscription, TransactionView, Wait, dispute_remedies,
+    Output, Promise, Rewrite, RewriteNote, Settings, SkipResult, StreamLifecycle, StreamOpening,
+    StreamTerms, StreamView, Subscription, TransactionView, Wait, dispute_remedies,
 };
 pub use machine::{
     CreateTableError, CutBounds, LocalSettings, SourcePositions, StreamCut, invariants,

@@ -4,9 +4,12 @@ DROP SCHEMA IF EXISTS :schema CASCADE;
 CREATE SCHEMA :schema;
 CREATE FUNCTION :schema.write_note() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    rewritten_columns text := '';
 BEGIN
     IF TG_EVENT = 'table_rewrite' THEN
-        PERFORM pg_logical_emit_message(true, ':schema', ':rewrite' || oid) FROM pg_class
+        :rewritten_columns
+        PERFORM pg_logical_emit_message(true, ':schema', ':rewrite' || oid || rewritten_columns) FROM pg_class
         WHERE oid = pg_event_trigger_table_rewrite_oid() AND relpersistence <> 't';
         RETURN;
     ELSIF TG_EVENT = 'sql_drop' THEN

@@ -17,6 +17,7 @@ use crate::{Failure, Sql, literal, quote};
 /// Followed by untorn's role, it names the triggers' schema, and is the prefix of their messages.
 pub const PREFIX: &str = "untorn_notes_";
 /// Followed by a table's OID, it is the note that a statement has rewritten that table.
+/// `rewritten_columns.sql` appends which columns that may have changed.
 pub const REWRITE_NOTE: &str = "rewrite ";
 /// An expression for the name of the trigger that writes those notes for the session's role.
 pub const REWRITE_TRIGGER: &str = "('untorn_notes_' || session_user || '_rewrite')::name";
@@ -89,9 +90,11 @@ impl Triggers {
         };
         // Another administrator may not alter every table, but whoever runs DDL on a table may.
         let is_superuser = sql.text("SHOW is_superuser").await?.as_deref() == Some("on");
+        let rewritten_columns = include_str!("rewritten_columns.sql").trim_end();
         Ok(include_str!("install.sql")
             .trim_end()
             .replace(":identity_query", &identity::trigger_query().replace('\n', "\n        "))
+            .replace(":rewritten_columns", &rewritten_columns.replace('\n', "\n        "))
             .replace(":security", if is_superuser { "DEFINER" } else { "INVOKER" })
             .replace(":publication", &literal(publication))
             .replace(":schema", &self.schema())

@@ -99,6 +99,8 @@ impl<S: Store> PostgresReplica<S> {
         session.begin_nesting().await?;
         Box::pin(self.alter_tables(session, (trial.progress.position, to), trial.adaptations > 0))
             .await?;
+        let upserts = Box::pin(self.begin_upserts(session, (trial.progress.position, to))).await?;
+        session.end_nested_group().await?;
         while trial.progress.position < to {
             let mut work = self
                 .staging
@@ -108,7 +110,8 @@ impl<S: Store> PostgresReplica<S> {
             let (through, mut parts) =
                 (last.map_or(to, |last| last.position), part_switches(&work));
             parts.retain(|part| {
-                !(part.is_visible && omitted.contains(&(part.table, part.position)))
+                let is_lost = omitted.contains(&(part.table, part.position));
+                !(part.is_visible && (is_lost || upserts.is_superseded(part)))
             });
             work.retain(|decided| !matches!(decided.work, Work::TableSwitch { .. }));
             self.discard_skipped(trial, &mut work);
@@ -117,6 +120,7 @@ impl<S: Store> PostgresReplica<S> {
             applied.inspect_err(|_| *attempted = batch.attempted(trial.progress.position))?;
             trial.awaiting_cleanup.clear();
         }
+        upserts.finish(session.first()).await?;
         Box::pin(self.migrate_with_rows(session.first(), due)).await?;
         session.commit_nested(&trial.owner()?, to).await
     }

@@ -20,7 +20,7 @@ use untorn_core::record::SourceTabletId;
 use untorn_store::store::Store;
 
 /// Exists only within the transaction.
-const COPY: &str = "untorn.copied_rows";
+pub(super) const COPY: &str = "untorn.copied_rows";
 
 impl<S: Store> PostgresReplica<S> {
     /// Removes the old rows in `scope`, in the open transaction. Returns whether it has also written the
@@ -73,6 +73,22 @@ impl<S: Store> PostgresReplica<S> {
         streams: &[Option<SourceTabletId>],
         scope: &Scope,
     ) -> Result<Option<BTreeSet<SourceTabletId>>, ReplicaError> {
+        let Some(Loaded { info: Some(info), writers }) =
+            self.load_copy(session, transfer, streams).await?
+        else {
+            return Ok(None);
+        };
+        run_at_servers(session, &info, &statements(&info, scope)).await?;
+        Ok(Some(writers))
+    }
+
+    /// Loads the streams' rows into [`COPY`]. Returns `None` if they have different columns.
+    pub(super) async fn load_copy(
+        &self,
+        session: &mut Sessions,
+        transfer: &Transfer,
+        streams: &[Option<SourceTabletId>],
+    ) -> Result<Option<Loaded>, ReplicaError> {
         let mut loaded =
             Loaded { info: None, writers: streams.iter().flatten().copied().collect() };
         let mut parts = Vec::new();
@@ -104,9 +120,7 @@ impl<S: Store> PostgresReplica<S> {
                 next = page.more_after.map(|after| transfer.request(Some(after)));
             }
         }
-        let Some(info) = loaded.info else { return Ok(None) };
-        run_at_servers(session, &info, &statements(&info, scope)).await?;
-        Ok(Some(loaded.writers))
+        Ok(Some(loaded))
     }
 
     /// Returns whether all rows so far have the same columns.
@@ -139,8 +153,9 @@ impl<S: Store> PostgresReplica<S> {
 }
 
 /// What [`COPY`] contains.
-struct Loaded {
-    info: Option<Arc<TableInfo>>,
+pub(super) struct Loaded {
+    /// `None` if there are no rows, and so there is no table.
+    pub(super) info: Option<Arc<TableInfo>>,
     writers: BTreeSet<SourceTabletId>,
 }
 
@@ -197,7 +212,7 @@ async fn run_at_servers(
     Ok(())
 }
 
-fn column_list(info: &TableInfo, prefix: &str) -> String {
+pub(super) fn column_list(info: &TableInfo, prefix: &str) -> String {
     let names = info
         .columns
         .iter()

@@ -1,5 +1,5 @@
 //! Table copies: the initial one, before the replica has readers ([`first_cut`]), and later ones
-//! that are swapped in ([`swap_in`]).
+//! that are swapped in ([`swap_in`]), in place of all rows or of one server's ([`upsert`]).
 //!
 //! Two situations trigger a copy automatically: rows that were never sent ([`missing_rows`]), and a
 //! crash that emptied a table ([`unlogged`]).
@@ -11,3 +11,4 @@ pub mod missing_rows;
 pub mod swap_in;
 mod transfer;
 pub mod unlogged;
+pub mod upsert;

@@ -16,7 +16,8 @@
 //!
 //! Unless rows record their source server, `untorn.writers` only records which streams wrote to a
 //! table. Its visible rows are then replaced all at once: the
-//! transaction leader makes the copies of all its parts visible at one position. The rows of a part
+//! transaction leader makes the copies of all its parts visible at one position, unless one has
+//! kept its keys ([`super::upsert`]). The rows of a part
 //! that becomes visible for the first time are added, and a row whose key already exists is
 //! refused. If two parts that replace a table have the same key, the later row wins and the overlap
 //! is recorded.
@@ -197,6 +198,12 @@ impl<S: Store> PostgresReplica<S> {
             is_added_part: has_other_rows,
             ..self.options.missing
         };
+        let transfer = Transfer { table, position, missing, put_mode };
+        let has_own_rows = session.first().is_writer(table, stream).await?;
+        if has_other_rows && has_own_rows && self.is_upsert(part) {
+            Box::pin(self.upsert_part(session, &transfer, stream)).await?;
+            return Ok(swapped);
+        }
         if !self.table_cache().keys().any(|(known, _)| *known == table) {
             let Some(version) = self.version_for(part).await? else { return Ok(swapped) };
             self.look_up_tables(session, &[(table, version)], missing).await?;
@@ -213,7 +220,6 @@ impl<S: Store> PostgresReplica<S> {
             }
         }
         let scope = replaced_scope(info, streams, has_other_rows);
-        let transfer = Transfer { table, position, missing, put_mode };
         let is_written =
             has_old_rows && self.replace_rows(session, info, &transfer, streams, &scope).await?;
         // Another server's part must not delete these rows again, so the parts are written together.

@@ -241,7 +241,7 @@ impl TableAlterer {
         pending: &mut EntrySteps<'_>,
     ) -> Result<Attempt, Failure> {
         let column = match step {
-            Step::RenameTable { .. } => return Ok(Ok(())),
+            Step::RenameTable { .. } | Step::Upsert { .. } => return Ok(Ok(())),
             Step::RenameColumn { from: name, .. }
             | Step::AddColumn { name, .. }
             | Step::AddNullColumn { name, .. } => name,
@@ -286,7 +286,9 @@ impl TableAlterer {
                     quote(to)
                 )
             }
-            Step::RenameTable { .. } | Step::AddNullColumn { .. } => return Ok(Ok(())),
+            Step::RenameTable { .. } | Step::AddNullColumn { .. } | Step::Upsert { .. } => {
+                return Ok(Ok(()));
+            }
         };
         let result = attempt(sql, &statement).await?;
         if result.is_ok() {

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tracing::{info, warn};
 use untorn_api::tablet::TabletError;
-use untorn_core::coordinator::{Alteration, Bindings};
+use untorn_core::coordinator::{Alteration, Bindings, Step};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{LogPosition, TableId};
 use untorn_pg_client::quote;
@@ -69,7 +69,7 @@ impl<S: Store> PostgresReplica<S> {
     }
 
     /// Returns the tables whose rows are all written by copies, or that have none afterward.
-    fn replaced_tables(&self, (from, to): Span) -> BTreeSet<TableId> {
+    pub(crate) fn replaced_tables(&self, (from, to): Span) -> BTreeSet<TableId> {
         let mut keeps_rows = BTreeMap::new();
         for (table, stream, switch) in self.staging.switches() {
             if switch.position <= to {
@@ -146,13 +146,21 @@ impl<S: Store> PostgresReplica<S> {
     pub(crate) fn log_alterations(&self, span: Span) {
         let replaced = self.replaced_tables(span);
         for (_, Alteration { table, steps, bindings }) in self.alterations_with_steps(span) {
-            for step in steps.iter().filter(|_| !replaced.contains(&table)) {
+            if replaced.contains(&table) {
+                continue;
+            }
+            for step in steps.iter().filter(|step| !matches!(step, Step::Upsert { .. })) {
                 info!(parent: None, table = bindings.name, change = %step, "altered a table without a copy");
             }
         }
     }
 
-    fn copy_instead(&self, (table, position): (TableId, LogPosition), name: &str, cause: &str) {
+    pub(crate) fn copy_instead(
+        &self,
+        (table, position): (TableId, LogPosition),
+        name: &str,
+        cause: &str,
+    ) {
         if self.unaltered.lock().insert(table, position).is_none() {
             warn!(parent: None, table = name, cause, "could not alter a table in place; copying it again");
         }

@@ -214,7 +214,7 @@ impl Sessions {
         to: LogPosition,
     ) -> Result<(), ReplicaError> {
         if self.first().is_nested {
-            return Ok(self.run_on_all("RELEASE done; SAVEPOINT done").await?);
+            return Ok(self.end_nested_group().await?);
         }
         let Some(commit_log) = self.commit_log.clone() else {
             return Ok(self.first().commit().await?);
@@ -257,6 +257,11 @@ impl Sessions {
             .iter_mut()
             .for_each(|session| (session.is_nested, session.compared_tables) = (true, 0));
         Ok(())
+    }
+
+    /// Keeps what the transaction has done so far when the next group is rolled back.
+    pub(crate) async fn end_nested_group(&mut self) -> Result<(), Failure> {
+        self.run_on_all("RELEASE done; SAVEPOINT done").await
     }
 
     pub(crate) async fn commit_nested(

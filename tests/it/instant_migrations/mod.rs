@@ -2,6 +2,7 @@
 
 mod needs_copy;
 mod random;
+mod rewrites;
 mod several_servers;
 
 use crate::follow_schema::{POLLING, Site, until_followed};

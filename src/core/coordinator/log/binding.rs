@@ -104,7 +104,7 @@ impl Bindings {
     }
 }
 
-/// A change to the replica's table that touches none of its rows.
+/// A change to the replica's table that needs no copy of the whole table.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum Step {
     RenameTable {
@@ -127,6 +127,13 @@ pub enum Step {
         name: String,
         sql_type: String,
     },
+    /// The stream's copy that the same entry makes visible has the keys of its old rows. It replaces
+    /// those, and the other streams' rows stay.
+    Upsert {
+        stream: SourceTabletId,
+        /// The names of the key's columns, in order.
+        key: Vec<String>,
+    },
 }
 
 impl fmt::Display for Step {
@@ -136,6 +143,7 @@ impl fmt::Display for Step {
             Self::RenameColumn { from, to } => write!(f, "rename column {from} to {to}"),
             Self::AddColumn { name, .. } => write!(f, "add column {name} with a default"),
             Self::AddNullColumn { name, .. } => write!(f, "add column {name}"),
+            Self::Upsert { .. } => write!(f, "replace one server's rows by their keys"),
         }
     }
 }
@@ -168,6 +176,17 @@ pub struct ColumnHistory {
     /// Whether the table got a new file that was assumed to have the same rows. A note about a
     /// rewrite counts only then, so that a forged or rolled-back one causes no copy.
     pub has_new_file: bool,
+    /// Set while the part is copied without the other servers' parts. Any other request for its copy
+    /// clears it.
+    pub upsert: Option<KeptKeys>,
+}
+
+/// How well it is known that a part's next copy has the keys that the stream has sent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
+pub enum KeptKeys {
+    /// The catalog allows it, but the note about the rewrite has not arrived.
+    AwaitingNote,
+    Proved,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]

@@ -13,7 +13,7 @@ mod published;
 mod scope;
 mod traces;
 
-pub use binding::{Alteration, BindingItem, Bindings, ColumnHistory, Fill, Step};
+pub use binding::{Alteration, BindingItem, Bindings, ColumnHistory, Fill, KeptKeys, Step};
 pub use cdc::{Adoption, CdcItem, Dispute};
 pub use distribution::Distribution;
 pub use entry::{

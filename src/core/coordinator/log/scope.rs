@@ -85,10 +85,6 @@ impl<'a> Scope<'a> {
     /// Returns the reason, if [`Self::lacks`] is true.
     pub(crate) fn lack(&self, newer: &Self) -> Option<&'static str> {
         let is_known = !self.publication.is_empty() && !newer.publication.is_empty();
-        let was_unpublished = self.publication == newer.publication
-            && (self.since != newer.since
-                || self.types != newer.types
-                    && Traces::parse(self.types).indicate_gap(&Traces::parse(newer.types)));
         if self.sent != newer.sent {
             Some("the publication sends other rows or columns of it")
         } else if !is_known {
@@ -100,7 +96,34 @@ impl<'a> Scope<'a> {
         } else if self.is_rekeyed(newer) {
             Some("its key has changed")
         } else {
-            was_unpublished.then_some("it may have been unlogged or unpublished for a while")
+            self.was_unpublished(newer)
+                .then_some("it may have been unlogged or unpublished for a while")
+        }
+    }
+
+    fn was_unpublished(&self, newer: &Self) -> bool {
+        self.publication == newer.publication
+            && (self.since != newer.since
+                || self.types != newer.types && self.traces().indicate_gap(&newer.traces()))
+    }
+
+    /// Returns why the table may have other keys under `newer` than its stream has sent, apart from
+    /// what a note about a rewrite can say.
+    pub(crate) fn doubt_about_keys(&self, newer: &Self) -> Option<&'static str> {
+        if self.key().is_none_or(|key| key.is_empty()) {
+            Some("it has no key")
+        } else if self.is_rekeyed(newer) {
+            Some("its key has changed")
+        } else if !self.sent.is_empty() || !newer.sent.is_empty() || self.omitted_operations() > 0 {
+            Some("the publication sends only a part of it")
+        } else if self.file != newer.file && !self.traces().are_rewrites_noted(&newer.traces()) {
+            Some("only the event triggers can tell that a rewrite has kept the keys")
+        } else if self.is_text_form_changed(newer) || self.have_open_transactions_ended(newer) {
+            Some("a type or an object that its values refer to was altered")
+        } else if self.was_unpublished(newer) {
+            Some("it may have been unlogged or unpublished for a while")
+        } else {
+            None
         }
     }
 

@@ -36,13 +36,13 @@ fn live_columns<'a>(
 
 /// The names of a table's columns at all servers but one.
 #[derive(Default)]
-struct OtherColumns<'a> {
-    live: BTreeSet<&'a str>,
-    known: BTreeSet<&'a str>,
+pub(super) struct OtherColumns<'a> {
+    pub(super) live: BTreeSet<&'a str>,
+    pub(super) known: BTreeSet<&'a str>,
 }
 
 impl<'a> OtherColumns<'a> {
-    fn of(state: &'a State, stream: SourceTabletId, table: &'a str) -> Self {
+    pub(super) fn of(state: &'a State, stream: SourceTabletId, table: &'a str) -> Self {
         let mut columns = Self::default();
         for (other, copy) in all_parts(state, table).filter(|(other, _)| *other != stream) {
             columns.live.extend(live_columns(state, other, copy).map(|column| &*column.name));

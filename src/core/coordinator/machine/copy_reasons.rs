@@ -20,6 +20,19 @@ impl CopyReasons {
             self.new.push(table.to_owned());
         }
     }
+
+    /// Adds why the rows of servers that have not changed the table are copied as well.
+    pub(super) fn note_all_servers(&mut self, table: &str, cause: &str) {
+        let addition = format!("it is copied from all servers, because {cause}");
+        let reason = match self.by_table.get(table) {
+            Some(reason) => format!("{reason}; {addition}"),
+            None => addition,
+        };
+        self.by_table.insert(table.to_owned(), reason);
+        if !self.new.iter().any(|new| new == table) {
+            self.new.push(table.to_owned());
+        }
+    }
 }
 
 impl Coordinator {

@@ -193,6 +193,7 @@ impl Coordinator {
         }
         let mut ready = self.ready_copies();
         distributed::make_distributed_visible(&mut self.log, now, &mut ready);
+        self.give_up_unproved_upserts(now, &ready);
         let mut eligible: Vec<_> = ready
             .iter()
             .filter(|copy| {
@@ -220,7 +221,8 @@ impl Coordinator {
                 time = time.next();
                 item
             };
-            let items = parts.iter().map(to_item);
+            let upserts = self.upsert_item(parts);
+            let items = parts.iter().map(to_item).chain(upserts);
             if self.replacement_rules().replaces_tables() || has_readers && parts.len() > 1 {
                 self.log.add_together(now, items);
             } else {

@@ -8,7 +8,7 @@
 //! | decisions, safe time, and what is visible to readers | `deciding`, `reading`, `source_positions` |
 //! | marked transactions: which are decided together, and when a part is abandoned | `groups`, `marked_parts` |
 //! | delivering decisions to the replica tablets | `delivery`, `joint_commits` |
-//! | tables and their copies | `tables`, `copying`, `copy_requests`, `replacing`, `recopying`, `dropping` |
+//! | tables and their copies | `tables`, `copying`, `copy_requests`, `replacing`, `upserts`, `recopying`, `dropping` |
 //! | changes that need no copy; why the others do | `binding`, `renaming`, `column_changes`, `rewrites`; `copy_reasons` |
 //! | tables that a cluster distributes over its nodes | `distributed` |
 //! | streams that join and leave; changes that a source cannot send | `joining`, `omitted_changes` |
@@ -66,13 +66,14 @@ mod source_positions;
 mod source_queries;
 mod tables;
 mod ticking;
+mod upserts;
 
 pub use backup_cut::{CutBounds, StreamCut};
 pub use explain::{Cause, CountsView, InvolvedView, StreamView, TransactionView, Wait};
 pub use local::{CreateTableError, LocalSettings};
 pub use notices::{NewTablets, Notice, NoticeResult, StreamLifecycle, StreamTerms, Subscription};
 pub use output::{OpenBranchView, Output, Promise, StreamOpening};
-pub use rewrites::Rewrite;
+pub use rewrites::{Rewrite, RewriteNote};
 pub use skipping::{SkipResult, dispute_remedies};
 pub use source_positions::SourcePositions;
 

@@ -2,9 +2,11 @@
 //!
 //! In the catalog, `VACUUM FULL` can look like `SET LOGGED` or `ALTER TYPE … USING`. An event trigger
 //! writes a note for the latter two. So while it fires, a table with a new file keeps its rows until
-//! the stream carries such a note.
+//! the stream carries such a note. The note also says which columns may have other values, which
+//! `upserts` needs to know.
 
 use super::copy_requests::OldRows;
+use super::upserts::MAY_HAVE_OTHER_ROWS;
 use super::{Coordinator, Promise};
 use crate::coordinator::Awaited;
 use crate::coordinator::log::{BindingItem, ColumnHistory, Item, PublishedTable, REWRITTEN, Scope};
@@ -19,6 +21,37 @@ pub enum Rewrite {
     Committed,
     /// It has committed, and the publication has been reported since.
     Reported,
+}
+
+/// What a source says about a table whose rows it has changed without sending them.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct RewriteNote {
+    /// The table's OID.
+    pub relation: u32,
+    /// The attribute numbers of the existing columns that may have other values. `None` if anything
+    /// may have changed, even which rows there are.
+    pub columns: Option<BTreeSet<i16>>,
+}
+
+impl RewriteNote {
+    /// Parses an OID, which may be followed by ` only` and attribute numbers. If these cannot be read,
+    /// the note says nothing about the columns.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut words = text.split(' ');
+        let relation = words.next()?.parse().ok()?;
+        let columns = match words.next() {
+            Some("only") => words.map(|number| number.parse().ok()).collect(),
+            _ => None,
+        };
+        Some(Self { relation, columns })
+    }
+}
+
+impl From<u32> for RewriteNote {
+    fn from(relation: u32) -> Self {
+        Self { relation, columns: None }
+    }
 }
 
 impl Coordinator {
@@ -48,13 +81,14 @@ impl Coordinator {
         &mut self,
         now: HybridTime,
         stream: SourceTabletId,
-        relations: &BTreeSet<u32>,
+        notes: &BTreeSet<RewriteNote>,
         rewrite: Rewrite,
     ) -> Promise<()> {
         let state = self.state();
         if !self.copies_per_stream() || state.active_stream(stream).is_err() {
             return self.log.promise(());
         }
+        let relations: BTreeSet<u32> = notes.iter().map(|note| note.relation).collect();
         let mut rewritten = Vec::new();
         for copy in state.copies(stream) {
             let is_unnoticed = || {
@@ -68,9 +102,15 @@ impl Coordinator {
                 rewritten.push((copy.table.clone(), copy.visible_base.is_some()));
             }
         }
+        self.check_upserts(now, stream, notes);
         for (table, is_visible) in rewritten {
             if is_visible {
                 self.copy_reasons.note(&table, REWRITTEN);
+                let cause = match rewrite {
+                    Rewrite::Uncommitted => "the transaction had not committed yet",
+                    Rewrite::Committed | Rewrite::Reported => MAY_HAVE_OTHER_ROWS,
+                };
+                self.note_all_servers(stream, &table, cause);
             }
             if is_visible && rewrite != Rewrite::Uncommitted {
                 self.log.hold_for(now, Awaited::Table(table.clone()));

@@ -305,7 +305,7 @@ impl Coordinator {
     }
 
     /// Returns the names of the table's key columns as of the last publication check.
-    fn copied_key(&self, stream: SourceTabletId, name: &str) -> Option<Vec<&str>> {
+    pub(super) fn copied_key(&self, stream: SourceTabletId, name: &str) -> Option<Vec<&str>> {
         let key = Scope::parse(self.state().scope(stream, name)).key()?;
         let columns = &self.state().table_copy(stream, name)?.published.columns;
         let found = key.iter().map(|number| columns.iter().find(|column| column.number == *number));
@@ -450,10 +450,16 @@ impl Coordinator {
         if let Some(reason) = &required.reason {
             self.copy_reasons.note(&table.name, reason);
         }
-        if required.has_other_columns {
+        let upsert = required.is_outdated.then(|| self.plan_upsert(stream, table)).flatten();
+        if let Some(Err(cause)) = upsert {
+            self.note_all_servers(stream, &table.name, cause);
+        }
+        if required.has_other_columns && !self.keeps_bindings(stream, table) {
             self.unbind_columns(now, &table.name);
         }
-        if required.needs_copy {
+        if let Some(Ok(kept)) = upsert {
+            self.request_upsert(now, stream, &table.name, after, kept);
+        } else if required.needs_copy {
             self.copy_requests().request_other_parts(now, stream, &table.name);
             self.copy_requests().request_copy(
                 now,

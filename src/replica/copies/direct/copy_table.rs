@@ -38,7 +38,7 @@ pub(crate) struct CopyTable {
 }
 
 /// Runs a statement that reads whole tables, which have no statistics.
-async fn scan(sql: &mut Sql, statement: &str) -> Result<(), Failure> {
+pub(crate) async fn scan(sql: &mut Sql, statement: &str) -> Result<(), Failure> {
     let plans = |scans, others| {
         format!(
             "SET LOCAL enable_seqscan = {scans}; SET LOCAL enable_nestloop = {others}; SET LOCAL enable_mergejoin = {others}"

@@ -11,7 +11,7 @@ mod load;
 mod lost;
 mod merge;
 
-pub(super) use copy_table::CopyTable;
+pub(super) use copy_table::{CopyTable, scan};
 pub(crate) use load::Loader;
 
 use untorn_core::record::{HybridTime, SourceTabletId, TableId};

@@ -4,6 +4,7 @@
 use crate::postgres::tables::relation::Relation;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use untorn_core::coordinator::RewriteNote;
 use untorn_core::record::TableId;
 use untorn_pg_client::triggers::{PREFIX, REWRITE_NOTE};
 
@@ -34,12 +35,12 @@ pub(crate) struct DdlWatch {
     open_notes: HashMap<u32, BTreeSet<Vec<u8>>>,
     open_relations: HashMap<u32, BTreeMap<u32, Relation>>,
     open_truncated: HashMap<u32, Vec<TableId>>,
-    open_rewritten: HashMap<u32, BTreeSet<u32>>,
-    /// The OIDs of the tables that committed transactions have rewritten, according to their notes.
-    pub(crate) rewritten: BTreeSet<u32>,
-    /// The OIDs of the tables that may get changes which the stream does not carry. That includes those
+    open_rewritten: HashMap<u32, BTreeSet<RewriteNote>>,
+    /// The tables that committed transactions have rewritten, according to their notes.
+    pub(crate) rewritten: BTreeSet<RewriteNote>,
+    /// The tables that may get changes which the stream does not carry. That includes those
     /// of prepared transactions, because a later connection would not know their notes at the commit.
-    pub(crate) unreliable: BTreeSet<u32>,
+    pub(crate) unreliable: BTreeSet<RewriteNote>,
     /// The uncommitted transactions that have sent columns which the publication does not list.
     open_altering: HashSet<u32>,
     /// Whether one of those has committed.
@@ -94,7 +95,7 @@ impl DdlWatch {
         let xid = self.current.xid;
         let rewritten =
             str::from_utf8(content).ok().and_then(|note| note.strip_prefix(REWRITE_NOTE));
-        if let Some(relation) = rewritten.and_then(|oid| oid.parse().ok()) {
+        if let Some(relation) = rewritten.and_then(RewriteNote::parse) {
             self.open_rewritten.entry(xid).or_default().insert(relation);
         } else if content.len() == NOTE_BYTES {
             let notes = self.open_notes.entry(xid).or_default();

@@ -289,7 +289,7 @@ impl PostgresStream {
             let listed = self.new_tables.listed_name(id).filter(|_| relation_id.is_some());
             let listed = listed.as_deref().and_then(split_table_name);
             if listed.is_some_and(|(schema, table)| rules.name_of(&schema, table).is_some()) {
-                state.ddl.unreliable.insert(id);
+                state.ddl.unreliable.insert(id.into());
             }
             self.assembler.exclude(id);
             self.state.relation = None;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use untorn_api::source::{Catalog, SourceError};
-use untorn_core::coordinator::RelationInfo;
+use untorn_core::coordinator::{RelationInfo, RewriteNote};
 use untorn_core::record::{Column, OpId, TableId, TableSchema, split_table_name, table_name};
 
 /// `schema.table`, where a `*` in either part matches anything.
@@ -219,7 +219,7 @@ impl Catalog for RenamingCatalog {
 
     async fn rewritten(
         &self,
-        relations: &BTreeSet<u32>,
+        relations: &BTreeSet<RewriteNote>,
         is_committed: bool,
     ) -> Result<(), SourceError> {
         self.catalog.rewritten(relations, is_committed).await

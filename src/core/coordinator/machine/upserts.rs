@@ -1,0 +1,244 @@
+//! Copies of one server's part of a table whose rows do not record their server.
+//!
+//! The replica cannot tell which rows such a copy replaces, unless they have the same keys. That is
+//! so if the stream has sent every insert and delete, and the migration has left the values of the
+//! key's columns alone. The catalog shows the first, and the event trigger's note about each rewrite
+//! the second. Those notes precede the copy's snapshot, so all have arrived when it is ready.
+//!
+//! The part is marked ([`ColumnHistory::upsert`]) until then. In any doubt the mark is removed, and the
+//! other servers' parts are copied too.
+
+use super::Coordinator;
+use super::binding::{OtherColumns, all_parts, bindings_of};
+use super::replacing::{ReadyCopy, was_visible};
+use super::rewrites::RewriteNote;
+use crate::coordinator::log::{
+    Alteration, BindingItem, ColumnHistory, Item, KeptKeys, PublishedColumn, PublishedTable, Scope,
+    Step,
+};
+use crate::coordinator::state::TableCopy;
+use crate::record::{HybridTime, OpId, SourceTabletId};
+use std::collections::BTreeSet;
+
+/// The OIDs of `bigint`, `smallint` and `integer`, which print equal values alike.
+const INTEGER_TYPES: [u32; 3] = [20, 21, 23];
+
+pub(super) const MAY_HAVE_OTHER_ROWS: &str = "rows may have been added or deleted unseen";
+
+/// Why the other servers' parts must be copied too.
+type Cause = &'static str;
+
+fn prints_alike(known: &PublishedColumn, newer: &PublishedColumn) -> bool {
+    known.type_id == newer.type_id
+        || INTEGER_TYPES.contains(&known.type_id) && INTEGER_TYPES.contains(&newer.type_id)
+}
+
+fn column(table: &PublishedTable, number: i16) -> Option<&PublishedColumn> {
+    table.columns.iter().find(|column| column.number == number)
+}
+
+impl Coordinator {
+    /// Returns the mark of a part that is being copied alone.
+    fn upsert_of(&self, stream: SourceTabletId, table: &str) -> Option<KeptKeys> {
+        let state = self.state();
+        if state.table_copy(stream, table)?.is_complete() {
+            return None;
+        }
+        state.column_history(stream, table)?.upsert
+    }
+
+    fn has_complete_others(&self, stream: SourceTabletId, table: &str) -> bool {
+        !self.replacement_rules().copied_with(stream, table).is_empty()
+    }
+
+    /// Decides whether a part whose values have changed can be copied alone. Returns `None` if the
+    /// question does not arise. The log must still have the part's former description.
+    pub(super) fn plan_upsert(
+        &self,
+        stream: SourceTabletId,
+        table: &PublishedTable,
+    ) -> Option<Result<KeptKeys, Cause>> {
+        let (state, name) = (self.state(), &*table.name);
+        let copy = state.table_copy(stream, name)?;
+        let before =
+            if copy.is_complete() { KeptKeys::Proved } else { self.upsert_of(stream, name)? };
+        if !self.alters_in_place() || !self.replacement_rules().is_shared(stream, name) {
+            return None;
+        }
+        let is_rewritten =
+            Scope::parse(state.scope(stream, name)).file != Scope::parse(&table.scope).file;
+        let kept = if is_rewritten { KeptKeys::AwaitingNote } else { before };
+        Some(self.check_keys(stream, copy, table).map(|()| kept))
+    }
+
+    fn check_keys(
+        &self,
+        stream: SourceTabletId,
+        copy: &TableCopy,
+        table: &PublishedTable,
+    ) -> Result<(), Cause> {
+        let (state, name) = (self.state(), &*table.name);
+        let scope = Scope::parse(state.scope(stream, name));
+        if copy.published.relation != table.relation || scope.distribution().is_some() {
+            return Err(MAY_HAVE_OTHER_ROWS);
+        }
+        if let Some(doubt) = scope.doubt_about_keys(&Scope::parse(&table.scope)) {
+            return Err(doubt);
+        }
+        if state.incidents.event(stream, name).is_some() {
+            return Err("the replica lacks some of its changes");
+        }
+        for number in scope.key().unwrap_or_default() {
+            let both = column(&copy.published, number).zip(column(table, number));
+            if !both.is_some_and(|(known, newer)| prints_alike(known, newer)) {
+                return Err("its key has another type");
+            }
+        }
+        let key = self.copied_key(stream, name);
+        if all_parts(state, name).any(|(other, _)| self.copied_key(other, name) != key) {
+            return Err("the servers have different keys");
+        }
+        if !self.keeps_bindings(stream, table) {
+            return Err("a column was renamed, or has a name or a default that other rows rely on");
+        }
+        Ok(())
+    }
+
+    /// Whether the other servers' rows and the table's bindings stay valid if only this part is
+    /// copied with its new columns. The log must still have the part's former description.
+    pub(super) fn keeps_bindings(&self, stream: SourceTabletId, table: &PublishedTable) -> bool {
+        let (state, name) = (self.state(), &*table.name);
+        let others = OtherColumns::of(state, stream, name);
+        let Some(known) = state.table_copy(stream, name).map(|copy| &copy.published) else {
+            return false;
+        };
+        let bindings = bindings_of(state, name);
+        let keeps_meaning = |newer: &PublishedColumn| match column(known, newer.number) {
+            // A server that lacks the column needs a default that fits its type.
+            Some(known) => {
+                let has_fill = bindings.fills.contains_key(bindings.column(&newer.name));
+                known.name == newer.name && (!has_fill || prints_alike(known, newer))
+            }
+            None => {
+                let new = &*newer.name;
+                let is_used = others.known.contains(new)
+                    || bindings.aliases.values().any(|target| target == new);
+                let is_same = |known: &PublishedColumn| bindings.column(&known.name) == new;
+                !bindings.aliases.contains_key(new)
+                    && !known.columns.iter().any(is_same)
+                    && (!is_used || others.live.contains(new))
+            }
+        };
+        self.alters_in_place()
+            && !others.known.is_empty()
+            && known.relation == table.relation
+            && !known.columns.is_empty()
+            && table.columns.iter().all(keeps_meaning)
+    }
+
+    /// Requests a copy of this part alone.
+    pub(super) fn request_upsert(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        table: &str,
+        after: OpId,
+        kept: KeptKeys,
+    ) {
+        let history = ColumnHistory { upsert: Some(kept), ..ColumnHistory::default() };
+        let request = Item::CopyAsked { stream, table: table.to_owned(), after };
+        let mark = Item::Binding(BindingItem::History { stream, table: table.to_owned(), history });
+        self.log.add_together(now, [request, mark]);
+    }
+
+    fn mark(&mut self, now: HybridTime, stream: SourceTabletId, table: &str, to: Option<KeptKeys>) {
+        let known = self.state().column_history(stream, table);
+        let Some(known) = known.filter(|known| known.upsert != to) else { return };
+        let history = ColumnHistory { upsert: to, ..known.clone() };
+        let item = BindingItem::History { stream, table: table.to_owned(), history };
+        self.log.add(now, Item::Binding(item));
+    }
+
+    /// Records why the other parts of a table are about to be copied with this one, if there are any.
+    pub(super) fn note_all_servers(&mut self, stream: SourceTabletId, table: &str, cause: Cause) {
+        if self.alters_in_place() && self.has_complete_others(stream, table) {
+            self.copy_reasons.note_all_servers(table, cause);
+        }
+    }
+
+    fn give_up_upsert(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        table: &str,
+        cause: Cause,
+    ) {
+        self.note_all_servers(stream, table, cause);
+        self.mark(now, stream, table, None);
+        self.copy_requests().request_other_parts(now, stream, table);
+    }
+
+    /// Compares a stream's notes with the keys of the parts that are being copied alone.
+    pub(super) fn check_upserts(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        notes: &BTreeSet<RewriteNote>,
+    ) {
+        let copies = self.state().copies(stream).iter();
+        let marked: Vec<(String, u32)> = copies
+            .filter(|copy| self.upsert_of(stream, &copy.table).is_some())
+            .map(|copy| (copy.table.clone(), copy.published.relation))
+            .collect();
+        for (table, relation) in marked {
+            let key = Scope::parse(self.state().scope(stream, &table)).key().unwrap_or_default();
+            let doubt = |note: &RewriteNote| match &note.columns {
+                None => Some(MAY_HAVE_OTHER_ROWS),
+                Some(columns) if key.iter().any(|number| columns.contains(number)) => {
+                    Some("the statement may have changed the keys")
+                }
+                Some(_) => None,
+            };
+            let own: Vec<_> = notes.iter().filter(|note| note.relation == relation).collect();
+            if let Some(cause) = own.iter().find_map(|note| doubt(note)) {
+                self.give_up_upsert(now, stream, &table, cause);
+            } else if !own.is_empty() {
+                self.mark(now, stream, &table, Some(KeptKeys::Proved));
+            }
+        }
+    }
+
+    /// Requests the other parts for each ready copy that would replace rows without that proof.
+    pub(super) fn give_up_unproved_upserts(&mut self, now: HybridTime, ready: &[ReadyCopy]) {
+        for ReadyCopy { stream, table, .. } in ready {
+            let has_rows = self.state().table_copy(*stream, table).is_some_and(was_visible);
+            let cause = match self.upsert_of(*stream, table) {
+                Some(KeptKeys::Proved) if self.alters_in_place() => continue,
+                Some(_) => "no event trigger has reported what the rewrite changed",
+                // A part loses its mark when it is hidden.
+                None if has_rows && self.settings.follows_schema => MAY_HAVE_OTHER_ROWS,
+                None => continue,
+            };
+            self.give_up_upsert(now, *stream, table, cause);
+        }
+    }
+
+    /// Returns the item that tells the replica which of these copies replace rows by their keys. It
+    /// belongs in the entry that makes them visible.
+    pub(super) fn upsert_item(&self, parts: &[&ReadyCopy]) -> Option<Item> {
+        let state = self.state();
+        let alteration = |ReadyCopy { stream, table, .. }: &ReadyCopy| {
+            if self.upsert_of(*stream, table)? != KeptKeys::Proved
+                || !self.has_complete_others(*stream, table)
+            {
+                return None;
+            }
+            let key = self.copied_key(*stream, table)?.into_iter().map(str::to_owned).collect();
+            let steps = vec![Step::Upsert { stream: *stream, key }];
+            let (id, _) = state.tables.find(table)?;
+            Some(Alteration { table: id, steps, bindings: bindings_of(state, table) })
+        };
+        let alterations: Vec<Alteration> = parts.iter().copied().filter_map(alteration).collect();
+        (!alterations.is_empty()).then_some(Item::Binding(BindingItem::Altered(alterations)))
+    }
+}

@@ -1,0 +1,347 @@
+//! Replaces one server's rows with its copy, in a table whose rows do not record their server.
+//!
+//! The transaction leader asks for this ([`Step::Upsert`]) if the server's migration has kept its keys.
+//! The server's old rows are then those that have a key of the copy, and those that it has updated or
+//! deleted since the replica's position. Its changes since then are not applied, because they may have
+//! other columns and the copy contains them. One transaction therefore does the following:
+//!
+//! 1. It deletes the rows that those changes have replaced. That comes first, because another server
+//!    may have taken over their keys or unique values.
+//! 2. It applies the other servers' changes as usual.
+//! 3. It checks that the table has exactly those of the copy's keys that the server has not written
+//!    meanwhile, and writes the rows that differ.
+//!
+//! If the check fails, the replica stays where it is until all servers' copies have arrived.
+
+use super::differences::{COPY, column_list};
+use super::direct::scan;
+use super::transfer::Transfer;
+use crate::error::{ReplicaError, is_refusal};
+use crate::limits::{HELD_GROUP_DECISIONS, REPLICA_RUN_BYTES};
+use crate::promotion::jobs;
+use crate::sessions::all_servers::Sessions;
+use crate::sessions::session::ReplicaSession;
+use crate::state::PostgresReplica;
+use crate::state::table_parts::PartSwitch;
+use crate::statements::sql::key_condition;
+use crate::tables::catalog::read_table;
+use crate::tables::info::TableInfo;
+use crate::tables::names::relation_expr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use untorn_api::tablet::{Decided, TabletError};
+use untorn_core::coordinator::{Alteration, Step};
+use untorn_core::problem::Kind;
+use untorn_core::record::{LogPosition, SourceTabletId, TableId};
+use untorn_pg_client::{Failure, quote};
+use untorn_store::engine::{Cursor, StagedWrites};
+use untorn_store::format::StoredOp;
+use untorn_store::store::Store;
+
+/// The keys that the skipped changes have written, in the encoding of `untorn_core::record::Key`, each
+/// with its first change in every run. It exists only within the transaction.
+const WRITTEN: &str = "untorn.written_keys";
+const STORED_COLUMNS: &str = "SELECT attname::text FROM pg_catalog.pg_attribute
+    WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
+
+type Part = (TableId, SourceTabletId);
+
+/// The keys that one run writes to each part, each with whether its first change is an INSERT.
+type WrittenKeys = BTreeMap<Part, BTreeMap<Vec<u8>, bool>>;
+
+/// The parts whose rows one transaction replaces by their keys.
+#[derive(Default)]
+pub(crate) struct Upserts {
+    /// The position of the last copy of each part, in the tables that have such a part.
+    last_copies: BTreeMap<Part, LogPosition>,
+    has_written_keys: bool,
+}
+
+impl Upserts {
+    /// Whether a later copy replaces this one. The changes between the two are not applied, so the
+    /// rows of the earlier one could not all be found by the keys of the later one.
+    pub(crate) fn is_superseded(&self, part: &PartSwitch) -> bool {
+        self.last_copies.get(&(part.table, part.stream)).is_some_and(|last| part.position < *last)
+    }
+
+    /// Must precede the commit.
+    pub(crate) async fn finish(self, session: &mut ReplicaSession) -> Result<(), Failure> {
+        if self.has_written_keys {
+            session.sql.text(&format!("DROP TABLE {WRITTEN}")).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the expression for a row's key in [`WRITTEN`]. `concat` prints a value as the stream does.
+fn encoded_key(columns: impl Iterator<Item = String>) -> String {
+    let encode =
+        |column| format!("pg_catalog.textsend(pg_catalog.concat({column})) || '\\x0001'::bytea");
+    columns.map(encode).collect::<Vec<_>>().join(" || ")
+}
+
+fn of_part((table, stream): Part) -> String {
+    format!("{WRITTEN} WHERE table_id = {} AND stream = {}", table.0, stream.0)
+}
+
+/// Collects the keys that a run writes to these parts before their copies become visible.
+fn written_keys(
+    staged: &[StagedWrites<'_>],
+    work: &[Decided],
+    copies: &BTreeMap<Part, LogPosition>,
+) -> WrittenKeys {
+    let mut keys = WrittenKeys::new();
+    for StagedWrites { decision, stream, writes } in staged {
+        let position = work.get(*decision).map(|decided| &decided.position);
+        for write in writes {
+            let part = (write.table, *stream);
+            if copies.get(&part) >= position {
+                let is_insert = matches!(write.op, StoredOp::Insert(_));
+                keys.entry(part).or_default().entry(write.key.0.to_vec()).or_insert(is_insert);
+            }
+        }
+    }
+    keys
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Whether the transaction leader has asked to write this copy by its keys.
+    pub(super) fn is_upsert(&self, part: PartSwitch) -> bool {
+        let before = LogPosition(part.position.0.saturating_sub(1));
+        let alterations = self.staging.alterations(before, part.position);
+        let own = alterations.iter().filter(|(_, alteration)| alteration.table == part.table);
+        let mut steps = own.flat_map(|(_, alteration)| &alteration.steps);
+        steps.any(|step| matches!(step, Step::Upsert { stream, .. } if *stream == part.stream))
+    }
+
+    /// Deletes the rows that the skipped changes have replaced, in the transaction that advances the
+    /// server from one position to another.
+    pub(crate) async fn begin_upserts(
+        &self,
+        session: &mut Sessions,
+        (from, to): (LogPosition, LogPosition),
+    ) -> Result<Upserts, ReplicaError> {
+        let mut keys = BTreeMap::new();
+        for (_, Alteration { table, steps, .. }) in self.staging.alterations(from, to) {
+            for step in steps {
+                if let Step::Upsert { stream, key } = step {
+                    keys.insert((table, stream), key);
+                }
+            }
+        }
+        let mut upserts = Upserts::default();
+        if keys.is_empty() {
+            return Ok(upserts);
+        }
+        let tables: BTreeSet<TableId> = keys.keys().map(|(table, _)| *table).collect();
+        for (table, stream, switch) in self.staging.switches() {
+            let is_within = from < switch.position && switch.position <= to;
+            if is_within && switch.base.is_some() && tables.contains(&table) {
+                upserts.last_copies.insert((table, stream), switch.position);
+            }
+        }
+        let replaced = self.replaced_tables((from, to));
+        let mut copies = BTreeMap::new();
+        for (&(table, stream), &position) in &upserts.last_copies {
+            let has_rows = session.first().is_writer(table, stream).await?;
+            if has_rows && keys.contains_key(&(table, stream)) && !replaced.contains(&table) {
+                copies.insert((table, stream), position);
+            }
+        }
+        let create = format!(
+            "CREATE UNLOGGED TABLE {WRITTEN} (table_id int8, stream int8, run int8, key bytea, is_insert boolean)"
+        );
+        session.first().sql.text(&create).await?;
+        upserts.has_written_keys = true;
+        let written = self.store_written_keys(session.first(), from, copies).await?;
+        for (part, key) in keys.iter().filter(|(part, _)| written.contains(part)) {
+            self.delete_written_rows(session.first(), *part, key).await?;
+        }
+        Ok(upserts)
+    }
+
+    /// Fills [`WRITTEN`], and returns the parts that have keys in it.
+    async fn store_written_keys(
+        &self,
+        session: &mut ReplicaSession,
+        mut from: LogPosition,
+        copies: BTreeMap<Part, LogPosition>,
+    ) -> Result<BTreeSet<Part>, ReplicaError> {
+        let to = copies.values().copied().max().unwrap_or(from);
+        let copies = Arc::new(copies);
+        let insert = format!(
+            "INSERT INTO {WRITTEN} SELECT $1, $2, $3, pg_catalog.unnest($4::bytea[]), pg_catalog.unnest($5::boolean[])"
+        );
+        let (mut written, mut run) = (BTreeSet::new(), 0_i64);
+        while from < to {
+            let work: Arc<[Decided]> =
+                self.staging.held_decisions(from, to, HELD_GROUP_DECISIONS).await?.into();
+            let mut at = Cursor::default();
+            while at.decision < work.len() {
+                let (decisions, copies) = (Arc::clone(&work), Arc::clone(&copies));
+                let collect = move |staged: &[StagedWrites<'_>]| {
+                    Ok(written_keys(staged, &decisions, &copies))
+                };
+                let (found, next) = self
+                    .staging
+                    .read_staged(Arc::clone(&work), at, work.len(), REPLICA_RUN_BYTES, collect)
+                    .await?;
+                for ((table, stream), keys) in found {
+                    let (keys, inserts): (Vec<Vec<u8>>, Vec<bool>) = keys.into_iter().unzip();
+                    let (table_id, stream_id) = (i64::from(table.0), i64::from(stream.0));
+                    session
+                        .sql
+                        .query(&insert, &[&table_id, &stream_id, &run, &keys, &inserts])
+                        .await?;
+                    written.insert((table, stream));
+                }
+                (at, run) = (next, run + 1);
+            }
+            from = work.last().map_or(to, |last| last.position);
+        }
+        Ok(written)
+    }
+
+    /// A key that the server inserts first may belong to another server until then. Keys are compared
+    /// as text, because the newer ones may not fit the column's type yet.
+    async fn delete_written_rows(
+        &self,
+        session: &mut ReplicaSession,
+        part @ (table, _): Part,
+        key: &[String],
+    ) -> Result<(), ReplicaError> {
+        let all = self.staging.bindings();
+        let Some(bindings) = all.get(&table) else { return Ok(()) };
+        let name = jobs::stored_in(&mut session.sql, &bindings.name).await?;
+        // If the table is missing, writing the copy reports that.
+        let Some(found) = read_table(&mut session.sql, &name).await? else { return Ok(()) };
+        let delete = format!(
+            "DELETE FROM {} AS t
+             USING (SELECT DISTINCT ON (key) key, is_insert FROM {} ORDER BY key, run) AS w
+             WHERE NOT w.is_insert AND w.key = {}",
+            relation_expr(&name, found.partitioned),
+            of_part(part),
+            encoded_key(key.iter().map(|name| format!("t.{}", quote(bindings.column(name))))),
+        );
+        let deleted = scan(&mut session.sql, &delete).await;
+        deleted.map_err(|failure| self.blame_table(session, table, failure.into()))
+    }
+
+    /// Writes a stream's copy in place of the rows that have its keys.
+    pub(super) async fn upsert_part(
+        &self,
+        session: &mut Sessions,
+        transfer: &Transfer,
+        stream: SourceTabletId,
+    ) -> Result<(), ReplicaError> {
+        let Transfer { table, position, .. } = *transfer;
+        match self.write_by_key(session, transfer, stream).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(cause)) => {
+                self.copy_instead((table, position), &self.bound_name(table), cause);
+                Err(self.refusal(session.first(), table, cause))
+            }
+            Err(error) => Err(self.blame_table(session.first(), table, error)),
+        }
+    }
+
+    /// The inner error says why the copy cannot be written this way.
+    async fn write_by_key(
+        &self,
+        session: &mut Sessions,
+        transfer: &Transfer,
+        stream: SourceTabletId,
+    ) -> Result<Result<(), &'static str>, ReplicaError> {
+        let Some(loaded) = self.load_copy(session, transfer, &[Some(stream)]).await? else {
+            return Ok(Err("its columns changed while it was being copied"));
+        };
+        let session = session.first();
+        // This transaction may have changed a column's type, which would otherwise cause another copy.
+        let name = self.bound_name(transfer.table);
+        session.execute("DELETE FROM untorn.layouts WHERE name = $1", &[&name]).await?;
+        let Some(info) = loaded.info else { return Ok(Ok(())) };
+        if info.key.is_empty() {
+            return Ok(Err("its copy has no key"));
+        }
+        let stored = session.sql.query(STORED_COLUMNS, &[&info.quoted]).await?;
+        let mut lacking: Vec<String> = stored.iter().map(|row| quote(row.get(0))).collect();
+        lacking.retain(|name| info.columns.iter().all(|column| column.name != *name));
+        let Statements { find_stray_key, write } = Statements::new(&info, stream, &lacking);
+        scan(&mut session.sql, &format!("DECLARE stray NO SCROLL CURSOR FOR {find_stray_key}"))
+            .await?;
+        let stray = session.sql.query("FETCH 1 FROM stray", &[]).await?;
+        session.sql.text("CLOSE stray").await?;
+        if !stray.is_empty() {
+            return Ok(Err("the server's copy has other keys than its old rows"));
+        }
+        scan(&mut session.sql, &write).await?;
+        Ok(Ok(()))
+    }
+
+    fn bound_name(&self, table: TableId) -> String {
+        let bindings = self.staging.bindings();
+        bindings.get(&table).map(|bindings| bindings.name.clone()).unwrap_or_default()
+    }
+
+    /// Attributes a rejection to the table, so that its schema is adapted or all servers are copied.
+    fn blame_table(
+        &self,
+        session: &ReplicaSession,
+        table: TableId,
+        error: ReplicaError,
+    ) -> ReplicaError {
+        match error {
+            ReplicaError::Server(error) if is_refusal(&error.failure) => {
+                self.refusal(session, table, &error.failure.message)
+            }
+            error => error,
+        }
+    }
+
+    fn refusal(&self, session: &ReplicaSession, table: TableId, cause: &str) -> ReplicaError {
+        let name = self.bound_name(table);
+        let message = format!("could not replace one server's rows of table {name}: {cause}");
+        let problem = session.label().problem(Kind::TableDefinition, message).with_table(&name);
+        TabletError::Refused(problem).into()
+    }
+}
+
+/// What is run once [`COPY`] is loaded.
+struct Statements {
+    /// Finds a key that the table should have and lacks, or that belongs to another server.
+    find_stray_key: String,
+    write: String,
+}
+
+impl Statements {
+    /// `lacking` are the table's other columns. A row that has a value in one is written again, because
+    /// its server may have dropped that column.
+    fn new(info: &TableInfo, stream: SourceTabletId, lacking: &[String]) -> Self {
+        let key: Vec<(usize, String)> = info
+            .key
+            .iter()
+            .map(|&index| (index, format!("c.{}", info.columns[index].name)))
+            .collect();
+        let same_key = key_condition(info, &key);
+        let encoded = encoded_key(key.into_iter().map(|(_, column)| column));
+        let (table, name) = (&info.relation_expr, &info.quoted);
+        let written = of_part((info.schema.table, stream));
+        let [names, old, new] = ["", "t.", "c."].map(|prefix| column_list(info, prefix));
+        let has_value = |column| format!(" OR pg_catalog.num_nulls(t.{column}) = 0");
+        let has_values: String = lacking.iter().map(has_value).collect();
+        Self {
+            find_stray_key: format!(
+                "SELECT FROM {COPY} AS c LEFT JOIN {table} AS t ON {same_key}
+                 LEFT JOIN (SELECT DISTINCT key FROM {written}) AS w ON w.key = {encoded}
+                 WHERE (t.ctid IS NULL) = (w.key IS NULL)"
+            ),
+            write: format!(
+                "DELETE FROM {table} AS t USING {COPY} AS c
+                 WHERE {same_key} AND (ROW({old})::text <> ROW({new})::text{has_values});
+                 INSERT INTO {name} ({names}) OVERRIDING SYSTEM VALUE SELECT {new} FROM {COPY} AS c
+                 WHERE NOT EXISTS (SELECT FROM {table} AS t WHERE {same_key});
+                 DROP TABLE {COPY}"
+            ),
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! A rewrite at one of several servers copies only that server's rows, if it has kept their keys.
+
+use crate::follow_schema::{POLLING, Site, until_followed};
+use tokio_postgres::Client;
+
+/// The servers' keys interleave, and their other values are equal, so that a row with a shifted key
+/// looks exactly like another server's. Server number `n` has the keys `n`, `n + 3`, and so on.
+async fn start(count: usize, rows: usize, options: &[&str]) -> Site {
+    let tables = "CREATE TABLE t (id int PRIMARY KEY, n int, note text, code int UNIQUE);
+        CREATE TABLE log (id int PRIMARY KEY)";
+    let site = Site::start_with(count, tables, options).await;
+    for (number, source) in site.sources.iter().enumerate() {
+        let insert = format!(
+            "INSERT INTO t SELECT 3 * i + {number}, 7, repeat('x', 600) FROM generate_series(0, {rows} - 1) i"
+        );
+        source.execute(&insert).await;
+    }
+    site.daemon.until_green();
+    site
+}
+
+impl Site {
+    /// Runs statements at one server, and returns how many parts of tables that has copied.
+    async fn copies_for(&self, server: usize, statements: &str) -> usize {
+        let before = self.copies();
+        self.sources[server].execute(statements).await;
+        self.until_equal(statements).await;
+        self.copies() - before
+    }
+
+    async fn until_equal(&self, case: &str) {
+        self.daemon.until_green();
+        self.assert_rows(&format!("{case}\n{}", self.daemon.log())).await;
+    }
+
+    /// Keeps a server's copies from taking their snapshots, until the session is dropped.
+    async fn delay_copies(&self, server: usize) -> Client {
+        let open = self.sources[server].connect().await;
+        open.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.unwrap();
+        open
+    }
+
+    fn assert_logged(&self, phrase: &str) {
+        let log = self.daemon.log();
+        assert!(log.contains(phrase), "{phrase}\n{log}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolled_rewrite_copies_each_row_once() {
+    // The parts are large enough for direct copies.
+    let site = start(3, 2000, &[]).await;
+    for source in &site.sources {
+        source
+            .execute("ALTER TABLE t RENAME note TO remark; ALTER TABLE t ADD paid int DEFAULT 0")
+            .await;
+    }
+    until_followed(&site.daemon).await;
+    let file = "SELECT relfilenode FROM pg_class WHERE relname = 't'";
+    for (migration, rewrites) in [
+        ("ALTER TABLE t ADD token uuid DEFAULT gen_random_uuid()", 0),
+        ("ALTER TABLE t ALTER id TYPE bigint; CREATE INDEX ON t USING btree (n)", 1),
+        ("ALTER TABLE t ALTER paid TYPE bigint USING paid + id", 1),
+        ("ALTER TABLE t ADD seen timestamptz DEFAULT now()", 0),
+        // The column is text while the servers differ.
+        ("ALTER TABLE t ALTER n TYPE boolean USING id % 2 = 0", 2),
+    ] {
+        let before = site.daemon.copied_rows();
+        let mut files = site.replica.execute(file).await;
+        for server in 0..3 {
+            site.copies_for(server, migration).await;
+            files.extend(site.replica.execute(file).await);
+        }
+        until_followed(&site.daemon).await;
+        site.assert_rows(migration).await;
+        files.extend(site.replica.execute(file).await);
+        files.dedup();
+        // The first server's constant is every old row's value at first.
+        let expected = if migration.contains("now()") { 4000 } else { 6000 };
+        let found = (site.daemon.copied_rows() - before, files.len() - 1);
+        assert_eq!(found, (expected, rewrites), "{migration}\n{}", site.daemon.log());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_during_the_copy_are_kept_and_survive_a_kill() {
+    let mut site = start(2, 20, &[]).await;
+    site.sources[0].execute("UPDATE t SET code = id").await;
+    site.daemon.until_green();
+    let before = site.copies();
+    let open = site.delay_copies(0).await;
+    let migration = r#"DELETE FROM t WHERE id = 0; UPDATE t SET id = 300 WHERE id = 3;
+        ALTER TABLE "t" ALTER COLUMN "id" TYPE bigint USING "id"::bigint, ALTER n TYPE bigint;
+        DELETE FROM t WHERE id = 6; INSERT INTO t VALUES (5000000000), (5000000003); INSERT INTO log VALUES (1)"#;
+    site.sources[0].execute(migration).await;
+    site.until_logged("a table needs a new copy").await;
+    for (server, statements) in [
+        (0, "DELETE FROM t WHERE id IN (9, 12, 5000000003); UPDATE t SET n = 8 WHERE id = 15"),
+        // A key and a unique value move to the other server, and a key moves here.
+        (1, "INSERT INTO t VALUES (9, 1, 'moved', 12); DELETE FROM t WHERE id = 1"),
+        (0, "INSERT INTO t VALUES (1, 2, 'moved'); UPDATE t SET id = 303 WHERE id = 18"),
+        (1, "UPDATE t SET n = 9 WHERE id = 4"),
+    ] {
+        site.sources[server].execute(statements).await;
+    }
+    site.daemon.kill();
+    site.daemon.start();
+    assert_eq!(site.replica.execute("SELECT count(*), (TABLE log) FROM t").await, ["40|NULL"]);
+    drop(open);
+    site.until_equal(migration).await;
+    assert_eq!(site.copies() - before, 1, "{}", site.daemon.log());
+
+    // The replica gets two copies of this part in one transaction.
+    let reader = site.replica.connect().await;
+    reader.batch_execute("BEGIN; LOCK t").await.unwrap();
+    for (column, deleted) in [("a", 21), ("b", 24)] {
+        let copies = site.copies();
+        let statements = format!(
+            "DELETE FROM t WHERE id = {deleted}; ALTER TABLE t ADD {column} float8 DEFAULT random()"
+        );
+        site.sources[0].execute(&statements).await;
+        site.daemon.until("the copy", || (site.copies() > copies).then_some(())).await;
+    }
+    site.daemon.kill();
+    drop(reader);
+    site.daemon.start();
+    site.until_equal("two rewrites").await;
+    assert_eq!(site.copies_for(0, "DELETE FROM t; ALTER TABLE t ALTER n TYPE int").await, 1);
+    assert!(!site.daemon.log().contains("from all servers"), "{}", site.daemon.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rewrite_that_may_change_keys_copies_all_servers() {
+    let site = start(2, 5, &[]).await;
+    let changes_keys = "because the statement may have changed the keys";
+    let other_rows = "because rows may have been added or deleted unseen";
+    let trigger = "ALTER EVENT TRIGGER untorn_notes_untorn_reader_rewrite";
+    for (statements, cause) in [
+        ("ALTER TABLE t ALTER id TYPE int USING id + 300; UPDATE t SET n = 1", changes_keys),
+        (
+            "ALTER TABLE t ALTER id TYPE bigint -- wider;\n USING id + 300; DELETE FROM t WHERE id = 600",
+            changes_keys,
+        ),
+        (
+            "DO $$ BEGIN EXECUTE 'ALTER TABLE t ALTER id TYPE int US' || 'ING id + 300'; END $$",
+            changes_keys,
+        ),
+        (
+            "ALTER TABLE t SET UNLOGGED; DELETE FROM t WHERE id = 903; ALTER TABLE t SET LOGGED;
+             ALTER TABLE t ADD r float8 DEFAULT random()",
+            other_rows,
+        ),
+        (
+            &format!(
+                "{trigger} DISABLE; ALTER TABLE t ALTER id TYPE int USING id + 300; {trigger} ENABLE ALWAYS"
+            ),
+            "because only the event triggers can tell",
+        ),
+        (
+            "ALTER TABLE t ALTER n SET NOT NULL; CLUSTER t USING t_pkey",
+            "because no event trigger has reported",
+        ),
+        ("ALTER TABLE t ALTER id TYPE numeric USING id / 10.0", "because its key has another type"),
+    ] {
+        let logged = site.daemon.log().len();
+        assert!(site.copies_for(0, statements).await >= 2, "{statements}");
+        let log = site.daemon.log();
+        assert!(log[logged..].contains(cause), "{statements}\n{log}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_that_become_those_of_another_server_are_reported() {
+    let site = start(2, 5, &[]).await;
+    site.sources[0].execute("ALTER TABLE t ALTER id TYPE bigint USING id + 1").await;
+    let is_reported =
+        |status: &serde_json::Value| status.to_string().contains("while another had it");
+    site.daemon.until_status("the overlap", is_reported).await;
+    assert_eq!(site.replica.execute("SELECT count(*) FROM t WHERE id % 3 = 0").await, ["0"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_replica_asks_for_all_servers_if_it_lacks_a_key() {
+    let site = start(2, 5, &[]).await;
+    site.replica.execute("DELETE FROM t WHERE id IN (3, 4)").await;
+    let migration = "DO $$ BEGIN ALTER TABLE t ALTER id TYPE bigint; END $$";
+    assert_eq!(site.copies_for(0, migration).await, 3);
+    site.assert_logged("the server's copy has other keys than its old rows");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_without_a_key_or_triggers_is_copied_from_all_servers() {
+    let site = start(2, 5, POLLING).await;
+    let migration = "ALTER TABLE t ALTER id TYPE int USING id + 300";
+    site.sources[0].execute(migration).await;
+    site.until_logged("because only the event triggers can tell").await;
+    site.until_equal(migration).await;
+
+    let site = Site::start(2, "CREATE TABLE t (n int); INSERT INTO t VALUES (1), (1)").await;
+    assert_eq!(site.copies_for(0, "ALTER TABLE t ALTER n TYPE bigint USING n + 1").await, 2);
+    site.assert_logged("because it has no key");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rewrite_may_come_with_other_changes() {
+    let site = start(2, 5, &[]).await;
+    let prepare = "CREATE TYPE size AS ENUM ('s'); ALTER TABLE t ADD size size, ADD CHECK (n < 10)";
+    for source in &site.sources {
+        source.execute(prepare).await;
+    }
+    until_followed(&site.daemon).await;
+    for (statements, copies) in [
+        ("ALTER TABLE t DROP CONSTRAINT t_n_check, ALTER n TYPE int USING n * 10", 1),
+        ("ALTER TYPE size ADD VALUE 'l'; COMMIT; ALTER TABLE t ALTER size TYPE size USING 'l'", 1),
+        ("ALTER TABLE t DROP note, ALTER id TYPE bigint", 1),
+        ("ALTER TABLE t ADD note text", 0),
+    ] {
+        assert_eq!(site.copies_for(0, statements).await, copies, "{}", site.daemon.log());
+    }
+    let prepared =
+        "BEGIN; ALTER TABLE t ALTER id TYPE bigint USING id + 300; PREPARE TRANSACTION 'p'";
+    site.sources[0].execute(prepared).await;
+    site.copies_for(0, "COMMIT PREPARED 'p'").await;
+}
