@@ -11,6 +11,7 @@ pub mod float;
 pub mod interval;
 pub mod json;
 pub mod lsn;
+pub mod record;
 pub mod scalar;
 pub mod timestamp;
 

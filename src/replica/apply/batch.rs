@@ -55,6 +55,7 @@ impl<S: Store> PostgresReplica<S> {
         // A direct copy may turn out to be lost, and then what follows it must be queued.
         if server.is_held()
             || has_alterations
+            || !self.unaltered.lock().is_empty()
             || work.iter().any(|decided| matches!(decided.work, Work::Hold(_)))
             || self.shows_direct_copy(&work).await?
         {

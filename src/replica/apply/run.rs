@@ -4,6 +4,7 @@ use crate::error::ReplicaError;
 use crate::limits::REPLICA_RUN_BYTES;
 use crate::rows::changes::Changes;
 use crate::rows::coalesce::{KeyWriters, NetEffect, RunError};
+use crate::rows::labels::Relabeled;
 use crate::sessions::all_servers::Sessions;
 use crate::state::PostgresReplica;
 use crate::state::table_parts::TableParts;
@@ -58,15 +59,17 @@ pub(crate) fn build_run(
     writers: &mut KeyWriters,
     only: Option<&Range<usize>>,
 ) -> Result<Result<Changes, UncachedTables>, TabletError> {
-    let changes =
-        NetEffect::from_writes(staged, cache, is_multi_stream, hidden, writers).and_then(|net| {
-            let unknown = net.unknown_tables(cache)?;
-            if unknown.is_empty() {
-                Changes::from_net_effect(&net, cache, only)
-            } else {
-                Err(RunError::UnknownTables(unknown))
-            }
-        });
+    let changes = Relabeled::of(staged, cache, hidden).and_then(|relabeled| {
+        let translated = relabeled.as_ref().map(|relabeled| relabeled.apply(staged));
+        let staged = translated.as_deref().unwrap_or(staged);
+        let net = NetEffect::from_writes(staged, cache, is_multi_stream, hidden, writers)?;
+        let unknown = net.unknown_tables(cache)?;
+        if unknown.is_empty() {
+            Changes::from_net_effect(&net, cache, only)
+        } else {
+            Err(RunError::UnknownTables(unknown))
+        }
+    });
     match changes {
         Ok(changes) => Ok(Ok(changes)),
         Err(RunError::UnknownTables(tables)) => Ok(Err(tables)),

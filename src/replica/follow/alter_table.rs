@@ -1,5 +1,6 @@
 //! Runs the statements for changes that touch no rows.
 
+use super::labels::rename_label;
 use crate::error::{ReplicaError, is_transient};
 use crate::sessions::session::ReplicaSession;
 use crate::tables::names::{parts, quoted};
@@ -43,7 +44,7 @@ const OCCUPANT: &str = "
 pub(super) type Failures = BTreeMap<TableId, (LogPosition, String)>;
 
 /// The cause, if the server refused.
-type Attempt = Result<(), String>;
+pub(super) type Attempt = Result<(), String>;
 
 pub(super) struct TableAlterer {
     /// The tables whose rows stay, with their final names.
@@ -70,8 +71,12 @@ impl TableAlterer {
         alterations: &[(LogPosition, Alteration)],
     ) -> Result<Failures, ReplicaError> {
         let mut steps = alterations.iter().flat_map(|(_, alteration)| &alteration.steps);
-        let is_rename =
-            |step: &Step| matches!(step, Step::RenameTable { .. } | Step::RenameColumn { .. });
+        let is_rename = |step: &Step| {
+            matches!(
+                step,
+                Step::RenameTable { .. } | Step::RenameColumn { .. } | Step::RenameLabel { .. }
+            )
+        };
         let renaming = match steps.any(is_rename) {
             true => Some(Renaming::begin(&mut session.sql).await?),
             false => None,
@@ -216,13 +221,16 @@ impl TableAlterer {
         for (_, Alteration { table, steps, .. }) in entry {
             pending.extend(steps.iter().map(|step| (name_of(table), step)));
         }
-        for (position, Alteration { table, steps, .. }) in entry {
+        for (position, Alteration { table, steps, bindings }) in entry {
             let name = name_of(table);
             for step in steps {
                 if failures.contains_key(table) || !pending.contains(&(name, step)) {
                     continue;
                 }
-                let result = self.alter_column(sql, name, step, &mut pending).await?;
+                let result = match step {
+                    Step::RenameLabel { .. } => rename_label(sql, name, bindings, step).await?,
+                    _ => self.alter_column(sql, name, step, &mut pending).await?,
+                };
                 if let Err(cause) = result {
                     failures.insert(*table, (*position, format!("could not {step}: {cause}")));
                 }
@@ -241,7 +249,9 @@ impl TableAlterer {
         pending: &mut EntrySteps<'_>,
     ) -> Result<Attempt, Failure> {
         let column = match step {
-            Step::RenameTable { .. } | Step::Upsert { .. } => return Ok(Ok(())),
+            Step::RenameTable { .. } | Step::Upsert { .. } | Step::RenameLabel { .. } => {
+                return Ok(Ok(()));
+            }
             Step::RenameColumn { from: name, .. }
             | Step::AddColumn { name, .. }
             | Step::AddNullColumn { name, .. } => name,
@@ -286,7 +296,10 @@ impl TableAlterer {
                     quote(to)
                 )
             }
-            Step::RenameTable { .. } | Step::AddNullColumn { .. } | Step::Upsert { .. } => {
+            Step::RenameTable { .. }
+            | Step::AddNullColumn { .. }
+            | Step::Upsert { .. }
+            | Step::RenameLabel { .. } => {
                 return Ok(Ok(()));
             }
         };
@@ -344,7 +357,7 @@ async fn rename_in_records(
 }
 
 /// Runs all of the statements or none.
-async fn attempt(sql: &mut Sql, statements: &str) -> Result<Attempt, Failure> {
+pub(super) async fn attempt(sql: &mut Sql, statements: &str) -> Result<Attempt, Failure> {
     // A syntax error would prevent a savepoint in the same message.
     sql.text(&briefly("SAVEPOINT altered")).await?;
     match sql.text(&format!("{statements}; RELEASE altered")).await {

@@ -90,13 +90,14 @@ impl<S: Store> PostgresReplica<S> {
     /// Returns the tables that must be copied before the server can advance, each with the position
     /// of the change that needs it.
     pub(crate) fn unaltered_tables(&self, span: Span) -> Vec<(TableId, LogPosition)> {
+        self.check_renamed_labels(span);
         let mut unaltered = self.unaltered.lock();
         unaltered.retain(|_, position| *position > span.0);
-        if unaltered.is_empty() {
-            return Vec::new();
-        }
-        let replaced = self.replaced_tables(span);
-        let needed = unaltered.iter().filter(|(table, _)| !replaced.contains(table));
+        // A copy from before the change does not help.
+        let needed = unaltered.iter().filter(|(table, position)| {
+            let before = LogPosition(position.0.saturating_sub(1));
+            !self.replaced_tables((before, span.1)).contains(table)
+        });
         needed.map(|(table, position)| (*table, *position)).collect()
     }
 
@@ -192,7 +193,7 @@ impl<S: Store> PostgresReplica<S> {
         if alterations.is_empty() {
             return Ok(false);
         }
-        if server.adaptations == 1 {
+        if server.adaptations == 1 && !self.rejects_renamed_label(span, problem) {
             // A new enum label cannot be used by the transaction that adds it.
             let sources = follower.recent_sources().await;
             self.migrate(follower, server, &sources, &Stage::Prerequisites).await?;

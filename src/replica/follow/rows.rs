@@ -220,6 +220,9 @@ impl<S: Store> PostgresReplica<S> {
                 return Ok(true);
             }
         }
+        if self.copy_for_former_label(server, &problem).await {
+            return Ok(true);
+        }
         let Some(table) = &problem.table else { return Ok(false) };
         let schemas = self.staging.known_schemas().await?;
         // The problem uses the names of the rejected transaction, whose renames were rolled back.

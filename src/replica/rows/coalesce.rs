@@ -294,7 +294,7 @@ pub enum RunError {
     Tablet(TabletError),
 }
 
-fn corrupt(cause: impl std::fmt::Display) -> RunError {
+pub(super) fn corrupt(cause: impl std::fmt::Display) -> RunError {
     RunError::Tablet(TabletError::Poisoned(format!("a staged row is corrupt: {cause}")))
 }
 
@@ -516,6 +516,7 @@ mod tests {
             exact_types: vec!["bigint".into(); 3],
             added: Vec::new(),
             fills: Vec::new(),
+            labels: None,
             retyped: Vec::new(),
             ambiguous_keys: Vec::new(),
             integer_key: true,

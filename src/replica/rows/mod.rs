@@ -9,4 +9,5 @@ pub mod binary;
 pub mod changes;
 pub mod coalesce;
 pub mod copy_format;
+pub mod labels;
 pub mod narrow_columns;

@@ -81,6 +81,7 @@ impl<S: Store> PostgresReplica<S> {
             if let Some(bindings) = self.staging.bindings().get(&table) {
                 let value = |column: &Column| Some(bindings.fills.get(&column.name)?.value.clone());
                 found.fills = found.schema.columns.iter().map(value).collect();
+                found.labels.clone_from(&bindings.labels);
             }
             found.stream_keys = stream_keys;
             found.follows_source = missing.follows;

@@ -264,6 +264,7 @@ fn table_info(
         exact_types,
         added: Vec::new(),
         fills: Vec::new(),
+        labels: None,
         retyped: Vec::new(),
         ambiguous_keys,
         integer_key,

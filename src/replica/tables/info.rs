@@ -5,6 +5,7 @@ use crate::servers::sharding::Sharding;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_api::tablet::Sources;
+use untorn_core::coordinator::Labels;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{SourceTabletId, TableId, TableSchema};
 
@@ -58,6 +59,8 @@ pub struct TableInfo {
     pub added: Vec<usize>,
     /// Each column's value in the rows that lack it, unless that is NULL. It may be empty if none has one.
     pub fills: Vec<Option<String>>,
+    /// Set if its rows may have former names of enum labels.
+    pub labels: Option<Labels>,
     /// The columns that have a different type in some version.
     pub retyped: Vec<usize>,
     /// The key columns whose type has equal values with different texts, such as `1.0` and `1.00`.

@@ -1,5 +1,6 @@
 //! A migration that changes only a source's catalog changes only the replica's.
 
+mod labels;
 mod needs_copy;
 mod random;
 mod rewrites;

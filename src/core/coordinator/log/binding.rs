@@ -1,11 +1,12 @@
 //! Changes that only touch a source's catalog, and that a replica whose schema follows makes
-//! without a copy: renamed tables and columns, and new columns with a constant default.
+//! without a copy: renamed tables, columns and enum labels, and new columns with a constant default.
 //!
 //! A source identifies a table by its OID and a column by its attribute number, but rows name
 //! them. Rows that are still on their way, and rows of servers that have yet to migrate, have the
 //! old names and lack the new columns. A table's [`Bindings`] say where their values belong. They
 //! hold for older and newer rows alike, so the order of those rows does not matter.
 
+use super::Labels;
 use crate::definition::TableDefinition;
 use crate::record::{Column, OpId, SourceTabletId, TableId, TableSchema};
 use serde::{Deserialize, Serialize};
@@ -36,6 +37,8 @@ pub struct Bindings {
     pub aliases: BTreeMap<String, String>,
     /// By the replica's name of the column.
     pub fills: BTreeMap<String, Fill>,
+    /// Set if a label that its columns use was renamed since its last copy.
+    pub labels: Option<Labels>,
 }
 
 impl Bindings {
@@ -101,6 +104,11 @@ impl Bindings {
         if let Some(fill) = self.fills.remove(from) {
             self.fills.insert(to.to_owned(), fill);
         }
+        if let Some(labels) = &mut self.labels
+            && let Some(shape) = labels.shapes.remove(from)
+        {
+            labels.shapes.insert(to.to_owned(), shape);
+        }
     }
 }
 
@@ -134,6 +142,14 @@ pub enum Step {
         /// The names of the key's columns, in order.
         key: Vec<String>,
     },
+    RenameLabel {
+        /// The enum's OID at the source.
+        id: u32,
+        /// Its name in SQL, with its schema.
+        type_name: String,
+        from: String,
+        to: String,
+    },
 }
 
 impl fmt::Display for Step {
@@ -144,6 +160,9 @@ impl fmt::Display for Step {
             Self::AddColumn { name, .. } => write!(f, "add column {name} with a default"),
             Self::AddNullColumn { name, .. } => write!(f, "add column {name}"),
             Self::Upsert { .. } => write!(f, "replace one server's rows by their keys"),
+            Self::RenameLabel { type_name, from, to, .. } => {
+                write!(f, "rename label {from} of {type_name} to {to}")
+            }
         }
     }
 }

@@ -8,6 +8,7 @@ mod entry;
 mod fact;
 mod hold;
 mod incident;
+mod labels;
 mod local;
 mod published;
 mod scope;
@@ -23,6 +24,7 @@ pub use entry::{
 pub use fact::{ApplyingFact, Fact, InvolvedStream, Involvement, Report};
 pub use hold::{Awaited, HoldItem, RemovalItem};
 pub use incident::IncidentItem;
+pub use labels::{Labels, Shape};
 pub use local::LocalItem;
 pub use published::{ColumnDetails, OldValue, PublishedColumn, PublishedTable, RelationInfo};
 pub(crate) use scope::REWRITTEN;

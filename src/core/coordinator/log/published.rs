@@ -39,12 +39,14 @@ pub struct PublishedTable {
     pub details: Option<Arc<BTreeMap<i16, ColumnDetails>>>,
 }
 
-/// What a replica needs to add a column without a copy.
+/// What a replica needs to add or change a column without a copy.
 #[derive(Clone, PartialEq, Eq, Debug, Hash)]
 pub struct ColumnDetails {
     /// The type in SQL, with its schema and modifiers.
     pub sql_type: String,
     pub old_value: OldValue,
+    /// Set if its values contain the labels of an enum.
+    pub shape: Option<super::Shape>,
 }
 
 /// What a column contains in the rows that existed when it was added, provided that the table has

@@ -116,7 +116,7 @@ impl<'a> Scope<'a> {
             Some("its key has changed")
         } else if !self.sent.is_empty() || !newer.sent.is_empty() || self.omitted_operations() > 0 {
             Some("the publication sends only a part of it")
-        } else if self.file != newer.file && !self.traces().are_rewrites_noted(&newer.traces()) {
+        } else if self.file != newer.file && !self.has_notes(newer) {
             Some("only the event triggers can tell that a rewrite has kept the keys")
         } else if self.is_text_form_changed(newer) || self.have_open_transactions_ended(newer) {
             Some("a type or an object that its values refer to was altered")
@@ -160,6 +160,11 @@ impl<'a> Scope<'a> {
         let newer_traces = newer.traces();
         traces.are_rewrites_noted(&newer_traces)
             && (self.file != newer.file || traces.may_have_been_unlogged(&newer_traces))
+    }
+
+    /// Whether the event triggers have been active from this scope until `newer`.
+    pub(crate) fn has_notes(&self, newer: &Self) -> bool {
+        self.traces().are_rewrites_noted(&newer.traces())
     }
 
     fn traces(&self) -> Traces<'a> {

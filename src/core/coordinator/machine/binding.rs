@@ -69,7 +69,7 @@ pub(super) struct Changes {
 
 impl Changes {
     /// Returns a change of a table's bindings that leaves the replica's table as it is.
-    fn of_bindings(table: TableId, bindings: Bindings) -> Self {
+    pub(super) fn of_bindings(table: TableId, bindings: Bindings) -> Self {
         let alterations = vec![Alteration { table, steps: Vec::new(), bindings }];
         Self { alterations, ..Self::default() }
     }

@@ -224,6 +224,7 @@ impl ColumnChange<'_> {
             Some(ColumnDetails {
                 old_value: OldValue::Constant { type_name, value },
                 sql_type,
+                ..
             }) => Some(Fill {
                 type_name: type_name.clone(),
                 sql_type: sql_type.clone(),

@@ -9,7 +9,7 @@
 //! | marked transactions: which are decided together, and when a part is abandoned | `groups`, `marked_parts` |
 //! | delivering decisions to the replica tablets | `delivery`, `joint_commits` |
 //! | tables and their copies | `tables`, `copying`, `copy_requests`, `replacing`, `upserts`, `recopying`, `dropping` |
-//! | changes that need no copy; why the others do | `binding`, `renaming`, `column_changes`, `rewrites`; `copy_reasons` |
+//! | changes that need no copy; why the others do | `binding`, `renaming`, `column_changes`, `relabeling`, `rewrites`; `copy_reasons` |
 //! | tables that a cluster distributes over its nodes | `distributed` |
 //! | streams that join and leave; changes that a source cannot send | `joining`, `omitted_changes` |
 //! | holds and rebuilds; removed servers | `holding`; `removing` |
@@ -56,6 +56,7 @@ mod promoting;
 mod pulling;
 mod reading;
 mod recopying;
+mod relabeling;
 mod removing;
 mod renaming;
 mod replacing;

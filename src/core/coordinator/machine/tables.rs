@@ -352,7 +352,8 @@ impl Coordinator {
             return Ok(self.log.promise(Vec::new()));
         }
         let tables = &*self.follow_tables(now, stream, flushed, tables);
-        let mut unfollowed = self.follow_columns(now, stream, flushed, tables);
+        let mut unfollowed = self.follow_labels(now, stream, flushed, tables);
+        unfollowed.extend(self.follow_columns(now, stream, flushed, tables));
         let known = self.state().copies(stream);
         let published: BTreeSet<&str> = tables.iter().map(|table| table.name.as_str()).collect();
         let removed = known.iter().filter(|copy| !published.contains(copy.table.as_str()));
@@ -456,6 +457,9 @@ impl Coordinator {
         }
         if required.has_other_columns && !self.keeps_bindings(stream, table) {
             self.unbind_columns(now, &table.name);
+        }
+        if required.needs_copy {
+            self.forget_labels(now, stream, &table.name);
         }
         if let Some(Ok(kept)) = upsert {
             self.request_upsert(now, stream, &table.name, after, kept);

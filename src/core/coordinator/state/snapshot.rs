@@ -255,7 +255,8 @@ mod tests {
     use crate::coordinator::log::{CdcItem, IncidentItem, Item, LocalItem};
     use crate::coordinator::state::{Branch, MarkedPart, Transaction};
     use crate::coordinator::{
-        Alteration, Awaited, BindingItem, Bindings, ColumnHistory, Fill, HoldItem, KeptKeys, Step,
+        Alteration, Awaited, BindingItem, Bindings, ColumnHistory, Fill, HoldItem, KeptKeys,
+        Labels, Shape, Step,
     };
     use crate::pg_text::scalar::{from_hex, hex};
     use crate::record::{
@@ -287,13 +288,14 @@ mod tests {
          000000000000010001056368696c64016100000107736b6970706564000001010101016d0201010d000e0f01\
          016d0100010d0101010000000000000000000005120110111200000113141500010001720000010101740401\
          0400000000000001017401620000",
-        "0defc8d8aa000000050400000100016100000000000000000001000000000000000000000000000003000105\
-         080116040001740175010101610162020163016e017301760301640173017501017401000174010161016201\
-         0163016e0173017600000000000001010203010006070100010761626f7274656400090a8080a0cb98010100\
-         0101740173010b0c00000000000000010001056368696c64016100000107736b697070656400000101010101\
-         6d0201010d000e0f01016d0100010d0101010000000000000000000005120110111200000113141500010001\
-         7200000101017404010400000000000001017401620000010175017501017401000174010161016201016301\
-         6e01730176050100017517183201000101780134010101",
+        "0d15edf2bf000000050400000100016100000000000000000001000000000000000000000000000003000105\
+         080116060001740175010101610162020163016e017301760301640173040001016b051b0165016c016d0175\
+         010174010001740101610162010163016e017301760100010162010202000103001b0165011b01016c016d01\
+         016c00000000000001010203010006070100010761626f7274656400090a8080a0cb98010100010174017301\
+         0b0c00000000000000010001056368696c64016100000107736b6970706564000001010101016d0201010d00\
+         0e0f01016d0100010d0101010000000000000000000005120110111200000113141500010001720000010101\
+         74040104000000000000010174016200000101750175010174010001740101610162010163016e0173017601\
+         00010162010202000103001b0165011b01016c016d01016c050100017517183201000101780134010101",
     ];
 
     fn time(time: u64) -> HybridTime {
@@ -357,11 +359,24 @@ mod tests {
             bindings.aliases.insert("a".into(), "b".into());
             let fill = Fill { type_name: "n".into(), sql_type: "s".into(), value: "v".into() };
             bindings.fills.insert("c".into(), fill.clone());
+            let mut labels = Labels::new(STREAM);
+            let label = Shape::Enum { id: 27, name: "e".into() };
+            let fields = Shape::Fields(vec![None, Some(Shape::Range(Box::new(label)))]);
+            labels.shapes.insert("b".into(), Shape::Array(Box::new(fields)));
+            labels.former.entry(27).or_default().rename("l", "m");
+            bindings.labels = Some(labels);
             let steps = vec![
                 Step::RenameTable { from: "t".into(), to: "u".into(), with_schema: true },
                 Step::RenameColumn { from: "a".into(), to: "b".into() },
                 Step::AddColumn { name: "c".into(), fill },
                 Step::AddNullColumn { name: "d".into(), sql_type: "s".into() },
+                Step::Upsert { stream: STREAM, key: vec!["k".into()] },
+                Step::RenameLabel {
+                    id: 27,
+                    type_name: "e".into(),
+                    from: "l".into(),
+                    to: "m".into(),
+                },
             ];
             let alteration = Alteration { table: TableId(22), steps, bindings };
             state.apply(&Item::Binding(BindingItem::Altered(vec![alteration])));

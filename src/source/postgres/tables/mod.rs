@@ -16,6 +16,7 @@ mod raw_copy;
 pub mod relation;
 mod row_identity;
 pub mod rules;
+mod shapes;
 pub mod shards;
 mod traces;
 pub mod type_parts;

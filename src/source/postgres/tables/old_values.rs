@@ -2,6 +2,7 @@
 //! default in its catalog, and writes it into no existing row.
 
 use super::relation::{PublishedRelation, type_names};
+use super::shapes::Shapes;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use untorn_core::coordinator::{ColumnDetails, OldValue};
@@ -31,6 +32,7 @@ pub(super) async fn load(sql: &mut Sql, tables: &[PublishedRelation]) -> Result<
     let filled = rows.iter().filter(|row| row.get::<_, bool>("has_value"));
     let types: Vec<u32> = filled.map(|row| row.get("atttypid")).collect();
     let names = type_names(sql, &types).await?;
+    let shapes = Shapes::load(sql, rows.iter().map(|row| row.get("atttypid"))).await?;
     let mut found: HashMap<u32, BTreeMap<i16, ColumnDetails>> = HashMap::new();
     for row in rows {
         let type_name = names.get(&row.try_get("atttypid")?).cloned();
@@ -41,8 +43,9 @@ pub(super) async fn load(sql: &mut Sql, tables: &[PublishedRelation]) -> Result<
         };
         // The name of a type that has been dropped meanwhile is NULL.
         let sql_type = row.try_get::<_, Option<String>>("sql_type")?.unwrap_or_default();
+        let shape = shapes.of(row.try_get("atttypid")?);
         let columns = found.entry(row.try_get("attrelid")?).or_default();
-        columns.insert(row.try_get("attnum")?, ColumnDetails { sql_type, old_value });
+        columns.insert(row.try_get("attnum")?, ColumnDetails { sql_type, old_value, shape });
     }
     Ok(found.into_iter().map(|(table, columns)| (table, Arc::new(columns))).collect())
 }

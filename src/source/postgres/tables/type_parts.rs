@@ -10,6 +10,10 @@ use untorn_pg_client::{Failure, Sql};
 /// The first OID of a user-defined type.
 pub const FIRST_USER_OID: u32 = 16_384;
 
+/// The most bytes of one enum's labels that the transaction log stores with each table that uses it.
+/// Renaming a label of a larger one needs a copy.
+const LABEL_BYTES_MAX: i64 = 4096;
+
 /// A kind of catalog object whose names are the text form of values.
 struct ObjectKind {
     /// The suffix for [`NAMES`].
@@ -141,10 +145,15 @@ impl TypeParts {
                      pg_catalog.string_agg(
                          pg_catalog.lpad(pg_catalog.to_hex(pg_catalog.hashtext(e.enumlabel::text) & 65535), 4, '0'), '' ORDER BY e.oid) AS labels,
                      pg_catalog.string_agg(
-                         pg_catalog.lpad(pg_catalog.to_hex(e.xmin::text::int8 & 65535), 4, '0'), '' ORDER BY e.oid) AS writers
+                         pg_catalog.lpad(pg_catalog.to_hex(e.xmin::text::int8 & 65535), 4, '0'), '' ORDER BY e.oid) AS writers,
+                     CASE WHEN pg_catalog.sum(pg_catalog.octet_length(e.enumlabel::text)) <= $3
+                         AND (pg_catalog.getdatabaseencoding() = 'UTF8' OR pg_catalog.bool_and(e.enumlabel ~ '^[ -~]*$'))
+                     THEN pg_catalog.string_agg(pg_catalog.encode(
+                         pg_catalog.convert_to(e.enumlabel::text, pg_catalog.getdatabaseencoding()), 'hex') || '.', '' ORDER BY e.oid) END AS names
                  FROM pg_catalog.pg_enum e WHERE e.enumtypid = ANY (ARRAY(SELECT part FROM tree)) GROUP BY 1)
              SELECT tree.of, parts.said, tree.part FROM tree JOIN pg_catalog.pg_type t ON t.oid = tree.part CROSS JOIN LATERAL (
                  SELECT t.oid || ':e' || labels FROM enums WHERE enums.of = t.oid
+                 UNION ALL SELECT t.oid || '.l:l' || names FROM enums WHERE enums.of = t.oid AND names IS NOT NULL
                  UNION ALL SELECT t.oid || '.' || c.system_identifier % 1000000007 || ':' || writers
                      FROM enums, pg_catalog.pg_control_system() c WHERE enums.of = t.oid
                  UNION ALL SELECT t.oid || ':c' || pg_catalog.count(*) || '.' || pg_catalog.string_agg(a.attnum || '.' || a.atttypid, '.' ORDER BY a.attnum)
@@ -155,9 +164,8 @@ impl TypeParts {
         let requested: Vec<u32> = requested.into_iter().collect();
         let mut found = Self::default();
         let mut named: BTreeMap<u32, BTreeSet<u32>> = BTreeMap::new();
-        for row in
-            sql.query(query, &[&requested, &reg_types.iter().copied().collect::<Vec<_>>()]).await?
-        {
+        let reg_types: Vec<u32> = reg_types.into_iter().collect();
+        for row in sql.query(query, &[&requested, &reg_types, &LABEL_BYTES_MAX]).await? {
             match row.get::<_, Option<String>>(1) {
                 Some(part) => _ = found.parts.entry(row.get(0)).or_default().insert(part),
                 None => _ = named.entry(row.get(2)).or_default().insert(row.get(0)),

@@ -18,7 +18,8 @@ fn table(text: &str) -> PublishedTable {
             "?" => OldValue::Unknown,
             value => OldValue::Constant { type_name: "int4".into(), value: value.into() },
         };
-        details.insert(number, ColumnDetails { sql_type: "integer".into(), old_value });
+        details
+            .insert(number, ColumnDetails { sql_type: "integer".into(), old_value, shape: None });
         columns.push(PublishedColumn { number, name: name.into(), type_id: 23, filled: false });
     }
     let scope = format!("#1 t 0/key:1,trace-numbers:{numbers} 1:1 ");

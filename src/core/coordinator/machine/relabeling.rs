@@ -1,0 +1,168 @@
+//! Follows a renamed enum label without a copy, if there is one source server. `log/labels.rs` explains
+//! how rows with the old name are translated.
+//!
+//! A reading of the catalog does not show which names a label had in between. If it is the only label of
+//! its enum that changed, none of those was another label's, so the replica rejects them.
+
+use super::Coordinator;
+use super::binding::{Changes, Unfollowed, bindings_of};
+use super::column_changes::Reason;
+use crate::coordinator::log::{
+    Alteration, BindingItem, Bindings, ColumnHistory, CommitOrder, Item, Labels, PublishedTable,
+    Scope, Shape, Step,
+};
+use crate::record::{HybridTime, OpId, SourceTabletId};
+
+/// Returns the old and the new name of an enum's only changed label.
+fn single_rename(known: &Scope<'_>, newer: &Scope<'_>, id: u32) -> Option<(String, String)> {
+    let (before, now) = (known.labels(id)?, newer.labels(id)?);
+    if before.len() != now.len() {
+        return None;
+    }
+    let mut changed = before.into_iter().zip(now).filter(|(before, now)| before != now);
+    let (from, to) = changed.next()?;
+    (changed.next().is_none() && from.name != to.name).then_some((from.name, to.name))
+}
+
+fn reused_name() -> Reason {
+    "an enum label has a name that another label had".to_owned()
+}
+
+/// Refuses a label that has a former name, because rows with that name could mean either label.
+fn check_unused(labels: &Labels, scope: &Scope<'_>) -> Result<(), Reason> {
+    for id in scope.enums() {
+        let Some(former) = labels.former.get(&id) else { continue };
+        let current = scope.labels(id).ok_or_else(reused_name)?;
+        if current.iter().any(|label| former.all.contains_key(&label.name)) {
+            return Err(reused_name());
+        }
+    }
+    Ok(())
+}
+
+impl Coordinator {
+    /// Follows the renamed labels in a reading of a stream's catalog. What is followed is logged in the
+    /// part's scope, so that comparing the two afterward finds no reason for a copy.
+    pub(super) fn follow_labels(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        flushed: OpId,
+        tables: &[PublishedTable],
+    ) -> Unfollowed {
+        let mut changes = Changes::default();
+        let mut unfollowed = Unfollowed::new();
+        for table in tables {
+            if let Err(reason) = self.follow_labels_of(stream, flushed, table, &mut changes) {
+                unfollowed.insert(table.name.clone(), reason);
+            }
+        }
+        self.log_changes(now, changes);
+        unfollowed
+    }
+
+    fn follow_labels_of(
+        &self,
+        stream: SourceTabletId,
+        flushed: OpId,
+        table: &PublishedTable,
+        changes: &mut Changes,
+    ) -> Result<(), Reason> {
+        let (state, name) = (self.state(), &*table.name);
+        let known = Scope::parse(state.scope(stream, name));
+        let newer = Scope::parse(&table.scope);
+        let is_changed = |id: &u32| known.parts_of(*id).ne(newer.parts_of(*id));
+        let changed: Vec<u32> = newer.enums().filter(is_changed).collect();
+        if changed.is_empty() {
+            return Ok(());
+        }
+        let Some((table_id, _)) = state.tables.find(name) else { return Ok(()) };
+        let before = bindings_of(state, name);
+        let mut bindings = before.clone();
+        let mut labels = bindings.labels.take().unwrap_or_else(|| Labels::new(stream));
+        if labels.stream != stream {
+            return Ok(());
+        }
+        let shapes = self.translatable_shapes(stream, table, &bindings).unwrap_or_default();
+        let (mut steps, mut followed) = (Vec::new(), Vec::new());
+        for id in changed {
+            let type_name = shapes.iter().find_map(|(_, shape)| shape.name_of(id));
+            match type_name.zip(single_rename(&known, &newer, id)) {
+                Some((type_name, (from, to))) => {
+                    if !labels.former.entry(id).or_default().rename(&from, &to) {
+                        return Err(reused_name());
+                    }
+                    steps.push(Step::RenameLabel { id, type_name: type_name.to_owned(), from, to });
+                    followed.push(id);
+                }
+                None => labels.former.get_mut(&id).into_iter().for_each(|n| n.translated.clear()),
+            }
+        }
+        check_unused(&labels, &newer)?;
+        if !followed.is_empty() {
+            labels.shapes.extend(shapes);
+            for (column, fill) in &mut bindings.fills {
+                if let Some(value) = labels.translate(column, &fill.value) {
+                    fill.value = value;
+                }
+            }
+            let scope = known.with_enums_of(&newer, &followed);
+            let history = ColumnHistory { until: flushed, ..self.current_history(stream, name) };
+            changes.items.extend([
+                Item::Scoped { stream, table: name.to_owned(), scope },
+                Item::Binding(BindingItem::History { stream, table: name.to_owned(), history }),
+            ]);
+        }
+        if !labels.former.is_empty() {
+            bindings.labels = Some(labels);
+        }
+        if bindings != before {
+            changes.alterations.push(Alteration { table: table_id, steps, bindings });
+        }
+        Ok(())
+    }
+
+    /// Returns the columns that contain labels, by the replica's names, if a rename may be followed.
+    fn translatable_shapes(
+        &self,
+        stream: SourceTabletId,
+        table: &PublishedTable,
+        bindings: &Bindings,
+    ) -> Option<Vec<(String, Shape)>> {
+        let state = self.state();
+        let known = &self.settled_part(stream, &table.name)?.published;
+        let scope = Scope::parse(state.scope(stream, &table.name));
+        // The notes keep readers from rows that are ahead of this reading. The other order of decisions
+        // tells keys apart by their text.
+        let is_possible = state.live_streams().count() == 1
+            && state.commit_order == CommitOrder::Ordered
+            && known.relation == table.relation
+            && scope.has_notes(&Scope::parse(&table.scope));
+        if !is_possible {
+            return None;
+        }
+        let mut shapes = Vec::new();
+        for column in &table.columns {
+            let Some(shape) = &table.details_of(column.number)?.shape else { continue };
+            // The same reading may rename the column, which is followed afterward.
+            let before = known.columns.iter().find(|known| known.number == column.number);
+            let name = bindings.column(&before.unwrap_or(column).name);
+            shapes.push((name.to_owned(), shape.clone()));
+        }
+        Some(shapes)
+    }
+
+    /// Stops translating a part's rows, because it is about to be copied and may have other types then.
+    pub(super) fn forget_labels(&mut self, now: HybridTime, stream: SourceTabletId, table: &str) {
+        let state = self.state();
+        let Some(bindings) = state.bound.get(table) else { return };
+        let is_over =
+            |labels: &Labels| labels.stream == stream || state.head(labels.stream).is_none();
+        if bindings.labels.as_ref().is_some_and(is_over)
+            && let Some((id, _)) = state.tables.find(table)
+        {
+            let bindings = Bindings { labels: None, ..bindings.clone() };
+            self.log_changes(now, Changes::of_bindings(id, bindings));
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Gives the enum labels in a run of writes their current names. That precedes coalescing, because a
+//! label may be part of a key.
+
+use super::coalesce::{CellRef, RunError, corrupt, decode_row, decode_version};
+use crate::state::table_parts::TableParts;
+use crate::tables::info::{TableCache, TableInfo, newest};
+use bytes::Bytes;
+use memchr::memmem;
+use std::collections::BTreeSet;
+use untorn_core::coordinator::Labels;
+use untorn_core::record::{Cell, Column, Key, Row, SourceTabletId, TableId};
+use untorn_store::engine::StagedWrites;
+use untorn_store::format::{Raw, StoredOp, StoredWrite, encode_row};
+
+/// The new bytes of one write.
+struct Translated {
+    /// The index of its item in the run, and its own index within that.
+    at: (usize, usize),
+    key: Key,
+    row: Vec<u8>,
+    /// The key that unchanged cells are filled from.
+    from: Option<Key>,
+}
+
+/// The writes of a run that differ from the staged ones.
+pub struct Relabeled(Vec<Translated>);
+
+/// Returns a table's newest information, if a stream's writes to it may need translating.
+fn labels_of(
+    cache: &TableCache,
+    table: TableId,
+    stream: SourceTabletId,
+) -> Option<(&TableInfo, &Labels)> {
+    let info = newest(cache, table)?;
+    Some((info, info.labels.as_ref().filter(|labels| labels.stream == stream)?))
+}
+
+fn row_of<'a>(op: &StoredOp<'a>) -> Option<&'a [u8]> {
+    match *op {
+        StoredOp::Put(row)
+        | StoredOp::Insert(row)
+        | StoredOp::Remove(row)
+        | StoredOp::Fill { row, .. } => Some(row.0),
+        StoredOp::Delete | StoredOp::Truncate => None,
+    }
+}
+
+/// Rules out most writes without decoding them. Quotes and backslashes are escaped in nested values.
+/// The key that cells are filled from is also that of a delete, but possibly in another run.
+fn may_have_former_name(write: &StoredWrite<'_>, labels: &Labels) -> bool {
+    let from = match write.op {
+        StoredOp::Fill { from: Some(from), .. } => from.0,
+        _ => &[],
+    };
+    let texts = [write.key.0, row_of(&write.op).unwrap_or_default(), from];
+    labels.translated().any(|name| {
+        let plain = name.split(['"', '\\']).next().unwrap_or_default().as_bytes();
+        texts.iter().any(|text| memmem::find(text, plain).is_some())
+    })
+}
+
+fn translate(labels: &Labels, column: &Column, text: &[u8]) -> Vec<u8> {
+    let translated =
+        str::from_utf8(text).ok().and_then(|text| labels.translate(&column.name, text));
+    translated.map_or_else(|| text.to_vec(), String::into_bytes)
+}
+
+fn translate_key(info: &TableInfo, labels: &Labels, key: &[u8]) -> Key {
+    let key = Key(Bytes::copy_from_slice(key));
+    let Some(texts) = key.columns().filter(|texts| texts.len() == info.key.len()) else {
+        return key;
+    };
+    let columns = info.schema.columns.iter().filter(|column| column.key);
+    let texts: Vec<Vec<u8>> =
+        columns.zip(&texts).map(|(column, text)| translate(labels, column, text)).collect();
+    Key::from_columns(texts.iter().map(Vec::as_slice))
+}
+
+fn translate_write(
+    at: (usize, usize),
+    write: &StoredWrite<'_>,
+    (newest, labels): (&TableInfo, &Labels),
+    cache: &TableCache,
+) -> Result<Translated, RunError> {
+    let from = match write.op {
+        StoredOp::Fill { from: Some(from), .. } => Some(translate_key(newest, labels, from.0)),
+        _ => None,
+    };
+    let Some(bytes) = row_of(&write.op) else {
+        let key = translate_key(newest, labels, write.key.0);
+        return Ok(Translated { at, key, row: Vec::new(), from });
+    };
+    let id = (write.table, decode_version(bytes)?);
+    let info = cache.get(&id).ok_or_else(|| RunError::UnknownTables(vec![id]))?;
+    let columns = &info.schema.columns;
+    let cell = |(index, cell): (usize, &CellRef<'_>)| match (cell, columns.get(index)) {
+        (CellRef::Null, _) => Cell::Null,
+        (CellRef::Unchanged, _) => Cell::Unchanged,
+        (CellRef::Text(text), Some(column)) => Cell::Text(translate(labels, column, text).into()),
+        (CellRef::Text(text), None) => Cell::Text(Bytes::copy_from_slice(text)),
+    };
+    let cells: Vec<Cell> = decode_row(bytes)?.cells.iter().enumerate().map(cell).collect();
+    let key = if Key::has_content(write.key.0) {
+        let content = Key::of_content(&labels.stream.to_string(), columns, &cells);
+        let origin = &write.key.0[Key::routing_part(write.key.0).len()..];
+        Key([&content.0[..], origin].concat().into())
+    } else {
+        translate_key(info, labels, write.key.0)
+    };
+    let row = encode_row(&Row { schema_version: id.1, cells }).map_err(corrupt)?;
+    Ok(Translated { at, key, row, from })
+}
+
+impl Relabeled {
+    /// Returns `None` if the run has no former name. Tables that are not cached are left alone, because
+    /// the run is prepared again once they are.
+    pub fn of(
+        staged: &[StagedWrites<'_>],
+        cache: &TableCache,
+        hidden: &TableParts,
+    ) -> Result<Option<Self>, RunError> {
+        if cache.values().all(|info| info.labels.is_none()) {
+            return Ok(None);
+        }
+        let mut parts = BTreeSet::new();
+        for StagedWrites { stream, writes, .. } in staged {
+            for write in writes {
+                let found = labels_of(cache, write.table, *stream);
+                if found.is_some_and(|(_, labels)| may_have_former_name(write, labels)) {
+                    parts.insert((write.table, *stream));
+                }
+            }
+        }
+        parts.retain(|part| !hidden.contains(part));
+        if parts.is_empty() {
+            return Ok(None);
+        }
+        // Rows without a key are matched by a hash, which all of the part's writes must compute alike.
+        let mut all = Vec::new();
+        for (item, StagedWrites { stream, writes, .. }) in staged.iter().enumerate() {
+            for (index, write) in writes.iter().enumerate() {
+                if parts.contains(&(write.table, *stream))
+                    && let Some(found) = labels_of(cache, write.table, *stream)
+                {
+                    all.push(translate_write((item, index), write, found, cache)?);
+                }
+            }
+        }
+        Ok(Some(Self(all)))
+    }
+
+    /// Returns the run that this was made of, with the translated writes.
+    pub fn apply<'a>(&'a self, staged: &[StagedWrites<'a>]) -> Vec<StagedWrites<'a>> {
+        let copy = |item: &StagedWrites<'a>| StagedWrites { writes: item.writes.clone(), ..*item };
+        let mut run: Vec<StagedWrites<'a>> = staged.iter().map(copy).collect();
+        for Translated { at: (item, index), key, row, from } in &self.0 {
+            let Some(write) = run.get_mut(*item).and_then(|item| item.writes.get_mut(*index))
+            else {
+                continue;
+            };
+            let row = Raw(row);
+            write.key = Raw(&key.0);
+            write.op = match write.op {
+                StoredOp::Put(_) => StoredOp::Put(row),
+                StoredOp::Insert(_) => StoredOp::Insert(row),
+                StoredOp::Remove(_) => StoredOp::Remove(row),
+                StoredOp::Fill { .. } => {
+                    StoredOp::Fill { row, from: from.as_ref().map(|from| Raw(&from.0)) }
+                }
+                op @ (StoredOp::Delete | StoredOp::Truncate) => op,
+            };
+        }
+        run
+    }
+}
