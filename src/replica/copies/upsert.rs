@@ -17,7 +17,7 @@ use super::differences::{COPY, column_list};
 use super::direct::scan;
 use super::transfer::Transfer;
 use crate::error::{ReplicaError, is_refusal};
-use crate::limits::{HELD_GROUP_DECISIONS, REPLICA_RUN_BYTES};
+use crate::limits::{COMPARED_TABLES_MAX, HELD_GROUP_DECISIONS, REPLICA_RUN_BYTES};
 use crate::promotion::jobs;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
@@ -114,6 +114,21 @@ impl<S: Store> PostgresReplica<S> {
         steps.any(|step| matches!(step, Step::Upsert { stream, .. } if *stream == part.stream))
     }
 
+    /// Asks for copies from all servers of the tables that one transaction cannot compare as well.
+    pub(crate) fn limit_upserts(&self, (from, to): (LogPosition, LogPosition)) {
+        let mut upserts = self.staging.alterations(from, to);
+        upserts.retain(|(_, one)| one.steps.iter().any(|step| matches!(step, Step::Upsert { .. })));
+        if upserts.len() <= COMPARED_TABLES_MAX {
+            return;
+        }
+        let replaced = self.replaced_tables((from, to));
+        upserts.retain(|(_, one)| !replaced.contains(&one.table));
+        for (position, one) in upserts.iter().skip(COMPARED_TABLES_MAX) {
+            let cause = "too many tables were rewritten at once";
+            self.copy_instead((one.table, *position), &one.bindings.name, cause);
+        }
+    }
+
     /// Deletes the rows that the skipped changes have replaced, in the transaction that advances the
     /// server from one position to another.
     pub(crate) async fn begin_upserts(
@@ -134,6 +149,12 @@ impl<S: Store> PostgresReplica<S> {
             return Ok(upserts);
         }
         let tables: BTreeSet<TableId> = keys.keys().map(|(table, _)| *table).collect();
+        // This transaction may change a column's type, which would otherwise cause another copy.
+        let names: Vec<String> = tables.iter().map(|table| self.bound_name(*table)).collect();
+        session
+            .first()
+            .execute("DELETE FROM untorn.layouts WHERE name = ANY ($1)", &[&names])
+            .await?;
         for (table, stream, switch) in self.staging.switches() {
             let is_within = from < switch.position && switch.position <= to;
             if is_within && switch.base.is_some() && tables.contains(&table) {
@@ -256,9 +277,7 @@ impl<S: Store> PostgresReplica<S> {
             return Ok(Err("its columns changed while it was being copied"));
         };
         let session = session.first();
-        // This transaction may have changed a column's type, which would otherwise cause another copy.
-        let name = self.bound_name(transfer.table);
-        session.execute("DELETE FROM untorn.layouts WHERE name = $1", &[&name]).await?;
+        session.compared_tables += 1;
         let Some(info) = loaded.info else { return Ok(Ok(())) };
         if info.key.is_empty() {
             return Ok(Err("its copy has no key"));

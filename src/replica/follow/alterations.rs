@@ -91,6 +91,7 @@ impl<S: Store> PostgresReplica<S> {
     /// of the change that needs it.
     pub(crate) fn unaltered_tables(&self, span: Span) -> Vec<(TableId, LogPosition)> {
         self.check_renamed_labels(span);
+        self.limit_upserts(span);
         let mut unaltered = self.unaltered.lock();
         unaltered.retain(|_, position| *position > span.0);
         // A copy from before the change does not help.

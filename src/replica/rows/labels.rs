@@ -46,7 +46,6 @@ fn row_of<'a>(op: &StoredOp<'a>) -> Option<&'a [u8]> {
 }
 
 /// Rules out most writes without decoding them. Quotes and backslashes are escaped in nested values.
-/// The key that cells are filled from is also that of a delete, but possibly in another run.
 fn may_have_former_name(write: &StoredWrite<'_>, labels: &Labels) -> bool {
     let from = match write.op {
         StoredOp::Fill { from: Some(from), .. } => from.0,
@@ -56,6 +55,32 @@ fn may_have_former_name(write: &StoredWrite<'_>, labels: &Labels) -> bool {
     labels.translated().any(|name| {
         let plain = name.split(['"', '\\']).next().unwrap_or_default().as_bytes();
         texts.iter().any(|text| memmem::find(text, plain).is_some())
+    })
+}
+
+/// Whether a write that may have a former name has one. If its row cannot be read yet, it counts.
+fn has_former_name(
+    write: &StoredWrite<'_>,
+    (newest, labels): (&TableInfo, &Labels),
+    cache: &TableCache,
+) -> bool {
+    let differs =
+        |key: &[u8]| !Key::has_content(key) && translate_key(newest, labels, key).0 != key;
+    let from = match write.op {
+        StoredOp::Fill { from, .. } => from,
+        _ => None,
+    };
+    if differs(write.key.0) || from.is_some_and(|from| differs(from.0)) {
+        return true;
+    }
+    let Some(bytes) = row_of(&write.op) else { return false };
+    let Ok(row) = decode_row(bytes) else { return true };
+    let Some(info) = cache.get(&(write.table, row.version)) else { return true };
+    info.schema.columns.iter().zip(&row.cells).any(|(column, cell)| match cell {
+        CellRef::Text(text) if labels.shapes.contains_key(&column.name) => {
+            translate(labels, column, text) != *text
+        }
+        _ => false,
     })
 }
 
@@ -125,8 +150,10 @@ impl Relabeled {
         let mut parts = BTreeSet::new();
         for StagedWrites { stream, writes, .. } in staged {
             for write in writes {
-                let found = labels_of(cache, write.table, *stream);
-                if found.is_some_and(|(_, labels)| may_have_former_name(write, labels)) {
+                if let Some(found @ (_, labels)) = labels_of(cache, write.table, *stream)
+                    && may_have_former_name(write, labels)
+                    && has_former_name(write, found, cache)
+                {
                     parts.insert((write.table, *stream));
                 }
             }

@@ -1,6 +1,8 @@
 //! A rewrite at one of several servers copies only that server's rows, if it has kept their keys.
 
 use crate::follow_schema::{POLLING, Site, until_followed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use tokio_postgres::Client;
 
 /// The servers' keys interleave, and their other values are equal, so that a row with a shifted key
@@ -221,4 +223,60 @@ async fn a_rewrite_may_come_with_other_changes() {
         "BEGIN; ALTER TABLE t ALTER id TYPE bigint USING id + 300; PREPARE TRANSACTION 'p'";
     site.sources[0].execute(prepared).await;
     site.copies_for(0, "COMMIT PREPARED 'p'").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn partitions_and_referencing_tables_are_copied_once() {
+    let tables = "CREATE TABLE p (id serial, day int, note text, PRIMARY KEY (id, day)) PARTITION BY RANGE (day);
+        CREATE TABLE low PARTITION OF p FOR VALUES FROM (0) TO (10); CREATE TABLE high PARTITION OF p DEFAULT;
+        CREATE TABLE child (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, parent int, day int,
+            FOREIGN KEY (parent, day) REFERENCES p);
+        CREATE VIEW notes AS SELECT note FROM p;
+        INSERT INTO p VALUES (inet_server_port(), 20, 'x');
+        INSERT INTO child OVERRIDING SYSTEM VALUE SELECT id, id, day FROM p";
+    let site = Site::start(2, tables).await;
+    // The first server has no rows in this partition.
+    site.copies_for(1, "INSERT INTO p VALUES (1, 1, 'y')").await;
+    let before = site.daemon.copied_rows();
+    let migration = "ALTER TABLE p ALTER id TYPE bigint; ALTER TABLE child ALTER id TYPE bigint, ALTER parent TYPE bigint";
+    for server in 0..2 {
+        site.copies_for(server, migration).await;
+    }
+    until_followed(&site.daemon).await;
+    assert_eq!(site.daemon.copied_rows() - before, 5, "{}", site.daemon.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rewrites_under_load_keep_every_row() {
+    let site = start(2, 2000, &[]).await;
+    let is_done = AtomicBool::new(false);
+    let write = async |server: usize| {
+        let session = site.sources[server].connect().await;
+        let mut round = 0;
+        while !is_done.load(Relaxed) {
+            let id = 3 * (round % 2000) + server;
+            let statements = format!(
+                "UPDATE t SET n = n + 1 WHERE id = {id} + 30; DELETE FROM t WHERE id = {id};
+                 INSERT INTO t (id, n) VALUES ({id} + 6000 * (1 + {round} / 2000) * 2, 0);
+                 UPDATE t SET id = id + 6000 WHERE id = {id} + 3 AND id % 5 = 0"
+            );
+            session.batch_execute(&statements).await.unwrap();
+            round += 1;
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+    };
+    let before = site.copies();
+    let migrate = async {
+        for change in ["ALTER id TYPE bigint", "ALTER n TYPE numeric USING n * 2"] {
+            for source in &site.sources {
+                let copies = site.copies();
+                source.execute(&format!("ALTER TABLE t {change}")).await;
+                site.daemon.until("the copy", || (site.copies() > copies).then_some(())).await;
+            }
+        }
+        is_done.store(true, Relaxed);
+    };
+    tokio::join!(write(0), write(1), migrate);
+    site.until_equal("under load").await;
+    assert_eq!(site.copies() - before, 4, "{}", site.daemon.log());
 }

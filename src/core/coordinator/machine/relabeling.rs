@@ -95,7 +95,11 @@ impl Coordinator {
                     steps.push(Step::RenameLabel { id, type_name: type_name.to_owned(), from, to });
                     followed.push(id);
                 }
-                None => labels.former.get_mut(&id).into_iter().for_each(|n| n.translated.clear()),
+                None => {
+                    if let Some(former) = labels.former.get_mut(&id) {
+                        former.translated.clear();
+                    }
+                }
             }
         }
         check_unused(&labels, &newer)?;
