@@ -228,6 +228,8 @@ impl TableAlterer {
                     continue;
                 }
                 let result = match step {
+                    // The table's later copy may use the old name for another label.
+                    Step::RenameLabel { .. } if !self.kept.contains_key(table) => Ok(()),
                     Step::RenameLabel { .. } => rename_label(sql, name, bindings, step).await?,
                     _ => self.alter_column(sql, name, step, &mut pending).await?,
                 };

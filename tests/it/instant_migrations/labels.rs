@@ -1,6 +1,9 @@
 //! With one source, a renamed enum label needs no copy, although rows with its old name are on their way.
 
 use crate::follow_schema::{Site, until_followed};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use std::time::Duration;
 use untorn_support::schema::definitions;
 
 /// The label `a` is also the text of other columns and attributes.
@@ -128,4 +131,59 @@ async fn a_copy_with_the_old_name_is_repeated() {
     site.until_logged("its copy has an enum label that was renamed since").await;
     drop(reader);
     site.until_same("a rename after a copy").await;
+}
+
+/// `UNTORN_TEST_SEEDS=FROM..TO` selects other seeds.
+#[tokio::test(flavor = "multi_thread")]
+async fn every_history_of_labels_ends_with_the_sources_rows() {
+    let seeds = std::env::var("UNTORN_TEST_SEEDS").unwrap_or_else(|_| "0..1".into());
+    let (from, to) = seeds.split_once("..").unwrap();
+    for seed in from.parse().unwrap()..to.parse().unwrap() {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let mut site = Site::start(1, TABLES).await;
+        // Few names, so that they are often used again.
+        let (mut used, mut free) = (["a", "b"], ["x", "y z", "w"]);
+        let mut history = format!("seed {seed}\n");
+        for round in 0..6 {
+            let is_stopped = random.random_bool(0.3);
+            if is_stopped {
+                site.daemon.kill();
+            }
+            for step in 0..random.random_range(1..4) {
+                let from = &mut used[random.random_range(0..2)];
+                let to = &mut free[random.random_range(0..3)];
+                let transaction = rename(from, to) + &writes(3 * round + step);
+                std::mem::swap(from, to);
+                history += &format!("{to} to {from}, stopped: {is_stopped}\n");
+                site.sources[0].execute(&transaction).await;
+                tokio::time::sleep(Duration::from_millis(random.random_range(0..400))).await;
+            }
+            if is_stopped {
+                site.daemon.start();
+            }
+            site.until_same(&history).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rename_that_a_copy_overtakes_is_left_out() {
+    let site = Site::start(1, TABLES).await;
+    // The lock makes all of these wait for the same transaction at the replica.
+    let reader = site.replica.connect().await;
+    reader.batch_execute("BEGIN; LOCK t").await.unwrap();
+    site.sources[0].execute(&(rename("a", "x") + &writes(1))).await;
+    site.until_logged("a transaction changed the schema").await;
+    let is_read = |status: &serde_json::Value| status.to_string().contains("holds a required lock");
+    site.daemon.until_status("the attempt to rename", is_read).await;
+    // The first of these copies has a name that the source no longer has when it is written.
+    for (n, transaction) in
+        [(2, rename("b", "w") + &rename("x", "y")), (3, rename("w", "a") + &rename("y", "z"))]
+    {
+        let before = site.copies();
+        site.sources[0].execute(&(transaction + &writes(n))).await;
+        site.daemon.until("the copies", || (site.copies() >= before + 3).then_some(())).await;
+    }
+    drop(reader);
+    site.until_same("a name is used again").await;
 }
