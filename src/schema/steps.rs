@@ -8,6 +8,7 @@ use crate::goal::Goal;
 use crate::ledger::PROVISIONAL_PREFIX;
 use crate::merge::{is_string, stores};
 use crate::object::{ENUM, Id, Kind, Object, Schema};
+use crate::partitions::lock_before_attaching;
 use crate::tokens::tokens;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -171,7 +172,11 @@ impl Planner<'_> {
 
     fn attempts(&self, id: &Id, object: &Object) -> Vec<String> {
         let Id { parent, name, .. } = id;
-        let create = create_sql(&self.goal.schema, id, object, self.replica);
+        let mut create = create_sql(&self.goal.schema, id, object, self.replica);
+        if id.kind == Kind::Parent {
+            let lock = format!("BEGIN {} END", lock_before_attaching(name));
+            create = format!("DO {}; {create}", literal(&lock));
+        }
         let is_disposable = self.goal.disposable.contains(parent);
         let after_delete = |sql: &str| format!("{}; {sql}", self.replica.delete_sql(parent));
         let Some(known) = self.replica.0.get(id) else {

@@ -8,6 +8,7 @@ use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::TableSchema;
 use untorn_pg_client::literal;
 use untorn_pg_client::{Failure, Sql, quote};
+use untorn_schema::lock_before_attaching;
 
 /// The statements that create a table as a partition.
 pub(super) struct CreatePartition {
@@ -30,8 +31,9 @@ pub(super) async fn create_sql(
     // ATTACH does not block the parent's readers, unlike PARTITION OF. It fails while another partition
     // overlaps the bounds or the default one has such rows. The table is then used on its own, so that
     // replication continues, and status reports it.
+    let lock = lock_before_attaching(&parent);
     let attach = literal(&format!(
-        "BEGIN ALTER TABLE {parent} ATTACH PARTITION {name} {bound}; EXCEPTION WHEN \
+        "BEGIN {lock} ALTER TABLE {parent} ATTACH PARTITION {name} {bound}; EXCEPTION WHEN \
          check_violation OR invalid_object_definition THEN NULL; END"
     ));
     let automatic = format!(
