@@ -306,10 +306,10 @@ impl TableChecker {
             let tables: Vec<String> = own.map(|(_, table)| table.clone()).collect();
             let absences = self.absences(context, *stream, &tables).await?;
             for (table, _) in absences.into_iter().filter(|(_, why)| *why == Absence::Dropped) {
-                let held = self
-                    .view
-                    .leader
-                    .update(move |coordinator, now| coordinator.handle_dropped_part(now, &table));
+                let stream = *stream;
+                let held = self.view.leader.update(move |coordinator, now| {
+                    coordinator.handle_dropped_part(now, stream, &table)
+                });
                 held.await.map_err(|error| error.to_string())?;
             }
         }

@@ -99,7 +99,8 @@ impl<S: Store> PostgresReplica<S> {
         session.begin_nesting().await?;
         Box::pin(self.alter_tables(session, (trial.progress.position, to), trial.adaptations > 0))
             .await?;
-        let upserts = Box::pin(self.begin_upserts(session, (trial.progress.position, to))).await?;
+        let span = (trial.progress.position, to);
+        let upserts = Box::pin(self.begin_upserts(session, span)).await?;
         session.end_nested_group().await?;
         while trial.progress.position < to {
             let mut work = self
@@ -121,6 +122,7 @@ impl<S: Store> PostgresReplica<S> {
             trial.awaiting_cleanup.clear();
         }
         upserts.finish(session.first()).await?;
+        Box::pin(self.delete_dropped_parts(session, span)).await?;
         Box::pin(self.migrate_with_rows(session.first(), due)).await?;
         session.commit_nested(&trial.owner()?, to).await
     }

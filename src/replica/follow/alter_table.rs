@@ -251,7 +251,10 @@ impl TableAlterer {
         pending: &mut EntrySteps<'_>,
     ) -> Result<Attempt, Failure> {
         let column = match step {
-            Step::RenameTable { .. } | Step::Upsert { .. } | Step::RenameLabel { .. } => {
+            Step::RenameTable { .. }
+            | Step::Upsert { .. }
+            | Step::RenameLabel { .. }
+            | Step::DeleteRows { .. } => {
                 return Ok(Ok(()));
             }
             Step::RenameColumn { from: name, .. }
@@ -301,7 +304,8 @@ impl TableAlterer {
             Step::RenameTable { .. }
             | Step::AddNullColumn { .. }
             | Step::Upsert { .. }
-            | Step::RenameLabel { .. } => {
+            | Step::RenameLabel { .. }
+            | Step::DeleteRows { .. } => {
                 return Ok(Ok(()));
             }
         };

@@ -6,6 +6,7 @@
 
 mod alter_table;
 mod alterations;
+mod dropped_parts;
 mod labels;
 mod rows;
 mod with_rows;

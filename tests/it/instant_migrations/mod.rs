@@ -1,6 +1,7 @@
 //! A migration that changes only a source's catalog changes only the replica's.
 
 mod labels;
+mod moved_rows;
 mod needs_copy;
 mod random;
 mod rewrites;

@@ -150,6 +150,10 @@ pub enum Step {
         from: String,
         to: String,
     },
+    /// The stream's server has dropped the table, whose rows record their server.
+    DeleteRows {
+        stream: SourceTabletId,
+    },
 }
 
 impl fmt::Display for Step {
@@ -160,6 +164,7 @@ impl fmt::Display for Step {
             Self::AddColumn { name, .. } => write!(f, "add column {name} with a default"),
             Self::AddNullColumn { name, .. } => write!(f, "add column {name}"),
             Self::Upsert { .. } => write!(f, "replace one server's rows by their keys"),
+            Self::DeleteRows { .. } => write!(f, "delete the rows of a server that has dropped it"),
             Self::RenameLabel { type_name, from, to, .. } => {
                 write!(f, "rename label {from} of {type_name} to {to}")
             }

@@ -1,12 +1,15 @@
 //! A table that one of several servers has dropped.
 //!
 //! Unless the rows record their server, only a copy from the other servers removes that one's rows.
-//! The transaction may have moved them to another table, so readers wait for that copy.
+//! The transaction may have moved them to another table, so readers wait for that copy. If
+//! they do record it, the replica deletes them in the transaction that ends the hold.
 
+use super::binding::{Changes, bindings_of};
 use super::copy_requests::OldRows;
 use super::replacing::parts;
 use super::{Coordinator, Promise};
 use crate::coordinator::Awaited;
+use crate::coordinator::log::{Alteration, Step};
 use crate::coordinator::state::TableEvent;
 use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId};
 
@@ -24,10 +27,17 @@ impl Coordinator {
             let has_left = incident.is_open
                 && incident.position > hold.at
                 && incident.event == TableEvent::Left { was_visible: true };
-            if has_left
-                && !state.holds.awaited.contains(&Awaited::Table(table.clone()))
-                && self.has_removable_rows(table)
-            {
+            let is_left_over = || {
+                if state.removals.has_source_column {
+                    self.alters_in_place()
+                        && state.bound.altered_at(table) <= incident.position
+                        && parts(state, table).next().is_some()
+                } else {
+                    !state.holds.awaited.contains(&Awaited::Table(table.clone()))
+                        && self.has_removable_rows(table)
+                }
+            };
+            if has_left && is_left_over() {
                 leftover.push((*stream, table.clone()));
             }
         }
@@ -44,8 +54,20 @@ impl Coordinator {
     }
 
     /// Records that a server has dropped one of the tables of [`Self::leftover_parts`].
-    pub fn handle_dropped_part(&mut self, now: HybridTime, table: &str) -> Promise<()> {
-        self.copy_remaining_parts(now, table, "one of the servers that share it dropped it");
+    pub fn handle_dropped_part(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        table: &str,
+    ) -> Promise<()> {
+        let state = self.state();
+        if !state.removals.has_source_column {
+            self.copy_remaining_parts(now, table, "one of the servers that share it dropped it");
+        } else if let Some((id, _)) = state.tables.find(table) {
+            let steps = vec![Step::DeleteRows { stream }];
+            let alteration = Alteration { table: id, steps, bindings: bindings_of(state, table) };
+            self.log_changes(now, Changes { alterations: vec![alteration], ..Changes::default() });
+        }
         self.settle(now);
         self.log.promise(())
     }
