@@ -10,7 +10,7 @@ use untorn_api::leader::{LeaderError, LeftOut, PullerId, TransactionLeader};
 use untorn_api::source::{Catalog, SchemaChange, SourceError};
 use untorn_api::tablet::TabletLeader;
 use untorn_api::tablet::schema::{NotedChange, SchemaFollower};
-use untorn_core::coordinator::{RelationInfo, Rewrite};
+use untorn_core::coordinator::{RelationInfo, Rewrite, RewriteNote};
 use untorn_core::problem::Problem;
 use untorn_core::record::{Column, LogPosition, OpId, TableId, TableSchema};
 
@@ -134,7 +134,7 @@ impl Catalog for LeaderCatalog {
 
     async fn rewritten(
         &self,
-        relations: &BTreeSet<u32>,
+        relations: &BTreeSet<RewriteNote>,
         is_committed: bool,
     ) -> Result<(), SourceError> {
         let reports = &self.context.reports;

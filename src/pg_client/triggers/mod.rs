@@ -144,6 +144,7 @@ impl Triggers {
         };
         // Another administrator may not alter every table, but whoever runs DDL on a table may.
         let is_superuser = sql.text("SHOW is_superuser").await?.as_deref() == Some("on");
+        let rewritten_columns = include_str!("rewritten_columns.sql").trim_end();
         Ok(include_str!("install.sql")
             .trim_end()
             .replace(":definitions", include_str!("definitions.sql").trim_end())
@@ -153,6 +154,7 @@ impl Triggers {
             .replace(":define", DEFINITIONS_NOTE)
             .replace(":format", &describe.format)
             .replace(":identity_query", &identity::trigger_query().replace('\n', "\n        "))
+            .replace(":rewritten_columns", &rewritten_columns.replace('\n', "\n        "))
             .replace(":security", if is_superuser { "DEFINER" } else { "INVOKER" })
             .replace(":publication", &literal(publication))
             .replace(":schema", &self.schema())

@@ -12,6 +12,7 @@ use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
 /// Followed by a table's OID, it is the note that a statement has rewritten that table.
+/// `rewritten_columns.sql` appends which columns may have changed.
 pub const REWRITE_NOTE: &str = "rewrite ";
 /// Followed by a signature and JSON, it is a note with definitions.
 pub(super) const DEFINITIONS_NOTE: &str = "define ";

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tracing::{info, warn};
 use untorn_api::tablet::TabletError;
-use untorn_core::coordinator::{Alteration, Bindings};
+use untorn_core::coordinator::{Alteration, Bindings, Step};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{LogPosition, TableId};
 use untorn_pg_client::quote;
@@ -70,7 +70,7 @@ impl<S: Store> PostgresReplica<S> {
     }
 
     /// Returns the tables whose rows are all written by copies, or that have none afterward.
-    fn replaced_tables(&self, (from, to): Span) -> BTreeSet<TableId> {
+    pub(crate) fn replaced_tables(&self, (from, to): Span) -> BTreeSet<TableId> {
         let mut keeps_rows = BTreeMap::new();
         for (table, stream, switch) in self.staging.switches() {
             if switch.position <= to {
@@ -91,13 +91,15 @@ impl<S: Store> PostgresReplica<S> {
     /// Returns the tables that must be copied before the server can advance, each with the position
     /// of the change that needs it.
     pub(crate) fn unaltered_tables(&self, span: Span) -> Vec<(TableId, LogPosition)> {
+        self.check_renamed_labels(span);
+        self.limit_upserts(span);
         let mut unaltered = self.unaltered.lock();
         unaltered.retain(|_, position| *position > span.0);
-        if unaltered.is_empty() {
-            return Vec::new();
-        }
-        let replaced = self.replaced_tables(span);
-        let needed = unaltered.iter().filter(|(table, _)| !replaced.contains(table));
+        // A copy from before the change does not help.
+        let needed = unaltered.iter().filter(|(table, position)| {
+            let before = LogPosition(position.0.saturating_sub(1));
+            !self.replaced_tables((before, span.1)).contains(table)
+        });
         needed.map(|(table, position)| (*table, *position)).collect()
     }
 
@@ -151,13 +153,21 @@ impl<S: Store> PostgresReplica<S> {
     pub(crate) fn log_alterations(&self, span: Span) {
         let replaced = self.replaced_tables(span);
         for (_, Alteration { table, steps, bindings }) in self.alterations_with_steps(span) {
-            for step in steps.iter().filter(|_| !replaced.contains(&table)) {
+            if replaced.contains(&table) {
+                continue;
+            }
+            for step in steps.iter().filter(|step| !matches!(step, Step::Upsert { .. })) {
                 info!(parent: None, table = bindings.name, change = %step, "altered a table without a copy");
             }
         }
     }
 
-    fn copy_instead(&self, (table, position): (TableId, LogPosition), name: &str, cause: &str) {
+    pub(crate) fn copy_instead(
+        &self,
+        (table, position): (TableId, LogPosition),
+        name: &str,
+        cause: &str,
+    ) {
         if self.unaltered.lock().insert(table, position).is_none() {
             warn!(parent: None, table = name, cause, "could not alter a table in place; copying it again");
         }
@@ -189,7 +199,7 @@ impl<S: Store> PostgresReplica<S> {
         if alterations.is_empty() {
             return Ok(false);
         }
-        if server.adaptations == 1 {
+        if server.adaptations == 1 && !self.rejects_renamed_label(span, problem) {
             // A new enum label cannot be used by the transaction that adds it.
             let sources = follower.recent_sources().await;
             self.migrate(follower, server, &sources, &Stage::Prerequisites).await?;

@@ -6,6 +6,8 @@
 
 mod alter_table;
 mod alterations;
+mod dropped_parts;
+mod labels;
 mod notes;
 mod rows;
 mod with_rows;

@@ -1,7 +1,10 @@
 //! A migration that changes only a source's catalog changes only the replica's.
 
+mod labels;
+mod moved_rows;
 mod needs_copy;
 mod random;
+mod rewrites;
 mod several_servers;
 
 use crate::follow_schema::{POLLING, Site, until_followed};

@@ -1,11 +1,12 @@
 //! Changes that only touch a source's catalog, and that a replica whose schema follows makes
-//! without a copy: renamed tables and columns, and new columns with a constant default.
+//! without a copy: renamed tables, columns and enum labels, and new columns with a constant default.
 //!
 //! A source identifies a table by its OID and a column by its attribute number, but rows name
 //! them. Rows that are still on their way, and rows of servers that have yet to migrate, have the
 //! old names and lack the new columns. A table's [`Bindings`] say where their values belong. They
 //! hold for older and newer rows alike, so the order of those rows does not matter.
 
+use super::Labels;
 use crate::definition::TableDefinition;
 use crate::record::{Column, OpId, SourceTabletId, TableId, TableSchema};
 use serde::{Deserialize, Serialize};
@@ -36,6 +37,8 @@ pub struct Bindings {
     pub aliases: BTreeMap<String, String>,
     /// By the replica's name of the column.
     pub fills: BTreeMap<String, Fill>,
+    /// Set if a label that its columns use was renamed since its last copy.
+    pub labels: Option<Labels>,
 }
 
 impl Bindings {
@@ -101,10 +104,15 @@ impl Bindings {
         if let Some(fill) = self.fills.remove(from) {
             self.fills.insert(to.to_owned(), fill);
         }
+        if let Some(labels) = &mut self.labels
+            && let Some(shape) = labels.shapes.remove(from)
+        {
+            labels.shapes.insert(to.to_owned(), shape);
+        }
     }
 }
 
-/// A change to the replica's table that touches none of its rows.
+/// A change to the replica's table that needs no copy of the whole table.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum Step {
     RenameTable {
@@ -127,6 +135,25 @@ pub enum Step {
         name: String,
         sql_type: String,
     },
+    /// The stream's copy that the same entry makes visible has the keys of its old rows. It replaces
+    /// those, and the other streams' rows stay.
+    Upsert {
+        stream: SourceTabletId,
+        /// The names of the key's columns, in order.
+        key: Vec<String>,
+    },
+    RenameLabel {
+        /// The enum's OID at the source.
+        id: u32,
+        /// Its name in SQL, with its schema.
+        type_name: String,
+        from: String,
+        to: String,
+    },
+    /// The stream's server has dropped the table, whose rows record their server.
+    DeleteRows {
+        stream: SourceTabletId,
+    },
 }
 
 impl fmt::Display for Step {
@@ -136,6 +163,11 @@ impl fmt::Display for Step {
             Self::RenameColumn { from, to } => write!(f, "rename column {from} to {to}"),
             Self::AddColumn { name, .. } => write!(f, "add column {name} with a default"),
             Self::AddNullColumn { name, .. } => write!(f, "add column {name}"),
+            Self::Upsert { .. } => write!(f, "replace one server's rows by their keys"),
+            Self::DeleteRows { .. } => write!(f, "delete the rows of a server that has dropped it"),
+            Self::RenameLabel { type_name, from, to, .. } => {
+                write!(f, "rename label {from} of {type_name} to {to}")
+            }
         }
     }
 }
@@ -168,6 +200,17 @@ pub struct ColumnHistory {
     /// Whether the table got a new file that was assumed to have the same rows. A note about a
     /// rewrite counts only then, so that a forged or rolled-back one causes no copy.
     pub has_new_file: bool,
+    /// Set while the part is copied without the other servers' parts. Any other request for its copy
+    /// clears it.
+    pub upsert: Option<KeptKeys>,
+}
+
+/// How well it is known that a part's next copy has the keys that the stream has sent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
+pub enum KeptKeys {
+    /// The catalog allows it, but the note about the rewrite has not arrived.
+    AwaitingNote,
+    Proved,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]

@@ -8,12 +8,13 @@ mod entry;
 mod fact;
 mod hold;
 mod incident;
+mod labels;
 mod local;
 mod published;
 mod scope;
 mod traces;
 
-pub use binding::{Alteration, BindingItem, Bindings, ColumnHistory, Fill, Step};
+pub use binding::{Alteration, BindingItem, Bindings, ColumnHistory, Fill, KeptKeys, Step};
 pub use cdc::{Adoption, CdcItem, Dispute};
 pub use distribution::Distribution;
 pub use entry::{
@@ -23,6 +24,7 @@ pub use entry::{
 pub use fact::{ApplyingFact, Fact, InvolvedStream, Involvement, Report};
 pub use hold::{Awaited, HoldItem, RemovalItem};
 pub use incident::IncidentItem;
+pub use labels::{Labels, Shape};
 pub use local::LocalItem;
 pub use published::{ColumnDetails, OldValue, PublishedColumn, PublishedTable, RelationInfo};
 pub(crate) use scope::REWRITTEN;
