@@ -135,7 +135,8 @@ impl Described {
     }
 }
 
-/// A source's catalog as one snapshot saw it.
+/// A source's objects as of one snapshot. The server prints names and definitions from its newest
+/// catalog, so they may include a commit that the snapshot does not see.
 #[derive(Clone)]
 pub struct Reading {
     pub(crate) catalog: Arc<Catalog>,

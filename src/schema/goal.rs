@@ -24,7 +24,8 @@ pub struct CopiedTable {
 }
 
 pub enum Stage {
-    /// The replica has every row that was written before the sources' last migration.
+    /// The replica has every row that was written under the sources' earlier schemas, and none under a
+    /// later one.
     CaughtUp,
     /// Copies are about to be written. `writers` has the streams whose rows each table contains.
     Copies {

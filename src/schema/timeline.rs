@@ -46,6 +46,8 @@ struct Known {
     read_at: u64,
     /// The transaction that last described each unit.
     writers: BTreeMap<u32, u32>,
+    /// The last one that renamed an object. A concurrent transaction may have used the old name.
+    renamer: Option<u32>,
 }
 
 impl Known {
@@ -53,11 +55,15 @@ impl Known {
     /// units meanwhile, as two concurrent `CREATE INDEX` do, neither note has the result.
     fn after(mut self, Transaction { xid, notes, .. }: &Transaction) -> Option<Self> {
         for Note { began, snapshot, units, objects } in notes.as_ref()? {
-            let mut writers = units.iter().filter_map(|unit| self.writers.get(unit));
+            let writers = units.iter().filter_map(|unit| self.writers.get(unit));
+            let mut writers = writers.chain(&self.renamer);
             if *began < self.read_at
                 || writers.any(|writer| writer != xid && !snapshot.contains(*writer))
             {
                 return None;
+            }
+            if objects.iter().any(|object| is_renamed(&self.catalog, object)) {
+                self.renamer = Some(*xid);
             }
             Arc::make_mut(&mut self.catalog).update(Some(units), objects.iter().cloned());
             self.writers.extend(units.iter().map(|unit| (*unit, *xid)));
@@ -76,10 +82,14 @@ pub struct Timeline {
     unread_bytes: usize,
     /// The end of the last transaction in the WAL.
     end: u64,
+    newest: Option<Reading>,
+    /// The newest reading that a migration may have used.
+    used: Option<Reading>,
 }
 
 impl Timeline {
     pub fn add_reading(&mut self, reading: &Reading) {
+        self.newest = Some(reading.clone());
         if !reading.has_notes {
             self.known = None;
             self.ahead.clear();
@@ -111,7 +121,7 @@ impl Timeline {
             return Effect::Known { names: Some(BTreeSet::new()), affects_rows: false };
         }
         let was_known = self.known.is_some();
-        // A reading at the end of this transaction may have seen it.
+        // A reading at `end` itself may include this transaction, and so is not passed yet.
         self.pass(end - 1);
         self.end = end;
         let before = self.known.as_ref().map(|known| Arc::clone(&known.catalog));
@@ -134,6 +144,19 @@ impl Timeline {
         }
     }
 
+    /// Records that the replica has been changed according to the newest reading.
+    pub fn mark_used(&mut self) {
+        self.used.clone_from(&self.newest);
+    }
+
+    /// Returns the names of the objects for which the replica may have newer definitions than
+    /// `catalog`, which is the schema at a WAL position.
+    #[must_use]
+    pub fn overtaken(&self, catalog: &Catalog, position: u64) -> BTreeSet<String> {
+        let newer = self.used.as_ref().filter(|used| used.wal > position);
+        newer.map(|used| used.catalog.changed_names(catalog)).unwrap_or_default()
+    }
+
     /// Whether every transaction that was added ends at or before this WAL position.
     #[must_use]
     pub fn is_within(&self, position: u64) -> bool {
@@ -154,7 +177,8 @@ impl Timeline {
             return;
         };
         self.forget_unread(&snapshot);
-        // The notes are often enough, and then what is known about their order stays valid.
+        // If the reading only confirms the notes, they stay the basis. Starting from the reading would
+        // reject the notes of every transaction that was running at its time.
         if let Some(known) = self.known.as_mut().filter(|known| known.writers.len() < WRITERS_MAX) {
             let mut expected = Catalog::clone(&catalog);
             for note in self.unread.iter().flat_map(|unread| unread.notes.iter().flatten()) {
@@ -166,7 +190,7 @@ impl Timeline {
                 return;
             }
         }
-        let read = Known { catalog, read_at: wal, writers: BTreeMap::new() };
+        let read = Known { catalog, read_at: wal, writers: BTreeMap::new(), renamer: None };
         self.known = self.unread.iter().try_fold(read, Known::after);
     }
 
@@ -174,6 +198,17 @@ impl Timeline {
         self.unread.retain(|transaction| !seen.contains(transaction.xid));
         self.unread_bytes = self.unread.iter().map(|transaction| transaction.bytes).sum();
     }
+}
+
+/// Whether other definitions can name an object, and it had another name or other labels before.
+fn is_renamed(before: &Catalog, (unit, id, object): &(u32, Id, Object)) -> bool {
+    let Some(Unit { objects: known, .. }) = before.unit(*unit) else { return false };
+    let has_other_name = |(old, known): (&Id, &Object)| {
+        old.kind == id.kind
+            && known.origin == object.origin
+            && (old.name != id.name || id.kind == Kind::Type && known.parts != object.parts)
+    };
+    (id.parent.is_empty() || id.kind == Kind::Column) && known.0.iter().any(has_other_name)
 }
 
 /// Whether the transaction leader may have to copy, alter, add or remove a table because of a change.

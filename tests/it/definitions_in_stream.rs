@@ -142,6 +142,7 @@ async fn doubtful_definitions_are_read_from_the_catalog() {
     for migration in [
         "GRANT SELECT ON t TO app",
         &large,
+        "SET statement_timeout = '900ms'; CREATE VIEW hurried AS SELECT 1",
         "BEGIN ISOLATION LEVEL REPEATABLE READ; CREATE VIEW repeatable AS SELECT 1; COMMIT",
     ] {
         let before = site.announced();
@@ -261,4 +262,30 @@ async fn a_revoke_precedes_later_rows_although_a_reader_blocks_the_migration() {
     execute(&reader, "COMMIT").await;
     until_followed(&site.daemon).await;
     assert_eq!(site.replica.execute(privileges).await, ["f|f|t|t"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn older_definitions_undo_nothing_that_rows_have_needed() {
+    let tables =
+        "CREATE TYPE mood AS ENUM ('a'); CREATE TABLE moods (id serial PRIMARY KEY, m mood);
+        CREATE TYPE span AS RANGE (subtype = int, multirange_type_name = spans)";
+    let site = Site::start(1, &format!("{TABLES}; {tables}")).await;
+    let (source, storage) =
+        (&site.sources[0], "SELECT 'mood'::regtype::oid, pg_relation_filenode('moods')");
+    let before = site.replica.execute(storage).await;
+    // The replica stays behind the catalog, and reaches several transactions at once.
+    let blocker = site.replica.connect().await;
+    for round in 0..3 {
+        execute(&blocker, "BEGIN; LOCK log").await;
+        source.execute(LOG).await;
+        for label in 0..6 {
+            source.execute(&format!("ALTER TYPE mood ADD VALUE '{round}{label}'")).await;
+            source.execute(&format!("INSERT INTO moods (m) VALUES ('{round}{label}')")).await;
+        }
+        execute(&blocker, "COMMIT").await;
+    }
+    source.execute("ALTER TYPE spans RENAME TO periods").await;
+    until_followed(&site.daemon).await;
+    site.assert_rows("new labels").await;
+    assert_eq!(site.replica.execute(storage).await, before, "{}", site.daemon.log());
 }

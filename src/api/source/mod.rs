@@ -133,8 +133,13 @@ pub trait Catalog: Send + Sync {
         Ok(())
     }
 
-    /// Announces the commits in the next batch that changed the schema.
-    async fn schema_changed(&self, _changes: &[SchemaChange]) -> Result<(), SourceError> {
+    /// Announces the commits in the next batch that changed the schema. `is_changing` says that another
+    /// such transaction has begun to arrive.
+    async fn schema_changed(
+        &self,
+        _changes: &[SchemaChange],
+        _is_changing: bool,
+    ) -> Result<(), SourceError> {
         Ok(())
     }
 

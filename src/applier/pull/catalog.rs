@@ -93,7 +93,11 @@ impl Catalog for LeaderCatalog {
         self.begin_schema_change().await.map(drop)
     }
 
-    async fn schema_changed(&self, changes: &[SchemaChange]) -> Result<(), SourceError> {
+    async fn schema_changed(
+        &self,
+        changes: &[SchemaChange],
+        is_changing: bool,
+    ) -> Result<(), SourceError> {
         let StreamContext { name, notes, reports, .. } = &*self.context;
         let end = changes.last().map(|change| change.end);
         let known = self.announced.lock().filter(|(announced, _)| *announced == end);
@@ -123,7 +127,9 @@ impl Catalog for LeaderCatalog {
                 "from the catalog"
             }
         };
-        notes.close(matches!(noted, Some(NotedChange::Definitions | NotedChange::Tables)));
+        if !is_changing {
+            notes.close(matches!(noted, Some(NotedChange::Definitions | NotedChange::Tables)));
+        }
         tracing::info!(parent: None, stream = name, definitions, "a transaction changed the schema");
         Ok(())
     }

@@ -41,8 +41,8 @@ written (entry, place, writer) AS NOT MATERIALIZED (
     UNION ALL SELECT 1, ctid, xmin FROM pg_catalog.pg_proc
         WHERE oid = ANY (ARRAY(SELECT evtfoid FROM pg_catalog.pg_event_trigger))
     UNION ALL SELECT 2, ctid, xmin FROM pg_catalog.pg_enum),
--- The place tells apart the versions that one transaction wrote. Two ages give the XID's number much
--- faster than its text does. A permanent XID has the highest age.
+-- The place tells apart the versions that one transaction wrote. The difference of two ages identifies
+-- an XID as well as its text does, and is much faster. A permanent XID has the highest age.
 hashes (entry, hash) AS NOT MATERIALIZED (
     SELECT entry, pg_catalog.hashtidextended(place, coalesce(
         (nullif(pg_catalog.age(writer), 2147483647) - (SELECT pg_catalog.age('3'::xid)::int8)) & 4294967295, 0)) >> 32

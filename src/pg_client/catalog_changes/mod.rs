@@ -25,7 +25,7 @@ const PUBLICATIONS: u32 = 1;
 const ENUMS: u32 = 2;
 
 /// If more objects have changed, it is cheaper to describe all than to look each of them up.
-const LOOKED_UP_MAX: usize = 2000;
+const LOOKED_UP_MAX: u16 = 2000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Entry {
@@ -108,13 +108,12 @@ impl Changes {
     /// dropped objects, and those that depend on a changed one, because they may mention its name.
     pub async fn affected(&self, sql: &mut Sql) -> Result<Option<Vec<u32>>, Failure> {
         let Some(changed) = &self.changed else { return Ok(None) };
-        if self.has(GLOBAL) || changed.len() > LOOKED_UP_MAX {
+        if self.has(GLOBAL) || changed.len() > usize::from(LOOKED_UP_MAX) {
             return Ok(None);
         }
         let objects: Vec<u32> = changed.iter().copied().filter(|oid| *oid > ENUMS).collect();
-        let rows = sql.query_cached(AFFECTED, &[&objects]).await?;
-        let affected: Option<Vec<u32>> = rows.first().map(|row| row.try_get(0)).transpose()?;
-        Ok(affected.filter(|affected| affected.len() <= LOOKED_UP_MAX))
+        let rows = sql.query_cached(AFFECTED, &[&objects, &i32::from(LOOKED_UP_MAX)]).await?;
+        Ok(rows.first().map(|row| row.try_get(0)).transpose()?.flatten())
     }
 }
 

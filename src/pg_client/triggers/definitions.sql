@@ -1,6 +1,6 @@
 -- These functions give a note the new definitions of what its statement has changed. They print
--- values as untorn's own sessions do, and wait for no lock.
-CREATE FUNCTION :schema.affected(oid[]) RETURNS oid[] LANGUAGE plpgsql
+-- values as untorn's own sessions do, and give up rather than wait for a table's lock.
+CREATE FUNCTION :schema.affected(oid[], int4) RETURNS oid[] LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan :plan_settings AS $$
 BEGIN RETURN (
 :affected_query
@@ -38,6 +38,11 @@ BEGIN
     -- A transaction's own snapshot would hide what others have committed since it began.
     IF key IS NULL OR tag = 'DROP OWNED' OR current_setting('transaction_isolation') <> 'read committed' THEN
         RETURN NULL;
+    -- A session's first description takes some time, and no handler can catch a timeout.
+    ELSIF least(statement_timestamp() + nullif(current_setting('statement_timeout'), '0')::interval,
+        transaction_timestamp() + nullif(current_setting('transaction_timeout', true), '0')::interval
+        ) < clock_timestamp() + interval '1 second' THEN
+        RETURN NULL;
     ELSIF event = 'sql_drop' THEN
         SELECT array_agg(CASE WHEN object_type IN ('table constraint', 'default value', 'trigger', 'rule', 'policy')
                 THEN to_regclass(format('%I.%I', address_names[1], address_names[2]))::oid ELSE objid END),
@@ -59,8 +64,8 @@ BEGIN
     IF NOT is_named OR cardinality(units) > :units_max THEN
         RETURN NULL;
     END IF;
-    units := :schema.affected(array_remove(units, NULL));
-    IF cardinality(units) > :units_max THEN
+    units := :schema.affected(array_remove(units, NULL), :units_max);
+    IF units IS NULL THEN
         RETURN NULL;
     END IF;
     BEGIN

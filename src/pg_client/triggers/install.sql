@@ -7,6 +7,7 @@ CREATE FUNCTION :schema.write_note() RETURNS event_trigger LANGUAGE plpgsql SECU
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     rewritten_columns text := '';
+    definitions bytea;
 BEGIN
     IF TG_EVENT = 'table_rewrite' THEN
         :rewritten_columns
@@ -20,12 +21,13 @@ BEGIN
         WHERE schema_name IS DISTINCT FROM 'pg_temp' AND command_tag NOT IN ('REFRESH MATERIALIZED VIEW', 'REINDEX');
     END IF;
     IF FOUND THEN
-        PERFORM pg_logical_emit_message(true, ':schema', ':token');
         BEGIN
-            PERFORM pg_logical_emit_message(true, ':schema', :schema.definitions(TG_EVENT, TG_TAG));
+            definitions := :schema.definitions(TG_EVENT, TG_TAG);
         EXCEPTION WHEN OTHERS THEN
-            NULL;  -- The first message makes untorn read the catalog.
+            NULL;  -- The token alone makes untorn read the catalog.
         END;
+        PERFORM pg_logical_emit_message(true, ':schema', ':token');
+        PERFORM pg_logical_emit_message(true, ':schema', definitions) WHERE definitions IS NOT NULL;
     END IF;
 EXCEPTION WHEN OTHERS THEN
     NULL;  -- untorn also polls the catalog.

@@ -25,16 +25,17 @@ const SIGNATURE_BYTES: usize = 32;
 /// How many different tokens are kept of one transaction. At most one is genuine.
 const TOKENS_MAX: usize = 64;
 
-/// Whether the session's role has triggers that mark every DDL statement, and no role can read the key that
-/// could not take a base backup anyway.
+/// Whether the session's role has triggers that mark every DDL statement, and no other role can read the
+/// key. Roles that could take a base backup or become a superuser do not count.
 pub const ARE_RELIABLE: &str = "(SELECT pg_catalog.count(*) = 2 FROM pg_catalog.pg_event_trigger
         WHERE evtname IN (('untorn_notes_' || session_user || '_ddl')::name, ('untorn_notes_' || session_user || '_drop')::name)
             AND evtenabled = 'A')
-    AND NOT EXISTS (SELECT FROM pg_catalog.pg_roles r, pg_catalog.pg_roles s
-        WHERE r.oid >= 16384 AND r.rolcanlogin AND NOT r.rolsuper AND NOT r.rolreplication AND r.rolname <> session_user
-            AND s.oid = ANY (ARRAY(SELECT oid FROM pg_catalog.pg_roles
-                WHERE NOT rolsuper AND pg_catalog.has_column_privilege(oid, 'pg_catalog.pg_authid', 'rolpassword', 'SELECT')))
-            AND pg_catalog.pg_has_role(r.oid, s.oid, 'MEMBER'))";
+    AND NOT EXISTS (SELECT FROM pg_catalog.pg_roles r, pg_catalog.unnest(ARRAY(
+            SELECT oid FROM pg_catalog.pg_roles WHERE NOT rolsuper AND (rolname = 'pg_read_server_files'
+                OR pg_catalog.has_column_privilege(oid, 'pg_catalog.pg_authid', 'rolpassword', 'SELECT')
+                OR pg_catalog.has_column_privilege(oid, 'pg_catalog.pg_shadow', 'passwd', 'SELECT')))) AS reader
+        WHERE r.rolcanlogin AND NOT r.rolsuper AND NOT r.rolreplication AND r.rolname <> session_user
+            AND pg_catalog.pg_has_role(r.oid, reader, 'MEMBER'))";
 
 /// What identifies the notes of one role's triggers.
 #[derive(Clone, Default)]
@@ -98,8 +99,7 @@ impl Notes {
     #[must_use]
     pub fn has_foreign(&self, signer: &Signer) -> bool {
         let is_foreign = |note| signer.verify(note).is_none();
-        self.marks.len() > usize::from(self.has_mark(signer))
-            || self.definitions.iter().any(is_foreign)
+        !self.has_mark(signer) || self.definitions.iter().any(is_foreign)
     }
 
     /// Returns the genuine definitions in order, unless a statement lacks them.

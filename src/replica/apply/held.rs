@@ -37,10 +37,10 @@ impl<S: Store> PostgresReplica<S> {
         if to > server.progress.position {
             let from = server.progress.position;
             let released = self.release(server, to).await;
-            self.follower.iter().for_each(Follower::end_migration);
             self.clear_table_cache();
             self.refresh_hidden_parts(server);
             released?;
+            self.follower.iter().for_each(Follower::end_migration);
             self.log_alterations((from, server.progress.position));
             server.copies_applied_at = Some(server.progress.position);
             self.sync_server(server).await?;

@@ -143,7 +143,7 @@ impl<S: Store> PostgresReplica<S> {
         }
         // The rows may violate constraints that the same migration has dropped.
         if let Some(follower) = self.follower.as_ref().filter(|_| is_retry) {
-            let sources = follower.recent_sources().await;
+            let sources = follower.schemas_for(&[]).await;
             follower.migrate(session.first(), &sources, &Stage::Rejected).await?;
         }
         Ok(())
@@ -201,7 +201,7 @@ impl<S: Store> PostgresReplica<S> {
         }
         if server.adaptations == 1 && !self.rejects_renamed_label(span, problem) {
             // A new enum label cannot be used by the transaction that adds it.
-            let sources = follower.recent_sources().await;
+            let sources = follower.schemas_for(&[]).await;
             self.migrate(follower, server, &sources, &Stage::Prerequisites).await?;
             return Ok(true);
         }

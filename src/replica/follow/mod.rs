@@ -24,7 +24,7 @@ use crate::state::{PostgresReplica, ServerState};
 use crate::tables::names::quoted;
 use async_trait::async_trait;
 use futures::future::join_all;
-use notes::{Noted, Notes};
+use notes::Notes;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -71,8 +71,8 @@ struct State {
     columns: BTreeMap<String, Vec<ColumnDefinition>>,
     settled: Option<Settled>,
     due: Option<Due>,
-    /// The definitions that belong to the transaction which is being applied.
-    noted: Option<Noted>,
+    /// The definitions that belong to the transaction which is being applied, or has just failed.
+    noted: Option<Schemas>,
     warning: Option<String>,
     /// What is wrong with generated columns, by table and column.
     generated: BTreeMap<String, BTreeMap<String, String>>,
@@ -90,6 +90,22 @@ struct State {
     /// The newest description of the replica, which may include uncommitted changes.
     describer: Option<Describer>,
     baseline: Option<Arc<Baseline>>,
+}
+
+/// What a migration leads toward.
+#[derive(Clone)]
+pub(crate) struct Schemas {
+    catalogs: SourceCatalogs,
+    /// The quoted names of the objects to migrate. `None` stands for all that may have changed.
+    names: Option<BTreeSet<String>>,
+    /// Whether they came from the streams. Otherwise they may be ahead of the rows.
+    are_noted: bool,
+}
+
+impl Schemas {
+    fn read(catalogs: SourceCatalogs) -> Self {
+        Self { catalogs, names: None, are_noted: false }
+    }
 }
 
 /// The schemas with which the last migration began. Another would do the same.
@@ -169,13 +185,18 @@ impl Follower {
     /// Returns the version of the sources' schemas. After an error, the others are still updated.
     async fn read_sources(&self) -> Result<u64, Problem> {
         let mut watches = self.sources.lock().await;
+        let restarts = self.notes.lock().restarts;
         let results = join_all(
             watches.iter_mut().map(|watch| tokio::time::timeout(SCHEMA_READ_TIMEOUT, watch.read())),
         )
         .await;
         for (watch, result) in watches.iter().zip(&results) {
-            if let (Ok(Ok(_)), Some(reading)) = (result, watch.reading()) {
-                self.notes.lock().add_reading(watch.target.name(), reading);
+            let mut notes = self.notes.lock();
+            // A stream that was opened meanwhile may have passed a transaction that this has not seen.
+            if let (Ok(Ok(_)), Some(reading)) = (result, watch.reading())
+                && notes.restarts == restarts
+            {
+                notes.add_reading(watch.target.name(), reading);
             }
         }
         let (mut state, mut error) = (self.state.lock(), None);
@@ -217,27 +238,20 @@ impl Follower {
     async fn migrate(
         &self,
         session: &mut ReplicaSession,
-        sources: &SourceCatalogs,
+        Schemas { catalogs, names, are_noted }: &Schemas,
         stage: &Stage,
     ) -> Result<Outcome, Failure> {
-        self.migrate_named(session, sources, stage, None).await
-    }
-
-    /// Like [`Self::migrate`], but only for the objects of these names, if there are any.
-    async fn migrate_named(
-        &self,
-        session: &mut ReplicaSession,
-        sources: &SourceCatalogs,
-        stage: &Stage,
-        names: Option<&BTreeSet<String>>,
-    ) -> Result<Outcome, Failure> {
-        let (sources, baseline) = self.state.lock().inputs(sources);
+        let (sources, baseline) = self.state.lock().inputs(catalogs);
         let mut describer = self.describer();
         session.forget_statements();
-        let inputs = (&sources, names.map_or(Extent::Changed(baseline.as_deref()), Extent::Named));
+        let inputs =
+            (&sources, names.as_ref().map_or(Extent::Changed(baseline.as_deref()), Extent::Named));
         let migration =
             migrate(&mut session.sql, &mut describer, inputs, self.target.user(), stage);
         let outcome = Box::pin(migration).await;
+        if !are_noted && outcome.as_ref().is_ok_and(|done| done.has_changed) {
+            self.notes.lock().mark_readings_used();
+        }
         let mut state = self.state.lock();
         state.describer = Some(describer);
         state.are_sequences_changed |= outcome.as_ref().is_ok_and(|done| done.affects_sequences);
@@ -341,7 +355,7 @@ impl<S: Store> PostgresReplica<S> {
         &self,
         follower: &Follower,
         server: &mut ServerState,
-        sources: &SourceCatalogs,
+        sources: &Schemas,
         stage: &Stage,
     ) -> Result<Outcome, TabletError> {
         let Owner { log_id, epoch, .. } = server.owner()?;
@@ -443,7 +457,7 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
             return Ok(());
         }
         follower.state.lock().catch_up(tables);
-        let sources = follower.state.lock().sources.clone();
+        let sources = Schemas::read(follower.state.lock().sources.clone());
         let migrated = {
             let migration = pin!(self.migrate(follower, &mut server, &sources, &Stage::CaughtUp));
             follower.migration_locks.attempt(Worker::Owner, migration).await

@@ -5,11 +5,13 @@
 //! then keeps the decisions that follow together. Once that transaction is decided, the sources'
 //! schemas are due at that position of the log. They are valid until the next announcement.
 
+use super::Schemas;
 use crate::limits::NOTED_SCHEMAS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_api::source::SchemaChange;
 use untorn_api::tablet::schema::{DecidedRows, NotedChange, Readiness};
+use untorn_core::coordinator::SourcePositions;
 use untorn_core::definition::TableDefinition;
 use untorn_core::record::LogPosition;
 use untorn_schema::{Effect, Reading, SourceCatalogs, Timeline};
@@ -21,6 +23,10 @@ fn union(one: Names, other: Names) -> Names {
     one.zip(other).map(|(one, other)| one.into_iter().chain(other).collect())
 }
 
+fn has_any(names: &Names, of: &BTreeSet<String>) -> bool {
+    names.as_ref().map_or(!of.is_empty(), |names| !names.is_disjoint(of))
+}
+
 /// The sources' schemas after some transactions.
 #[derive(Clone)]
 pub(crate) struct Noted {
@@ -28,10 +34,18 @@ pub(crate) struct Noted {
     position: LogPosition,
     /// Where the next change was announced.
     until: Option<LogPosition>,
-    pub(super) catalogs: SourceCatalogs,
-    pub(super) names: Names,
+    catalogs: SourceCatalogs,
+    /// The WAL position of each of them.
+    reached: SourcePositions,
+    names: Names,
     /// What the publications contained then.
     pub(super) published: Vec<Arc<[TableDefinition]>>,
+}
+
+impl Noted {
+    pub(super) fn schemas(&self) -> Schemas {
+        Schemas { catalogs: self.catalogs.clone(), names: self.names.clone(), are_noted: true }
+    }
 }
 
 pub(super) struct Notes {
@@ -41,18 +55,21 @@ pub(super) struct Notes {
     names: Names,
     /// Oldest first.
     due: Vec<Noted>,
+    /// How often a stream has been opened.
+    pub(super) restarts: u64,
 }
 
 impl Notes {
     pub(super) fn new(servers: impl Iterator<Item = String>) -> Self {
         let timelines = servers.map(|server| (server, Timeline::default())).collect();
-        Self { timelines, names: None, due: Vec::new() }
+        Self { timelines, names: None, due: Vec::new(), restarts: 0 }
     }
 
     /// Forgets a server's schema, because its stream may repeat transactions.
     pub(super) fn restart(&mut self, server: &str) {
         if let Some(timeline) = self.timelines.get_mut(server) {
             *timeline = Timeline::default();
+            self.restarts += 1;
         }
     }
 
@@ -60,6 +77,29 @@ impl Notes {
         if let Some(timeline) = self.timelines.get_mut(server) {
             timeline.add_reading(reading);
         }
+    }
+
+    /// Records that the replica has been changed according to the catalogs.
+    pub(super) fn mark_readings_used(&mut self) {
+        self.timelines.values_mut().for_each(Timeline::mark_used);
+    }
+
+    /// Whether migrating to these schemas could undo what the replica has taken from the catalogs. If
+    /// so, their changes are left to the next ones.
+    pub(super) fn postpone_if_overtaken(&mut self, noted: &Noted) -> bool {
+        let mut overtaken = BTreeSet::new();
+        for (server, timeline) in &self.timelines {
+            if let Some((catalog, reached)) =
+                noted.catalogs.get(server).zip(noted.reached.get(server))
+            {
+                overtaken.extend(timeline.overtaken(catalog, *reached));
+            }
+        }
+        if !has_any(&noted.names, &overtaken) {
+            return false;
+        }
+        self.names = union(self.names.take(), noted.names.clone());
+        true
     }
 
     pub(super) fn announce(
@@ -106,7 +146,7 @@ impl Notes {
             catalogs.insert(server.clone(), catalog);
         }
         // Otherwise a new table would be missing for a while.
-        if self.names.as_ref().map_or(!copying.is_empty(), |names| !names.is_disjoint(copying)) {
+        if has_any(&self.names, copying) {
             return Readiness::Copying;
         }
         let mut names = self.names.replace(BTreeSet::new());
@@ -115,7 +155,14 @@ impl Notes {
             names = union(names, self.due.pop().and_then(|last| last.names));
         }
         let (position, published) = (*position, published.to_vec());
-        self.due.push(Noted { position, until: None, catalogs, names, published });
+        self.due.push(Noted {
+            position,
+            until: None,
+            catalogs,
+            reached: reached.clone(),
+            names,
+            published,
+        });
         Readiness::Due
     }
 

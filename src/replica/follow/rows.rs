@@ -1,6 +1,6 @@
 //! The migrations that rows need: before a copy is written, and after the server has rejected rows.
 
-use super::Follower;
+use super::{Follower, Schemas};
 use crate::error::{ReplicaError, is_data_exception, sql_state};
 use crate::limits::{SCHEMA_ADAPTATIONS_MAX, SCHEMA_READ_TIMEOUT};
 use crate::sessions::all_servers::Sessions;
@@ -15,7 +15,7 @@ use untorn_api::tablet::TabletError;
 use untorn_core::problem::{Details, Kind, Problem, REBUILD};
 use untorn_core::record::{Column, SourceTabletId, TableId, TableSchema};
 use untorn_pg_client::{Failure, quote};
-use untorn_schema::{CopiedTable, PROVISIONAL_PREFIX, SourceCatalogs, Stage};
+use untorn_schema::{CopiedTable, PROVISIONAL_PREFIX, Stage};
 use untorn_store::store::Store;
 
 const SIZED_TYPES: [&str; 5] = ["varchar", "bpchar", "numeric", "bit", "varbit"];
@@ -29,13 +29,13 @@ pub(crate) enum Copies<'a> {
 
 impl Follower {
     /// Returns the sources' schemas. Rows do not wait long for one that is locked or unreachable.
-    pub(super) async fn recent_sources(&self) -> SourceCatalogs {
+    pub(super) async fn recent_sources(&self) -> Schemas {
         let started_at = Instant::now();
         while self.read_sources().await.is_err() && started_at.elapsed() < SCHEMA_READ_TIMEOUT / 10
         {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        self.state.lock().sources.clone()
+        Schemas::read(self.state.lock().sources.clone())
     }
 
     pub(crate) fn note_rejection(&self, failure: Option<Failure>) {
@@ -172,16 +172,9 @@ impl<S: Store> PostgresReplica<S> {
                 );
             }
         }
-        let (sources, names) = match follower.noted_for(tables.keys()) {
-            Some(noted) => (noted.catalogs, noted.names),
-            None => (follower.recent_sources().await, None),
-        };
+        let sources = follower.schemas_for(&Vec::from_iter(tables.keys())).await;
         let stage = Stage::Copies { tables, writers, is_first: matches!(copies, Copies::First(_)) };
-        if follower
-            .migrate_named(session.first(), &sources, &stage, names.as_ref())
-            .await?
-            .has_changed
-        {
+        if follower.migrate(session.first(), &sources, &stage).await?.has_changed {
             // Otherwise the change would cause another copy.
             session
                 .first()
@@ -211,6 +204,13 @@ impl<S: Store> PostgresReplica<S> {
         if self.adapt_for_alterations(server, &problem).await? {
             // Each further failure gives up on one table, so they need no limit.
             server.adaptations = 1;
+            return Ok(true);
+        }
+        let noted = follower.state.lock().noted.clone();
+        if let Some(noted) = noted
+            && self.migrate(follower, server, &noted, &Stage::Rejected).await?.has_changed
+        {
+            info!(parent: None, cause = problem.message, "adapted the replica's schema to its rows");
             return Ok(true);
         }
         let sources = follower.recent_sources().await;

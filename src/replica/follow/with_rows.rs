@@ -1,21 +1,20 @@
 //! The migration that runs in the transaction that ends a hold, so that readers get a source's new
-//! definitions and its rows in one step. If it cannot, the rows go first, with only the revoked
-//! privileges.
+//! definitions and its rows in one step. If it cannot, the rows are committed without it, and only
+//! privileges are revoked.
 
-use super::Follower;
 use super::alterations::Span;
 use super::notes::Noted;
+use super::{Follower, Schemas};
 use crate::limits::MIGRATION_LOCK_ATTEMPTS;
 use crate::sessions::session::ReplicaSession;
 use crate::state::PostgresReplica;
 use crate::tables::names::quoted;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use tracing::info;
 use untorn_core::definition::TableDefinition;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::Failure;
-use untorn_schema::{SourceCatalogs, Stage};
+use untorn_schema::Stage;
 use untorn_store::store::Store;
 
 /// A version of the sources' schemas whose rows and copies are all decided at a position.
@@ -33,31 +32,31 @@ pub(crate) enum Definitions {
 }
 
 impl Follower {
-    /// Returns the definitions of the transaction that is being applied, if it changes all of these
-    /// tables. Unlike the catalog, they are no newer than its rows.
-    pub(super) fn noted_for<'a>(
-        &self,
-        mut tables: impl Iterator<Item = &'a String>,
-    ) -> Option<Noted> {
-        let noted = self.state.lock().noted.clone()?;
-        let names = noted.names.as_ref()?;
-        let is_defined = |table: &String| {
-            names.contains(table) && noted.catalogs.values().any(|catalog| catalog.has_named(table))
+    /// Returns the schemas from the streams that belong to the rows at hand, if they change all of
+    /// these tables. Otherwise it reads the catalogs.
+    pub(super) async fn schemas_for(&self, tables: &[&String]) -> Schemas {
+        let noted = self.state.lock().noted.clone();
+        let has_all = |Schemas { catalogs, names, .. }: &Schemas| {
+            tables.iter().all(|table| {
+                names.as_ref().is_none_or(|names| names.contains(*table))
+                    && catalogs.values().any(|catalog| catalog.has_named(table))
+            })
         };
-        tables.all(is_defined).then_some(noted)
+        match noted.filter(has_all) {
+            Some(noted) => noted,
+            None => self.recent_sources().await,
+        }
     }
 
     /// Returns whether the schema has caught up. Otherwise nothing has changed since the savepoint.
     async fn try_migration(
         &self,
         session: &mut ReplicaSession,
-        sources: &SourceCatalogs,
-        names: Option<&BTreeSet<String>>,
+        schemas: &Schemas,
     ) -> Result<bool, Failure> {
         let mut attempts = 0;
         loop {
-            let failure = match self.migrate_named(session, sources, &Stage::CaughtUp, names).await
-            {
+            let failure = match self.migrate(session, schemas, &Stage::CaughtUp).await {
                 Ok(outcome) => {
                     if self.state.lock().are_sequences_changed {
                         self.sequences_changed.notify_one();
@@ -80,7 +79,7 @@ impl Follower {
         }
     }
 
-    /// Call it when the transaction of [`PostgresReplica::due_migration`] has ended.
+    /// Call it when the transaction of [`PostgresReplica::due_migration`] has committed.
     pub(crate) fn end_migration(&self) {
         self.state.lock().noted = None;
     }
@@ -91,8 +90,8 @@ impl<S: Store> PostgresReplica<S> {
     pub(crate) async fn due_migration(&self, (from, to): Span) -> Option<Definitions> {
         let follower = self.follower.as_ref()?;
         let noted = follower.notes.lock().due_between(from, to);
+        follower.state.lock().noted = noted.as_ref().map(Noted::schemas);
         if let Some(noted) = noted {
-            follower.state.lock().noted = Some(noted.clone());
             return Some(Definitions::Stream(noted));
         }
         let due = follower.state.lock().due.clone().filter(|due| due.position <= to)?;
@@ -113,36 +112,36 @@ impl<S: Store> PostgresReplica<S> {
         let Some((follower, definitions)) = self.follower.as_ref().zip(definitions) else {
             return Ok(());
         };
-        let (sources, mut names, published) = match definitions {
-            Definitions::Stream(noted) => (noted.catalogs, noted.names, noted.published),
+        let (mut schemas, published, is_overtaken) = match definitions {
+            Definitions::Stream(noted) => {
+                let is_overtaken = follower.notes.lock().postpone_if_overtaken(&noted);
+                (noted.schemas(), noted.published, is_overtaken)
+            }
             Definitions::Catalog(due) => {
                 let mut state = follower.state.lock();
                 state.due.take_if(|known| known.position == due.position);
                 if state.version != due.version {
                     return Ok(());
                 }
-                (state.sources.clone(), None, due.tables)
+                (Schemas::read(state.sources.clone()), due.tables, false)
             }
         };
         session.sql.text("SAVEPOINT migrated").await?;
         // A migration would take the index that is being built for one that has failed.
-        if follower.builds.borrow().is_empty() {
+        if !is_overtaken && follower.builds.borrow().is_empty() {
             {
                 let mut state = follower.state.lock();
-                if let Some(names) = &mut names {
+                if let Some(names) = &mut schemas.names {
                     let adapted = state.as_text.keys().chain(&state.outdated_copies);
                     names.extend(adapted.map(|table| quoted(table)));
                 }
                 state.settled = None;
                 state.catch_up(&published);
             }
-            if follower.try_migration(session, &sources, names.as_ref()).await? {
+            if follower.try_migration(session, &schemas).await? {
                 return Ok(());
             }
         }
-        follower
-            .migrate_named(session, &sources, &Stage::Revocations, names.as_ref())
-            .await
-            .map(drop)
+        follower.migrate(session, &schemas, &Stage::Revocations).await.map(drop)
     }
 }

@@ -130,7 +130,8 @@ async fn rows_with_generated_columns_arrive() {
 async fn a_work_table_that_comes_and_goes_during_a_catalog_read_is_forgotten() {
     let site = replicating(Setup::default(), "CREATE TABLE first (a int)").await;
     let source = &site.sources[0];
-    // A reading of the publication stops before its list of tables, and again after it.
+    // A reading of the publication stops before its list of tables, and the next one cannot read its
+    // fingerprints until the table is gone.
     let is_stopped_at = |relation| {
         format!(
             "SELECT count(*) > 0 FROM pg_locks WHERE relation = '{relation}'::regclass AND NOT granted"
@@ -143,23 +144,19 @@ async fn a_work_table_that_comes_and_goes_during_a_catalog_read_is_forgotten() {
         "SET allow_system_table_mods = on; ALTER VIEW pg_publication_tables OWNER TO postgres",
     )
     .await;
-    let (after, _) = open_transaction(
-        source,
-        "SET allow_system_table_mods = on; ALTER VIEW pg_roles OWNER TO postgres",
-    )
-    .await;
     source.execute("ALTER TABLE first ADD b int").await;
     until_true(source, &is_stopped_at("pg_publication_tables")).await;
     source.execute("CREATE TABLE work (a int)").await;
-    execute(&before, "ROLLBACK").await;
-    until_true(
-        source,
-        &format!(
-            "{} AND pid IN (SELECT pid FROM pg_stat_activity WHERE query ~ 'write_note')",
-            is_stopped_at("pg_roles")
+    let ((after, _), ()) = tokio::join!(
+        open_transaction(
+            source,
+            "SET allow_system_table_mods = on; ALTER VIEW pg_roles OWNER TO postgres"
         ),
-    )
-    .await;
+        async {
+            until_true(source, &is_stopped_at("pg_roles")).await;
+            execute(&before, "ROLLBACK").await;
+        }
+    );
     source.execute("DROP TABLE work").await;
     execute(&after, "ROLLBACK").await;
     site.green("the dropped table").await;

@@ -100,8 +100,10 @@ pub struct DecodeState {
     identified_by_types: BTreeSet<u32>,
     needs_refresh: bool,
     ddl: DdlWatch,
-    /// As of the last time that a note did not match it.
-    signer: Signer,
+    /// It is read for the connection's first note, and again for notes that do not match it.
+    signer: Option<Signer>,
+    /// The genuine ones among the notes of committed transactions, until they are announced.
+    schema_changes: Vec<SchemaChange>,
     /// The event that waits until the leader knows of those changes.
     unchecked: Option<StreamEvent>,
     /// Present while values arrive in binary format. The flag is cleared once that is no longer
@@ -131,7 +133,8 @@ impl DecodeState {
             identified_by_types: BTreeSet::new(),
             needs_refresh: false,
             ddl: DdlWatch::default(),
-            signer: Signer::default(),
+            signer: None,
+            schema_changes: Vec::new(),
             unchecked: None,
             in_binary,
             text_from: None,
@@ -157,15 +160,18 @@ impl DecodeState {
     }
 }
 
-/// Reads again what identifies the triggers' notes. Only a connection failure is an error, because
-/// polling finds a change whose notes are ignored.
-async fn update_signer(sql: &mut Sql, target: &Target, signer: &mut Signer) -> Result<(), Failure> {
+/// Reads what identifies the triggers' notes. Only a connection failure is an error, because polling
+/// finds a change whose notes are ignored.
+async fn read_signer(sql: &mut Sql, target: &Target) -> Result<Signer, Failure> {
     match async { Triggers::read(sql, target.user()).await?.signer(sql).await }.await {
-        Ok(read) => *signer = read,
-        Err(failure) if failure.code.is_empty() || !sql.is_alive() => return Err(failure),
-        Err(_) => {}
+        Err(failure) if failure.code.is_empty() || !sql.is_alive() => Err(failure),
+        read => Ok(read.unwrap_or_default()),
     }
-    Ok(())
+}
+
+/// Whether the transaction that is arriving has committed, and changes the schema.
+fn is_changing_schema(ddl: &DdlWatch, signer: Option<&Signer>) -> bool {
+    ddl.current_notes().zip(signer).is_some_and(|(notes, signer)| notes.has_mark(signer))
 }
 
 impl PostgresStream {
@@ -333,8 +339,8 @@ impl PostgresStream {
                 let ignored = relation.remove_ignored_columns(session, publication).await?;
                 state.set_columns(id, &relation, ignored);
             }
-            if state.ddl.current_notes().is_some_and(|notes| notes.has_foreign(&state.signer)) {
-                update_signer(session, target, &mut state.signer).await?;
+            if state.signer.is_none() && state.ddl.current_notes().is_some() {
+                state.signer = Some(read_signer(session, target).await?);
             }
             self.columns.note_streamed(&relation);
             relation.load_key(session, publication).await?;
@@ -342,10 +348,7 @@ impl PostgresStream {
         };
         let loaded = loaded.await.map_err(|failure| failure.to_source_error(&server));
         // Otherwise readers would see a new table before its first rows.
-        if !is_known
-            && loaded.is_ok()
-            && state.ddl.current_notes().is_some_and(|notes| notes.has_mark(&state.signer))
-        {
+        if !is_known && loaded.is_ok() && is_changing_schema(&state.ddl, state.signer.as_ref()) {
             catalog.schema_changing().await?;
         }
         if relation_id == Some(id) && !is_listed {
@@ -371,7 +374,13 @@ impl PostgresStream {
 
     /// Tells the leader how the transactions that have ended changed the schema. May be canceled and repeated.
     async fn announce_ddl(&mut self) -> Result<(), SourceError> {
-        let Self { target, catalog, sql, state: DecodeState { ddl, signer, .. }, .. } = self;
+        let Self {
+            target,
+            catalog,
+            sql,
+            state: DecodeState { ddl, signer, schema_changes, .. },
+            ..
+        } = self;
         let session = match sql {
             Some(session) => session,
             None => sql.insert(self.sessions.open().await?),
@@ -395,21 +404,28 @@ impl PostgresStream {
             catalog.rewritten(&ddl.rewritten, true).await?;
             ddl.rewritten.clear();
         }
-        if ddl.notes.iter().any(|noted| noted.notes.has_foreign(signer)) {
-            let updated = update_signer(session, target, signer).await;
-            updated.map_err(|failure| failure.to_source_error(&target.label()))?;
-        }
-        let change = |NotedTransaction { xid, end, notes }: &NotedTransaction| SchemaChange {
-            xid: *xid,
-            end: *end,
-            definitions: notes.definitions(signer),
+        let is_foreign = |noted: &NotedTransaction| {
+            signer.as_ref().is_none_or(|signer| noted.notes.has_foreign(signer))
         };
-        let genuine = ddl.notes.iter().filter(|noted| noted.notes.has_mark(signer));
-        let changes: Vec<SchemaChange> = genuine.map(change).collect();
-        if !changes.is_empty() {
-            catalog.schema_changed(&changes).await?;
+        if ddl.notes.iter().any(is_foreign) {
+            let read = read_signer(session, target).await;
+            *signer = Some(read.map_err(|failure| failure.to_source_error(&target.label()))?);
         }
-        ddl.notes.clear();
+        for NotedTransaction { xid, end, notes } in ddl.notes.drain(..) {
+            if let Some(signer) = signer.as_ref().filter(|signer| notes.has_mark(signer)) {
+                schema_changes.push(SchemaChange {
+                    xid,
+                    end,
+                    definitions: notes.definitions(signer),
+                });
+            }
+        }
+        if !schema_changes.is_empty() {
+            catalog
+                .schema_changed(schema_changes, is_changing_schema(ddl, signer.as_ref()))
+                .await?;
+            schema_changes.clear();
+        }
         Ok(())
     }
 
@@ -524,7 +540,9 @@ impl Stream for PostgresStream {
                 self.catalog.rewritten(&self.state.ddl.unreliable, false).await?;
                 self.state.ddl.unreliable.clear();
             }
-            if self.state.unchecked.is_some() && self.state.ddl.has_news() {
+            if self.state.unchecked.is_some()
+                && (self.state.ddl.has_news() || !self.state.schema_changes.is_empty())
+            {
                 Box::pin(self.announce_ddl()).await.inspect_err(|_| self.sql = None)?;
             }
             match self.state.unchecked.take() {

@@ -213,8 +213,12 @@ impl Catalog for RenamingCatalog {
         self.catalog.schema_changing().await
     }
 
-    async fn schema_changed(&self, changes: &[SchemaChange]) -> Result<(), SourceError> {
-        self.catalog.schema_changed(changes).await
+    async fn schema_changed(
+        &self,
+        changes: &[SchemaChange],
+        is_changing: bool,
+    ) -> Result<(), SourceError> {
+        self.catalog.schema_changed(changes, is_changing).await
     }
 
     async fn truncated(&self, tables: &[TableId]) -> Result<(), SourceError> {

@@ -4,10 +4,10 @@ use super::rules::TableRules;
 use std::collections::BTreeMap;
 use untorn_api::source::tables::Absence;
 use untorn_core::problem::{Kind, Server, command};
-use untorn_core::record::table_name;
+use untorn_core::record::{split_table_name, table_name};
 use untorn_pg_client::{Failure, Sql, quote};
 
-/// Every table, and whether its rows are sent: under its own name, that of its root, or those of
+/// The tables with the names $2, or all, and whether its rows are sent: under its own name, that of its root, or those of
 /// its partitions.
 const TABLES: &str = "
     WITH published AS MATERIALIZED (SELECT relid FROM pg_catalog.pg_get_publication_tables($1)),
@@ -17,7 +17,8 @@ const TABLES: &str = "
                SELECT FROM pg_catalog.pg_partition_ancestors(c.oid) a WHERE a.relid::oid IN (SELECT relid FROM published)),
            b.puballtables OR EXISTS (SELECT FROM pg_catalog.pg_publication_namespace s WHERE pnpubid = b.oid AND pnnspid = n.oid)
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace, pg_catalog.pg_publication b
-    WHERE b.pubname = $1 AND c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'";
+    WHERE b.pubname = $1 AND c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
+        AND ($2::text[] IS NULL OR c.relname = ANY ($2))";
 
 /// Returns the reason for each of these names.
 pub async fn absences(
@@ -29,7 +30,12 @@ pub async fn absences(
 ) -> Result<BTreeMap<String, Absence>, Failure> {
     let mut found: BTreeMap<_, _> =
         names.iter().map(|name| (name.clone(), Absence::Dropped)).collect();
-    for row in sql.query(TABLES, &[&publication]).await? {
+    // With a rule, a table may have any name at the source.
+    let mut unqualified: Option<Vec<&str>> = None;
+    if rules.rename.is_empty() {
+        unqualified = names.iter().map(|name| Some(split_table_name(name)?.1)).collect();
+    }
+    for row in sql.query(TABLES, &[&publication, &unqualified]).await? {
         let (schema, table): (&str, &str) = (row.get(0), row.get(1));
         let (is_unlogged, is_sent, is_covered): (bool, bool, bool) =
             (row.get(2), row.get(3), row.get(4));
