@@ -42,6 +42,12 @@ impl<'a> Name<'a> {
         Some(Self { after: "", ..Self::parse(options)? })
     }
 
+    /// Returns the name of the multirange type in the definition of a range type.
+    fn of_multirange(definition: &'a str) -> Option<Self> {
+        let (_, options) = definition.split_once(", multirange_type_name = ")?;
+        Some(Self { after: "", ..Self::parse(options)? })
+    }
+
     fn rename_sql(&self, class: &str, new: &Self) -> Option<String> {
         let Self { before, schema, name, after } = *self;
         let class = if before.is_empty() { class } else { before.trim_end() };
@@ -65,7 +71,9 @@ impl Situation<'_> {
         match kind {
             Kind::Extension => self.extension_moves(),
             Kind::Default => self.identity_renames(),
-            Kind::Type => self.renames_by_origin(kind, "TYPE"),
+            Kind::Type => {
+                [self.renames_by_origin(kind, "TYPE"), self.multirange_renames()].concat()
+            }
             Kind::Sequence => self.renames_by_origin(kind, "SEQUENCE"),
             Kind::Function => self.renames_by_origin(kind, "ROUTINE"),
             Kind::Dictionary | Kind::Configuration => self.renames_by_origin(kind, ""),
@@ -101,6 +109,16 @@ impl Situation<'_> {
             },
         );
         identities.collect()
+    }
+
+    /// A multirange type is described only by its range's definition.
+    fn multirange_renames(&self) -> Vec<String> {
+        let types = self.merged.wanted.of_kind("", Kind::Type);
+        let statements = types.filter_map(|(id, wanted)| {
+            let old = Name::of_multirange(&self.replica.0.get(id)?.definition)?;
+            old.rename_sql("TYPE", &Name::of_multirange(&wanted.definition)?)
+        });
+        statements.collect()
     }
 
     fn extension_moves(&self) -> Vec<String> {

@@ -37,7 +37,7 @@ impl Site {
     }
 }
 
-const DESCRIBED: [&str; 16] = [
+const DESCRIBED: [&str; 18] = [
     "CREATE INDEX by_n ON t (n) WHERE n > 0; COMMENT ON INDEX by_n IS 'Größe'",
     "CREATE SCHEMA shop; CREATE TYPE shop.mood AS ENUM ('calm'); CREATE DOMAIN shop.amount AS int CHECK (VALUE > 0)",
     "CREATE TABLE shop.orders (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, t int REFERENCES t, mood shop.mood);
@@ -56,6 +56,8 @@ const DESCRIBED: [&str; 16] = [
      EXECUTE 'ALTER TYPE shop.mood ADD VALUE ''cross'''; END $$",
     "CREATE TABLE events (id int PRIMARY KEY) PARTITION BY RANGE (id);
      CREATE TABLE events_1 PARTITION OF events FOR VALUES FROM (0) TO (9); INSERT INTO events VALUES (1)",
+    "CREATE TYPE span AS RANGE (subtype = int, multirange_type_name = spans)",
+    "ALTER TYPE spans RENAME TO periods",
     "DROP INDEX by_n",
     "DROP FUNCTION noop CASCADE; DROP POLICY p ON things",
     "DROP TYPE shop.mood CASCADE; ALTER TABLE things DROP flag",
@@ -267,8 +269,7 @@ async fn a_revoke_precedes_later_rows_although_a_reader_blocks_the_migration() {
 #[tokio::test(flavor = "multi_thread")]
 async fn older_definitions_undo_nothing_that_rows_have_needed() {
     let tables =
-        "CREATE TYPE mood AS ENUM ('a'); CREATE TABLE moods (id serial PRIMARY KEY, m mood);
-        CREATE TYPE span AS RANGE (subtype = int, multirange_type_name = spans)";
+        "CREATE TYPE mood AS ENUM ('a'); CREATE TABLE moods (id serial PRIMARY KEY, m mood)";
     let site = Site::start(1, &format!("{TABLES}; {tables}")).await;
     let (source, storage) =
         (&site.sources[0], "SELECT 'mood'::regtype::oid, pg_relation_filenode('moods')");
@@ -284,7 +285,6 @@ async fn older_definitions_undo_nothing_that_rows_have_needed() {
         }
         execute(&blocker, "COMMIT").await;
     }
-    source.execute("ALTER TYPE spans RENAME TO periods").await;
     until_followed(&site.daemon).await;
     site.assert_rows("new labels").await;
     assert_eq!(site.replica.execute(storage).await, before, "{}", site.daemon.log());
