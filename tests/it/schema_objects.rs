@@ -267,3 +267,21 @@ async fn another_order_of_columns_is_harmful_if_a_function_returns_the_rows() {
         .await;
     site.until_difference("another order of columns at the replica, and function").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_without_columns_has_its_rows() {
+    let site = Site::start("CREATE TABLE old (); INSERT INTO old DEFAULT VALUES; CREATE TABLE t (n int); INSERT INTO t VALUES (1), (2)").await;
+    for migration in [
+        "CREATE TABLE new (); CREATE TABLE child (c text) INHERITS (new)",
+        "INSERT INTO new SELECT FROM generate_series(1, 3); INSERT INTO old DEFAULT VALUES",
+        "DELETE FROM ONLY new WHERE ctid = '(0,1)'",
+        "ALTER TABLE t DROP n; INSERT INTO t DEFAULT VALUES",
+        "ALTER TABLE new ADD c text; INSERT INTO new VALUES ('x'); ALTER TABLE t ADD m int DEFAULT 7",
+    ] {
+        site.migrate(migration).await;
+        for table in ["old", "new", "t"] {
+            site.assert_same(&format!("SELECT r::text FROM {table} r ORDER BY 1")).await;
+        }
+    }
+    site.assert_same_definitions();
+}

@@ -7,7 +7,7 @@
 
 use super::group::DecisionBatch;
 use crate::error::ReplicaError;
-use crate::follow::Follower;
+use crate::follow::{Definitions, Follower};
 use crate::limits::HELD_GROUP_DECISIONS;
 use crate::sessions::all_servers::Sessions;
 use crate::state::group_size::GroupSize;
@@ -103,6 +103,9 @@ impl<S: Store> PostgresReplica<S> {
             .await?;
         let span = (trial.progress.position, to);
         let upserts = Box::pin(self.begin_upserts(session, span)).await?;
+        if matches!(due, Some(Definitions::Stream(_))) {
+            Box::pin(self.create_new_tables(session, span)).await?;
+        }
         session.end_nested_group().await?;
         while trial.progress.position < to {
             let mut work = self

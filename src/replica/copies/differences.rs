@@ -185,6 +185,9 @@ async fn is_worth_comparing(
     session: &mut Sessions,
     info: &TableInfo,
 ) -> Result<bool, ReplicaError> {
+    if info.columns.is_empty() {
+        return Ok(false);
+    }
     // Citus cannot match rows by `ctid`, and rules are not allowed in a WITH query.
     let Some(&server) =
         info.sharding.servers().first().filter(|_| !info.has_citus && !info.is_order_sensitive)

@@ -8,6 +8,7 @@ use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::state::PostgresReplica;
 use crate::statements::change::PutMode;
+use crate::statements::sql::insert_empty;
 use crate::tables::find::MissingPolicy;
 use crate::tables::info::{ColumnInfo, TableInfo};
 use crate::tables::types::{TypedValues, is_missing_label};
@@ -182,6 +183,10 @@ impl ReplicaSession {
         into: &str,
         rows: impl Iterator<Item = &'a Row>,
     ) -> Result<(), StatementError> {
+        if info.columns.is_empty() {
+            let statement = insert_empty(into, rows.count() as u64);
+            return self.sql.text(&statement).await.map(drop).map_err(StatementError::at("INSERT"));
+        }
         let names: Vec<&str> = info.columns.iter().map(|column| column.name.as_str()).collect();
         let statement = format!("COPY {into} ({}) FROM STDIN", names.join(", "));
         let refused = |failure| StatementError { failure, statement: statement.clone() };

@@ -13,6 +13,7 @@ mod rows;
 mod with_rows;
 
 pub(crate) use rows::Copies;
+pub(crate) use with_rows::Definitions;
 
 use crate::error::problem;
 use crate::limits::{SCHEMA_READ_TIMEOUT, SCHEMA_RETRY_AFTER, SEQUENCES_ADVANCE_EVERY};

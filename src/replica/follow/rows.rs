@@ -1,5 +1,6 @@
 //! The migrations that rows need: before a copy is written, and after the server has rejected rows.
 
+use super::alterations::Span;
 use super::{Follower, Schemas};
 use crate::error::{ReplicaError, is_data_exception, sql_state};
 use crate::limits::{SCHEMA_ADAPTATIONS_MAX, SCHEMA_READ_TIMEOUT};
@@ -181,6 +182,32 @@ impl<S: Store> PostgresReplica<S> {
                 .execute("DELETE FROM untorn.layouts WHERE name = ANY ($1)", &[&replaced])
                 .await?;
             self.clear_table_cache();
+        }
+        Ok(())
+    }
+
+    /// Creates the tables that get their first rows within a span, in the open transaction. Otherwise
+    /// each would take a migration of its own.
+    pub(crate) async fn create_new_tables(
+        &self,
+        session: &mut Sessions,
+        (from, to): Span,
+    ) -> Result<(), ReplicaError> {
+        let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (table, stream, switch) in self.staging.switches() {
+            if switch.position <= from || to < switch.position {
+                continue;
+            }
+            let has_rows = !session.first().all_writers_of(table).await?.is_empty();
+            match (switch.base, has_rows) {
+                // A new name may be this table's, whose earlier rows have to be written first.
+                (None, true) => return Ok(()),
+                (Some(_), false) => parts.entry(table).or_default().push(Some(stream)),
+                (None, false) | (Some(_), true) => {}
+            }
+        }
+        if parts.len() > 1 {
+            self.migrate_for_copies(session, Copies::Parts(&parts)).await?;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Applies a run to the servers.
 
 use super::source_column::Scope;
-use super::sql::{delete, insert, parameters, select, update};
+use super::sql::{delete, insert, insert_empty, parameters, select, update};
 use crate::error::{SHARED_TRUNCATE, StatementError};
 use crate::rows::changes::{Changes, ColumnarRows, MovedRow, TableChanges};
 use crate::rows::narrow_columns::check_lengths;
@@ -195,6 +195,11 @@ impl ReplicaSession {
             self.claim(info, stream, puts.iter().chain(patches).collect()).await?;
         }
         for rows in puts {
+            if rows.info.columns.is_empty() {
+                let statement = insert_empty(&rows.info.quoted, rows.count);
+                self.sql.text(&statement).await.map_err(StatementError::at("INSERT"))?;
+                continue;
+            }
             let merge = put_mode == PutMode::Merge && !rows.info.key.is_empty();
             // Citus sends all rows of an UPDATE to every shard, but routes the rows of an upsert to
             // their own shards with COPY.

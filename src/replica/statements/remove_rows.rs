@@ -44,6 +44,9 @@ impl ReplicaSession {
         self.refuse_distributed(rows)
             .await
             .map_err(|failure| StatementError { failure, statement: String::new() })?;
+        if rows.info.columns.is_empty() {
+            return self.remove_empty(rows).await.map_err(StatementError::at("DELETE"));
+        }
         let all_columns: Vec<usize> = (0..rows.info.columns.len()).collect();
         let (missing, statement) = self.remove_by(rows, &all_columns).await?;
         if !missing.contains(&true) || rows.info.awaits_copy {
@@ -73,6 +76,24 @@ impl ReplicaSession {
             rows.info.quoted
         );
         Err(StatementError { failure: Failure::new(SqlState::NO_DATA.code(), message), statement })
+    }
+
+    /// Deletes rows that have no columns. They are all alike, unless another server's rows have values.
+    async fn remove_empty(&mut self, rows: &ColumnarRows) -> Result<(), Failure> {
+        let (info, count) = (&rows.info, rows.count);
+        if self.all_writers_of(info.schema.table).await?.len() > 1 {
+            let message = format!(
+                "a row of {} was deleted at a source where the table has no columns, and cannot be told \
+                 from the rows of other sources",
+                info.quoted
+            );
+            return Err(Failure::new(SqlState::NO_DATA.code(), message));
+        }
+        let table = &info.relation_expr;
+        let delete = format!(
+            "DELETE FROM {table} WHERE ctid = ANY (ARRAY(SELECT ctid FROM {table} LIMIT {count}))"
+        );
+        self.sql.text(&delete).await.map(drop)
     }
 
     /// Refuses a distributed table: rows are deleted by `ctid`, which identifies a different row on

@@ -132,6 +132,11 @@ pub(crate) fn existing_keys(rows: &ColumnarRows) -> String {
     )
 }
 
+/// Builds an INSERT of rows that have no columns.
+pub(crate) fn insert_empty(table: &str, count: u64) -> String {
+    format!("INSERT INTO {table} SELECT FROM pg_catalog.generate_series(1, {count})")
+}
+
 pub(crate) fn insert(rows: &ColumnarRows, merge: bool) -> String {
     let info = &rows.info;
     let unnested = unnested(rows, rows.column_indexes());

@@ -143,7 +143,7 @@ pub async fn find(
     lineage: &Lineage<'_>,
 ) -> Result<TableInfo, TableLookupError> {
     let mut quoted = jobs::stored_in(sql, &schema.name).await?;
-    if schema.columns.is_empty() && schema.version > 0 {
+    if schema.columns.is_empty() && schema.version > 0 && !missing.follows {
         let problem = Problem::new(
             Kind::TableDefinition,
             format!("table {quoted} has no columns at the source, so there is nothing to write"),
