@@ -54,7 +54,7 @@ const DESCRIBED: [&str; 18] = [
      CREATE POLICY p ON things TO app USING (flag); ALTER TABLE things ENABLE ROW LEVEL SECURITY",
     "DO $$ BEGIN BEGIN DROP VIEW w; RAISE division_by_zero; EXCEPTION WHEN OTHERS THEN NULL; END;
      EXECUTE 'ALTER TYPE shop.mood ADD VALUE ''cross'''; END $$",
-    "CREATE TABLE events (id int PRIMARY KEY) PARTITION BY RANGE (id);
+    "CREATE TABLE events (id int) PARTITION BY RANGE (id);
      CREATE TABLE events_1 PARTITION OF events FOR VALUES FROM (0) TO (9); INSERT INTO events VALUES (1)",
     "CREATE TYPE span AS RANGE (subtype = int, multirange_type_name = spans)",
     "ALTER TYPE spans RENAME TO periods",

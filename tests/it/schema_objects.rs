@@ -285,3 +285,27 @@ async fn a_table_without_columns_has_its_rows() {
     }
     site.assert_same_definitions();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_passes_between_a_plain_and_a_partitioned_table() {
+    let mut site =
+        Site::start("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await;
+    site.migrate("DROP TABLE t; CREATE TABLE t (id int PRIMARY KEY) PARTITION BY RANGE (id)").await;
+    site.assert_same("TABLE t").await;
+    site.migrate(
+        "CREATE TABLE t_1 PARTITION OF t FOR VALUES FROM (0) TO (9); INSERT INTO t VALUES (2)",
+    )
+    .await;
+    site.assert_same("TABLE t").await;
+
+    // The partition's last rows arrive when its parent's name is already known as a plain table's.
+    assert!(site.daemon.terminate().success());
+    site.sources[0].execute("INSERT INTO t VALUES (3)").await;
+    site.sources[0]
+        .execute("DROP TABLE t; CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (4)")
+        .await;
+    site.daemon.start();
+    until_followed(&site.daemon).await;
+    site.assert_same("TABLE t").await;
+    site.assert_same_definitions();
+}

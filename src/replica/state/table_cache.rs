@@ -73,7 +73,16 @@ impl<S: Store> PostgresReplica<S> {
                         .with_types(exact.unwrap_or_default()),
                 )
                 .await?;
-            let visible = visible_tables(&self.staging);
+            let mut visible = visible_tables(&self.staging);
+            // After the first cut, a table that appears later may have the name that a partitioned
+            // table has now.
+            if missing.follows && !self.copied_bases.lock().is_empty() {
+                let bases = self.copied_bases.lock();
+                visible.retain(|other| {
+                    let mut parts = bases.range((*other, SourceTabletId(0))..);
+                    parts.next().is_some_and(|((table, _), _)| table == other)
+                });
+            }
             let others = schemas.iter().filter(|other| visible.contains(&other.table));
             found
                 .check_not_partition_of(others)

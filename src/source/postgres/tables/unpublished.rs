@@ -15,7 +15,8 @@ const TABLES: &str = "
     SELECT n.nspname::text, c.relname::text, c.relpersistence = 'u',
            c.oid IN (SELECT relid FROM published) OR c.oid IN (SELECT relid FROM above) OR c.relispartition AND EXISTS (
                SELECT FROM pg_catalog.pg_partition_ancestors(c.oid) a WHERE a.relid::oid IN (SELECT relid FROM published)),
-           b.puballtables OR EXISTS (SELECT FROM pg_catalog.pg_publication_namespace s WHERE pnpubid = b.oid AND pnnspid = n.oid)
+           b.puballtables OR EXISTS (SELECT FROM pg_catalog.pg_publication_namespace s WHERE pnpubid = b.oid AND pnnspid = n.oid),
+           c.relkind = 'p'
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace, pg_catalog.pg_publication b
     WHERE b.pubname = $1 AND c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
         AND ($2::text[] IS NULL OR c.relname = ANY ($2))";
@@ -42,7 +43,9 @@ pub async fn absences(
         let replicated = rules.name_of(schema, table);
         let name = replicated.clone().unwrap_or_else(|| table_name(schema, table));
         let Some(absence) = found.get_mut(&name) else { continue };
-        if replicated.is_none() || is_sent {
+        // A partitioned table has no rows to send until it has a partition.
+        let awaits_partitions = is_covered && row.get::<_, bool>(5);
+        if replicated.is_none() || is_sent || awaits_partitions {
             *absence = Absence::Intended;
             continue;
         }
