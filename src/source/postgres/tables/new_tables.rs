@@ -33,6 +33,9 @@ const RULES: &str = "
 /// For those of these tables that were never rewritten or unlogged, and whose rows have had the same
 /// columns: the XID that created it, and the rules that would have covered it from then on. A
 /// transaction may fill a table before it moves or attaches it, so the command must match too.
+///
+/// The planner has no statistics on `xmin`. If it may join on that column and then test `= ANY` for each
+/// pair, the time grows with the square of the number of tables.
 const CREATIONS: &str = "
     SELECT c.oid, made.xmin::text::int8, ARRAY(
         SELECT 'all'
@@ -45,12 +48,13 @@ const CREATIONS: &str = "
         WHERE inhrelid = c.oid AND i.xmin = made.xmin AND EXISTS (
             SELECT FROM pg_catalog.pg_attribute a
             WHERE attrelid = c.oid AND attinhcount > 0 AND a.xmin = made.xmin AND a.cmin = made.cmin))
-    FROM pg_catalog.pg_class c
+    FROM pg_catalog.unnest($2::oid[]) AS candidates (id)
+    JOIN pg_catalog.pg_class c ON c.oid = id
     JOIN pg_catalog.pg_attribute made ON made.attrelid = c.oid AND made.attname = 'tableoid'
     JOIN pg_catalog.pg_publication b ON b.pubname = $1
-    WHERE c.oid = ANY ($2) AND c.relkind = 'r' AND c.relfilenode = c.oid
+    WHERE c.relkind = 'r' AND c.relfilenode = c.oid
       -- Its row type follows its name and schema. Rows under a former name may have been excluded.
-      AND EXISTS (SELECT FROM pg_catalog.pg_type t WHERE t.oid = c.reltype AND t.xmin = made.xmin AND t.cmin = made.cmin)
+      AND (SELECT t.xmin = made.xmin AND t.cmin = made.cmin FROM pg_catalog.pg_type t WHERE t.oid = c.reltype)
       -- The rows of a detached partition were sent under the name of its root.
       AND (NOT b.pubviaroot OR c.xmin = made.xmin)
       AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND (attisdropped OR atthasmissing))
