@@ -16,8 +16,12 @@ use untorn_core::record::SourceTabletId;
 
 /// Runs for as long as it is polled.
 pub(super) async fn follow_notes(view: &LeaderView, streams: &[Arc<StreamContext>]) {
-    let follower = view.reader.replica_schema().and_then(ReplicaSchema::follower);
-    let Some(follower) = follower.filter(|_| !streams.is_empty()) else { return };
+    if streams.is_empty() {
+        return;
+    }
+    let Some(follower) = view.reader.replica_schema().and_then(ReplicaSchema::follower) else {
+        return;
+    };
     loop {
         select_all(streams.iter().map(|context| Box::pin(context.notes.arrived()))).await;
         let (mut pause, longest) = NOTED_CHANGE_POLL;
@@ -53,7 +57,8 @@ struct Awaiting {
 
 impl Awaiting {
     fn of(coordinator: &Coordinator) -> Option<Self> {
-        let (change, state) = (coordinator.awaited_schema_change()?, coordinator.state());
+        let change = coordinator.awaited_schema_change()?;
+        let state = coordinator.state();
         let live = || state.streams.iter().filter(|record| !record.left);
         // Only a server can tell whether it has dropped a shared table, or stopped publishing it.
         if live().any(|record| record.joining.is_some()) || !coordinator.leftover_parts().is_empty()

@@ -32,7 +32,8 @@ impl LeaderCatalog {
         puller: PullerId,
         context: &Arc<StreamContext>,
     ) -> Self {
-        let (leader, context) = (Arc::clone(leader), Arc::clone(context));
+        let leader = Arc::clone(leader);
+        let context = Arc::clone(context);
         Self { leader, puller, context, replica: None, announced: Mutex::default() }
     }
 

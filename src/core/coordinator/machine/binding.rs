@@ -146,10 +146,22 @@ impl Coordinator {
         flushed: OpId,
         tables: &[PublishedTable],
     ) -> Unfollowed {
+        self.follow_each(now, tables, |coordinator, table, changes| {
+            coordinator.follow_columns_of(stream, flushed, table, changes)
+        })
+    }
+
+    /// Logs the changes that `follow` collects for the tables, and returns its reasons for the others.
+    pub(super) fn follow_each(
+        &mut self,
+        now: HybridTime,
+        tables: &[PublishedTable],
+        follow: impl Fn(&Self, &PublishedTable, &mut Changes) -> Result<(), Reason>,
+    ) -> Unfollowed {
         let mut changes = Changes::default();
         let mut unfollowed = Unfollowed::new();
         for table in tables {
-            if let Err(reason) = self.follow_columns_of(stream, flushed, table, &mut changes) {
+            if let Err(reason) = follow(self, table, &mut changes) {
                 unfollowed.insert(table.name.clone(), reason);
             }
         }

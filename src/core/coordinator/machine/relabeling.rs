@@ -15,7 +15,8 @@ use crate::record::{HybridTime, OpId, SourceTabletId};
 
 /// Returns the old and the new name of an enum's only changed label.
 fn single_rename(known: &Scope<'_>, newer: &Scope<'_>, id: u32) -> Option<(String, String)> {
-    let (before, now) = (known.labels(id)?, newer.labels(id)?);
+    let before = known.labels(id)?;
+    let now = newer.labels(id)?;
     if before.len() != now.len() {
         return None;
     }
@@ -50,15 +51,9 @@ impl Coordinator {
         flushed: OpId,
         tables: &[PublishedTable],
     ) -> Unfollowed {
-        let mut changes = Changes::default();
-        let mut unfollowed = Unfollowed::new();
-        for table in tables {
-            if let Err(reason) = self.follow_labels_of(stream, flushed, table, &mut changes) {
-                unfollowed.insert(table.name.clone(), reason);
-            }
-        }
-        self.log_changes(now, changes);
-        unfollowed
+        self.follow_each(now, tables, |coordinator, table, changes| {
+            coordinator.follow_labels_of(stream, flushed, table, changes)
+        })
     }
 
     fn follow_labels_of(
@@ -68,7 +63,8 @@ impl Coordinator {
         table: &PublishedTable,
         changes: &mut Changes,
     ) -> Result<(), Reason> {
-        let (state, name) = (self.state(), &*table.name);
+        let state = self.state();
+        let name = &*table.name;
         let known = Scope::parse(state.scope(stream, name));
         let newer = Scope::parse(&table.scope);
         let is_changed = |id: &u32| known.parts_of(*id).ne(newer.parts_of(*id));
@@ -84,7 +80,8 @@ impl Coordinator {
             return Ok(());
         }
         let shapes = self.translatable_shapes(stream, table, &bindings).unwrap_or_default();
-        let (mut steps, mut followed) = (Vec::new(), Vec::new());
+        let mut steps = Vec::new();
+        let mut followed = Vec::new();
         for id in changed {
             let type_name = shapes.iter().find_map(|(_, shape)| shape.name_of(id));
             match type_name.zip(single_rename(&known, &newer, id)) {

@@ -58,7 +58,8 @@ impl Coordinator {
         stream: SourceTabletId,
         table: &PublishedTable,
     ) -> Option<Result<KeptKeys, Cause>> {
-        let (state, name) = (self.state(), &*table.name);
+        let state = self.state();
+        let name = &*table.name;
         let copy = state.table_copy(stream, name)?;
         let before =
             if copy.is_complete() { KeptKeys::Proved } else { self.upsert_of(stream, name)? };
@@ -77,7 +78,8 @@ impl Coordinator {
         copy: &TableCopy,
         table: &PublishedTable,
     ) -> Result<(), Cause> {
-        let (state, name) = (self.state(), &*table.name);
+        let state = self.state();
+        let name = &*table.name;
         let scope = Scope::parse(state.scope(stream, name));
         if copy.published.relation != table.relation || scope.distribution().is_some() {
             return Err(MAY_HAVE_OTHER_ROWS);
@@ -107,7 +109,8 @@ impl Coordinator {
     /// Whether the other servers' rows and the table's bindings stay valid if only this part is
     /// copied with its new columns. The log must still have the part's former description.
     pub(super) fn keeps_bindings(&self, stream: SourceTabletId, table: &PublishedTable) -> bool {
-        let (state, name) = (self.state(), &*table.name);
+        let state = self.state();
+        let name = &*table.name;
         let others = OtherColumns::of(state, stream, name);
         let Some(known) = state.table_copy(stream, name).map(|copy| &copy.published) else {
             return false;
