@@ -13,6 +13,15 @@ x-server: &server
   environment: { POSTGRES_HOST_AUTH_METHOD: trust }
   healthcheck: { test: pg_isready -U postgres -h 127.0.0.1, interval: 1s, retries: 60 }
 
+x-untorn: &untorn
+  build: ..
+  # The volume has the configuration, the passwords and the data directory.
+  volumes: [untorn:/var/lib/untorn]
+  environment: &environment
+    UNTORN_CONFIG: /var/lib/untorn/untorn.toml
+    # These servers have no TLS. Yours need ?sslmode=verify-full in their URLs instead.
+    UNTORN_INSECURE: "true"
+
 services:
   shard-a:
     <<: *server
@@ -20,20 +29,31 @@ services:
   shard-b:
     <<: *server
     configs: [{ source: shard-b, target: /docker-entrypoint-initdb.d/accounts.sql }]
-  reports:
-    <<: *server
-    configs: [{ source: reports, target: /docker-entrypoint-initdb.d/accounts.sql }]
-  untorn:
-    build: ..
-    command: run --config /etc/untorn/untorn.toml
-    configs: [{ source: untorn, target: /etc/untorn/untorn.toml }]
-    volumes: [untorn:/var/lib/untorn]
-    restart: on-failure
-    stop_grace_period: 30s
+  reports: *server
+  # Only this container gets the administrators' URLs. Each `up` runs it again.
+  init:
+    <<: *untorn
+    command: >-
+      init --yes --config /var/lib/untorn/untorn.toml
+      shard-a=postgres://postgres@shard-a/postgres
+      shard-b=postgres://postgres@shard-b/postgres
+      --to reports=postgres://postgres@reports/postgres
+    environment:
+      <<: *environment
+      # The daemon's ports are in another container, so the final check leaves them out.
+      UNTORN_RUNS_ELSEWHERE: "true"
+    healthcheck: { disable: true }
     depends_on:
       shard-a: { condition: service_healthy }
       shard-b: { condition: service_healthy }
       reports: { condition: service_healthy }
+  untorn:
+    <<: *untorn
+    command: run
+    restart: on-failure
+    stop_grace_period: 30s
+    depends_on:
+      init: { condition: service_completed_successfully }
 
 volumes:
   untorn:
@@ -43,37 +63,7 @@ configs:
     content: |
       CREATE TABLE accounts (id bigint PRIMARY KEY, owner text NOT NULL, balance bigint NOT NULL);
       INSERT INTO accounts VALUES (1, 'ada', 100), (2, 'alan', 100);
-      CREATE PUBLICATION untorn FOR TABLE accounts;
   shard-b:
     content: |
       CREATE TABLE accounts (id bigint PRIMARY KEY, owner text NOT NULL, balance bigint NOT NULL);
       INSERT INTO accounts VALUES (101, 'barbara', 100);
-      CREATE PUBLICATION untorn FOR TABLE accounts;
-  reports:
-    content: |
-      CREATE TABLE accounts (id bigint PRIMARY KEY, owner text NOT NULL, balance bigint NOT NULL);
-  untorn:
-    # This example connects as a superuser, without passwords or TLS. docs/quickstart.md lists the
-    # privileges that untorn needs.
-    content: |
-      data_dir = "/var/lib/untorn"
-      [source]
-      kind = "postgres"
-      [[source.servers]]
-      name = "shard-a"
-      url = "postgres://postgres@shard-a/postgres"
-      publication = "untorn"
-      slot = "untorn"
-      insecure = true
-      [[source.servers]]
-      name = "shard-b"
-      url = "postgres://postgres@shard-b/postgres"
-      publication = "untorn"
-      slot = "untorn"
-      insecure = true
-      [replica]
-      kind = "postgres"
-      [[replica.servers]]
-      name = "reports"
-      url = "postgres://postgres@reports/postgres"
-      insecure = true

@@ -31,7 +31,27 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Only `service.leader` makes untorn call the Kubernetes API. Otherwise no token is mounted, and the
+# Runs `untorn init` as a job at each installation and upgrade. It sets the servers up, and stores the
+# configuration and the passwords in the Secret FULLNAME-init. Only the jobs get the administrators'
+# URLs. For servers that you set up yourself, use `config.source.servers` instead.
+init:
+  # - name: shard-a
+  #   urlSecret: { name: shard-a, key: url }
+  sources: []
+  # A PostgreSQL replica, in the same form. Default: embedded tablets.
+  replica: {}
+  # The authorities of all servers: { name: database-ca, key: ca.crt }. Default: the image's.
+  caSecret: {}
+  # Allows URLs without sslmode=verify-full.
+  insecure: false
+  # The name of the publication, and the prefix of the roles and slots.
+  prefix: untorn
+  # Further options: [--exclude, audit, --with-logins]
+  args: []
+  # The servers' ports, for the network policy.
+  ports: [5432]
+
+# Only `service.leader` makes the applier call the Kubernetes API. Otherwise no token is mounted, and the
 # pods need a service account only if a policy requires one.
 serviceAccount:
   create: false
@@ -39,7 +59,7 @@ serviceAccount:
   name: ""
   annotations: {}
 
-# The keys of untorn.toml (docs/configuration.md), which override those that the chart sets. `tablet`
+# The keys of untorn.toml (docs/configuration.md), which override those of the chart and `init`. `tablet`
 # is for the tablet servers, whose `tablet.names` are their pods' names. Passwords are not accepted
 # here: each PostgreSQL server refers to a Secret instead. The default of `local.memory` is a quarter
 # of the memory limit.
@@ -88,8 +108,9 @@ config:
     format: json
     filter: info,fjall=warn,lsm_tree=warn,tokio_postgres=warn
 
-# Whether `helm uninstall` drops the replication slots. Otherwise the source servers would retain
-# WAL until their disks are full. Replication cannot resume once the slots are dropped.
+# Whether `helm uninstall` drops the replication slots, and with `init` runs `untorn uninstall`.
+# Otherwise the source servers would retain WAL until their disks are full. Replication cannot resume
+# once the slots are dropped.
 # `helm uninstall --no-hooks` keeps them.
 dropSlotsOnUninstall: true
 
@@ -97,7 +118,7 @@ dropSlotsOnUninstall: true
 # can drop their slots. Needed only where Helm cannot query the cluster, as with Argo CD.
 removedSources: []
 
-# The pods of `helm test` and `helm uninstall` are like the applier's. These values override that,
+# The pods of the jobs and of `helm test` are like the applier's. These values override that,
 # for example to disable a service mesh: podAnnotations: { sidecar.istio.io/inject: "false" }
 hooks:
   podLabels: {}
@@ -275,7 +296,7 @@ networkPolicy:
   replicaTo: []
   # The transaction log's server. Default: any address, on its ports only.
   logTo: []
-  # For `service.leader`: the Kubernetes API. Default: any address, on ports 443 and 6443.
+  # For `service.leader` and `init`: the Kubernetes API. Default: any address, on ports 443 and 6443.
   apiServerTo: []
   # Further rules.
   extraIngress: []

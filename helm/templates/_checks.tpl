@@ -4,6 +4,7 @@ are not in the schema because its messages quote the value, and a URL may contai
 */}}
 
 {{- define "untorn.checks" -}}
+{{- include "untorn.check.init" . -}}
 {{- $source := .Values.config.source -}}
 {{- $replica := .Values.config.replica | default dict -}}
 {{- $postgres := dict "source" (eq (toString $source.kind) "postgres") "replica" (eq (toString $replica.kind) "postgres") -}}
@@ -68,7 +69,8 @@ Environment variables may override the connection settings. Only untorn can chec
 {{- end -}}
 {{- end -}}
 {{- end -}}
-{{- if and (include "untorn.diskless" .) (or (ne (toString $log.kind) "postgres") (eq .Values.shape "sidecar")) -}}
+{{- $logKind := $log.kind | default (ternary "postgres" "sled" (not (not (.Values.init).replica))) -}}
+{{- if and (include "untorn.diskless" .) (or (ne $logKind "postgres") (eq .Values.shape "sidecar")) -}}
 {{- fail "config.replica.staging: log requires config.log.kind: postgres and shape: standalone" -}}
 {{- end -}}
 {{- if and .Values.config.tablet (ne .Values.shape "tablets") -}}{{- fail "config.tablet: requires shape: tablets" -}}{{- end -}}
@@ -134,7 +136,7 @@ Environment variables may override the connection settings. Only untorn can chec
 {{- end -}}
 
 {{- define "untorn.check.secrets" -}}
-{{- range $secret := list "passwordSecret" "caSecret" "certSecret" "tlsSecret" -}}
+{{- range $secret := list "passwordSecret" "caSecret" "certSecret" "tlsSecret" "urlSecret" -}}
 {{- with get $.server $secret -}}
 {{- if not (and (regexMatch "^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$" .name) (regexMatch "^[A-Za-z0-9_.-]*$" (.key | default ""))) -}}
 {{- fail (printf "%s.%s: name must be the name of a Secret, and key a key in it (letters, digits, - and .)" $.at $secret) -}}

@@ -18,6 +18,10 @@
 {{- include "untorn.console.config" (dict "root" . "config" $config) -}}
 {{- $config = mergeOverwrite $config (omit (deepCopy .Values.config) "tablet") -}}
 {{- if ($config.leader).url -}}{{- $_ := unset $config "log" -}}{{- end -}}
+{{- if include "untorn.usesInit" . -}}
+{{- if not (include "untorn.init.hasOwnLog" .) -}}{{- $_ := unset $config "log" -}}{{- end -}}
+{{- if .Values.init.replica -}}{{- $_ := set $config "replica" (set ($config.replica | default dict) "kind" "postgres") -}}{{- end -}}
+{{- end -}}
 {{- $sources := concat ($config.source.servers | default list) ($config.source.tablets | default list) -}}
 {{- $replicas := concat (($config.replica).servers | default list) (($config.replica).tablets | default list) -}}
 {{- range $sources -}}

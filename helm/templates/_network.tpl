@@ -53,10 +53,12 @@ plugins resolve a name to another pod's port.
     - { protocol: TCP, port: 53 }
     - { protocol: UDP, port: 5353 }
     - { protocol: TCP, port: 5353 }
-{{- $ports := list }}
+{{- /* Their URLs are in Secrets. */}}
+{{- $initPorts := (.Values.init).ports | default (list 5432) }}
+{{- $ports := ternary $initPorts list (not (not (.Values.init).sources)) }}
 {{- range include "untorn.sources" . | fromJson }}{{- $ports = concat $ports .ports }}{{- end }}
 {{- include "untorn.egress.rule" (dict "ports" $ports "to" $policy.sourceTo) }}
-{{- $ports = list }}
+{{- $ports = ternary $initPorts list (not (not (.Values.init).replica)) }}
 {{- range include "untorn.servers" .Values.config.replica | fromJsonArray }}
 {{- $ports = concat $ports (include "untorn.portsOf" . | fromJsonArray) }}
 {{- end }}

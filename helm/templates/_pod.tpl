@@ -37,17 +37,9 @@ pod. Arguments:
 name: {{ .name }}
 image: {{ include "untorn.image" .root | quote }}
 imagePullPolicy: {{ .root.Values.image.pullPolicy }}
-args: [{{ .command }}, --config, /etc/untorn/untorn.toml]
-{{- $env := concat (ternary (include "untorn.env" .root | fromYamlArray) list (eq .command "run")) (.env | default list) }}
-{{- /* A variable of the user's replaces the chart's. */}}
-{{- $last := dict }}
-{{- range $i, $variable := $env }}{{- $_ := set $last .name $i }}{{- end }}
+args: [{{ .command }}, --config, {{ ternary (include "untorn.configFile" .root) "/etc/untorn/untorn.toml" (eq .command "run") }}]
 env:
-  {{- range $i, $variable := $env }}
-  {{- if eq (get $last .name) $i }}
-  {{- list . | toYaml | nindent 2 }}
-  {{- end }}
-  {{- end }}
+  {{- include "untorn.envList" (concat (ternary (include "untorn.env" .root | fromYamlArray) list (eq .command "run")) (.env | default list)) | indent 2 }}
 ports:
   {{- range $name, $port := include "untorn.served" (dict "root" .root "part" .command) | fromJson }}
   - { name: {{ $name }}, containerPort: {{ $port }} }
@@ -82,6 +74,17 @@ volumeMounts:
   {{- include "untorn.mounts" . | nindent 2 }}
 {{- end -}}
 
+{{/* Entries of `env`. A later variable, which is the user's, replaces an earlier one. */}}
+{{- define "untorn.envList" -}}
+{{- $last := dict }}
+{{- range $i, $variable := . }}{{- $_ := set $last .name $i }}{{- end }}
+{{- range $i, $variable := . }}
+{{- if eq (get $last .name) $i }}
+{{ list . | toYaml }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
 {{/* The kubelet has no client certificate, so with TLS it can only connect. */}}
 {{- define "untorn.probe" -}}
 {{- if ((first .).Values.config.metrics).tls -}}
@@ -114,6 +117,7 @@ httpGet: { path: {{ last . }}, port: metrics }
 - { name: UNTORN_TLS_KEY, value: /etc/untorn/admin-tls/tls.key }
 - { name: UNTORN_TLS_SERVER_NAME, value: {{ .Values.tls.admin.serverName | quote }} }
 {{- end }}
+{{ include "untorn.init.env" . }}
 {{- end -}}
 
 {{/*
@@ -154,8 +158,12 @@ Arguments: (dict "root" . "command" "run" "task" false)
 {{/* A container's volume mounts. Arguments: (dict "root" . "prefix" "" "command" "run" "part" …) */}}
 {{- define "untorn.mounts" -}}
 - name: {{ .prefix }}config
+  {{- if and (eq .command "run") (include "untorn.usesInit" .root) }}
+  mountPath: {{ include "untorn.configFile" .root | dir }}
+  {{- else }}
   mountPath: /etc/untorn/untorn.toml
   subPath: {{ if eq .command "tablet" }}tablet.toml{{ else }}untorn.toml{{ end }}
+  {{- end }}
   readOnly: true
 - name: {{ .prefix }}data
   mountPath: /var/lib/untorn
@@ -182,7 +190,10 @@ Arguments: (dict "root" . "command" "run" "task" false)
 {{/* All volumes except the data volume. Takes the same arguments. */}}
 {{- define "untorn.volumes" -}}
 - name: {{ .prefix }}config
-  {{- if .task }}
+  {{- if and (eq .command "run") (include "untorn.usesInit" .root) }}
+  {{- /* The job may come after the pod. */}}
+  secret: { secretName: {{ include "untorn.init.name" .root | quote }}, optional: true, defaultMode: 0440 }
+  {{- else if .task }}
   downwardAPI:
     items:
       - { path: untorn.toml, fieldRef: { fieldPath: "metadata.annotations['untorn/toml']" } }
@@ -198,6 +209,14 @@ Arguments: (dict "root" . "command" "run" "task" false)
       {{- toYaml $sources | nindent 6 }}
 {{- end }}
 {{- if and (eq .command "run") .root.Values.service.leader (not .task) }}
+{{ include "untorn.tokenVolume" . }}
+{{- end }}
+{{- with .part.extraVolumes }}
+{{ toYaml . }}
+{{- end }}
+{{- end -}}
+
+{{- define "untorn.tokenVolume" -}}
 - name: token
   projected:
     defaultMode: 0440
@@ -205,10 +224,6 @@ Arguments: (dict "root" . "command" "run" "task" false)
       - serviceAccountToken: { path: token, expirationSeconds: 3600 }
       - configMap: { name: kube-root-ca.crt, items: [{ key: ca.crt, path: ca.crt }] }
       - downwardAPI: { items: [{ path: namespace, fieldRef: { fieldPath: metadata.namespace } }] }
-{{- end }}
-{{- with .part.extraVolumes }}
-{{ toYaml . }}
-{{- end }}
 {{- end -}}
 
 {{/* The claim for the data volume. Arguments: (dict "name" "data" "part" .Values.applier) */}}
@@ -238,10 +253,10 @@ volumes:
   {{- include "untorn.volumes" . | nindent 2 }}
 {{- end -}}
 
-{{/* A pod's identity, scheduling and init containers. Arguments: (dict "root" . "part" …) */}}
+{{/* A pod's identity, scheduling and init containers. Arguments: (dict "root" . "part" … "account" "") */}}
 {{- define "untorn.place" -}}
 automountServiceAccountToken: false
-{{- with include "untorn.serviceAccountName" .root }}
+{{- with .account | default (include "untorn.serviceAccountName" .root) }}
 serviceAccountName: {{ . }}
 {{- end }}
 # Services are found through DNS. Their environment variables could be mistaken for configuration.

@@ -32,5 +32,5 @@ untorn/sidecar: {{ include "untorn.fullname" . }}
 
 {{/* The pod's annotations. The checksum restarts the pods when the configuration changes. */}}
 {{- define "untorn.sidecar.annotations" -}}
-untorn/config: {{ include "untorn.applier.config" . | sha256sum }}
+untorn/config: {{ include "untorn.checksum" . }}
 {{- end -}}

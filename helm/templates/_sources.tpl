@@ -89,7 +89,7 @@ them to drop a removed source's slot. A removed source is remembered until its S
 {{- end -}}
 {{- $config := .Values.config -}}
 {{- range concat (include "untorn.servers" $config.source | fromJsonArray) (include "untorn.servers" $config.replica | fromJsonArray)
-      (list ($config.log | default dict)) -}}
+      (list ($config.log | default dict) (ternary .Values.init dict (not (not (.Values.init).sources)))) -}}
 {{- range include "untorn.secretFiles" . | fromJsonArray -}}{{- $_ := set $files . true -}}{{- end -}}
 {{- end -}}
 {{- toJson $files -}}

@@ -33,10 +33,10 @@ containers:
   - name: untorn
     image: {{ include "untorn.image" .root | quote }}
     imagePullPolicy: {{ .root.Values.image.pullPolicy }}
-    args: {{ concat .args (list "--config" "/etc/untorn/untorn.toml") | toJson }}
-    {{- with $part.env }}
+    args: {{ concat .args (list "--config" (include "untorn.configFile" .root)) | toJson }}
+    {{- with concat (include "untorn.init.env" .root | fromYamlArray | default list) ($part.env | default list) }}
     env:
-      {{- toYaml . | nindent 6 }}
+      {{- include "untorn.envList" . | indent 6 }}
     {{- end }}
     resources:
       {{- mergeOverwrite $resources ((.root.Values.hooks).resources | default dict) | toYaml | nindent 6 }}

@@ -21,7 +21,7 @@ spec:
       {{- include "untorn.selector" $names | nindent 6 }}
   template:
     metadata:
-      {{- $annotations := merge (dict "untorn/config" (include "untorn.applier.config" . | sha256sum)) ($applier.podAnnotations | default dict) }}
+      {{- $annotations := merge (dict "untorn/config" (include "untorn.checksum" .)) ($applier.podAnnotations | default dict) }}
       {{- include "untorn.marks" (merge (dict "labels" $applier.podLabels "annotations" $annotations) $names) | nindent 6 }}
     spec:
       {{- $ready := ternary "/readyz" "/livez" (eq .Values.probes.readiness "ready") }}

@@ -6,6 +6,9 @@ metadata:
   {{- include "untorn.metadata" (dict "root" . "part" "applier" "annotations" $remembered) | nindent 2 }}
 data:
   untorn.toml: |
+    {{- if include "untorn.usesInit" . }}
+    # For reference. The applier gets these as variables, which override the file in Secret {{ include "untorn.init.name" . }}.
+    {{- end }}
     {{- include "untorn.applier.config" . | nindent 4 }}
   {{- if eq .Values.shape "tablets" }}
   tablet.toml: |

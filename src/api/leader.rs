@@ -4,8 +4,8 @@ use crate::proto::transaction::TransactionRecord;
 use crate::source::Resume;
 use async_trait::async_trait;
 use untorn_core::coordinator::{
-    CommitOrder, Notice, NoticeResult, PublishedTable, Refused, RelationInfo, Report, StreamTerms,
-    TabletMap,
+    CommitOrder, DropNote, Notice, NoticeResult, PublishedTable, Refused, RelationInfo, Report,
+    StreamTerms, TabletMap,
 };
 use untorn_core::problem::Problem;
 use untorn_core::record::{
@@ -171,6 +171,16 @@ pub trait TransactionLeader: Send + Sync {
         tables: Vec<PublishedTable>,
     ) -> Result<Vec<String>, LeaderError>;
 
+    /// Like [`Self::published`], for the tables at the stream's position. The server may have others by now.
+    async fn passed(
+        &self,
+        puller: PullerId,
+        flushed: OpId,
+        tables: Vec<PublishedTable>,
+    ) -> Result<Vec<String>, LeaderError> {
+        self.published(puller, flushed, tables).await
+    }
+
     /// Starts copies of these tables, and returns the base time of their rows. The snapshot must be
     /// taken after this returns.
     async fn copy_begun(
@@ -186,6 +196,15 @@ pub trait TransactionLeader: Send + Sync {
     /// Returns the position from which the decisions are kept together.
     async fn schema_changed(&self) -> Result<untorn_core::record::LogPosition, LeaderError> {
         Ok(untorn_core::record::LogPosition::default())
+    }
+
+    /// See [`crate::source::Catalog::dropped_columns`].
+    async fn dropped_columns(
+        &self,
+        _stream: SourceTabletId,
+        _notes: Vec<DropNote>,
+    ) -> Result<(), LeaderError> {
+        Ok(())
     }
 
     /// See [`crate::source::Catalog::truncated`]. It too matters only if the schema follows.
@@ -214,6 +233,40 @@ pub trait TransactionLeader: Send + Sync {
         _stream: SourceTabletId,
     ) -> Result<(untorn_core::coordinator::TableNames, u64), LeaderError> {
         Ok(Default::default())
+    }
+
+    /// Whether a copy of one of a stream's tables has been requested, and is not finished.
+    async fn has_unfinished_copies(&self, _stream: SourceTabletId) -> Result<bool, LeaderError> {
+        Ok(true)
+    }
+
+    /// Whether a stream's last report of its publication had exactly these tables.
+    async fn has_published(
+        &self,
+        _stream: SourceTabletId,
+        _tables: Vec<PublishedTable>,
+    ) -> Result<bool, LeaderError> {
+        Ok(false)
+    }
+
+    /// Whether the copy of a table that began with this base may still become visible.
+    async fn needs_copy(
+        &self,
+        _stream: SourceTabletId,
+        _table: &str,
+        _base: HybridTime,
+    ) -> Result<bool, LeaderError> {
+        Ok(true)
+    }
+
+    /// Returns those of the tables whose copies have begun, and need only their keys. There are none unless
+    /// the schema follows. Copying the other values too does no harm.
+    async fn key_copies(
+        &self,
+        _stream: SourceTabletId,
+        _tables: Vec<String>,
+    ) -> Result<Vec<String>, LeaderError> {
+        Ok(Vec::new())
     }
 
     /// Succeeds if the changes may be omitted because a requested copy contains them; see

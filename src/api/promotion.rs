@@ -6,6 +6,7 @@ pub use crate::proto::admin::{
 use crate::tablet::Sources;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
+use std::time::Duration;
 use untorn_core::coordinator::Transaction;
 use untorn_core::problem::Problem;
 use untorn_core::record::LogPosition;
@@ -45,6 +46,9 @@ pub trait Promotable: Send + Sync {
     /// Those that are not given are unchanged.
     async fn record_sequences(&self, source: &str, values: &[SequenceValue])
     -> Result<(), Problem>;
+
+    /// Stops holding rows back for that long because of who could read them. A promotion would lose them.
+    fn waive_access(&self, duration: Duration);
 
     /// Returns the report of the promotion, if there has been one.
     async fn promotion(&self) -> Result<Option<Report>, Problem>;

@@ -27,6 +27,7 @@ use untorn_core::coordinator::Promise;
 use untorn_core::coordinator::{Coordinator, ReadPoint};
 use untorn_core::local::{LocalError, Reason};
 use untorn_core::problem::Kind;
+use untorn_core::problem::Problem;
 use untorn_core::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId};
 
 /// How long a scrape waits for a tablet.
@@ -155,6 +156,12 @@ impl Inspector {
     #[must_use]
     pub fn table_checks(&self) -> TableChecks {
         self.table_checks.borrow().clone()
+    }
+
+    /// Returns why roles have other access at the replica than at the sources.
+    #[must_use]
+    pub fn access_problem(&self) -> Option<Problem> {
+        self.local_leader.as_ref()?.reader.replica_schema()?.follower()?.access_problem()
     }
 
     /// Returns how long a stream's server has had flushed changes that this process has not read.

@@ -112,6 +112,8 @@ pub const VISIBLE_COPY_TIMEOUT: Duration = Duration::from_secs(5);
 pub const FEED_BYTES_MAX: usize = 256 << 20;
 /// How long a commit retries an unresponsive tablet: longer than a tablet server takes to restart.
 pub const LOCAL_STORE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a hold for definitions is examined for whether it may be given up.
+pub const SCHEMA_OVERDUE_POLL: Duration = Duration::from_secs(1);
 /// How often the table checker polls for something new to check.
 pub const TABLE_CHECK_TICK: Duration = Duration::from_millis(200);
 
@@ -119,6 +121,10 @@ pub const TABLE_CHECK_TICK: Duration = Duration::from_millis(200);
 /// and those are the likeliest.
 pub const DOUBTFUL_LISTED: usize = 20;
 
+/// How often and at which interval it is checked whether a stream has passed a reading that is held back. After
+/// that, the reading waits for the next poll.
+pub const HELD_READING_ATTEMPTS: u32 = 15;
+pub const HELD_READING_POLL: Duration = Duration::from_millis(20);
 /// How long a stream waits for its publication to be read before it sends an unknown table's changes.
 /// After that the table is copied instead.
 pub const PUBLICATION_WAIT: Duration = Duration::from_secs(5);
@@ -136,6 +142,8 @@ pub const NOTED_CHANGE_POLL: (Duration, Duration) =
 /// How long a stream lets its previous schema change become visible, before it adds the next one to
 /// the same hold. That transaction may wait for records that follow.
 pub const NOTED_CHANGE_WAIT: Duration = Duration::from_millis(200);
+/// How long after a change from notes the catalogs are compared, unless that is due anyway. Migrations come in series.
+pub const NOTED_CHANGES_QUIET: Duration = Duration::from_millis(300);
 /// How long after a migration at a source the replica's schema is checked at every tick.
 pub const SCHEMA_FAST_POLL: Duration = Duration::from_secs(5);
 /// How long the results of table checks are withheld while the replica's schema catches up. It is

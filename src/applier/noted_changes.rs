@@ -5,17 +5,45 @@
 //! catalogs.
 
 use crate::inspector::LeaderView;
-use crate::limits::NOTED_CHANGE_POLL;
+use crate::limits::{NOTED_CHANGE_POLL, NOTED_CHANGES_QUIET};
 use crate::pull::StreamContext;
 use crate::schema_pacer::end_hold;
 use futures::future::select_all;
+use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::time::Instant;
+use untorn_api::leader::StreamState;
 use untorn_api::tablet::schema::{DecidedRows, Readiness, ReplicaSchema, SchemaFollower};
-use untorn_core::coordinator::{BoundTables, Coordinator};
+use untorn_core::coordinator::{BoundTables, Coordinator, Promise};
 use untorn_core::record::SourceTabletId;
 
+/// Whether the replica is being migrated from notes. Reading the catalogs would then only delay its rows.
+#[derive(Default)]
+pub(super) struct NotedActivity {
+    /// When a change last became due. `None` if a later one could not.
+    due_at: Mutex<Option<Instant>>,
+    is_waiting: AtomicBool,
+}
+
+impl NotedActivity {
+    pub(super) fn is_recent(&self) -> bool {
+        self.due_at.lock().is_some_and(|at| at.elapsed() < NOTED_CHANGES_QUIET)
+    }
+
+    /// Whether the current hold may end without a reading of the catalogs.
+    pub(super) fn may_end_hold(&self, streams: &[Arc<StreamContext>]) -> bool {
+        self.is_waiting.load(Ordering::Acquire)
+            || streams.iter().any(|context| context.notes.is_open())
+    }
+}
+
 /// Runs for as long as it is polled.
-pub(super) async fn follow_notes(view: &LeaderView, streams: &[Arc<StreamContext>]) {
+pub(super) async fn follow_notes(
+    view: &LeaderView,
+    streams: &[Arc<StreamContext>],
+    activity: &NotedActivity,
+) {
     if streams.is_empty() {
         return;
     }
@@ -24,6 +52,7 @@ pub(super) async fn follow_notes(view: &LeaderView, streams: &[Arc<StreamContext
     };
     loop {
         select_all(streams.iter().map(|context| Box::pin(context.notes.arrived()))).await;
+        activity.is_waiting.store(true, Ordering::Release);
         let (mut pause, longest) = NOTED_CHANGE_POLL;
         let mut has_woken = false;
         loop {
@@ -35,6 +64,8 @@ pub(super) async fn follow_notes(view: &LeaderView, streams: &[Arc<StreamContext
                 }
             }
             if matches!(readiness, Readiness::Due | Readiness::Unknown) {
+                *activity.due_at.lock() = (readiness == Readiness::Due).then(Instant::now);
+                activity.is_waiting.store(false, Ordering::Release);
                 break;
             }
             // A new table appears only once every server has reported whether it has one too.
@@ -76,13 +107,42 @@ impl Awaiting {
     }
 }
 
+/// Returns a result only once no successor can have another state, because the replica stores it.
+async fn query_durable<T: Send + 'static>(
+    view: &LeaderView,
+    query: fn(&Coordinator) -> Option<T>,
+) -> Option<T> {
+    let promised = view.leader.update(move |coordinator, _| Promise {
+        after: coordinator.state().position,
+        value: query(coordinator),
+    });
+    promised.await.ok()?
+}
+
+/// Tells the replica which readings of the catalogs the streams have passed, so that it stores them.
+pub(super) async fn advance_notes(
+    follower: &dyn SchemaFollower,
+    view: &LeaderView,
+    streams: &[Arc<StreamContext>],
+) {
+    let settled = |coordinator: &Coordinator| {
+        coordinator.awaited_schema_change().is_none().then(|| coordinator.decided_positions())
+    };
+    let Some(mut reached) = query_durable(view, settled).await else { return };
+    // Another server may have answered in place of one whose stream is down.
+    let is_open = |context: &&Arc<StreamContext>| context.progress().state == StreamState::Running;
+    reached.retain(|name, _| streams.iter().filter(is_open).any(|context| context.name == *name));
+    // A failed store ends the process.
+    follower.advance_notes(&reached).await.ok();
+}
+
 async fn step(
     follower: &dyn SchemaFollower,
     view: &LeaderView,
     streams: &[Arc<StreamContext>],
 ) -> Readiness {
-    let awaiting = view.leader.query(|coordinator, _| Awaiting::of(coordinator)).await;
-    let Ok(Some(Awaiting { change, decided, bound, streams: ids })) = awaiting else {
+    let awaiting = query_durable(view, Awaiting::of).await;
+    let Some(Awaiting { change, decided, bound, streams: ids }) = awaiting else {
         return Readiness::Unknown;
     };
     // A stream that announces a change after this check gives it another number.
@@ -93,11 +153,11 @@ async fn step(
         let (_, stream) = ids.iter().find(|(name, _)| *name == context.name)?;
         Some(bound.bind_definitions(*stream, &context.source.tables()?.last_definitions()?))
     };
-    let Some(published) = streams.iter().map(published).collect::<Option<Vec<_>>>() else {
-        return Readiness::Unknown;
-    };
-    let readiness = follower.catch_up_with_notes(&decided, &published);
-    if readiness == Readiness::Due {
+    let published = streams.iter().map(published).collect::<Option<Vec<_>>>();
+    // A previous process may also have held readers for a change that its stream has yet to repeat.
+    let has_announced = streams.iter().any(|context| context.notes.count() > 0);
+    let readiness = follower.catch_up_with_notes(&decided, published.as_deref()).await;
+    if readiness == Readiness::Due && has_announced {
         end_hold(view, Some(change)).await;
     }
     readiness

@@ -93,9 +93,9 @@ impl Inspector {
             .update(move |coordinator, now| coordinator.handle_last_round(now, committed, &passed));
         decided.await.map_err(leader_problem)?;
         if !is_update {
-            self.until_applied(deadline()).await?;
+            self.until_applied(action, deadline()).await?;
             report.risks.extend(self.unchecked_since(&read, examined_at).await);
-            self.until_applied(deadline()).await?;
+            self.until_applied(action, deadline()).await?;
             let failures = self.apply_failures().into_iter().map(|failure| failure.cause);
             report.risks.extend(
                 failures
@@ -199,7 +199,11 @@ impl Inspector {
     }
 
     /// Waits until the replica has applied the decisions so far, or all that it can without an operator.
-    async fn until_applied(&self, deadline: Instant) -> Result<(), Problem> {
+    async fn until_applied(&self, action: PromoteAction, deadline: Instant) -> Result<(), Problem> {
+        let is_forced = action == PromoteAction::AcceptLoss;
+        if is_forced && let Some(replica) = self.promotable() {
+            replica.waive_access(deadline.saturating_duration_since(Instant::now()));
+        }
         // New definitions cannot be read from a source that is gone, but its rows are complete.
         let (view, started_at) = (self.leader_view()?, Instant::now());
         while let Some(change) = awaited_change(view).await {
@@ -223,6 +227,7 @@ impl Inspector {
                 match failure.cause.kind {
                     _ if failure.stopped => true,
                     Kind::ReplicaUnavailable => false,
+                    Kind::AccessExceeded => !is_forced,
                     // It may be transient, and otherwise becomes a risk in the report.
                     Kind::Other => Instant::now() + CUT_POLL_INTERVAL >= deadline,
                     _ => true,

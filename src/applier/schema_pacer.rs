@@ -7,13 +7,15 @@
 
 use crate::host::Clock;
 use crate::inspector::LeaderView;
-use crate::limits::{SCHEMA_FAST_POLL, SCHEMA_PENDING_MAX};
+use crate::limits::{SCHEMA_FAST_POLL, SCHEMA_OVERDUE_POLL, SCHEMA_PENDING_MAX};
+use crate::noted_changes::advance_notes;
 use crate::pull::StreamContext;
 use futures::TryFutureExt;
 use futures::future::try_join_all;
 use std::sync::Arc;
+use tracing::warn;
 use untorn_api::source::SourceError;
-use untorn_api::tablet::schema::SchemaFollower;
+use untorn_api::tablet::schema::{ReplicaSchema, SchemaFollower};
 use untorn_core::coordinator::{Awaited, Coordinator, SourcePositions, TableCopy};
 use untorn_core::definition::TableDefinition;
 use untorn_core::problem::Problem;
@@ -119,6 +121,34 @@ pub(super) async fn end_hold(view: &LeaderView, change: Option<u64>) {
     }
 }
 
+/// Lets readers have rows whose definitions are overdue, unless they would see rows twice or miss them.
+/// Runs for as long as it is polled, apart from the pacer, which may be waiting for a source.
+pub(super) async fn give_up_overdue_holds(view: &LeaderView) {
+    let Some(follower) = view.reader.replica_schema().and_then(ReplicaSchema::follower) else {
+        return;
+    };
+    let mut is_logged = false;
+    loop {
+        tokio::time::sleep(SCHEMA_OVERDUE_POLL).await;
+        let is_overdue = view.leader.query(|coordinator, now| coordinator.is_schema_overdue(now));
+        if is_overdue.await != Ok(true) {
+            is_logged = false;
+            continue;
+        }
+        let cause = match follower.has_moved_rows().await {
+            Ok(false) => {
+                view.leader.update(|coordinator, now| coordinator.give_up_schema(now)).await.ok();
+                continue;
+            }
+            Ok(true) => "a migration has dropped a table or a column, or moved a partition".into(),
+            Err(problem) => problem,
+        };
+        if !std::mem::replace(&mut is_logged, true) {
+            warn!(parent: None, %cause, "readers keep waiting for the sources' definitions");
+        }
+    }
+}
+
 impl SchemaPacer {
     /// Whether the next step should not wait for the next reading of the publications.
     pub(super) fn polls_fast(&self, now: HybridTime) -> bool {
@@ -149,12 +179,12 @@ impl SchemaPacer {
         self.pending_since.get_or_insert_with(|| clock.now());
         let step = async {
             let change = awaited_change(view).await;
-            if let (count @ 1.., None) = (follower.builds(), change) {
-                return Err(format!("indexes and constraints are being built: {count}").into());
-            }
             let (number, is_settled) = follower.version().await?;
             // Even an unchanged schema may come with a rewritten table.
             if is_settled && change.is_none() {
+                if let count @ 1.. = follower.builds() {
+                    return Err(format!("indexes and constraints are being built: {count}").into());
+                }
                 (self.pending_since, self.has_migrated) = (None, false);
                 return Ok(());
             }
@@ -182,5 +212,6 @@ impl SchemaPacer {
             Ok(())
         };
         self.error = step.await.err();
+        advance_notes(follower, view, streams).await;
     }
 }

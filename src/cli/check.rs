@@ -54,11 +54,22 @@ struct CheckFindings {
 /// # Errors
 /// [`CommandError::Configuration`] with every error. The JSON report is still written to `out`.
 pub async fn check(args: &CheckArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
+    check_briefly(args, usize::MAX, out).await
+}
+
+/// Like [`check`], and only counts the warnings after the first `warnings_max`.
+pub(super) async fn check_briefly(
+    args: &CheckArgs,
+    warnings_max: usize,
+    out: &mut (impl Write + Send),
+) -> Result<(), CommandError> {
     let mut findings = CheckFindings::default();
     let (mut servers, mut summary) = (Vec::new(), None);
     match Configuration::load(&args.config.config, &config::process_vars()) {
         Ok(configuration) => {
-            if args.daemon.is_none() {
+            // A container for `untorn init` has neither the daemon's ports nor its locks.
+            let runs_elsewhere = std::env::var_os("UNTORN_RUNS_ELSEWHERE").is_some();
+            if args.daemon.is_none() && !runs_elsewhere {
                 findings.check_local(&configuration, args.connect).await;
                 Box::pin(findings.check_shared_log(&configuration, args.connect)).await;
             }
@@ -118,7 +129,12 @@ pub async fn check(args: &CheckArgs, out: &mut (impl Write + Send)) -> Result<()
             writeln!(out, "{}", serde_json::to_string(&report)?)?;
         }
         Format::Text => {
-            warnings.list().iter().for_each(|warning| eprintln!("warning: {warning}"));
+            for warning in warnings.list().iter().take(warnings_max) {
+                eprintln!("warning: {warning}");
+            }
+            if let more @ 1.. = warnings.list().len().saturating_sub(warnings_max) {
+                eprintln!("warning: `untorn check --connect` prints {more} more");
+            }
             for line in servers.iter().chain(&running_daemon) {
                 writeln!(out, "{line}")?;
             }

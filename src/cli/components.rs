@@ -310,7 +310,7 @@ pub(super) fn postgres_replica(
     let tablets = engines.into_iter().map(|engine| {
         let tablet = PostgresReplica::new(engine, servers.clone(), replica_options(replica));
         let leader: Arc<dyn TabletLeader> = Arc::new(if replica.follow_schema {
-            tablet.following(sources.clone())
+            tablet.following(sources.clone(), Arc::clone(&replica.schemas))
         } else {
             tablet
         });

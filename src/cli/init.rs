@@ -1,31 +1,53 @@
 //! `untorn init`: from administrators' URLs to a working installation.
 //!
-//! It plans everything before it changes anything, and plans only what is missing. So after a failure
+//! It rehearses on all servers before it commits on any, and does only what is missing. So after a failure
 //! it can simply be run again.
 
-mod dump;
+mod databases;
 mod files;
+mod installed;
+mod logins;
+mod passwords;
+mod plan;
 mod publication;
-mod server;
+mod replica;
+mod report;
+mod schema;
+mod script;
+mod selection;
+mod servers;
+mod shards;
+mod source;
+mod survey;
 
+use super::check::check_briefly;
 use super::confirm::ask;
 use super::{CheckArgs, CommandError, ConfigArgs, Format};
+use crate::limits::INIT_WARNINGS_PRINTED;
 use clap::Args;
-use files::Files;
-use server::Server;
-use std::collections::BTreeSet;
+use installed::Installed;
+use passwords::Passwords;
+pub(super) use passwords::new_password;
+use plan::Plan;
+use replica::Model;
+use script::Mode;
+use selection::Choice;
+use servers::Servers;
 use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 use untorn_core::problem::command;
+use untorn_schema::Selection;
 
 /// `untorn init`.
 #[derive(Args, Debug)]
 pub struct InitArgs {
-    /// The source databases, with a superuser's login. Prefix a URL with NAME= to name the server
+    /// The source databases, with an administrator's login. Prefix a URL with NAME= to name the server.
+    /// env:VARIABLE and file:PATH read a URL from there. A source that the configuration lacks is added
     #[arg(value_name = "SOURCE_URL", required = true)]
     sources: Vec<String>,
-    /// The replica's database, with a superuser's login [default: embedded tablets]
+    /// The replica's database, with an administrator's login. It is created if it is missing [default: embedded tablets]
     #[arg(long, value_name = "REPLICA_URL")]
     to: Option<String>,
     /// The configuration file to write. The password files and the data directory go beside it
@@ -34,6 +56,24 @@ pub struct InitArgs {
     /// The name of the publication, and the prefix of the roles and slots
     #[arg(long, value_name = "NAME", default_value = "untorn", value_parser = prefix)]
     prefix: String,
+    /// Replicate only these schemas or tables: SCHEMA or SCHEMA.TABLE, with * as a wildcard
+    #[arg(long, value_name = "PATTERN", value_delimiter = ',', value_parser = Choice::parse)]
+    include: Vec<Choice>,
+    /// Omit these schemas, or the rows of these tables
+    #[arg(long, value_name = "PATTERN", value_delimiter = ',', value_parser = Choice::parse)]
+    exclude: Vec<Choice>,
+    /// Replicate only the first source's rows of these tables, as for the migration histories of frameworks
+    #[arg(long, value_name = "PATTERN", value_delimiter = ',', value_parser = Choice::parse)]
+    shared: Vec<Choice>,
+    /// Let the sources' users log in at the replica, with their passwords if those can be read
+    #[arg(long, requires = "to")]
+    with_logins: bool,
+    /// Use a replica database that has rows in the sources' tables. They must be removed before the first copy
+    #[arg(long, requires = "to")]
+    take_over: bool,
+    /// The data directory in a new configuration [default: NAME-data, beside the file]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<String>,
     /// Keep the transaction log and the staged rows in the data directory, not on the replica's server
     #[arg(long)]
     local_log: bool,
@@ -58,94 +98,165 @@ fn prefix(text: &str) -> Result<String, &'static str> {
     )
 }
 
+impl InitArgs {
+    /// Returns the values of `source.include` and `source.exclude`.
+    fn table_patterns(&self) -> [Vec<String>; 2] {
+        [&self.include, &self.exclude].map(|choices| choices.iter().map(Choice::pattern).collect())
+    }
+}
+
+/// What all steps of one run have in common. An existing configuration wins over the options.
+struct Setting<'a> {
+    args: &'a InitArgs,
+    /// untorn's roles at the sources and at the replica.
+    reader: String,
+    writer: String,
+    passwords: Passwords,
+    schemas: Arc<Selection>,
+    /// See [`InitArgs::table_patterns`].
+    table_patterns: [Vec<String>; 2],
+}
+
+impl<'a> Setting<'a> {
+    fn new(args: &'a InitArgs, installed: Option<&Installed>) -> Result<Self, CommandError> {
+        let reader = format!("{}_reader", args.prefix);
+        let writer = format!("{}_writer", args.prefix);
+        let mut roles = vec![&*reader];
+        if args.to.is_some() {
+            roles.push(&writer);
+        }
+        let passwords = Passwords::load(&args.config, &roles)?;
+        let schemas = installed
+            .map_or_else(|| selection::schemas(&args.include, &args.exclude), Installed::schemas);
+        let table_patterns =
+            installed.map_or_else(|| args.table_patterns(), Installed::table_patterns);
+        Ok(Self { args, reader, writer, passwords, schemas: Arc::new(schemas), table_patterns })
+    }
+}
+
+/// One run, after it has connected to all servers.
+struct Run<'a> {
+    setting: Setting<'a>,
+    installed: Option<Installed>,
+    servers: Servers,
+    /// `None` without a PostgreSQL replica.
+    model: Option<Model>,
+}
+
+impl<'a> Run<'a> {
+    async fn connect(args: &'a InitArgs) -> Result<Self, CommandError> {
+        let installed = Installed::read(&args.config)?;
+        let setting = Setting::new(args, installed.as_ref())?;
+        let mut servers = Servers::connect(installed.as_ref(), &setting).await?;
+        let mut model = None;
+        if servers.replica.is_some() {
+            model = Some(Model::read(&mut servers, &setting).await?);
+        }
+        Ok(Self { setting, installed, servers, model })
+    }
+
+    async fn rehearse(&mut self) -> Result<Plan, CommandError> {
+        let Self { setting, installed, servers, model } = self;
+        Box::pin(Plan::rehearse(servers, model.as_ref(), installed.as_ref(), setting)).await
+    }
+
+    /// Creates the replica's database if it is missing, and returns the plan of a rehearsal in it. If that
+    /// fails, the database is dropped again.
+    async fn create_database(&mut self) -> Result<Option<Plan>, CommandError> {
+        let Some(replica) = self.servers.replica.as_mut().filter(|replica| !replica.exists) else {
+            return Ok(None);
+        };
+        let session =
+            replica.create(self.model.as_ref().and_then(|model| model.survey.locale())).await?;
+        let plan = self.rehearse().await.and_then(|plan| plan.check().map(|()| plan));
+        if let (Some(replica), Err(_)) = (&mut self.servers.replica, &plan) {
+            replica.drop_again(session).await?;
+        }
+        plan.map(Some)
+    }
+
+    /// Returns warnings of what the replica lacks.
+    async fn apply(&mut self, plan: &Plan) -> Result<Vec<String>, CommandError> {
+        let Self { setting, servers, model, .. } = self;
+        setting.passwords.write()?;
+        // The replica comes first, because no application depends on it yet.
+        let is_changed = plan.replica.as_ref().is_some_and(|(_, report)| report.has_changes());
+        let mut replica = match &mut servers.replica {
+            Some(replica) if is_changed => Some(&mut replica.server),
+            _ => None,
+        };
+        if let Some((server, model)) = replica.as_mut().zip(model.as_ref()) {
+            Box::pin(replica::set_up(server, model, setting, Mode::Commit)).await?;
+            if let Some(log) = &plan.log {
+                log.create(server).await?;
+            }
+        }
+        for (server, (_, report)) in servers.sources.iter_mut().zip(&plan.sources) {
+            if report.has_changes() {
+                Box::pin(source::set_up(server, setting, Mode::Commit)).await?;
+            }
+        }
+        let mut warnings = Vec::new();
+        if let Some((server, writer)) = replica.zip(servers.writer.as_ref())
+            && !server.holds(replica::IS_PROMOTED).await?
+        {
+            warnings = schema::build(server, (&servers.readers, writer), setting).await?;
+        }
+        // It comes last, so that no daemon starts with servers that are not ready.
+        files::write_configuration(&setting.args.config, &plan.configuration)?;
+        Ok(warnings)
+    }
+}
+
 pub(super) async fn init(
     args: &InitArgs,
     out: &mut (impl Write + Send),
 ) -> Result<(), CommandError> {
-    let mut sources = Vec::new();
-    for (number, url) in (1..).zip(&args.sources) {
-        sources.push(
-            Server::connect(url, &format!("source-{number}"), format!("{}_reader", args.prefix))
-                .await?,
-        );
+    let mut run = Box::pin(Run::connect(args)).await?;
+    let mut plan = run.rehearse().await?;
+    if args.dry_run {
+        plan.print_sql(&run.setting, out)?;
     }
-    let mut replica = match &args.to {
-        Some(url) => {
-            Some(Server::connect(url, "replica", format!("{}_writer", args.prefix)).await?)
-        }
-        None => None,
-    };
-    // On a source's server, the log's own WAL would keep the stream busy.
-    let is_apart =
-        |replica: &Server| sources.iter().all(|source| source.cluster != replica.cluster);
-    if let Some(replica) = replica.as_mut().filter(|replica| is_apart(replica))
-        && cfg!(feature = "postgres")
-        && !args.local_log
-    {
-        replica.plan_log(&format!("{}_log", args.prefix), &args.config).await?;
+    plan.check()?;
+    if !args.dry_run {
+        plan.print_summary(out)?;
     }
-    let files = Files::plan(args, &sources, replica.as_ref())?;
-    let (mut databases, mut roles) = (BTreeSet::new(), BTreeSet::new());
-    for server in sources.iter_mut().chain(&mut replica) {
-        if !databases.insert((server.cluster.clone(), server.target.database().to_owned())) {
-            return Err(server.error("this database is given twice"));
-        }
-        // The databases of one server share its roles.
-        if roles.insert((server.cluster.clone(), server.role.clone())) {
-            server.plan_role(&files).await?;
-        }
-    }
-    let mut obstacles = Vec::new();
-    for source in &mut sources {
-        obstacles.extend(source.plan_source(&args.prefix, !args.no_event_triggers).await?);
-    }
-    if !obstacles.is_empty() {
-        return Err(CommandError::of(format!(
-            "{}\nnothing was changed; run this command again afterward",
-            obstacles.join("\n")
-        )));
-    }
-    if let Some(replica) = &mut replica {
-        replica.plan_replica(&mut sources).await?;
-    }
-
-    let risks: Vec<String> = sources.iter().filter_map(Server::risk).collect();
-    let mut changed: Vec<_> =
-        sources.into_iter().chain(replica).filter(|server| !server.script().is_empty()).collect();
-    for server in &changed {
-        writeln!(out, "-- On {}:\n{}\n", server.target.label(), server.script())?;
-    }
-    files.describe(out)?;
-    risks.iter().try_for_each(|risk| writeln!(out, "-- warning: {risk}"))?;
-    if changed.is_empty() && files.exist() {
+    if !plan.has_changes() {
         writeln!(out, "nothing to change")?;
     } else if !args.dry_run {
         out.flush()?;
         if !args.yes {
             confirm()?;
         }
-        files.write()?;
-        for server in &mut changed {
-            server.apply(&files).await?;
+        if let Some(complete) = run.create_database().await? {
+            let mut warnings = complete.warnings();
+            let printed = plan.warnings();
+            warnings.retain(|warning| !printed.contains(warning));
+            print_warnings(&warnings, "untorn init --dry-run", out)?;
+            plan = complete;
         }
+        let warnings = Box::pin(run.apply(&plan)).await?;
+        print_warnings(&warnings, "untorn verify --schema", out)?;
     }
     if args.dry_run {
         return Ok(());
     }
+    drop(run);
 
     let config = ConfigArgs { config: args.config.clone() };
-    super::check(
-        &CheckArgs {
-            config,
-            connect: true,
-            daemon: None,
-            timeout: Duration::ZERO,
-            format: Format::Text,
-        },
-        out,
-    )
-    .await?;
+    let check = CheckArgs {
+        config,
+        connect: true,
+        daemon: None,
+        timeout: Duration::ZERO,
+        format: Format::Text,
+    };
+    check_briefly(&check, INIT_WARNINGS_PRINTED, out).await?;
     Ok(writeln!(out, "to start: {}", command("run --config", &args.config.to_string_lossy()))?)
+}
+
+fn print_warnings(warnings: &[String], command: &str, out: &mut impl Write) -> io::Result<()> {
+    report::first_warnings(warnings, command).iter().try_for_each(|line| writeln!(out, "{line}"))
 }
 
 fn confirm() -> Result<(), CommandError> {
@@ -154,5 +265,5 @@ fn confirm() -> Result<(), CommandError> {
             "nothing was changed; without a terminal, confirm with --yes",
         ));
     }
-    ask("Make these changes?")
+    ask("Make these changes? (--dry-run prints their SQL)")
 }

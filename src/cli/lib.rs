@@ -6,6 +6,7 @@
 //! that is not ready; 2 for a usage error; 64 for an invalid configuration. With `--format json`,
 //! standard output carries only JSON, and everything else goes to standard error.
 
+mod administrator;
 mod certificates;
 mod check;
 mod commands;
@@ -16,6 +17,7 @@ mod daemon;
 mod data_dir;
 mod import;
 mod init;
+mod kubernetes_secret;
 mod limits;
 mod log;
 mod program;
@@ -27,6 +29,7 @@ mod source;
 mod staging;
 mod switchover;
 mod tablet;
+mod uninstall;
 mod verify;
 mod version;
 
@@ -78,8 +81,20 @@ pub struct Cli {
 pub enum Command {
     /// Run a demo with a source, a replica and an auditor in one process; needs no setup
     Demo(DemoArgs),
-    /// Set up roles, publications, the replica's schema and a configuration. Shows its SQL and asks first
-    Init(init::InitArgs),
+    /// Set up roles, publications, the replica's schema and a configuration. Shows its plan and asks first
+    Init {
+        #[command(flatten)]
+        secret: kubernetes_secret::SecretArgs,
+        #[command(flatten)]
+        args: init::InitArgs,
+    },
+    /// Remove what untorn has created on the servers, and keep the replicated data. Shows its SQL and asks first
+    Uninstall {
+        #[command(flatten)]
+        secret: kubernetes_secret::SecretArgs,
+        #[command(flatten)]
+        args: uninstall::UninstallArgs,
+    },
     /// Run the daemon. SIGTERM stops it after the work in progress; a second one stops it
     /// immediately
     Run(RunArgs),
@@ -202,6 +217,9 @@ pub struct RunArgs {
     /// For the Helm chart without volumes: the slots of removed servers, as in slots.json
     #[arg(long, value_name = "JSON", env = "UNTORN_REMOVED_SLOTS", hide = true)]
     pub removed_slots: Option<String>,
+    /// For the Helm chart: wait until the configuration file exists
+    #[arg(long, env = "UNTORN_AWAIT_CONFIG", hide = true)]
+    pub await_config: bool,
     /// Do not start while a tablet server behind this metrics address runs an older version
     #[arg(long, value_name = "URL", env = "UNTORN_AFTER_TABLETS", value_parser = http_url)]
     pub after_tablets: Option<Uri>,
@@ -470,6 +488,11 @@ impl From<untorn_core::problem::Problem> for CommandError {
 }
 
 impl CommandError {
+    /// Returns a function that adds a file's path to an error about it.
+    pub(crate) fn in_file(path: &std::path::Path) -> impl Fn(std::io::Error) -> Self {
+        move |error| Self::Failed(format!("{}: {error}", path.display()))
+    }
+
     /// Creates a failure with the message of `error`.
     pub(crate) fn of(error: impl std::fmt::Display) -> Self {
         Self::Failed(error.to_string())

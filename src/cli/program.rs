@@ -2,7 +2,7 @@
 //! runtime.
 
 use super::source::retire;
-use super::{Cli, Command, CommandError, SourceCommand, commands};
+use super::{Cli, Command, CommandError, SourceCommand, commands, kubernetes_secret};
 use clap::Parser;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
@@ -45,6 +45,12 @@ fn run(command: Command, revision: &str) -> Result<ExitCode, CommandError> {
         }
         Command::Run(args) => {
             let file = &args.config.config;
+            if args.await_config
+                && !file.exists()
+                && !runtime()?.block_on(kubernetes_secret::await_config(file))?
+            {
+                return Ok(ExitCode::SUCCESS);
+            }
             let config = Configuration::load(file, &config::process_vars())?.daemon()?;
             telemetry::start(&config.tracing.filter, config.tracing.json)
                 .map_err(CommandError::of)?;
@@ -61,7 +67,14 @@ fn run(command: Command, revision: &str) -> Result<ExitCode, CommandError> {
         Command::Config(args) => super::import::config(&args, &mut out)?,
         Command::Man => commands::manual(&mut out)?,
         Command::Version => write!(out, "{}", super::version::describe(revision))?,
-        Command::Init(args) => runtime()?.block_on(super::init::init(&args, &mut out))?,
+        Command::Init { args, secret } => {
+            let init = Box::pin(super::init::init(&args, &mut out));
+            runtime()?.block_on(secret.around_init(init))?;
+        }
+        Command::Uninstall { args, secret } => {
+            let uninstall = Box::pin(super::uninstall::uninstall(&args, &mut out));
+            runtime()?.block_on(secret.around_uninstall(uninstall))?;
+        }
         Command::Check(args) => runtime()?.block_on(super::check(&args, &mut out))?,
         Command::Status(args) => runtime()?.block_on(super::status(&args, &mut out))?,
         Command::Top(args) => runtime()?.block_on(super::top(&args))?,

@@ -115,5 +115,5 @@ pub const LOCAL_HORIZON_EVERY: Duration = Duration::from_secs(1);
 /// How far ahead the transaction log reserves IDs: several times [`LOCAL_HORIZON_EVERY`], so that a
 /// busy leader never waits for a reservation.
 pub const LOCAL_IDS_AHEAD: Duration = Duration::from_secs(3);
-/// How long readers wait for a source's new definitions, before they get its rows without them.
+/// How long readers wait for a source's new definitions, before they may get its rows without them.
 pub const SCHEMA_HOLD_MAX: Duration = Duration::from_secs(10);

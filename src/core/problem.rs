@@ -73,6 +73,10 @@ kinds! {
     LogUnavailable = "log-unavailable",
     ReplicaUnavailable = "replica-unavailable",
     ReplicaPrivilege = "replica-privilege",
+    /// An owner, policy or definition is not a source's, so roles may not use that object.
+    AccessDenied = "access-denied",
+    /// A role may have more access than at a source, and untorn cannot take that away.
+    AccessExceeded = "access-exceeded",
     /// The replica has lost writes that it had acknowledged.
     ReplicaLost = "replica-lost",
     /// The replica's database belongs to another data directory.

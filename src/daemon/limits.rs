@@ -96,7 +96,9 @@ pub const SUMMARY_TIMEOUT: Duration = Duration::from_secs(3);
 /// leader's Service.
 pub const LEADER_SERVICE_INTERVALS: (Duration, Duration) =
     (Duration::from_millis(200), Duration::from_secs(5));
-/// Maximum bytes of a summary, or of a Service as the Kubernetes API returns it.
+/// How long the Kubernetes API may take to respond. A busy one takes a few seconds.
+pub const KUBERNETES_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum bytes of a summary, or of an object as the Kubernetes API returns it.
 pub const HTTP_RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// The default of `local.memory` is at most this fraction of `UNTORN_MEMORY_LIMIT`. With a limit of
 /// 2 GiB, that leaves room for the defaults of all other budgets.

@@ -11,7 +11,7 @@ const CHECK_FAILED: i32 = 64;
 pub struct Init<'a> {
     /// The untorn program, without arguments.
     pub program: Command,
-    /// Contains a `pg_dump` that is at least as new as every server.
+    /// Contains a `pg_dump` that is at least as new as every server, which version 0.2.0 needs.
     pub pg_bin: &'a Path,
     pub sources: Vec<String>,
     /// Without one, the replica is embedded.

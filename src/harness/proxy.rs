@@ -1,5 +1,6 @@
 //! A small TCP proxy that injects network faults.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +10,10 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// How many reads may be on their way in one direction of a connection.
+const DELAYED_MAX: usize = 1024;
 
 /// A fault that the proxy applies to its traffic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,7 +31,7 @@ pub enum Fault {
     Blackhole,
     /// Limits the bandwidth, in bytes per second.
     Bandwidth(u64),
-    /// Delays all data.
+    /// Delays all data by this time in each direction, as a long line does.
     Delay(Duration),
 }
 
@@ -138,6 +142,8 @@ async fn pump(
     let passed = &connection.passed;
     let mut buffer = vec![0; 16 << 10];
     let mut dead = false;
+    // An empty read is the end of the connection.
+    let mut delayed: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
     loop {
         let fault = connection.fault(&rules.borrow_and_update());
         dead |= fault == Fault::HalfOpen && down;
@@ -159,22 +165,33 @@ async fn pump(
         if limit == 0 {
             return false;
         }
+        let due = delayed.front().map(|(due, _)| *due);
+        let has_ended = delayed.back().is_some_and(|(_, data)| data.is_empty());
         let read = tokio::select! {
             biased;
             changed = rules.changed() => match changed {
                 Ok(()) => continue,
                 Err(_) => return false,
             },
-            read = from.read(&mut buffer[..limit]) => read,
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                let data = delayed.pop_front().map(|(_, data)| data).unwrap_or_default();
+                if data.is_empty() || !dead && to.write_all(&data).await.is_err() {
+                    return false;
+                }
+                continue;
+            }
+            read = from.read(&mut buffer[..limit]), if !has_ended && delayed.len() < DELAYED_MAX => read,
         };
-        let Ok(read @ 1..) = read else { return false };
-        match fault {
-            Fault::Delay(delay) => sleep(delay).await,
-            Fault::Bandwidth(_) => sleep(Duration::from_millis(50)).await,
-            _ => {}
+        let read = read.unwrap_or_default();
+        if read > 0 && matches!(fault, Fault::Bandwidth(_)) {
+            sleep(Duration::from_millis(50)).await;
         }
         passed.fetch_add(read as u64, Ordering::Relaxed);
-        if !dead && to.write_all(&buffer[..read]).await.is_err() {
+        if let Fault::Delay(delay) = fault {
+            delayed.push_back((Instant::now() + delay, buffer[..read].to_vec()));
+        } else if due.is_some() {
+            delayed.push_back((Instant::now(), buffer[..read].to_vec()));
+        } else if read == 0 || !dead && to.write_all(&buffer[..read]).await.is_err() {
             return false;
         }
     }

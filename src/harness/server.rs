@@ -151,3 +151,7 @@ pub fn server_user() -> io::Result<Option<(u32, u32)>> {
     }
     Ok(*USER.get_or_init(|| user))
 }
+
+/// Begins a transaction that keeps every copy from taking its snapshot, and blocks no migration. A slot
+/// waits for its XID. A later copy waits for its lock on the view in which it looks for writers.
+pub const DELAY_COPIES: &str = "BEGIN; ALTER VIEW pg_stat_activity RESET (security_barrier)";

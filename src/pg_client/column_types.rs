@@ -2,48 +2,29 @@
 
 use super::{Failure, Sql};
 use std::collections::HashMap;
-use untorn_core::definition::column_types::{ColumnType, ColumnTypes, Scalar};
+use untorn_core::definition::column_types::ColumnTypes;
+
+/// Returns the query for the tables whose OIDs equal an expression.
+pub(crate) fn query(tables: &str) -> String {
+    include_str!("column_types.sql").replace(":tables", tables)
+}
 
 /// Reads the column types of these tables, keyed by table OID.
 pub async fn read_column_types(
-    sql: &mut Sql,
+    sql: &Sql,
     tables: &[u32],
 ) -> Result<HashMap<u32, ColumnTypes>, Failure> {
-    let query = "
-        WITH RECURSIVE used AS MATERIALIZED (
-            SELECT attrelid, attname, atttypid, atttypmod FROM pg_catalog.pg_attribute
-            WHERE attrelid = ANY ($1) AND attnum > 0 AND NOT attisdropped),
-        part(top, top_modifier, path, attribute, type, modifier) AS (
-            SELECT DISTINCT atttypid, atttypmod, ARRAY[]::int2[], ''::text COLLATE \"C\", atttypid, atttypmod FROM used
-            UNION ALL
-            SELECT p.top, p.top_modifier, p.path || i.nth, p.attribute || i.attribute, i.type, i.modifier
-            FROM part p JOIN pg_catalog.pg_type t ON t.oid = p.type, LATERAL (
-                SELECT 0::int2, '', t.typbasetype, t.typtypmod WHERE t.typtype = 'd'
-                UNION ALL SELECT 0::int2, '', t.typelem, p.modifier WHERE t.typtype = 'b' AND t.typcategory = 'A'
-                UNION ALL SELECT a.attnum, '.' || a.attname, a.atttypid, a.atttypmod FROM pg_catalog.pg_attribute a
-                    WHERE a.attrelid = t.typrelid AND a.attnum > 0 AND NOT a.attisdropped) i (nth, attribute, type, modifier)),
-        resolved AS MATERIALIZED (
-            SELECT top, top_modifier, pg_catalog.format_type(top, top_modifier) AS sql,
-                   pg_catalog.array_agg(CASE t.typtype WHEN 'e' THEN 'enum' ELSE t.typname::text END ORDER BY path) AS names,
-                   pg_catalog.array_agg(modifier ORDER BY path) AS modifiers,
-                   pg_catalog.array_agg(attribute ORDER BY path) AS attributes
-            FROM part JOIN pg_catalog.pg_type t ON t.oid = type
-            WHERE t.typtype NOT IN ('d', 'c') AND t.typcategory <> 'A' GROUP BY top, top_modifier)
-        SELECT attrelid, attname::text, coalesce(sql, ''), coalesce(names, '{}'), coalesce(modifiers, '{}'), coalesce(attributes, '{}')
-        FROM used LEFT JOIN resolved ON top = atttypid AND top_modifier = atttypmod";
+    let query =
+        format!("SELECT attrelid, column_name, exact::text FROM (\n{}) types", query("ANY ($1)"));
     let mut found: HashMap<u32, ColumnTypes> = HashMap::new();
-    for row in sql.query(query, &[&tables]).await? {
-        let (names, modifiers): (Vec<String>, Vec<i32>) = (row.get(3), row.get(4));
-        let scalars = names
-            .into_iter()
-            .zip(modifiers)
-            .zip(row.get::<_, Vec<String>>(5))
-            .map(|((name, modifier), attribute)| Scalar { name, modifier, attribute })
-            .collect();
+    for row in sql.query_cached(&query, &[&tables]).await? {
+        let exact = serde_json::from_str(row.try_get("exact")?).map_err(|error| {
+            Failure::connection(format!("could not read a column's type: {error}"))
+        })?;
         found
-            .entry(row.get(0))
+            .entry(row.try_get("attrelid")?)
             .or_default()
-            .insert(row.get(1), ColumnType { sql: row.get(2), scalars });
+            .insert(row.try_get("column_name")?, exact);
     }
     Ok(found)
 }

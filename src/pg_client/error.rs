@@ -65,6 +65,11 @@ impl Failure {
         self.code == SqlState::UNDEFINED_TABLE.code()
     }
 
+    #[must_use]
+    pub fn is_undefined_database(&self) -> bool {
+        self.code == SqlState::UNDEFINED_DATABASE.code()
+    }
+
     /// The quoted name of the table that the error is about.
     #[must_use]
     pub fn table(&self) -> Option<String> {

@@ -22,8 +22,10 @@ mod open_sql;
 pub mod parameters;
 mod password;
 pub mod pool;
+pub mod published;
 pub mod raw;
 mod require_auth;
+pub mod row_security;
 mod server_message;
 mod service;
 pub mod settings;
@@ -52,8 +54,8 @@ pub struct Finding {
 }
 
 /// Returns the version of Citus in the session's database, if the extension is installed.
-pub async fn citus_version(sql: &mut Sql) -> Result<Option<String>, Failure> {
-    sql.text("SELECT extversion FROM pg_catalog.pg_extension WHERE extname = 'citus'").await
+pub async fn citus_version(sql: &Sql) -> Result<Option<String>, Failure> {
+    sql.shared_text("SELECT extversion FROM pg_catalog.pg_extension WHERE extname = 'citus'").await
 }
 
 /// Quotes an identifier for SQL.

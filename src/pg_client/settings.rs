@@ -91,16 +91,24 @@ pub fn statement(overrides: &[(&str, &str)]) -> String {
     )
 }
 
+/// Keeps triggers and foreign keys from firing. On some hosted services a role cannot get the privilege for
+/// that, but can have it as a setting of its own.
+pub const ACT_AS_REPLICA: &str =
+    "SELECT pg_catalog.set_config('session_replication_role', 'replica', false)
+    WHERE pg_catalog.has_parameter_privilege('session_replication_role', 'SET')
+        OR pg_catalog.current_setting('session_replication_role') <> 'replica'";
+
 /// A setting with which a session overrides the timeout of [`briefly`].
 pub const DDL_LOCK_TIMEOUT: &str = "untorn.ddl_lock_timeout";
 
 /// Makes DDL wait only briefly for its locks. Readers wait for those until the transaction ends, so the
-/// timeout lasts that long too.
+/// timeout lasts that long too. The statistics show the DDL as soon as it has committed.
 #[must_use]
 pub fn briefly(statements: &str) -> String {
     format!(
         "SELECT pg_catalog.set_config('lock_timeout',
-            coalesce(nullif(pg_catalog.current_setting('{DDL_LOCK_TIMEOUT}', true), ''), '{BRIEF_LOCK_TIMEOUT_MS}'), true);
+            coalesce(nullif(pg_catalog.current_setting('{DDL_LOCK_TIMEOUT}', true), ''), '{BRIEF_LOCK_TIMEOUT_MS}'), true),
+            pg_catalog.pg_stat_force_next_flush();
          {statements}"
     )
 }

@@ -1,5 +1,8 @@
 //! A SQL session that drives its own connection: the caller that awaits a response also performs
 //! the I/O, so no task has to be spawned.
+//!
+//! The methods that take `&self` may run concurrently in one task. Their statements are then sent together, and
+//! cost one round trip. They are sent in order, except that one waits while it is being prepared.
 
 use super::error::Failure;
 use super::failover::IDLE;
@@ -7,6 +10,7 @@ use super::login::{BindingMode, Login, Session};
 use super::socket::Wire;
 use futures::FutureExt;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::error::Error;
@@ -34,13 +38,16 @@ pub(crate) const REPORT_CODE: &str = "UN100";
 /// How many of those a session keeps. Any function can raise them.
 const REPORTS_MAX: usize = 1024;
 
+/// Performs a connection's I/O whenever it is polled.
+type Driver = Mutex<Pin<Box<dyn Future<Output = Result<(), tokio_postgres::Error>> + Send>>>;
+
 pub struct Sql {
     client: Client,
-    statements: HashMap<&'static str, Statement>,
+    statements: Mutex<HashMap<String, Statement>>,
     backend_pid: i32,
     warnings: Arc<AtomicU64>,
     reports: mpsc::Receiver<String>,
-    connection: Pin<Box<dyn Future<Output = Result<(), tokio_postgres::Error>> + Send>>,
+    connection: Driver,
 }
 
 impl Session for Sql {
@@ -78,12 +85,12 @@ impl Session for Sql {
         let (reporter, reports) = mpsc::channel(REPORTS_MAX);
         Ok(Self {
             client,
-            statements: HashMap::new(),
+            statements: Mutex::default(),
             backend_pid,
             // Fused, so that a request on a closed session fails instead of panicking.
-            connection: Box::pin(
+            connection: Mutex::new(Box::pin(
                 run_connection(connection, Arc::clone(&warnings), reporter).fuse(),
-            ),
+            )),
             reports,
             warnings,
         })
@@ -149,7 +156,7 @@ impl Sql {
 
     /// Whether the session is still open, as far as is known without a query.
     pub fn is_alive(&mut self) -> bool {
-        self.connection.poll_unpin(&mut Context::from_waker(IDLE)).is_pending()
+        self.connection.get_mut().poll_unpin(&mut Context::from_waker(IDLE)).is_pending()
             && !self.client.is_closed()
     }
 
@@ -176,32 +183,41 @@ impl Sql {
     where
         S: ?Sized + ToStatement + Sync,
     {
-        drive(&mut self.connection, self.client.query(sql, parameters)).await
+        drive(&self.connection, self.client.query(sql, parameters)).await
     }
 
     /// Like [`Self::query`], but prepares the statement once per session. For catalog queries, whose
     /// result types never change.
     pub async fn query_cached(
-        &mut self,
-        sql: &'static str,
+        &self,
+        sql: &str,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<Vec<Row>, Failure> {
-        let statement = match self.statements.get(sql) {
-            Some(statement) => statement.clone(),
-            None => self.prepare(sql).await?,
+        let known = self.statements.lock().get(sql).cloned();
+        let statement = match known {
+            Some(statement) => statement,
+            None => {
+                let statement = drive(&self.connection, self.client.prepare(sql)).await?;
+                self.statements.lock().insert(sql.to_owned(), statement.clone());
+                statement
+            }
         };
-        self.statements.insert(sql, statement.clone());
-        self.query(&statement, parameters).await
+        drive(&self.connection, self.client.query(&statement, parameters)).await
+    }
+
+    /// Makes [`Self::query_cached`] plan its statements again.
+    pub fn forget_plans(&self) {
+        self.statements.lock().clear();
     }
 
     /// Prepares a statement for repeated execution.
     pub async fn prepare(&mut self, sql: &str) -> Result<Statement, Failure> {
-        drive(&mut self.connection, self.client.prepare(sql)).await
+        drive(&self.connection, self.client.prepare(sql)).await
     }
 
     /// Like [`Self::prepare`], with explicit parameter types.
     pub async fn prepare_typed(&mut self, sql: &str, types: &[Type]) -> Result<Statement, Failure> {
-        drive(&mut self.connection, self.client.prepare_typed(sql, types)).await
+        drive(&self.connection, self.client.prepare_typed(sql, types)).await
     }
 
     /// Runs a prepared statement and returns the number of affected rows.
@@ -210,7 +226,7 @@ impl Sql {
         sql: &Statement,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<u64, Failure> {
-        drive(&mut self.connection, self.client.execute(sql, parameters)).await
+        drive(&self.connection, self.client.execute(sql, parameters)).await
     }
 
     /// Runs prepared statements in a pipeline, and returns for each the number of rows that it
@@ -225,7 +241,7 @@ impl Sql {
         let results = statements
             .iter()
             .map(|(statement, parameters)| self.client.execute(statement, parameters));
-        let results = drive(&mut self.connection, join_all(results).map(Ok)).await?;
+        let results = drive(&self.connection, join_all(results).map(Ok)).await?;
         Ok(results.into_iter().map(|result| result.map_err(Failure::from)).collect())
     }
 
@@ -234,7 +250,7 @@ impl Sql {
         &mut self,
         sql: &str,
     ) -> Result<Pin<Box<CopyInSink<bytes::Bytes>>>, Failure> {
-        Ok(Box::pin(drive(&mut self.connection, self.client.copy_in(sql)).await?))
+        Ok(Box::pin(drive(&self.connection, self.client.copy_in(sql)).await?))
     }
 
     /// Sends data to a `COPY … FROM STDIN`.
@@ -247,9 +263,9 @@ impl Sql {
         // Each message is copied twice more before it is sent, and the server accepts any message
         // boundaries.
         while data.len() > COPY_MESSAGE_BYTES {
-            drive(&mut self.connection, copy.send(data.split_to(COPY_MESSAGE_BYTES))).await?;
+            drive(&self.connection, copy.send(data.split_to(COPY_MESSAGE_BYTES))).await?;
         }
-        drive(&mut self.connection, copy.send(data)).await
+        drive(&self.connection, copy.send(data)).await
     }
 
     /// Finishes a `COPY` and returns the number of copied rows.
@@ -257,12 +273,17 @@ impl Sql {
         &mut self,
         copy: &mut Pin<Box<CopyInSink<bytes::Bytes>>>,
     ) -> Result<u64, Failure> {
-        drive(&mut self.connection, copy.as_mut().finish()).await
+        drive(&self.connection, copy.as_mut().finish()).await
     }
 
     /// Runs statements without parameters and returns the first column of the last row, as text.
     pub async fn text(&mut self, sql: &str) -> Result<Option<String>, Failure> {
-        let messages = drive(&mut self.connection, self.client.simple_query(sql)).await?;
+        self.shared_text(sql).await
+    }
+
+    /// Like [`Self::text`], beside other statements.
+    pub async fn shared_text(&self, sql: &str) -> Result<Option<String>, Failure> {
+        let messages = drive(&self.connection, self.client.simple_query(sql)).await?;
         Ok(messages.iter().rev().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => row.try_get(0).ok().flatten().map(str::to_owned),
             _ => None,
@@ -285,8 +306,8 @@ impl Sql {
     }
 
     /// Runs a statement without parameters and returns its rows in PostgreSQL's text format.
-    pub async fn rows(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, Failure> {
-        let messages = drive(&mut self.connection, self.client.simple_query(sql)).await?;
+    pub async fn rows(&self, sql: &str) -> Result<Vec<Vec<Option<String>>>, Failure> {
+        let messages = drive(&self.connection, self.client.simple_query(sql)).await?;
         let mut rows = Vec::new();
         for message in messages {
             if let SimpleQueryMessage::Row(row) = message {
@@ -299,7 +320,7 @@ impl Sql {
 
     /// Starts a `COPY … TO STDOUT`. Read its data with [`Self::next_copy_data`].
     pub async fn copy_out(&mut self, sql: &str) -> Result<Pin<Box<CopyOutStream>>, Failure> {
-        Ok(Box::pin(drive(&mut self.connection, self.client.copy_out(sql)).await?))
+        Ok(Box::pin(drive(&self.connection, self.client.copy_out(sql)).await?))
     }
 
     /// Returns the next fragment of `COPY` data.
@@ -308,19 +329,19 @@ impl Sql {
         copy: &mut Pin<Box<CopyOutStream>>,
     ) -> Result<Option<bytes::Bytes>, Failure> {
         use futures::TryStreamExt;
-        drive(&mut self.connection, copy.try_next()).await
+        drive(&self.connection, copy.try_next()).await
     }
 }
 
 /// Awaits a response while polling the connection.
 async fn drive<T>(
-    connection: &mut Pin<Box<dyn Future<Output = Result<(), tokio_postgres::Error>> + Send>>,
+    connection: &Driver,
     response: impl Future<Output = Result<T, tokio_postgres::Error>>,
 ) -> Result<T, Failure> {
     tokio::select! {
         biased;
         result = response => result.map_err(Failure::from),
-        closed = connection => Err(match closed {
+        closed = poll_fn(|context| connection.lock().poll_unpin(context)) => Err(match closed {
             Ok(()) => Failure::connection("the server closed the connection"),
             Err(error) => error.into(),
         }),

@@ -2,15 +2,31 @@
 //!
 //! Some of those contain replicated values. So only an owner who can read every row of every other table
 //! gets the privilege, and loses it when that changes. Nobody else could dump the database anyway.
+//!
+//! Once the database uses row security, so do those tables. `pg_dump` then needs `--exclude-schema=untorn`.
 
-use untorn_pg_client::{Failure, Sql};
+use untorn_pg_client::{Failure, Sql, row_security};
 
-/// A fingerprint of the roles, their memberships and the databases' owners.
-pub(crate) const VERSION: &str = "
-    SELECT pg_catalog.sum(pg_catalog.hashtextextended(entry, 0)) FROM (
-        SELECT m::text FROM pg_catalog.pg_auth_members m
-        UNION ALL SELECT (oid, rolname, rolsuper, rolinherit, rolbypassrls)::text FROM pg_catalog.pg_roles
-        UNION ALL SELECT (oid, datdba)::text FROM pg_catalog.pg_database) AS entries (entry)";
+/// untorn's permanent tables that contain replicated values.
+const WITH_VALUES: [&str; 5] = [
+    "untorn.displaced_rows",
+    "untorn.shared_keys",
+    "untorn.key_overlaps",
+    "untorn.missing",
+    "untorn.cron_job",
+];
+
+const USES_ROW_SECURITY: &str = "
+    SELECT true FROM pg_catalog.pg_class
+    WHERE relrowsecurity AND relnamespace <> pg_catalog.to_regnamespace('untorn') LIMIT 1";
+
+/// Hides the values in untorn's tables if any table hides rows, or if `is_unsure` of that.
+pub(crate) async fn hide_values(sql: &mut Sql, is_unsure: bool) -> Result<(), Failure> {
+    if is_unsure || sql.text(USES_ROW_SECURITY).await?.is_some() {
+        sql.text(&row_security::enable_sql(&WITH_VALUES)).await?;
+    }
+    Ok(())
+}
 
 /// Updates the privileges, in the open transaction. Returns a warning if that fails, because neither
 /// replication nor a promotion depends on it.

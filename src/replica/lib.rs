@@ -124,6 +124,7 @@ pub use promotion::way_back;
 pub use state::{PostgresReplica, ReplicaOptions};
 pub use tables::find::MissingPolicy;
 pub use tables::types::{Types, types};
+pub use untorn_schema::Selection;
 
 use async_trait::async_trait;
 use futures::future::OptionFuture;
@@ -159,11 +160,13 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         tablet: ReplicaTabletId,
         owner: Epoch,
     ) -> Result<Announced, TabletError> {
+        Box::pin(self.take_over_notes(owner)).await?;
         let announced = self.staging.announce(log_id, tablet, owner).await?;
         self.staging.mark_staging().await?;
         let mut server = self.server.lock().await;
         let owner = Owner { log_id: log_id.to_owned(), tablet, epoch: owner, resets: false };
         if server.owner.as_ref() != Some(&owner) {
+            self.drop_unused_records().await?;
             *server = ServerState { owner: Some(owner.clone()), ..ServerState::default() };
         }
         server.hold = self.staging.hold_state().await?;
@@ -205,6 +208,7 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         owner: Epoch,
         puller: Epoch,
     ) -> Result<StreamWatermark, TabletError> {
+        Box::pin(self.take_over_notes(owner)).await?;
         let watermark = self.staging.announce_puller(stream, owner, puller).await?;
         self.large_transactions.puller_restarted(stream);
         Ok(watermark)
@@ -254,7 +258,8 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         let applied =
             self.locks.attempt(Worker::Owner, pin!(self.apply_or_adapt(&mut server, batch))).await;
         if locks::conflict(&applied).is_some() {
-            // The lock may be that of an early session.
+            // The lock may be that of a build, or of an early session.
+            self.follower.iter().for_each(|follower| follower.cancel_blocking_build(&self.locks));
             self.large_transactions.clear();
             server.adaptations = 0;
         }

@@ -42,6 +42,10 @@ pub const SCHEMA_READ_TIMEOUT: Duration = Duration::from_secs(20);
 pub const SCHEMA_RETRY_AFTER: Duration = Duration::from_secs(600);
 /// How many schemas from the streams are kept for a replica that has yet to reach them.
 pub const NOTED_SCHEMAS_MAX: usize = 256;
+/// Interval between attempts to change a role. Another database may have stopped using it.
+pub const ROLES_RETRY_AFTER: Duration = Duration::from_secs(60);
+/// How long a change that polling has found may wait for its migration, before access is restricted.
+pub const ACCESS_POLL_GRACE: Duration = Duration::from_secs(2);
 /// How often in a row the schema is adapted to rejected rows before the rejection is reported.
 pub const SCHEMA_ADAPTATIONS_MAX: u32 = 100;
 /// Rows of each table and server that a switchover compares with the sharding rule.
@@ -74,3 +78,8 @@ pub const SCAN_ROWS_PER_DELETE: i64 = 100;
 pub const SCAN_ROWS_MIN: i64 = 5_000;
 /// The number of such scans after which the table gets an index, which costs about as much as they did.
 pub const SCANS_BEFORE_INDEX: u32 = 3;
+/// The largest dropped table whose rows are deleted while its migration is postponed. Deleting more would
+/// delay the other tables, so a larger one is truncated, which waits for its readers.
+pub const DELETED_TABLE_BYTES_MAX: u64 = 4 << 20;
+/// The copied rows with shared keys that are read back from the server at once, and held in memory.
+pub const SHARED_ROWS_AT_ONCE: usize = 1_000;

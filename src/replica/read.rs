@@ -95,7 +95,7 @@ impl<S: Store> PostgresReplica<S> {
                     .await
                     .map_err(failed)?;
             }
-            if citus_version(&mut sql).await.map_err(failed)?.is_some() {
+            if citus_version(&sql).await.map_err(failed)?.is_some() {
                 citus::block_commits(lock_session.insert(target.sql().await.map_err(failed)?))
                     .await
                     .map_err(failed)?;

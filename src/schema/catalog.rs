@@ -5,6 +5,7 @@
 //! the units that have not changed, so comparing them reads no definition.
 
 use crate::object::{Id, Kind, Object, Schema};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -37,6 +38,10 @@ impl Unit {
     }
 }
 
+/// A unit in the form in which it is stored.
+#[derive(Serialize, Deserialize)]
+pub struct StoredUnit(Vec<(Id, Object)>);
+
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Catalog {
     /// By OID.
@@ -68,6 +73,21 @@ impl Catalog {
                 self.units.insert(oid, Arc::new(Unit::new(objects)));
             }
         }
+    }
+
+    /// Returns the units that lead from `old` to this catalog. `None` stands for a dropped one.
+    #[must_use]
+    pub fn changes_since(&self, old: &Self) -> Vec<(u32, Option<StoredUnit>)> {
+        let stored = |unit: &Unit| StoredUnit(unit.objects.0.clone().into_iter().collect());
+        let changed = self.differing_from(old).map(|(oid, unit)| (oid, Some(stored(unit))));
+        let dropped = old.differing_from(self).filter(|(oid, _)| self.unit(*oid).is_none());
+        changed.chain(dropped.map(|(oid, _)| (oid, None))).collect()
+    }
+
+    /// Makes one change of [`Self::changes_since`].
+    pub fn set(&mut self, oid: u32, unit: Option<StoredUnit>) {
+        let objects = unit.into_iter().flat_map(|unit| unit.0);
+        self.update(Some(&[oid]), objects.map(|(id, object)| (oid, id, object)));
     }
 
     pub(crate) fn units(&self) -> impl Iterator<Item = (u32, &Unit)> {

@@ -2,6 +2,7 @@
 
 use crate::catalog::Catalog;
 use crate::object::{Id, Kind, LOCKED, Object};
+use crate::roles::{PolledRoles, Roles};
 use crate::tokens::with_quoted_json;
 use serde::Deserialize;
 use serde::de::value::{Error, StrDeserializer};
@@ -54,7 +55,7 @@ impl Describer {
     }
 
     /// Describes the server, in an open transaction. Returns the same `Arc` while nothing changes.
-    pub(crate) async fn describe(&mut self, sql: &mut Sql) -> Result<Arc<Catalog>, Failure> {
+    pub async fn describe(&mut self, sql: &mut Sql) -> Result<Arc<Catalog>, Failure> {
         if let Some(changes) = self.fingerprints.changes(sql).await? {
             self.update(sql, changes).await?;
         }
@@ -166,12 +167,20 @@ pub struct Watch {
     wal: Option<String>,
     describer: Describer,
     reading: Option<Reading>,
+    roles: PolledRoles,
 }
 
 impl Watch {
     #[must_use]
     pub fn new(target: Target) -> Self {
-        Self { target, sql: None, wal: None, describer: Describer::default(), reading: None }
+        Self {
+            target,
+            sql: None,
+            wal: None,
+            describer: Describer::default(),
+            reading: None,
+            roles: PolledRoles::default(),
+        }
     }
 
     /// See [`Describer::of_replica`].
@@ -192,6 +201,12 @@ impl Watch {
         self.reading.as_ref()
     }
 
+    /// Returns the server's roles. [`Self::read`] updates them even if a lock keeps it from the schema.
+    #[must_use]
+    pub fn roles(&self) -> Option<Arc<Roles>> {
+        self.roles.roles.clone()
+    }
+
     /// Returns the same `Arc` while the schema is unchanged. An object that is being changed may be
     /// described inconsistently, but never twice in a row.
     pub async fn read(&mut self) -> Result<Arc<Catalog>, Failure> {
@@ -202,7 +217,8 @@ impl Watch {
             Some(sql) => sql,
             None => self.target.sql_with(&settings).await?,
         };
-        let wal = sql.text(WAL).await?;
+        let Describer { is_replica, fingerprints, .. } = &self.describer;
+        let wal = sql.text(if *is_replica { fingerprints.replica_activity() } else { WAL }).await?;
         if wal != self.wal {
             // Describing a view locks its tables until the statement ends.
             let name = GuardedName::random();
@@ -212,8 +228,9 @@ impl Watch {
                     "; SELECT pg_current_snapshot(), pg_current_wal_insert_lsn(), {ARE_RELIABLE}"
                 );
             }
-            let place = sql.rows(&begin).await?;
-            if let Some(changes) = self.describer.fingerprints.changes(&mut sql).await? {
+            let mut place = sql.rows(&format!("{begin}; {}", self.roles.query())).await?;
+            self.roles.update(&place.pop().unwrap_or_default())?;
+            if let Some(changes) = self.describer.fingerprints.changes(&sql).await? {
                 name.read_catalog(&self.target, self.describer.update(&mut sql, changes)).await?;
             }
             self.reading = place.first().and_then(|row| Reading::new(&self.describer.catalog, row));

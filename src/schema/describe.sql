@@ -1,10 +1,11 @@
 -- One row for each object: see `Object` in object.rs. It runs with an empty search_path, and with
--- quote_all_identifiers. $1 is whether to skip what a REFRESH has locked. $2 has the OIDs of the units
+-- quote_all_identifiers. $1 is whether this is the replica. $2 has the OIDs of the units
 -- to describe (see catalog.rs), or is NULL for all.
 WITH RECURSIVE members AS MATERIALIZED (
     SELECT classid, objid FROM pg_depend WHERE deptype IN ('e', 'i') AND objsubid = 0
         AND classid = ANY ('{pg_class, pg_type, pg_proc, pg_namespace, pg_collation, pg_operator, pg_opclass, pg_cast,
-            pg_ts_config, pg_ts_dict, pg_ts_parser, pg_ts_template}'::regclass[]::oid[])
+            pg_ts_config, pg_ts_dict, pg_ts_parser, pg_ts_template, pg_opfamily, pg_conversion, pg_language, pg_am,
+            pg_foreign_data_wrapper, pg_foreign_server, pg_event_trigger}'::regclass[]::oid[])
         AND (objid = ANY ($2::oid[] || ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = ANY ($2))) OR $2 IS NULL)
     -- pg_repack creates its work tables and their types in its own schema.
     UNION ALL SELECT classid, objid FROM pg_depend
@@ -51,7 +52,7 @@ auxiliaries (catalog, oid, name, owner) AS MATERIALIZED (
     WHERE namespace IN (SELECT oid FROM schemas) AND (tableoid, oid) NOT IN (TABLE members)
         AND (oid = ANY ($2) OR $2 IS NULL)),
 columns AS MATERIALIZED (
-    SELECT a.*, r.name AS parent, quote_ident(attname) AS name, relowner, relkind,
+    SELECT a.*, r.name AS parent, quote_ident(attname) AS name, relname, relowner, relkind,
         relreplident, typname, typbasetype, typstorage, attrelid || '.' || attnum AS origin,
         format_type(atttypid, atttypmod) AS type,
         coalesce(' COLLATE ' || nullif(attcollation, typcollation)::regcollation, '') AS collated,
@@ -77,6 +78,12 @@ indexes AS MATERIALIZED (
         END AS key
     FROM relations r JOIN pg_index i ON indrelid = r.oid JOIN pg_class c ON c.oid = indexrelid
     WHERE NOT starts_with(c.relname, 'untorn_rows_')),
+statistics AS MATERIALIZED (
+    SELECT s.tableoid AS catalog, s.oid, stxrelid, stxowner, stxstattarget, r.name AS parent, relowner,
+        format('STATISTICS %I', stxname) AS name, format('STATISTICS %s.%I', stxnamespace::regnamespace, stxname) AS target
+    FROM pg_statistic_ext s JOIN relations r ON r.oid = stxrelid),
+-- What untorn's role owns at the replica is described as having no owner.
+writer AS MATERIALIZED (SELECT oid FROM pg_roles WHERE $1 AND rolname = current_user AND NOT rolsuper),
 owned (catalog, oid, class, name, owner, acl) AS MATERIALIZED (
     SELECT 'pg_namespace'::regclass, oid, 'SCHEMA', name, owner, nspacl FROM schemas
     WHERE ('pg_namespace'::regclass::oid, oid) NOT IN (TABLE members) AND (oid = ANY ($2) OR $2 IS NULL)
@@ -118,6 +125,10 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank, un
         format('ALTER EXTENSION %I UPDATE TO %L', extname, extversion), '', ARRAY[quote_ident(extname), extversion],
         extowner, oid::text, oid::int8, oid
     FROM pg_extension WHERE oid >= 16384 AND (oid = ANY ($2) OR $2 IS NULL)
+    UNION ALL SELECT 'detail', format('EXTENSION %I', extname), c.oid::regclass::text, '', '', NULL, extowner, c.oid::text, 0, e.oid
+    FROM pg_extension e JOIN pg_depend ON (refclassid, refobjid, deptype) = (e.tableoid, e.oid, 'e')
+        JOIN pg_class c ON (c.tableoid, c.oid) = (classid, objid) AND relkind = 'r'
+    WHERE e.oid >= 16384 AND (e.oid = ANY ($2) OR $2 IS NULL)
     UNION ALL SELECT 'type', '', 'collation ' || oid::regcollation,
         format('CREATE COLLATION %s (provider = %s, deterministic = %s, %s%s)', oid::regcollation,
             CASE collprovider WHEN 'i' THEN 'icu' WHEN 'b' THEN 'builtin' ELSE 'libc' END, collisdeterministic::text,
@@ -237,12 +248,16 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank, un
         (attnotnull, 'restriction', 'NOT NULL', 'SET NOT NULL', 'DROP NOT NULL'),
         (atthasdef AND attgenerated = '', 'default', 'DEFAULT', 'SET DEFAULT ' || expression, 'DROP DEFAULT'),
         (attstattarget >= 0, 'property', 'STATISTICS', 'SET STATISTICS ' || attstattarget, 'SET STATISTICS -1'),
-        (attcompression = 'l', 'property', 'COMPRESSION', 'SET COMPRESSION lz4', 'SET COMPRESSION default'),
+        (attcompression <> '', 'property', 'COMPRESSION',
+            CASE attcompression WHEN 'l' THEN 'SET COMPRESSION lz4' ELSE 'SET COMPRESSION pglz' END, 'SET COMPRESSION default'),
         (attstorage <> typstorage, 'property', 'STORAGE',
             'SET STORAGE ' || (ARRAY['plain', 'external', 'extended', 'main'])[strpos('pexm', attstorage::text)],
             'SET STORAGE ' || (ARRAY['plain', 'external', 'extended', 'main'])[strpos('pexm', typstorage::text)])
         ) p (applies, kind, what, added, removed)
     WHERE applies
+    UNION ALL SELECT 'property', parent, option_name || ' of ' || name, format('%sSET (%I = %L)', altered, option_name, option_value),
+        format('%sRESET (%I)', altered, option_name), NULL, relowner, origin || option_name, 0, attrelid
+    FROM columns, pg_options_to_table(attoptions) WHERE starts_with(option_name, 'n_distinct')
     -- UPDATE cannot write a column that is GENERATED ALWAYS, so only key columns may be.
     UNION ALL SELECT 'default', parent, 'IDENTITY of ' || name,
         format('%sADD GENERATED %s AS IDENTITY (SEQUENCE NAME %s %s)', altered,
@@ -252,7 +267,7 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank, un
         altered || 'DROP IDENTITY', NULL, relowner, origin || 'IDENTITY', 0, attrelid
     FROM columns JOIN sequences ON (refobjid, refobjsubid, deptype) = (attrelid, attnum, 'i')
     UNION ALL SELECT CASE contype WHEN 'c' THEN 'check' WHEN 'f' THEN 'foreign key' ELSE 'key' END, r.name,
-        quote_ident(conname), pg_get_constraintdef(k.oid),
+        quote_ident(conname), CASE WHEN NOT indisvalid THEN 'INVALID' ELSE pg_get_constraintdef(k.oid) END,
         format('ALTER TABLE %s DROP CONSTRAINT %I CASCADE', r.name, conname), i.key, r.relowner, k.oid::text, k.oid::int8, r.oid
     FROM relations r JOIN pg_constraint k ON conrelid = r.oid LEFT JOIN indexes i ON indexrelid = conindid AND contype <> 'f'
     WHERE contype IN ('c', 'p', 'u', 'x') OR contype = 'f' AND conparentid = 0
@@ -260,6 +275,14 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank, un
         CASE WHEN indisvalid THEN method ELSE 'INVALID' END, format('DROP INDEX %s CASCADE', indexrelid::regclass),
         key, relowner, indexrelid::text, indexrelid::int8, indrelid
     FROM indexes WHERE ('pg_class'::regclass::oid, indexrelid) NOT IN (TABLE members)
+    UNION ALL SELECT 'property', parent, format('STATISTICS of column %s of INDEX %s', attnum, name),
+        format('ALTER INDEX %s ALTER %s SET STATISTICS %s', indexrelid::regclass, attnum, attstattarget),
+        format('ALTER INDEX %s ALTER %s SET STATISTICS -1', indexrelid::regclass, attnum), NULL, relowner,
+        indexrelid || '.' || attnum || 'STATISTICS', 0, indrelid
+    FROM indexes JOIN pg_attribute ON attrelid = indexrelid AND attstattarget >= 0 AND indexprs IS NOT NULL AND indisvalid
+    UNION ALL SELECT 'property', parent, 'CLUSTER', format('ALTER TABLE %s CLUSTER ON %s', parent, name),
+        format('ALTER TABLE %s SET WITHOUT CLUSTER', parent), NULL, relowner, indrelid || 'CLUSTER', 0, indrelid
+    FROM indexes WHERE indisclustered
     UNION ALL SELECT 'parent', name, inhparent::regclass::text,
         CASE WHEN relispartition
             THEN format('ALTER TABLE %s ATTACH PARTITION %s %s', inhparent::regclass, name, pg_get_expr(relpartbound, 0))
@@ -274,10 +297,22 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank, un
         ARRAY(SELECT 'restrictive' FROM pg_policy p WHERE (p.tableoid, p.oid) = (catalog, a.oid) AND NOT polpermissive),
         relowner, a.oid::text, 0, r.oid
     FROM attached a JOIN relations r ON r.oid = relation
-    UNION ALL SELECT 'property', name, format('STATISTICS %I', stxname),
-        CASE WHEN (s.tableoid, s.oid) IN (TABLE locked) THEN 'LOCKED' ELSE pg_get_statisticsobjdef(s.oid) END,
-        format('DROP STATISTICS %s.%I', stxnamespace::regnamespace, stxname), NULL, relowner, s.oid::text, 0, r.oid
-    FROM pg_statistic_ext s JOIN relations r ON r.oid = stxrelid
+    UNION ALL SELECT 'property', name, format('the state of trigger %I', t.tgname),
+        format('ALTER TABLE ONLY %s %s TRIGGER %I', name, own, t.tgname),
+        format('ALTER TABLE ONLY %s %s TRIGGER %I', name, inherited, t.tgname), NULL, relowner, t.oid::text, 0, r.oid
+    FROM relations r JOIN pg_trigger t ON tgrelid = r.oid AND NOT tgisinternal JOIN pg_trigger p ON p.oid = t.tgparentid,
+        LATERAL (SELECT CASE WHEN t.tgenabled IN ('D', 'R') THEN 'DISABLE' ELSE 'ENABLE' END,
+            CASE WHEN p.tgenabled IN ('D', 'R') THEN 'DISABLE' ELSE 'ENABLE' END) s (own, inherited)
+    WHERE relispartition AND own <> inherited AND t.tgname <> 'untorn_guard'
+    UNION ALL SELECT p.kind, parent, what || name, added, removed, NULL, owner, oid || what, 0, stxrelid
+    FROM statistics, LATERAL (VALUES
+        (true, 'property', '', CASE WHEN (catalog, oid) IN (TABLE locked) THEN 'LOCKED' ELSE pg_get_statisticsobjdef(oid) END,
+            'DROP ' || target, relowner),
+        (stxstattarget >= 0, 'property', 'the target of ', format('ALTER %s SET STATISTICS %s', target, stxstattarget),
+            format('ALTER %s SET STATISTICS -1', target), relowner),
+        (stxowner NOT IN (TABLE writer), 'owner', 'OWNER of ', format('ALTER %s OWNER TO %s', target, stxowner::regrole),
+            format('ALTER %s OWNER TO CURRENT_USER', target), stxowner)) p (applies, kind, what, added, removed, owner)
+    WHERE applies
     UNION ALL SELECT 'property', name, what, format('ALTER %s %s %s', class, name, added),
         format('ALTER %s %s %s', class, name, removed), NULL, relowner, oid || what, 0, oid
     FROM relations r, LATERAL (
@@ -289,27 +324,53 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank, un
                     JOIN pg_class c ON c.oid = indexrelid WHERE indrelid = r.oid AND indisreplident), 'NOTHING') END,
                 'REPLICA IDENTITY DEFAULT')
         UNION ALL SELECT true, option_name, format('SET (%I = %L)', option_name, option_value), format('RESET (%I)', option_name)
-        FROM pg_options_to_table(reloptions)) p (applies, what, added, removed)
+        FROM pg_options_to_table(reloptions)
+        UNION ALL SELECT true, 'toast.' || option_name, format('SET (toast.%I = %L)', option_name, option_value),
+            format('RESET (toast.%I)', option_name)
+        FROM pg_options_to_table((SELECT t.reloptions FROM pg_class t WHERE t.oid = r.reltoastrelid))) p (applies, what, added, removed)
     WHERE applies AND relkind IN ('r', 'p')
     UNION ALL SELECT 'owner', name, 'OWNER', format('ALTER %s %s OWNER TO %s', class, name, owner::regrole),
         format('ALTER %s %s OWNER TO CURRENT_USER', class, name), NULL, owner, oid::text, 0, oid
-    FROM owned WHERE owner NOT IN (SELECT oid FROM pg_roles WHERE rolname = current_user AND NOT rolsuper)
+    FROM owned WHERE owner NOT IN (TABLE writer)
     -- New types and functions have privileges for PUBLIC, so their absence is described too.
-    UNION ALL SELECT 'privileges', name, 'for ' || role, revoked || coalesce(granted, ''), revoked,
-        CASE WHEN to_regrole('pg_maintain') IS NOT NULL THEN ARRAY[coalesce(maintain, '')] END, owner, oid || role, 0, oid
-    FROM owned o, regexp_replace(class, '.*VIEW', 'TABLE') AS word, LATERAL (
-        SELECT role, format('REVOKE ALL ON %s %s FROM %s CASCADE', word, name, role),
+    UNION ALL SELECT 'privileges', parent, 'for ' || role || part, revoked || coalesce(granted, ''),
+        -- An owner can revoke what another role has granted only together with that role's grant option.
+        concat((SELECT format('REVOKE GRANT OPTION FOR ALL ON %s FROM ', target) || string_agg(DISTINCT grantee::regrole::text, ', ') || ' CASCADE; '
+            FROM aclexplode(acl) WHERE $1 AND is_delegated AND is_grantable AND grantee <> owner), revoked),
+        CASE WHEN to_regrole('pg_maintain') IS NOT NULL THEN ARRAY[coalesce(maintain, '')] END, owner, oid || role, 0, unit
+    FROM (SELECT oid, regexp_replace(class, '.*VIEW', 'TABLE'), name, owner, acl, name, '', oid FROM owned
+        UNION ALL SELECT s.oid, 'SEQUENCE', s.oid::regclass::text, s.relowner, relacl, parent, ' on the sequence of ' || name, attrelid
+        FROM columns JOIN pg_depend ON (refclassid, refobjid, refobjsubid, deptype) = ('pg_class'::regclass, attrelid, attnum, 'i')
+            JOIN pg_class s ON (s.tableoid, s.oid) = (classid, objid)
+        WHERE attidentity <> '') o (oid, class, name, owner, acl, parent, part, unit),
+    concat(class, ' ', name) AS target, LATERAL (
+        SELECT role, format('REVOKE ALL ON %s FROM %s CASCADE', target, role),
             string_agg(DISTINCT statement COLLATE "C", '') FILTER (WHERE privilege <> 'MAINTAIN'),
-            string_agg(DISTINCT statement COLLATE "C", '') FILTER (WHERE privilege = 'MAINTAIN')
-        FROM (SELECT grantee, privilege_type, is_grantable FROM aclexplode(acl)
-            UNION ALL SELECT grantee, format('%s (%I)', privilege_type, attname), is_grantable
-            FROM pg_attribute, aclexplode(attacl) WHERE attrelid = o.oid AND word = 'TABLE' AND NOT attisdropped
-            UNION ALL SELECT 0, NULL, false WHERE class IN ('TYPE', 'ROUTINE')) g (grantee, privilege, is_grantable),
+            string_agg(DISTINCT statement COLLATE "C", '') FILTER (WHERE privilege = 'MAINTAIN'), bool_or(is_delegated)
+        FROM (SELECT grantee, privilege_type, bool_or(is_grantable), bool_or(grantor NOT IN (owner, 'pg_database_owner'::regrole))
+            FROM aclexplode(acl) GROUP BY 1, 2
+            UNION ALL SELECT grantee, format('%s (%I)', privilege_type, attname), bool_or(is_grantable), bool_or(grantor <> owner)
+            FROM pg_attribute, aclexplode(attacl) WHERE attrelid = o.oid AND class = 'TABLE' AND NOT attisdropped GROUP BY 1, 2
+            UNION ALL SELECT 0, NULL, false, false WHERE class IN ('TYPE', 'ROUTINE')) g (grantee, privilege, is_grantable, is_delegated),
             coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') AS role,
-            format('; GRANT %s ON %s %s TO %s%s', privilege, word, name, role,
+            format('; GRANT %s ON %s TO %s%s', privilege, target, role,
                 CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) AS statement
         WHERE grantee NOT IN (owner, 'pg_database_owner'::regrole) AND role <> quote_ident(current_user)
-        GROUP BY role) g (role, revoked, granted, maintain)
+        GROUP BY role) g (role, revoked, granted, maintain, is_delegated)
+    -- An extension's objects belong to a superuser, so changes of their privileges are only compared.
+    UNION ALL SELECT 'other', '', statement, statement, '', '{privilege}', 10, statement, 0, oid
+    FROM (SELECT tableoid, oid, 'ROUTINE ' || oid::regprocedure, proowner, proacl, acldefault('f', proowner)
+        FROM pg_proc WHERE oid >= 16384 AND proacl IS NOT NULL AND (oid = ANY ($2) OR $2 IS NULL)
+        UNION ALL SELECT tableoid, oid, 'TABLE ' || oid::regclass, relowner, relacl, NULL
+        FROM pg_class WHERE oid >= 16384 AND relacl IS NOT NULL AND relkind IN ('r', 'p', 'v') AND (oid = ANY ($2) OR $2 IS NULL)
+        ) o (catalog, oid, target, owner, acl, built_in), LATERAL (
+        SELECT format(CASE WHEN bool_or(is_current) THEN 'GRANT %s ON %s TO %s' ELSE 'REVOKE %s ON %s FROM %s' END, privilege_type, target, role)
+        FROM (VALUES (acl, true), (coalesce((SELECT initprivs FROM pg_init_privs
+                WHERE (objoid, classoid, objsubid) = (oid, catalog, 0)), built_in), false)) a (list, is_current),
+            aclexplode(list), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') AS role
+        WHERE grantee <> owner AND role <> quote_ident(current_user) AND privilege_type <> 'MAINTAIN'
+        GROUP BY role, privilege_type HAVING bool_or(is_current) = bool_and(is_current)) s (statement)
+    WHERE (catalog, oid) IN (TABLE members)
     UNION ALL SELECT 'property', parent, 'COMMENT' || what, format('COMMENT ON %s IS %L', target, description),
         format('COMMENT ON %s IS NULL', target), ARRAY[description], owner, objoid || '.' || objsubid, 0, unit
     FROM pg_description JOIN (
@@ -317,7 +378,11 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank, un
         UNION ALL SELECT 'pg_class'::regclass, attrelid, attnum, parent, ' on ' || name,
             format('COLUMN %s.%s', parent, name), relowner, attrelid FROM columns
         UNION ALL SELECT 'pg_class'::regclass, indexrelid, 0, parent, ' on INDEX ' || name,
-            'INDEX ' || indexrelid::regclass, relowner, indrelid FROM indexes
+            'INDEX ' || indexrelid::regclass, relowner, indrelid FROM indexes WHERE indisvalid
+        UNION ALL SELECT catalog, oid, 0, parent, ' on ' || name, target, relowner, stxrelid FROM statistics
+        UNION ALL SELECT k.tableoid, k.oid, 0, name, format(' on CONSTRAINT %I', conname),
+            format('CONSTRAINT %I ON DOMAIN %s', conname, name), typowner, t.oid
+        FROM types t JOIN pg_constraint k ON contypid = t.oid
         UNION ALL SELECT catalog, a.oid, 0, r.name, format(' on %s %I', a.class, a.name),
             format('%s %I ON %s', a.class, a.name, r.name), relowner, r.oid
         FROM (SELECT catalog, oid, relation, class, name FROM attached
@@ -325,25 +390,72 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank, un
             WHERE (conrelid = ANY ($2) OR $2 IS NULL)) a
         JOIN relations r ON r.oid = relation
         ) t (classoid, objoid, objsubid, parent, what, target, owner, unit) USING (classoid, objoid, objsubid)
-    UNION ALL SELECT 'other', '', format('%s, granting %s to %s', pg_describe_object(d.tableoid, d.oid, 0),
-        string_agg(privilege_type, ', ' ORDER BY privilege_type), role), '', '', NULL, 10, d.oid || role, 0, d.oid
-    FROM pg_default_acl d, aclexplode(defaclacl), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') AS role
-    WHERE grantee <> defaclrole AND role <> quote_ident(current_user) AND privilege_type <> 'MAINTAIN'
+    -- Those of a hosted service's own superuser concern only that service.
+    UNION ALL SELECT 'default privileges', '', format('for %s: %s %s %s %s', target, actions[1], what, actions[2], role),
+        format('ALTER DEFAULT PRIVILEGES FOR ROLE %s %s %s %s %s%s', target, actions[1], what, actions[2], role,
+            CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END),
+        format('ALTER DEFAULT PRIVILEGES FOR ROLE %s %s %s %s %s', target, actions[3], what, actions[4], role),
+        NULL, defaclrole, d.oid || role || what, 0, d.oid
+    FROM pg_default_acl d, concat(defaclrole::regrole, ' IN SCHEMA ' || nullif(defaclnamespace, 0)::regnamespace) AS target, LATERAL (
+        SELECT role, privilege_type || ' ON ' || ('{TABLES,SEQUENCES,FUNCTIONS,TYPES,SCHEMAS,LARGE OBJECTS}'::text[])[strpos('rSfTnL', defaclobjtype::text)],
+            CASE WHEN bool_or(is_current) THEN '{GRANT,TO,REVOKE,FROM}' ELSE '{REVOKE,FROM,GRANT,TO}' END::text[], bool_or(is_grantable)
+        FROM (VALUES (defaclacl, true),
+                (CASE WHEN defaclnamespace = 0 AND defaclobjtype IN ('f', 'T') THEN acldefault(defaclobjtype, defaclrole) END, false)
+            ) a (list, is_current), aclexplode(list), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') AS role
+        WHERE grantee <> defaclrole AND role <> quote_ident(current_user) AND privilege_type <> 'MAINTAIN'
+        GROUP BY role, privilege_type HAVING bool_or(is_current) = bool_and(is_current)) p (role, what, actions, is_grantable)
+    WHERE pg_get_userbyid(defaclrole) <> ALL ('{rdsadmin,cloudsqladmin,alloydbadmin,azuresu,cloud_admin,supabase_admin}')
         AND (d.oid = ANY ($2) OR $2 IS NULL)
-    GROUP BY d.tableoid, d.oid, role
-    UNION ALL SELECT 'other', '', what, '', '', '{harmless}', 10, what, 0, unit FROM (
-        SELECT format('the name %I of NOT NULL of %I of %s', conname, attname, name), r.oid
-        FROM relations r JOIN pg_constraint ON conrelid = r.oid AND contype = 'n'
-        JOIN pg_attribute ON (attrelid, attnum) = (conrelid, conkey[1])
-        WHERE conname <> relname || '_' || attname || '_not_null' AND conislocal AND octet_length(conname) < 63
-        UNION ALL SELECT format('the owner %I of statistics %s.%I', rolname, stxnamespace::regnamespace, stxname), stxrelid
-        FROM pg_statistic_ext JOIN pg_roles o ON o.oid = stxowner AND NOT rolsuper AND rolname <> current_user
-        WHERE (stxrelid = ANY ($2) OR $2 IS NULL)
-        UNION ALL SELECT DISTINCT 'the owner''s grant option on ' || name, oid
-        FROM owned, aclexplode(acl) WHERE grantee = owner AND is_grantable) d (what, unit)
+    UNION ALL SELECT 'detail', r.name, what, '', '', NULL, relowner, r.oid || what, 0, r.oid
+    FROM relations r JOIN (
+        SELECT attrelid, 'the inheritance of column ' || name, false FROM columns WHERE NOT attislocal
+        UNION ALL SELECT conrelid, CASE contype WHEN 'c' THEN format('the inheritance of check %I', conname)
+            ELSE (SELECT format('the local copy of NOT NULL of %I', attname) FROM pg_attribute
+                WHERE (attrelid, attnum) = (conrelid, conkey[1])) END, false
+        FROM pg_constraint WHERE CASE contype WHEN 'c' THEN NOT conislocal WHEN 'n' THEN conislocal AND coninhcount > 0 END
+            AND (conrelid = ANY ($2) OR $2 IS NULL)
+        UNION ALL SELECT attrelid, 'GENERATED ALWAYS of ' || name, true FROM columns WHERE attidentity = 'a'
+        -- A typed table would reject the columns that rows need.
+        UNION ALL SELECT oid, 'the clause OF ' || reloftype::regtype, true FROM relations WHERE reloftype <> 0
+        UNION ALL SELECT indrelid, format('the attachment to %s of INDEX %s', inhparent::regclass, name), true
+        FROM indexes JOIN pg_inherits ON inhrelid = indexrelid
+        UNION ALL SELECT relation, format('ENABLE %s of %s %I', CASE state WHEN 'A' THEN 'ALWAYS' ELSE 'REPLICA' END, class, name), true
+        FROM (SELECT tgrelid, 'TRIGGER', tgname, tgenabled FROM pg_trigger WHERE NOT tgisinternal AND tgname <> 'repack_trigger'
+            UNION ALL SELECT ev_class, 'RULE', rulename, ev_enabled FROM pg_rewrite) s (relation, class, name, state)
+        WHERE state IN ('A', 'R') AND (relation = ANY ($2) OR $2 IS NULL)
+        ) d (relation, what, applies_to_partitions) ON relation = r.oid AND (applies_to_partitions OR NOT relispartition)
+    UNION ALL SELECT 'detail', parent, 'the name of NOT NULL of ' || name,
+        format('ALTER TABLE %s ADD CONSTRAINT %I NOT NULL %s', parent, conname, name), '', ARRAY[quote_ident(conname)],
+        relowner, k.oid::text, 0, attrelid
+    FROM columns JOIN pg_constraint k ON (conrelid, conkey[1], contype) = (attrelid, attnum, 'n')
+    WHERE conname <> relname || '_' || attname || '_not_null' AND octet_length(conname) < 63
+    -- untorn's role needs the owner's privileges. Sequences have three, schemas two, and tables seven and MAINTAIN.
+    UNION ALL SELECT 'detail', name, 'the owner''s privileges', granted, '', NULL, owner, oid::text, 0, oid
+    FROM owned, LATERAL (
+        SELECT concat(string_agg(privilege_type || CASE WHEN is_grantable THEN '*' ELSE '' END, ' ' ORDER BY privilege_type COLLATE "C")),
+            count(*), bool_or(is_grantable)
+        FROM aclexplode(acl) WHERE grantee IN (owner, 'pg_database_owner'::regrole) AND privilege_type <> 'MAINTAIN') g (granted, count, is_grantable)
+    WHERE acl IS NOT NULL AND (is_grantable OR count < CASE class
+        WHEN 'TYPE' THEN 1 WHEN 'ROUTINE' THEN 1 WHEN 'SCHEMA' THEN 2 WHEN 'SEQUENCE' THEN 3 ELSE 7 END)
+    UNION ALL SELECT 'other', '', what, '', '', '{harmless}', 10, oid::text, 0, oid FROM (
+        SELECT tableoid, oid, format('event trigger %I', evtname) FROM pg_event_trigger WHERE evtname !~ '^untorn_notes_'
+        UNION ALL SELECT tableoid, oid, format('the default privileges of %s for its own %s', defaclrole::regrole,
+            ('{TABLES,SEQUENCES,FUNCTIONS,TYPES,SCHEMAS,LARGE OBJECTS}'::text[])[strpos('rSfTnL', defaclobjtype::text)])
+        FROM pg_default_acl, acldefault(translate(defaclobjtype::text, 'S', 's')::"char", defaclrole) AS built_in
+        WHERE defaclnamespace = 0 AND NOT defaclacl @> built_in[cardinality(built_in)]) o (catalog, oid, what)
+    WHERE (catalog, oid) NOT IN (TABLE members) AND (oid = ANY ($2) OR $2 IS NULL)
+    UNION ALL SELECT 'other', '', 'the content of ' || pg_describe_object(tableoid, oid, 0), '', '', ARRAY(
+        SELECT concat('OPERATOR ', amopstrategy, ' ', amopopr::regoperator) COLLATE "C" FROM pg_amop WHERE amopfamily = f.oid
+        UNION ALL SELECT concat('FUNCTION ', amprocnum, ' ', amproc::regprocedure) FROM pg_amproc WHERE amprocfamily = f.oid
+        ORDER BY 1), 10, oid || 'content', 0, oid
+    FROM pg_opfamily f WHERE oid >= 16384 AND (tableoid, oid) NOT IN (TABLE members) AND (oid = ANY ($2) OR $2 IS NULL)
     UNION ALL SELECT 'other', '', pg_describe_object(catalog, oid, 0), '', '', NULL, 10, oid::text, 0, oid
     FROM (SELECT tableoid, oid FROM pg_opclass
         UNION ALL SELECT tableoid, oid FROM pg_ts_parser UNION ALL SELECT tableoid, oid FROM pg_ts_template
+        UNION ALL SELECT tableoid, oid FROM pg_opfamily UNION ALL SELECT tableoid, oid FROM pg_conversion
+        UNION ALL SELECT tableoid, oid FROM pg_language UNION ALL SELECT tableoid, oid FROM pg_am
+        UNION ALL SELECT tableoid, oid FROM pg_foreign_data_wrapper UNION ALL SELECT tableoid, oid FROM pg_foreign_server
+        UNION ALL SELECT tableoid, oid FROM pg_type WHERE typtype = 'b' AND typarray <> 0
         UNION ALL SELECT tableoid, oid FROM pg_class WHERE relkind = 'f') o (catalog, oid)
     WHERE oid >= 16384 AND (catalog, oid) NOT IN (TABLE members) AND (oid = ANY ($2) OR $2 IS NULL))
 SELECT kind, parent, name, definition, removal, coalesce(parts, '{}') AS parts, owner::regrole::text AS owner, origin, rank,

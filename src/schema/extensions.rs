@@ -7,7 +7,7 @@ use untorn_pg_client::literal;
 /// A condition: whether [`install_sql`] has been run.
 pub const IS_INSTALLED: &str = "pg_catalog.to_regproc('untorn.change_extension') IS NOT NULL";
 
-/// Returns what a superuser runs for untorn's role, whose name must need no quotes.
+/// Returns what an administrator runs for untorn's role, whose name must need no quotes.
 #[must_use]
 pub fn install_sql(role: &str) -> String {
     include_str!("extensions.sql").trim_end().replace(":role", role)

@@ -1,14 +1,20 @@
 //! Chooses the schema that the replica may have at each stage of its rows.
 
 use crate::ledger::{Ledger, PROVISIONAL_PREFIX};
-use crate::merge::{Merged, SourceSchemas, as_text, stores, with_labels_of};
+use crate::merge::{Merged, SourceSchemas, as_text, common_numeric, stores, with_labels_of};
 use crate::object::{ENUM, Id, Kind, Object, Schema};
+use crate::outline::Runner;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The first copy keeps the indexes if there are more. Dropping one takes a lock until the commit, and a
+/// server has room for about 6,000 by default.
+const DEFERRED_INDEXES_MAX: usize = 500;
 
 /// The tables whose rows are replicated. All names in this module's types are quoted.
 pub type Published = BTreeMap<String, PublishedTable>;
 
-#[derive(Clone, PartialEq, Default)]
+#[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct PublishedTable {
     pub columns: BTreeSet<String>,
     /// The columns of the key, at each source.
@@ -31,13 +37,14 @@ pub enum Stage {
     Copies {
         tables: BTreeMap<String, CopiedTable>,
         writers: BTreeMap<String, BTreeSet<u32>>,
+        /// The tables whose rows the transaction replaces entirely, now or later.
+        replaced: BTreeSet<String>,
         is_first: bool,
     },
     /// A transaction needs types or enum labels, which must be committed before it.
     Prerequisites,
-    /// The replica has caught up, but cannot be migrated now. Revoking a privilege needs no lock, and
-    /// must not come after the rows.
-    Revocations,
+    /// Rows become visible although the replica cannot be migrated now. It only loses access.
+    Access,
     /// The replica has rejected rows, perhaps from after a migration.
     Rejected,
     /// It still rejects them, and these statements would help.
@@ -55,6 +62,9 @@ pub(crate) struct Goal {
     pub(crate) replaceable: BTreeSet<String>,
     /// The columns that are dropped and added again, because a copy brings their values.
     pub(crate) misplaced: BTreeSet<Id>,
+    /// The objects that no source may have. They go when the replica has caught up.
+    pub(crate) provisional: BTreeSet<Id>,
+    pub(crate) runner: Runner,
 }
 
 impl Goal {
@@ -82,7 +92,7 @@ impl Situation<'_> {
         let mut goal = Goal::unchanged(self.replica);
         match stage {
             Stage::CaughtUp => self.catch_up(&mut goal),
-            Stage::Copies { tables, writers, is_first } => {
+            Stage::Copies { tables, writers, is_first, .. } => {
                 self.add_prerequisites(&mut goal.schema);
                 for (name, copy) in tables {
                     let writers = writers.get(name);
@@ -94,15 +104,36 @@ impl Situation<'_> {
                         goal.misplaced.extend(self.misplaced_columns(name));
                     }
                 }
+                for (name, copy) in tables {
+                    let is_new = !is_first && !writers.contains_key(name);
+                    self.withhold_defaults(&mut goal, name, copy, is_new);
+                }
                 let lineages: BTreeSet<_> =
                     tables.keys().flat_map(|name| self.replica.lineage(name)).collect();
                 for table in lineages {
-                    self.widen(&mut goal.schema, table, as_text);
+                    // The catalog may be ahead of the copy, whose rows have none of its later types.
+                    let is_needed = |id: &Id, wanted: &Object| {
+                        tables.get(table).is_none_or(|copy| {
+                            copy.versions.is_empty()
+                                || copy.versions.iter().any(|types| {
+                                    types
+                                        .get(&id.name)
+                                        .is_some_and(|name| name == wanted.base_type_name())
+                                })
+                        })
+                    };
+                    self.widen(&mut goal.schema, table, |id, known, wanted| {
+                        is_needed(id, wanted).then(|| as_text(known))
+                    });
                 }
                 // It is faster to build indexes afterward.
-                goal.schema.0.retain(|id, _| {
-                    !(*is_first && id.kind == Kind::Index && self.merged.wanted.has(id))
-                });
+                let is_deferred = |id: &Id| id.kind == Kind::Index && self.merged.wanted.has(id);
+                if *is_first
+                    && self.replica.0.keys().filter(|id| is_deferred(id)).count()
+                        <= DEFERRED_INDEXES_MAX
+                {
+                    goal.schema.0.retain(|id, _| !is_deferred(id));
+                }
                 goal.schema.0.retain(|id, object| {
                     !(tables.contains_key(&id.parent) && self.is_former_key(id, object))
                 });
@@ -117,9 +148,9 @@ impl Situation<'_> {
                     }
                 }
             }
-            Stage::Revocations => self.revoke(&mut goal.schema),
+
             Stage::Rejected => self.loosen(&mut goal.schema),
-            Stage::Remedy(_) => {}
+            Stage::Access | Stage::Remedy(_) => {}
             Stage::AsText { table, columns } => {
                 for table in self.replica.lineage(table) {
                     for (id, column) in self
@@ -160,17 +191,6 @@ impl Situation<'_> {
             .filter(|id| id.kind == kind && !self.replica.has(id))
             .filter_map(former)
             .collect()
-    }
-
-    /// Returns the followed views and types whose names tables need. Once the replica has caught up,
-    /// they can simply be dropped.
-    pub(crate) fn displaced(&self, stage: &Stage) -> impl Iterator<Item = (&Id, &Object)> {
-        self.replica.children("").filter(move |(id, _)| {
-            !matches!(stage, Stage::CaughtUp)
-                && matches!(id.kind, Kind::View | Kind::MaterializedView | Kind::Type)
-                && self.merged.wanted.has(&Id::table(&id.name))
-                && self.ledger.follows(id, self.sources)
-        })
     }
 
     fn may_rename(&self, old: &Id, new: &Id, stage: &Stage) -> bool {
@@ -223,7 +243,7 @@ impl Situation<'_> {
     }
 
     /// Whether a copy may have exactly the columns that the sources have now.
-    fn is_current(&self, table: &str, copy: &CopiedTable) -> bool {
+    pub(crate) fn is_current(&self, table: &str, copy: &CopiedTable) -> bool {
         let columns = self.merged.wanted.of_kind(table, Kind::Column);
         copy.versions.contains(
             &columns
@@ -232,17 +252,22 @@ impl Situation<'_> {
         )
     }
 
+    /// Whether a source's rows are found by this index.
+    fn is_used_key(&self, id: &Id, object: &Object) -> bool {
+        matches!(id.kind, Kind::Key | Kind::UniqueIndex)
+            && self
+                .published
+                .get(&id.parent)
+                .is_some_and(|table| table.keys.contains(&object.parts.iter().cloned().collect()))
+    }
+
     /// Whether a source's rows are found by this index, and by none that is wanted.
     fn is_last_key(&self, id: &Id, object: &Object) -> bool {
         let is_key = |id: &Id| matches!(id.kind, Kind::Key | Kind::UniqueIndex);
         // The rows would bring a provisional index back if its successor cannot be created.
         let is_ready =
             |other: &Id| !id.name.contains(PROVISIONAL_PREFIX) || self.replica.has(other);
-        is_key(id)
-            && self
-                .published
-                .get(&id.parent)
-                .is_some_and(|table| table.keys.contains(&object.parts.iter().cloned().collect()))
+        self.is_used_key(id, object)
             && !self
                 .merged
                 .wanted
@@ -264,6 +289,12 @@ impl Situation<'_> {
         goal.schema.0.retain(|id, object| {
             !self.is_obsolete(id) || self.is_published(id) || self.is_last_key(id, object)
         });
+        // The sources decide the details of their columns and constraints, as far as their versions have any.
+        let names_not_null = self.sources.values().all(|schema| schema.names_not_null());
+        goal.schema.0.retain(|id, _| {
+            id.subject().is_none_or(|subject| !self.merged.wanted.has(&subject))
+                || id.is_about_not_null() && !names_not_null
+        });
         // Only a copy may create these, or they would look complete without their values.
         let needs_copy = |id: &Id| {
             !self.replica.has(id)
@@ -283,24 +314,6 @@ impl Situation<'_> {
                 && !self.is_published(id)
         });
         goal.replaceable.extend(tables.map(|(id, _)| id.name.clone()));
-    }
-
-    /// Removes the privileges that the sources no longer grant. New ones wait, because they may rely on
-    /// a new policy or view. A role that has both lost and gained privileges on an object has none
-    /// until then.
-    fn revoke(&self, goal: &mut Schema) {
-        let privileges = self.replica.0.iter().filter(|(id, _)| id.kind == Kind::Privileges);
-        for (id, known) in privileges.filter(|(id, known)| self.is_outdated(id, known)) {
-            match self.merged.wanted.0.get(id) {
-                Some(wanted) if wanted.grants().is_subset(&known.grants()) => {
-                    goal.put((id, wanted))
-                }
-                Some(wanted) if known.grants().is_subset(&wanted.grants()) => {}
-                // A dropped or renamed object is left to the migration.
-                _ if !self.merged.wanted.has_named(&id.parent) => {}
-                _ => _ = goal.0.remove(id),
-            }
-        }
     }
 
     /// Returns the columns of a table that must be added again to get the only source's order. That
@@ -335,13 +348,22 @@ impl Situation<'_> {
     /// Adds the missing objects that tables may need. Readers do not notice them.
     fn add_prerequisites(&self, goal: &mut Schema) {
         let wanted = &self.merged.wanted;
+        // A domain cannot get a constraint while a column has it within another type.
+        let is_contained = |domain: &str| {
+            let array = format!("{domain}[]");
+            wanted.0.iter().any(|(id, user)| match id.kind {
+                Kind::Column => user.definition == array,
+                Kind::Type => id.name != domain && user.definition.contains(domain),
+                _ => false,
+            })
+        };
         for (id, object) in
             wanted.children("").filter(|(id, _)| id.kind.precedes_tables() && !self.replica.has(id))
         {
             goal.put((id, object));
             wanted
                 .children(&id.name)
-                .filter(|(id, _)| !id.kind.is_constraint())
+                .filter(|(child, _)| !child.kind.is_constraint() || is_contained(&id.name))
                 .for_each(|child| goal.put(child));
         }
         // A newer version of an extension may have more types and functions.
@@ -353,6 +375,7 @@ impl Situation<'_> {
     fn redefine(&self, goal: &mut Schema, table: &str) {
         let wanted = &self.merged.wanted;
         let lineage = wanted.lineage(table);
+        let is_primary = |key: &Object| key.definition.starts_with("PRIMARY KEY");
         for name in lineage.iter().filter(|name| **name == table || !self.replica.has_named(name)) {
             for (id, _) in
                 self.replica.children(name).filter(|(id, object)| self.is_outdated(id, object))
@@ -360,8 +383,16 @@ impl Situation<'_> {
                 goal.0.remove(id);
             }
             let is_needed = |(id, object): &(&Id, &Object)| match id.kind {
-                Kind::Key => object.definition.starts_with("PRIMARY KEY"),
-                Kind::Check | Kind::Restriction => lineage.len() > 1,
+                Kind::Key => is_primary(object),
+                Kind::Check => lineage.len() > 1,
+                // The key would add it under the default name.
+                Kind::Restriction => {
+                    lineage.len() > 1
+                        || wanted.of_kind(name, Kind::Key).any(|(_, key)| {
+                            is_primary(key)
+                                && key.parts.iter().any(|column| id.name.ends_with(column))
+                        })
+                }
                 kind => !kind.examines_rows() || kind == Kind::Generated,
             };
             let own = wanted.0.get_key_value(&Id::table(name));
@@ -370,10 +401,22 @@ impl Situation<'_> {
     }
 
     /// Widens a table's columns to their wanted types. `otherwise` handles an unrelated type.
-    fn widen(&self, goal: &mut Schema, table: &str, otherwise: fn(&Object) -> Object) {
+    fn widen(
+        &self,
+        goal: &mut Schema,
+        table: &str,
+        otherwise: impl Fn(&Id, &Object, &Object) -> Option<Object>,
+    ) {
         for (id, wanted) in self.merged.wanted.of_kind(table, Kind::Column) {
-            if let Some(column) = goal.0.get_mut(id).filter(|column| !stores(column, wanted)) {
-                *column = if stores(wanted, column) { wanted.clone() } else { otherwise(column) };
+            let Some(column) = goal.0.get_mut(id).filter(|column| !stores(column, wanted)) else {
+                continue;
+            };
+            if stores(wanted, column) {
+                column.clone_from(wanted);
+            } else if let Some(common) = common_numeric([&*column, wanted]) {
+                *column = common;
+            } else if let Some(other) = otherwise(id, column, wanted) {
+                *column = other;
             }
         }
     }
@@ -386,7 +429,7 @@ impl Situation<'_> {
             !(id.kind.examines_rows()
                 && wanted.has_named(&id.parent)
                 && self.is_outdated(id, object))
-                || self.is_last_key(id, object)
+                || self.is_used_key(id, object)
         });
         // An identity keeps its column NOT NULL.
         goal.0.retain(|id, _| {
@@ -400,7 +443,7 @@ impl Situation<'_> {
                 (Kind::Function | Kind::Dictionary | Kind::Configuration, Some(_)) => {
                     goal.put((id, object))
                 }
-                (Kind::Table, Some(_)) => self.widen(goal, &id.name, Object::clone),
+                (Kind::Table, Some(_)) => self.widen(goal, &id.name, |_, _, _| None),
                 // A partition whose rows are sent under an ancestor's name.
                 (Kind::Table, None)
                     if wanted.lineage(&id.name)[1..].iter().any(|name| {

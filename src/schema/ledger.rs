@@ -1,22 +1,23 @@
 //! What the replica remembers about its objects, in `untorn.schema_ledger`. It is written in the
 //! transaction that changes them.
 
-use crate::catalog::SourceCatalogs;
+use crate::catalog::{Catalog, SourceCatalogs};
 use crate::describe::Describer;
 use crate::goal::Published;
 use crate::merge::{SourceSchemas, variants};
 use crate::object::{INVALID, Id, Kind, Object, Schema};
+use crate::roles::PUBLIC;
+use crate::scope::{Scope, Sources};
 use crate::tokens::pieces;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+pub use untorn_core::definition::PROVISIONAL_PREFIX;
 use untorn_pg_client::settings::briefly;
-use untorn_pg_client::{Failure, Sql};
+use untorn_pg_client::{Failure, Sql, literal};
 
 /// The comment on a table or column that was created for rows, without the source's definition.
 pub const PROVISIONAL_COMMENT: &str = "created by untorn until its definition arrives";
-/// Begins the name of a key or type that exists only until the source's definition arrives.
-pub const PROVISIONAL_PREFIX: &str = "untorn_provisional_";
 
 #[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -75,14 +76,42 @@ const SAVE: &str = "
     INSERT INTO untorn.schema_ledger SELECT * FROM changed WHERE entries IS NOT NULL
     ON CONFLICT (digest) DO UPDATE SET entries = excluded.entries";
 
-/// Records which of the replica's objects came from the sources, in the open transaction.
+/// Returns a statement that fails if one of the replica's own views uses this quoted table, or this column of
+/// it. If that were set aside, the view would stay with it instead of showing its successor.
+#[must_use]
+pub fn forbid_own_views_sql(table: &str, column: Option<&str>) -> String {
+    let block = format!(
+        include_str!("own_views.sql"),
+        table = literal(table),
+        column = column.map_or_else(|| "NULL".to_owned(), literal)
+    );
+    format!("DO {}", literal(&block))
+}
+
+/// Records that the replica's objects came from those of the same names at the sources, in the open
+/// transaction.
 pub async fn adopt(sql: &mut Sql, sources: &SourceCatalogs) -> Result<(), Failure> {
     let replica = Describer::of_replica().describe(sql).await?.schema();
-    let sources = sources.iter().map(|(name, catalog)| (name.clone(), Arc::new(catalog.schema())));
-    let mut ledger = Ledger::default();
-    ledger.adopt(&sources.collect(), &replica, true);
-    ledger.entries.retain(|id, _| replica.has(id));
-    ledger.save(sql).await
+    let sources =
+        sources.iter().map(|(name, catalog)| (name.clone(), Arc::new(catalog.schema()))).collect();
+    Ledger::of_existing(&sources, &replica).save(sql).await
+}
+
+/// Returns those of the replica's tables whose OIDs no longer exist at the servers that had them.
+pub async fn vanished_tables(
+    sql: &mut Sql,
+    sources: &SourceCatalogs,
+    names: &BTreeSet<&str>,
+) -> Result<BTreeSet<String>, Failure> {
+    let is_gone = |(server, origin): (&String, &String)| {
+        let known = sources.get(server).zip(origin.parse().ok());
+        known.is_some_and(|(catalog, oid)| catalog.unit(oid).is_none())
+    };
+    let mut entries = Ledger::load(sql, Some(names)).await?.entries;
+    entries.retain(|id, Entry { origins, .. }| {
+        id.kind == Kind::Table && !origins.is_empty() && origins.iter().all(is_gone)
+    });
+    Ok(entries.into_keys().map(|id| id.name).collect())
 }
 
 /// The entries of some or all of the objects that are followed.
@@ -145,6 +174,28 @@ impl Ledger {
         Ok(ledger)
     }
 
+    /// Loads the entries for a migration. The objects of a schema that is no longer selected become the
+    /// replica's own, and so are never dropped.
+    pub(crate) async fn load_scope(
+        sql: &mut Sql,
+        (sources, scope): (&Sources, &Scope),
+        replica: &Catalog,
+    ) -> Result<Self, Failure> {
+        let mut ledger = Self::load(sql, scope.ledger_names(sources, replica).as_ref()).await?;
+        if !sources.selection.is_complete() {
+            ledger.entries.retain(|id, _| sources.selection.covers(id));
+        }
+        Ok(ledger)
+    }
+
+    /// Returns a ledger in which those of the replica's objects are followed that a source has too.
+    pub(crate) fn of_existing(sources: &SourceSchemas, replica: &Schema) -> Self {
+        let mut ledger = Self::default();
+        ledger.adopt(sources, replica, true);
+        ledger.entries.retain(|id, _| replica.has(id));
+        ledger
+    }
+
     /// Writes the rows that have changed.
     pub(crate) async fn save(&self, sql: &mut Sql) -> Result<(), Failure> {
         if self.stored.is_none() {
@@ -171,8 +222,12 @@ impl Ledger {
     /// were just created, with the definitions that were used.
     pub(crate) fn respell(&mut self, mut schema: Schema, created: &[(&Id, &Object)]) -> Schema {
         // GRANT only warns if it has no effect.
-        let has_expressions =
-            |id: &Id| !matches!(id.kind, Kind::Privileges | Kind::Column | Kind::Type);
+        let has_expressions = |id: &Id| {
+            !matches!(
+                id.kind,
+                Kind::Privileges | Kind::DefaultPrivileges | Kind::Column | Kind::Type
+            )
+        };
         for &(id, Object { definition, .. }) in created.iter().filter(|(id, _)| has_expressions(id))
         {
             if let Some((entry, found)) = self.entries.get_mut(id).zip(schema.0.get(id)) {
@@ -250,11 +305,15 @@ impl Ledger {
                 provisional.insert(id.clone());
             } else if id.kind == Kind::Property && object.has_part(PROVISIONAL_COMMENT) {
                 match id.name.strip_prefix("COMMENT on ") {
-                    Some(column) => {
-                        provisional.extend([id.clone(), Id::new(&id.parent, Kind::Column, column)])
-                    }
+                    Some(column) => provisional.extend([
+                        id.clone(),
+                        Id::new(&id.parent, Kind::Column, column),
+                        Id::new(&id.parent, Kind::Default, &format!("DEFAULT of {column}")),
+                    ]),
                     None => {
-                        // Privileges are the replica's own defaults.
+                        if !self.entries.contains_key(id) {
+                            self.adopt_privileges(sources, replica, &id.parent);
+                        }
                         let children = replica.children(&id.parent).map(|(child, _)| child.clone());
                         provisional.extend(
                             children
@@ -265,8 +324,14 @@ impl Ledger {
                 }
             }
         }
-        for id in provisional {
-            self.entries.entry(id).or_default();
+        // The children of a table got a provisional column's default together with it.
+        let is_inherited = |id: &&Id| {
+            let mut ancestors = replica.lineage(&id.parent).into_iter().skip(1);
+            ancestors.any(|ancestor| provisional.contains(&Id::new(ancestor, id.kind, &id.name)))
+        };
+        let defaults = replica.0.keys().filter(|id| id.kind == Kind::Default);
+        for id in defaults.filter(is_inherited).chain(&provisional) {
+            self.entries.entry(id.clone()).or_default();
         }
         // A partition keeps its inherited columns when it is detached.
         for id in replica.0.keys().filter(|id| id.kind == Kind::Column) {
@@ -274,6 +339,69 @@ impl Ledger {
                 .iter()
                 .any(|ancestor| self.entries.contains_key(&Id::new(ancestor, id.kind, &id.name)))
             {
+                self.entries.entry(id.clone()).or_default();
+            }
+        }
+    }
+
+    /// Like [`Self::adopt`], for only the objects that the replica has.
+    pub(crate) fn adopt_existing(&mut self, sources: &SourceSchemas, replica: &Schema) {
+        let known: BTreeSet<Id> = self.entries.keys().cloned().collect();
+        self.adopt(sources, replica, false);
+        self.entries.retain(|id, _| replica.has(id) || known.contains(id));
+    }
+
+    /// Adds what the replica's default privileges have granted on the objects that are new since `before`,
+    /// so that it is revoked unless the sources grant it too.
+    pub(crate) fn adopt_defaults(
+        &mut self,
+        sources: &SourceSchemas,
+        before: &Schema,
+        replica: &Schema,
+    ) {
+        for (id, object) in replica.children("") {
+            if before.0.get(id).is_none_or(|known| known.origin != object.origin)
+                && self.entries.contains_key(id)
+            {
+                self.adopt_privileges(sources, replica, &id.name);
+            }
+        }
+    }
+
+    /// Adds the defaults and indexes that the server has passed on from a followed one to a followed table
+    /// since `before`. They would otherwise count as the replica's own, and outlive the source's.
+    pub(crate) fn adopt_inherited(&mut self, before: &Schema, replica: &Schema) {
+        let is_new = |id: &Id| {
+            matches!(id.kind, Kind::Default | Kind::Key | Kind::UniqueIndex | Kind::Index)
+                && !before.has(id)
+        };
+        for (id, object) in replica.0.iter().filter(|(id, _)| is_new(id)) {
+            let is_original = |(other, known): (&Id, &Object)| {
+                let is_same = if id.kind == Kind::Default {
+                    other.name == id.name
+                } else {
+                    known.is_like(object)
+                };
+                is_same && self.entries.contains_key(other)
+            };
+            let ancestors = replica.lineage(&id.parent).into_iter().skip(1);
+            let mut inherited = ancestors.flat_map(|ancestor| replica.of_kind(ancestor, id.kind));
+            if self.entries.contains_key(&Id::table(&id.parent)) && inherited.any(is_original) {
+                self.entries.entry(id.clone()).or_default();
+            }
+        }
+    }
+
+    /// The sources say nothing about the roles that only the replica has.
+    pub(crate) fn adopt_privileges(
+        &mut self,
+        sources: &SourceSchemas,
+        replica: &Schema,
+        name: &str,
+    ) {
+        for (id, _) in replica.of_kind(name, Kind::Privileges) {
+            let role = Id::new("", Kind::Role, id.grantee());
+            if role.name == PUBLIC || sources.values().any(|schema| schema.has(&role)) {
                 self.entries.entry(id.clone()).or_default();
             }
         }
@@ -288,10 +416,20 @@ impl Ledger {
 
     /// Whether an object may be dropped. One that only a removed server had is kept, like its rows.
     pub(crate) fn follows(&self, id: &Id, sources: &SourceSchemas) -> bool {
-        id.kind != Kind::Other
+        id.kind.is_followed()
             && self.entries.get(id).is_some_and(|Entry { origins, .. }| {
                 origins.is_empty() || origins.keys().any(|server| sources.contains_key(server))
             })
+    }
+
+    /// Whether none of the sources' objects that a replica's object came from has its name any more.
+    pub(crate) fn is_superseded(&self, id: &Id, sources: &SourceSchemas) -> bool {
+        let is_gone = |(server, origin): (&String, &String)| {
+            sources
+                .get(server)
+                .is_some_and(|schema| schema.0.get(id).is_none_or(|now| now.origin != *origin))
+        };
+        self.entries.get(id).is_some_and(|entry| entry.origins.iter().all(is_gone))
     }
 
     /// Moves the entries of objects whose own or parent's name has changed.

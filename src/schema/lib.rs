@@ -13,42 +13,60 @@
 //! 4. `goal` chooses how much of that the replica may have now. A catalog is read later than the
 //!    rows that are being applied, so this is everything only once the replica has caught up.
 //! 5. `steps` writes the statements that lead to the goal, and `migrate` runs them.
+//! 6. `access` takes away what a role could do beyond the sources' rules. [`roles`] follow on their own.
 //!
 //! `timeline`, `scope`, `merge`, `goal` and `steps` are pure. The `ledger` records which of the replica's
-//! objects came from a source.
+//! objects came from a source. `first_build` takes the same steps for `untorn init`, and an `outline` for a
+//! table that only a stream describes.
 
+mod access;
 mod builds;
 mod catalog;
 mod describe;
 mod differences;
+mod displaced;
 pub mod extensions;
+mod first_build;
 mod goal;
+mod inheritance;
 mod ledger;
 mod merge;
 mod migrate;
+mod moved_rows;
 mod names;
 mod note;
 mod object;
+mod older_rows;
+mod order;
+mod outline;
 mod partitions;
 mod renames;
 mod renaming;
+pub mod roles;
 mod scope;
+mod selection;
 mod steps;
 mod timeline;
 mod tokens;
 
+pub use access::{Access, Exposure};
 pub use builds::{GiveWay, build};
-pub use catalog::{Catalog, SourceCatalogs};
+pub use catalog::{Catalog, SourceCatalogs, StoredUnit};
 pub use describe::{Describer, Reading, Watch};
 pub use differences::{Comparison, Difference, compare_changed, differences};
+pub use first_build::{Blueprint, Preview, SourceDescriptions};
 pub use goal::{CopiedTable, Published, PublishedTable, Stage};
-pub use ledger::{PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, adopt};
+pub use ledger::{
+    PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, adopt, forbid_own_views_sql, vanished_tables,
+};
 pub use migrate::{Outcome, migrate};
+pub use moved_rows::{MovedRows, moved_rows};
 pub use names::OtherNames;
-pub use note::describe_query;
+pub use note::{describe_query, has_reliable_notes};
 pub use object::Schema;
-pub use partitions::lock_before_attaching;
+pub use outline::{Outline, Runner};
 pub use renaming::Renaming;
 pub use scope::{Baseline, Extent, Sources};
+pub use selection::Selection;
 pub use steps::Build;
-pub use timeline::{Effect, Timeline};
+pub use timeline::{Effect, Past, Timeline};

@@ -3,9 +3,11 @@
 //! - An object is added with the first server, and dropped with the last.
 //! - A constraint or default is added with the last server that has its table, and dropped with the
 //!   first.
+//! - So is an owner, a privilege or a permissive policy, because it applies to the rows of all servers.
 //! - A column has the widest of its types, or `text` if none can store the others' values.
 //! - Any other definition changes with the last server.
 
+use crate::access::{ROW_SECURITY, grants};
 use crate::object::{ENUM, INVALID, Id, Kind, Object, Schema};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,17 +64,33 @@ fn choose(
     let (objects, (_, first)) = (|| variants.iter().map(|(_, object)| *object), variants.first()?);
     if id.kind == Kind::Column {
         let widest = objects().find(|wide| objects().all(|other| stores(wide, other)));
-        return Some(widest.cloned().unwrap_or_else(|| as_text(first)));
+        let common = widest.cloned().or_else(|| common_numeric(objects()));
+        return Some(common.unwrap_or_else(|| as_text(first)));
     }
     if objects().all(|object| object.definition == ENUM) {
         return objects().cloned().reduce(|all, next| with_labels_of(&all, &next));
     }
     let with_parent = || sources.values().filter(|schema| schema.has_named(&id.parent)).count();
-    if (id.kind.is_constraint() || id.kind == Kind::Default) && variants.len() < with_parent() {
+    let must_agree = id.kind.is_constraint() || id.kind == Kind::Owner;
+    if (must_agree || matches!(id.kind, Kind::Default | Kind::Privileges))
+        && variants.len() < with_parent()
+    {
         return None;
     }
-    if id.kind.is_constraint() && !objects().all(|object| object.is_like(first)) {
+    if must_agree && !objects().all(|object| object.is_like(first)) {
         return None;
+    }
+    if id.kind == Kind::Privileges {
+        return grants::common(&Vec::from_iter(objects())).filter(|common| {
+            // Only types and functions have an object that grants nothing.
+            grants::grants_any(common) || !objects().all(grants::grants_any)
+        });
+    }
+    if id.kind == Kind::Policy && !objects().any(Object::is_restrictive) {
+        let row_security = Id::new(&id.parent, Kind::Property, ROW_SECURITY);
+        if sources.values().any(|schema| schema.has(&row_security) && !schema.has(id)) {
+            return None;
+        }
     }
     Some(objects().find(|object| replica.has_like(id, object)).unwrap_or(first).clone())
 }
@@ -100,6 +118,15 @@ pub(crate) fn as_text(column: &Object) -> Object {
     }
 }
 
+/// Returns an unconstrained `numeric`, if all of these columns have that type with any scale.
+pub(crate) fn common_numeric<'a>(columns: impl IntoIterator<Item = &'a Object>) -> Option<Object> {
+    let is_numeric = |column: &Object| column.type_name() == "numeric";
+    let mut columns = columns.into_iter();
+    let first = columns.next()?;
+    (is_numeric(first) && columns.all(is_numeric))
+        .then(|| Object { definition: "numeric".into(), ..first.clone() })
+}
+
 pub(crate) fn is_string(column: &Object) -> bool {
     column.definition == TEXT || column.type_name() == "varchar"
 }
@@ -115,10 +142,22 @@ pub(crate) fn stores(wide: &Object, narrow: &Object) -> bool {
         ("int4", "int2", ..) | ("int8", "int2" | "int4", ..) => true,
         ("numeric", "int2" | "int4" | "int8" | "numeric", [], _)
         | ("varchar", "varchar" | "text", [], _) => true,
+        ("inet", "cidr", ..) | ("varbit", "bit" | "varbit", [], _) => true,
+        // untorn's sessions are in UTC.
+        ("timestamptz", "timestamp", [] | [6], _) => true,
         ("varchar", "varchar", [long], [short]) => long >= short,
-        ("numeric", "numeric", [digits, scale], [fewer_digits, smaller_scale]) => {
-            scale >= smaller_scale && digits - scale >= fewer_digits - smaller_scale
+        // Another scale would round or pad the values.
+        ("numeric", "numeric", [digits, scale], [fewer_digits, other_scale]) => {
+            scale == other_scale && digits >= fewer_digits
         }
+        // Its units, as in `interval day`, truncate values.
+        ("interval", ..) if wide.definition.contains(' ') => false,
+        (
+            name @ ("time" | "timetz" | "timestamp" | "timestamptz" | "interval"),
+            other,
+            more,
+            fewer,
+        ) => name == other && more.first().unwrap_or(&6) >= fewer.first().unwrap_or(&6),
         _ => false,
     }
 }

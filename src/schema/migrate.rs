@@ -1,16 +1,19 @@
 //! Runs the statements that bring the replica to its goal.
 
+use crate::access::{self, Access};
 use crate::catalog::{Catalog, Unit};
 use crate::describe::Describer;
-use crate::differences::{Comparison, compare};
+use crate::differences::{Comparison, compare_scope};
 use crate::goal::{Goal, Published, Situation, Stage};
 use crate::ledger::Ledger;
 use crate::merge::{Merged, SourceSchemas, merge};
 use crate::object::{Id, Kind, Object, Schema};
 use crate::renames::RENAMED_KINDS;
+use crate::roles::{Change, RoleState, named_roles};
 use crate::scope::{Baseline, Extent, Scope, Sources};
-use crate::steps::{Build, Phase, Planner, Step, rename_sql, set_aside_sql};
+use crate::steps::{Build, Phase, Planner, Step, rename_sql};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use tokio_postgres::error::SqlState;
 use tracing::debug;
 use untorn_pg_client::settings::briefly;
@@ -19,11 +22,11 @@ use untorn_pg_client::{Failure, Sql};
 /// A pass resolves at least one level of dependencies. What remains is left to the next migration.
 const PASSES_MAX: usize = 12;
 
-/// The policy that denies all rows while a restrictive policy cannot be created.
-const DENY_ALL: &str = "\"untorn_deny_all\"";
-
 /// How often a migration is repeated with a wider scope, before it looks at everything.
 const WIDENINGS_MAX: usize = 3;
+
+/// How many steps share a round trip while the tables are empty.
+const FIRST_BUILD_STEPS: usize = 100;
 
 /// Those of these tables on which building an index would delay rows noticeably.
 const LARGE_TABLES: &str = "SELECT origin FROM pg_catalog.unnest($1::text[]) AS origin
@@ -42,6 +45,10 @@ pub struct Outcome {
     pub comparison: Option<Comparison>,
     /// Lets later migrations skip what is equal now. It is valid once the transaction has committed.
     pub baseline: Option<Baseline>,
+    /// `None` before copies, whose transaction must end with [`Stage::Access`] or another migration.
+    pub access: Option<Access>,
+    /// The objects whose access has then yet to be compared.
+    pub unguarded: BTreeSet<String>,
 }
 
 /// Changes the replica's schema as far as the stage allows, in the open transaction. An object that
@@ -55,13 +62,59 @@ pub async fn migrate(
 ) -> Result<Outcome, Failure> {
     let initial = describer.describe(sql).await?;
     let mut scope = Scope::new(extent, sources, &initial, stage);
+    let mut outcome = match stage {
+        Stage::Access => Outcome::default(),
+        _ => change(sql, describer, (sources, &mut scope), stage).await?,
+    };
+    let changed = access::changed_names(&initial, describer.catalog());
+    let guarded = match stage {
+        Stage::CaughtUp | Stage::Access => scope.clone(),
+        Stage::Copies { tables, .. } => {
+            outcome.unguarded = changed.into_iter().chain(tables.keys().cloned()).collect();
+            return Ok(outcome);
+        }
+        // These catalogs may be ahead of the rows, so what the migration has left alone stays open.
+        _ => Scope(Some(changed)),
+    };
+    let is_caught_up = matches!(stage, Stage::CaughtUp);
+    let migrated = Arc::clone(describer.catalog());
+    outcome.access = Some(access::restrict(sql, describer, sources, guarded, is_caught_up).await?);
+    let replica = Arc::clone(describer.catalog());
+    if is_caught_up && !Arc::ptr_eq(&migrated, &replica) {
+        // The privileges on a closed object have been granted and revoked again.
+        outcome.has_changed = replica != initial;
+    }
+    let is_complete = is_caught_up && matches!(extent, Extent::Changed(_));
+    if is_complete
+        && !outcome.has_changed
+        && outcome.builds.is_empty()
+        && sources.building.is_empty()
+    {
+        let comparison = compare_scope(sql, (sources, &scope), &initial, Some(role)).await?;
+        if outcome.refusal.is_none() {
+            let open = comparison.open.clone();
+            outcome.baseline = Some(Baseline { sources: sources.clone(), replica: initial, open });
+        }
+        outcome.comparison = Some(comparison);
+    }
+    Ok(outcome)
+}
+
+/// Runs the steps, and widens the scope as they require. The describer is up to date before and after.
+async fn change(
+    sql: &mut Sql,
+    describer: &mut Describer,
+    (sources, scope): (&Sources, &mut Scope),
+    stage: &Stage,
+) -> Result<Outcome, Failure> {
+    let initial = Arc::clone(describer.catalog());
     let scans = sql.text("SHOW enable_seqscan").await?.unwrap_or_default();
     let mut widenings = 0;
     loop {
         sql.text("SAVEPOINT migration; SET LOCAL check_function_bodies = off; SET LOCAL enable_seqscan = on")
             .await?;
         let bound = scope.of_sources(sources);
-        let mut ledger = Ledger::load(sql, scope.ledger_names(sources, &initial).as_ref()).await?;
+        let mut ledger = Ledger::load_scope(sql, (sources, scope), &initial).await?;
         let before = ledger.respell(initial.select(|_, unit| scope.includes(unit)), &[]);
         let followed = &ledger.without_conflicts(&bound.sources, &before, &sources.published);
         let merged = merge(followed, &before);
@@ -69,54 +122,59 @@ pub async fn migrate(
             sql,
             describer,
             initial: &initial,
-            scope: &scope,
+            scope,
             lost: ledger.lost_columns(&before, &merged.wanted),
             sources: followed,
             published: &sources.published,
+            building: &sources.building,
+            roles: &sources.roles,
+            steps_at_once: if sources.is_first_build { FIRST_BUILD_STEPS } else { 1 },
             merged,
             replica: before.clone(),
-            ledger: ledger.clone(),
+            ledger,
             failures: BTreeMap::new(),
-            attempted: BTreeSet::new(),
         };
-        let mut outcome = Outcome::default();
         match migration.run(stage).await {
             Err(Abort::Server(failure)) => return Err(failure),
             Err(Abort::OutOfScope(names)) => {
-                sql.text("ROLLBACK TO migration; RELEASE migration").await?;
+                roll_back(sql, describer).await?;
                 widenings += 1;
-                scope = match widenings > WIDENINGS_MAX {
+                *scope = match widenings > WIDENINGS_MAX {
                     true => Scope::ALL,
-                    false => scope.with(names, sources, &initial),
+                    false => scope.clone().with(names, sources, &initial),
                 };
-                continue;
             }
             Err(Abort::Refused(cause)) => {
-                sql.text("ROLLBACK TO migration; RELEASE migration").await?;
-                outcome.refusal = Some(cause);
+                roll_back(sql, describer).await?;
+                return Ok(Outcome { refusal: Some(cause), ..Outcome::default() });
             }
             Ok(builds) => {
-                outcome.has_changed = migration.replica.0.len() != before.0.len()
-                    || before.0.iter().any(|(id, object)| !migration.replica.has_like(id, object));
-                outcome.affects_sequences = affects_sequences(&before, &migration.replica);
-                ledger = migration.into_ledger(&builds);
-                ledger.save(sql).await?;
+                let has_changed = has_changed(&before, &migration.replica);
+                let affects_sequences = affects_sequences(&before, &migration.replica);
+                migration.into_ledger(&builds).save(sql).await?;
                 sql.text(&format!("RELEASE migration; SET LOCAL enable_seqscan = {scans}")).await?;
-                outcome.builds = builds;
+                return Ok(Outcome {
+                    has_changed,
+                    affects_sequences,
+                    builds,
+                    ..Outcome::default()
+                });
             }
         }
-        let is_complete = matches!((stage, extent), (Stage::CaughtUp, Extent::Changed(_)));
-        if is_complete && !outcome.has_changed && outcome.builds.is_empty() {
-            let comparison = compare((&sources.catalogs, bound), &before, &ledger, Some(role));
-            if outcome.refusal.is_none() {
-                let open = comparison.open.clone();
-                outcome.baseline =
-                    Some(Baseline { sources: sources.clone(), replica: initial, open });
-            }
-            outcome.comparison = Some(comparison);
-        }
-        return Ok(outcome);
     }
+}
+
+async fn roll_back(sql: &mut Sql, describer: &mut Describer) -> Result<(), Failure> {
+    sql.text("ROLLBACK TO migration; RELEASE migration").await?;
+    describer.describe(sql).await.map(drop)
+}
+
+fn has_changed(before: &Schema, after: &Schema) -> bool {
+    after.0.len() != before.0.len()
+        || before.0.iter().any(|(id, object)| {
+            !after.has_like(id, object)
+                || id.kind == Kind::Table && after.0[id].origin != object.origin
+        })
 }
 
 fn affects_sequences(before: &Schema, after: &Schema) -> bool {
@@ -167,14 +225,15 @@ struct Migration<'a> {
     scope: &'a Scope,
     sources: &'a SourceSchemas,
     published: &'a Published,
+    building: &'a [Build],
+    roles: &'a RoleState,
+    steps_at_once: usize,
     merged: Merged,
     replica: Schema,
     ledger: Ledger,
     lost: BTreeSet<Id>,
     /// The errors of the last pass.
     failures: BTreeMap<Id, String>,
-    /// The objects of all steps.
-    attempted: BTreeSet<Id>,
 }
 
 impl Migration<'_> {
@@ -230,23 +289,29 @@ impl Migration<'_> {
             return Err(Abort::Refused(cause.into()));
         }
         self.ledger.adopt(self.sources, &self.replica, false);
-        if let Stage::Revocations = stage {
-            return self.reach(&self.situation().goal(stage)).await;
-        }
-        let displaced = self.situation().displaced(stage).map(set_aside_sql).collect();
-        self.rename(displaced).await?;
+        self.create_roles().await?;
+        self.rename(self.situation().displacements(stage)).await?;
+        self.ledger.adopt(self.sources, &self.replica, false);
         self.rename(self.renames(Kind::Table, stage)).await?;
         self.rename(self.renames(Kind::Column, stage)).await?;
         for kind in RENAMED_KINDS {
             self.rename(self.situation().object_renames(kind, stage)).await?;
         }
+        let displaced = self.situation().displaced_types(stage);
+        if !displaced.is_empty() {
+            self.rename(displaced).await?;
+            self.ledger.adopt(self.sources, &self.replica, false);
+        }
         let initial = self.replica.clone();
         let builds = if let Stage::Remedy(statements) = stage {
-            self.attempt(statements).await?.ok();
+            attempt(self.sql, statements).await?.ok();
             self.replica = self.describe(&[]).await?;
             Vec::new()
         } else {
             let goal = self.situation().goal(stage);
+            for id in &goal.provisional {
+                self.ledger.entries.entry(id.clone()).or_default();
+            }
             self.drop_misplaced(&goal).await?;
             self.reach(&goal).await?
         };
@@ -275,47 +340,24 @@ impl Migration<'_> {
                 && self.replica.has_parent_of(id)
         }) {
             Some(id) => Err(would_drop(id)),
-            None => self.deny_unprotected(stage).await.map(|()| builds),
+            None => Ok(builds),
         }
     }
 
-    /// Keeps a failed step from showing readers more than the sources do. A view or function that
-    /// lacks its owner would run with the privileges of untorn's role.
-    async fn deny_unprotected(&mut self, stage: &Stage) -> Result<(), Abort> {
-        let attempted =
-            self.attempted.iter().filter_map(|id| self.merged.wanted.0.get_key_value(id));
-        let (mut statements, mut denied) = (Vec::new(), BTreeSet::new());
-        for (Id { parent, kind, .. }, object) in
-            attempted.filter(|(id, object)| !self.replica.has_like(id, object))
-        {
-            let runs_code = [Kind::View, Kind::Function]
-                .into_iter()
-                .any(|kind| self.replica.has(&Id::new("", kind, parent)));
-            if *kind == Kind::Owner && runs_code {
-                statements.extend(
-                    self.replica
-                        .of_kind(parent, Kind::Privileges)
-                        .map(|(_, granted)| granted.removal.clone()),
-                );
-            } else if *kind == Kind::Policy && object.has_part("restrictive") {
-                denied.insert(Id::new(parent, Kind::Policy, DENY_ALL));
-            }
+    /// Creates the roles that a source's objects name, without a login. If that fails, so do their steps.
+    async fn create_roles(&mut self) -> Result<(), Abort> {
+        let Merged { wanted, untrusted } = &self.merged;
+        let missing: BTreeSet<Change> = (wanted.0.iter().chain(&untrusted.0))
+            .flat_map(|(id, object)| named_roles(id, object))
+            .filter(|role| {
+                !self.replica.has(&Id::new("", Kind::Role, role)) && self.roles.may_create(role)
+            })
+            .map(|role| Change::Create(role.to_owned()))
+            .collect();
+        for role in &missing {
+            attempt(self.sql, &role.call_sql()).await?.ok();
         }
-        for Id { parent, .. } in denied.iter().filter(|id| !self.replica.has(id)) {
-            statements
-                .push(format!("CREATE POLICY {DENY_ALL} ON {parent} AS RESTRICTIVE USING (false)"));
-        }
-        if let Stage::CaughtUp = stage {
-            let ended = self.replica.0.iter().filter(|(id, _)| {
-                id.kind == Kind::Policy && id.name == DENY_ALL && !denied.contains(id)
-            });
-            statements.extend(ended.map(|(_, policy)| policy.removal.clone()));
-        }
-        for statement in &statements {
-            // It fails only on an object that untorn may not change at all.
-            self.attempt(statement).await?.ok();
-        }
-        if !statements.is_empty() {
+        if !missing.is_empty() {
             self.replica = self.describe(&[]).await?;
         }
         Ok(())
@@ -337,7 +379,7 @@ impl Migration<'_> {
     async fn rename(&mut self, statements: Vec<String>) -> Result<(), Abort> {
         for statement in &statements {
             // Otherwise one is created and the other dropped.
-            self.attempt(statement).await?.ok();
+            attempt(self.sql, statement).await?.ok();
         }
         if !statements.is_empty() {
             let renamed = self.describe(&[]).await?;
@@ -351,7 +393,7 @@ impl Migration<'_> {
     /// view depends on stays where it is.
     async fn drop_misplaced(&mut self, goal: &Goal) -> Result<(), Abort> {
         for Id { parent, name, .. } in &goal.misplaced {
-            self.attempt(&format!("ALTER TABLE {parent} DROP {name}")).await?.ok();
+            attempt(self.sql, &format!("ALTER TABLE {parent} DROP {name}")).await?.ok();
         }
         if !goal.misplaced.is_empty() {
             self.replica = self.describe(&[]).await?;
@@ -378,37 +420,55 @@ impl Migration<'_> {
         }
         let large_tables = &self.large_tables().await?;
         let initial = &self.replica.clone();
+        let building = self.building;
         for _ in 0..PASSES_MAX {
             self.failures.clear();
             let mut has_advanced = false;
             for phase in [Phase::Rename, Phase::Drop, Phase::Create, Phase::CleanUp] {
                 let steps =
-                    Planner { goal, replica: &self.replica, initial, large_tables }.steps(phase);
+                    Planner { goal, replica: &self.replica, initial, large_tables, building }
+                        .steps(phase);
                 has_advanced |= self.run_steps(steps, goal).await?;
             }
             if !has_advanced {
                 break;
             }
         }
-        Ok(Planner { goal, replica: &self.replica, initial, large_tables }.builds())
+        Ok(Planner { goal, replica: &self.replica, initial, large_tables, building }.builds())
     }
 
-    /// Returns whether the replica has changed.
-    async fn run_steps(&mut self, steps: Vec<Step>, goal: &Goal) -> Result<bool, Abort> {
+    /// Returns the objects whose steps have succeeded.
+    async fn attempt_steps(&mut self, steps: &[Step]) -> Result<Vec<Id>, Failure> {
+        let first_attempts: Option<Vec<&str>> =
+            steps.iter().map(|step| step.attempts.first().map(String::as_str)).collect();
+        if steps.len() > 1
+            && let Some(statements) = first_attempts
+            && attempt(self.sql, &statements.join("\n;")).await?.is_ok()
+        {
+            return Ok(steps.iter().map(|step| step.id.clone()).collect());
+        }
         let mut done = Vec::new();
         for Step { id, attempts } in steps {
-            self.attempted.insert(id.clone());
             let mut result = Err("its rows would be lost".to_owned());
             for statements in attempts {
-                result = self.attempt(&statements).await?;
+                result = attempt(self.sql, statements).await?;
                 if result.is_ok() {
                     break;
                 }
             }
             match result {
-                Ok(()) => done.push(id),
-                Err(cause) => _ = self.failures.insert(id, cause),
+                Ok(()) => done.push(id.clone()),
+                Err(cause) => _ = self.failures.insert(id.clone(), cause),
             }
+        }
+        Ok(done)
+    }
+
+    /// Returns whether the replica has changed.
+    async fn run_steps(&mut self, steps: Vec<Step>, goal: &Goal) -> Result<bool, Abort> {
+        let mut done = Vec::new();
+        for steps in steps.chunks(self.steps_at_once) {
+            done.extend(self.attempt_steps(steps).await?);
         }
         if done.is_empty() {
             return Ok(false);
@@ -416,6 +476,16 @@ impl Migration<'_> {
         let created: Vec<_> =
             done.iter().filter_map(|id| goal.schema.0.get_key_value(id)).collect();
         let now = self.describe(&created).await?;
+        self.ledger.adopt_defaults(self.sources, &self.replica, &now);
+        self.ledger.adopt_inherited(&self.replica, &now);
+        // A detached partition keeps its parent's foreign keys as its own.
+        for link in done.iter().filter(|id| id.kind == Kind::Parent) {
+            for (id, _) in
+                now.of_kind(&link.parent, Kind::ForeignKey).filter(|(id, _)| !self.replica.has(id))
+            {
+                self.ledger.entries.entry(id.clone()).or_default();
+            }
+        }
         // The next pass would create these again, but without their values.
         let has_values = |id: &Id| {
             let table = id.top_name();
@@ -439,20 +509,23 @@ impl Migration<'_> {
         }
         Ok(std::mem::replace(&mut self.replica, now) != self.replica)
     }
+}
 
-    /// Runs all of the statements or none. The inner error is the server's reason for refusing.
-    async fn attempt(&mut self, statements: &str) -> Result<Result<(), String>, Failure> {
-        // A syntax error would prevent a savepoint in the same message.
-        self.sql.text(&briefly("SAVEPOINT step")).await?;
-        let result = match self.sql.text(&format!("{statements}\n; RELEASE step")).await {
-            Ok(_) => Ok(()),
-            Err(failure) if is_transient(&failure) => return Err(failure),
-            Err(failure) => {
-                self.sql.text("ROLLBACK TO step; RELEASE step").await?;
-                Err(failure.message)
-            }
-        };
-        debug!(statements, error = result.as_ref().err(), "ran DDL at the replica");
-        Ok(result)
-    }
+/// Runs all of the statements or none. The inner error is the server's reason for refusing.
+pub(crate) async fn attempt(
+    sql: &mut Sql,
+    statements: &str,
+) -> Result<Result<(), String>, Failure> {
+    // A syntax error would prevent a savepoint in the same message.
+    sql.text(&briefly("SAVEPOINT step")).await?;
+    let result = match sql.text(&format!("{statements}\n; RELEASE step")).await {
+        Ok(_) => Ok(()),
+        Err(failure) if is_transient(&failure) => return Err(failure),
+        Err(failure) => {
+            sql.text("ROLLBACK TO step; RELEASE step").await?;
+            Err(failure.message)
+        }
+    };
+    debug!(statements, error = result.as_ref().err(), "ran DDL at the replica");
+    Ok(result)
 }

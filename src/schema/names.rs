@@ -165,6 +165,7 @@ fn rename_column(schema: &mut Schema, table: &str, from: &str, to: &str) {
         let prefix = id.name.strip_suffix(from)?;
         let is_named_after = match id.kind {
             Kind::Column => prefix.is_empty(),
+            Kind::Detail if prefix.ends_with(" of column ") => true,
             _ => prefix.ends_with(" of ") || prefix == "COMMENT on ",
         };
         is_named_after.then(|| format!("{prefix}{to}"))

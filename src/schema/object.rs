@@ -1,9 +1,9 @@
 //! A schema as a set of objects, each of which is created and dropped separately. All names are
 //! quoted, and qualified where SQL allows it.
 
-use crate::tokens::are_equivalent;
+use crate::tokens::{are_equivalent, tokens};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 
 /// In the order of creation.
@@ -46,7 +46,7 @@ pub(crate) enum Kind {
     #[serde(rename = "unique index")]
     UniqueIndex,
     Index,
-    /// That a table is a partition or a child of the named table.
+    /// That a table is a partition or a child of the named table. In an outline, the part is its bound.
     Parent,
     #[serde(rename = "foreign key")]
     ForeignKey,
@@ -60,12 +60,24 @@ pub(crate) enum Kind {
     Owner,
     /// A setting or a comment.
     Property,
+    /// One role's, on an object or on the sequence of a table's identity column.
     Privileges,
+    /// One privilege that a role's future objects get, or lack.
+    #[serde(rename = "default privileges")]
+    DefaultPrivileges,
     /// An object or detail that is only compared. It has a part if a difference is harmless.
     Other,
+    /// What has no statement of its own, or must not follow: that a column is inherited, that a trigger also fires
+    /// for untorn, or a table of an extension. A difference is harmless. The name of a NOT NULL constraint is a part.
+    Detail,
 }
 
 impl Kind {
+    /// Whether any statement creates or drops it.
+    pub(crate) fn is_followed(self) -> bool {
+        !matches!(self, Self::Role | Self::Other | Self::Detail)
+    }
+
     /// Whether rows can violate it.
     pub(crate) fn is_constraint(self) -> bool {
         matches!(
@@ -117,6 +129,44 @@ impl Id {
         Self::new("", Kind::Table, name)
     }
 
+    /// The role that has these privileges, or `PUBLIC`.
+    pub(crate) fn grantee(&self) -> &str {
+        tokens(self.name.trim_start_matches("for ")).next().unwrap_or_default()
+    }
+
+    pub(crate) fn not_null(table: &str, column: &str) -> Self {
+        Self::new(table, Kind::Restriction, &format!("NOT NULL of {column}"))
+    }
+
+    /// For NOT NULL: the detail that exists if a child both inherits it and has it of its own.
+    pub(crate) fn local_copy(&self) -> Self {
+        Self::new(&self.parent, Kind::Detail, &format!("the local copy of {}", self.name))
+    }
+
+    /// For NOT NULL: the detail that exists unless the constraint has the default name.
+    pub(crate) fn naming(&self) -> Self {
+        Self::new(&self.parent, Kind::Detail, &format!("the name of {}", self.name))
+    }
+
+    /// For a detail that the planner acts on: the column or constraint that it is about.
+    pub(crate) fn subject(&self) -> Option<Self> {
+        let prefixes = [
+            ("the inheritance of column ", Kind::Column),
+            ("the inheritance of check ", Kind::Check),
+            ("the name of ", Kind::Restriction),
+            ("the local copy of ", Kind::Restriction),
+        ];
+        let subject = |(prefix, kind)| {
+            Some(Self::new(&self.parent, kind, self.name.strip_prefix::<&str>(prefix)?))
+        };
+        if self.kind == Kind::Detail { prefixes.into_iter().find_map(subject) } else { None }
+    }
+
+    /// Whether it is a detail that a server has only if [`Schema::names_not_null`].
+    pub(crate) fn is_about_not_null(&self) -> bool {
+        self.subject().is_some_and(|subject| subject.kind == Kind::Restriction)
+    }
+
     pub(crate) fn is_identity(&self) -> bool {
         self.kind == Kind::Default && self.name.starts_with("IDENTITY")
     }
@@ -137,6 +187,7 @@ impl fmt::Display for Id {
                 | Kind::Owner
                 | Kind::Property
                 | Kind::Other
+                | Kind::Detail
         ) {
             self.kind.serialize(&mut *f)?;
             f.write_str(" ")?;
@@ -146,15 +197,18 @@ impl fmt::Display for Id {
     }
 }
 
+/// The name of an outline's key or index, if the server is to choose one.
+pub(crate) const UNNAMED: &str = "";
 /// The definition of every enum.
 pub(crate) const ENUM: &str = "ENUM";
-/// The definition of an index whose concurrent build has failed or is not finished.
+/// The definition of an index or a key whose concurrent build has failed or is not finished, or that lacks
+/// the index of a partition.
 pub(crate) const INVALID: &str = "INVALID";
 /// The definition of a replica's object that cannot be read while a materialized view is refreshed.
 /// It is like any other, so the object is left alone.
 pub(crate) const LOCKED: &str = "LOCKED";
 
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Object {
     /// The statement that creates it, or the clause from which `steps` builds that.
     pub(crate) definition: String,
@@ -186,10 +240,13 @@ impl Object {
         validated.is_some_and(|validated| are_equivalent(&self.definition, validated))
     }
 
-    /// The statements with which privileges are granted, for comparing them.
-    pub(crate) fn grants(&self) -> BTreeSet<&str> {
-        let texts = [&self.definition].into_iter().chain(&self.maintain);
-        texts.flat_map(|text| text.split("; GRANT ").skip(1)).collect()
+    /// For an owner: the statement that gives the object to this role instead.
+    pub(crate) fn give_to_sql(&self, role: &str) -> String {
+        format!("{}{role}", self.removal.trim_end_matches("CURRENT_USER"))
+    }
+
+    pub(crate) fn is_restrictive(&self) -> bool {
+        self.has_part("restrictive")
     }
 
     /// The schema of a table or an extension.
@@ -272,6 +329,11 @@ impl Schema {
         self.has(&Id::new("", Kind::Role, "\"pg_maintain\""))
     }
 
+    /// Whether NOT NULL constraints have names, which came with this role in version 18.
+    pub(crate) fn names_not_null(&self) -> bool {
+        self.has(&Id::new("", Kind::Role, "\"pg_signal_autovacuum_worker\""))
+    }
+
     /// Whether it has an object, or as much of it as this server can have.
     pub(crate) fn satisfies(&self, id: &Id, object: &Object) -> bool {
         let Some(own) = self.0.get(id) else {
@@ -321,14 +383,34 @@ impl Schema {
     /// Returns a table, followed by its ancestors.
     pub(crate) fn lineage<'a>(&'a self, table: &'a str) -> Vec<&'a str> {
         let mut found = vec![table];
-        // Servers that disagree may form a cycle.
-        while let Some((parent, _)) =
-            found.last().and_then(|last| self.of_kind(last, Kind::Parent).next())
-            && !found.contains(&&*parent.name)
-        {
-            found.push(&parent.name);
+        let mut index = 0;
+        while let Some(child) = found.get(index) {
+            for (parent, _) in self.of_kind(child, Kind::Parent) {
+                // Servers that disagree may form a cycle.
+                if !found.contains(&&*parent.name) {
+                    found.push(&parent.name);
+                }
+            }
+            index += 1;
         }
         found
+    }
+
+    /// Returns a table's parents in order.
+    pub(crate) fn parents<'a>(&'a self, table: &'a str) -> Vec<&'a str> {
+        let mut links = Vec::from_iter(self.of_kind(table, Kind::Parent));
+        links.sort_by_key(|(_, link)| link.rank);
+        links.into_iter().map(|(parent, _)| &*parent.name).collect()
+    }
+
+    /// Whether a child has a column or a check only because its parent has it.
+    pub(crate) fn only_inherits(&self, id: &Id) -> bool {
+        let what = if id.kind == Kind::Check { "check" } else { "column" };
+        self.has(&Id::new(
+            &id.parent,
+            Kind::Detail,
+            &format!("the inheritance of {what} {}", id.name),
+        ))
     }
 
     pub(crate) fn is_partitioned(&self, table: &str) -> bool {
@@ -345,29 +427,5 @@ impl Schema {
 
     pub(crate) fn put(&mut self, (id, object): (&Id, &Object)) {
         self.0.insert(id.clone(), object.clone());
-    }
-
-    /// Returns the statements that give each object its owner, or `role` instead of a superuser.
-    /// Only those that a dump of this schema lacks are returned.
-    #[must_use]
-    pub fn ownership_sql(&self, role: &str) -> Vec<String> {
-        let is_linked = |id: &Id| self.has(&Id::new(&id.parent, Kind::Property, "OWNED BY"));
-        let owners = self.0.iter().filter(|(id, _)| id.kind == Kind::Owner && !is_linked(id));
-        let statement =
-            |(id, object): (&Id, &Object)| match self.role_is(&object.owner, "superuser") {
-                true => Some(format!("{}{role};", object.definition.strip_suffix(&object.owner)?)),
-                false => (id.parent == "\"public\"").then(|| format!("{};", object.definition)),
-            };
-        owners.filter_map(statement).collect()
-    }
-
-    /// Returns the owners that are not superusers, with repetitions.
-    pub fn ordinary_owners(&self) -> impl Iterator<Item = &str> {
-        let owners = self
-            .0
-            .iter()
-            .filter(|(id, _)| id.kind == Kind::Owner)
-            .map(|(_, object)| &*object.owner);
-        owners.filter(|owner| !self.role_is(owner, "superuser"))
     }
 }

@@ -5,6 +5,9 @@ use crate::catalog::{Catalog, SourceCatalogs, Unit};
 use crate::goal::{Published, Stage};
 use crate::names::{Bound, OtherNames, bind};
 use crate::object::Kind;
+use crate::roles::RoleState;
+use crate::selection::Selection;
+use crate::steps::Build;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -12,8 +15,16 @@ use std::sync::Arc;
 #[derive(Clone, Default)]
 pub struct Sources {
     pub catalogs: SourceCatalogs,
+    pub selection: Arc<Selection>,
     pub published: Arc<Published>,
     pub other_names: Arc<[OtherNames]>,
+    /// The builds that are under way.
+    pub building: Vec<Build>,
+    pub roles: Arc<RoleState>,
+    /// The objects whose access is compared even if they have not changed.
+    pub suspects: BTreeSet<String>,
+    /// Whether the replica's tables have no rows yet, so that repeating a statement costs little.
+    pub is_first_build: bool,
 }
 
 /// A state in which a migration found nothing left to do.
@@ -40,8 +51,8 @@ pub(crate) struct Scope(pub(crate) Option<BTreeSet<String>>);
 impl Baseline {
     /// Returns `None` if any object may need a change.
     fn changed_names(&self, now: &Sources, replica: &Catalog) -> Option<BTreeSet<String>> {
-        let Sources { catalogs, published, other_names } = &self.sources;
-        if catalogs.keys().ne(now.catalogs.keys()) {
+        let Sources { catalogs, published, other_names, roles, .. } = &self.sources;
+        if catalogs.keys().ne(now.catalogs.keys()) || *roles != now.roles {
             return None;
         }
         let mut names = self.open.clone();
@@ -84,10 +95,16 @@ impl Scope {
         };
         let Some(mut names) = names else { return Self::ALL };
         match stage {
-            Stage::Copies { tables, .. } => names.extend(tables.keys().cloned()),
+            Stage::Copies { tables, .. } => {
+                let tables = tables.keys().cloned().collect();
+                for catalog in sources.catalogs.values() {
+                    names.extend(domains_with_defaults(catalog, &tables));
+                }
+                names.extend(tables);
+            }
             Stage::AsText { table, .. } => _ = names.insert(table.clone()),
             Stage::CaughtUp
-            | Stage::Revocations
+            | Stage::Access
             | Stage::Prerequisites
             | Stage::Rejected
             | Stage::Remedy(_) => {}
@@ -128,7 +145,8 @@ impl Scope {
     /// Returns the sources' objects, under the replica's names.
     pub(crate) fn of_sources(&self, sources: &Sources) -> Bound {
         let select = |(server, catalog): (&String, &Arc<Catalog>)| {
-            (server.clone(), Arc::new(catalog.select(|_, unit| self.includes(unit))))
+            let schema = sources.selection.apply(catalog.select(|_, unit| self.includes(unit)));
+            (server.clone(), Arc::new(sources.roles.translate(schema)))
         };
         bind(&sources.catalogs.iter().map(select).collect(), &sources.other_names)
     }
@@ -155,6 +173,16 @@ fn named<'a>(
 ) -> impl Iterator<Item = (&'a str, &'a Unit)> {
     let with_name = catalog.units().filter_map(|(_, unit)| Some((unit.name.as_deref()?, unit)));
     with_name.filter(|(name, _)| names.contains(*name))
+}
+
+/// Returns the domains that give a default to a column of these tables. Older rows must not get it.
+fn domains_with_defaults(catalog: &Catalog, tables: &BTreeSet<String>) -> Vec<String> {
+    let columns =
+        named(catalog, tables).flat_map(|(name, unit)| unit.objects.of_kind(name, Kind::Column));
+    let types = columns.map(|(_, column)| column.definition.clone()).collect();
+    let has_default =
+        |(name, unit): &(&str, &Unit)| unit.objects.of_kind(name, Kind::Default).next().is_some();
+    named(catalog, &types).filter(has_default).map(|(name, _)| name.to_owned()).collect()
 }
 
 /// Returns the tables and types that use one of these names as a type. It must not be dropped before

@@ -1,23 +1,26 @@
 //! Writes the statements that lead from one schema toward another.
 //!
-//! Dependencies are left to the server. A statement that comes too early fails and is tried again
+//! Steps are ordered by their dependencies. One that still comes too early fails and is tried again
 //! in the next pass, and that pass also restores what a `CASCADE` has dropped.
 
 use crate::extensions::Change;
 use crate::goal::Goal;
+use crate::inheritance::{create_child, inherits_anything, make_local, not_null_name};
 use crate::ledger::PROVISIONAL_PREFIX;
 use crate::merge::{is_string, stores};
-use crate::object::{ENUM, Id, Kind, Object, Schema};
-use crate::partitions::lock_before_attaching;
-use crate::tokens::tokens;
+use crate::object::{ENUM, Id, Kind, Object, Schema, UNNAMED};
+use crate::order::by_dependencies;
+use crate::outline::Runner;
+use crate::partitions::{attach_sql, create_like_parent};
+use crate::tokens::{split_name, tokens};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use untorn_pg_client::literal;
+use untorn_pg_client::{literal, quote};
 
 /// The parts of a pass. The replica is described again after each.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Phase {
-    /// Renames indexes and constraints, which saves building them again.
+    /// Renames indexes and constraints, which saves building them again, and adjusts details.
     Rename,
     Drop,
     Create,
@@ -43,23 +46,35 @@ pub struct Build {
     pub(crate) cleanup: String,
 }
 
+/// The statements also depend on what an earlier attempt has left.
+impl PartialEq for Build {
+    fn eq(&self, other: &Self) -> bool {
+        self.id == other.id && self.object.is_like(&other.object)
+    }
+}
+
 pub(crate) struct Planner<'a> {
     pub(crate) goal: &'a Goal,
     pub(crate) replica: &'a Schema,
     /// The replica before the first pass. What the server has since added by itself is kept.
     pub(crate) initial: &'a Schema,
     pub(crate) large_tables: &'a BTreeSet<String>,
+    /// What another session is building.
+    pub(crate) building: &'a [Build],
 }
 
 impl Planner<'_> {
     pub(crate) fn steps(&self, phase: Phase) -> Vec<Step> {
         let step = |id: &Id, attempts| Step { id: id.clone(), attempts };
         match phase {
-            Phase::Rename => self
-                .unmet()
-                .into_iter()
-                .filter_map(|(id, object)| Some(step(id, vec![self.rename(id, object)?])))
-                .collect(),
+            Phase::Rename => {
+                let unmet = self.unmet().into_iter();
+                let renames =
+                    unmet.filter_map(|(id, object)| Some(step(id, vec![self.rename(id, object)?])));
+                let all = self.replica.0.keys().chain(self.goal.schema.0.keys());
+                let details: BTreeSet<&Id> = all.filter(|id| id.kind == Kind::Detail).collect();
+                renames.chain(details.into_iter().filter_map(|id| self.adjust(id))).collect()
+            }
             Phase::Create => {
                 let built: BTreeSet<_> = self.builds().into_iter().map(|build| build.id).collect();
                 // On a partitioned table, it would not wait for those of the partitions.
@@ -72,7 +87,10 @@ impl Planner<'_> {
                     .unmet()
                     .into_iter()
                     .filter(|(id, _)| !built.contains(id) && !awaits_builds(id));
-                now.map(|(id, object)| step(id, self.attempts(id, object))).collect()
+                by_dependencies(now.collect())
+                    .into_iter()
+                    .map(|(id, object)| step(id, self.attempts(id, object)))
+                    .collect()
             }
             Phase::Drop | Phase::CleanUp => {
                 let is_due = |id: &Id| id.kind.precedes_tables() == (phase == Phase::CleanUp);
@@ -101,9 +119,10 @@ impl Planner<'_> {
         let unmet = goal.0.iter().filter(|(id, object)| !self.replica.satisfies(id, object));
         let mut unmet: Vec<_> = unmet
             .filter(|(id, _)| {
-                !matches!(id.kind, Kind::Role | Kind::Other)
+                id.kind.is_followed()
                     && has_parent(id)
                     && !self.is_inherited(id)
+                    && !self.comes_from_parent(id)
             })
             .collect();
         // A partitioned table's index adopts those of its partitions, so they come first.
@@ -111,6 +130,10 @@ impl Planner<'_> {
             // A replaced function is called at once, so what it newly uses comes first.
             if id.kind == Kind::Function && self.replica.has(id) {
                 return (Kind::Table, 0, object.rank);
+            }
+            // A child inherits only the columns that its parents have by then.
+            if id.kind == Kind::Table && inherits_anything(goal, &id.name) {
+                return (Kind::Column, goal.lineage(&id.name).len() as i64, object.rank);
             }
             let kind = if id.kind == Kind::Generated { Kind::Column } else { id.kind };
             let depth = goal.lineage(&id.parent).len() as i64;
@@ -128,6 +151,67 @@ impl Planner<'_> {
             && self.replica.of_kind(&id.parent, Kind::Parent).any(parent_has)
     }
 
+    /// Whether a child gets a constraint with its parent's. A statement of its own would make it local.
+    fn comes_from_parent(&self, id: &Id) -> bool {
+        let goal = &self.goal.schema;
+        let is_due = |(parent, _): (&Id, _)| {
+            let inherited = Id::new(&parent.name, id.kind, &id.name);
+            goal.has(&inherited) && !self.replica.has(&inherited)
+        };
+        (id.kind == Kind::Restriction || id.kind == Kind::Check && goal.only_inherits(id))
+            && self.replica.of_kind(&id.parent, Kind::Parent).any(is_due)
+    }
+
+    /// Returns the statement that creates an object with what cannot be added later, if there is any.
+    fn create_exactly(&self, id: &Id) -> Option<String> {
+        let goal = &self.goal.schema;
+        if id.kind == Kind::Restriction {
+            return goal.0.get(&id.naming()).map(|named| named.definition.clone());
+        }
+        if id.kind == Kind::Type {
+            // The next pass would be too late, if a table of this one has an array of the domain.
+            let constraints =
+                goal.of_kind(&id.name, Kind::Restriction).map(|(_, added)| &*added.definition);
+            let statements =
+                Vec::from_iter([&*goal.0.get(id)?.definition].into_iter().chain(constraints));
+            return (statements.len() > 1).then(|| statements.join("; "));
+        }
+        if id.kind == Kind::Table { create_child(goal, &id.name, self.replica) } else { None }
+    }
+
+    /// Returns the step for a column or a constraint that differs only in this detail.
+    fn adjust(&self, detail: &Id) -> Option<Step> {
+        let goal = &self.goal.schema;
+        let subject = detail.subject().filter(|id| goal.has(id) && self.replica.has(id))?;
+        let is_local = match subject.kind {
+            Kind::Restriction => goal.has(detail) && !self.replica.has(detail),
+            _ => !goal.has(detail),
+        };
+        // Leaving its last parent makes everything local.
+        let stays_child = |parent: &&str| goal.has(&Id::new(&detail.parent, Kind::Parent, parent));
+        let statement = if detail.is_about_not_null() && !self.replica.names_not_null() {
+            return None;
+        } else if *detail == subject.naming() {
+            self.rename_not_null(&subject)?
+        } else if is_local && self.replica.parents(&detail.parent).iter().any(stays_child) {
+            make_local(&subject, self.replica)?
+        } else {
+            return None;
+        };
+        Some(Step { id: detail.clone(), attempts: vec![statement] })
+    }
+
+    fn rename_not_null(&self, id: &Id) -> Option<String> {
+        let old = not_null_name(self.replica, id)?;
+        let new = not_null_name(&self.goal.schema, id)?;
+        // The server renames an inherited constraint only with its parent's. A refusal would still wait for a lock.
+        let mut parents = self.replica.of_kind(&id.parent, Kind::Parent);
+        let is_inherited =
+            parents.any(|(parent, _)| self.replica.has(&Id::new(&parent.name, id.kind, &id.name)));
+        (old != new && !is_inherited)
+            .then(|| format!("ALTER TABLE {} RENAME CONSTRAINT {old} TO {new}", id.parent))
+    }
+
     fn is_surplus(&self, id: &Id) -> bool {
         // CASCADE would drop the columns that have the type.
         let is_used = || {
@@ -137,7 +221,14 @@ impl Planner<'_> {
                 });
             users.any(|(_, user)| user.definition.contains(&id.name))
         };
+        // A key's index exists before its constraint.
+        let is_building = |build: &Build| {
+            build.id.parent == id.parent
+                && build.id.name == id.name
+                && self.goal.schema.has(&build.id)
+        };
         !self.goal.schema.has(id)
+            && !self.building.iter().any(is_building)
             && (self.initial.has(id) || id.name.contains(PROVISIONAL_PREFIX))
             && self.goal.schema.has_parent_of(id)
             && !self.is_inherited(id)
@@ -150,9 +241,9 @@ impl Planner<'_> {
     }
 
     fn rename(&self, id: &Id, object: &Object) -> Option<String> {
-        let mut siblings = self.replica.of_kind(&id.parent, id.kind);
-        let mut find = || {
-            siblings
+        let find = || {
+            self.replica
+                .of_kind(&id.parent, id.kind)
                 .find(|(old, known)| known.is_like(object) && !self.goal.schema.has(old))
                 .map(|(old, _)| old)
         };
@@ -160,6 +251,7 @@ impl Planner<'_> {
             Kind::Index | Kind::UniqueIndex => {
                 Some(format!("ALTER INDEX {} RENAME TO {}", self.index_name(find()?)?, id.name))
             }
+            Kind::Key if find().is_none() => self.adopt_index(id, object),
             Kind::Key | Kind::Check | Kind::ForeignKey => Some(format!(
                 "ALTER TABLE {} RENAME CONSTRAINT {} TO {}",
                 id.parent,
@@ -170,18 +262,59 @@ impl Planner<'_> {
         }
     }
 
+    /// Returns the statements that turn a unique index into a key, as the source's `USING INDEX` has.
+    fn adopt_index(&self, id: &Id, key: &Object) -> Option<String> {
+        let (clause, columns) = key.definition.split_once(" (")?;
+        let definition = format!("USING \"btree\" ({columns}");
+        let mut indexes = self.replica.of_kind(&id.parent, Kind::UniqueIndex);
+        let (index, _) = indexes
+            .find(|(index, known)| known.definition == definition && self.is_surplus(index))?;
+        let is_in_the_way = |(old, known): &(&Id, &Object)| {
+            *old == id || known.definition.starts_with("PRIMARY KEY") && self.is_surplus(old)
+        };
+        let drops = self
+            .replica
+            .of_kind(&id.parent, Kind::Key)
+            .filter(is_in_the_way)
+            .map(|(_, known)| format!("{}; ", known.removal));
+        let add = format!(
+            "ALTER TABLE {} ADD CONSTRAINT {} {clause} USING INDEX {}",
+            id.parent, id.name, index.name
+        );
+        Some(drops.chain([add]).collect())
+    }
+
+    /// Returns the statements that create an object, in the form that suits whoever runs them.
+    fn create(&self, id: &Id, object: &Object) -> String {
+        let Id { parent, name, .. } = id;
+        let plain = || create_sql(&self.goal.schema, id, object, self.replica);
+        match (id.kind, self.goal.runner) {
+            (Kind::Table, _) => create_like_parent(self.goal, name).unwrap_or_else(plain),
+            (Kind::Parent, Runner::Untorn) => attach_sql(name, object),
+            (Kind::Column, Runner::Administrator) => {
+                format!(
+                    "ALTER TABLE {parent} ADD COLUMN IF NOT EXISTS {}",
+                    column_sql((id, object))
+                )
+            }
+            (Kind::Check, Runner::Administrator) => {
+                format!("ALTER TABLE {parent} DROP CONSTRAINT IF EXISTS {name}; {}", plain())
+            }
+            _ => plain(),
+        }
+    }
+
     fn attempts(&self, id: &Id, object: &Object) -> Vec<String> {
         let Id { parent, name, .. } = id;
-        let mut create = create_sql(&self.goal.schema, id, object, self.replica);
-        if id.kind == Kind::Parent {
-            let lock = format!("BEGIN {} END", lock_before_attaching(name));
-            create = format!("DO {}; {create}", literal(&lock));
+        let create = self.create(id, object);
+        if id.kind == Kind::Owner {
+            return change_owner(object);
         }
         let is_disposable = self.goal.disposable.contains(parent);
         let after_delete = |sql: &str| format!("{}; {sql}", self.replica.delete_sql(parent));
         let Some(known) = self.replica.0.get(id) else {
             let emptied = (is_disposable && id.kind == Kind::Key).then(|| after_delete(&create));
-            return [create].into_iter().chain(emptied).collect();
+            return self.create_exactly(id).into_iter().chain([create]).chain(emptied).collect();
         };
         let replace = format!("{}; {create}", drop_sql(id, known));
         match id.kind {
@@ -225,6 +358,8 @@ impl Planner<'_> {
                 .map(|more| format!("ALTER SEQUENCE {name} {}{more}", object.definition))
                 .into(),
             Kind::Function => vec![in_place(id, &create), replace],
+            // Only the removal revokes what another role than the owner has granted.
+            Kind::Privileges | Kind::DefaultPrivileges => vec![replace],
             _ => vec![create, replace],
         }
     }
@@ -270,20 +405,24 @@ impl Planner<'_> {
 /// Returns the statements that create an object of `schema` at the replica.
 pub(crate) fn create_sql(schema: &Schema, id: &Id, object: &Object, replica: &Schema) -> String {
     let (Id { parent, name, .. }, definition) = (id, &object.definition);
-    let column = |(id, column): (&Id, &Object)| {
-        format!("{} {}{}", id.name, column.definition, column.collate_clause())
-    };
     match id.kind {
         Kind::Type if definition == ENUM => {
             format!("CREATE TYPE {name} AS ENUM ({})", object.parts.join(", "))
         }
         Kind::Sequence => format!("CREATE SEQUENCE {name} {definition}"),
         Kind::Table => {
-            let columns: Vec<_> = schema.columns(name).into_iter().map(column).collect();
-            format!("CREATE TABLE {name} ({}) {definition}", columns.join(", "))
+            let mut elements: Vec<_> = schema.columns(name).into_iter().map(column_sql).collect();
+            let key = schema.0.get(&Id::new(name, Kind::Key, UNNAMED));
+            elements.extend(key.map(|key| key.definition.clone()));
+            let create = format!("CREATE TABLE {name} ({}) {definition}", elements.join(", "));
+            create.trim_end().to_owned()
         }
         Kind::Column | Kind::Generated => {
-            format!("ALTER TABLE {parent} ADD {}", column((id, object)))
+            format!("ALTER TABLE {parent} ADD {}", column_sql((id, object)))
+        }
+        Kind::Key if name == UNNAMED => format!("ALTER TABLE {parent} ADD {definition}"),
+        Kind::UniqueIndex if name == UNNAMED => {
+            format!("CREATE UNIQUE INDEX ON {parent} {definition}")
         }
         Kind::Check | Kind::Key | Kind::ForeignKey => {
             format!("ALTER TABLE {parent} ADD CONSTRAINT {name} {definition}")
@@ -305,6 +444,19 @@ pub(crate) fn create_sql(schema: &Schema, id: &Id, object: &Object, replica: &Sc
         }
         _ => definition.clone(),
     }
+}
+
+/// Only a superuser can give an object to a role that lacks CREATE on its schema, so the new owner may have
+/// to get that privilege for a moment.
+fn change_owner(Object { definition, owner, .. }: &Object) -> Vec<String> {
+    let with_privilege = tokens(definition).find_map(split_name).map(|(schema, _)| {
+        format!("GRANT CREATE ON SCHEMA {schema} TO {owner}; {definition}; REVOKE CREATE ON SCHEMA {schema} FROM {owner}")
+    });
+    [definition.clone()].into_iter().chain(with_privilege).collect()
+}
+
+pub(crate) fn column_sql((id, column): (&Id, &Object)) -> String {
+    format!("{} {}{}", id.name, column.definition, column.collate_clause())
 }
 
 fn drop_sql(id: &Id, known: &Object) -> String {
@@ -370,7 +522,7 @@ pub(crate) fn set_aside_sql((id, known): (&Id, &Object)) -> String {
 }
 
 /// Returns `None` unless the types are enums that differ only by additional labels.
-fn add_labels(name: &str, known: &Object, wanted: &Object) -> Option<String> {
+pub(crate) fn add_labels(name: &str, known: &Object, wanted: &Object) -> Option<String> {
     let kept = wanted.parts.iter().filter(|label| known.has_part(label));
     if known.definition != ENUM || wanted.definition != ENUM || !kept.eq(&known.parts) {
         return None;
@@ -401,16 +553,27 @@ fn retype(Id { parent, name, .. }: &Id, known: &Object, wanted: &Object) -> Vec<
         literal(&drop_index)
     );
     let has_exact_cast = if is_string(wanted) { is_string(known) } else { stores(wanted, known) };
-    // A domain and its base type store their values alike, so the server need not rewrite them.
-    let has_same_base = known.base_type_name() == wanted.base_type_name();
-    let without_rewrite = (has_same_base && !has_exact_cast).then(|| alter.clone());
+    // The server need not rewrite these, or a domain's values for its base type.
+    let is_stored_alike = match (known.base_type_name(), wanted.base_type_name()) {
+        ("timestamptz", "timestamp")
+        | ("text" | "varchar" | "citext", "text" | "varchar" | "citext") => true,
+        (before, now) => before == now,
+    };
+    let without_rewrite = (is_stored_alike && !has_exact_cast).then(|| alter.clone());
     if !has_exact_cast {
+        // An explicit cast would cut a value short, where the assignment fails.
+        let cast = match wanted.base_type_name().trim_start_matches('_') {
+            "bpchar" | "varchar" | "bit" | "varbit" => {
+                format!("pg_catalog.{}", quote(wanted.base_type_name()))
+            }
+            _ => to.clone(),
+        };
         // `concat` uses the output function, as the stream does. A cast to text may differ.
         alter += &format!(
-            " USING (CASE pg_catalog.num_nulls({name}) WHEN 0 THEN pg_catalog.concat({name}) END)::{to}"
+            " USING (CASE pg_catalog.num_nulls({name}) WHEN 0 THEN pg_catalog.concat({name}) END)::{cast}"
         );
     }
-    let after_dropping = |catalogs: &str| {
+    let after_dropping = |catalogs: &str, alter: &str| {
         let block = format!(
             include_str!("drop_dependents.sql"),
             table = literal(parent),
@@ -423,8 +586,12 @@ fn retype(Id { parent, name, .. }: &Id, known: &Object, wanted: &Object) -> Vec<
     let blockers = "pg_rewrite,pg_policy,pg_trigger,pg_proc,pg_attrdef";
     let attempts = [
         alter.clone(),
-        after_dropping(blockers),
-        after_dropping(&format!("{blockers},pg_constraint,pg_class")),
+        after_dropping(blockers, &alter),
+        after_dropping(&format!("{blockers},pg_constraint,pg_class"), &alter),
     ];
-    without_rewrite.into_iter().chain(attempts).collect()
+    without_rewrite
+        .into_iter()
+        .flat_map(|alter| [alter.clone(), after_dropping(blockers, &alter)])
+        .chain(attempts)
+        .collect()
 }

@@ -2,12 +2,18 @@
 //!
 //! A reading of the catalog is ahead of the stream, and can be used only once the stream has passed
 //! it. From then on, notes keep it current. A transaction without definitions makes the schema
-//! unknown, until the stream passes a reading that has seen that transaction.
+//! unknown, until the stream passes a reading that has seen that transaction. A stream that is
+//! opened again continues from the timeline's [`Past`].
+
+mod past;
+
+pub use past::Past;
 
 use crate::catalog::{Catalog, Unit};
 use crate::describe::Reading;
 use crate::note::Note;
 use crate::object::{Id, Kind, Object};
+use past::Milestone;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use untorn_core::record::XidSnapshot;
@@ -32,6 +38,7 @@ pub enum Effect {
     },
 }
 
+#[cfg_attr(test, derive(Clone))]
 struct Transaction {
     xid: u32,
     /// `None` if a statement has no definitions.
@@ -48,15 +55,24 @@ struct Known {
     writers: BTreeMap<u32, u32>,
     /// The last one that renamed an object. A concurrent transaction may have used the old name.
     renamer: Option<u32>,
+    /// The transactions that no later note has seen. A commit is in the WAL before it is visible.
+    recent: Vec<u32>,
+    /// Those of the milestone that this continues, which may have changed any unit.
+    inherited: Vec<u32>,
 }
 
 impl Known {
+    fn new(catalog: Arc<Catalog>, read_at: u64, recent: Vec<u32>) -> Self {
+        let inherited = recent.clone();
+        Self { catalog, read_at, writers: BTreeMap::new(), renamer: None, recent, inherited }
+    }
+
     /// A note is written before its transaction commits. If another transaction changed one of its
     /// units meanwhile, as two concurrent `CREATE INDEX` do, neither note has the result.
     fn after(mut self, Transaction { xid, notes, .. }: &Transaction) -> Option<Self> {
         for Note { began, snapshot, units, objects } in notes.as_ref()? {
             let writers = units.iter().filter_map(|unit| self.writers.get(unit));
-            let mut writers = writers.chain(&self.renamer);
+            let mut writers = writers.chain(&self.renamer).chain(&self.inherited);
             if *began < self.read_at
                 || writers.any(|writer| writer != xid && !snapshot.contains(*writer))
             {
@@ -67,7 +83,9 @@ impl Known {
             }
             Arc::make_mut(&mut self.catalog).update(Some(units), objects.iter().cloned());
             self.writers.extend(units.iter().map(|unit| (*unit, *xid)));
+            self.recent.retain(|earlier| !snapshot.contains(*earlier));
         }
+        self.recent.push(*xid);
         Some(self)
     }
 }
@@ -82,19 +100,106 @@ pub struct Timeline {
     unread_bytes: usize,
     /// The end of the last transaction in the WAL.
     end: u64,
+    /// The WAL position of the last reading that the stream has passed.
+    passed: u64,
+    /// Until the stream is open, a reading may be of another server, or older than its slot.
+    is_open: bool,
+    /// The newest reading since the stream was opened again.
     newest: Option<Reading>,
-    /// The newest reading that a migration may have used.
-    used: Option<Reading>,
+    /// The newest of all readings, which is the one that a migration would use.
+    last_read: Option<Reading>,
+    /// The catalog of [`Past::used_at`], unless an earlier process has read it.
+    used: Option<Arc<Catalog>>,
+    /// Whether that catalog may have a change without a note, which the known schema lacks. A later
+    /// process could not tell, and would undo the change.
+    is_used_ahead: bool,
+    /// What [`Self::latest`] returned before the stream was opened again.
+    before_restart: Option<Arc<Catalog>>,
+    past: Past,
 }
 
 impl Timeline {
+    #[must_use]
+    pub fn past(&self) -> &Past {
+        &self.past
+    }
+
+    /// Continues from the last schema of an earlier process. No transaction may have been added.
+    pub fn restore(&mut self, past: Past) {
+        if let Some(Milestone { end, catalog, read_at, recent }) = past.last().cloned() {
+            self.end = end;
+            self.known = catalog.map(|catalog| Known::new(catalog, read_at, recent));
+        }
+        self.past = past;
+    }
+
+    /// Returns to the schema at a WAL position, because the stream will send what follows it again.
+    pub fn restart(&mut self, after: u64) {
+        let before_restart = self.latest();
+        let Self { mut past, last_read, used, .. } = std::mem::take(self);
+        *self = Self { last_read, used, before_restart, ..Self::default() };
+        past.rewind(after);
+        self.restore(past);
+    }
+
+    /// Forgets the schema, because the stream will skip transactions.
+    pub fn forget(&mut self) {
+        *self = Self { before_restart: self.latest(), ..Self::default() };
+    }
+
+    /// Records that the stream is open, so that it will pass the readings from now on.
+    pub fn open(&mut self) {
+        self.is_open = true;
+    }
+
+    #[must_use]
+    pub fn is_known(&self) -> bool {
+        self.known.is_some()
+    }
+
+    /// Returns a schema that includes every transaction that was added, and perhaps later ones.
+    #[must_use]
+    pub fn latest(&self) -> Option<Arc<Catalog>> {
+        match &self.newest {
+            Some(read) if self.unread.iter().all(|unread| read.snapshot.contains(unread.xid)) => {
+                Some(Arc::clone(&read.catalog))
+            }
+            None if self.unread.is_empty() && self.before_restart.is_some() => {
+                self.before_restart.clone()
+            }
+            _ => self.catalog(),
+        }
+    }
+
+    /// Whether the event triggers announce every change.
+    #[must_use]
+    pub fn has_notes(&self) -> bool {
+        self.newest.as_ref().is_none_or(|reading| reading.has_notes)
+    }
+
+    /// Whether the newest reading has seen every change that the stream has sent. `None` unless the notes can tell.
+    #[must_use]
+    pub fn is_read(&self) -> Option<bool> {
+        let newest = self.newest.as_ref().filter(|reading| reading.has_notes)?;
+        Some(self.unread.iter().all(|unread| newest.snapshot.contains(unread.xid)))
+    }
+
+    /// Records a reading that may have begun before the last restart.
+    pub fn add_early_reading(&mut self, reading: &Reading) {
+        self.last_read = Some(reading.clone());
+    }
+
     pub fn add_reading(&mut self, reading: &Reading) {
+        self.last_read = Some(reading.clone());
         self.newest = Some(reading.clone());
         if !reading.has_notes {
             self.known = None;
             self.ahead.clear();
+            self.past.forget_schemas();
             self.forget_unread(&reading.snapshot);
-        } else if self.ahead.back().is_none_or(|last| last.snapshot != reading.snapshot) {
+        } else if self.is_open
+            && self.ahead.back().is_none_or(|last| last.snapshot != reading.snapshot)
+        {
             // The oldest stays, or a stream that always lags would never pass one.
             if self.ahead.len() == READINGS_MAX {
                 self.ahead.remove(1);
@@ -124,8 +229,9 @@ impl Timeline {
         // A reading at `end` itself may include this transaction, and so is not passed yet.
         self.pass(end - 1);
         self.end = end;
-        let before = self.known.as_ref().map(|known| Arc::clone(&known.catalog));
+        let before = self.catalog();
         self.known = self.known.take().and_then(|known| known.after(&transaction));
+        self.add_milestone();
         self.unread_bytes += transaction.bytes;
         if self.unread_bytes > UNREAD_BYTES_MAX {
             // Then only a reading that has seen this transaction can be used.
@@ -144,17 +250,36 @@ impl Timeline {
         }
     }
 
+    /// Returns the WAL position of the newest reading.
+    #[must_use]
+    pub fn read_at(&self) -> Option<u64> {
+        self.newest.as_ref().map(|reading| reading.wal)
+    }
+
     /// Records that the replica has been changed according to the newest reading.
     pub fn mark_used(&mut self) {
-        self.used.clone_from(&self.newest);
+        let Some(Reading { catalog, wal, .. }) = &self.last_read else { return };
+        self.past.used_at = *wal;
+        self.used = Some(Arc::clone(catalog));
+        self.is_used_ahead = self.lacks_used();
+        if self.is_used_ahead {
+            self.past.forget_schemas();
+        }
+    }
+
+    fn lacks_used(&self) -> bool {
+        self.past.used_at > self.passed
+            && self.known.as_ref().map(|known| &known.catalog) != self.used.as_ref()
     }
 
     /// Returns the names of the objects for which the replica may have newer definitions than
-    /// `catalog`, which is the schema at a WAL position.
+    /// `catalog`, which is the schema at a WAL position. `None` stands for any.
     #[must_use]
-    pub fn overtaken(&self, catalog: &Catalog, position: u64) -> BTreeSet<String> {
-        let newer = self.used.as_ref().filter(|used| used.wal > position);
-        newer.map(|used| used.catalog.changed_names(catalog)).unwrap_or_default()
+    pub fn overtaken(&self, catalog: &Catalog, position: u64) -> Option<BTreeSet<String>> {
+        if self.past.used_at <= position {
+            return Some(BTreeSet::new());
+        }
+        self.used.as_ref().map(|used| used.changed_names(catalog))
     }
 
     /// Whether every transaction that was added ends at or before this WAL position.
@@ -163,19 +288,43 @@ impl Timeline {
         self.end <= position
     }
 
-    /// Returns the schema, if it is known. All transactions up to the WAL position must have been added.
-    pub fn catalog(&mut self, position: u64) -> Option<Arc<Catalog>> {
+    /// Records that all transactions up to a WAL position have been added, and will not be repeated.
+    pub fn advance(&mut self, position: u64) {
         self.pass(position);
+        self.past.forget_before(position);
+    }
+
+    /// Returns the schema after the last transaction, if it is known.
+    #[must_use]
+    pub fn catalog(&self) -> Option<Arc<Catalog>> {
         self.known.as_ref().map(|known| Arc::clone(&known.catalog))
+    }
+
+    fn add_milestone(&mut self) {
+        let mut milestone =
+            Milestone { end: self.end, catalog: None, read_at: 0, recent: Vec::new() };
+        if let Some(known) = &self.known
+            && !self.is_used_ahead
+        {
+            milestone.catalog = Some(Arc::clone(&known.catalog));
+            // The writers of the units are not kept, so a note must be later than all of them.
+            milestone.read_at = known.read_at.max(self.end);
+            milestone.recent.clone_from(&known.recent);
+        }
+        self.past.push(milestone);
     }
 
     /// Continues from the newest reading that has seen nothing after this WAL position.
     fn pass(&mut self, position: u64) {
         let passed = self.ahead.partition_point(|reading| reading.wal <= position);
-        let Some(Reading { catalog, snapshot, wal, .. }) = self.ahead.drain(..passed).next_back()
-        else {
-            return;
-        };
+        let Some(reading) = self.ahead.drain(..passed).next_back() else { return };
+        self.passed = reading.wal;
+        self.continue_from(reading);
+        self.is_used_ahead = self.is_used_ahead && self.lacks_used();
+        self.add_milestone();
+    }
+
+    fn continue_from(&mut self, Reading { catalog, snapshot, wal, .. }: Reading) {
         self.forget_unread(&snapshot);
         // If the reading only confirms the notes, they stay the basis. Starting from the reading would
         // reject the notes of every transaction that was running at its time.
@@ -190,7 +339,7 @@ impl Timeline {
                 return;
             }
         }
-        let read = Known { catalog, read_at: wal, writers: BTreeMap::new(), renamer: None };
+        let read = Known::new(catalog, wal, Vec::new());
         self.known = self.unread.iter().try_fold(read, Known::after);
     }
 

@@ -97,6 +97,12 @@ pub(crate) fn split_name(name: &str) -> Option<(&str, &str)> {
     name.starts_with('"').then(|| (&name[..dot], &name[dot + 1..]))
 }
 
+/// Reverses the quoting of one identifier.
+pub(crate) fn unquote(name: &str) -> String {
+    let inside = name.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    inside.unwrap_or(name).replace("\"\"", "\"")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -134,3 +134,21 @@ pub const VISIBILITY_WAIT: Duration = Duration::from_secs(2);
 pub const VISIBILITY_POLL: Duration = Duration::from_millis(10);
 /// The whole wait if the source cannot commit without untorn as a synchronous standby.
 pub const VISIBILITY_WAIT_AS_STANDBY: Duration = Duration::from_millis(100);
+
+/// How long a copy first waits for the open transactions that have written to its table. Then the other
+/// tables are copied, and those transactions are reported.
+pub const WRITERS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The first and the longest pause between its checks. Each one briefly locks the server's lock table.
+pub const WRITERS_POLL: (Duration, Duration) =
+    (Duration::from_millis(5), Duration::from_millis(500));
+/// The copy of a smaller table starts again after it has given way, which costs less than resuming.
+pub const RESUMED_COPY_BYTES_MIN: u64 = 1 << 20;
+/// How long a read whose session has ended waits to learn whether it has given way.
+pub const GUARD_REPORT_WAIT: Duration = Duration::from_millis(300);
+
+/// How much of a transaction is buffered to find its notes before its rows are decoded. A larger one that changes
+/// a table needs a reading of the publication.
+pub const READ_AHEAD_BYTES: usize = 16 << 20;
+
+/// For more objects, the publication's queries are planned again. A plan for a few could take quadratic time.
+pub const CACHED_PLAN_OBJECTS_MAX: usize = 100;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use untorn_api::tablet::TableSwitch;
 use untorn_api::tablet::TabletError;
 use untorn_core::mvcc::VersionMeta;
-use untorn_core::record::{BranchId, TransactionId};
+use untorn_core::record::{BranchId, Key, TransactionId};
 use untorn_core::record::{
     Cell, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, Row, SourceTabletId, TableId,
     Write, WriteOp, codec,
@@ -66,6 +66,16 @@ pub struct StoredWrite<'a> {
 }
 
 impl StoredWrite<'_> {
+    /// Whether it deletes a row by its key, with or without a schema version.
+    #[must_use]
+    pub fn is_delete(&self) -> bool {
+        match self.op {
+            StoredOp::Delete => true,
+            StoredOp::Remove(_) => !Key::is_content(self.key.0),
+            _ => false,
+        }
+    }
+
     /// Returns the approximate size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -393,7 +403,7 @@ pub fn stored_writes<'a>(writes: &'a [Write], rows: &'a [Vec<u8>]) -> Vec<Stored
 mod tests {
     use super::*;
     use bytes::Bytes;
-    use untorn_core::record::{Key, XidSnapshot};
+    use untorn_core::record::XidSnapshot;
 
     fn payload<T: Serialize>(value: &T) -> Vec<u8> {
         encode(value).unwrap()[5..].to_vec()

@@ -83,6 +83,8 @@ pub enum KeyKind {
     Alteration = 31,
     /// A version, by table, key, time descending, stream.
     Version = 32,
+    /// What a PostgreSQL replica knows about a source server's schema, by server name, kind and ID.
+    SchemaRecord = 40,
     /// A record of the tablet's WAL, by index.
     Wal = 48,
     /// The position of a reader of the tablet's WAL, by reader name.
@@ -140,6 +142,24 @@ pub fn alteration(position: LogPosition, index: u32) -> Vec<u8> {
 pub fn parse_alteration(key: &[u8]) -> Option<(LogPosition, u32)> {
     let (position, index) = key.get(1..)?.split_first_chunk()?;
     Some((LogPosition(u64::from_be_bytes(*position)), u32::from_be_bytes(index.try_into().ok()?)))
+}
+
+/// See [`KeyKind::SchemaRecord`]. A server's name has no zero byte.
+#[must_use]
+pub fn schema_record(server: &str, kind: u8, id: u64) -> Vec<u8> {
+    let mut out = key(KeyKind::SchemaRecord, server.len() + 10);
+    out.extend(server.as_bytes());
+    out.extend([0, kind]);
+    out.extend(id.to_be_bytes());
+    out
+}
+
+/// Returns the server and the ID in a [`schema_record`] key.
+#[must_use]
+pub fn parse_schema_record(key: &[u8]) -> Option<(&str, u64)> {
+    let (rest, id) = key.get(1..)?.split_last_chunk()?;
+    let (server, _) = rest.split_last_chunk::<2>()?;
+    Some((str::from_utf8(server).ok()?, u64::from_be_bytes(*id)))
 }
 
 /// Returns the lower bound of the keys of a held kind at this position.
@@ -640,6 +660,7 @@ mod tests {
             version(TableId(1), b"k\0\x01", HybridTime::from_u64(5), SourceTabletId(2)),
             expected
         );
+        assert_eq!(schema_record("a", 1, 2), [40, b'a', 0, 1, 0, 0, 0, 0, 0, 0, 0, 2]);
         assert_eq!(wal(258), [48, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(wal_reader("a"), [49, b'a']);
         assert_eq!(KeyKind::WalEnd.single_key(), [50]);

@@ -4,11 +4,13 @@ import os
 import re
 import sys
 import traceback
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import servers
 import yaml
-from trial import Trial, access, create_namespace, daemons, get, readme, say, secret, sh, write_values
+from trial import Trial, access, create_namespace, daemons, get, readme, say, secret, sh, url_secret, write_values
 
 BOTH = "shard-a", "shard-b"
 INSTALL = "helm install untorn ./helm -f values.yaml"
@@ -33,18 +35,82 @@ def kill(pod):
 
 def manual(trial):
     """The commands and values of the chart's README, as written."""
-    trial.reports = trial.add(servers.replica(), with_secret=False)
-    a = trial.add(servers.source("shard-a", 0, 1000), with_secret=False)
+    trial.reports = trial.add(servers.administered("reports"), with_secret=False)
+    a = trial.add(servers.source("shard-a", 0, 1000, by_hand=False), with_secret=False)
     a.sql("INSERT INTO accounts SELECT id + 100, balance FROM accounts")
     trial.start_transfers((a, 0), (a, 100))
-    Path("values.yaml").write_text(readme("Install", "yaml")[0])
+    values = readme("Install", "yaml")[0]
+    Path("values.yaml").write_text(values)
     run_as_written("Install")
     trial.replicates()
+    pod = get("pod untorn-0")["spec"]
+    assert not re.search(r"'(shard-a|reports)'", str(pod)), f"the pod refers to an administrator's Secret: {pod}"
+
+    b = trial.add(servers.source("shard-b", 200, 0, by_hand=False), with_secret=False)
+    values = yaml.safe_load(values)
+    values["init"]["sources"].append(url_secret("shard-b"))
+    Path("values.yaml").write_text(yaml.safe_dump(values))
     run_as_written("Upgrade")
+    trial.sources.append(b)
+    trial.replicates()
+    for source in a, b:
+        source.sql("CREATE VIEW total AS SELECT sum(balance) FROM accounts")
+    trial.until("the schema follows", lambda: trial.reports.sql("SELECT 1 FROM pg_views WHERE viewname = 'total'"))
+
+    run_as_written("Uninstall")
+    trial.has_no_traces()
+    assert trial.read(), "the replica has lost its rows"
+    trial.until("nothing is left", lambda: not get("pods,pvc,statefulsets,jobs,roles")["items"])
+
+
+def init(trial):
+    """`untorn init` with a wrong password, a killed job, a standby without volumes, and a removed source."""
+    trial.reports = trial.add(servers.administered("reports"), with_secret=False)
+    a, _ = trial.start_two_sources(by_hand=False)
+    c = trial.add(servers.source("shard-c", 200, 0, by_hand=False), with_secret=False)
+    c.sql("DELETE FROM accounts")
+    values = {"image": {"repository": "registry.example/untorn"}, "applier": {"replicas": 2, **SMALL},
+              "config": {"replica": {"staging": "log"}},
+              "init": {"sources": [url_secret(name) for name in (*BOTH, "shard-c")],
+                       "replica": url_secret("reports", password="wrong")}}
+    Path("values.yaml").write_text(yaml.safe_dump(values))
+    sh(INSTALL, fails=True)
+    assert "password authentication failed" in sh("kubectl logs job/untorn-init")
+    trial.has_no_traces()
+
+    url_secret("reports")
+    # The job waits for this table, after it has created the roles.
+    a.sql("CREATE TABLE keyless (a int)")
+    with closing(a.connect()) as reader, ThreadPoolExecutor() as pool:
+        reader.cursor().execute("BEGIN; TABLE keyless")
+        upgrade = pool.submit(sh, f"{UPGRADE} --wait")
+        trial.until("the job has begun", a.traces)
+        running, = get("pods --field-selector status.phase=Running")["items"]
+        kill(running["metadata"]["name"])
+        reader.close()
+        upgrade.result()
+    trial.replicates()
+    assert not get("pvc")["items"]
+    kill("untorn-0")
+    trial.replicates()
+
+    trial.until("the third slot exists", c.slots)
+    sh(f"{UPGRADE} --set paused=true")
+    trial.until("no daemon runs", lambda: not get("pods --selector app.kubernetes.io/component=applier")["items"])
+    values["init"]["sources"].pop()
+    Path("values.yaml").write_text(yaml.safe_dump(values))
+    assert "lacks shard-c" in sh(UPGRADE, fails=True)
+    Path("editor").write_text("""perl -0pi -e 's/\\[\\[source.servers]]\\nname = "shard-c"\\n(.+\\n)*//' "$1" """)
+    sh(f"EDITOR='bash editor'\n{readme('Upgrade', 'sh')[1]}")
+    sh(f"{UPGRADE} --wait")
+    trial.replicates()
+    program, *_ = (f"/proc/{process}/root/untorn" for process in daemons(trial.name))
+    sh(f"{program} uninstall --yes --timeout 1m 'shard-c=postgres://postgres@/app?host={c.directory}'")
+
+    sh(f"helm uninstall untorn --no-hooks; {INSTALL} --wait")
     trial.replicates()
     run_as_written("Uninstall")
-    trial.has_no_slots()
-    trial.until("nothing is left", lambda: not get("pods,pvc,statefulsets,jobs")["items"])
+    trial.has_no_traces()
 
 
 def standalone(trial):
@@ -113,7 +179,9 @@ def sources(trial):
 
 def sidecar(trial):
     """The example chart, with its own values."""
-    trial.start_two_sources()
+    trial.start_two_sources(by_hand=False)
+    for name in BOTH:
+        url_secret(name)
     chart = "helm/examples/replica-with-sidecar"
     sh(f"helm dependency build {chart}; helm install untorn {chart} --wait")
     trial.replicates()
@@ -123,7 +191,7 @@ def sidecar(trial):
     trial.replicates()
     run_as_written("Uninstall")
     sh("kubectl delete pvc -l app=untorn")
-    trial.has_no_slots()
+    trial.has_no_traces()
     trial.until("nothing is left", lambda: not get("pods,pvc,statefulsets,jobs")["items"])
 
 
@@ -310,9 +378,9 @@ def memory(trial):
 
 
 def shell(trial):
-    trial.reports = trial.add(servers.replica(), with_secret=False)
+    trial.reports = trial.add(servers.administered("reports"), with_secret=False)
     for number, name in enumerate(BOTH):
-        trial.add(servers.source(name, 100 * number, 1000), with_secret=False)
+        trial.add(servers.source(name, 100 * number, 1000, by_hand=False), with_secret=False)
     print(f"This directory has a copy of the chart, and ca.crt. The image is in the README's registry.\n"
           f"Every password is {servers.PASSWORD}. The servers:")
     for server in trial.servers:
@@ -321,7 +389,7 @@ def shell(trial):
 
 
 def main(names):
-    default = [manual, standalone, sources, sidecar, tablets, standby, diskless, upgrade, mistakes, drain]
+    default = [manual, init, standalone, sources, sidecar, tablets, standby, diskless, upgrade, mistakes, drain]
     known = {scenario.__name__: scenario for scenario in [*default, memory]}
     if "--shell" in names:
         shell(Trial("shell"))

@@ -75,19 +75,38 @@ class Server:
             return cursor.fetchall() if cursor.description else None
 
     def accounts(self):
+        # `untorn init` has yet to create a replica's table.
+        if self.sql("SELECT to_regclass('accounts')") == [(None,)]:
+            return {}
         return dict(self.sql("SELECT id, balance FROM accounts"))
+
+    def traces(self):
+        """The names that untorn has left."""
+        return self.sql("""
+            SELECT name FROM (SELECT rolname FROM pg_roles UNION SELECT datname FROM pg_database UNION SELECT nspname FROM pg_namespace
+                UNION SELECT slot_name FROM pg_replication_slots UNION SELECT pubname FROM pg_publication) AS names (name)
+            WHERE name ~ 'untorn'""")
 
     def slots(self):
         return [name for name, in self.sql("SELECT slot_name FROM pg_replication_slots")]
 
 
-def source(name, first, balance):
+def administered(name):
+    """A server with only an administrator."""
     server = Server(name)
+    server.sql(f"CREATE ROLE admin LOGIN SUPERUSER PASSWORD '{PASSWORD}'")
+    return server
+
+
+def source(name, first, balance, by_hand=True):
+    server = administered(name)
     server.sql(f"""
         CREATE TABLE accounts (id bigint PRIMARY KEY, balance bigint NOT NULL);
-        INSERT INTO accounts SELECT {first} + n, {balance} FROM generate_series(0, {ACCOUNTS - 1}) n;
-        CREATE ROLE replicator LOGIN REPLICATION PASSWORD '{PASSWORD}' IN ROLE pg_read_all_data;
-        CREATE PUBLICATION untorn FOR TABLE accounts""")
+        INSERT INTO accounts SELECT {first} + n, {balance} FROM generate_series(0, {ACCOUNTS - 1}) n""")
+    if by_hand:
+        server.sql(f"""
+            CREATE ROLE replicator LOGIN REPLICATION PASSWORD '{PASSWORD}' IN ROLE pg_read_all_data;
+            CREATE PUBLICATION untorn FOR TABLE accounts""")
     return server
 
 

@@ -58,6 +58,14 @@ def secret(name, password=servers.PASSWORD):
        "--dry-run=client --output yaml | kubectl apply --filename -", quiet=True)
 
 
+def url_secret(name, password=servers.PASSWORD):
+    """Stores an administrator's URL, and returns the entry of `init` that refers to it."""
+    url = f"postgres://admin:{password}@{name}.example/app?sslmode=verify-full"
+    sh(f"kubectl create secret generic {name} --from-literal=url='{url}' "
+       "--dry-run=client --output yaml | kubectl apply --filename -", quiet=True)
+    return {"name": name, "urlSecret": {"name": name, "key": "url"}}
+
+
 def access(name, user):
     """The keys with which the chart's values name a server."""
     return {"url": f"postgres://{user}@{name}.example:5432/app?sslmode=verify-full",
@@ -94,8 +102,9 @@ class Trial:
             secret(server.name)
         return server
 
-    def start_two_sources(self):
-        a, b = self.add(servers.source("shard-a", 0, 1000)), self.add(servers.source("shard-b", 100, 1000))
+    def start_two_sources(self, by_hand=True):
+        a = self.add(servers.source("shard-a", 0, 1000, by_hand), with_secret=by_hand)
+        b = self.add(servers.source("shard-b", 100, 1000, by_hand), with_secret=by_hand)
         self.start_transfers((a, 0), (b, 100))
         return a, b
 
@@ -162,6 +171,10 @@ class Trial:
     def has_no_slots(self):
         slots = {server.name: server.slots() for server in self.servers}
         assert not any(slots.values()), f"slots remain: {slots}"
+
+    def has_no_traces(self):
+        traces = {server.name: server.traces() for server in self.servers}
+        assert not any(traces.values()), f"untorn has left: {traces}"
 
     def uninstall(self):
         sh("helm uninstall untorn")

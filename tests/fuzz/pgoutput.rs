@@ -91,7 +91,7 @@ fn shape(message: Message) -> TableLayout {
         version: 1,
         columns,
     };
-    TableLayout { schema, identity, unreadable: None }
+    TableLayout { schema, identity, unreadable: None, versions_deletes: false }
 }
 
 /// A data frame.

@@ -8,6 +8,7 @@ configurations that pass `untorn check`. Every file in refused/ must be rejected
 its first line, without revealing its password. Prints one line per case, then `N passed, N failed`.
 """
 
+import base64
 import copy
 import json
 import os
@@ -51,6 +52,28 @@ def pair():
 PAIR = pair()
 # The contents of the Secret files that untorn parses at startup.
 FILES = PAIR | {"users": '"grafana" "SCRAM-SHA-256$4096:c2FsdA==${0}:{0}"'.format("A" * 43 + "=")}
+
+
+# What `untorn init` stores in its Secret, without and with a PostgreSQL replica.
+INITIALIZED = """data_dir = "/var/lib/untorn/data"
+source.kind = "postgres"
+[[source.servers]]
+name = "a"
+url = "postgres://untorn_reader@a.example/app?sslmode=verify-full"
+password_file = "untorn_reader.password"
+publication = "untorn"
+slot = "untorn_a"
+"""
+INITIALIZED_REPLICA = INITIALIZED + """[replica]
+kind = "postgres"
+follow_schema = true
+staging = "log"
+servers = [{ name = "b", url = "postgres://untorn_writer@b.example/app?sslmode=verify-full", password_file = "untorn_reader.password" }]
+[log]
+kind = "postgres"
+url = "postgres://untorn_writer@b.example/untorn_log?sslmode=verify-full"
+password_file = "untorn_reader.password"
+"""
 
 
 def in_cluster(chart, home, *kinds):
@@ -119,7 +142,7 @@ def pod_policy(manifest):
         for mount in container["volumeMounts"]:
             assert mount["name"] in volumes, f"{mount['name']} is mounted but is not a volume"
         for variable in container.get("env", []):
-            assert "valueFrom" in variable or "PASSWORD" not in variable["name"], variable
+            assert "valueFrom" in variable or not re.search("PASSWORD(?!_FILE)", variable["name"]), variable
 
 
 def probes_reach(container, config):
@@ -132,6 +155,40 @@ def probes_reach(container, config):
             assert host == "0.0.0.0" and ports[get["port"]] == int(port), f"{kind} uses a port that is not served"
             assert get["path"] in ("/livez", "/readyz"), get
             assert kind == "readinessProbe" or get["path"] == "/livez", f"{kind} would restart a healthy but unready pod"
+
+
+def environment_of(container):
+    """Returns a container's variables, as Kubernetes expands them."""
+    given = {variable["name"]: variable.get("value", "r-tablet-0") for variable in container.get("env", [])}
+    return {name: value.replace("$$", "$") for name, value in given.items()}
+
+
+def variables(value, name):
+    """Yields the variables that stand for a value of the configuration."""
+    if isinstance(value, dict) or isinstance(value, list) and value and isinstance(value[0], dict):
+        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from variables(inner, f"{name}__{key}".upper())
+    elif isinstance(value, list):
+        if value:
+            yield name, ",".join(value)
+    else:
+        yield name, value if isinstance(value, str) else json.dumps(value)
+
+
+def only_jobs_administer(jobs, others):
+    """Checks that only the jobs of `init` get the administrators' Secrets, and the right to change untorn's."""
+    for job in jobs:
+        pod = pod_of(job)
+        (container,) = pod["containers"]
+        secret = container["args"][container["args"].index("--secret") + 1]
+        (role,) = (m for m in others if m["kind"] == "Role" and m["metadata"]["name"] == pod["serviceAccountName"])
+        assert [rule["resourceNames"] for rule in role["rules"]] == [[secret]], role
+        assert set(job["metadata"]["annotations"]["helm.sh/hook"].split(",")) <= set(role["metadata"]["annotations"]["helm.sh/hook"].split(","))
+        urls = {one["name"]: one["valueFrom"]["secretKeyRef"]["name"] for one in container["env"] if "ADMINISTRATOR" in one["name"]}
+        assert re.findall(r"=env:(\w+)", " ".join(container["args"])) == list(urls) != [], container["args"]
+        for other in (pod_of(m) for m in others if m["kind"] in ("StatefulSet", "Job", "Pod")):
+            assert other.get("serviceAccountName") != pod["serviceAccountName"]
+            assert not any(repr(name) in str(other) for name in urls.values()), other
 
 
 def configuration(container, manifest, config_maps, untorn, serves):
@@ -151,6 +208,14 @@ def configuration(container, manifest, config_maps, untorn, serves):
                 config = tomllib.loads(text)
                 text = text.replace("/etc/untorn/", f"{here}/").replace("/var/lib/untorn/", f"{here}/")
                 (here / "untorn.toml").write_text(text)
+            elif mount["mountPath"] == str(Path(file).parent):
+                # The variables must say what the ConfigMap shows.
+                (shown,) = (data["untorn.toml"] for data in config_maps.values() if "untorn.toml" in data)
+                config = tomllib.loads(shown)
+                assert dict(variables(config, "UNTORN")).items() <= environment_of(container).items(), container["env"]
+                has_replica = config.get("replica", {}).get("kind") == "postgres"
+                (here / "untorn.toml").write_text(INITIALIZED_REPLICA if has_replica else INITIALIZED)
+                (here / "untorn_reader.password").write_text("a secret")
             secrets = [source["secret"] for source in volume.get("projected", {}).get("sources", []) if "secret" in source]
             files = [item["path"] for secret in secrets for item in secret.get("items", [{"path": name} for name in PAIR])]
             assert len(set(files)) == len(files), f"a file is mounted twice: {files}"
@@ -160,8 +225,8 @@ def configuration(container, manifest, config_maps, untorn, serves):
                 secret.write_text(FILES.get(secret.name, "a secret"))
         assert config, f"{container['name']} has no configuration"
         environment = {"PATH": os.environ["PATH"]}
-        for variable in container.get("env", []):
-            environment[variable["name"]] = variable.get("value", "r-tablet-0")
+        for name, value in environment_of(container).items():
+            environment[name] = value.replace("/etc/untorn/", f"{here}/")
         check = [untorn, "check", "--config", str(here / "untorn.toml")]
         # Override the container's directories and ports with local ones.
         overrides = {"UNTORN__DATA_DIR": str(here / "data")}
@@ -223,13 +288,16 @@ def check_rendering(rendered, untorn, serves=False):
     assert len(set(names)) == len(names), f"duplicate manifest: {names}"
     text = "".join(rendered.values())
     assert not re.search(r"kind: (Secret|ClusterRole)\b", text), "creates a Secret or a cluster role"
-    assert ("kind: Role\n" in text) == ("serviceAccountToken" in text) == ("UNTORN_LEADER_SERVICE" in text), "a needless right"
+    needs_api = "UNTORN_LEADER_SERVICE" in text or "UNTORN_AWAIT_CONFIG" in text or '"--secret"' in text
+    assert ("kind: Role\n" in text) == needs_api >= ("serviceAccountToken" in text), "a needless right"
+    jobs = [m for _, m in found if m["kind"] == "Job" and m["metadata"]["labels"]["app.kubernetes.io/component"] == "init"]
+    only_jobs_administer(jobs, [m for _, m in found if m not in jobs])
     assert "docs.rs" not in text, "links to a page that does not exist"
     for path, manifest in found:
         valid(path, manifest)
         if manifest["kind"] in ("StatefulSet", "Job", "Pod"):
             pod_policy(manifest)
-            for container in pod_of(manifest)["containers"]:
+            for container in pod_of(manifest)["containers"] if manifest not in jobs else []:
                 configuration(container, manifest, config_maps, untorn, serves)
     # Hooks come last.
     found.sort(key=lambda one: "helm.sh/hook" in one[1]["metadata"].get("annotations", {}))
@@ -248,12 +316,24 @@ def accepted(chart, live, case, untorn):
     rendered = loaded.render(values, name="r", namespace="n")
     kinds = check_rendering(rendered, untorn, serves=case.stem in ("defaults", "bare"))
     # An upgrade with --reuse-values lacks the values that were added since the installation.
-    newer = dict.fromkeys(["serviceAccount", "openshift", "dropSlotsOnUninstall", "paused", "hooks", "sidecar"])
+    newer = dict.fromkeys(["serviceAccount", "openshift", "dropSlotsOnUninstall", "paused", "hooks", "sidecar", "init"])
     if not newer.keys() & values.keys():
         assert loaded.render(values | newer, name="r", namespace="n") == rendered, "a missing value changes the output"
     slots = values.get("config", {}).get("source", {}).get("kind") == "postgres" and values.get("dropSlotsOnUninstall", True)
-    assert len(kinds.get("Job", [])) == slots, "the job must exist exactly if there are slots to drop"
-    assert "kind: Job" not in "".join(helm.Chart.load(chart).render(values).values()), "`kubectl apply` would drop the slots"
+    commands = [pod_of(job)["containers"][0]["args"][0] for job in kinds.get("Job", [])]
+    assert commands == (["init", "uninstall"] if "init" in values else ["source"] * slots), commands
+    offline = [m["metadata"]["name"] for _, m in manifests(helm.Chart.load(chart).render(values)) if m["kind"] == "Job"]
+    assert all(name.endswith("-init") for name in offline), "`kubectl apply` would drop the slots"
+    if case.stem == "init-sidecar":
+        hooks = [job["metadata"]["annotations"]["helm.sh/hook"] for job in kinds["Job"]]
+        assert hooks == ["post-install,pre-upgrade", "post-delete"], "the replica is not there before the installation"
+        assert ["--to" in pod_of(job)["containers"][0]["args"] for job in kinds["Job"]] == [True, False]
+    if case.stem == "init-without-volumes":
+        assert "volumeClaimTemplates" not in kinds["StatefulSet"][0]["spec"]
+        ports = [[port["port"] for rule in policy["spec"]["egress"] for port in rule["ports"]] for policy in kinds["NetworkPolicy"]]
+        assert ports == [[*DNS, 6432, 6432, 9464], [*DNS, 6432, 6432, 9464, 443, 6443]], ports
+    if case.stem == "init-tablets":
+        assert "--local-log" in pod_of(kinds["Job"][0])["containers"][0]["args"], "init would create a log that is not used"
     assert "ServiceAccount" in kinds or case.stem != "usual-names"
     everything = {"standalone", "sidecar"}
     if case.stem in everything:
@@ -420,6 +500,13 @@ def upgrades(chart):
     assert_refused("tabletServers.replicas: cannot change from 3 to 2", tablets[1], [three, claim])
     assert_refused("cannot change from embedded to grpc", tablets[0], [one, claim])
     upgrade(chart, tablets[1], [three])
+    stored = base64.b64encode(INITIALIZED.encode()).decode()
+    stored = {"kind": "Secret", "metadata": {"name": "r-untorn-init"}, "data": {"untorn.toml": stored}}
+    one, both, other = ({"init": {"sources": [{"name": name, "urlSecret": {"name": name, "key": "url"}} for name in names]}}
+                        for names in ("a", "ab", "b"))
+    restarts = [metadata_of(upgrade(chart, given, [stored])["StatefulSet/r-untorn"])["annotations"] for given in (one, both)]
+    assert restarts[0] != restarts[1], "the applier would not learn of the new source"
+    assert_refused("init.sources: lacks a", other, [stored])
 
 
 def two_releases(chart):
@@ -501,9 +588,10 @@ def defaults(chart):
 def documented(chart, untorn):
     """Checks the values and the pod name in the chart's README."""
     page = (Path(chart) / "README.md").read_text()
-    values = yaml.safe_load(re.search(r"```yaml\n(.*?)```", page, re.S).group(1))
-    lints(chart, values)
-    kinds = check_rendering(helm.Chart.load(chart).render(values, name="untorn", namespace="n"), untorn)
+    for block in re.findall(r"```yaml\n(.*?)```", page, re.S)[:2]:
+        values = yaml.safe_load(block)
+        lints(chart, values)
+        kinds = check_rendering(helm.Chart.load(chart).render(values, name="untorn", namespace="n"), untorn)
     pod = f"{kinds['StatefulSet'][0]['metadata']['name']}-0"
     for text in (page, (Path(chart).parent / "docs/install.md").read_text()):
         assert f"kubectl exec {pod} -- /untorn status" in text, f"the page does not use pod {pod}"
@@ -518,21 +606,15 @@ def documented(chart, untorn):
                 value = value[key]
 
 
-def composed(chart, untorn):
-    """Checks that the compose file's references exist, and that untorn accepts its configuration."""
+def composed(chart):
+    """Checks that the compose file's references exist. tests/image runs it."""
     file = yaml.safe_load((Path(chart).parent / "examples/compose.yaml").read_text())
-    services, configs = file["services"], file["configs"]
+    services = file["services"]
     for name, service in services.items():
-        assert {one["source"] for one in service["configs"]} <= configs.keys(), name
-    configuration = configs["untorn"]["content"]
-    for url in re.findall(r"postgres://postgres@([^/]*)/", configuration):
-        assert url in services, url
-    with tempfile.TemporaryDirectory() as directory:
-        path = Path(directory) / "untorn.toml"
-        path.write_text(configuration)
-        overrides = {"UNTORN__DATA_DIR": directory, "UNTORN__ADMIN__LISTEN": "127.0.0.1:0", "UNTORN__METRICS__LISTEN": "127.0.0.1:0"}
-        checked = subprocess.run([untorn, "check", "--config", path], env=overrides, capture_output=True, text=True)
-        assert checked.returncode == 0 and not checked.stderr, checked
+        assert {one["source"] for one in service.get("configs", [])} <= file["configs"].keys(), name
+    arguments = services["init"]["command"].split()
+    assert set(re.findall(r"postgres://postgres@([^/]*)/", " ".join(arguments))) == services["init"]["depends_on"].keys()
+    assert arguments[arguments.index("--config") + 1] == services["untorn"]["environment"]["UNTORN_CONFIG"]
 
 
 def main(chart, untorn):
@@ -544,7 +626,7 @@ def run(chart, live, untorn):
     cases = [(case.stem, accepted, (chart, live, case, untorn)) for case in sorted(HERE.glob("accepted/*.yaml"))]
     cases += [(case.stem, refused, (chart, case)) for case in sorted(HERE.glob("refused/*.yaml"))]
     cases += [("example", example, (chart, untorn)), ("README.md", documented, (chart, untorn))]
-    cases += [("compose.yaml", composed, (chart, untorn))]
+    cases += [("compose.yaml", composed, (chart,))]
     cases += [("values.yaml", defaults, (chart,)), ("user IDs", on_openshift, (chart, untorn))]
     cases += [(case.stem, reused, (chart, case, untorn)) for case in sorted(HERE.glob("released/*.yaml"))]
     cases += [("", check, (chart,)) for check in (every_key, upgrades, two_releases)]

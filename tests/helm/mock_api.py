@@ -1,8 +1,10 @@
-"""A mock of the Kubernetes API's PATCH of the Service n/leader, until standard input is closed.
+"""A mock of the Kubernetes API for the Service n/leader and the Secret n/files, until standard input is closed.
 
-    mock_api.py PORT      reads api.crt and api.key, and writes the selected pod to `selected`
+    mock_api.py PORT      reads api.crt and api.key, writes the selected pod to `selected`, and keeps
+                          the Secret's files in the directory `secret`
 """
 
+import base64
 import json
 import ssl
 import sys
@@ -10,19 +12,49 @@ import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
+SECRET = Path("secret")
+
 
 class Handler(BaseHTTPRequestHandler):
+    version = 0
+
+    def respond(self, code, body=b""):
+        self.send_response(code)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def do_GET(self):
+        assert self.path.startswith("/api/v1/namespaces/n/secrets/files?"), self.path
+        if not SECRET.exists():
+            return self.respond(404)
+        data = {file.name: base64.b64encode(file.read_bytes()).decode() for file in SECRET.iterdir()}
+        self.respond(200, json.dumps({"metadata": {"resourceVersion": str(Handler.version)}, "data": data}).encode())
+
+    def patch_secret(self, patch):
+        if self.headers["Content-Type"] == "application/apply-patch+yaml":
+            SECRET.mkdir(exist_ok=True)
+        elif patch["metadata"]["resourceVersion"] != str(Handler.version):
+            return self.respond(409)
+        for name, contents in patch.get("data", {}).items():
+            if contents is None:
+                (SECRET / name).unlink()
+            else:
+                (SECRET / name).write_bytes(base64.b64decode(contents))
+        Handler.version += 1
+        self.do_GET()
+
     def do_PATCH(self):
         patch = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if "/secrets/" in self.path:
+            return self.patch_secret(patch)
         assert self.path.startswith("/api/v1/namespaces/n/services/leader?"), self.path
         assert self.headers["Content-Type"] == "application/merge-patch+json"
         is_allowed = self.headers["Authorization"] == "Bearer valid"
         if is_allowed:
             Path("new").write_text(patch["spec"]["selector"]["statefulset.kubernetes.io/pod-name"])
             Path("new").replace("selected")
-        self.send_response(200 if is_allowed else 401)
-        self.send_header("Content-Length", "0")
-        self.end_headers()
+        self.respond(200 if is_allowed else 401)
 
 
 server = HTTPServer(("127.0.0.1", int(sys.argv[1])), Handler)

@@ -13,18 +13,18 @@ const PREFIX: &str = "untorn_notes_untorn_reader";
 
 impl Site {
     /// Counts the transactions whose definitions came from the stream, and from the catalog.
-    fn announced(&self) -> (usize, usize) {
+    pub fn announced(&self) -> (usize, usize) {
         let log = self.daemon.log();
         (log.matches("from the stream").count(), log.matches("from the catalog").count())
     }
 
     /// Counts the migrations that polling has made after their rows.
-    fn late_migrations(&self) -> usize {
+    pub fn late_migrations(&self) -> usize {
         self.daemon.log().matches("migrated the replica's schema").count()
     }
 
     /// Waits until the replica has the source's last row of `log`.
-    async fn until_logged_row(&self) {
+    pub async fn until_logged_row(&self) {
         let last = self.sources[0].execute("SELECT max(id) FROM log").await.remove(0);
         self.replica.until_rows(&format!("SELECT 1 FROM log WHERE id = {last}")).await;
     }
@@ -257,10 +257,10 @@ async fn a_revoke_precedes_later_rows_although_a_reader_blocks_the_migration() {
         REVOKE INSERT ON t FROM app; GRANT SELECT ON t TO PUBLIC";
     site.sources[0].execute(&format!("{migration}; {LOG}")).await;
     site.until_logged_row().await;
-    // The new privilege waits for the row security that came with it.
+    // The table is closed until it has its row security.
     let privileges = "SELECT has_table_privilege('app', 'log', 'SELECT'), has_table_privilege('app', 't', 'INSERT'),
         has_table_privilege('app', 't', 'SELECT'), has_table_privilege('public', 't', 'SELECT')";
-    assert_eq!(site.replica.execute(privileges).await, ["f|f|t|f"], "{}", site.daemon.log());
+    assert_eq!(site.replica.execute(privileges).await, ["f|f|f|f"], "{}", site.daemon.log());
     execute(&reader, "COMMIT").await;
     until_followed(&site.daemon).await;
     assert_eq!(site.replica.execute(privileges).await, ["f|f|t|t"]);

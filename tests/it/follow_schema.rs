@@ -284,13 +284,16 @@ async fn a_column_that_the_replica_does_not_generate_is_a_problem() {
 async fn a_missing_policy_or_owner_reveals_no_rows() {
     let site = Site::start(1, "CREATE ROLE app; CREATE ROLE analyst; CREATE SCHEMA app AUTHORIZATION app;
          CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2); GRANT USAGE ON SCHEMA app TO analyst").await;
+    // Now untorn can neither create a role nor give an object in this schema away.
+    site.replica.execute("DROP FUNCTION untorn.change_role; ALTER SCHEMA public OWNER TO postgres; GRANT ALL ON SCHEMA public TO untorn_writer").await;
     site.sources[0].execute("CREATE ROLE later; ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE POLICY a ON t USING (true);
              CREATE POLICY b ON t AS RESTRICTIVE TO analyst, later USING (id = 1);
              CREATE VIEW v AS TABLE t; ALTER VIEW v OWNER TO app; GRANT SELECT ON t, v TO analyst").await;
     let visible =
         "SET LOCAL ROLE analyst; SELECT count(*), has_table_privilege('v', 'SELECT') FROM t";
     site.until_warning("does not exist").await;
-    assert_eq!(site.replica.execute(visible).await, ["0|f"]);
+    let privileges = "SELECT has_table_privilege('analyst', 't', 'SELECT'), has_table_privilege('analyst', 'v', 'SELECT')";
+    assert_eq!(site.replica.execute(privileges).await, ["f|f"]);
     site.replica.execute("CREATE ROLE later; GRANT CREATE ON SCHEMA public TO app").await;
     until_followed(&site.daemon).await;
     assert_eq!(site.replica.execute(visible).await, ["1|t"]);
@@ -419,8 +422,7 @@ async fn a_table_is_truncated_after_the_other_server_has_dropped_it() {
     let site = Site::start_with(2, tables, POLLING).await;
     let (first, second) = (&site.sources[0], &site.sources[1]);
     // The copy that would remove the first server's rows waits for this transaction.
-    let open = second.connect().await;
-    open.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.unwrap();
+    let open = second.delay_copies().await;
     first.execute("DROP TABLE t").await;
     second.until_rows("SELECT 1 FROM pg_locks WHERE NOT granted").await;
     second.execute("TRUNCATE t; INSERT INTO t VALUES (1)").await;
@@ -437,8 +439,7 @@ async fn a_delete_is_applied_after_the_next_key_is_known() {
     site.sources[0].execute("INSERT INTO t VALUES ('a')").await;
     site.replica.until_rows("TABLE t").await;
     // The other server's copy waits for this transaction, so no copy supersedes the delete.
-    let open = site.sources[1].connect().await;
-    open.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.unwrap();
+    let open = site.sources[1].delay_copies().await;
     let (source, reader) = (&site.sources[0], site.replica.connect().await);
     reader.batch_execute("BEGIN; LOCK gate IN SHARE MODE").await.unwrap();
     source.execute("INSERT INTO gate VALUES (1); DELETE FROM t").await;
@@ -507,8 +508,7 @@ async fn a_server_rejoins_with_a_new_key_during_a_hold() {
     let mut site = Site::start_with(2, NARROW_KEY, POLLING).await;
     let (first, second) = (&site.sources[0], &site.sources[1]);
     // The copy waits for this transaction, so the hold lasts.
-    let open = first.connect().await;
-    open.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.unwrap();
+    let open = first.delay_copies().await;
     first.execute(&format!("{WIDER_KEY}; INSERT INTO t VALUES (1, 1), (1, 2)")).await;
     site.daemon.until_status("the hold", |status| status.to_string().contains("are held")).await;
     second.execute("INSERT INTO t VALUES (2, 1)").await;
@@ -534,7 +534,9 @@ async fn a_table_is_dropped_first_at_the_only_server_that_publishes_it() {
     site.sources[1].execute("CREATE UNLOGGED TABLE t (id int PRIMARY KEY)").await;
     site.sources[0].execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await;
     site.daemon.until_green();
-    site.sources[0].execute("DROP TABLE t").await;
+    site.sources[0].execute("INSERT INTO kept TABLE t; DROP TABLE t").await;
+    let left = "SELECT count(*) FROM t HAVING EXISTS (TABLE kept)";
+    assert_eq!(site.replica.until_rows(left).await, ["0"]);
     site.daemon.until_green();
     site.assert_rows("dropped at one").await;
 }

@@ -2,14 +2,16 @@
 
 use crate::slot_ownership::{assert_prints, on_tablet_server, servers, until_state};
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
-use std::process::{Command, Stdio};
+use std::net::{TcpListener, TcpStream};
+use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use tempfile::TempDir;
 use untorn_daemon::config::{Configuration, Vars};
 use untorn_support::authority::TestCa;
-use untorn_support::daemon::{Daemon, free_port, source_of};
+use untorn_support::daemon::{Daemon, binary, free_port, source_of};
 use untorn_support::log_server::{LogKind, LogServer};
+use untorn_support::postgres::Postgres;
 
 fn start_with(daemon: &mut Daemon, variables: &str) {
     let words = ["env"].into_iter().chain(variables.split(' '));
@@ -61,18 +63,102 @@ async fn the_applier_starts_after_its_tablet_servers_are_upgraded() {
     daemon.until_ready().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_leader_points_the_service_at_its_pod() {
-    let (account, ca, api_port) = (tempfile::tempdir().unwrap(), TestCa::new(), free_port());
+/// Starts a mock of the Kubernetes API. Returns the service account's directory, and the port.
+fn start_api(token: &str) -> (TempDir, u16, Child) {
+    let account = tempfile::tempdir().unwrap();
+    let ca = TestCa::new();
+    let port = free_port();
     ca.issue(account.path(), "api", &["127.0.0.1"], 2999);
-    for (name, text) in [("ca.crt", &*ca.pem), ("namespace", "n"), ("token", "expired")] {
+    for (name, text) in [("ca.crt", &*ca.pem), ("namespace", "n"), ("token", token)] {
         std::fs::write(account.path().join(name), text).unwrap();
     }
     let mut api = Command::new("python3");
     api.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/helm/mock_api.py"));
     // It exits when its standard input is closed.
-    api.arg(api_port.to_string()).current_dir(account.path()).stdin(Stdio::piped());
-    let mut api = api.spawn().unwrap();
+    api.arg(port.to_string()).current_dir(account.path()).stdin(Stdio::piped());
+    let api = api.spawn().unwrap();
+    (account, port, api)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn jobs_keep_the_files_of_init_in_a_secret() {
+    let (account, api_port, mut api) = start_api("valid");
+    let (a, b) = tokio::join!(Postgres::start(), Postgres::start());
+    for source in [&a, &b] {
+        source.require_passwords().await;
+        source.execute("CREATE TABLE t (a int)").await;
+    }
+    let mut daemon = Daemon::new("");
+    daemon.until("the API listens", || TcpStream::connect(("127.0.0.1", api_port)).ok()).await;
+    // Each job has a new pod.
+    let job = |command: &str, sources: &[&Postgres]| {
+        let pod = tempfile::tempdir().unwrap();
+        let mut job = binary();
+        job.args([command, "--yes", "--secret", "files", "--service-account"]).arg(account.path());
+        job.args(sources.iter().map(|source| source.url("postgres")));
+        job.arg("--config").arg(pod.path().join("untorn.toml"));
+        job.env("KUBERNETES_SERVICE_HOST", "127.0.0.1");
+        job.env("KUBERNETES_SERVICE_PORT", api_port.to_string());
+        job.env("UNTORN_RUNS_ELSEWHERE", "true");
+        (pod, job)
+    };
+    let finish = |(_pod, mut job): (TempDir, Command)| {
+        let output = job.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    let stored = account.path().join("secret/untorn.toml");
+    let role = "SELECT rolname FROM pg_roles WHERE rolname = 'untorn_reader'";
+
+    // The first job is killed after it has created the role.
+    let reader = a.connect().await;
+    reader.batch_execute("BEGIN; TABLE t").await.unwrap();
+    let (_pod, mut first) = job("init", &[&a]);
+    let mut first = first.stdout(Stdio::null()).spawn().unwrap();
+    a.until_rows(role).await;
+    first.kill().unwrap();
+    first.wait().unwrap();
+    reader.batch_execute("COMMIT").await.unwrap();
+    finish(job("uninstall", &[&a]));
+    assert!(!stored.exists() && a.execute(role).await.len() == 1);
+
+    // A sidecar starts before the job.
+    std::fs::remove_file(daemon.config()).unwrap();
+    let variables = format!(
+        "UNTORN_AWAIT_CONFIG=true UNTORN__DATA_DIR={} UNTORN__ADMIN__LISTEN=127.0.0.1:{} \
+         UNTORN__METRICS__LISTEN=127.0.0.1:{}",
+        daemon.data().display(),
+        daemon.admin_port(),
+        daemon.metrics_port()
+    );
+    start_with(&mut daemon, &variables);
+    daemon
+        .until("it waits", || daemon.log().contains("waiting for `untorn init`").then_some(()))
+        .await;
+    finish(job("init", &[&a]));
+    for file in ["untorn_reader.password", "untorn.toml"] {
+        let mounted =
+            if file == "untorn.toml" { daemon.config() } else { daemon.directory().join(file) };
+        std::os::unix::fs::symlink(stored.with_file_name(file), mounted).unwrap();
+    }
+    until_state(&daemon, "running").await;
+
+    finish(job("init", &[&a, &b]));
+    daemon.terminate();
+    start_with(&mut daemon, &variables);
+    b.until_rows("SELECT FROM pg_replication_slots WHERE active").await;
+    daemon.terminate();
+    let (pod, mut last) = job("uninstall", &[&a, &b]);
+    last.args(["--timeout", "5m"]);
+    finish((pod, last));
+    assert!(
+        !stored.exists() && a.execute(role).await.is_empty() && b.execute(role).await.is_empty()
+    );
+    api.wait().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leader_points_the_service_at_its_pod() {
+    let (account, api_port, mut api) = start_api("expired");
     let mut log = LogServer::start(LogKind::Etcd).await;
     let (_tablets, port) = Daemon::tablets(&["r0"]);
     let config = format!("{}{}", on_tablet_server(port), log.fresh().await);

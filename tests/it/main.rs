@@ -30,6 +30,7 @@ macro_rules! on_both_replicas {
     };
 }
 
+mod access_rules;
 mod backup_cut;
 mod benchmarks;
 mod cdc_chain;
@@ -49,6 +50,7 @@ mod coordinator_props;
 mod damaged_rows;
 mod dashboards;
 mod definitions_in_stream;
+mod definitions_stored;
 mod demo;
 mod diskless;
 mod docs;
@@ -119,3 +121,4 @@ mod sql_file;
 mod standby;
 mod switchover;
 mod tls;
+mod uninstall;

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tokio_postgres::Client;
+use untorn_harness::server::DELAY_COPIES;
 use untorn_support::bank::{ACCOUNTS, BALANCE, Tellers, audit, bank};
 use untorn_support::daemon::{Daemon, source_of};
 use untorn_support::pace::throttle;
@@ -21,17 +22,12 @@ async fn on_all(servers: &[Postgres], sql: &str) {
     }
 }
 
-/// Blocks copies from finishing: a copy's snapshot waits for every open transaction that has a
-/// transaction ID.
+/// Keeps copies from taking their snapshots.
 pub(crate) struct BlockedCopies(Vec<Client>);
 
 impl BlockedCopies {
     pub(crate) async fn at(servers: &[Postgres]) -> Self {
-        let sessions = join_all(servers.iter().map(Postgres::connect)).await;
-        for session in &sessions {
-            execute(session, "BEGIN; SELECT txid_current()").await;
-        }
-        Self(sessions)
+        Self(join_all(servers.iter().map(Postgres::delay_copies)).await)
     }
 
     async fn release(self) {
@@ -312,7 +308,9 @@ async fn a_table_without_a_key_is_copied_while_its_rows_come_and_go() {
     });
     let long = tokio::spawn(async move {
         for n in 0.. {
-            let sql = format!("BEGIN; INSERT INTO held VALUES ({n}); SELECT pg_sleep(1); COMMIT");
+            let sql = format!(
+                "{DELAY_COPIES}; INSERT INTO held VALUES ({n}); SELECT pg_sleep(1); ROLLBACK"
+            );
             slow.batch_execute(&sql).await.unwrap();
         }
     });

@@ -3,8 +3,8 @@
 use crate::follow_schema::until_followed;
 use untorn_support::daemon::Daemon;
 use untorn_support::installation::{init_of, run_init};
-use untorn_support::postgres::Postgres;
-use untorn_support::schema::definitions;
+use untorn_support::postgres::{Postgres, replica_programs, source_programs};
+use untorn_support::schema::{definitions, listed_differences, unexplained};
 
 struct Site {
     daemon: Daemon,
@@ -42,6 +42,20 @@ impl Site {
 
     fn assert_same_definitions(&self) {
         assert_eq!(definitions(&self.replica), definitions(&self.sources[0]));
+    }
+
+    /// Waits until `verify --schema` lists exactly one line for each phrase, and asserts that nothing else differs.
+    async fn until_listed(&self, phrases: &[&str]) {
+        let is_exact = || {
+            let listed = listed_differences(&self.daemon)?;
+            eprintln!("{listed:?}");
+            let is_listed = |phrase: &&str| listed.iter().any(|line| line.contains(phrase));
+            (phrases.iter().all(is_listed) && phrases.len() == listed.len()).then_some(())
+        };
+        self.daemon.until(&format!("only {phrases:?}"), is_exact).await;
+        let [source, replica] = [&self.sources[0], &self.replica].map(definitions);
+        let others = unexplained(&self.daemon, &source, &replica);
+        assert!(others.is_empty(), "{others:?}");
     }
 
     /// Waits until `verify --schema` fails with this phrase, and returns what it printed.
@@ -308,4 +322,240 @@ async fn a_name_passes_between_a_plain_and_a_partitioned_table() {
     until_followed(&site.daemon).await;
     site.assert_same("TABLE t").await;
     site.assert_same_definitions();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn children_inherit_and_domains_keep_their_constraints() {
+    let site = Site::start("CREATE TABLE first (id int PRIMARY KEY)").await;
+    site.migrate(
+        "CREATE TABLE a (x int NOT NULL CHECK (x > 0)); CREATE TABLE b (y text);
+         CREATE TABLE c (z int) INHERITS (b, a); CREATE TABLE d (x int) INHERITS (c); INSERT INTO d VALUES ('y', 1, 2);
+         CREATE TABLE p (k int NOT NULL) PARTITION BY LIST (k); CREATE TABLE p_1 PARTITION OF p DEFAULT;
+         CREATE DOMAIN positive AS int CONSTRAINT sign CHECK (VALUE > 0); CREATE TABLE lists (n positive[]);
+         COMMENT ON CONSTRAINT sign ON DOMAIN positive IS 'above zero';
+         CREATE INDEX doubled ON first ((2 * id)); ALTER INDEX doubled ALTER 1 SET STATISTICS 9;
+         ALTER TABLE first CLUSTER ON doubled",
+).await;
+    site.migrate("ALTER TABLE b ADD CHECK (y <> '') NOT VALID").await;
+    site.assert_same_definitions();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_replaced_by_one_that_it_cannot_be_altered_into() {
+    let partitioned = |key: &str| {
+        format!(
+            "CREATE TABLE t (a {key}, b int) PARTITION BY LIST (a); CREATE TABLE part PARTITION OF t FOR VALUES IN ('1');
+             INSERT INTO t VALUES ('1', 2)"
+)
+    };
+    let plain = |columns: &str| format!("CREATE TABLE t ({columns}); INSERT INTO t VALUES (3, 4)");
+    let mut site = Site::start(&partitioned("int")).await;
+    let successors =
+        [partitioned("text"), plain("a int, b int"), plain("b int, a int"), partitioned("int")];
+    for successor in &successors {
+        site.migrate(&format!("DROP TABLE t; {successor}")).await;
+        site.assert_same("TABLE t").await;
+        site.assert_same_definitions();
+    }
+    site.daemon.kill();
+    for successor in &successors[..3] {
+        site.sources[0].execute(&format!("DROP TABLE t; {successor}")).await;
+    }
+    site.daemon.start();
+    until_followed(&site.daemon).await;
+    site.assert_same("TABLE t").await;
+    site.assert_same_definitions();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_snapshot_at_the_replica_delays_only_a_concurrent_build() {
+    let site = Site::start(
+        "CREATE TABLE large (id int PRIMARY KEY, body text); CREATE TABLE other (id int PRIMARY KEY);
+         INSERT INTO large SELECT n, repeat('x', 1000) FROM generate_series(1, 6000) n",
+).await;
+    let report = site.replica.connect().await;
+    report.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT").await.unwrap();
+    let source = &site.sources[0];
+    source.execute("CREATE INDEX ON large (length(body))").await;
+    site.replica
+        .until_rows("SELECT 1 FROM pg_stat_progress_create_index WHERE phase ~ 'old snapshots'")
+        .await;
+    source.execute("CREATE VIEW v AS TABLE other").await;
+    site.replica.until_rows("SELECT 1 FROM pg_views WHERE viewname = 'v'").await;
+    source.execute("ALTER TABLE large ADD n int DEFAULT 1; INSERT INTO other VALUES (1)").await;
+    site.replica.until_rows("TABLE other").await;
+    drop(report);
+    until_followed(&site.daemon).await;
+    site.assert_same_definitions();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_view_that_lacks_one_servers_values_is_reported() {
+    let sources = vec![Postgres::start().await, Postgres::start().await];
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, price int, new_price bigint);
+        INSERT INTO t VALUES (inet_server_port(), 100, 100); CREATE VIEW v AS SELECT id, new_price AS price FROM t";
+    let site = Site::start_with(sources, schema).await;
+    let swap = "ALTER TABLE t DROP price; ALTER TABLE t RENAME new_price TO price";
+    site.sources[0].execute(swap).await;
+    site.daemon
+        .until_status("the view", |status| {
+            status["replication"]["troubles"].to_string().contains("view")
+        })
+        .await;
+    site.sources[1].execute(swap).await;
+    until_followed(&site.daemon).await;
+    assert_eq!(site.replica.execute("SELECT sum(price) FROM v").await, ["200"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_tables_of_an_extension_wait_for_it() {
+    let site = Site::start("CREATE TABLE first (id int PRIMARY KEY)").await;
+    let migration = "CREATE EXTENSION postgis; INSERT INTO spatial_ref_sys (srid) VALUES (990000);
+        CREATE TABLE places (id int PRIMARY KEY, at geometry); INSERT INTO places VALUES (1, 'POINT(1 2)')";
+    site.sources[0].execute(migration).await;
+    let printed = site.until_difference("DROP TABLE").await;
+    site.daemon.until_green();
+    site.replica
+        .execute(printed.lines().find(|line| line.contains("CREATE EXTENSION")).unwrap())
+        .await;
+    until_followed(&site.daemon).await;
+    site.assert_same("SELECT ST_X(at) FROM places").await;
+    site.assert_same("SELECT count(*), max(srid) FROM spatial_ref_sys").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trigger_is_disabled_on_single_partitions() {
+    let site = Site::start(
+        "CREATE TABLE t (id int PRIMARY KEY) PARTITION BY LIST (id);
+         CREATE TABLE a PARTITION OF t FOR VALUES IN (1); CREATE TABLE b PARTITION OF t DEFAULT;
+         CREATE TRIGGER same BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()",
+    )
+    .await;
+    for migration in [
+        "ALTER TABLE a DISABLE TRIGGER same",
+        "ALTER TABLE t DISABLE TRIGGER same; ALTER TABLE b ENABLE TRIGGER same",
+    ] {
+        site.migrate(migration).await;
+        site.assert_same("SELECT tgrelid::regclass::text, tgenabled FROM pg_trigger WHERE tgname = 'same' ORDER BY 1").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn converting_a_column_cuts_no_value_short() {
+    let site = Site::start(
+        "CREATE UNLOGGED TABLE t (city char(3)); CREATE TABLE kept (id int PRIMARY KEY)",
+    )
+    .await;
+    site.replica
+        .execute("ALTER TABLE t ALTER city TYPE text; INSERT INTO t VALUES ('Zurich')")
+        .await;
+    site.until_difference("value too long").await;
+    assert_eq!(site.replica.execute("TABLE t").await, ["Zurich"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_keeps_no_default_that_only_its_parent_has() {
+    let site = Site::start("CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY LIST (id); CREATE TABLE a PARTITION OF t DEFAULT").await;
+    site.migrate("ALTER TABLE ONLY t ALTER n SET DEFAULT 1").await;
+    site.assert_same("SELECT count(*) FROM pg_attrdef WHERE adrelid = 'a'::regclass").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn columns_and_checks_are_inherited_or_local_as_at_the_source() {
+    // After the same statements, only the dump of version 18 shows that a child has its own NOT NULL.
+    let not_null = if source_programs() == replica_programs() { "NOT NULL" } else { "" };
+    // No plain CREATE TABLE gives a child its own column before an inherited one.
+    let family = |schema| {
+        format!(
+            "CREATE SCHEMA {schema}; SET LOCAL search_path = {schema};
+             CREATE TABLE c (); CREATE TABLE p (a int {not_null} CONSTRAINT positive CHECK (a > 0), twice text);
+             CREATE TABLE d (twice text, own int DEFAULT 1) INHERITS (p); CREATE TABLE e () INHERITS (d);
+             ALTER TABLE c ADD a int {not_null} CONSTRAINT positive CHECK (a > 0), ADD twice text, INHERIT p;
+             ALTER TABLE p ADD later int DEFAULT 2; ALTER TABLE ONLY d ALTER later DROP DEFAULT;
+             INSERT INTO e VALUES (1, 'x', 3, 4)"
+        )
+    };
+    let site = Site::start(&family("old")).await;
+    for migration in [
+        &family("new"),
+        "ALTER TABLE old.p RENAME later TO latest",
+        "ALTER TABLE old.e NO INHERIT old.d; ALTER TABLE old.e INHERIT old.d",
+    ] {
+        site.migrate(migration).await;
+        site.until_listed(&[]).await;
+    }
+    site.assert_same("TABLE old.e UNION ALL TABLE new.e").await;
+    assert!(!site.daemon.log().contains("copying table old.e again"), "{}", site.daemon.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn statistics_and_the_names_of_not_null_constraints_follow() {
+    let site = Site::start(
+        "CREATE ROLE app; CREATE TABLE t (a int NOT NULL, b int); ALTER TABLE t OWNER TO app;
+         CREATE STATISTICS first ON a, b FROM t; ALTER STATISTICS first OWNER TO app",
+    )
+    .await;
+    for migration in [
+        "CREATE STATISTICS second ON (a + b) FROM t; ALTER STATISTICS second OWNER TO app;
+         COMMENT ON STATISTICS second IS 'sum'; ALTER STATISTICS second SET STATISTICS 7",
+        "COMMENT ON STATISTICS second IS NULL; ALTER STATISTICS second SET STATISTICS -1;
+         ALTER STATISTICS second OWNER TO postgres; DROP STATISTICS first",
+        "ALTER TABLE t ALTER a DROP NOT NULL; ALTER TABLE t RENAME a TO c; ALTER TABLE t ALTER c SET NOT NULL",
+    ] {
+        site.migrate(migration).await;
+        site.until_listed(&[]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_does_not_follow_is_listed() {
+    let site = Site::start(
+        "CREATE TABLE p (id int NOT NULL, v int) PARTITION BY LIST (id);
+         CREATE TABLE a PARTITION OF p FOR VALUES IN (1); CREATE TABLE b PARTITION OF p DEFAULT;
+         CREATE TABLE log (id int); CREATE TABLE t (id int PRIMARY KEY); CREATE TYPE pair AS (id int)",
+    )
+    .await;
+    site.migrate(
+        "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.log VALUES (1); RETURN NULL; END';
+         CREATE TRIGGER note AFTER INSERT ON t FOR EACH ROW EXECUTE FUNCTION note();
+         CREATE RULE again AS ON INSERT TO t DO ALSO INSERT INTO log VALUES (2);
+         ALTER TABLE t ENABLE ALWAYS TRIGGER note, ENABLE REPLICA RULE again, ADD n int GENERATED ALWAYS AS IDENTITY;
+         CREATE FUNCTION nothing() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END';
+         CREATE EVENT TRIGGER audit ON sql_drop EXECUTE FUNCTION nothing();
+         ALTER TABLE log OF pair; REVOKE TRUNCATE ON log FROM postgres;
+         ALTER TABLE ONLY p ADD PRIMARY KEY (id); ALTER TABLE a ADD PRIMARY KEY (id);
+         ALTER INDEX p_pkey ATTACH PARTITION a_pkey; CREATE INDEX by_v ON ONLY p (v)",
+    )
+    .await;
+    // The key does not hold in the other partition yet.
+    site.migrate("INSERT INTO t VALUES (1); INSERT INTO b VALUES (2), (2)").await;
+    site.assert_same("TABLE log").await;
+    site.assert_same("TABLE b").await;
+    let lasting = [
+        r#"ENABLE ALWAYS of TRIGGER "note""#,
+        r#"ENABLE REPLICA of RULE "again""#,
+        r#"GENERATED ALWAYS of "n""#,
+        r#"event trigger "audit""#,
+        r#"the clause OF "public"."pair""#,
+        r#"the owner's privileges of "public"."log""#,
+    ];
+    let invalid = [r#"key "p_pkey" of"#, r#"index "by_v" of"#, r#"of INDEX "a_pkey""#];
+    site.until_listed(&[&lasting[..], &invalid].concat()).await;
+
+    let file = "SELECT pg_relation_filenode('a_pkey')";
+    let before = site.replica.execute(file).await;
+    site.migrate(
+        "DELETE FROM b; ALTER TABLE b ADD PRIMARY KEY (id); ALTER INDEX p_pkey ATTACH PARTITION b_pkey; DROP INDEX by_v",
+    )
+    .await;
+    site.until_listed(&lasting).await;
+    assert_eq!(site.replica.execute(file).await, before);
+
+    let family = "CREATE OPERATOR FAMILY loose USING hash";
+    let member = "ALTER OPERATOR FAMILY loose USING hash ADD OPERATOR 1 = (int, int)";
+    site.sources[0].execute(&format!("{family}; {member}")).await;
+    site.replica.execute(family).await;
+    site.until_listed(&[&lasting[..], &["the content of operator family"]].concat()).await;
+    site.replica.execute(member).await;
+    site.until_listed(&lasting).await;
 }

@@ -230,13 +230,14 @@ impl Daemon {
         lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
     }
 
-    /// Returns the process's resident memory in bytes.
+    /// Returns the process's resident memory in bytes, without the pages of its program. The kernel can evict
+    /// those, and a debug build has 80 MiB of them.
     pub fn resident(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))
             .expect("could not read the process's status");
         let line = status
             .lines()
-            .find_map(|line| line.strip_prefix("VmRSS:"))
+            .find_map(|line| line.strip_prefix("RssAnon:"))
             .expect("the status should include memory usage");
         let kib: u64 = line.trim().trim_end_matches(" kB").parse().expect("a number");
         kib << 10

@@ -370,6 +370,13 @@ impl Postgres {
         self.execute("SELECT pg_reload_conf()").await;
     }
 
+    /// Keeps copies from taking their snapshots, until the session is dropped.
+    pub async fn delay_copies(&self) -> Client {
+        let session = self.connect().await;
+        execute(&session, untorn_harness::server::DELAY_COPIES).await;
+        session
+    }
+
     /// Returns the name of the server's only permanent slot, which depends on the variant.
     pub async fn slot(&self) -> String {
         self.until_rows("SELECT slot_name FROM pg_replication_slots WHERE NOT temporary")
@@ -473,7 +480,7 @@ pub fn source_programs() -> PathBuf {
         .expect("PostgreSQL 15 is not installed; run: apt-get install postgresql-15")
 }
 
-pub(crate) fn replica_programs() -> PathBuf {
+pub fn replica_programs() -> PathBuf {
     std::env::var_os("UNTORN_TEST_PG_REPLICA").map_or_else(source_programs, PathBuf::from)
 }
 

@@ -1,8 +1,10 @@
 //! Schemas as `pg_dump` prints them, which is independent of how untorn reads them.
 
+use crate::daemon::Daemon;
 use crate::postgres::{Postgres, program, replica_programs, source_programs};
 use regex::{Captures, Regex};
-use std::collections::BTreeMap;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::process::Command;
 
@@ -60,7 +62,83 @@ pub fn definitions(server: &Postgres) -> BTreeMap<String, String> {
 pub fn try_definitions(server: &Postgres) -> io::Result<BTreeMap<String, String>> {
     let mut definitions: BTreeMap<String, String> = BTreeMap::new();
     for (heading, sql) in objects(&run_pg_dump(server)?) {
-        definitions.entry(heading).or_default().push_str(&sql);
+        let mut lines: Vec<&str> = sql.lines().collect();
+        // Privileges are listed in the order in which they were granted.
+        if heading.contains("; Type: ACL;") {
+            lines.sort_unstable();
+        }
+        definitions.entry(heading).or_default().push_str(&lines.join("\n"));
     }
     Ok(definitions)
+}
+
+/// The phrases with which `verify --schema` lists what does not follow by design, each with the types of
+/// pg_dump's entries that may then differ.
+const NOT_FOLLOWED: [(&str, &str); 14] = [
+    ("the inheritance of ", "TABLE,DEFAULT,CHECK CONSTRAINT"),
+    ("another order of parents", "TABLE"),
+    ("the name of NOT NULL ", "TABLE"),
+    ("the local copy of NOT NULL ", "TABLE"),
+    ("the clause OF ", "TABLE,DEFAULT"),
+    ("GENERATED ALWAYS of ", "SEQUENCE"),
+    ("ENABLE ALWAYS of ", "TRIGGER,RULE"),
+    ("ENABLE REPLICA of ", "TRIGGER,RULE"),
+    ("the attachment to ", "INDEX ATTACH"),
+    ("follows once it is valid", "INDEX,CONSTRAINT,COMMENT"),
+    ("the owner's privileges ", "ACL"),
+    ("the default privileges of ", "DEFAULT ACL"),
+    ("event trigger ", "EVENT TRIGGER,COMMENT"),
+    (
+        "create it by hand",
+        "OPERATOR FAMILY,OPERATOR CLASS,ACCESS METHOD,CONVERSION,PROCEDURAL LANGUAGE,TYPE,SHELL TYPE,CAST,\
+         FOREIGN TABLE,SERVER,FOREIGN DATA WRAPPER,TEXT SEARCH PARSER,TEXT SEARCH TEMPLATE,COMMENT",
+    ),
+];
+
+/// Returns what `verify --schema` lists, as lines, unless a migration holds a lock.
+pub fn listed_differences(daemon: &Daemon) -> Option<Vec<String>> {
+    let output = daemon.config_command(&["verify", "--schema", "--format=json"]);
+    let report: Value = serde_json::from_slice(&output.stdout).ok()?;
+    let line =
+        |found: &Value| ["object", "cause"].map(|key| found[key].as_str().unwrap()).join(": ");
+    Some(report["differences"].as_array()?.iter().map(line).collect())
+}
+
+/// Returns the headings of the [`definitions`] that differ, except those that `verify --schema` lists as not
+/// followed by design.
+pub fn unexplained(
+    daemon: &Daemon,
+    source: &BTreeMap<String, String>,
+    replica: &BTreeMap<String, String>,
+) -> BTreeSet<String> {
+    let mut headings: BTreeSet<String> = source.keys().chain(replica.keys()).cloned().collect();
+    headings.retain(|heading| source.get(heading) != replica.get(heading));
+    if !headings.is_empty() {
+        let listed = listed_differences(daemon).unwrap_or_default();
+        headings.retain(|heading| {
+            let sql = source.get(heading).or(replica.get(heading)).unwrap();
+            !listed.iter().any(|line| explains(line, heading, sql))
+        });
+    }
+    headings
+}
+
+fn explains(line: &str, heading: &str, sql: &str) -> bool {
+    let (name, rest) = heading.split_once("; Type: ").unwrap();
+    let (kind, _) = rest.split_once(';').unwrap();
+    let is_of_kind = |(phrase, kinds): &(&str, &str)| {
+        line.contains(phrase) && kinds.split(',').any(|known| known == kind)
+    };
+    // The heading of an identity has only the name of its sequence.
+    let name = match sql.split_once(" ADD GENERATED ") {
+        Some((column, _)) if kind == "SEQUENCE" => column,
+        _ => name,
+    };
+    NOT_FOLLOWED.iter().any(is_of_kind) && names(name).is_subset(&names(line))
+}
+
+/// Returns the words of a text, without SQL's keywords.
+fn names(text: &str) -> BTreeSet<&str> {
+    let words = text.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+    words.filter(|word| !word.chars().all(|letter| letter.is_ascii_uppercase())).collect()
 }

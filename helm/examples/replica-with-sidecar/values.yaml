@@ -8,20 +8,14 @@ storage: 50Gi
 untorn:
   shape: sidecar
   probes: { readiness: live }
+  init:
+    sources:
+      - { name: shard-a, urlSecret: { name: shard-a, key: url } }
+      - { name: shard-b, urlSecret: { name: shard-b, key: url } }
+    # If your database is PostgreSQL, name it here instead of in `config.replica`. Its URL has the
+    # name of a Service that selects the pod.
+    # replica: { name: reports, urlSecret: { name: reports, key: url } }
   config:
-    source:
-      kind: postgres
-      servers:
-        - name: shard-a
-          url: postgres://replicator@shard-a.example:5432/app?sslmode=verify-full
-          publication: untorn
-          slot: untorn_a
-          passwordSecret: { name: shard-a, key: password }
-        - name: shard-b
-          url: postgres://replicator@shard-b.example:5432/app?sslmode=verify-full
-          publication: untorn
-          slot: untorn_b
-          passwordSecret: { name: shard-b, key: password }
     replica:
       kind: grpc
       # The tablet server is in the same pod, so it is reached over loopback.

@@ -5,6 +5,7 @@
 //! a stalled applier must not look like a dead client. For this, `open` returns a future that the
 //! applier spawns.
 
+pub mod publication;
 pub mod tables;
 pub mod wal;
 
@@ -14,7 +15,7 @@ use std::any::Any;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use untorn_core::coordinator::{Notice, PublishedTable, RelationInfo, StreamTerms};
+use untorn_core::coordinator::{DropNote, Notice, PublishedTable, RelationInfo, StreamTerms};
 use untorn_core::flow::Retention;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{
@@ -134,12 +135,27 @@ pub trait Catalog: Send + Sync {
     }
 
     /// Announces the commits in the next batch that changed the schema. `is_changing` says that another
-    /// such transaction has begun to arrive.
+    /// such transaction has begun to arrive. Returns false if the source's catalog must be read, and
+    /// `are_visible` does not say that it shows them. The call must then be repeated once it does.
     async fn schema_changed(
         &self,
         _changes: &[SchemaChange],
         _is_changing: bool,
-    ) -> Result<(), SourceError> {
+        _are_visible: bool,
+    ) -> Result<bool, SourceError> {
+        Ok(true)
+    }
+
+    /// Waits until what notes have said about the [`publication::Publication`] is reported, or given up.
+    async fn tables_noted(&self) {}
+
+    /// Whether the replica's schema follows the sources'.
+    fn follows_schema(&self) -> bool {
+        false
+    }
+
+    /// Passes on the notes of transactions that the stream is about to deliver.
+    async fn dropped_columns(&self, _notes: &[DropNote]) -> Result<(), SourceError> {
         Ok(())
     }
 
@@ -234,6 +250,9 @@ pub trait SourceSnapshot: Send + Sync {
     fn bytes(&self, _table: &str) -> u64 {
         0
     }
+
+    /// Lets the columns outside a table's key be read as NULL.
+    fn omit_values(&mut self, _table: &str) {}
 
     /// Starts reading a table in up to this many ranges. Returns `None` if its rows must be decoded.
     async fn read_raw(
@@ -438,7 +457,7 @@ pub trait Source: Probe {
 
     /// With a common clock: returns the tablet's data as of this time.
     async fn snapshot_at(&self, _time: HybridTime) -> Result<Box<dyn SourceSnapshot>, SourceError> {
-        self.snapshot().await
+        self.snapshot(&[]).await
     }
 
     /// Returns the source of a stream that is not configured, but was announced by this source's
@@ -447,16 +466,17 @@ pub trait Source: Probe {
         None
     }
 
-    /// Takes a snapshot now. Its position is after the end of every transaction that was prepared
-    /// at the time of the call.
-    async fn snapshot(&self) -> Result<Box<dyn SourceSnapshot>, SourceError> {
+    /// Takes a snapshot of these tables. It follows the end of every transaction that had written to
+    /// them at the time of the call.
+    async fn snapshot(&self, _tables: &[String]) -> Result<Box<dyn SourceSnapshot>, SourceError> {
         Err(SourceError::Stop(
             format!("{} has nothing to copy: its stream carries everything", self.name()).into(),
         ))
     }
 
     /// Returns the publication's current tables, and a position that the server flushed after they
-    /// were read. Returns `None` for sources whose streams carry everything from the first record.
+    /// were read. Returns `None` for sources whose streams carry everything from the first record. It is
+    /// not called if there are [`Probe::tables`].
     async fn publication(&self) -> Result<Option<(Vec<PublishedTable>, OpId)>, SourceError> {
         Ok(None)
     }

@@ -1,6 +1,7 @@
 //! A source's table definitions, against which the replica is checked.
 
 use super::SourceError;
+use super::publication::Publication;
 use async_trait::async_trait;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,14 +22,16 @@ pub enum Absence {
 
 #[async_trait]
 pub trait SourceTables: Send + Sync {
-    /// Returns the currently published tables. The same `Arc` is returned while nothing changes.
+    fn publication(&self) -> &dyn Publication;
+
+    /// Returns the published tables: those of the last report while notes keep that current, and otherwise
+    /// what the catalog shows now. The same `Arc` is returned while nothing changes.
     async fn definitions(&self) -> Result<Arc<[TableDefinition]>, SourceError>;
 
-    /// Returns the last result of [`Self::definitions`] or [`super::Source::publication`], without
-    /// querying the server.
+    /// Returns the tables of the last report.
     fn last_definitions(&self) -> Option<Arc<[TableDefinition]>>;
 
-    /// The number of published tables whose updates and deletes the server rejects, as of that result.
+    /// The number of published tables whose updates and deletes the server rejects, as of the last reading.
     fn without_identity(&self) -> usize;
 
     /// How long ago a table was last seen with changed columns, in the stream or in those
@@ -37,6 +40,10 @@ pub trait SourceTables: Send + Sync {
 
     /// Returns why each of these tables has left the publication.
     async fn absences(&self, names: &[String]) -> Result<BTreeMap<String, Absence>, SourceError>;
+
+    /// Whether a note says that the last published table of this name was dropped. The server may have another
+    /// one by now, which only [`Self::absences`] can tell.
+    fn was_dropped(&self, name: &str) -> bool;
 
     /// Returns the problem to report when the publication has stopped sending some kinds of
     /// changes.

@@ -1,7 +1,9 @@
 //! Comparing the tables of a replica server with those of the sources.
 
+use super::TabletError;
 use crate::source::SchemaChange;
 use async_trait::async_trait;
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_core::coordinator::SourcePositions;
@@ -47,7 +49,8 @@ pub trait ReplicaSchema: Send + Sync {
     /// has been acted on.
     async fn save_layouts(&self) -> Result<(), Problem>;
 
-    /// Returns the problem for a table that no source has any more, if the replica still has it.
+    /// Returns the problem for a table that no source publishes any more, if the replica still has it. One
+    /// that follows another source's unpublished table only has to be empty.
     async fn leftover(&self, table: &str) -> Result<Option<Problem>, Problem>;
 
     /// Returns the problem for the rows of a source that has dropped a table, if the replica still has
@@ -97,13 +100,52 @@ pub enum Readiness {
     Unknown,
 }
 
+/// One of the maps that are stored for a source server. The discriminants are stored, and never change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub enum RecordKind {
+    Publication = 1,
+    /// This and the following belong to the replica: see its `follow::stored`.
+    Header = 2,
+    Unit = 3,
+    PublishedTable = 4,
+    DueSchemas = 5,
+}
+
 #[async_trait]
 pub trait SchemaFollower: Send + Sync {
-    /// Records that a server's stream is being opened, and may repeat transactions.
-    fn restart_notes(&self, server: &str);
+    /// Changes records atomically and durably, in the staging store. `None` deletes one. The records
+    /// of a server are deleted when it is removed from the configuration.
+    async fn save_records(
+        &self,
+        server: &str,
+        kind: RecordKind,
+        changes: Vec<(u64, Option<Bytes>)>,
+    ) -> Result<(), TabletError>;
+
+    /// Returns what [`Self::save_records`] has stored. Neither needs the replica's server.
+    async fn load_records(
+        &self,
+        server: &str,
+        kind: RecordKind,
+    ) -> Result<BTreeMap<u64, Bytes>, TabletError>;
+
+    /// Records that a server's stream is being opened, and will send the transactions after this WAL
+    /// position. Returns what the earlier ones have changed, if they still await [`Readiness::Due`].
+    async fn restart_notes(
+        &self,
+        server: &str,
+        after: u64,
+    ) -> Result<Option<NotedChange>, TabletError>;
+
+    /// Durably forgets a server's schema, because its stream is about to skip transactions.
+    async fn forget_notes(&self, server: &str, cause: &str) -> Result<(), TabletError>;
+
+    /// Records that the stream is open, and its server is the expected one.
+    async fn resume_notes(&self, server: &str) -> Result<(), TabletError>;
 
     /// Passes on the definitions of transactions that a stream is about to report. They are decided
-    /// at or after `position`.
+    /// at or after `position`. [`Self::save_notes`] must complete before that report.
     fn add_notes(
         &self,
         server: &str,
@@ -111,18 +153,28 @@ pub trait SchemaFollower: Send + Sync {
         changes: &[SchemaChange],
     ) -> NotedChange;
 
-    /// Like [`Self::catch_up_with_rows`], with the definitions of [`Self::add_notes`].
-    fn catch_up_with_notes(
+    /// Makes the definitions durable. May be canceled and repeated.
+    async fn save_notes(&self) -> Result<(), TabletError>;
+
+    /// Records how far these open streams are durably decided, while no schema change is awaited.
+    async fn advance_notes(&self, reached: &SourcePositions) -> Result<(), TabletError>;
+
+    /// Like [`Self::catch_up_with_rows`], with the definitions of [`Self::add_notes`]. The position
+    /// must be durable. `published` is `None` until every publication has been read.
+    async fn catch_up_with_notes(
         &self,
         decided: &DecidedRows,
-        published: &[Arc<[TableDefinition]>],
+        published: Option<&[Arc<[TableDefinition]>]>,
     ) -> Readiness;
 
     /// Returns the version of the sources' schemas, and whether the replica has been migrated to it.
     async fn version(&self) -> Result<(u64, bool), Problem>;
 
-    /// The number of indexes and constraints that are being built. Meanwhile, a migration only
-    /// revokes privileges.
+    /// Whether a known change of the sources' schemas has removed or moved rows or values, so that their
+    /// transactions would be torn without it.
+    async fn has_moved_rows(&self) -> Result<bool, Problem>;
+
+    /// The number of indexes and constraints that are being built.
     fn builds(&self) -> usize;
 
     /// Like [`Self::catch_up`], but in the transaction that ends a hold at or after `position`.
@@ -141,15 +193,11 @@ pub trait SchemaFollower: Send + Sync {
         published: &[Arc<[TableDefinition]>],
     ) -> Result<(), Problem>;
 
-    /// Deletes the rows of a source that has dropped a table. The rows must record their server.
-    async fn delete_leftover_rows(&self, table: &str, source: &str) -> Result<(), Problem>;
-
-    /// Empties a table that its only source has dropped, if it must remain for another source that does not
-    /// publish it. Returns whether it did.
-    async fn empty_unpublished(&self, table: &str, source: &str) -> Result<bool, Problem>;
-
     /// Returns whose lock a migration or a build waits for, while rows continue.
     fn lock_conflict(&self) -> Option<Problem>;
+
+    /// Returns why roles have other access to an object than at the sources.
+    fn access_problem(&self) -> Option<Problem>;
 
     /// Summarizes what still differs.
     fn warning(&self) -> Option<String>;

@@ -57,6 +57,8 @@ pub(crate) enum LeaderCommand {
         puller: PullerId,
         flushed: OpId,
         tables: Vec<PublishedTable>,
+        /// See [`untorn_core::coordinator::PullerTables::is_newest`].
+        is_newest: bool,
         reply: Reply<Vec<String>>,
     },
     CopyStarted {

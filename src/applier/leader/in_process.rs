@@ -9,8 +9,8 @@ use untorn_api::leader::{
 };
 use untorn_api::proto::transaction::{self as pb, TransactionRecord};
 use untorn_core::coordinator::{
-    Coordinator, Notice, NoticeResult, Outcome, PublishedTable, RelationInfo, Report, Rewrite,
-    RewriteNote, TableNames, TransactionStatus,
+    Coordinator, DropNote, Notice, NoticeResult, Outcome, PublishedTable, RelationInfo, Report,
+    Rewrite, RewriteNote, TableNames, TransactionStatus,
 };
 use untorn_core::record::{
     Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema, TransactionId,
@@ -46,6 +46,15 @@ impl TransactionLeader for LeaderHandle {
         self.update(|coordinator, now| coordinator.handle_schema_change(now)).await
     }
 
+    async fn dropped_columns(
+        &self,
+        stream: SourceTabletId,
+        notes: Vec<DropNote>,
+    ) -> Result<(), LeaderError> {
+        self.update(move |coordinator, now| coordinator.handle_dropped_columns(now, stream, &notes))
+            .await
+    }
+
     async fn truncated(
         &self,
         stream: SourceTabletId,
@@ -74,6 +83,40 @@ impl TransactionLeader for LeaderHandle {
         .await
     }
 
+    async fn has_unfinished_copies(&self, stream: SourceTabletId) -> Result<bool, LeaderError> {
+        self.query(move |coordinator, _| coordinator.has_unfinished_copies(stream)).await
+    }
+
+    async fn has_published(
+        &self,
+        stream: SourceTabletId,
+        tables: Vec<PublishedTable>,
+    ) -> Result<bool, LeaderError> {
+        self.query(move |coordinator, _| coordinator.has_published(stream, &tables)).await
+    }
+
+    async fn needs_copy(
+        &self,
+        stream: SourceTabletId,
+        table: &str,
+        base: HybridTime,
+    ) -> Result<bool, LeaderError> {
+        let table = table.to_owned();
+        self.query(move |coordinator, _| coordinator.is_copying(stream, &table, base)).await
+    }
+
+    async fn key_copies(
+        &self,
+        stream: SourceTabletId,
+        mut tables: Vec<String>,
+    ) -> Result<Vec<String>, LeaderError> {
+        self.query(move |coordinator, _| {
+            tables.retain(|table| coordinator.copies_only_keys(stream, table));
+            tables
+        })
+        .await
+    }
+
     async fn slot(&self, puller: PullerId, slot: CreatedSlot) -> Result<HybridTime, LeaderError> {
         self.request(|reply| LeaderCommand::Slot { puller, slot, reply }).await
     }
@@ -84,7 +127,30 @@ impl TransactionLeader for LeaderHandle {
         flushed: OpId,
         tables: Vec<PublishedTable>,
     ) -> Result<Vec<String>, LeaderError> {
-        self.request(|reply| LeaderCommand::Published { puller, flushed, tables, reply }).await
+        self.request(|reply| LeaderCommand::Published {
+            puller,
+            flushed,
+            tables,
+            is_newest: true,
+            reply,
+        })
+        .await
+    }
+
+    async fn passed(
+        &self,
+        puller: PullerId,
+        flushed: OpId,
+        tables: Vec<PublishedTable>,
+    ) -> Result<Vec<String>, LeaderError> {
+        self.request(|reply| LeaderCommand::Published {
+            puller,
+            flushed,
+            tables,
+            is_newest: false,
+            reply,
+        })
+        .await
     }
 
     async fn copy_begun(

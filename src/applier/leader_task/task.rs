@@ -29,7 +29,8 @@ use untorn_api::leader::{
 use untorn_api::metrics::{CAUSE, STATUS, STREAM, TRANSACTIONS_FINISHED, WAITED};
 use untorn_api::txn_log::Snapshot;
 use untorn_core::coordinator::{
-    CommitOrder, Coordinator, Decided, MarkerError, Output, Promise, Refused, Report, Work,
+    CommitOrder, Coordinator, Decided, MarkerError, Output, Promise, PullerTables, Refused, Report,
+    Work,
 };
 use untorn_core::planted::{Bug, planted};
 use untorn_core::problem::Problem;
@@ -570,10 +571,12 @@ impl LeaderTask {
                 puller: PullerId { stream, epoch },
                 flushed,
                 tables,
+                is_newest,
                 reply,
             } => {
-                let promised =
-                    self.coordinator.handle_published(now, stream, epoch, flushed, &tables);
+                let tables =
+                    PullerTables { stream, puller: epoch, flushed, tables: &tables, is_newest };
+                let promised = self.coordinator.handle_tables(now, tables);
                 if promised.is_ok() {
                     self.pullers.send_modify(|pullers| {
                         pullers.published.insert(stream, now);

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_api::leader::{LeaderError, LeftOut, PullerId, TransactionLeader};
 use untorn_api::source::{Catalog, SchemaChange, SourceError};
-use untorn_api::tablet::TabletLeader;
 use untorn_api::tablet::schema::{NotedChange, SchemaFollower};
-use untorn_core::coordinator::{RelationInfo, Rewrite, RewriteNote};
+use untorn_api::tablet::{TabletError, TabletLeader};
+use untorn_core::coordinator::{DropNote, RelationInfo, Rewrite, RewriteNote};
 use untorn_core::problem::Problem;
 use untorn_core::record::{Column, LogPosition, OpId, TableId, TableSchema};
 
@@ -37,18 +37,51 @@ impl LeaderCatalog {
         Self { leader, puller, context, replica: None, announced: Mutex::default() }
     }
 
-    /// Makes it pass on the notes of a stream that is being opened.
-    pub(crate) fn with_notes_for(mut self, tablets: &[Tablet]) -> Self {
+    /// Makes it pass on the notes of a stream that is being opened after this position.
+    pub(crate) async fn with_notes_for(
+        mut self,
+        tablets: &[Tablet],
+        after: OpId,
+    ) -> Result<Self, SourceError> {
         self.replica = tablets.first().map(|tablet| Arc::clone(&tablet.leader));
-        if let Some(follower) = self.follower() {
-            follower.restart_notes(&self.context.name);
+        let StreamContext { name, notes, reports, source, .. } = &*self.context;
+        // The stream's first notes need the tables that were saved.
+        self.tables_noted().await;
+        let pending = match self.follower() {
+            Some(follower) => follower.restart_notes(name, after.term).await.map_err(not_stored)?,
+            None => None,
+        };
+        let has_tables = source.tables().is_some_and(|tables| tables.publication().is_current());
+        if pending == Some(NotedChange::Tables) && !has_tables {
+            notes.require_report(reports.require());
         }
-        self.context.notes.close(false);
-        self
+        notes.close(false);
+        if pending.is_some() {
+            notes.examine_again();
+        }
+        Ok(self)
+    }
+
+    /// Call it before the transaction log lets the stream skip transactions.
+    pub(crate) async fn forget_notes(&self, cause: &str) -> Result<(), SourceError> {
+        let Some(follower) = self.follower() else { return Ok(()) };
+        follower.forget_notes(&self.context.name, cause).await.map_err(not_stored)
+    }
+
+    /// Call it once the stream is open.
+    pub(crate) async fn resume_notes(&self) -> Result<(), SourceError> {
+        let Some(follower) = self.follower() else { return Ok(()) };
+        follower.resume_notes(&self.context.name).await.map_err(not_stored)
     }
 
     fn follower(&self) -> Option<&dyn SchemaFollower> {
         self.replica.as_ref()?.schema()?.follower()
+    }
+
+    /// Returns whether the leader has received a report of the publication that was read after this call.
+    async fn wait_for_report(&self) -> bool {
+        self.context.progress().publication_error.is_none()
+            && self.context.reports.wait_for_new().await
     }
 
     async fn begin_schema_change(&self) -> Result<LogPosition, SourceError> {
@@ -66,13 +99,13 @@ impl Catalog for LeaderCatalog {
         mut relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, SourceError> {
         let StreamContext { reports, source, .. } = &*self.context;
-        let relation = relation_info.as_ref().map(|info| info.relation);
-        let is_streamed = relation.is_some() && source.tables().is_some();
+        let is_streamed = relation_info.is_some() && source.tables().is_some();
         let mut is_reported = false;
-        if let Some(relation) =
-            relation.filter(|_| is_streamed && self.context.progress().publication_error.is_none())
-        {
-            is_reported = reports.wait_if_unknown(name, relation, &columns).await;
+        if is_streamed && let Some(info) = &relation_info {
+            // A column that replaces the last one of its table leaves the description as it was.
+            let needs_report = !info.passed_drops.unreported.is_empty()
+                || reports.is_unknown(name, info.relation, &columns);
+            is_reported = needs_report && (info.is_reported || self.wait_for_report().await);
         }
         // The leader finds a stream's table by its OID, which a copy does not pass.
         let names = reports.names();
@@ -98,8 +131,9 @@ impl Catalog for LeaderCatalog {
         &self,
         changes: &[SchemaChange],
         is_changing: bool,
-    ) -> Result<(), SourceError> {
-        let StreamContext { name, notes, reports, .. } = &*self.context;
+        are_visible: bool,
+    ) -> Result<bool, SourceError> {
+        let StreamContext { name, notes, reports, source, .. } = &*self.context;
         let end = changes.last().map(|change| change.end);
         let known = self.announced.lock().filter(|(announced, _)| *announced == end);
         let noted = match known {
@@ -112,27 +146,61 @@ impl Catalog for LeaderCatalog {
                 noted
             }
         };
+        if let Some(follower) = self.follower() {
+            follower.save_notes().await.map_err(not_stored)?;
+            self.context.note_stored_definitions();
+        }
+        let is_reported = |change: &SchemaChange| {
+            source
+                .tables()
+                .is_some_and(|tables| tables.publication().is_reported(change.xid, change.end))
+        };
         let definitions = match noted {
             None => "not followed",
             Some(NotedChange::Definitions) => "from the stream",
-            Some(NotedChange::Tables) => {
-                let is_readable = self.context.progress().publication_error.is_none();
-                if !(is_readable && reports.wait_for_new().await) {
-                    notes.require_report(reports.request());
-                }
+            Some(NotedChange::Tables) if changes.iter().all(is_reported) => {
                 reports.end_wait();
                 "from the stream"
             }
+            Some(NotedChange::Tables | NotedChange::Undescribed) if !are_visible => {
+                return Ok(false);
+            }
+            Some(NotedChange::Tables) => {
+                if !self.wait_for_report().await {
+                    notes.require_report(reports.require());
+                }
+                reports.end_wait();
+                "from the stream, and its tables from the publication"
+            }
             Some(NotedChange::Undescribed) => {
-                notes.require_report(reports.request());
+                notes.require_report(reports.require());
                 "from the catalog"
             }
         };
         if !is_changing {
             notes.close(matches!(noted, Some(NotedChange::Definitions | NotedChange::Tables)));
         }
-        tracing::info!(parent: None, stream = name, definitions, "a transaction changed the schema");
-        Ok(())
+        for SchemaChange { xid, .. } in changes {
+            tracing::info!(parent: None, stream = name, xid, definitions, "a transaction changed the schema");
+        }
+        Ok(true)
+    }
+
+    async fn tables_noted(&self) {
+        if self.follows_schema() {
+            self.context.noted_tables.wait().await;
+        }
+    }
+
+    fn follows_schema(&self) -> bool {
+        self.follower().is_some()
+    }
+
+    async fn dropped_columns(&self, notes: &[DropNote]) -> Result<(), SourceError> {
+        self.leader
+            .dropped_columns(self.puller.stream, notes.to_vec())
+            .await
+            .map_err(to_source_error)
     }
 
     async fn truncated(&self, tables: &[TableId]) -> Result<(), SourceError> {
@@ -147,9 +215,7 @@ impl Catalog for LeaderCatalog {
         let reports = &self.context.reports;
         let rewrite = if !is_committed {
             Rewrite::Uncommitted
-        } else if self.context.progress().publication_error.is_none()
-            && reports.wait_for_new().await
-        {
+        } else if self.wait_for_report().await {
             Rewrite::Reported
         } else {
             Rewrite::Committed
@@ -160,9 +226,7 @@ impl Catalog for LeaderCatalog {
     }
 
     async fn refresh(&self) {
-        if self.context.progress().publication_error.is_none() {
-            self.context.reports.wait_for_new().await;
-        }
+        self.wait_for_report().await;
         self.context.reports.end_wait();
     }
 
@@ -176,6 +240,10 @@ impl Catalog for LeaderCatalog {
             LeftOut { table: table.to_owned(), end, cause: cause.clone(), requests_copy };
         self.leader.leave_out(self.puller, left_out).await.map_err(to_source_error)
     }
+}
+
+fn not_stored(error: TabletError) -> SourceError {
+    SourceError::Retry(format!("could not store the definitions: {error}").into())
 }
 
 fn to_source_error(error: LeaderError) -> SourceError {

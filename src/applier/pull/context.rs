@@ -1,5 +1,6 @@
 //! The per-stream state that the applier's tasks share.
 
+use super::noted_tables::NotedTables;
 use super::notes::Announcements;
 use super::progress::{CopyProgress, CopyProgressGuard, StreamProgress};
 use super::publication::PublicationReports;
@@ -20,6 +21,7 @@ pub(crate) struct StreamContext {
     pub(crate) name: String,
     pub(crate) source: Arc<dyn Source>,
     pub(super) reports: PublicationReports,
+    pub(super) noted_tables: NotedTables,
     pub(crate) notes: Announcements,
     /// Locked while the source's sequences are read and recorded, so that older values never replace newer ones.
     pub(crate) sequence_turn: tokio::sync::Mutex<()>,
@@ -39,6 +41,8 @@ pub(crate) struct StreamContext {
     retry: Notify,
     checks_requested: AtomicU64,
     pulled: AtomicBool,
+    /// Whether the replica has stored definitions for the stream's next batch.
+    has_stored_definitions: AtomicBool,
     /// Whether another process's puller owns the stream.
     elsewhere: AtomicBool,
 }
@@ -61,6 +65,7 @@ impl StreamContext {
             progress: Mutex::default(),
             sequence_turn: tokio::sync::Mutex::default(),
             reports: PublicationReports::default(),
+            noted_tables: NotedTables::default(),
             notes: Announcements::default(),
             not_running: Mutex::default(),
             reply: Mutex::default(),
@@ -73,6 +78,7 @@ impl StreamContext {
             retry: Notify::new(),
             checks_requested: AtomicU64::new(0),
             pulled: AtomicBool::new(false),
+            has_stored_definitions: AtomicBool::new(false),
             elsewhere: AtomicBool::new(false),
         }
     }
@@ -91,9 +97,14 @@ impl StreamContext {
         update(&mut self.progress.lock());
     }
 
-    pub(crate) fn record_publication_read(&self, at: HybridTime) {
+    /// Records that the leader knows the publication at the stream's position, as of `now`. `read_at` is when the
+    /// reading began that it has just acted on.
+    pub(crate) fn record_publication(&self, now: HybridTime, read_at: Option<HybridTime>) {
         self.update_progress(|progress| {
-            (progress.publication_read_at, progress.publication_error) = (Some(at), None)
+            progress.publication_known_at = progress.publication_known_at.max(Some(now));
+            if read_at.is_some() {
+                progress.publication_read_at = read_at;
+            }
         });
     }
 
@@ -146,6 +157,15 @@ impl StreamContext {
     /// Whether the leader or the replica has yet to learn something about a schema change.
     pub(crate) fn is_announcing(&self) -> bool {
         self.notes.is_incomplete(self.reports.reported())
+    }
+
+    pub(super) fn note_stored_definitions(&self) {
+        self.has_stored_definitions.store(true, Ordering::Release);
+    }
+
+    /// Whether [`Self::note_stored_definitions`] has been called since the last call.
+    pub(super) fn take_stored_definitions(&self) -> bool {
+        self.has_stored_definitions.swap(false, Ordering::AcqRel)
     }
 
     /// Returns how often [`Self::request_check`] has been called.

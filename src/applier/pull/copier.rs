@@ -67,6 +67,8 @@ pub(super) struct SnapshotCopy<'a> {
     pub(super) snapshot: Box<dyn SourceSnapshot>,
     /// The snapshot has the tables under the server's names.
     pub(super) names: Arc<TableNames>,
+    /// The tables of which only the keys are read.
+    only_keys: Vec<String>,
     base: HybridTime,
     opened: Arc<StreamOpened>,
     pub(super) tablets: Vec<Tablet>,
@@ -89,6 +91,7 @@ impl Copier {
         tokio::select! {
             exit = self.run_rounds(seed) => exit,
             exit = Box::pin(self.report_publication_meanwhile()) => Err(exit),
+            exit = Box::pin(self.report_notes_meanwhile()) => Err(exit),
             () = drain_requested(&mut draining) => Ok(()),
         }
     }
@@ -165,7 +168,10 @@ impl Copier {
             async move { leader.copy_begun(puller, tables).await }.boxed()
         });
         let base = base.await?;
-        let snapshot = self.context.source.snapshot().await?;
+        let names = self.context.reports.names();
+        let at_source: Vec<String> =
+            requested.iter().map(|table| names.at_source(table).to_owned()).collect();
+        let snapshot = self.context.source.snapshot(&at_source).await?;
         self.copy(opened, base, snapshot, requested).await
     }
 
@@ -234,15 +240,19 @@ impl Copier {
         &self,
         opened: Arc<StreamOpened>,
         base: HybridTime,
-        snapshot: Box<dyn SourceSnapshot>,
+        mut snapshot: Box<dyn SourceSnapshot>,
         tables: Vec<String>,
     ) -> Result<NextRound, SessionError> {
         let parallel = self.options.parallel.max(1);
+        let names = self.context.reports.names();
+        let only_keys = self.leader.key_copies(opened.stream, tables.clone()).await?;
+        only_keys.iter().for_each(|table| snapshot.omit_values(names.at_source(table)));
         let copy = SnapshotCopy {
             parallel,
             connections: Semaphore::new(parallel),
             copier: self,
-            names: self.context.reports.names(),
+            names,
+            only_keys,
             base,
             tablets: self.tablets.resolve(&opened.map).map_err(SessionError::Stop)?,
             router: Router::new(opened.map.clone()),
@@ -254,7 +264,9 @@ impl Copier {
         for table in &tables {
             let name = copy.names.at_source(table);
             let found = copy.snapshot.tables().iter().find(|known| known.published.name == name);
-            self.context.copy_progress().begin_table(table, found.and_then(|table| table.estimate));
+            let estimate = found.and_then(|table| table.estimate);
+            let rows = if copy.has_only_keys(table) { Some(0) } else { estimate };
+            self.context.copy_progress().begin_table(table, rows);
         }
         self.context.copy_progress().interrupted.clear();
         let is_logged = AtomicBool::new(false);
@@ -342,10 +354,33 @@ impl SnapshotCopy<'_> {
         Ok(sent.iter().sum())
     }
 
+    /// Returns once the leader would ignore this copy, because it has requested another.
+    async fn superseded(&self, table: &str) {
+        loop {
+            sleep(Duration::from_millis(PUBLICATION_POLL_MS)).await;
+            let is_needed =
+                self.copier.leader.needs_copy(self.opened.stream, table, self.base).await;
+            if matches!(is_needed, Ok(false)) {
+                return;
+            }
+        }
+    }
+
     async fn table(&self, table: &str) -> Result<(), SessionError> {
-        let copied = match self.copy_directly(table).await? {
-            Some(rows) => rows,
-            None => self.copy_rows(table).await?,
+        let copy = async {
+            match self.copy_directly(table).await? {
+                Some(rows) => Ok(rows),
+                None => self.copy_rows(table).await,
+            }
+        };
+        let copied = tokio::select! {
+            biased;
+            copied = copy => copied?,
+            () = self.superseded(table) => {
+                info!(parent: None, stream = %self.copier.context.name, table, "abandoned an outdated copy");
+                self.copier.context.wake_copier();
+                return Ok(());
+            }
         };
         let snapshot: OpId = self.snapshot.position();
         let done =
@@ -355,18 +390,24 @@ impl SnapshotCopy<'_> {
             async move { leader.copied(puller, done).await }.boxed()
         });
         reported.await?;
-        info!(
-            parent: None,
-            stream = %self.copier.context.name,
-            table,
-            rows = copied,
-            "finished copying a table"
-        );
+        let stream = &self.copier.context.name;
+        if self.has_only_keys(table) {
+            info!(parent: None, %stream, table, keys = copied, "finished reading a table's keys");
+        } else {
+            info!(parent: None, %stream, table, rows = copied, "finished copying a table");
+        }
         Ok(())
+    }
+
+    fn has_only_keys(&self, table: &str) -> bool {
+        self.only_keys.iter().any(|name| name == table)
     }
 
     /// Counts copied rows of a table, and periodically logs the progress of all copies.
     pub(super) fn add_rows(&self, table: &str, rows: u64) {
+        if self.has_only_keys(table) {
+            return;
+        }
         let name = &self.copier.context.name;
         counter!(STREAM_COPIED_ROWS, STREAM => name.clone()).increment(rows);
         let mut progress = self.copier.context.copy_progress();

@@ -12,6 +12,7 @@ mod context;
 mod copier;
 mod direct_copy;
 mod heartbeat;
+mod noted_tables;
 mod notes;
 mod pacing;
 mod progress;

@@ -56,11 +56,20 @@ impl Announcements {
         }
     }
 
+    /// Has the changes examined that were announced before the stream was opened again.
+    pub(super) fn examine_again(&self) {
+        self.arrived.notify_one();
+    }
+
     /// Whether the leader or the replica may lack something about a change. `reported` is the last
     /// request for which the leader has received a report.
     pub(super) fn is_incomplete(&self, reported: u64) -> bool {
         let state = self.state.lock();
         state.is_open || reported < state.report
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.state.lock().is_open
     }
 
     pub(crate) async fn arrived(&self) {

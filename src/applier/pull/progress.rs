@@ -34,7 +34,10 @@ pub struct StreamProgress {
     pub wal_retained: Option<u64>,
     /// The start time of the last publication read that the leader has acted on.
     pub publication_read_at: Option<HybridTime>,
-    /// Why the next read failed.
+    /// The last time at which the leader was found to know the publication at the stream's position. While
+    /// the stream lags, its notes vouch for that, and newer reads are held back.
+    pub publication_known_at: Option<HybridTime>,
+    /// Why the last read failed.
     pub publication_error: Option<Problem>,
     /// The copies in progress.
     pub copy: CopyProgress,

@@ -2,11 +2,13 @@
 //!
 //! That happens periodically, and before the stream sends changes that the last report does not
 //! explain. So a new table is visible before its first row arrives, and a hold begins before the
-//! first row with new columns.
+//! first row with new columns. `noted_tables` reports what the stream itself says about its tables.
 
 use super::copier::Copier;
 use crate::exit::{ExitReason, SessionError};
-use crate::limits::{PUBLICATION_POLL_MS, PUBLICATION_WAIT};
+use crate::limits::{
+    HELD_READING_ATTEMPTS, HELD_READING_POLL, PUBLICATION_POLL_MS, PUBLICATION_WAIT,
+};
 use futures::FutureExt;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
@@ -15,19 +17,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{debug, info};
-use untorn_api::leader::{CopyFinished, StreamOpened};
+use untorn_api::leader::{CopyFinished, StreamOpened, StreamState};
 use untorn_api::source::SourceError;
+use untorn_api::source::publication::{Publication, Report};
+use untorn_api::source::tables::SourceTables;
 use untorn_api::tablet::CopyBatch;
 use untorn_core::coordinator::{CommitOrder, PublishedTable, TableNames};
 use untorn_core::definition::TableDefinition;
-use untorn_core::record::{Column, OpId, XidSnapshot};
+use untorn_core::record::{Column, HybridTime, OpId, XidSnapshot};
 
 /// What a stream and its copier share about these reports.
 #[derive(Default)]
 pub(super) struct PublicationReports {
-    /// Locked during a report, so that an older reading never follows a newer one.
+    /// Locked from the start of a reading until its report, so that an older one never follows a newer one.
+    reading: tokio::sync::Mutex<()>,
+    /// Locked during any report. One from notes need not wait for a distant server.
     lock: tokio::sync::Mutex<()>,
     last: Mutex<Reported>,
     /// The number of reports that have been requested, and how many of those have ended.
@@ -38,6 +44,8 @@ pub(super) struct PublicationReports {
     wait: Mutex<Option<(u64, Instant)>>,
     /// The newest request for which the leader has received a report.
     reported: AtomicU64,
+    /// The newest request whose reading must not be held back.
+    required: AtomicU64,
     /// See [`untorn_api::leader::TransactionLeader::table_names`].
     names: Mutex<(Arc<TableNames>, u64)>,
 }
@@ -51,17 +59,9 @@ struct Reported {
 }
 
 impl PublicationReports {
-    /// Waits for a new report, unless the last one had the table as the stream describes it. Returns
-    /// whether a new one was made.
-    pub(super) async fn wait_if_unknown(
-        &self,
-        name: &str,
-        relation: u32,
-        columns: &[Column],
-    ) -> bool {
-        let is_unknown =
-            self.wait.lock().is_some() || !self.last.lock().has(name, relation, columns);
-        is_unknown && self.wait_for_new().await
+    /// Whether the last report lacked the table as the stream describes it, when the stream's call began.
+    pub(super) fn is_unknown(&self, name: &str, relation: u32, columns: &[Column]) -> bool {
+        self.wait.lock().is_some() || !self.last.lock().has(name, relation, columns)
     }
 
     /// Returns the tables that had another name in the last report than in the transaction log.
@@ -75,12 +75,27 @@ impl PublicationReports {
         *self.requested.borrow()
     }
 
+    /// Like [`Self::request`], for a reading that is reported even if it is ahead of the stream.
+    pub(super) fn require(&self) -> u64 {
+        let mut request = 0;
+        self.requested.send_modify(|count| {
+            *count += 1;
+            request = *count;
+            self.required.store(request, Ordering::Release);
+        });
+        request
+    }
+
+    pub(super) async fn lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.lock.lock().await
+    }
+
     /// Returns whether the leader has received a report that was read after this call.
     pub(super) async fn wait_for_new(&self) -> bool {
         let (request, deadline) = *self
             .wait
             .lock()
-            .get_or_insert_with(|| (self.request(), Instant::now() + PUBLICATION_WAIT));
+            .get_or_insert_with(|| (self.require(), Instant::now() + PUBLICATION_WAIT));
         timeout_at(deadline, self.served.subscribe().wait_for(|served| *served >= request))
             .await
             .ok();
@@ -100,10 +115,9 @@ impl PublicationReports {
 impl Reported {
     fn has(&self, name: &str, relation: u32, columns: &[Column]) -> bool {
         let found = self.tables.get(name).filter(|(known, _)| *known == relation);
-        found.and_then(|(_, index)| self.definitions.get(*index)).is_some_and(|definition| {
-            let known = definition.logged_columns().map(|column| (&column.name, &column.type_name));
-            known.eq(columns.iter().map(|column| (&column.name, &column.type_name)))
-        })
+        found
+            .and_then(|(_, index)| self.definitions.get(*index))
+            .is_some_and(|definition| definition.logged_columns().eq(columns))
     }
 }
 
@@ -147,37 +161,110 @@ impl Copier {
         &self,
         opened: &StreamOpened,
     ) -> Result<Option<Vec<String>>, SessionError> {
-        let _lock = self.context.reports.lock.lock().await;
-        let read_at = self.clock.now();
-        let request = *self.context.reports.requested.borrow();
-        let (tables, flushed) = match self.context.source.publication().await {
-            Ok(Some(published)) => published,
-            Ok(None) => return Ok(None),
-            // For example, tables that cannot be told apart. The stream itself may continue.
-            Err(error @ SourceError::Stop(_)) => return Err(error.into()),
-            Err(error) => {
-                // The stream's own connection reports the same error as a warning.
-                debug!(parent: None, stream = %self.context.name, %error, "could not read the publication");
-                self.context.update_progress(|progress| {
-                    progress.publication_error = Some(error.into_problem())
-                });
-                return Ok(Some(Vec::new()));
+        let reports = &self.context.reports;
+        let _reading = reports.reading.lock().await;
+        self.restore_tables(opened).await?;
+        loop {
+            let read_at = self.clock.now();
+            let request = *reports.requested.borrow();
+            let Some(publication) = self.context.source.tables().map(SourceTables::publication)
+            else {
+                let (tables, until) = match self.context.source.publication().await {
+                    Ok(Some(published)) => published,
+                    Ok(None) => return Ok(None),
+                    Err(error) => return self.on_read_error(error),
+                };
+                self.context.update_progress(|progress| progress.publication_error = None);
+                let report = Report { tables, definitions: None, until, read_at: Some(read_at) };
+                return self.send_report(opened, report, Some(request)).await.map(Some);
+            };
+            if let Err(error) = publication.read(read_at).await {
+                return self.on_read_error(error);
             }
-        };
-        let definitions = self.context.source.tables().and_then(|source| source.last_definitions());
-        let is_changed =
-            |now: &Arc<[_]>| !Arc::ptr_eq(now, &self.context.reports.last.lock().definitions);
+            self.context.update_progress(|progress| progress.publication_error = None);
+            if let Some(requested) =
+                self.report_reading(opened, publication, read_at, request).await?
+            {
+                self.save_tables().await;
+                return Ok(Some(requested));
+            }
+        }
+    }
+
+    fn on_read_error(&self, error: SourceError) -> Result<Option<Vec<String>>, SessionError> {
+        // For example, tables that cannot be told apart. The stream itself may continue.
+        if let SourceError::Stop(_) = error {
+            return Err(error.into());
+        }
+        // The stream's own connection reports the same error as a warning.
+        debug!(parent: None, stream = %self.context.name, %error, "could not read the publication");
+        self.context
+            .update_progress(|progress| progress.publication_error = Some(error.into_problem()));
+        Ok(Some(Vec::new()))
+    }
+
+    /// Reports the reading that has just ended, unless the stream has yet to pass it and takes long to do so.
+    /// Returns the tables that may be copied now, or `None` if a newer reading is needed.
+    async fn report_reading(
+        &self,
+        opened: &StreamOpened,
+        publication: &dyn Publication,
+        read_at: HybridTime,
+        request: u64,
+    ) -> Result<Option<Vec<String>>, SessionError> {
+        let reports = &self.context.reports;
+        for attempt in 0..HELD_READING_ATTEMPTS {
+            let lock = reports.lock().await;
+            // A copy is read from a current snapshot, and an operator may have changed the catalog to get a stream going.
+            let is_required = reports.required.load(Ordering::Acquire) > reports.reported()
+                || matches!(self.context.progress().state, StreamState::Stopped { .. })
+                || self.leader.has_unfinished_copies(opened.stream).await?;
+            if is_required && attempt > 0 {
+                return Ok(None);
+            }
+            if let Some(report) = publication.take_reading(is_required) {
+                let request = (report.read_at == Some(read_at)).then_some(request);
+                let requested = self.send_report(opened, report, request).await?;
+                self.context.record_publication(read_at, None);
+                return Ok(Some(requested));
+            }
+            drop(lock);
+            sleep(HELD_READING_POLL).await;
+        }
+        reports.last.lock().at = Some(Instant::now());
+        self.context.record_publication(read_at, None);
+        Ok(Some(Vec::new()))
+    }
+
+    /// Returns the tables that may be copied now. If the report has the newest reading, `request` is the last
+    /// one before that began.
+    pub(super) async fn send_report(
+        &self,
+        opened: &StreamOpened,
+        Report { tables, definitions, until, read_at }: Report,
+        request: Option<u64>,
+    ) -> Result<Vec<String>, SessionError> {
+        let reports = &self.context.reports;
+        let is_changed = |now: &Arc<[_]>| !Arc::ptr_eq(now, &reports.last.lock().definitions);
         let changed = definitions.clone().filter(is_changed);
         for replica in self.tablets.named().iter().filter_map(|tablet| tablet.leader.schema()) {
             changed.iter().for_each(|definitions| replica.define(definitions));
         }
         let requested = self.call_leader(opened.stream, |leader, puller| {
             let tables = tables.clone();
-            async move { leader.published(puller, flushed, tables).await }.boxed()
+            let report = async move {
+                match request {
+                    Some(_) => leader.published(puller, until, tables).await,
+                    None => leader.passed(puller, until, tables).await,
+                }
+            };
+            report.boxed()
         });
         let mut requested = requested.await?;
         self.update_names(opened).await?;
-        self.context.reports.reported.store(request, Ordering::Release);
+        if let Some(request) = request {
+            reports.reported.store(request, Ordering::Release);
+        }
         let is_new = |definition: &&TableDefinition| {
             requested.contains(&definition.name)
                 && tables.iter().any(|table| table.is_new && table.name == definition.name)
@@ -195,8 +282,14 @@ impl Copier {
             requested.retain(|table| !copied.contains(table));
         }
         self.note_reported(&tables, changed);
-        self.context.record_publication_read(read_at);
-        Ok(Some(requested))
+        if let Some(source) = self.context.source.tables() {
+            source.publication().on_reported();
+        }
+        if read_at.is_some() {
+            reports.last.lock().at = Some(Instant::now());
+        }
+        self.context.record_publication(read_at.unwrap_or_else(|| self.clock.now()), read_at);
+        Ok(requested)
     }
 
     pub(super) async fn update_names(&self, opened: &StreamOpened) -> Result<(), SessionError> {
@@ -211,7 +304,6 @@ impl Copier {
 
     fn note_reported(&self, tables: &[PublishedTable], changed: Option<Arc<[TableDefinition]>>) {
         let mut last = self.context.reports.last.lock();
-        last.at = Some(Instant::now());
         if let Some(definitions) = changed {
             let both = tables.iter().zip(definitions.iter()).enumerate();
             let same = both.filter(|(_, (table, definition))| table.name == definition.name);

@@ -205,10 +205,11 @@ impl Puller {
         let watermarks = announce(&self.context.name, &tablets, &opened).await?;
         self.evict(&holders).await?;
         let catalog = LeaderCatalog::new(&self.leader, puller_id(&opened), &self.context);
-        let catalog = Arc::new(catalog.with_notes_for(&tablets));
+        let catalog = Arc::new(catalog.with_notes_for(&tablets, opened.resume.after).await?);
         let creation_guard = slot_guard.take();
         if !opened.slot_exists {
             drop(creation_guard);
+            catalog.forget_notes("the stream gets a new slot").await?;
             *slot_guard = self.create_slot_while_ours(&opened).await?;
             return Ok(SessionEnd::Reopen);
         }
@@ -217,12 +218,16 @@ impl Puller {
             streams: opened.streams.iter().map(|(name, _)| name.clone()).collect(),
             ..opened.resume.clone()
         };
-        let (stream, connection) = self.context.source.open(resume, catalog).await?;
+        let (stream, connection) =
+            self.context.source.open(resume, Arc::<LeaderCatalog>::clone(&catalog)).await?;
         drop(creation_guard);
         if let Some(identity) =
             stream.identity().filter(|identity| *identity != opened.resume.identity)
         {
             let (identity, start) = (identity.to_owned(), stream.start());
+            if start.is_some() {
+                catalog.forget_notes("the server was upgraded").await?;
+            }
             self.report_identity(&opened, start.unwrap_or(opened.resume.after), identity).await?;
             if start.is_some() {
                 // The stream now continues from a different position than the one that this session
@@ -232,6 +237,7 @@ impl Puller {
         }
         let mut connection_task = JoinSet::new();
         connection_task.spawn(connection.in_current_span());
+        catalog.resume_notes().await?;
         self.context.update_progress(|progress| progress.backlog_end = stream.backlog_end());
         self.report_state(puller_id(&opened), StreamState::Running).await?;
         // This attempt satisfies any earlier retry request. Left pending, one would end the next

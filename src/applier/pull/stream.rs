@@ -227,6 +227,9 @@ impl<'a> Pull<'a> {
                 self.pacing.record_batch(&batch);
                 self.window.received(batch.upto);
                 self.router.push(batch).map_err(SessionError::Stop)?;
+                if self.puller.context.take_stored_definitions() {
+                    self.router.force_watermark();
+                }
                 let resent = self.router.take_repeated_chunks();
                 (!resent.is_empty()).then_some(ToStage::Dropped(resent))
             }

@@ -1,129 +1,185 @@
-//! The configuration and the password files. Files that exist are kept.
+//! The text of the configuration. A file that exists is only appended to, so its edits and comments stay.
 
-use super::{CommandError, InitArgs, Server};
-use rand::SeedableRng;
-use rand::distr::{Alphanumeric, SampleString};
-use rand::rngs::StdRng;
-use std::collections::BTreeSet;
+use super::Setting;
+use super::installed::Installed;
+use super::report::listed;
+use crate::CommandError;
+use crate::administrator::slot_name;
 use std::fs;
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use untorn_daemon::config::pgdog::string;
 use untorn_daemon::config::{self, Configuration};
 
+/// A server, with the URL of untorn's role.
 #[derive(Clone)]
-pub(super) struct Files {
-    config: PathBuf,
-    text: String,
-    roles: BTreeSet<String>,
+pub(super) struct Entry {
+    pub(super) name: String,
+    pub(super) url: String,
 }
 
-fn entry(section: &str, server: &Server) -> String {
-    let (name, url, role) =
-        (string(server.target.name()), string(&server.url_as(&server.role)), &server.role);
-    format!(
-        "\n[[{section}.servers]]\nname = {name}\nurl = {url}\npassword_file = \"{role}.password\"\n"
-    )
+/// What the configuration lacks.
+pub(super) struct Additions {
+    pub(super) sources: Vec<Entry>,
+    pub(super) replica: Option<Entry>,
+    /// The `[log]` section.
+    pub(super) log: Option<String>,
+    /// The tables of which only one server's rows count, and that server.
+    pub(super) shared: Vec<String>,
+    pub(super) first_source: String,
 }
 
-fn file_error(path: &Path) -> impl Fn(io::Error) -> CommandError {
-    move |error| CommandError::of(format!("{}: {error}", path.display()))
+/// Returns a line for a list of strings, unless it is empty.
+fn list_key(key: &str, values: &[String]) -> String {
+    if values.is_empty() {
+        return String::new();
+    }
+    let values: Vec<String> = values.iter().map(|value| string(value)).collect();
+    format!("{key} = [{}]\n", values.join(", "))
 }
 
-impl Files {
-    pub(super) fn plan(
-        args: &InitArgs,
-        sources: &[Server],
-        replica: Option<&Server>,
-    ) -> Result<Self, CommandError> {
-        let prefix = &args.prefix;
-        let mut text = format!("data_dir = \"{prefix}-data\"\n\n[source]\nkind = \"postgres\"\n");
-        for source in sources {
-            let slot = source
-                .target
-                .name()
-                .to_lowercase()
-                .replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-            text += &format!(
-                "{}publication = \"{prefix}\"\nslot = \"{prefix}_{slot}\"\n",
-                entry("source", source)
-            );
+impl Entry {
+    fn text(&self, list: &str, role: &str) -> String {
+        let name = string(&self.name);
+        let url = string(&self.url);
+        format!("\n[[{list}]]\nname = {name}\nurl = {url}\npassword_file = \"{role}.password\"\n")
+    }
+}
+
+impl Additions {
+    fn sources_text(&self, list: &str, setting: &Setting<'_>) -> String {
+        let prefix = &setting.args.prefix;
+        let mut text = String::new();
+        for source in &self.sources {
+            let slot = slot_name(prefix, &source.name);
+            text += &source.text(&format!("source.{list}"), &setting.reader);
+            text += &format!("publication = \"{prefix}\"\nslot = \"{slot}\"\n");
         }
-        text.extend(replica.map(|replica| {
-            format!(
-                "\n[replica]\nkind = \"postgres\"\nfollow_schema = true\n{}{}{}",
-                if replica.log.is_some() { "staging = \"log\"\n" } else { "" },
-                entry("replica", replica),
-                replica.log.as_deref().unwrap_or_default()
-            )
-        }));
-        let existing = fs::read_to_string(&args.config).unwrap_or_else(|_| text.clone());
-        if let Some(added) = sources
-            .iter()
-            .chain(replica)
-            .find(|server| !existing.contains(&server.url_as(&server.role)))
-        {
-            let file = args.config.display();
-            return Err(added.error(&format!(
-                "{file} exists, and does not have this server; add it by hand (`untorn check \
-                 --connect` prints the SQL), or choose another file with --config"
+        text
+    }
+
+    fn shared_text(&self) -> String {
+        if self.shared.is_empty() {
+            return String::new();
+        }
+        format!(
+            "\n# Each shard has its own copy of these, and only one of them is replicated.\n[[source.shared]]\n{}server = {}\n",
+            list_key("tables", &self.shared),
+            string(&self.first_source)
+        )
+    }
+
+    /// Returns a whole configuration.
+    fn new_text(&self, shared: &str, setting: &Setting<'_>) -> String {
+        let default_dir = format!("{}-data", setting.args.prefix);
+        let data_dir = setting.args.data_dir.as_ref().unwrap_or(&default_dir);
+        let [include, exclude] = &setting.table_patterns;
+        let mut text =
+            format!("data_dir = {}\n\n[source]\nkind = \"postgres\"\n", string(data_dir));
+        text += &list_key("include", include);
+        text += &list_key("exclude", exclude);
+        text += &self.sources_text("servers", setting);
+        text += shared;
+        if let Some(replica) = &self.replica {
+            text += "\n[replica]\nkind = \"postgres\"\nfollow_schema = true\n";
+            text += &list_key("include_schemas", &setting.schemas.include);
+            text += &list_key("exclude_schemas", &setting.schemas.exclude);
+            if self.log.is_some() {
+                text += "staging = \"log\"\n";
+            }
+            text += &replica.text("replica.servers", &setting.writer);
+            text += self.log.as_deref().unwrap_or_default();
+        }
+        text
+    }
+
+    /// Returns what to write or append, and refuses what the daemon would reject.
+    pub(super) fn text(
+        &self,
+        installed: Option<&Installed>,
+        setting: &Setting<'_>,
+    ) -> Result<String, CommandError> {
+        let Some(installed) = installed else {
+            let text = self.new_text(&self.shared_text(), setting);
+            return validate(&text, setting).map(|()| text);
+        };
+        if !self.sources.is_empty() {
+            validate(&self.new_text("", setting), setting)?;
+        }
+        let text = self.sources_text(installed.list_key(), setting) + &self.shared_text();
+        if format!("{}{text}", installed.text).parse::<toml::Table>().is_err() {
+            let file = setting.args.config.display();
+            return Err(CommandError::of(format!(
+                "{file} has its servers in an inline array, so add these by hand, and run the command again:\n{text}"
             )));
         }
-        let roles = sources.iter().chain(replica).map(|server| server.role.clone()).collect();
-        let files = Self { config: args.config.clone(), text, roles };
-
-        let dir = tempfile::tempdir().map_err(file_error(&std::env::temp_dir()))?;
-        // A relative path would be ambiguous if the current directory has that file too.
-        let text = files.roles.iter().fold(files.text.clone(), |text, role| {
-            let name = format!("{role}.password");
-            text.replace(&string(&name), &string(&dir.path().join(name).to_string_lossy()))
-        });
-        let trial = Self { config: dir.path().join("untorn.toml"), text, ..files.clone() };
-        trial.write()?;
-        Configuration::load(&trial.config, &config::process_vars())?.daemon()?;
-        Ok(files)
+        Ok(text)
     }
 
-    pub(super) fn password_file(&self, role: &str) -> PathBuf {
-        self.config.with_file_name(format!("{role}.password"))
-    }
-
-    pub(super) fn password(&self, role: &str) -> Result<String, CommandError> {
-        let file = self.password_file(role);
-        Ok(fs::read_to_string(&file)
-            .map_err(file_error(&file))?
-            .trim_end_matches(['\r', '\n'])
-            .to_owned())
-    }
-
-    pub(super) fn exist(&self) -> bool {
-        self.config.exists()
-    }
-
-    pub(super) fn describe(&self, out: &mut impl Write) -> io::Result<()> {
-        if self.exist() {
-            return Ok(());
+    /// Returns the lines of the summary.
+    pub(super) fn describe(&self, is_new: bool, file: &Path) -> Vec<String> {
+        let mut changes = Vec::new();
+        if is_new {
+            changes.push("create it, with the roles' passwords in files beside it".to_owned());
+        } else if !self.sources.is_empty() {
+            let names = Vec::from_iter(self.sources.iter().map(|source| &source.name));
+            changes.push(format!("add {}; restart untorn afterward", listed(&names)));
         }
-        writeln!(out, "-- {}:", self.config.display())?;
-        self.text.lines().try_for_each(|line| writeln!(out, "--   {line}"))
-    }
-
-    pub(super) fn write(&self) -> Result<(), CommandError> {
-        for role in &self.roles {
-            let password = Alphanumeric.sample_string(&mut StdRng::from_os_rng(), 32);
-            create(&self.password_file(role), 0o600, &password)?;
+        if !self.shared.is_empty() {
+            changes.push(format!(
+                "replicate only {}'s rows of {} (see [[source.shared]] there)",
+                self.first_source,
+                listed(&self.shared)
+            ));
         }
-        create(&self.config, 0o644, &self.text)
+        let heading = (!changes.is_empty()).then(|| format!("{}:", file.display()));
+        heading.into_iter().chain(changes.iter().map(|change| format!("  {change}"))).collect()
     }
 }
 
-fn create(path: &Path, mode: u32, text: &str) -> Result<(), CommandError> {
+/// Loads a new configuration in a temporary directory.
+fn validate(text: &str, setting: &Setting<'_>) -> Result<(), CommandError> {
+    let dir = tempfile::tempdir().map_err(CommandError::in_file(&std::env::temp_dir()))?;
+    let mut text = text.to_owned();
+    for role in setting.passwords.roles() {
+        // A relative path would be ambiguous if the current directory has that file too.
+        let name = format!("{role}.password");
+        let file = dir.path().join(&name);
+        create_file(&file, 0o600, "trial")?;
+        text = text.replace(&string(&name), &string(&file.to_string_lossy()));
+    }
+    let file = dir.path().join("untorn.toml");
+    create_file(&file, 0o600, &text)?;
+    Configuration::load(&file, &config::process_vars())?.daemon()?;
+    Ok(())
+}
+
+/// Creates a file unless it exists. An interruption leaves all of it or nothing.
+pub(super) fn create_file(path: &Path, mode: u32, text: &str) -> Result<(), CommandError> {
     let write = || {
-        path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        let mut file = fs::File::options().write(true).create_new(true).mode(mode).open(path)?;
+        let dir = std::path::absolute(path)?.parent().map(Path::to_owned).unwrap_or_default();
+        fs::create_dir_all(&dir)?;
+        let mut file = tempfile::Builder::new()
+            .permissions(fs::Permissions::from_mode(mode))
+            .tempfile_in(&dir)?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist_noclobber(path)?;
+        fs::File::open(dir)?.sync_all()
+    };
+    if path.exists() { Ok(()) } else { write().map_err(CommandError::in_file(path)) }
+}
+
+/// Creates the configuration, or appends to it.
+pub(super) fn write_configuration(path: &Path, text: &str) -> Result<(), CommandError> {
+    if !path.exists() || text.is_empty() {
+        return create_file(path, 0o644, text);
+    }
+    let append = || {
+        let mut file = fs::File::options().append(true).open(path)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()
     };
-    if path.exists() { Ok(()) } else { write().map_err(file_error(path)) }
+    append().map_err(CommandError::in_file(path))
 }

@@ -1,6 +1,8 @@
 //! Publishes a source's tables in an order in which none of them ever rejects an update: first the event
 //! triggers for future tables, then the replica identities of the existing ones, and the publication last.
 
+use super::report::{counted, listed};
+use super::script::Script;
 use crate::limits::{INIT_RETRY_INTERVAL, INIT_WAIT_MAX};
 use tokio::time::{Instant, sleep};
 use untorn_pg_client::limits::{AUTOVACUUM_LOCK_TIMEOUT, BRIEF_LOCK_TIMEOUT_MS};
@@ -16,16 +18,22 @@ const MIGRATIONS: &str = "
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
         AND NOT EXISTS (SELECT FROM pg_class WHERE oid = relation AND (relkind <> 'r' OR relpersistence = 't'))";
 
+/// Those of the tables $1 that this user may not alter.
+const FOREIGN_TABLES: &str = "
+    SELECT oid::regclass::text AS name FROM pg_class WHERE oid = ANY ($1) AND NOT pg_has_role(relowner, 'USAGE') ORDER BY name";
+
 pub(super) struct Publication {
     name: String,
     is_new: bool,
-    /// The SQL that creates or replaces the event triggers. The caller runs it before [`Self::apply`].
-    pub(super) triggers: Option<String>,
+    /// The SQL that creates or replaces the event triggers.
+    triggers: Option<String>,
     /// Why there will be no working event triggers.
     lacks_triggers: Option<&'static str>,
     tables: Vec<Unsuitable>,
     /// The statements that create or alter the publication.
     definition: Vec<String>,
+    /// What only the owner of an existing publication can run.
+    left_to_owner: Option<String>,
 }
 
 impl Publication {
@@ -43,11 +51,19 @@ impl Publication {
             lacks_triggers: None,
             tables: identity::planned(sql, name).await?,
             definition: Vec::new(),
+            left_to_owner: None,
         };
         if plan.is_new {
             plan.definition.push(format!("CREATE PUBLICATION {} FOR ALL TABLES;", quote(name)));
         }
-        plan.definition.extend(generated::publish_sql(sql, name).await?);
+        let is_foreign = format!("{exists} AND NOT pg_has_role(pubowner, 'USAGE')");
+        match generated::publish_sql(sql, name).await? {
+            Some(statements) if sql.text(&is_foreign).await?.is_some() => {
+                plan.left_to_owner = Some(statements);
+                plan.tables = identity::unsuitable(sql, name).await?;
+            }
+            statements => plan.definition.extend(statements),
+        }
 
         let triggers = Triggers::read(sql, role).await?;
         let is_administrator = format!(
@@ -71,32 +87,88 @@ impl Publication {
         Ok(plan)
     }
 
-    /// Returns the tables that a new publication would break.
-    pub(super) fn obstacles(&self) -> impl Iterator<Item = String> {
-        self.tables.iter().filter(|table| self.is_new && table.fix.is_none()).map(|Unsuitable { table, .. }| {
+    /// Returns the tables that a new publication would break, and what new event triggers rely on.
+    fn obstacles(&self) -> impl Iterator<Item = String> {
+        let needed = match (&self.left_to_owner, &self.triggers) {
+            (Some(statements), Some(_)) => {
+                Some(format!("the owner of publication {} must run:\n{statements}", self.name))
+            }
+            _ => None,
+        };
+        let broken = self.tables.iter().filter(|table| self.is_new && table.fix.is_none()).map(|Unsuitable { table, .. }| {
             format!(
                 "once {table} is published, the server would reject its updates and deletes, because it has \
                  a virtual generated column and no usable key; add a primary key that is not deferrable, use \
                  REPLICA IDENTITY USING INDEX, or make the column STORED"
             )
-        })
+        });
+        broken.chain(needed)
     }
 
-    pub(super) fn risk(&self) -> Option<String> {
-        Some(format!(
-            "there will be no event triggers, because {}. A table that is created without a primary key, or \
-             loses it, will reject UPDATE and DELETE until you give it a replica identity",
-            self.lacks_triggers?
-        ))
+    /// Creates the event triggers in the script's transaction, and finds out whether [`Self::apply`] can
+    /// succeed afterward. It locks no table.
+    pub(super) async fn prepare(&mut self, script: &mut Script<'_>) -> Result<(), Failure> {
+        let mut lacks_triggers = self.lacks_triggers.map(str::to_owned);
+        if let Some(triggers) = &self.triggers
+            && let Err(reason) = script.attempt(triggers).await?
+        {
+            lacks_triggers = Some(format!("this user may not create them ({reason})"));
+            self.triggers = None;
+        }
+        script.describe(
+            "create event triggers, which announce migrations and keep new tables writable",
+        );
+        script.report.warnings.extend(lacks_triggers.map(|reason| {
+            format!(
+                "there will be no event triggers, because {reason}. A table that is created without a primary \
+                 key, or loses it, will reject UPDATE and DELETE until you give it a replica identity"
+            )
+        }));
+        script.report.obstacles.extend(self.obstacles());
+        self.prepare_identities(script).await?;
+        self.prepare_definition(script).await
     }
 
-    /// Returns what [`Self::apply`] runs.
-    pub(super) fn statements(&self) -> Vec<String> {
-        self.tables
-            .iter()
-            .filter_map(|table| table.fix.clone())
-            .chain(self.definition.clone())
-            .collect()
+    async fn prepare_identities(&self, script: &mut Script<'_>) -> Result<(), Failure> {
+        let fixable = || self.tables.iter().filter(|table| table.fix.is_some());
+        let names: Vec<&str> = fixable().map(|table| &*table.table).collect();
+        script.report.statements.extend(fixable().filter_map(|table| table.fix.clone()));
+        let tables = counted(names.len(), "table");
+        script.describe(format!("set the replica identity of {tables}: {}", listed(&names)));
+
+        let oids: Vec<u32> = fixable().map(|table| table.oid).collect();
+        let mut foreign: Vec<String> = Vec::new();
+        for row in script.sql.query(FOREIGN_TABLES, &[&oids]).await? {
+            foreign.push(row.try_get("name")?);
+        }
+        if !foreign.is_empty() {
+            script.report.obstacles.push(format!(
+                "{} would reject updates and deletes once published, and this user may not alter them; \
+                 have their owners set REPLICA IDENTITY FULL, or add primary keys",
+                listed(&foreign)
+            ));
+        }
+        Ok(())
+    }
+
+    async fn prepare_definition(&self, script: &mut Script<'_>) -> Result<(), Failure> {
+        let name = &self.name;
+        if let Err(reason) = script.probe(&self.definition.concat()).await? {
+            // Publishing a table before it has an identity would break its updates.
+            let fixes = self.tables.iter().filter_map(|table| table.fix.as_deref());
+            let statements: Vec<&str> =
+                fixes.chain(self.definition.iter().map(String::as_str)).collect();
+            script.report.obstacles.push(format!(
+                "this user may not publish all tables ({reason}). You can create publication {name} with a list \
+                 of tables that have keys, and add each new table to it. Or have a superuser or the service run \
+                 these, in this order:\n{}",
+                statements.join("\n")
+            ));
+        }
+        script.report.statements.extend(self.definition.iter().cloned());
+        let verb = if self.is_new { "create" } else { "update" };
+        script.describe(format!("{verb} publication {name}, for all tables"));
+        Ok(())
     }
 
     pub(super) async fn apply(mut self, sql: &mut Sql) -> Result<(), Failure> {
@@ -122,7 +194,10 @@ impl Publication {
         let mut deadline = Instant::now() + INIT_WAIT_MAX;
         let mut announced = None;
         loop {
-            self.tables = identity::planned(sql, &self.name).await?;
+            self.tables = match self.left_to_owner {
+                None => identity::planned(sql, &self.name).await?,
+                Some(_) => identity::unsuitable(sql, &self.name).await?,
+            };
             let mut locked = None;
             for Unsuitable { table, fix, .. } in &self.tables {
                 let Some(fix) = fix else { continue };

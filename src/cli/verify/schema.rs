@@ -3,6 +3,7 @@
 use crate::components::source_targets;
 use crate::{CommandError, Format, VerifyArgs};
 use std::io::Write;
+use std::sync::Arc;
 use untorn_daemon::config::{self, Configuration, ReplicaConfig};
 use untorn_pg_client::{Failure, Target};
 use untorn_schema::{SourceCatalogs, Watch, differences};
@@ -25,14 +26,23 @@ pub(super) async fn verify(
         ))
     };
     let mut sources = SourceCatalogs::new();
+    let mut roles = Vec::new();
     for target in source_targets(&config)? {
-        let schema = Watch::new(target.clone()).read().await;
+        let mut watch = Watch::new(target.clone());
+        let schema = watch.read().await;
+        roles.extend(watch.roles());
         sources
             .insert(target.name().to_owned(), schema.map_err(|failure| failed(&target, failure))?);
     }
     let target = Target::parse(&server.name, server.url.expose(), server.password_file.clone())
         .map_err(CommandError::of)?;
-    let found = differences(&target, sources, replica.follow_schema).await;
+    let found = differences(
+        &target,
+        (sources, Arc::clone(&replica.schemas)),
+        &roles,
+        replica.follow_schema,
+    )
+    .await;
     let found = found.map_err(|failure| failed(&target, failure))?;
     let count = found.iter().filter(|difference| !difference.harmless).count();
     if args.format == Format::Json {

@@ -147,7 +147,8 @@ pub use machine::{
     StreamTerms, StreamView, Subscription, TransactionView, Wait, dispute_remedies,
 };
 pub use machine::{
-    CreateTableError, CutBounds, LocalSettings, SourcePositions, StreamCut, invariants,
+    CreateTableError, CutBounds, LocalSettings, PullerTables, SourcePositions, StreamCut,
+    invariants,
 };
 pub use state::{
     Absence, Applied, Branch, BranchExtra, CommitRecord, CutEvent, Decided, Decision, Disputes,

@@ -96,6 +96,10 @@ impl Scalar {
             | ("time", "timetz") => has_digits,
             ("int2", "float4")
             | ("int2" | "int4" | "float4", "float8")
+            | ("cidr", "inet")
+            | ("inet", "cidr")
+            | ("bit", "varbit")
+            | ("varbit", "bit")
             | ("json", "jsonb")
             | ("jsonb", "json") => true,
             _ => false,

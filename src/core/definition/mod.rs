@@ -38,3 +38,6 @@ impl TableDefinition {
         self.columns.iter().map(|defined| &defined.column)
     }
 }
+
+/// Begins the name of a replica's key, type or column that exists only until the source's definition arrives.
+pub const PROVISIONAL_PREFIX: &str = "untorn_provisional_";

@@ -29,6 +29,8 @@ pub enum WriteOp {
     Truncate,
     /// Like a delete by content key, but includes the content, so that a replica without such keys
     /// can search for the row.
+    ///
+    /// With an ordinary key and no cells, it is a delete that names the version whose key it has.
     Remove(Row),
 }
 

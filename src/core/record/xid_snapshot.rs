@@ -57,4 +57,20 @@ mod tests {
         assert_eq!(visible, [3, 4, 7, 3 << 30, u32::MAX - 2, u32::MAX - 1]);
         assert!(!XidSnapshot::default().contains(3 << 30));
     }
+
+    #[test]
+    fn snapshots_are_parsed() {
+        let some = XidSnapshot { xmin: 753, xmax: 760, running: vec![753, 755] };
+        assert_eq!(XidSnapshot::parse("753:760:753,755"), Some(some));
+        let round = XidSnapshot { xmin: u32::MAX, xmax: 1, running: vec![0, u32::MAX] };
+        assert_eq!(XidSnapshot::parse("8589934591:8589934593:8589934591,8589934592"), Some(round));
+        assert_eq!(
+            XidSnapshot::parse("9:9:"),
+            Some(XidSnapshot { xmin: 9, xmax: 9, running: vec![] })
+        );
+        assert_eq!(
+            (XidSnapshot::parse(""), XidSnapshot::parse("9:9"), XidSnapshot::parse("9:x:")),
+            (None, None, None)
+        );
+    }
 }

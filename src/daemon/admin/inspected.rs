@@ -224,7 +224,7 @@ impl InspectedApplier {
         let checks = self.inspector.table_checks();
         let check = checks.streams.get(&view.name);
         let needs_no_check = !self.inspector.checks_tables(&view.name);
-        let check_age = check.map(|check| check.as_of.seconds_behind(snapshot.now));
+        let check_age = check.map(|check| check.known_at.seconds_behind(snapshot.now));
         let valid_for = self
             .inspector
             .altered_ago(&view.name)
@@ -474,6 +474,7 @@ impl Inspect for InspectedApplier {
         } else {
             self.inspector.source_warnings()
         };
+        problems.extend(self.inspector.access_problem());
         warnings.extend(self.inspector.ignored_markers());
         warnings.extend(self.inspector.table_checks().schema_warning);
         warnings.extend(snapshot.removal_warnings.iter().cloned());

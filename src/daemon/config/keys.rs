@@ -127,6 +127,19 @@ pub const KEYS: &[ConfigKey] = &[
     ),
     key("source.copy_parallel", Integer, "2", "Connections that copy from each server (postgres)"),
     key("source.poll", Names, "all", "Streams that this process pulls"),
+    key(
+        "source.shared[].tables",
+        Names,
+        "required",
+        "Tables that several servers have, as in `source.exclude`; only one server's rows are \
+         replicated, and the first matching entry applies (postgres)",
+    ),
+    key(
+        "source.shared[].server",
+        Text,
+        "required",
+        "Name of the server whose rows count (postgres)",
+    ),
     key("source.servers[].name", Text, "required", "Stream name: letters, digits, `_`, `-`, `.`"),
     key(
         "source.servers[].url",
@@ -210,6 +223,13 @@ pub const KEYS: &[ConfigKey] = &[
         "false",
         "Whether the [schema follows](schema.md) the sources' (postgres)",
     ),
+    key(
+        "replica.include_schemas",
+        Names,
+        "all",
+        "[Schemas](init.md#selecting-schemas-and-tables) whose definitions follow, with `*` wildcards (postgres)",
+    ),
+    key("replica.exclude_schemas", Names, "none", "Schemas to omit even if included (postgres)"),
     key(
         "replica.direct_copy_from",
         Text,

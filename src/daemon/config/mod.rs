@@ -294,6 +294,8 @@ pub struct PostgresReplicaConfig {
     pub source_column: bool,
     /// Whether the server's schema follows the sources'.
     pub follow_schema: bool,
+    /// The schemas whose definitions follow.
+    pub schemas: Arc<untorn_replica::Selection>,
     /// Whether other clients are kept from writing until a promotion.
     pub reject_writes: bool,
     /// How long readers may block replication before they are canceled.

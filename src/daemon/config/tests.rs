@@ -121,7 +121,8 @@ fn all_errors_are_reported_together() {
         "source.tablets[0].slot: \"Slot-A\" is not a valid slot name; use at most 63 characters \
          from a-z, 0-9 and _",
         "source.tablets[0].url: is a non-loopback address without TLS server verification; add \
-         ?sslmode=verify-full to the URL, or set source.tablets[0].insecure = true",
+         ?sslmode=verify-full to the URL, or set source.tablets[0].insecure = true (or \
+         UNTORN_INSECURE=true)",
         "source.tablets[0].url: is a non-loopback address without credentials; set password_file \
          (or PGPASSFILE), or set source.tablets[0].insecure = true",
         "source.tablets[1].tablet: requires source.kind = \"cdc\"; set that, or remove the key",
@@ -676,6 +677,19 @@ fn a_servers_rules_replace_the_shared_ones() {
         [name(0, "shop", "y"), name(1, "shop", "y")],
         [Some("public.y".into()), Some("public.y".into())]
     );
+    let shared =
+        |tables, server| format!("[[source.shared]]\ntables = {tables}\nserver = '{server}'\n");
+    let rules = shared("['public.history']", "b") + &shared("['public.*']", "a");
+    let text = file([&rules, "exclude = []", ""]);
+    let SourceConfig::Postgres(source) = daemon(&text, &[]).source else { panic!("postgres") };
+    let has = |table| [0, 1].map(|at| source.tablets[at].tables.name_of("public", table).is_some());
+    assert_eq!([has("history"), has("other")], [[false, true], [true, false]]);
+    let found = errors_of(&file([&(shared("['public.t']", "c") + &shared("[]", "a")), "", ""]));
+    assert!(
+        found[0].contains("source.shared[0].server: \"c\" is not a source server"),
+        "{found:?}"
+    );
+    assert!(found[1].contains("source.shared[1].tables: is empty"), "{found:?}");
     let text = file(["include = ['accounts']", "rename = ['public.a -> public.*']", ""]);
     let found = errors_of(&text);
     assert!(

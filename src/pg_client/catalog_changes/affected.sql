@@ -24,6 +24,8 @@ SELECT DISTINCT object FROM (SELECT DISTINCT objid FROM listed) found, LATERAL (
     UNION ALL SELECT tgrelid FROM pg_catalog.pg_trigger WHERE oid = found.objid
     UNION ALL SELECT polrelid FROM pg_catalog.pg_policy WHERE oid = found.objid
     UNION ALL SELECT stxrelid FROM pg_catalog.pg_statistic_ext WHERE oid = found.objid
+    UNION ALL SELECT amopfamily FROM pg_catalog.pg_amop WHERE oid = found.objid
+    UNION ALL SELECT amprocfamily FROM pg_catalog.pg_amproc WHERE oid = found.objid
     -- These name an object that depends on them.
     UNION ALL SELECT rngtypid FROM pg_catalog.pg_range WHERE rngmultitypid = found.objid
     UNION ALL SELECT other FROM pg_catalog.pg_operator, pg_catalog.unnest(ARRAY[oprcom, oprnegate]) AS other

@@ -25,6 +25,15 @@ written (entry, place, writer) AS NOT MATERIALIZED (
         UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_collation
         UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_operator
         UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_opclass
+        UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_opfamily
+        UNION ALL SELECT amopfamily, ctid, xmin FROM pg_catalog.pg_amop WHERE oid >= 16384
+        UNION ALL SELECT amprocfamily, ctid, xmin FROM pg_catalog.pg_amproc WHERE oid >= 16384
+        UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_event_trigger
+        UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_conversion
+        UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_language
+        UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_am
+        UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_foreign_data_wrapper
+        UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_foreign_server
         UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_cast
         UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_ts_parser
         UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_ts_template

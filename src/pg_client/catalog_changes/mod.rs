@@ -14,6 +14,18 @@ use std::sync::Arc;
 pub const WAL: &str = "SELECT pg_catalog.concat_ws(' ', pg_catalog.pg_current_wal_insert_lsn(),
     pg_catalog.pg_postmaster_start_time(), pg_catalog.pg_current_snapshot())";
 
+/// Like [`WAL`], but rows in other tables do not change it. A session may report its statistics seconds after
+/// its commit, unless it asks for more, as `briefly` does. They can also be turned off.
+const CATALOG_WRITES: &str = "SELECT pg_catalog.concat_ws(' ', pg_catalog.pg_postmaster_start_time(),
+    pg_catalog.date_trunc('minute', pg_catalog.now()),
+    CASE WHEN NOT pg_catalog.current_setting('track_counts')::boolean THEN pg_catalog.now() END,
+    (SELECT pg_catalog.sum(pg_catalog.pg_stat_get_tuples_inserted(oid) + pg_catalog.pg_stat_get_tuples_updated(oid)
+        + pg_catalog.pg_stat_get_tuples_deleted(oid))
+    FROM pg_catalog.pg_class WHERE oid < 16384 AND relkind = 'r' AND relname <> 'pg_statistic'))";
+
+/// Reading this many fingerprints takes several milliseconds.
+const LARGE_CATALOG_ENTRIES: usize = 2000;
+
 /// The query of [`Changes::affected`].
 pub(crate) const AFFECTED: &str = include_str!("affected.sql");
 
@@ -50,10 +62,17 @@ pub struct Changes {
 }
 
 impl Fingerprints {
+    /// Returns a query whose result changes when a replica's catalog should be read again. A replica always
+    /// writes WAL, and other sessions' changes of a large catalog may be noticed a little later.
+    #[must_use]
+    pub fn replica_activity(&self) -> &'static str {
+        if self.entries.len() < LARGE_CATALOG_ENTRIES { WAL } else { CATALOG_WRITES }
+    }
+
     /// Returns what has changed since these were read, if anything has. The objects should be
     /// described in the same snapshot. Otherwise one that exists only for a moment may be described,
     /// and leave no trace in the next fingerprints.
-    pub async fn changes(&self, sql: &mut Sql) -> Result<Option<Changes>, Failure> {
+    pub async fn changes(&self, sql: &Sql) -> Result<Option<Changes>, Failure> {
         let known = self.total.unwrap_or(i64::MIN);
         let rows = sql.query_cached(include_str!("fingerprints.sql"), &[&known]).await?;
         let row = rows.first().ok_or_else(|| Failure::connection("the catalog is empty"))?;
@@ -106,7 +125,7 @@ impl Changes {
 
     /// Returns the OIDs of the objects to describe again, or `None` for all of them. That includes
     /// dropped objects, and those that depend on a changed one, because they may mention its name.
-    pub async fn affected(&self, sql: &mut Sql) -> Result<Option<Vec<u32>>, Failure> {
+    pub async fn affected(&self, sql: &Sql) -> Result<Option<Vec<u32>>, Failure> {
         let Some(changed) = &self.changed else { return Ok(None) };
         if self.has(GLOBAL) || changed.len() > usize::from(LOOKED_UP_MAX) {
             return Ok(None);

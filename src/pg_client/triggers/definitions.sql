@@ -13,6 +13,26 @@ CREATE FUNCTION :schema.describe(boolean, oid[]) RETURNS json LANGUAGE plpgsql
 BEGIN RETURN (SELECT coalesce(json_agg(described), '[]') FROM (
 :describe_query
 ) described); END $$;
+-- Returns the entries of the published tables among the objects $2, unless only untorn's own queries can.
+CREATE FUNCTION :schema.published(name, oid[]) RETURNS json LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan :plan_settings
+    SET lock_timeout = '1ms' SET quote_all_identifiers = off SET standard_conforming_strings = on
+    SET datestyle = 'ISO, MDY' SET intervalstyle = postgres SET timezone = 'UTC' SET lc_monetary = 'C'
+    SET extra_float_digits = 3 SET bytea_output = hex SET transform_null_equals = off AS $$
+DECLARE
+    existing_tables int8[] := ARRAY(SELECT oid FROM pg_class WHERE oid = ANY ($2) AND relkind IN ('r', 'f'));
+    found_entries json := '[]';
+BEGIN
+    IF NOT :is_plain THEN
+        RETURN NULL;
+    ELSIF existing_tables <> '{}' THEN
+        found_entries := (SELECT coalesce(json_agg(entry), '[]') FROM (
+:entries_query
+        ) entries);
+    END IF;
+    RETURN json_build_object('format', ':entries_format', 'publication', $1,
+        'entries', found_entries, 'existing', existing_tables);
+END $$;
 CREATE FUNCTION :schema.signing_key() RETURNS bytea LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
@@ -33,6 +53,7 @@ DECLARE
     snapshot text := pg_current_snapshot();
     units oid[];
     is_named boolean;
+    adds_locked boolean;
     body bytea;
 BEGIN
     -- A transaction's own snapshot would hide what others have committed since it began.
@@ -50,16 +71,17 @@ BEGIN
                 ELSE NOT original OR classid = ANY (described) END)
         INTO units, is_named FROM pg_event_trigger_dropped_objects() WHERE NOT is_temporary;
         -- A dropped index does not name its table, but the statement has locked that.
-        IF EXISTS (SELECT FROM pg_event_trigger_dropped_objects() WHERE object_type = 'index' AND (original OR normal)) THEN
-            units := units || ARRAY(SELECT relation FROM pg_locks
-                WHERE pid = pg_backend_pid() AND mode IN ('AccessExclusiveLock', 'ShareUpdateExclusiveLock'));
-        END IF;
+        adds_locked := EXISTS (SELECT FROM pg_event_trigger_dropped_objects() WHERE object_type = 'index' AND (original OR normal));
     ELSE
-        -- GRANT names no object, and DETACH PARTITION only the parent. A schema may have thousands.
+        -- GRANT names no object, and a schema may have thousands. DETACH PARTITION names only the parent.
         SELECT array_agg(objid), bool_and((classid = ANY (described) AND NOT in_extension
-            AND (classid <> 'pg_namespace'::regclass OR command_tag = 'CREATE SCHEMA')
-            AND (tag <> 'ALTER TABLE' OR NOT EXISTS (SELECT FROM pg_partitioned_table WHERE partrelid = objid))) IS TRUE)
-        INTO units, is_named FROM pg_event_trigger_ddl_commands();
+                AND (classid <> 'pg_namespace'::regclass OR command_tag = 'CREATE SCHEMA')) IS TRUE),
+            bool_or(tag = 'ALTER TABLE' AND EXISTS (SELECT FROM pg_partitioned_table WHERE partrelid = objid))
+        INTO units, is_named, adds_locked FROM pg_event_trigger_ddl_commands();
+    END IF;
+    IF adds_locked THEN
+        units := units || ARRAY(SELECT relation FROM pg_locks
+            WHERE pid = pg_backend_pid() AND mode IN ('AccessExclusiveLock', 'ShareUpdateExclusiveLock'));
     END IF;
     IF NOT is_named OR cardinality(units) > :units_max THEN
         RETURN NULL;
@@ -70,7 +92,8 @@ BEGIN
     END IF;
     BEGIN
         body := convert_to(json_build_object('format', ':format', 'began', began, 'snapshot', snapshot,
-            'units', units::int8[], 'objects', :schema.describe(false, units))::text, 'UTF8');
+            'units', units::int8[], 'objects', :schema.describe(false, units),
+            'published', :schema.published(:publication, units))::text, 'UTF8');
         -- The rollback releases the locks that describing has taken.
         RAISE SQLSTATE 'UT001';
     EXCEPTION WHEN SQLSTATE 'UT001' THEN

@@ -5,19 +5,24 @@
 //! because untorn does not read such columns.
 //!
 //! One query, `identity.sql`, decides for the event trigger, for `untorn init` and for the status. It must
-//! run with an empty `search_path`.
+//! run with an empty `search_path`. It also records the user's identity, which [`marked`] reads for
+//! `untorn uninstall`.
 
 use crate::{Failure, Sql, literal};
 
-/// Tells untorn's FULL from a user's. It is a comment on the table's array type, which is transactional,
-/// survives a crash, disappears with the table, and is neither published nor dumped.
-const MARK: &str = "untorn set REPLICA IDENTITY FULL";
+/// Tells untorn's identity from a user's. It is a comment on the table's array type, which is transactional,
+/// survives a crash, disappears with the table, and is neither published nor dumped. `FULL` or `DEFAULT`
+/// follows.
+const MARK: &str = "untorn set REPLICA IDENTITY ";
+/// Continues a mark, and is followed by the user's identity, unless that is `DEFAULT`. An index is named,
+/// because `REINDEX CONCURRENTLY` changes its OID.
+const INSTEAD: &str = " instead of ";
 
-/// Whether the running ALTER TABLE may ask for FULL itself. That changes nothing in the catalog if the table
-/// has it already, so only the statement's text shows it. A false match merely keeps FULL.
+/// Whether the running ALTER TABLE may ask for the identity that the table has. That changes nothing in the
+/// catalog, so only the statement's text shows it. A false match merely keeps that identity.
 const IS_REQUESTED: &str = r#"EXISTS (
             SELECT FROM string_to_table(lower((callers || ';' || current_query()) COLLATE "C"), ';') AS statement
-            WHERE strpos(statement, 'full') > 0 AND statement ~ 'identity[[:space:]]+full'
+            WHERE strpos(statement, lower(clause)) > 0 AND statement ~ ('identity[[:space:]]+' || lower(clause))
                 AND strpos(statement, replace(lower(relname), '"', '""')) > 0)"#;
 
 /// Whether the server requires stored generated columns to be published, and they are not.
@@ -42,6 +47,7 @@ fn query(tables: &str, lacks_stored: &str, is_requested: &str) -> String {
         .replace(":lacks_stored", lacks_stored)
         .replace(":is_requested", is_requested)
         .replace(":mark", MARK)
+        .replace(":instead", INSTEAD)
 }
 
 /// The query for one table, in terms of the trigger function's variables.
@@ -50,13 +56,13 @@ pub(super) fn trigger_query() -> String {
 }
 
 /// Examines the tables of a publication, or all tables if it does not exist. It locks none of them.
-pub async fn unsuitable(sql: &mut Sql, publication: &str) -> Result<Vec<Unsuitable>, Failure> {
+pub async fn unsuitable(sql: &Sql, publication: &str) -> Result<Vec<Unsuitable>, Failure> {
     unsuitable_among(sql, publication, None).await
 }
 
 /// Like [`unsuitable`], but only those of these OIDs, if there are any.
 pub async fn unsuitable_among(
-    sql: &mut Sql,
+    sql: &Sql,
     publication: &str,
     oids: Option<&[u32]>,
 ) -> Result<Vec<Unsuitable>, Failure> {
@@ -64,12 +70,12 @@ pub async fn unsuitable_among(
 }
 
 /// Like [`unsuitable`], as if the publication had its [generated columns](super::generated) already.
-pub async fn planned(sql: &mut Sql, publication: &str) -> Result<Vec<Unsuitable>, Failure> {
+pub async fn planned(sql: &Sql, publication: &str) -> Result<Vec<Unsuitable>, Failure> {
     examine(sql, publication, "false", None).await
 }
 
 async fn examine(
-    sql: &mut Sql,
+    sql: &Sql,
     publication: &str,
     lacks_stored: &str,
     oids: Option<&[u32]>,
@@ -89,5 +95,28 @@ async fn examine(
             oid: row.try_get(3)?,
         })
     };
-    sql.query(&query, &[&oids]).await?.iter().map(table).collect()
+    sql.query_cached(&query, &[&oids]).await?.iter().map(table).collect()
+}
+
+/// A table that has a mark, or FULL without one.
+pub struct Marked {
+    /// The quoted name.
+    pub table: String,
+    /// The statements that restore the user's identity and remove the mark. `None` without a mark.
+    pub restore: Option<String>,
+    /// Another publication under which the table's updates or deletes depend on its identity.
+    pub needed_by: Option<String>,
+}
+
+/// Lists the identities that untorn has set for `publication`, or may have. It locks no table.
+pub async fn marked(sql: &Sql, publication: &str) -> Result<Vec<Marked>, Failure> {
+    let query = include_str!("marked.sql").replace(":mark", MARK).replace(":instead", INSTEAD);
+    let table = |row: &tokio_postgres::Row| {
+        Ok(Marked {
+            table: row.try_get("name")?,
+            restore: row.try_get("restore")?,
+            needed_by: row.try_get("needed_by")?,
+        })
+    };
+    sql.query_cached(&query, &[&publication]).await?.iter().map(table).collect()
 }

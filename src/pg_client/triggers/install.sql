@@ -15,6 +15,10 @@ BEGIN
         WHERE oid = pg_event_trigger_table_rewrite_oid() AND relpersistence <> 't';
         RETURN;
     ELSIF TG_EVENT = 'sql_drop' THEN
+        -- Rows do not carry attribute numbers. These notes show which columns they have.
+        PERFORM pg_logical_emit_message(true, ':schema', ':dropped' || concat_ws(' ', objid, objsubid, address_names IN (
+            SELECT address_names FROM pg_event_trigger_dropped_objects() WHERE object_type = 'default value')))
+        FROM pg_event_trigger_dropped_objects() WHERE object_type = 'table column' AND NOT is_temporary;
         PERFORM FROM pg_event_trigger_dropped_objects() WHERE original AND NOT is_temporary;
     ELSE
         PERFORM FROM pg_event_trigger_ddl_commands()

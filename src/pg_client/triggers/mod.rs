@@ -11,17 +11,24 @@ pub mod identity;
 pub mod notes;
 
 use crate::catalog_changes::AFFECTED;
+use crate::published::{IS_PLAIN, PLAIN_ENTRIES};
 use crate::{Failure, Sql, literal, quote};
-use notes::{DEFINITIONS_BYTES_MAX, DEFINITIONS_NOTE, REWRITE_NOTE, Signer};
+use notes::{DEFINITIONS_BYTES_MAX, DEFINITIONS_NOTE, DROP_NOTE, REWRITE_NOTE, Signer};
 use sha2::{Digest, Sha256};
+use std::sync::LazyLock;
 
 /// Followed by untorn's role, it names the triggers' schema, and is the prefix of their messages.
 pub const PREFIX: &str = "untorn_notes_";
 /// An expression for the name of the trigger that writes notes about rewrites for the session's role.
 pub const REWRITE_TRIGGER: &str = "('untorn_notes_' || session_user || '_rewrite')::name";
-/// The roles that may create event triggers.
+/// The roles that may create event triggers: superusers, and the administrators of hosted services. A
+/// replica also has such a service's roles if a source has them, but without their privileges.
 pub const ADMINISTRATORS: &str = "SELECT r.oid FROM pg_catalog.pg_roles r WHERE rolsuper OR EXISTS (
-    SELECT FROM pg_catalog.pg_roles g WHERE g.rolname = 'rds_superuser' AND pg_catalog.pg_has_role(r.oid, g.oid, 'USAGE'))";
+    SELECT FROM pg_catalog.pg_roles g
+    WHERE CASE WHEN g.rolname ~ '^(rds_superuser|(cloudsql|alloydb|neon_)superuser|azure_pg_admin)$'
+        THEN pg_catalog.pg_has_role(r.oid, g.oid, 'USAGE')
+            AND pg_catalog.starts_with(pg_catalog.shobj_description(g.oid, 'pg_authid'), 'created by untorn') IS NOT TRUE
+        ELSE g.rolname = 'supabase_admin' AND g.rolsuper AND r.rolname = 'postgres' END)";
 
 /// A statement that affects more objects is not described, because that would delay it noticeably. A
 /// table counts with its indexes, constraints, defaults and types.
@@ -39,15 +46,8 @@ pub struct DescribeQuery {
 impl DescribeQuery {
     #[must_use]
     pub fn new(text: &'static str) -> Self {
-        let sources = [text, AFFECTED, include_str!("definitions.sql")].concat();
-        let digest = Sha256::digest(sources).into_iter().take(8);
-        Self {
-            text,
-            format: format!(
-                "format {:016x}",
-                digest.fold(0, |all: u64, byte| all << 8 | u64::from(byte))
-            ),
-        }
+        let format = digest(&[text, AFFECTED, include_str!("definitions.sql"), entries_format()]);
+        Self { text, format: format!("format {format}") }
     }
 
     /// Returns a text that is different in a version of untorn that describes anything differently.
@@ -55,6 +55,18 @@ impl DescribeQuery {
     pub fn format(&self) -> &str {
         &self.format
     }
+}
+
+/// Returns a text that is different in a version of untorn that describes a published table differently.
+#[must_use]
+pub fn entries_format() -> &'static str {
+    static FORMAT: LazyLock<String> = LazyLock::new(|| digest(&[PLAIN_ENTRIES.as_str(), IS_PLAIN]));
+    &FORMAT
+}
+
+fn digest(texts: &[&str]) -> String {
+    let bytes = Sha256::digest(texts.concat()).into_iter().take(8);
+    format!("{:016x}", bytes.fold(0, |all: u64, byte| all << 8 | u64::from(byte)))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,7 +90,7 @@ pub struct Triggers {
 
 impl Triggers {
     /// Ignores a schema that no administrator created, because its owner could run code in this session.
-    pub async fn read(sql: &mut Sql, role: &str) -> Result<Self, Failure> {
+    pub async fn read(sql: &Sql, role: &str) -> Result<Self, Failure> {
         let query = format!(
             "SELECT EXISTS (SELECT FROM pg_catalog.pg_class WHERE relname = 'secret' AND relnamespace = n.oid),
                 (SELECT pg_catalog.count(*) FROM pg_catalog.pg_event_trigger WHERE evtenabled = 'A'
@@ -153,14 +165,18 @@ impl Triggers {
             .replace(":bytes_max", &DEFINITIONS_BYTES_MAX.to_string())
             .replace(":define", DEFINITIONS_NOTE)
             .replace(":format", &describe.format)
+            .replace(":entries_format", entries_format())
             .replace(":identity_query", &identity::trigger_query().replace('\n', "\n        "))
             .replace(":rewritten_columns", &rewritten_columns.replace('\n', "\n        "))
             .replace(":security", if is_superuser { "DEFINER" } else { "INVOKER" })
             .replace(":publication", &literal(publication))
             .replace(":schema", &self.schema())
             .replace(":rewrite", REWRITE_NOTE)
+            .replace(":dropped", DROP_NOTE)
             .replace(":role", &self.role)
             .replace("':token'", &literal(&token))
+            .replace(":is_plain", IS_PLAIN)
+            .replace(":entries_query", &PLAIN_ENTRIES.replace("session_user", &literal(&self.role)))
             .replace(":affected_query", AFFECTED.trim_end())
             .replace(
                 ":describe_query",

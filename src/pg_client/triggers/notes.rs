@@ -14,6 +14,8 @@ use std::collections::BTreeMap;
 /// Followed by a table's OID, it is the note that a statement has rewritten that table.
 /// `rewritten_columns.sql` appends which columns may have changed.
 pub const REWRITE_NOTE: &str = "rewrite ";
+/// Begins the note that a statement has dropped a column: see [`untorn_core::coordinator::DropNote`].
+pub const DROP_NOTE: &str = "dropped ";
 /// Followed by a signature and JSON, it is a note with definitions.
 pub(super) const DEFINITIONS_NOTE: &str = "define ";
 /// The triggers write no longer definitions.
@@ -45,7 +47,7 @@ pub struct Signer {
 }
 
 /// The messages of one transaction that may be marks or definitions.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Notes {
     /// How often each token occurs.
     marks: BTreeMap<Bytes, usize>,
@@ -54,6 +56,7 @@ pub struct Notes {
     bytes: usize,
     /// Whether definitions were discarded, or may belong to a statement that was rolled back.
     is_unreliable: bool,
+    has_rewrite: bool,
 }
 
 impl Notes {
@@ -74,8 +77,24 @@ impl Notes {
         }
     }
 
+    /// Records a [`REWRITE_NOTE`].
+    pub fn add_rewrite(&mut self) {
+        self.has_rewrite = true;
+    }
+
+    #[must_use]
+    pub fn has_rewrite(&self) -> bool {
+        self.has_rewrite
+    }
+
     pub fn discard_definitions(&mut self) {
         (self.definitions, self.bytes, self.is_unreliable) = (Vec::new(), 0, true);
+    }
+
+    /// Whether no message may have been a mark.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.marks.is_empty()
     }
 
     /// The memory that the definitions take.

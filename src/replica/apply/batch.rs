@@ -6,7 +6,7 @@ use crate::error::ReplicaError;
 use crate::sessions::all_servers::Sessions;
 use crate::state::applied::DurableProgress;
 use crate::state::table_parts::{PartSwitch, part_switches};
-use crate::state::{CLEANUP_BATCH_DECISIONS, PostgresReplica, ServerState, Skip};
+use crate::state::{CLEANUP_BATCH_DECISIONS, PostgresReplica, ServerState, discard_skipped};
 use std::pin::pin;
 use untorn_api::tablet::{ApplyBatch, TabletError};
 use untorn_core::coordinator::{Decided, Work};
@@ -19,6 +19,7 @@ impl<S: Store> PostgresReplica<S> {
         server: &mut ServerState,
         batch: ApplyBatch,
     ) -> Result<(), TabletError> {
+        self.guard_if_due(server).await?;
         let through = batch.through;
         let mut applied = self.apply_to(server, batch).await;
         if let Err(error) = &applied
@@ -67,7 +68,7 @@ impl<S: Store> PostgresReplica<S> {
         if work.is_empty() && parts.is_empty() {
             return Ok(());
         }
-        self.discard_skipped(server, &mut work);
+        server.skipped = discard_skipped(&server.to_skip, &mut work);
         let mut session = self.take_sessions(server).await?;
         // A new session may have found a commit whose response was lost.
         self.remove_applied(server, &mut work, &mut parts);
@@ -137,22 +138,6 @@ impl<S: Store> PostgresReplica<S> {
         if parts.len() < part_count {
             self.refresh_hidden_parts(server);
             server.copies_applied_at = Some(server_position);
-        }
-    }
-
-    /// Replaces the commits of transactions that are to be skipped with discards.
-    pub(crate) fn discard_skipped(&self, server: &mut ServerState, work: &mut [Decided]) {
-        server.skipped.clear();
-        if server.to_skip.is_empty() {
-            return;
-        }
-        for Decided { position, work } in work {
-            if let Work::Commit { transaction, branches, .. } = work
-                && server.to_skip.contains(transaction)
-            {
-                server.skipped.push(Skip { position: *position, transaction: *transaction });
-                *work = Work::Discard { branches: std::mem::take(branches) };
-            }
         }
     }
 }

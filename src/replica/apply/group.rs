@@ -95,7 +95,12 @@ impl<S: Store> PostgresReplica<S> {
         {
             written.refuse_shared(session).await?;
         }
+        // The transaction that ends a hold restricts access after its last group.
+        let shows_copies = parts.iter().any(|part| part.is_visible) && !session.first().is_nested;
         self.swap_in_copies(session, parts, put_mode).await?;
+        if shows_copies && let Some(follower) = &self.follower {
+            Box::pin(follower.guard_copies(session.first())).await?;
+        }
         for Skip { position, transaction } in skipped {
             let (position, transaction) = (to_bigint(position.0), transaction.to_string());
             let insert =
@@ -103,6 +108,10 @@ impl<S: Store> PostgresReplica<S> {
             session.first().execute(insert, &[&position, &transaction, &SKIP_CAUSE]).await?;
         }
         session.commit(&owner, to).await?;
+        if std::mem::take(&mut session.first().has_shared_new_keys) {
+            // An early transaction may have written such a key as if no other server had it.
+            self.large_transactions.clear();
+        }
         Ok(AppliedGroup { rows, next_run })
     }
 
@@ -377,7 +386,11 @@ impl GroupCommit {
             owner: server.owner()?,
             from: server.progress,
             to,
-            parts: parts.to_vec(),
+            parts: parts
+                .iter()
+                .filter(|part| !server.copied_ahead.contains(&part.table))
+                .copied()
+                .collect(),
             skipped,
         })
     }

@@ -7,15 +7,16 @@
 
 use super::group::DecisionBatch;
 use crate::error::ReplicaError;
-use crate::follow::{Definitions, Follower};
+use crate::follow::{Definitions, Span};
 use crate::limits::HELD_GROUP_DECISIONS;
+use crate::rows::selection::SelectionReset;
 use crate::sessions::all_servers::Sessions;
 use crate::state::group_size::GroupSize;
 use crate::state::table_parts::part_switches;
-use crate::state::{PostgresReplica, ServerState};
+use crate::state::{PostgresReplica, ServerState, discard_skipped};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use untorn_api::tablet::{Decided, TabletError, Work};
+use untorn_api::tablet::{Decided, HoldChange, TabletError, Work};
 use untorn_core::record::{LogPosition, TableId};
 use untorn_store::store::Store;
 
@@ -31,16 +32,21 @@ impl<S: Store> PostgresReplica<S> {
         self.sync_server(server).await?;
         self.large_transactions.clear();
         let work: Arc<[Decided]> = work.into();
+        // Otherwise the rows that can be applied precede the hold, and whatever has caused it.
+        let may_end_hold = server.is_held()
+            || work.iter().any(|decided| matches!(decided.work, Work::Hold(HoldChange::End)));
         server.hold =
             self.staging.queue_held(Arc::clone(&work), through, server.progress.position).await?;
         let to = server.hold.consistent_through(server.hold.queued_through);
         if to > server.progress.position {
             let from = server.progress.position;
-            let released = self.release(server, to).await;
+            let released = self.release(server, to, may_end_hold).await;
             self.clear_table_cache();
             self.refresh_hidden_parts(server);
             released?;
-            self.follower.iter().for_each(Follower::end_migration);
+            if let Some(follower) = &self.follower {
+                follower.end_migration(server.progress.position);
+            }
             self.log_alterations((from, server.progress.position));
             server.copies_applied_at = Some(server.progress.position);
             self.sync_server(server).await?;
@@ -53,7 +59,12 @@ impl<S: Store> PostgresReplica<S> {
     }
 
     /// Applies the queue up to `to` in one transaction.
-    async fn release(&self, server: &mut ServerState, to: LogPosition) -> Result<(), TabletError> {
+    async fn release(
+        &self,
+        server: &mut ServerState,
+        to: LogPosition,
+        may_end_hold: bool,
+    ) -> Result<(), TabletError> {
         let mut session = self.take_sessions(server).await?;
         let Some(omitted) =
             self.check_copy_tables(&mut session, server.progress.position, to).await?
@@ -69,22 +80,45 @@ impl<S: Store> PostgresReplica<S> {
             is_copying: true,
             to_skip: server.to_skip.clone(),
             releasing_to: to,
+            transient: self.transient_copies((server.progress.position, to)),
             adaptations: server.adaptations,
+            alters_first: server.alters_first,
             ..ServerState::default()
         };
         let mut attempted = [].into();
+        let _selection = SelectionReset(&self.selection);
         if let Err(error) =
-            self.write_held(&mut trial, &mut session, &omitted, &mut attempted).await
+            self.write_held(&mut trial, &mut session, &omitted, may_end_hold, &mut attempted).await
         {
             // Dropping the session with `trial` rolls back the earlier groups.
             let error = self.handle_failure(&mut trial, session, &attempted, error).await;
             server.refused = trial.refused;
+            server.alters_first |= !trial.copied_ahead.is_empty();
             return Err(error);
         }
         (server.progress, server.to_skip) = (trial.progress, trial.to_skip);
+        server.alters_first = false;
         server.needs_sync = !self.options.synchronous_commit;
         server.session = Some(session);
         Ok(())
+    }
+
+    /// Returns the copies that no reader would see, because all parts of their table are replaced or leave
+    /// within the same span. The catalogs no longer describe them.
+    fn transient_copies(&self, (from, to): Span) -> BTreeSet<(TableId, LogPosition)> {
+        if self.follower.is_none() {
+            return BTreeSet::new();
+        }
+        let mut switches = self.row_switches(from);
+        switches.retain(|(.., switch)| switch.position <= to);
+        let mut transient = BTreeSet::new();
+        for of_table in switches.chunk_by(|(one, ..), (next, ..)| one == next) {
+            let parts = of_table.chunk_by(|(_, one, _), (_, next, _)| one == next);
+            let settled_at = parts.filter_map(|part| Some(part.last()?.2.position)).min();
+            let within = of_table.iter().map(|(table, _, switch)| (*table, switch.position));
+            transient.extend(within.filter(|(_, at)| from < *at && Some(*at) < settled_at));
+        }
+        transient
     }
 
     /// After an error, `attempted` has the decisions that may have caused it.
@@ -93,18 +127,22 @@ impl<S: Store> PostgresReplica<S> {
         trial: &mut ServerState,
         session: &mut Sessions,
         omitted: &BTreeSet<(TableId, LogPosition)>,
+        may_end_hold: bool,
         attempted: &mut Arc<[Decided]>,
     ) -> Result<(), ReplicaError> {
         let to = trial.releasing_to;
         self.refresh_hidden_parts(trial);
-        let due = Box::pin(self.due_migration((trial.progress.position, to))).await;
-        session.begin_nesting().await?;
-        Box::pin(self.alter_tables(session, (trial.progress.position, to), trial.adaptations > 0))
-            .await?;
         let span = (trial.progress.position, to);
+        let due = Box::pin(self.due_migration(span)).await;
+        session.begin_nesting().await?;
+        if !trial.alters_first && trial.adaptations == 0 {
+            trial.copied_ahead = Box::pin(self.write_copies_ahead(session, span)).await?;
+        }
+        Box::pin(self.alter_tables(session, span, trial.adaptations > 0)).await?;
+        Box::pin(self.change_keys(session, span, &trial.to_skip)).await?;
         let upserts = Box::pin(self.begin_upserts(session, span)).await?;
         if matches!(due, Some(Definitions::Stream(_))) {
-            Box::pin(self.create_new_tables(session, span)).await?;
+            Box::pin(self.create_new_tables(session, span, &trial.transient)).await?;
         }
         session.end_nested_group().await?;
         while trial.progress.position < to {
@@ -117,10 +155,13 @@ impl<S: Store> PostgresReplica<S> {
                 (last.map_or(to, |last| last.position), part_switches(&work));
             parts.retain(|part| {
                 let is_lost = omitted.contains(&(part.table, part.position));
-                !(part.is_visible && (is_lost || upserts.is_superseded(part)))
+                !(part.is_visible
+                    && (is_lost
+                        || upserts.is_superseded(part)
+                        || trial.transient.contains(&(part.table, part.position))))
             });
             work.retain(|decided| !matches!(decided.work, Work::TableSwitch { .. }));
-            self.discard_skipped(trial, &mut work);
+            trial.skipped = discard_skipped(&trial.to_skip, &mut work);
             let batch = DecisionBatch { work: &work.into(), parts: &parts, through };
             let applied = self.apply_groups(trial, session, batch).await;
             applied.inspect_err(|_| *attempted = batch.attempted(trial.progress.position))?;
@@ -128,7 +169,11 @@ impl<S: Store> PostgresReplica<S> {
         }
         upserts.finish(session.first()).await?;
         Box::pin(self.delete_dropped_parts(session, span)).await?;
-        Box::pin(self.migrate_with_rows(session.first(), due)).await?;
+        let dropped = Box::pin(self.dropped_tables(session, span)).await?;
+        Box::pin(self.migrate_with_rows(session.first(), due, may_end_hold)).await?;
+        Box::pin(self.accept_rewrites(session, span)).await?;
+        Box::pin(dropped.empty_remaining(&mut session.first().sql)).await?;
+        self.incomplete.refresh_overlaps(session, &self.sources()).await?;
         session.commit_nested(&trial.owner()?, to).await
     }
 }

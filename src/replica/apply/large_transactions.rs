@@ -182,7 +182,7 @@ impl<S: Store> PostgresReplica<S> {
         let session =
             Sessions::open_early(&self.servers, owner, self.options.synchronous_commit).await?;
         let mut session = session.ok_or_else(taken_over)?;
-        if untorn_pg_client::citus_version(&mut session.first().sql).await?.is_some() {
+        if untorn_pg_client::citus_version(&session.first().sql).await?.is_some() {
             return Err(AbandonReason::because("lock waits on Citus workers cannot be detected"));
         }
         Ok(EarlySession {

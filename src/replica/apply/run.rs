@@ -96,7 +96,12 @@ impl<S: Store> PostgresReplica<S> {
         };
         let decisions = Arc::clone(work);
         let hidden = self.incomplete.hidden();
-        let build_run = move |staged: &[StagedWrites<'_>]| {
+        let selection = Arc::clone(&self.selection.lock());
+        let build_run = move |staged: &mut [StagedWrites<'_>]| {
+            for item in staged.iter_mut() {
+                selection.apply(item);
+                item.forget_delete_versions();
+            }
             let mut writers = writers;
             let is_multi_stream =
                 |decision: usize| decisions.get(decision).is_some_and(has_several_streams);
@@ -105,7 +110,7 @@ impl<S: Store> PostgresReplica<S> {
             Ok(changes.map(|changes| (changes, writers)))
         };
         let (built, next) =
-            self.staging.read_staged(Arc::clone(work), at, end, max_bytes, build_run).await?;
+            self.staging.read_versioned(Arc::clone(work), at, end, max_bytes, build_run).await?;
         Ok(match built {
             Ok((changes, writers)) => Preparation::Ready(PreparedRun { changes, next, writers }),
             Err(unknown) => Preparation::UnknownTables(unknown),

@@ -17,11 +17,16 @@ use tokio_postgres::error::SqlState;
 use untorn_core::problem::Server;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::TableSchema;
+use untorn_pg_client::settings::ACT_AS_REPLICA;
 use untorn_pg_client::{Failure, Finding, Sql, Target, quote};
+use untorn_schema::{Outline, Runner};
 
 /// The oldest supported version, as `server_version_num`. It introduced the privilege to set a
 /// parameter.
 const VERSION_MIN: u32 = 150_000;
+
+/// The check releases its locks after this many tables, because a server has room for only a few thousand.
+const TABLES_LOCKED_MAX: usize = 100;
 
 /// The result of checking a replica server.
 pub struct ReplicaFindings {
@@ -147,7 +152,7 @@ impl ServerCheck<'_> {
             self.add_error("the server is read-only", fix);
         }
         // Try it instead of checking the privilege, because an extension may allow it without one.
-        let set = sql.text("BEGIN; SET LOCAL session_replication_role = replica").await;
+        let set = sql.text(&format!("BEGIN; {ACT_AS_REPLICA}")).await;
         sql.text("ROLLBACK").await?;
         if let Err(failure) = set {
             if sql_state(&failure) != SqlState::INSUFFICIENT_PRIVILEGE {
@@ -163,8 +168,11 @@ impl ServerCheck<'_> {
         let progress = self.check_progress(sql, missing).await?;
         let mut existing = 0;
         // The table lookups below must not create anything.
-        sql.text("BEGIN READ ONLY; SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_seqscan = off").await?;
-        for table in tables {
+        sql.text("BEGIN READ ONLY; SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_seqscan = off; SAVEPOINT unlocked").await?;
+        for (index, table) in tables.iter().enumerate() {
+            if index % TABLES_LOCKED_MAX == 0 {
+                sql.text("ROLLBACK TO unlocked").await?;
+            }
             existing += usize::from(
                 self.check_table(
                     sql,
@@ -406,6 +414,7 @@ impl ServerCheck<'_> {
             self.add_error(text, format!("ALTER ROLE {} BYPASSRLS;", quote(self.role)));
         } else if is_new_replica
             && !sql.query(&format!("SELECT FROM {relation} LIMIT 1"), &[]).await?.is_empty()
+            && !remedy::has_only_extension_rows(sql, quoted, relation).await?
         {
             self.add_problem(&remedy::not_empty(sql, quoted, relation).await?);
         }
@@ -437,12 +446,14 @@ impl ServerCheck<'_> {
             .collect();
         required.sort_unstable();
         for name in required.iter().filter(|_| !found.may_suppress_rows) {
+            let mut outline = Outline::new(quoted);
+            outline.add_not_null(name);
             self.add_error(
                 format!(
                     "table {quoted} rejects rows without a value for column {name}, which the \
                      source does not have"
                 ),
-                format!("ALTER TABLE {quoted} ALTER COLUMN {name} DROP NOT NULL;"),
+                Outline::new(quoted).alter(&outline, Runner::Administrator).concat(),
             );
         }
         for name in found.not_valid.iter().map(|name| quote(name)) {

@@ -161,6 +161,20 @@ pub(crate) async fn advise(
     })
 }
 
+/// Whether a table belongs to an extension, and all its rows were written when that was created.
+pub(crate) async fn has_only_extension_rows(
+    sql: &mut Sql,
+    quoted: &str,
+    relation: &str,
+) -> Result<bool, Failure> {
+    let query = format!(
+        "SELECT FROM pg_catalog.pg_depend d
+         WHERE classid = 'pg_catalog.pg_class'::regclass AND objid = $1::text::regclass AND deptype = 'e'
+             AND NOT EXISTS (SELECT FROM {relation} t WHERE t.xmin <> d.xmin)"
+    );
+    Ok(!sql.query(&query, &[&quoted]).await?.is_empty())
+}
+
 /// Returns the problem for a table that already has rows before its first copy.
 pub(crate) async fn not_empty(
     sql: &mut Sql,

@@ -4,6 +4,7 @@
 use super::remedy::{advise_grants, is_source};
 use crate::error::sql_state;
 use crate::follow::Follower;
+use crate::rows::digits::Digits;
 use crate::sessions::take_over::{PROMOTED_FORMAT, promoted};
 use crate::statements::source_column::COLUMN;
 use untorn_pg_client::literal;
@@ -11,7 +12,7 @@ use untorn_pg_client::literal;
 use crate::state::PostgresReplica;
 use crate::tables::catalog_watch::{CatalogWatch, WatchedTable};
 use crate::tables::find::{Lineage, MissingPolicy, TableLookupError, find};
-use crate::tables::layout::Layout;
+use crate::tables::layout::{Layout, StoredLayout};
 use crate::tables::names::{alter_type, quoted};
 use async_trait::async_trait;
 use std::collections::BTreeSet;
@@ -21,11 +22,12 @@ use tokio_postgres::error::SqlState;
 use untorn_api::tablet::schema::{
     ExpectedTable, ReplicaSchema, SchemaComparison, SchemaFollower, TableProblems,
 };
-use untorn_core::definition::column_types::ColumnTypes;
+use untorn_core::definition::column_types::{ColumnType, ColumnTypes};
 use untorn_core::definition::{ColumnDefinition, TableDefinition};
 use untorn_core::problem::{Kind, Problem, Server, command};
 use untorn_core::record::TableSchema;
 use untorn_pg_client::quote;
+use untorn_schema::{Outline, Runner};
 use untorn_store::store::Store;
 
 /// All pairs of a partitioned table on any source and one of its partitions.
@@ -78,6 +80,9 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
                 Some((&*table.definition.partition.as_ref()?.parent, &*table.definition.name))
             })
             .collect();
+        for catalog in catalogs.iter_mut() {
+            note_layouts(catalog, tables, self.follower.is_some());
+        }
         for table in tables {
             let columns = table.definition.logged_columns().cloned().collect();
             let schema = TableSchema {
@@ -129,6 +134,11 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
             return Ok(None);
         };
         let name = quoted(table);
+        if self.follower.as_ref().is_some_and(|follower| follower.is_at_any_source(&name))
+            && !catalog.has_rows(&format!("SELECT FROM ONLY {name} LIMIT 1")).await?
+        {
+            return Ok(None);
+        }
         let dependents = format!("SELECT FROM pg_catalog.pg_depend d WHERE refclassid = 'pg_catalog.pg_class'::regclass
             AND refobjid = pg_catalog.to_regclass({}) AND deptype = 'n' AND NOT EXISTS (
                 SELECT FROM pg_catalog.pg_depend o WHERE (o.classid, o.objid, o.refobjid) = (d.classid, d.objid, d.refobjid)
@@ -177,10 +187,6 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
                 );
                 let problem = catalog.target.label().problem(Kind::TableDropped, message);
                 let problem = problem.with_table(table).with_remedy(remedy);
-                // A schema that follows runs the SQL, and does not print it.
-                if self.follower.is_some() {
-                    return Ok(Some(problem.with_sql(sql)));
-                }
                 return with_deletion(catalog, problem, table, sql).await.map(Some);
             }
         }
@@ -213,11 +219,6 @@ impl<S: Store> PostgresReplica<S> {
         let replica_table = catalog.tables.get(&definition.name);
         if let Some(replica_table) = replica_table {
             let before = catalog.stored_layouts.get(&definition.name);
-            if before != Some(&replica_table.layout) {
-                catalog
-                    .changed_layouts
-                    .insert(definition.name.clone(), replica_table.layout.clone());
-            }
             if let Some(cause) =
                 before.and_then(|before| recopy_reason(definition, before, &replica_table.layout))
             {
@@ -288,13 +289,50 @@ impl<S: Store> PostgresReplica<S> {
     }
 }
 
+/// Collects the layouts that differ from the stored ones.
+fn note_layouts(catalog: &mut CatalogWatch, tables: &[ExpectedTable<'_>], checks_digits: bool) {
+    let CatalogWatch { tables: found, stored_layouts, changed_layouts, .. } = catalog;
+    let definitions = tables.iter().map(|table| table.definition);
+    let layouts = definitions.filter_map(|table| Some((table, &found.get(&table.name)?.layout)));
+    let rounding: BTreeSet<&String> = layouts
+        .clone()
+        .filter(|(table, layout)| rounded_columns(table, &layout.types).next().is_some())
+        .map(|(table, _)| &table.name)
+        .collect();
+    for (TableDefinition { name, .. }, layout) in layouts {
+        let before = stored_layouts.get(name);
+        let were_checked = before.is_some_and(|before| before.are_digits_checked);
+        let are_digits_checked = checks_digits && (were_checked || !rounding.contains(name));
+        if before.is_none_or(|before| before.layout != *layout)
+            || were_checked != are_digits_checked
+        {
+            let layout = layout.clone();
+            changed_layouts.insert(name.clone(), StoredLayout { layout, are_digits_checked });
+        }
+    }
+}
+
+/// Whether the check of digits rejects every value of a source's type that a column would change.
+fn is_checked(column: &ColumnType, source: &ColumnType) -> bool {
+    let ([own], [sent]) = (&column.scalars[..], &source.scalars[..]) else { return false };
+    own.name == sent.name && Digits::of(&column.sql).is_some()
+}
+
 /// Returns the reason why a table's rows cannot be trusted after it was altered on the replica, if
 /// any.
-fn recopy_reason(table: &TableDefinition, before: &Layout, now: &Layout) -> Option<&'static str> {
-    let is_retyped = |defined: &ColumnDefinition| {
-        now.types.get(&defined.column.name) != before.types.get(&defined.column.name)
+fn recopy_reason(
+    table: &TableDefinition,
+    stored: &StoredLayout,
+    now: &Layout,
+) -> Option<&'static str> {
+    let before = &stored.layout;
+    let may_have_rounded = |ColumnDefinition { column, exact, .. }: &ColumnDefinition| {
+        before.types.get(&column.name).is_some_and(|former| {
+            let was_checked = stored.are_digits_checked && is_checked(former, exact);
+            !was_checked && now.types.get(&column.name) != Some(former)
+        })
     };
-    if rounded_columns(table, &before.types).any(is_retyped) {
+    if rounded_columns(table, &before.types).any(may_have_rounded) {
         return Some("a column that may have rounded values has changed its type");
     }
     let is_replaced =
@@ -371,20 +409,22 @@ fn detached_problem(
     // A partition needs its parent's exact types and constraints, which a table created by untorn
     // lacks.
     let mut sql = Vec::new();
-    for (column, expected) in &parent.layout.types {
-        let (actual, column, expected) =
-            (replica_table.layout.types.get(column), quote(column), &expected.sql);
-        match actual {
+    let mut wanted = Outline::new(&name);
+    for (column, ColumnType { sql: expected, .. }) in &parent.layout.types {
+        match replica_table.layout.types.get(column) {
             Some(actual) if actual.sql == *expected => {}
-            Some(actual) => sql.push(alter_type(&name, (&column, &actual.sql), expected)),
-            None => sql
-                .push(format!("ALTER TABLE {name} ADD COLUMN IF NOT EXISTS {column} {expected};")),
+            Some(actual) => sql.push(alter_type(&name, (&quote(column), &actual.sql), expected)),
+            None => wanted.add_column(&quote(column), expected),
         }
     }
-    sql.extend(
-        parent.inherited.iter().map(|constraint| format!("ALTER TABLE {name} {constraint};")),
-    );
-    sql.push(format!("ALTER TABLE {parent_name} ATTACH PARTITION {name} {};", partition.bound));
+    for column in &parent.required {
+        wanted.add_not_null(&quote(column));
+    }
+    for (check, definition) in &parent.checks {
+        wanted.add_check(&quote(check), definition);
+    }
+    wanted.add_parent(&parent_name, &partition.bound);
+    sql.extend(wanted.alter(&Outline::new(&name), Runner::Administrator));
     let sql = sql.join("\n");
     let message = format!(
         "table {name} is a partition of {parent_name} at the source but not on the replica, so \
@@ -412,6 +452,8 @@ fn attached_problem(
         "table {name} is a partition of {parent_name} on the replica but not at the source, so \
          {parent_name} has too many rows"
     );
-    let sql = format!("ALTER TABLE {parent_name} DETACH PARTITION {name};");
+    let mut found = Outline::new(&name);
+    found.add_parent(&parent_name, "");
+    let sql = Outline::new(&name).alter(&found, Runner::Administrator).concat();
     Some(server.problem(Kind::PartitionAttached, message).with_table(table).with_sql(sql))
 }

@@ -5,12 +5,14 @@
 //! loading it in the usual way finds the cause.
 
 use super::direct::CopyTable;
+use super::shared_keys::Selection;
 use super::transfer::Transfer;
 use crate::error::{ReplicaError, StatementError, is_refusal};
 use crate::limits::{COMPARED_ROWS_MIN, COMPARED_TABLES_MAX};
 use crate::sessions::all_servers::Sessions;
 use crate::state::PostgresReplica;
 use crate::statements::source_column::{COLUMN, CURRENT, Scope};
+use crate::statements::sql::key_of;
 use crate::tables::info::TableInfo;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -21,6 +23,8 @@ use untorn_store::store::Store;
 
 /// Exists only within the transaction.
 pub(super) const COPY: &str = "untorn.copied_rows";
+/// The column of [`COPY`] with each row's stream, if the table has shared keys.
+const STREAM: &str = "untorn_stream";
 
 impl<S: Store> PostgresReplica<S> {
     /// Removes the old rows in `scope`, in the open transaction. Returns whether it has also written the
@@ -34,52 +38,60 @@ impl<S: Store> PostgresReplica<S> {
         scope: &Scope,
     ) -> Result<bool, ReplicaError> {
         let (table, servers) = (info.schema.table, info.sharding.servers());
-        let mut writers = None;
+        let mut compared = None;
         if is_worth_comparing(session, info).await? {
             session.run_on_all("SAVEPOINT compared").await?;
-            writers =
+            compared =
                 match Box::pin(self.write_differences(session, transfer, streams, scope)).await {
                     Err(ReplicaError::Server(error)) if is_refusal(&error.failure) => None,
                     result => result?,
                 };
-            if writers.is_none() {
+            if compared.is_none() {
                 session.run_on_all("ROLLBACK TO compared").await?;
                 self.clear_table_cache();
             }
             session.run_on_all("RELEASE compared").await?;
         }
+        let writers = compared.as_ref().map(|loaded| &loaded.writers);
         for &server in servers {
             let replica = session.at(server);
             let mut kept = replica.all_writers_of(table).await?;
             kept.retain(|writer| !scope.includes(info, *writer));
             replica.clear_writers_of(table).await?;
             replica
-                .note_writers(info, &kept.iter().chain(writers.iter().flatten()).copied().collect())
+                .note_writers(
+                    info,
+                    &kept.iter().chain(writers.into_iter().flatten()).copied().collect(),
+                )
                 .await?;
             replica.forget_displaced(info, scope).await?;
+            replica.forget_shared_keys(table).await?;
             if writers.is_none() {
                 replica.delete_scope(info, scope).await?;
             }
         }
-        Ok(writers.is_some())
+        if let Some(Loaded { info: Some(info), has_streams: true, .. }) = &compared {
+            Box::pin(session.first().write_set_aside(info)).await?;
+        }
+        Ok(compared.is_some())
     }
 
-    /// Returns the streams that write to the table, or `None` if the copy has no rows or rows with
-    /// different columns.
+    /// Returns `None` if the copy has no rows or rows with different columns. Of the rows that have the
+    /// same key, all but one are only set aside.
     async fn write_differences(
         &self,
         session: &mut Sessions,
         transfer: &Transfer,
         streams: &[Option<SourceTabletId>],
         scope: &Scope,
-    ) -> Result<Option<BTreeSet<SourceTabletId>>, ReplicaError> {
-        let Some(Loaded { info: Some(info), writers }) =
-            self.load_copy(session, transfer, streams).await?
-        else {
-            return Ok(None);
-        };
-        run_at_servers(session, &info, &statements(&info, scope)).await?;
-        Ok(Some(writers))
+    ) -> Result<Option<Loaded>, ReplicaError> {
+        let loaded = self.load_copy(session, transfer, streams).await?;
+        let Some(Loaded { info: Some(info), has_streams, .. }) = &loaded else { return Ok(None) };
+        if *has_streams {
+            session.first().set_aside(info, later_versions(info)).await?;
+        }
+        run_at_servers(session, info, &statements(info, scope)).await?;
+        Ok(loaded)
     }
 
     /// Loads the streams' rows into [`COPY`]. Returns `None` if they have different columns.
@@ -89,8 +101,11 @@ impl<S: Store> PostgresReplica<S> {
         transfer: &Transfer,
         streams: &[Option<SourceTabletId>],
     ) -> Result<Option<Loaded>, ReplicaError> {
-        let mut loaded =
-            Loaded { info: None, writers: streams.iter().flatten().copied().collect() };
+        let mut loaded = Loaded {
+            info: None,
+            writers: streams.iter().flatten().copied().collect(),
+            has_streams: session.first().has_shared_keys(transfer.table).await?,
+        };
         let mut parts = Vec::new();
         for &only in streams {
             parts.extend(self.parts(transfer, only).await?);
@@ -157,6 +172,8 @@ pub(super) struct Loaded {
     /// `None` if there are no rows, and so there is no table.
     pub(super) info: Option<Arc<TableInfo>>,
     writers: BTreeSet<SourceTabletId>,
+    /// Whether it has the column [`STREAM`].
+    has_streams: bool,
 }
 
 impl Loaded {
@@ -168,7 +185,12 @@ impl Loaded {
         stream: SourceTabletId,
     ) -> Result<bool, StatementError> {
         self.writers.insert(stream);
+        self.has_streams &= info.keeps_versions();
+        let set_stream = format!("ALTER TABLE {COPY} ALTER {STREAM} SET DEFAULT {}", stream.0);
         if let Some(first) = &self.info {
+            if self.has_streams {
+                run_at_servers(session, info, &set_stream).await?;
+            }
             return Ok(first.schema.version == info.schema.version);
         }
         let (columns, from) = (column_list(info, ""), &info.relation_expr);
@@ -177,7 +199,24 @@ impl Loaded {
         if info.sources.is_some() {
             create += &format!("; ALTER TABLE {COPY} ALTER {COLUMN} SET DEFAULT {CURRENT}");
         }
+        if self.has_streams {
+            create += &format!("; ALTER TABLE {COPY} ADD {STREAM} int8; {set_stream}");
+        }
         run_at_servers(session, self.info.insert(Arc::clone(info)), &create).await.map(|()| true)
+    }
+}
+
+/// Selects the rows whose keys an earlier stream has too.
+fn later_versions(info: &TableInfo) -> Selection {
+    let key = key_of(info, "t").join(", ");
+    Selection {
+        rows: format!(
+            "WHERE c.ctid = ANY (ARRAY(SELECT at FROM (
+                 SELECT t.ctid AS at, row_number() OVER (PARTITION BY {key} ORDER BY {STREAM}) AS nth
+                 FROM {COPY} AS t) AS numbered WHERE nth > 1))"
+        ),
+        stream: STREAM.to_owned(),
+        is_inserted: "true".to_owned(),
     }
 }
 

@@ -59,7 +59,13 @@ impl<S: Store> PostgresReplica<S> {
         {
             let is_needed = visible.contains(&table)
                 && schemas.get(&table).is_some_and(|schema| !schema.columns.is_empty());
-            let transfer = Transfer { table, position: to, missing, put_mode: PutMode::Merge };
+            let transfer = Transfer {
+                table,
+                position: to,
+                missing,
+                put_mode: PutMode::Merge,
+                may_overlap: false,
+            };
             if is_rebuild && is_needed {
                 let info = self.table_info(session, table, 0, missing).await?;
                 if self.replace_rows(session, &info, &transfer, &[None], &Scope::All).await? {
@@ -79,6 +85,9 @@ impl<S: Store> PostgresReplica<S> {
             }
         }
         CopyTable::close_all(&mut session.first().sql).await?;
+        if let Some(follower) = &self.follower {
+            Box::pin(follower.guard_rows(session.first())).await?;
+        }
         session.commit(&owner, to).await
     }
 

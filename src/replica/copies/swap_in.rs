@@ -17,10 +17,10 @@
 //! Unless rows record their source server, `untorn.writers` only records which streams wrote to a
 //! table. Its visible rows are then replaced all at once: the
 //! transaction leader makes the copies of all its parts visible at one position, unless one has
-//! kept its keys ([`super::upsert`]). The rows of a part
-//! that becomes visible for the first time are added, and a row whose key already exists is
-//! refused. If two parts that replace a table have the same key, the later row wins and the overlap
-//! is recorded.
+//! kept its keys ([`super::upsert`]). The others' copies may have only keys ([`super::kept_keys`]). The rows of a part
+//! that becomes visible for the first time are added. If the schema follows, a row whose key
+//! already exists becomes another version of it ([`super::shared_keys`]). Otherwise it is refused,
+//! unless both parts replace the table: then the later row wins and the overlap is recorded.
 
 use super::direct::CopyTable;
 use super::transfer::Transfer;
@@ -36,7 +36,7 @@ use crate::tables::info::{StreamKey, TableInfo, newest};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{Decided, Work};
-use untorn_core::record::SourceTabletId;
+use untorn_core::record::{LogPosition, SourceTabletId};
 use untorn_store::engine::CopyId;
 use untorn_store::store::Store;
 
@@ -72,9 +72,16 @@ impl<S: Store> PostgresReplica<S> {
         self.refresh_bindings(server.progress.position.max(server.releasing_to));
         let (mut hidden, mut bases) = (TableParts::new(), BTreeMap::new());
         let (sources, mut replaced) = (self.sources(), TableParts::new());
+        let key_copies = self.key_copies(LogPosition(0));
         for (table, stream, switch) in self.staging.switches() {
             let is_passed = switch.position <= server.progress.position;
             match switch.base {
+                Some(base) if key_copies.contains(&(table, stream, switch.position)) => {
+                    bases.extend(is_passed.then_some(((table, stream), base)));
+                }
+                Some(_) if server.transient.contains(&(table, switch.position)) => {
+                    _ = hidden.insert((table, stream))
+                }
                 Some(base) if is_passed => {
                     hidden.remove(&(table, stream));
                     bases.insert((table, stream), base);
@@ -110,7 +117,9 @@ impl<S: Store> PostgresReplica<S> {
         mut parts: Vec<PartSwitch>,
         put_mode: PutMode,
     ) -> Result<(), ReplicaError> {
+        self.forget_departed_keys(session.first(), &parts).await?;
         parts.retain(|part| part.is_visible);
+        Box::pin(self.take_key_copies(session, &mut parts)).await?;
         if parts.is_empty() {
             return Ok(());
         }
@@ -139,11 +148,10 @@ impl<S: Store> PostgresReplica<S> {
             .for_each(|part| streams.entry(part.table).or_default().push(Some(part.stream)));
         Box::pin(self.migrate_for_copies(session, Copies::Parts(&streams))).await?;
         for part in parts {
-            let put_mode = if replaced.contains(&part.table) || self.sources().has_column {
-                put_mode
-            } else {
-                PutMode::Merge
-            };
+            let may_overlap = replaced.contains(&part.table)
+                || self.sources().has_column
+                || self.may_share_keys(session, part).await?;
+            let put_mode = may_overlap.then_some(put_mode);
             if !done.contains(&part.table) {
                 match self
                     .swap_in_part(session, part, &streams[&part.table], &hidden, put_mode)
@@ -176,14 +184,15 @@ impl<S: Store> PostgresReplica<S> {
         Ok(copied.filter(|copied| versions.iter().any(|old| old.version == *copied)).or(Some(0)))
     }
 
-    /// Swaps in one part, or those of all these `streams` at once.
+    /// Swaps in one part, or those of all these `streams` at once. Without a `put_mode`, a row whose key
+    /// exists is refused.
     async fn swap_in_part(
         &self,
         session: &mut Sessions,
         part: PartSwitch,
         streams: &[Option<SourceTabletId>],
         hidden: &TableParts,
-        put_mode: PutMode,
+        put_mode: Option<PutMode>,
     ) -> Result<Swapped, ReplicaError> {
         let PartSwitch { position, table, stream, .. } = part;
         let mut has_other_rows = false;
@@ -198,7 +207,13 @@ impl<S: Store> PostgresReplica<S> {
             is_added_part: has_other_rows,
             ..self.options.missing
         };
-        let transfer = Transfer { table, position, missing, put_mode };
+        let transfer = Transfer {
+            table,
+            position,
+            missing,
+            put_mode: put_mode.unwrap_or(PutMode::Merge),
+            may_overlap: put_mode.is_some(),
+        };
         let has_own_rows = session.first().is_writer(table, stream).await?;
         if has_other_rows && has_own_rows && self.is_upsert(part) {
             Box::pin(self.upsert_part(session, &transfer, stream)).await?;

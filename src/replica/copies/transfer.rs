@@ -1,9 +1,12 @@
 //! Writes the rows of a copy from the staging store to the server.
 
 use super::direct::CopyTable;
-use crate::checks::remedy::not_empty;
+use crate::checks::remedy::{has_only_extension_rows, not_empty};
 use crate::error::{RefusedCopy, ReplicaError, StatementError};
-use crate::rows::{copy_format, narrow_columns};
+use crate::rows::changes::ColumnarRows;
+use crate::rows::coalesce::Origin;
+use crate::rows::copy_format;
+use crate::rows::narrow_columns::SilentLimit;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::state::PostgresReplica;
@@ -15,6 +18,7 @@ use crate::tables::types::{TypedValues, is_missing_label};
 use bytes::Bytes;
 use futures::future::OptionFuture;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use untorn_api::limits::PAGE_BYTES;
 use untorn_api::tablet::{ReadRequest, TabletError, VersionedRow};
 use untorn_core::coordinator::ReadPoint;
@@ -29,6 +33,8 @@ pub(crate) struct Transfer {
     pub(crate) position: LogPosition,
     pub(crate) missing: MissingPolicy,
     pub(crate) put_mode: PutMode,
+    /// Whether the table may have another server's rows under the same keys.
+    pub(crate) may_overlap: bool,
 }
 
 impl Transfer {
@@ -107,17 +113,12 @@ impl<S: Store> PostgresReplica<S> {
                 replica.set_source(&info, stream).await?;
                 let shard_rows = version_rows()
                     .filter(|(versioned, _)| info.sharding.shard_of_key(&versioned.key.0) == shard);
-                if put_mode == PutMode::Replace || has_overlap {
-                    replica
-                        .free_keys(
-                            &info,
-                            stream,
-                            shard_rows.clone().map(|(versioned, _)| &versioned.key),
-                        )
-                        .await?;
-                }
-                let copied =
-                    replica.copy_rows(&info, &info.quoted, shard_rows.map(|(_, row)| row)).await;
+                let copied = if put_mode == PutMode::Replace || has_overlap {
+                    let rows = shard_rows.map(|(versioned, row)| (&versioned.key, row));
+                    Box::pin(replica.copy_over_other_rows(&info, stream, rows.collect())).await
+                } else {
+                    replica.copy_rows(&info, &info.quoted, shard_rows.map(|(_, row)| row)).await
+                };
                 if let Err(StatementError { failure, .. }) = copied {
                     let rows =
                         version_rows().map(|(_, row)| row).filter(|_| is_missing_label(&failure));
@@ -136,7 +137,7 @@ impl<S: Store> PostgresReplica<S> {
 
 impl ReplicaSession {
     /// Refuses a copy into a table that contains rows which untorn did not write. Rows that it
-    /// replicated under a former table name are deleted.
+    /// replicated under a former table name are deleted, and so are those of an extension's script.
     pub(crate) async fn ensure_empty(&mut self, info: &TableInfo) -> Result<(), ReplicaError> {
         let any = format!(
             "SELECT xmin::text = pg_current_xact_id()::xid::text FROM {} LIMIT 1",
@@ -144,10 +145,12 @@ impl ReplicaSession {
         );
         let any = self.sql.query(&any, &[]).await?;
         let Some(any) = any.first() else { return Ok(()) };
-        if any.get(0) {
+        let is_seeded =
+            has_only_extension_rows(&mut self.sql, &info.quoted, &info.relation_expr).await?;
+        if any.get(0) && !is_seeded {
             return Err(self.trigger_rows_error(info).await?);
         }
-        if self.was_renamed(info).await? {
+        if is_seeded || self.was_renamed(info).await? {
             self.run(&format!("DELETE FROM {}", info.relation_expr), &[]).await?;
             return Ok(());
         }
@@ -176,6 +179,32 @@ impl ReplicaSession {
         Ok(TabletError::Refused(problem).into())
     }
 
+    /// Writes a stream's rows into a table that may have other servers' rows with the same keys.
+    async fn copy_over_other_rows(
+        &mut self,
+        info: &Arc<TableInfo>,
+        stream: SourceTabletId,
+        rows: Vec<(&Key, &Row)>,
+    ) -> Result<(), StatementError> {
+        let (keys, rows): (Vec<&Key>, Vec<&Row>) = rows.into_iter().unzip();
+        let rows = rows.into_iter();
+        let Some(keys) = ColumnarRows::from_keys(info, keys.into_iter(), Origin::insert_by(stream))
+        else {
+            return self.copy_rows(info, &info.quoted, rows).await;
+        };
+        if !self.may_share_keys(info) {
+            self.free_keys(stream, &keys).await?;
+            self.copy_rows(info, &info.quoted, rows).await?;
+            return self.compare_displaced(info, Some(&keys)).await;
+        }
+        let (shared, new): (Vec<_>, Vec<_>) =
+            rows.zip(self.existing_inserts(&keys).await?).partition(|(_, exists)| *exists);
+        if !shared.is_empty() {
+            self.add_versions(info, stream, shared.into_iter().map(|(row, _)| row)).await?;
+        }
+        self.copy_rows(info, &info.quoted, new.into_iter().map(|(row, _)| row)).await
+    }
+
     /// Writes rows of one schema version with COPY.
     pub(crate) async fn copy_rows<'a>(
         &mut self,
@@ -190,12 +219,13 @@ impl ReplicaSession {
         let names: Vec<&str> = info.columns.iter().map(|column| column.name.as_str()).collect();
         let statement = format!("COPY {into} ({}) FROM STDIN", names.join(", "));
         let refused = |failure| StatementError { failure, statement: statement.clone() };
-        let (mut text, limits) =
-            (Vec::with_capacity(PAGE_BYTES), narrow_columns::length_limits(info));
+        let mut text = Vec::with_capacity(PAGE_BYTES);
+        let limit_of = |index| Some((index, SilentLimit::of(info, index)?));
+        let limits: Vec<_> = (0..info.columns.len()).filter_map(limit_of).collect();
         for row in rows {
             for &(index, limit) in &limits {
                 if let Some(Cell::Text(value)) = row.cells.get(index) {
-                    narrow_columns::check_length(info, index, limit, value).map_err(refused)?;
+                    limit.check(info, index, value).map_err(refused)?;
                 }
             }
             line(&row.cells, info.fills_after(row.cells.len()), &mut text);

@@ -11,21 +11,27 @@
 //! 3. It checks that the table has exactly those of the copy's keys that the server has not written
 //!    meanwhile, and writes the rows that differ.
 //!
+//! Of a key that other servers have too, these steps delete and write only this server's version.
+//!
 //! If the check fails, the replica stays where it is until all servers' copies have arrived.
 
 use super::differences::{COPY, column_list};
 use super::direct::scan;
+use super::shared_keys::{Selection, texts};
 use super::transfer::Transfer;
 use crate::error::{ReplicaError, is_refusal};
-use crate::limits::{COMPARED_TABLES_MAX, HELD_GROUP_DECISIONS, REPLICA_RUN_BYTES};
+use crate::limits::{COMPARED_TABLES_MAX, REPLICA_RUN_BYTES};
 use crate::promotion::jobs;
+use crate::rows::versions::Action;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::state::PostgresReplica;
 use crate::state::table_parts::PartSwitch;
-use crate::statements::sql::key_condition;
+use crate::statements::shared_keys::is_shared;
+use crate::statements::sql::{key_condition, key_of};
 use crate::tables::catalog::read_table;
 use crate::tables::info::TableInfo;
+use crate::tables::layout::forget_layouts;
 use crate::tables::names::relation_expr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,7 +39,7 @@ use untorn_api::tablet::{Decided, TabletError};
 use untorn_core::coordinator::{Alteration, Step};
 use untorn_core::problem::Kind;
 use untorn_core::record::{LogPosition, SourceTabletId, TableId};
-use untorn_pg_client::{Failure, quote};
+use untorn_pg_client::{Failure, Sql, quote};
 use untorn_store::engine::{Cursor, StagedWrites};
 use untorn_store::format::StoredOp;
 use untorn_store::store::Store;
@@ -46,7 +52,7 @@ const STORED_COLUMNS: &str = "SELECT attname::text FROM pg_catalog.pg_attribute
 
 type Part = (TableId, SourceTabletId);
 
-/// The keys that one run writes to each part, each with whether its first change is an INSERT.
+/// The keys that one run writes to each part, each with whether its first change creates it.
 type WrittenKeys = BTreeMap<Part, BTreeMap<Vec<u8>, bool>>;
 
 /// The parts whose rows one transaction replaces by their keys.
@@ -74,7 +80,7 @@ impl Upserts {
 }
 
 /// Returns the expression for a row's key in [`WRITTEN`]. `concat` prints a value as the stream does.
-fn encoded_key(columns: impl Iterator<Item = String>) -> String {
+pub(super) fn encoded_key(columns: impl Iterator<Item = String>) -> String {
     let encode =
         |column| format!("pg_catalog.textsend(pg_catalog.concat({column})) || '\\x0001'::bytea");
     columns.map(encode).collect::<Vec<_>>().join(" || ")
@@ -96,7 +102,8 @@ fn written_keys(
         for write in writes {
             let part = (write.table, *stream);
             if copies.get(&part) >= position {
-                let is_insert = matches!(write.op, StoredOp::Insert(_));
+                let is_insert =
+                    matches!(write.op, StoredOp::Insert(_) | StoredOp::Fill { from: Some(_), .. });
                 keys.entry(part).or_default().entry(write.key.0.to_vec()).or_insert(is_insert);
             }
         }
@@ -149,13 +156,10 @@ impl<S: Store> PostgresReplica<S> {
             return Ok(upserts);
         }
         let tables: BTreeSet<TableId> = keys.keys().map(|(table, _)| *table).collect();
-        // This transaction may change a column's type, which would otherwise cause another copy.
+        // This transaction may change a column's type.
         let names: Vec<String> = tables.iter().map(|table| self.bound_name(*table)).collect();
-        session
-            .first()
-            .execute("DELETE FROM untorn.layouts WHERE name = ANY ($1)", &[&names])
-            .await?;
-        for (table, stream, switch) in self.staging.switches() {
+        forget_layouts(&session.first().sql, &names).await?;
+        for (table, stream, switch) in self.row_switches(from) {
             let is_within = from < switch.position && switch.position <= to;
             if is_within && switch.base.is_some() && tables.contains(&table) {
                 upserts.last_copies.insert((table, stream), switch.position);
@@ -176,7 +180,8 @@ impl<S: Store> PostgresReplica<S> {
         upserts.has_written_keys = true;
         let written = self.store_written_keys(session.first(), from, copies).await?;
         for (part, key) in keys.iter().filter(|(part, _)| written.contains(part)) {
-            self.delete_written_rows(session.first(), *part, key).await?;
+            let deleted = Box::pin(self.delete_written_rows(session, *part, key)).await;
+            deleted.map_err(|error| self.blame_table(session.first(), part.0, error))?;
         }
         Ok(upserts)
     }
@@ -194,9 +199,7 @@ impl<S: Store> PostgresReplica<S> {
             "INSERT INTO {WRITTEN} SELECT $1, $2, $3, pg_catalog.unnest($4::bytea[]), pg_catalog.unnest($5::boolean[])"
         );
         let (mut written, mut run) = (BTreeSet::new(), 0_i64);
-        while from < to {
-            let work: Arc<[Decided]> =
-                self.staging.held_decisions(from, to, HELD_GROUP_DECISIONS).await?.into();
+        while let Some(work) = self.next_held(&mut from, to).await? {
             let mut at = Cursor::default();
             while at.decision < work.len() {
                 let (decisions, copies) = (Arc::clone(&work), Arc::clone(&copies));
@@ -218,7 +221,6 @@ impl<S: Store> PostgresReplica<S> {
                 }
                 (at, run) = (next, run + 1);
             }
-            from = work.last().map_or(to, |last| last.position);
         }
         Ok(written)
     }
@@ -227,25 +229,38 @@ impl<S: Store> PostgresReplica<S> {
     /// as text, because the newer ones may not fit the column's type yet.
     async fn delete_written_rows(
         &self,
-        session: &mut ReplicaSession,
-        part @ (table, _): Part,
+        sessions: &mut Sessions,
+        part @ (table, stream): Part,
         key: &[String],
     ) -> Result<(), ReplicaError> {
         let all = self.staging.bindings();
         let Some(bindings) = all.get(&table) else { return Ok(()) };
+        let session = sessions.first();
         let name = jobs::stored_in(&mut session.sql, &bindings.name).await?;
         // If the table is missing, writing the copy reports that.
         let Some(found) = read_table(&mut session.sql, &name).await? else { return Ok(()) };
-        let delete = format!(
-            "DELETE FROM {} AS t
-             USING (SELECT DISTINCT ON (key) key, is_insert FROM {} ORDER BY key, run) AS w
+        let relation = relation_expr(&name, found.partitioned);
+        let key =
+            Vec::from_iter(key.iter().map(|name| format!("t.{}", quote(bindings.column(name)))));
+        let written = format!(
+            "(SELECT DISTINCT ON (key) key, is_insert FROM {} ORDER BY key, run) AS w
              WHERE NOT w.is_insert AND w.key = {}",
-            relation_expr(&name, found.partitioned),
             of_part(part),
-            encoded_key(key.iter().map(|name| format!("t.{}", quote(bindings.column(name))))),
+            encoded_key(key.iter().cloned()),
         );
-        let deleted = scan(&mut session.sql, &delete).await;
-        deleted.map_err(|failure| self.blame_table(session, table, failure.into()))
+        let delete = format!("DELETE FROM {relation} AS t USING {written}");
+        if !session.has_shared_keys(table).await? {
+            return Ok(scan(&mut session.sql, &delete).await?);
+        }
+        let is_shared = is_shared(table, &key);
+        scan(&mut session.sql, &format!("{delete} AND NOT {is_shared}")).await?;
+        let info = self.table_info(sessions, table, 0, self.options.missing).await?;
+        let remaining = format!(
+            "SELECT {}::int8 AS stream, false AS is_inserted, {} AS texts FROM {relation} AS t, {written}",
+            stream.0,
+            texts(info.columns.iter().map(|column| format!("t.{}", column.name)))
+        );
+        sessions.first().write_queried(&info, Action::Delete, &remaining).await
     }
 
     /// Writes a stream's copy in place of the rows that have its keys.
@@ -285,25 +300,29 @@ impl<S: Store> PostgresReplica<S> {
         let stored = session.sql.query(STORED_COLUMNS, &[&info.quoted]).await?;
         let mut lacking: Vec<String> = stored.iter().map(|row| quote(row.get(0))).collect();
         lacking.retain(|name| info.columns.iter().all(|column| column.name != *name));
-        let Statements { find_stray_key, write } = Statements::new(&info, stream, &lacking);
-        scan(&mut session.sql, &format!("DECLARE stray NO SCROLL CURSOR FOR {find_stray_key}"))
-            .await?;
-        let stray = session.sql.query("FETCH 1 FROM stray", &[]).await?;
-        session.sql.text("CLOSE stray").await?;
-        if !stray.is_empty() {
-            return Ok(Err("the server's copy has other keys than its old rows"));
+        let Statements { find_stray_key, shared, write } = Statements::new(&info, stream, &lacking);
+        let shares_keys = session.has_shared_keys(transfer.table).await?
+            || has_rows(&mut session.sql, &find_stray_key).await?;
+        if shares_keys {
+            session.set_aside(&info, shared).await?;
+            if !info.keeps_versions() || has_rows(&mut session.sql, &find_stray_key).await? {
+                return Ok(Err("the server's copy has other keys than its old rows"));
+            }
         }
         scan(&mut session.sql, &write).await?;
+        if shares_keys {
+            Box::pin(session.write_set_aside(&info)).await?;
+        }
         Ok(Ok(()))
     }
 
-    fn bound_name(&self, table: TableId) -> String {
+    pub(super) fn bound_name(&self, table: TableId) -> String {
         let bindings = self.staging.bindings();
         bindings.get(&table).map(|bindings| bindings.name.clone()).unwrap_or_default()
     }
 
     /// Attributes a rejection to the table, so that its schema is adapted or all servers are copied.
-    fn blame_table(
+    pub(super) fn blame_table(
         &self,
         session: &ReplicaSession,
         table: TableId,
@@ -317,7 +336,12 @@ impl<S: Store> PostgresReplica<S> {
         }
     }
 
-    fn refusal(&self, session: &ReplicaSession, table: TableId, cause: &str) -> ReplicaError {
+    pub(super) fn refusal(
+        &self,
+        session: &ReplicaSession,
+        table: TableId,
+        cause: &str,
+    ) -> ReplicaError {
         let name = self.bound_name(table);
         let message = format!("could not replace one server's rows of table {name}: {cause}");
         let problem = session.label().problem(Kind::TableDefinition, message).with_table(&name);
@@ -325,10 +349,19 @@ impl<S: Store> PostgresReplica<S> {
     }
 }
 
+pub(super) async fn has_rows(sql: &mut Sql, query: &str) -> Result<bool, Failure> {
+    scan(sql, &format!("DECLARE stray NO SCROLL CURSOR FOR {query}")).await?;
+    let first = sql.query("FETCH 1 FROM stray", &[]).await?;
+    sql.text("CLOSE stray").await?;
+    Ok(!first.is_empty())
+}
+
 /// What is run once [`COPY`] is loaded.
 struct Statements {
     /// Finds a key that the table should have and lacks, or that belongs to another server.
     find_stray_key: String,
+    /// The rows whose keys another server has. This one has no version of a key that it has written.
+    shared: Selection,
     write: String,
 }
 
@@ -348,7 +381,17 @@ impl Statements {
         let [names, old, new] = ["", "t.", "c."].map(|prefix| column_list(info, prefix));
         let has_value = |column| format!(" OR pg_catalog.num_nulls(t.{column}) = 0");
         let has_values: String = lacking.iter().map(has_value).collect();
+        let is_shared = is_shared(info.schema.table, &key_of(info, "t"));
+        let stored = encoded_key(key_of(info, "t").into_iter());
         Self {
+            shared: Selection {
+                rows: format!(
+                    "USING {table} AS t LEFT JOIN (SELECT DISTINCT key FROM {written}) AS w ON w.key = {stored}
+                     WHERE {same_key} AND (w.key IS NOT NULL OR {is_shared})"
+                ),
+                stream: stream.0.to_string(),
+                is_inserted: "w.key IS NOT NULL".to_owned(),
+            },
             find_stray_key: format!(
                 "SELECT FROM {COPY} AS c LEFT JOIN {table} AS t ON {same_key}
                  LEFT JOIN (SELECT DISTINCT key FROM {written}) AS w ON w.key = {encoded}

@@ -3,6 +3,8 @@
 use super::labels::rename_label;
 use crate::error::{ReplicaError, is_transient};
 use crate::sessions::session::ReplicaSession;
+use crate::statements::shared_keys;
+use crate::tables::layout::forget_layouts;
 use crate::tables::names::{parts, quoted};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -12,7 +14,9 @@ use untorn_core::problem::Kind;
 use untorn_core::record::{LogPosition, TableId, table_name};
 use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, Sql, literal, quote};
-use untorn_schema::{Describer, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, Renaming};
+use untorn_schema::{
+    Describer, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, Renaming, forbid_own_views_sql,
+};
 use untorn_store::engine::TableBindings;
 
 /// A table and its ancestors, each with whether it is a partition and has the column $2.
@@ -20,7 +24,8 @@ const ANCESTORS: &str = "
     WITH RECURSIVE above (relation, height) AS (
         SELECT pg_catalog.to_regclass($1)::oid, 0
         UNION ALL SELECT inhparent, height + 1
-        FROM above JOIN pg_catalog.pg_inherits ON inhrelid = relation AND inhseqno = 1)
+        FROM above, LATERAL (
+            SELECT inhparent FROM pg_catalog.pg_inherits WHERE inhrelid = relation ORDER BY inhseqno LIMIT 1) first)
     SELECT nspname::text, relname::text, relispartition, EXISTS (
         SELECT FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attname = $2::text) AS has_column
     FROM above JOIN pg_catalog.pg_class c ON c.oid = relation
@@ -75,7 +80,10 @@ impl TableAlterer {
         let is_rename = |step: &Step| {
             matches!(
                 step,
-                Step::RenameTable { .. } | Step::RenameColumn { .. } | Step::RenameLabel { .. }
+                Step::RenameTable { .. }
+                    | Step::RenameColumn { .. }
+                    | Step::SetColumnAside { .. }
+                    | Step::RenameLabel { .. }
             )
         };
         let renaming = match steps.any(is_rename) {
@@ -95,6 +103,7 @@ impl TableAlterer {
         }
         if let Some(renaming) = renaming {
             renaming.finish(&mut session.sql).await?;
+            session.are_overlaps_known = false;
         }
         Ok(failures)
     }
@@ -256,32 +265,44 @@ impl TableAlterer {
         let column = match step {
             Step::RenameTable { .. }
             | Step::Upsert { .. }
+            | Step::KeepKeys { .. }
             | Step::RenameLabel { .. }
+            | Step::ChangeKey
             | Step::DeleteRows { .. } => {
                 return Ok(Ok(()));
             }
             Step::RenameColumn { from: name, .. }
+            | Step::SetColumnAside { from: name, .. }
             | Step::AddColumn { name, .. }
             | Step::AddNullColumn { name, .. } => name,
         };
         let ancestors = ancestors(sql, table, column).await?;
         let is_shared = |pair: &&[Ancestor]| match step {
-            Step::RenameColumn { .. } => pair[1].has_column,
+            Step::RenameColumn { .. } | Step::SetColumnAside { .. } => pair[1].has_column,
             _ => pair[0].is_partition || pending.contains(&(&*pair[1].name, step)),
         };
         let Some(top) = ancestors.get(ancestors.windows(2).take_while(is_shared).count()) else {
             return Ok(Err("the table does not exist".into()));
         };
-        if let Step::AddNullColumn { sql_type, .. } = step {
-            // Its first row, or another server's migration, may have added it already.
-            return match top.has_column {
-                true => Ok(Ok(())),
-                false => attempt(sql, &add_column_sql(&top.name, column, sql_type, None)).await,
-            };
-        }
         let rows = sql.query(DESCENDANTS, &[&quoted(&top.name)]).await?;
         let affected: BTreeSet<String> =
             rows.iter().map(|row| table_name(row.get(0), row.get(1))).collect();
+        forget_layouts(sql, &Vec::from_iter(&affected)).await?;
+        // A row or a migration may have added or dropped the column already.
+        let early = match step {
+            Step::AddNullColumn { .. } if top.has_column => Some(Ok(())),
+            Step::SetColumnAside { .. } if !top.has_column => Some(Ok(())),
+            Step::AddNullColumn { sql_type, .. } => {
+                Some(attempt(sql, &add_column_sql(&top.name, column, sql_type, None)).await?)
+            }
+            _ => None,
+        };
+        if let Some(result) = early {
+            if result.is_ok() {
+                pending.retain(|(name, other)| *other != step || !affected.contains(*name));
+            }
+            return Ok(result);
+        }
         let mut kept = self.kept.values().filter(|name| affected.contains(*name));
         if let Some(other) = kept.find(|name| !pending.contains(&(&***name, step))) {
             return Ok(Err(format!(
@@ -296,7 +317,7 @@ impl TableAlterer {
             Step::AddColumn { fill: Fill { sql_type, value, .. }, .. } => {
                 add_column_sql(&top.name, column, sql_type, Some(value))
             }
-            Step::RenameColumn { to, .. } => {
+            Step::RenameColumn { to, .. } | Step::SetColumnAside { to, .. } => {
                 format!(
                     "ALTER TABLE {} RENAME {} TO {}",
                     quoted(&top.name),
@@ -307,13 +328,25 @@ impl TableAlterer {
             Step::RenameTable { .. }
             | Step::AddNullColumn { .. }
             | Step::Upsert { .. }
+            | Step::KeepKeys { .. }
             | Step::RenameLabel { .. }
+            | Step::ChangeKey
             | Step::DeleteRows { .. } => {
                 return Ok(Ok(()));
             }
         };
-        let result = attempt(sql, &statement).await?;
+        let mut statements = Vec::new();
+        if let Step::SetColumnAside { .. } = step {
+            statements.extend(
+                affected.iter().map(|table| forbid_own_views_sql(&quoted(table), Some(column))),
+            );
+        }
+        statements.push(statement);
+        let result = attempt(sql, &statements.join("; ")).await?;
         if result.is_ok() {
+            if let Step::RenameColumn { to, .. } | Step::SetColumnAside { to, .. } = step {
+                shared_keys::rename_column(sql, &Vec::from_iter(&affected), (column, to)).await?;
+            }
             pending.retain(|(name, other)| *other != step || !affected.contains(*name));
         }
         Ok(result)
@@ -334,11 +367,15 @@ async fn ancestors(sql: &mut Sql, table: &str, column: &str) -> Result<Vec<Ances
 fn add_column_sql(table: &str, column: &str, sql_type: &str, value: Option<&str>) -> String {
     let table = quoted(table);
     let column = quote(column);
-    // An explicit NULL overrides the default of a domain.
-    let value = value.map_or_else(|| "NULL".to_owned(), literal);
+    let default = match value {
+        Some(value) => {
+            format!("{}; ALTER TABLE {table} ALTER {column} DROP DEFAULT", literal(value))
+        }
+        // This overrides the default of a domain, also for the older rows that are yet to be inserted.
+        None => "NULL".to_owned(),
+    };
     format!(
-        "ALTER TABLE {table} ADD {column} {sql_type} DEFAULT {value};
-         ALTER TABLE {table} ALTER {column} DROP DEFAULT;
+        "ALTER TABLE {table} ADD {column} {sql_type} DEFAULT {default};
          COMMENT ON COLUMN {table}.{column} IS '{PROVISIONAL_COMMENT}'"
     )
 }
@@ -358,11 +395,11 @@ async fn rename_in_records(
     let statement = "
         WITH relations AS (UPDATE untorn.relations SET name = $4 WHERE table_id = $1),
             overlaps_ AS (UPDATE untorn.key_overlaps SET name = $3 WHERE table_id = $1),
-            displaced AS (UPDATE untorn.displaced_rows SET table_name = $3 WHERE table_name = $2)
-        DELETE FROM untorn.layouts WHERE name IN ($2, $3)";
+            shared AS (UPDATE untorn.shared_keys SET table_name = $3 WHERE table_id = $1)
+        UPDATE untorn.displaced_rows SET table_name = $3 WHERE table_name = $2";
     session.execute(statement, &[&i64::from(table.0), &from, &to, &quoted(to)]).await?;
     session.are_overlaps_known = false;
-    Ok(())
+    forget_layouts(&session.sql, &[from, to]).await
 }
 
 /// Runs all of the statements or none.

@@ -72,7 +72,7 @@ impl<S: Store> PostgresReplica<S> {
     /// Returns the tables whose rows are all written by copies, or that have none afterward.
     pub(crate) fn replaced_tables(&self, (from, to): Span) -> BTreeSet<TableId> {
         let mut keeps_rows = BTreeMap::new();
-        for (table, stream, switch) in self.staging.switches() {
+        for (table, stream, switch) in self.row_switches(from) {
             if switch.position <= to {
                 keeps_rows
                     .insert((table, stream), switch.base.is_some() && switch.position <= from);
@@ -92,6 +92,7 @@ impl<S: Store> PostgresReplica<S> {
     /// of the change that needs it.
     pub(crate) fn unaltered_tables(&self, span: Span) -> Vec<(TableId, LogPosition)> {
         self.check_renamed_labels(span);
+        self.check_changed_keys(span);
         self.limit_upserts(span);
         let mut unaltered = self.unaltered.lock();
         unaltered.retain(|_, position| *position > span.0);
@@ -136,7 +137,14 @@ impl<S: Store> PostgresReplica<S> {
         if let Some((table, (_, cause))) = failures.first_key_value() {
             let name = &alterer.kept[table];
             let problem = Problem::new(Kind::TableDefinition, cause).with_table(name);
-            for (table, (position, cause)) in failures.iter().filter(|_| is_retry) {
+            let prepared =
+                self.follower.as_ref().map(|follower| follower.state.lock().prerequisites_through);
+            let is_final = |position: LogPosition| {
+                is_retry && prepared.is_none_or(|through| position <= through)
+            };
+            for (table, (position, cause)) in
+                failures.iter().filter(|(_, (position, _))| is_final(*position))
+            {
                 self.copy_instead((*table, *position), &alterer.kept[table], cause);
             }
             return Err(TabletError::Refused(problem.at(session.label())).into());
@@ -203,6 +211,17 @@ impl<S: Store> PostgresReplica<S> {
             // A new enum label cannot be used by the transaction that adds it.
             let sources = follower.schemas_for(&[]).await;
             self.migrate(follower, server, &sources, &Stage::Prerequisites).await?;
+            return Ok(true);
+        }
+        // An alteration comes from a reading of the catalog, which may be ahead of the notes. The span may
+        // also have grown since the first attempt.
+        let prepared = follower.state.lock().prerequisites_through;
+        if problem.kind == Kind::TableDefinition
+            && alterations.iter().any(|(position, _)| *position > prepared)
+        {
+            let sources = follower.recent_sources().await;
+            self.migrate(follower, server, &sources, &Stage::Prerequisites).await?;
+            follower.state.lock().prerequisites_through = span.1;
             return Ok(true);
         }
         let last = problem.table.as_ref().and_then(|name| self.pending_alteration(server, name));

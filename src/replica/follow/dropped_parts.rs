@@ -1,40 +1,214 @@
-//! Deletes the rows of a server that has dropped a table which other servers still have, if the rows
-//! record their server. That server's transaction may have moved them to another table, so they disappear
-//! together with its other changes.
+//! Removes the rows of a table that a server has dropped, together with its transaction's other changes.
+//! That transaction may have moved them to another table, and the table's last changes are never applied.
 
+use super::Follower;
+use super::alter_table::attempt;
 use super::alterations::Span;
 use crate::error::ReplicaError;
+use crate::limits::DELETED_TABLE_BYTES_MAX;
 use crate::sessions::all_servers::Sessions;
 use crate::state::PostgresReplica;
 use crate::statements::source_column::Scope;
+use crate::tables::names::quoted;
+use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::coordinator::{Alteration, Step};
+use untorn_core::record::{SourceTabletId, TableId};
+use untorn_pg_client::{Failure, Sql, literal};
+use untorn_schema::{SourceCatalogs, forbid_own_views_sql, vanished_tables};
 use untorn_store::store::Store;
 
+/// Those of the tables $1 whose rows are still in the relations named $2.
+const REMAINING: &str = "
+    SELECT quoted FROM ROWS FROM (pg_catalog.unnest($1::int8[]), pg_catalog.unnest($2::text[])) AS t (id, quoted)
+    JOIN untorn.relations ON table_id = id AND relation = pg_catalog.to_regclass(quoted)";
+
+impl Follower {
+    /// Returns schemas that are not older than the rows at hand, if all sources' are known.
+    async fn schemas_after_rows(&self) -> Option<SourceCatalogs> {
+        if let Some(noted) = &self.state.lock().noted {
+            return Some(noted.catalogs.clone());
+        }
+        self.read_sources().await.ok()?;
+        Some(self.state.lock().sources.clone())
+    }
+}
+
+/// Deletes a table's rows. Only a large one is locked.
+async fn empty(sql: &mut Sql, table: &str) -> Result<(), Failure> {
+    let large = format!(
+        "SELECT true WHERE pg_catalog.pg_table_size({}) > {DELETED_TABLE_BYTES_MAX}",
+        literal(table)
+    );
+    // A foreign key forbids TRUNCATE.
+    if sql.text(&large).await?.is_none()
+        || attempt(sql, &format!("TRUNCATE ONLY {table}")).await?.is_err()
+    {
+        sql.text(&format!("DELETE FROM ONLY {table}")).await?;
+    }
+    Ok(())
+}
+
+/// A table that has left the publications of all servers whose rows it has.
+struct Departed {
+    /// Quoted.
+    name: String,
+    servers: BTreeSet<String>,
+}
+
+#[derive(Default)]
+pub(crate) struct DroppedTables {
+    /// Quoted.
+    names: BTreeMap<TableId, String>,
+    /// Those that stay, because another server has an unpublished table of that name.
+    staying: BTreeSet<String>,
+}
+
+impl DroppedTables {
+    /// Empties those that the migration has not dropped. It may have been postponed because of a reader's
+    /// lock or a later change, or have altered one into a table that is not published.
+    pub(crate) async fn empty_remaining(self, sql: &mut Sql) -> Result<(), Failure> {
+        if self.names.is_empty() {
+            return Ok(());
+        }
+        let ids: Vec<i64> = self.names.keys().map(|table| i64::from(table.0)).collect();
+        for row in sql.query(REMAINING, &[&ids, &Vec::from_iter(self.names.values())]).await? {
+            let table: &str = row.try_get("quoted")?;
+            // An operator decides about a table whose drop one of the replica's own views prevents.
+            if self.staying.contains(table)
+                || attempt(sql, &forbid_own_views_sql(table, None)).await?.is_ok()
+            {
+                empty(sql, table).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
 impl<S: Store> PostgresReplica<S> {
-    /// Takes the [`Step::DeleteRows`] within a span. Its rows must have been applied, because they include
-    /// the server's last changes to the table.
+    /// Returns the tables that their last writer has dropped within a span. Call it before the migration,
+    /// which forgets whether a table of the same name is another one.
+    pub(crate) async fn dropped_tables(
+        &self,
+        session: &mut Sessions,
+        span: Span,
+    ) -> Result<DroppedTables, ReplicaError> {
+        let mut dropped = DroppedTables::default();
+        let Some(follower) = &self.follower else { return Ok(dropped) };
+        let tables = self.departed_tables(session, span).await?;
+        if tables.is_empty() {
+            return Ok(dropped);
+        }
+        let Some(catalogs) = follower.schemas_after_rows().await else { return Ok(dropped) };
+        let names = tables.values().map(|table| &*table.name).collect();
+        let vanished = vanished_tables(&mut session.first().sql, &catalogs, &names).await?;
+        let bindings = self.staging.bindings();
+        for (table, Departed { name, servers }) in tables {
+            let renamed =
+                bindings.get(&table).into_iter().flat_map(|bound| bound.source_names.values());
+            let names: Vec<String> =
+                renamed.map(|other| quoted(other)).chain([name.clone()]).collect();
+            let mut owners = catalogs
+                .iter()
+                .filter(|(_, catalog)| names.iter().any(|name| catalog.has_named(name)))
+                .map(|(server, _)| server)
+                .peekable();
+            if !vanished.contains(&name) && owners.peek().is_some() {
+                // A table that is merely unpublished keeps its rows.
+                if servers.is_empty() || owners.any(|server| servers.contains(server)) {
+                    continue;
+                }
+                dropped.staying.insert(name.clone());
+            }
+            dropped.names.insert(table, name);
+        }
+        Ok(dropped)
+    }
+
+    /// Returns the parts that have a [`Step::DeleteRows`] within a span.
+    fn deleted_parts(&self, (from, to): Span) -> Vec<(TableId, SourceTabletId)> {
+        let mut parts = Vec::new();
+        for (_, Alteration { table, steps, .. }) in self.staging.alterations(from, to) {
+            for step in steps {
+                if let Step::DeleteRows { stream } = step {
+                    parts.push((table, stream));
+                }
+            }
+        }
+        parts
+    }
+
+    /// Returns the tables that have departed within a span, or whose rows it is to delete.
+    async fn departed_tables(
+        &self,
+        session: &mut Sessions,
+        span @ (from, to): Span,
+    ) -> Result<BTreeMap<TableId, Departed>, ReplicaError> {
+        let mut switches = self.staging.switches();
+        switches.retain(|(.., switch)| {
+            switch.base.is_none() && from < switch.position && switch.position <= to
+        });
+        let mut tables: BTreeSet<TableId> = switches.iter().map(|(table, ..)| *table).collect();
+        tables.extend(self.deleted_parts(span).iter().map(|(table, _)| table));
+        if tables.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let schemas = self.staging.known_schemas().await?;
+        let names: BTreeMap<TableId, &String> =
+            schemas.iter().map(|schema| (schema.table, &schema.name)).collect();
+        let in_use: BTreeSet<_> =
+            self.copied_bases.lock().keys().filter_map(|(table, _)| names.get(table)).collect();
+        let hidden = self.incomplete.hidden();
+        let sources = self.sources();
+        let mut departed = BTreeMap::new();
+        for table in tables {
+            let Some(name) = names.get(&table).filter(|name| !in_use.contains(name)) else {
+                continue;
+            };
+            // An operator decides about the rows of a server that was removed.
+            let has_left = |stream: &_| {
+                let server = sources.names.get(stream);
+                let mut live = sources.live.iter().filter(|live| sources.names.get(live) == server);
+                live.any(|live| hidden.contains(&(table, *live)))
+            };
+            let writers = session.first().all_writers_of(table).await?;
+            if writers.iter().all(has_left) {
+                let servers = writers.iter().filter_map(|stream| sources.names.get(stream));
+                departed.insert(
+                    table,
+                    Departed { name: quoted(name), servers: servers.cloned().collect() },
+                );
+            }
+        }
+        Ok(departed)
+    }
+
+    /// Takes the [`Step::DeleteRows`] within a span, for the tables that other servers still publish. Its
+    /// rows must have been applied, because they include the server's last changes to the table.
     pub(crate) async fn delete_dropped_parts(
         &self,
         session: &mut Sessions,
-        (from, to): Span,
+        span: Span,
     ) -> Result<(), ReplicaError> {
-        for (_, Alteration { table, steps, .. }) in self.staging.alterations(from, to) {
-            for step in steps {
-                let Step::DeleteRows { stream } = step else { continue };
-                // The server may have created the table again, or all others may have dropped it too.
-                let is_gone = self.incomplete.hidden().contains(&(table, stream));
-                let remains = self.copied_bases.lock().keys().any(|(other, _)| *other == table);
-                if !is_gone || !remains || !session.first().is_writer(table, stream).await? {
-                    continue;
-                }
-                let info = self.table_info(session, table, 0, self.options.missing).await?;
-                let own = Scope::of(&info, stream)?;
-                let replica = session.first();
-                replica.forget_displaced(&info, &own).await?;
-                replica.delete_scope(&info, &own).await?;
-                replica.restore_all(&info).await?;
+        let sources = self.sources();
+        for (table, stream) in self.deleted_parts(span) {
+            // The server may have created the table again, or all others may have dropped it too.
+            let is_gone = !self.copied_bases.lock().contains_key(&(table, stream));
+            let remains = self.copied_bases.lock().keys().any(|(other, _)| *other == table);
+            if !is_gone || !remains || !sources.has_column {
+                continue;
             }
+            // The rows may be from before the server got a new slot.
+            let is_same_server = |other| sources.names.get(other) == sources.names.get(&stream);
+            if !session.first().all_writers_of(table).await?.iter().any(is_same_server) {
+                continue;
+            }
+            let info = self.table_info(session, table, 0, self.options.missing).await?;
+            let own = Scope::of(&info, stream)?;
+            let replica = session.first();
+            replica.forget_displaced(&info, &own).await?;
+            replica.delete_scope(&info, &own).await?;
+            replica.restore_all(&info).await?;
         }
-        Ok(self.incomplete.refresh_overlaps(session, &self.sources()).await?)
+        Ok(self.incomplete.refresh_overlaps(session, &sources).await?)
     }
 }

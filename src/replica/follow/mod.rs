@@ -1,62 +1,71 @@
 //! `replica.follow_schema`: runs the migrations of [`untorn_schema`] between the rows.
 //!
-//! `rows` changes only what the rows at hand need. This file changes everything else, once the rows
-//! have caught up with the sources' catalogs. `alterations` makes the changes that would otherwise
-//! need a copy.
+//! `rows` changes only what the rows at hand need. Everything else changes with the rows that end a hold
+//! (`with_rows`), or else once they have caught up with the sources' catalogs (`catch_up`). `alterations`
+//! makes the changes that would otherwise need a copy.
 
 mod alter_table;
 mod alterations;
+mod builds;
+mod catch_up;
+mod concessions;
 mod dropped_parts;
+mod guard;
+mod keys;
 mod labels;
+mod moved_rows;
 mod notes;
+mod readings;
+mod roles;
 mod rows;
+mod stored;
 mod with_rows;
 
+pub(crate) use alterations::Span;
 pub(crate) use rows::Copies;
 pub(crate) use with_rows::Definitions;
 
 use crate::error::problem;
-use crate::limits::{SCHEMA_READ_TIMEOUT, SCHEMA_RETRY_AFTER, SEQUENCES_ADVANCE_EVERY};
-use crate::locks::{DETECT_DEADLOCKS_FIRST, LockWait, Worker};
+use crate::limits::{SCHEMA_RETRY_AFTER, SEQUENCES_ADVANCE_EVERY};
+use crate::locks::LockWait;
 use crate::promotion::sequences::{self, Readings};
 use crate::sessions::session::ReplicaSession;
-use crate::sessions::take_over::{Owner, to_bigint};
-use crate::state::{PostgresReplica, ServerState};
 use crate::tables::names::quoted;
-use async_trait::async_trait;
-use futures::future::join_all;
+use builds::Builds;
+use concessions::Concessions;
+use guard::Guard;
 use notes::Notes;
 use parking_lot::Mutex;
+use roles::{FollowedRoles, RoleReadings};
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{Notify, watch};
-use tracing::{debug, info};
-use untorn_api::source::SchemaChange;
-use untorn_api::tablet::TabletError;
-use untorn_api::tablet::schema::{
-    DecidedRows, NotedChange, Readiness, ReplicaSchema, SchemaFollower,
-};
+use stored::Stored;
+use tokio::sync::{Notify, OnceCell};
+use tracing::debug;
 use untorn_core::definition::{ColumnDefinition, TableDefinition};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::LogPosition;
-use untorn_pg_client::{Failure, Target, literal, quote};
+use untorn_pg_client::{Failure, Target, quote};
+use untorn_schema::roles::RoleState;
 use untorn_schema::{
-    Baseline, Build, Catalog, Comparison, Describer, Extent, OtherNames, Outcome, Published,
-    SourceCatalogs, Sources, Stage, Watch, compare_changed, migrate,
+    Baseline, Catalog, Comparison, Describer, Extent, OtherNames, Outcome, Published,
+    SourceCatalogs, Sources, Stage, Watch, migrate,
 };
-use untorn_store::store::Store;
 use with_rows::Due;
 
 pub(crate) struct Follower {
     target: Target,
+    source_targets: Vec<Target>,
     sources: tokio::sync::Mutex<Vec<Watch>>,
     replica: tokio::sync::Mutex<Watch>,
     state: Mutex<State>,
     notes: Mutex<Notes>,
-    /// Emptied when they are finished.
-    builds: watch::Sender<Vec<Build>>,
+    /// Empty until the notes of the previous process have been loaded.
+    stored: OnceCell<Mutex<Stored>>,
+    guard: Mutex<Guard>,
+    followed_roles: tokio::sync::Mutex<FollowedRoles>,
+    builds: Builds,
     pub(crate) migration_locks: LockWait,
     build_locks: LockWait,
     pub(crate) sequences_changed: Notify,
@@ -68,6 +77,8 @@ struct State {
     sources: SourceCatalogs,
     version: u64,
     published: Arc<Published>,
+    /// The last argument and result of [`Self::published_in`].
+    last_published: (Vec<Arc<[TableDefinition]>>, Arc<Published>),
     /// The columns of each published table, from the source that reported it last.
     columns: BTreeMap<String, Vec<ColumnDefinition>>,
     settled: Option<Settled>,
@@ -75,22 +86,27 @@ struct State {
     /// The definitions that belong to the transaction which is being applied, or has just failed.
     noted: Option<Schemas>,
     warning: Option<String>,
-    /// What is wrong with generated columns, by table and column.
+    /// Whether the last migration was refused, so that all changes wait for an operator.
+    is_refused: bool,
+    /// What is wrong with the columns whose values a source does not send, by table and column.
     generated: BTreeMap<String, BTreeMap<String, String>>,
     has_generated_changed: bool,
     /// Whether a migration has affected sequences since they were last advanced.
     are_sequences_changed: bool,
     /// The server's reason for the last rejection.
     rejection: Option<Failure>,
-    /// The columns that must accept any value until the rows have caught up, by table.
-    as_text: BTreeMap<String, BTreeSet<String>>,
-    /// The tables that are not redefined until then, because their copies may be older than the
-    /// sources' definitions. No remedy can change a definition that is rolled back with its copy.
-    outdated_copies: BTreeSet<String>,
+    concessions: Concessions,
     other_names: Arc<[OtherNames]>,
     /// The newest description of the replica, which may include uncommitted changes.
     describer: Option<Describer>,
     baseline: Option<Arc<Baseline>>,
+    role_readings: RoleReadings,
+    roles: Arc<RoleState>,
+    /// Whether that is the result of a comparison.
+    has_roles: bool,
+    selection: Arc<crate::Selection>,
+    /// The replica has the types that the alterations up to this position need.
+    prerequisites_through: LogPosition,
 }
 
 /// What a migration leads toward.
@@ -134,39 +150,68 @@ impl State {
             catalogs: catalogs.clone(),
             published: Arc::clone(&self.published),
             other_names: Arc::clone(&self.other_names),
+            roles: Arc::clone(&self.roles),
+            selection: Arc::clone(&self.selection),
+            ..Sources::default()
         };
         (sources, self.baseline.clone())
     }
 
+    /// Whether another migration would change nothing.
+    fn is_settled(&self, replica: &Arc<Catalog>) -> bool {
+        self.settled.as_ref().is_some_and(|settled| {
+            settled.version == self.version
+                && Arc::ptr_eq(&settled.replica, replica)
+                && (self.warning.is_none() || settled.at.elapsed() < SCHEMA_RETRY_AFTER)
+        })
+    }
+
+    /// Returns the same `Arc` for the same readings of the publications.
+    fn published_in(&mut self, tables: &[Arc<[TableDefinition]>]) -> Arc<Published> {
+        if self.last_published.0.iter().map(Arc::as_ptr).ne(tables.iter().map(Arc::as_ptr)) {
+            let mut published = Published::new();
+            for table in tables.iter().flat_map(|tables| tables.iter()) {
+                add_published(&mut published, table);
+            }
+            self.last_published = (tables.to_vec(), Arc::new(published));
+        }
+        Arc::clone(&self.last_published.1)
+    }
+
     /// Forgets what only older rows needed.
-    fn catch_up(&mut self, tables: &[Arc<[TableDefinition]>]) {
-        let mut published = Published::new();
-        tables
-            .iter()
-            .flat_map(|tables| tables.iter())
-            .for_each(|table| add_published(&mut published, table));
-        self.columns.retain(|table, _| published.contains_key(&quoted(table)));
-        self.as_text.clear();
-        self.outdated_copies.clear();
-        self.published = Arc::new(published);
+    fn catch_up(&mut self, published: Arc<Published>) {
+        self.concessions = Concessions::default();
+        if !Arc::ptr_eq(&self.published, &published) {
+            self.columns.retain(|table, _| published.contains_key(&quoted(table)));
+            self.published = published;
+        }
     }
 }
 
 impl Follower {
     pub(crate) fn new(
         target: Target,
-        sources: Vec<Target>,
+        (sources, selection): (Vec<Target>, Arc<crate::Selection>),
         cancel_after: Option<Duration>,
     ) -> Self {
         Self {
             migration_locks: LockWait::new(vec![target.clone()], cancel_after),
             build_locks: LockWait::new(vec![target.clone()], cancel_after),
             notes: Notes::new(sources.iter().map(|source| source.name().to_owned())).into(),
+            stored: OnceCell::new(),
+            source_targets: sources.clone(),
             sources: sources.into_iter().map(Watch::new).collect::<Vec<_>>().into(),
             replica: Watch::of_replica(target.clone()).into(),
+            state: State {
+                roles: Arc::new(RoleState::new(target.user())),
+                selection,
+                ..State::default()
+            }
+            .into(),
             target,
-            state: Mutex::default(),
-            builds: watch::Sender::default(),
+            guard: Mutex::default(),
+            followed_roles: None.into(),
+            builds: Builds::default(),
             sequences_changed: Notify::new(),
         }
     }
@@ -183,54 +228,6 @@ impl Follower {
         problem(failure, &self.target.label(), self.target.user())
     }
 
-    /// Returns the version of the sources' schemas. After an error, the others are still updated.
-    async fn read_sources(&self) -> Result<u64, Problem> {
-        let mut watches = self.sources.lock().await;
-        let restarts = self.notes.lock().restarts;
-        let results = join_all(
-            watches.iter_mut().map(|watch| tokio::time::timeout(SCHEMA_READ_TIMEOUT, watch.read())),
-        )
-        .await;
-        for (watch, result) in watches.iter().zip(&results) {
-            let mut notes = self.notes.lock();
-            // A stream that was opened meanwhile may have passed a transaction that this has not seen.
-            if let (Ok(Ok(_)), Some(reading)) = (result, watch.reading())
-                && notes.restarts == restarts
-            {
-                notes.add_reading(watch.target.name(), reading);
-            }
-        }
-        let (mut state, mut error) = (self.state.lock(), None);
-        for (Watch { target, .. }, result) in watches.iter().zip(results) {
-            match result.unwrap_or_else(|_| Err(Failure::connection("timed out"))) {
-                Ok(schema) => {
-                    let before =
-                        state.sources.insert(target.name().to_owned(), Arc::clone(&schema));
-                    state.version +=
-                        u64::from(before.is_none_or(|before| !Arc::ptr_eq(&before, &schema)));
-                }
-                Err(Failure { message, .. }) => {
-                    error = Some(target.label().problem(
-                        Kind::SourceError,
-                        format!("could not read the schema: {message}"),
-                    ))
-                }
-            }
-        }
-        error.map_or(Ok(state.version), Err)
-    }
-
-    async fn read_replica(&self) -> Result<Arc<Catalog>, Problem> {
-        let mut watch = self.replica.lock().await;
-        let before = Arc::clone(watch.describer().catalog());
-        let catalog = watch.read().await.map_err(|failure| self.problem(&failure))?;
-        // Only this session reads in one snapshot, so its description replaces the migrations' own.
-        if !Arc::ptr_eq(&before, &catalog) {
-            self.state.lock().describer = Some(watch.describer().clone());
-        }
-        Ok(catalog)
-    }
-
     fn describer(&self) -> Describer {
         self.state.lock().describer.clone().unwrap_or_else(Describer::of_replica)
     }
@@ -242,7 +239,9 @@ impl Follower {
         Schemas { catalogs, names, are_noted }: &Schemas,
         stage: &Stage,
     ) -> Result<Outcome, Failure> {
-        let (sources, baseline) = self.state.lock().inputs(catalogs);
+        let (mut sources, baseline) = self.state.lock().inputs(catalogs);
+        sources.building = self.builds.running();
+        sources.suspects.clone_from(&self.guard.lock().suspects);
         let mut describer = self.describer();
         session.forget_statements();
         let inputs =
@@ -250,8 +249,15 @@ impl Follower {
         let migration =
             migrate(&mut session.sql, &mut describer, inputs, self.target.user(), stage);
         let outcome = Box::pin(migration).await;
+        if let Ok(outcome) = &outcome {
+            self.guard.lock().record(outcome);
+            if outcome.has_changed {
+                session.forget_dropped_columns().await?;
+            }
+        }
         if !are_noted && outcome.as_ref().is_ok_and(|done| done.has_changed) {
             self.notes.lock().mark_readings_used();
+            self.save_notes().await.map_err(Failure::connection)?;
         }
         let mut state = self.state.lock();
         state.describer = Some(describer);
@@ -264,7 +270,7 @@ impl Follower {
         found.retain(|difference| !difference.harmless);
         let mut generated = BTreeMap::<_, BTreeMap<_, _>>::new();
         for difference in &found {
-            if let Some((table, column)) = difference.generated.clone() {
+            if let Some((table, column)) = difference.incomplete.clone() {
                 generated.entry(table).or_default().insert(column, difference.to_string());
             }
         }
@@ -276,6 +282,7 @@ impl Follower {
         let summary = first.map(|first| {
             format!("schema differences: {count}, such as {first}; see `untorn verify --schema`")
         });
+        state.is_refused = refusal.is_some();
         state.warning =
             refusal.map(|cause| format!("the schema is not followed: {cause}")).or(summary);
     }
@@ -304,39 +311,6 @@ impl Follower {
         tokio::join!(self.run_builds(), self.keep_sequences_ahead(readings));
     }
 
-    async fn run_builds(&self) {
-        let mut requests = self.builds.subscribe();
-        while let Ok(builds) =
-            requests.wait_for(|builds| !builds.is_empty()).await.map(|builds| builds.clone())
-        {
-            let built = async {
-                // Otherwise the build would continue after untorn is killed.
-                let mut sql =
-                    self.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
-                sql.text(DETECT_DEADLOCKS_FIRST).await?;
-                let mut describer = self.describer();
-                untorn_schema::build(&mut sql, &mut describer, &builds, &self.build_locks).await?;
-                let (sources, baseline) = {
-                    let state = self.state.lock();
-                    state.inputs(&state.sources)
-                };
-                let inputs = (&sources, baseline.as_deref());
-                sql.text("SET lock_timeout = '5s'").await?;
-                let role = Some(self.target.user());
-                self.summarize(
-                    compare_changed(&mut sql, &mut describer, inputs, role).await?,
-                    None,
-                );
-                Ok::<_, Failure>(())
-            };
-            if let Err(failure) = built.await {
-                debug!(cause = failure.message, "a build was interrupted");
-                self.state.lock().settled = None;
-            }
-            self.builds.send_replace(Vec::new());
-        }
-    }
-
     async fn keep_sequences_ahead(&self, readings: &Readings) {
         loop {
             self.sequences_changed.notified().await;
@@ -347,201 +321,5 @@ impl Follower {
             }
             tokio::time::sleep(SEQUENCES_ADVANCE_EVERY).await;
         }
-    }
-}
-
-impl<S: Store> PostgresReplica<S> {
-    /// Migrates in a transaction of its own, if this process still owns the server.
-    async fn migrate(
-        &self,
-        follower: &Follower,
-        server: &mut ServerState,
-        sources: &Schemas,
-        stage: &Stage,
-    ) -> Result<Outcome, TabletError> {
-        let Owner { log_id, epoch, .. } = server.owner()?;
-        let mut session = self.take_sessions(server).await?;
-        let begin = format!(
-            "BEGIN; SET LOCAL synchronous_commit = on;
-             SELECT true FROM untorn.progress WHERE log_id = {} AND epoch = {} FOR UPDATE",
-            literal(&log_id),
-            to_bigint(epoch.0)
-        );
-        self.large_transactions.clear();
-        let migrated = async {
-            let replica = session.first();
-            replica
-                .sql
-                .text(&begin)
-                .await?
-                .ok_or_else(|| Failure::connection("another process owns the server"))?;
-            let outcome = follower.migrate(replica, sources, stage).await?;
-            replica.commit().await.map(|()| outcome)
-        };
-        let result = migrated.await.map_err(|failure| session.tablet_error(&failure));
-        self.clear_table_cache();
-        if result.is_ok() || session.roll_back().await.is_ok() {
-            server.session = Some(session);
-        }
-        result
-    }
-}
-
-#[async_trait]
-impl<S: Store> SchemaFollower for PostgresReplica<S> {
-    fn restart_notes(&self, server: &str) {
-        if let Some(follower) = &self.follower {
-            follower.notes.lock().restart(server);
-        }
-    }
-
-    fn add_notes(
-        &self,
-        server: &str,
-        position: LogPosition,
-        changes: &[SchemaChange],
-    ) -> NotedChange {
-        let Some(follower) = &self.follower else { return NotedChange::Undescribed };
-        follower.notes.lock().announce(server, position, changes)
-    }
-
-    fn catch_up_with_notes(
-        &self,
-        decided: &DecidedRows,
-        published: &[Arc<[TableDefinition]>],
-    ) -> Readiness {
-        let Some(follower) = &self.follower else { return Readiness::Unknown };
-        let copying = decided.copying.iter().map(|table| quoted(table)).collect();
-        follower.notes.lock().make_due(decided, &copying, published)
-    }
-
-    fn builds(&self) -> usize {
-        self.follower.as_ref().map_or(0, |follower| follower.builds.borrow().len())
-    }
-
-    fn catch_up_with_rows(
-        &self,
-        position: LogPosition,
-        version: u64,
-        tables: &[Arc<[TableDefinition]>],
-    ) {
-        if let Some(follower) = &self.follower {
-            follower.state.lock().due = Some(Due { position, version, tables: tables.to_vec() });
-        }
-    }
-
-    async fn version(&self) -> Result<(u64, bool), Problem> {
-        let Some(follower) = &self.follower else { return Ok((0, true)) };
-        let (version, replica) = (follower.read_sources().await?, follower.read_replica().await?);
-        let state = follower.state.lock();
-        let is_settled = state.settled.as_ref().is_some_and(|settled| {
-            settled.version == version
-                && Arc::ptr_eq(&settled.replica, &replica)
-                && (state.warning.is_none() || settled.at.elapsed() < SCHEMA_RETRY_AFTER)
-        });
-        if is_settled {
-            follower.migration_locks.clear();
-        }
-        Ok((version, is_settled))
-    }
-
-    async fn catch_up(
-        &self,
-        version: u64,
-        tables: &[Arc<[TableDefinition]>],
-    ) -> Result<(), Problem> {
-        let Some(follower) = &self.follower else { return Ok(()) };
-        let replica = follower.read_replica().await?;
-        let mut server = self.server.lock().await;
-        // No rows are applied now, so if the version is unchanged, none is newer than it.
-        if follower.read_sources().await? != version || server.is_held() {
-            return Ok(());
-        }
-        follower.state.lock().catch_up(tables);
-        let sources = Schemas::read(follower.state.lock().sources.clone());
-        let migrated = {
-            let migration = pin!(self.migrate(follower, &mut server, &sources, &Stage::CaughtUp));
-            follower.migration_locks.attempt(Worker::Owner, migration).await
-        };
-        drop(server);
-        let Outcome { has_changed, builds, refusal, comparison, baseline, .. } =
-            migrated.map_err(|error| error.problem(follower.target.name()))?;
-        if has_changed {
-            // That causes another migration, which finds what remains.
-            info!(parent: None, "migrated the replica's schema");
-        }
-        if std::mem::take(&mut follower.state.lock().are_sequences_changed) {
-            follower.sequences_changed.notify_one();
-        }
-        if let Some(comparison) = comparison {
-            follower.summarize(comparison, refusal);
-        }
-        if let Some(baseline) = baseline {
-            follower.state.lock().baseline = Some(Arc::new(baseline));
-        }
-        follower.state.lock().settled = Some(Settled { version, replica, at: Instant::now() });
-        follower.builds.send_replace(builds);
-        Ok(())
-    }
-
-    async fn delete_leftover_rows(&self, table: &str, source: &str) -> Result<(), Problem> {
-        let found = self.leftover_rows(table, source).await?;
-        let (Some(follower), Some(delete)) =
-            (&self.follower, found.and_then(|problem| problem.sql.clone()))
-        else {
-            return Ok(());
-        };
-        let mut server = self.server.lock().await;
-        let schemas = self.staging.known_schemas().await.map_err(|error| error.problem(source))?;
-        let (hidden, sources) = (self.incomplete.hidden(), self.sources());
-        // The source may have created the table again meanwhile.
-        let is_part = |(id, stream): &(_, _)| {
-            sources.live.contains(stream)
-                && sources.names[stream] == source
-                && schemas.iter().any(|schema| schema.table == *id && schema.name == table)
-        };
-        if hidden.iter().any(is_part) {
-            let mut session =
-                self.take_sessions(&mut server).await.map_err(|error| error.problem(source))?;
-            session.run_on_all(&delete).await.map_err(|failure| follower.problem(&failure))?;
-            server.session = Some(session);
-        }
-        Ok(())
-    }
-
-    async fn empty_unpublished(&self, table: &str, source: &str) -> Result<bool, Problem> {
-        let Some(follower) = &self.follower else { return Ok(false) };
-        let (name, is_read) = (quoted(table), follower.read_sources().await.is_ok());
-        let remains = follower.state.lock().sources.values().any(|schema| schema.has_named(&name));
-        let schemas = self.staging.known_schemas().await.map_err(|error| error.problem(source))?;
-        let found = schemas.iter().find(|schema| is_read && remains && schema.name == table);
-        let Some(id) = found.map(|schema| schema.table) else { return Ok(false) };
-        let mut server = self.server.lock().await;
-        let mut session =
-            self.take_sessions(&mut server).await.map_err(|error| error.problem(source))?;
-        let (hidden, sources) = (self.incomplete.hidden(), self.sources());
-        let has_dropped = |stream: &_| {
-            hidden.contains(&(id, *stream))
-                && sources.names.get(stream).is_some_and(|name| name == source)
-        };
-        let emptied = async {
-            let is_alone = session.first().all_writers_of(id).await?.iter().all(has_dropped);
-            if is_alone {
-                session.run_on_all(&format!("DELETE FROM ONLY {name}")).await?;
-            }
-            Ok(is_alone)
-        };
-        let emptied = emptied.await.map_err(|failure| follower.problem(&failure))?;
-        server.session = Some(session);
-        Ok(emptied)
-    }
-
-    fn lock_conflict(&self) -> Option<Problem> {
-        let follower = self.follower.as_ref()?;
-        follower.migration_locks.problem().or_else(|| follower.build_locks.problem())
-    }
-
-    fn warning(&self) -> Option<String> {
-        self.follower.as_ref()?.state.lock().warning.clone()
     }
 }

@@ -4,20 +4,22 @@
 //! A stream announces a schema change before it reports the transaction, and the transaction leader
 //! then keeps the decisions that follow together. Once that transaction is decided, the sources'
 //! schemas are due at that position of the log. They are valid until the next announcement.
+//!
+//! `stored` makes all of this durable.
 
 use super::Schemas;
 use crate::limits::NOTED_SCHEMAS_MAX;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_api::source::SchemaChange;
 use untorn_api::tablet::schema::{DecidedRows, NotedChange, Readiness};
 use untorn_core::coordinator::SourcePositions;
-use untorn_core::definition::TableDefinition;
 use untorn_core::record::LogPosition;
-use untorn_schema::{Effect, Reading, SourceCatalogs, Timeline};
+use untorn_schema::{Effect, Published, SourceCatalogs, Timeline};
 
 /// The quoted names of the objects that have changed. `None` stands for any.
-type Names = Option<BTreeSet<String>>;
+pub(super) type Names = Option<BTreeSet<String>>;
 
 fn union(one: Names, other: Names) -> Names {
     one.zip(other).map(|(one, other)| one.into_iter().chain(other).collect())
@@ -31,15 +33,15 @@ fn has_any(names: &Names, of: &BTreeSet<String>) -> bool {
 #[derive(Clone)]
 pub(crate) struct Noted {
     /// A position of the log at which those transactions are decided.
-    position: LogPosition,
+    pub(super) position: LogPosition,
     /// Where the next change was announced.
-    until: Option<LogPosition>,
-    catalogs: SourceCatalogs,
+    pub(super) until: Option<LogPosition>,
+    pub(super) catalogs: SourceCatalogs,
     /// The WAL position of each of them.
-    reached: SourcePositions,
-    names: Names,
+    pub(super) reached: SourcePositions,
+    pub(super) names: Names,
     /// What the publications contained then.
-    pub(super) published: Vec<Arc<[TableDefinition]>>,
+    pub(super) published: Arc<Published>,
 }
 
 impl Noted {
@@ -48,54 +50,139 @@ impl Noted {
     }
 }
 
+/// What a server has announced that is not due yet.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+pub(super) enum Pending {
+    #[default]
+    Nothing,
+    Definitions,
+    /// Also a change that the transaction leader must find in the publication.
+    Tables,
+}
+
+#[derive(Default)]
+pub(super) struct Server {
+    pub(super) timeline: Timeline,
+    pub(super) pending: Pending,
+}
+
+#[derive(Default)]
 pub(super) struct Notes {
-    /// By server name.
-    timelines: BTreeMap<String, Timeline>,
+    /// The key is the name of the source server.
+    pub(super) servers: BTreeMap<String, Server>,
     /// What has changed since the last of `due`.
-    names: Names,
-    /// Oldest first.
-    due: Vec<Noted>,
+    pub(super) names: Names,
+    /// What the publications contained when pending definitions were announced. A later process may
+    /// not be able to read them.
+    pub(super) published: Option<Arc<Published>>,
+    /// Whether this process has received an announcement.
+    has_announced: bool,
+    /// By ascending numbers, which are never used again.
+    pub(super) due: BTreeMap<u64, Noted>,
+    pub(super) last_number: u64,
+    /// The readings of the catalogs for which holds have ended, oldest first. They serve if the sources
+    /// have changed again, or cannot be read, by the time that the replica applies the rows.
+    read: Vec<Noted>,
+    /// Whether no change has been announced since the last such reading began.
+    is_reading_current: bool,
     /// How often a stream has been opened.
     pub(super) restarts: u64,
 }
 
 impl Notes {
     pub(super) fn new(servers: impl Iterator<Item = String>) -> Self {
-        let timelines = servers.map(|server| (server, Timeline::default())).collect();
-        Self { timelines, names: None, due: Vec::new(), restarts: 0 }
+        Self { servers: servers.map(|name| (name, Server::default())).collect(), ..Self::default() }
     }
 
-    /// Forgets a server's schema, because its stream may repeat transactions.
-    pub(super) fn restart(&mut self, server: &str) {
-        if let Some(timeline) = self.timelines.get_mut(server) {
-            *timeline = Timeline::default();
-            self.restarts += 1;
+    /// Continues from the notes of an earlier process, and keeps the readings of this one.
+    pub(super) fn restore(&mut self, mut stored: Self) {
+        for (name, server) in &mut self.servers {
+            if let Some(Server { timeline, pending }) = stored.servers.remove(name) {
+                server.timeline.restore(timeline.past().clone());
+                server.pending = pending;
+            }
+        }
+        *self =
+            Self { servers: std::mem::take(&mut self.servers), restarts: self.restarts, ..stored };
+    }
+
+    pub(super) fn timeline(&mut self, server: &str) -> Option<&mut Timeline> {
+        self.servers.get_mut(server).map(|server| &mut server.timeline)
+    }
+
+    /// See [`untorn_api::tablet::schema::SchemaFollower::restart_notes`].
+    pub(super) fn restart(&mut self, server: &str, after: u64) -> Option<NotedChange> {
+        let Server { timeline, pending } = self.servers.get_mut(server)?;
+        self.restarts += 1;
+        timeline.restart(after);
+        if !timeline.is_known() {
+            self.names = None;
+            return None;
+        }
+        match pending {
+            Pending::Nothing => None,
+            Pending::Definitions => Some(NotedChange::Definitions),
+            Pending::Tables => Some(NotedChange::Tables),
         }
     }
 
-    pub(super) fn add_reading(&mut self, server: &str, reading: &Reading) {
-        if let Some(timeline) = self.timelines.get_mut(server) {
-            timeline.add_reading(reading);
+    /// Forgets a server's schema, and returns whether it was known.
+    pub(super) fn forget(&mut self, server: &str) -> bool {
+        self.restarts += 1;
+        self.names = None;
+        let Some(timeline) = self.timeline(server) else { return false };
+        let was_known = timeline.is_known();
+        timeline.forget();
+        was_known
+    }
+
+    /// See [`untorn_api::tablet::schema::SchemaFollower::advance_notes`].
+    pub(super) fn advance(&mut self, reached: &SourcePositions) {
+        for (name, &position) in reached {
+            let Some(Server { timeline, pending }) = self.servers.get_mut(name) else { continue };
+            timeline.advance(position);
+            if timeline.is_within(position) {
+                *pending = Pending::Nothing;
+            }
         }
+        if self.servers.values().all(|server| server.pending == Pending::Nothing) {
+            self.published = None;
+        }
+    }
+
+    /// Returns schemas that include every change that has been announced.
+    pub(super) fn latest(&self) -> Option<SourceCatalogs> {
+        let latest =
+            |(name, server): (&String, &Server)| Some((name.clone(), server.timeline.latest()?));
+        self.servers.iter().map(latest).collect()
+    }
+
+    /// See [`Timeline::is_read`].
+    pub(super) fn are_read(&self) -> Option<bool> {
+        self.servers.values().try_fold(true, |all, server| Some(server.timeline.is_read()? && all))
+    }
+
+    /// Whether a source may change its schema without announcing it.
+    pub(super) fn relies_on_polling(&self) -> bool {
+        !self.servers.values().all(|server| server.timeline.has_notes())
     }
 
     /// Records that the replica has been changed according to the catalogs.
     pub(super) fn mark_readings_used(&mut self) {
-        self.timelines.values_mut().for_each(Timeline::mark_used);
+        self.servers.values_mut().for_each(|server| server.timeline.mark_used());
     }
 
     /// Whether migrating to these schemas could undo what the replica has taken from the catalogs. If
     /// so, their changes are left to the next ones.
     pub(super) fn postpone_if_overtaken(&mut self, noted: &Noted) -> bool {
-        let mut overtaken = BTreeSet::new();
-        for (server, timeline) in &self.timelines {
-            if let Some((catalog, reached)) =
-                noted.catalogs.get(server).zip(noted.reached.get(server))
+        let mut overtaken = Some(BTreeSet::new());
+        for (name, Server { timeline, .. }) in &self.servers {
+            if let Some((catalog, reached)) = noted.catalogs.get(name).zip(noted.reached.get(name))
             {
-                overtaken.extend(timeline.overtaken(catalog, *reached));
+                overtaken = union(overtaken, timeline.overtaken(catalog, *reached));
             }
         }
-        if !has_any(&noted.names, &overtaken) {
+        if overtaken.is_some_and(|overtaken| !has_any(&noted.names, &overtaken)) {
             return false;
         }
         self.names = union(self.names.take(), noted.names.clone());
@@ -107,11 +194,14 @@ impl Notes {
         server: &str,
         position: LogPosition,
         changes: &[SchemaChange],
+        published: Arc<Published>,
     ) -> NotedChange {
-        for due in &mut self.due {
+        self.has_announced = true;
+        self.is_reading_current = false;
+        for due in self.due.values_mut().chain(&mut self.read) {
             due.until.get_or_insert(position);
         }
-        let Some(timeline) = self.timelines.get_mut(server) else {
+        let Some(Server { timeline, pending }) = self.servers.get_mut(server) else {
             return NotedChange::Undescribed;
         };
         let mut result = NotedChange::Definitions;
@@ -126,6 +216,13 @@ impl Notes {
                 }
             }
         }
+        if result == NotedChange::Definitions {
+            *pending = Pending::Definitions.max(*pending);
+            self.published = Some(published);
+        } else {
+            *pending = Pending::Tables;
+            self.published = None;
+        }
         result
     }
 
@@ -134,44 +231,75 @@ impl Notes {
         &mut self,
         DecidedRows { position, reached, .. }: &DecidedRows,
         copying: &BTreeSet<String>,
-        published: &[Arc<[TableDefinition]>],
+        published: Option<Arc<Published>>,
     ) -> Readiness {
         let mut catalogs = SourceCatalogs::new();
-        for (server, timeline) in &mut self.timelines {
-            let Some(&reached) = reached.get(server) else { return Readiness::Unknown };
+        for (name, Server { timeline, .. }) in &mut self.servers {
+            let Some(&reached) = reached.get(name) else { return Readiness::Unknown };
             if !timeline.is_within(reached) {
                 return Readiness::Undecided;
             }
-            let Some(catalog) = timeline.catalog(reached) else { return Readiness::Unknown };
-            catalogs.insert(server.clone(), catalog);
+            timeline.advance(reached);
+            let Some(catalog) = timeline.catalog() else { return Readiness::Unknown };
+            catalogs.insert(name.clone(), catalog);
         }
+        let inherited = if self.has_announced { None } else { self.published.clone() };
+        // A backlog may arrive before the first reading of the publication.
+        let Some(published) = published.or(inherited) else { return Readiness::Undecided };
         // Otherwise a new table would be missing for a while.
         if has_any(&self.names, copying) {
             return Readiness::Copying;
         }
+        self.advance(reached);
         let mut names = self.names.replace(BTreeSet::new());
-        if self.due.len() == NOTED_SCHEMAS_MAX {
+        if self.due.len() >= NOTED_SCHEMAS_MAX {
             // The replica is far behind, and will not stop at each of them.
-            names = union(names, self.due.pop().and_then(|last| last.names));
+            names = union(names, self.due.pop_last().and_then(|(_, last)| last.names));
         }
-        let (position, published) = (*position, published.to_vec());
-        self.due.push(Noted {
-            position,
-            until: None,
-            catalogs,
-            reached: reached.clone(),
-            names,
-            published,
-        });
+        let reached = reached.clone();
+        let noted = Noted { position: *position, until: None, catalogs, reached, names, published };
+        self.last_number += 1;
+        self.due.insert(self.last_number, noted);
         Readiness::Due
+    }
+
+    pub(super) fn begin_reading(&mut self) {
+        self.is_reading_current = true;
+    }
+
+    /// Keeps the catalogs that were read since [`Self::begin_reading`], whose rows are decided at a position.
+    /// Like the schemas from the streams, they are valid until the next announcement.
+    pub(super) fn keep_reading(
+        &mut self,
+        position: LogPosition,
+        catalogs: SourceCatalogs,
+        published: Arc<Published>,
+    ) {
+        if !self.is_reading_current || self.relies_on_polling() {
+            return;
+        }
+        let read_at =
+            |(name, server): (&String, &Server)| Some((name.clone(), server.timeline.read_at()?));
+        let reached = self.servers.iter().filter_map(read_at).collect();
+        self.read.retain(|read| read.position < position);
+        self.read.truncate(NOTED_SCHEMAS_MAX - 1);
+        self.read.push(Noted { position, until: None, catalogs, reached, names: None, published });
+    }
+
+    /// Like [`Self::due_between`], for those readings.
+    pub(super) fn read_between(&mut self, from: LogPosition, to: LogPosition) -> Option<Noted> {
+        self.read.retain(|read| read.position > from);
+        let last = self.read.iter().rfind(|read| read.position <= to)?;
+        last.until.is_none_or(|until| to < until).then(|| last.clone())
     }
 
     /// Returns the schemas for the transaction that advances the replica from one position to another.
     pub(super) fn due_between(&mut self, from: LogPosition, to: LogPosition) -> Option<Noted> {
-        self.due.retain(|due| due.position > from);
-        let reached = &self.due[..self.due.partition_point(|due| due.position <= to)];
-        let last = reached.last().filter(|last| last.until.is_none_or(|until| to < until))?;
-        let names = reached.iter().map(|due| due.names.clone()).reduce(union).flatten();
+        self.due.retain(|_, due| due.position > from);
+        let reached = || self.due.values().filter(|due| due.position <= to);
+        let last =
+            reached().next_back().filter(|last| last.until.is_none_or(|until| to < until))?;
+        let names = reached().map(|due| due.names.clone()).reduce(union).flatten();
         Some(Noted { names, ..last.clone() })
     }
 }

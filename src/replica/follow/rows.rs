@@ -6,6 +6,7 @@ use crate::error::{ReplicaError, is_data_exception, sql_state};
 use crate::limits::{SCHEMA_ADAPTATIONS_MAX, SCHEMA_READ_TIMEOUT};
 use crate::sessions::all_servers::Sessions;
 use crate::state::{PostgresReplica, ServerState};
+use crate::tables::layout::{forget_layouts, forget_rewritten_layouts};
 use crate::tables::names::quoted;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,12 +15,13 @@ use tokio_postgres::types::Type;
 use tracing::info;
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::{Details, Kind, Problem, REBUILD};
-use untorn_core::record::{Column, SourceTabletId, TableId, TableSchema};
+use untorn_core::record::{Column, LogPosition, SourceTabletId, TableId, TableSchema};
 use untorn_pg_client::{Failure, quote};
 use untorn_schema::{CopiedTable, PROVISIONAL_PREFIX, Stage};
 use untorn_store::store::Store;
 
 const SIZED_TYPES: [&str; 5] = ["varchar", "bpchar", "numeric", "bit", "varbit"];
+const TIME_TYPES: [&str; 5] = ["time", "timetz", "timestamp", "timestamptz", "interval"];
 
 /// The copies that a transaction is about to write.
 pub(crate) enum Copies<'a> {
@@ -32,8 +34,12 @@ impl Follower {
     /// Returns the sources' schemas. Rows do not wait long for one that is locked or unreachable.
     pub(super) async fn recent_sources(&self) -> Schemas {
         let started_at = Instant::now();
-        while self.read_sources().await.is_err() && started_at.elapsed() < SCHEMA_READ_TIMEOUT / 10
-        {
+        while self.read_sources().await.is_err() {
+            if started_at.elapsed() >= SCHEMA_READ_TIMEOUT / 10 {
+                // The last reading would undo what the notes have changed since.
+                let latest = self.notes.lock().latest();
+                return Schemas::read(latest.unwrap_or_else(|| self.state.lock().sources.clone()));
+            }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         Schemas::read(self.state.lock().sources.clone())
@@ -74,10 +80,10 @@ impl Follower {
         let exact = defined.filter(|defined| {
             schema.columns.contains(&defined.column) && !defined.exact.sql.is_empty()
         });
-        let as_text = state.as_text.get(&schema.name).into_iter().flatten();
+        let as_text = state.concessions.text_columns(&schema.name).into_iter();
         exact
             .map(|defined| (defined.column.name.clone(), defined.exact.sql.clone()))
-            .chain(as_text.map(|name| (name.clone(), "text".to_owned())))
+            .chain(as_text.map(|name| (name, "text".to_owned())))
             .collect()
     }
 }
@@ -97,6 +103,7 @@ fn suspected_columns(
                 | SqlState::NUMERIC_VALUE_OUT_OF_RANGE
         )
     );
+    let is_too_precise = failure.map(sql_state) == Some(SqlState::DATETIME_FIELD_OVERFLOW);
     let is_from_custom_type = problem.kind == Kind::TypeMissing
         || matches!(failure.map(|failure| &*failure.origin.routine), Some("enum_in" | "record_in"));
     let lacks_object = matches!(
@@ -118,6 +125,7 @@ fn suspected_columns(
             suspects_custom && !is_built_in
                 || lacks_object && is_built_in && element.starts_with("reg")
                 || has_wrong_size && SIZED_TYPES.contains(&element)
+                || is_too_precise && TIME_TYPES.contains(&element)
                 || (problem.kind == Kind::ColumnType || is_invalid)
                     && all().any(|other| other.name == *name && other.type_name != *type_name)
         };
@@ -136,6 +144,8 @@ impl<S: Store> PostgresReplica<S> {
         let Some(follower) = &self.follower else { return Ok(()) };
         let (mut tables, mut writers, mut replaced) =
             (BTreeMap::new(), BTreeMap::new(), Vec::new());
+        let hidden = self.incomplete.hidden();
+        let mut discarded = BTreeSet::new();
         for TableSchema { table, name, columns, .. } in self.staging.known_schemas().await? {
             let written: BTreeSet<u32> = session
                 .first()
@@ -152,17 +162,24 @@ impl<S: Store> PostgresReplica<S> {
                     .get(&table)
                     .map(|streams| streams.iter().flatten().map(|stream| stream.0).collect()),
             };
+            let is_discarded = |stream: &u32| {
+                hidden.contains(&(table, SourceTabletId(*stream)))
+                    || streams.as_ref().is_some_and(|copied| copied.contains(stream))
+            };
+            if written.iter().all(is_discarded) {
+                discarded.insert(quoted(&name));
+            }
             if !written.is_empty() || matches!(copies, Copies::Rebuild(_)) {
                 writers.insert(quoted(&name), written.clone());
             }
-            if let Some(streams) =
-                streams.filter(|_| !follower.state.lock().as_text.contains_key(&name))
+            if let Some(streams) = streams
+                && !follower.state.lock().concessions.has_text_columns(&name)
             {
                 replaced.extend(written.is_subset(&streams).then(|| name.clone()));
                 let copy = tables
                     .entry(quoted(&name))
                     .or_insert(CopiedTable { versions: Vec::new(), streams });
-                if follower.state.lock().outdated_copies.contains(&name) {
+                if follower.state.lock().concessions.has_older_copy(&name) {
                     continue;
                 }
                 copy.versions.push(
@@ -174,16 +191,39 @@ impl<S: Store> PostgresReplica<S> {
             }
         }
         let sources = follower.schemas_for(&Vec::from_iter(tables.keys())).await;
-        let stage = Stage::Copies { tables, writers, is_first: matches!(copies, Copies::First(_)) };
+        let stage = Stage::Copies {
+            tables,
+            writers,
+            replaced: discarded,
+            is_first: matches!(copies, Copies::First(_)),
+        };
         if follower.migrate(session.first(), &sources, &stage).await?.has_changed {
-            // Otherwise the change would cause another copy.
-            session
-                .first()
-                .execute("DELETE FROM untorn.layouts WHERE name = ANY ($1)", &[&replaced])
-                .await?;
+            forget_layouts(&session.first().sql, &replaced).await?;
             self.clear_table_cache();
         }
         Ok(())
+    }
+
+    /// Accepts the rewrites of the tables whose rows a span has replaced, at the end of its transaction.
+    /// The migration for a table's parent, or the final one, may have caused them.
+    pub(crate) async fn accept_rewrites(
+        &self,
+        session: &mut Sessions,
+        span @ (from, to): Span,
+    ) -> Result<(), ReplicaError> {
+        let mut switches = self.staging.switches();
+        switches.retain(|(.., switch)| {
+            switch.base.is_some() && from < switch.position && switch.position <= to
+        });
+        if self.follower.is_none() || switches.is_empty() {
+            return Ok(());
+        }
+        let copied: BTreeSet<TableId> = switches.iter().map(|(table, ..)| *table).collect();
+        let replaced = &copied & &self.replaced_tables(span);
+        let schemas = self.staging.known_schemas().await?;
+        let of_replaced = schemas.iter().filter(|schema| replaced.contains(&schema.table));
+        let names: Vec<&str> = of_replaced.map(|schema| &*schema.name).collect();
+        Ok(forget_rewritten_layouts(&session.first().sql, &names).await?)
     }
 
     /// Creates the tables that get their first rows within a span, in the open transaction. Otherwise
@@ -192,10 +232,14 @@ impl<S: Store> PostgresReplica<S> {
         &self,
         session: &mut Sessions,
         (from, to): Span,
+        transient: &BTreeSet<(TableId, LogPosition)>,
     ) -> Result<(), ReplicaError> {
         let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (table, stream, switch) in self.staging.switches() {
-            if switch.position <= from || to < switch.position {
+        for (table, stream, switch) in self.row_switches(from) {
+            if switch.position <= from
+                || to < switch.position
+                || switch.base.is_some() && transient.contains(&(table, switch.position))
+            {
                 continue;
             }
             let has_rows = !session.first().all_writers_of(table).await?.is_empty();
@@ -210,6 +254,23 @@ impl<S: Store> PostgresReplica<S> {
             self.migrate_for_copies(session, Copies::Parts(&parts)).await?;
         }
         Ok(())
+    }
+
+    /// Runs these stages until one changes something, and returns whether one did.
+    async fn adapt(
+        &self,
+        follower: &Follower,
+        server: &mut ServerState,
+        (schemas, stages): (&Schemas, &[Stage]),
+        problem: &Problem,
+    ) -> Result<bool, TabletError> {
+        for stage in stages {
+            if self.migrate(follower, server, schemas, stage).await?.has_changed {
+                info!(parent: None, cause = problem.message, "adapted the replica's schema to its rows");
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Changes the schema so that rejected rows may fit. Returns whether they are worth another try.
@@ -233,23 +294,22 @@ impl<S: Store> PostgresReplica<S> {
             server.adaptations = 1;
             return Ok(true);
         }
-        let noted = follower.state.lock().noted.clone();
-        if let Some(noted) = noted
-            && self.migrate(follower, server, &noted, &Stage::Rejected).await?.has_changed
-        {
-            info!(parent: None, cause = problem.message, "adapted the replica's schema to its rows");
-            return Ok(true);
-        }
-        let sources = follower.recent_sources().await;
         // These remedies change no rows.
         let is_safe =
             matches!(problem.kind, Kind::RowRefused | Kind::KeyMissing | Kind::TableDefinition);
-        let remedy = problem.sql.clone().filter(|_| is_safe).map(Stage::Remedy);
-        for stage in [Stage::Rejected].into_iter().chain(remedy) {
-            if self.migrate(follower, server, &sources, &stage).await?.has_changed {
-                info!(parent: None, cause = problem.message, "adapted the replica's schema to its rows");
-                return Ok(true);
-            }
+        let mut stages = vec![Stage::Rejected];
+        if is_safe {
+            stages.extend(problem.sql.clone().map(Stage::Remedy));
+        }
+        let noted = follower.state.lock().noted.clone();
+        if let Some(noted) = noted
+            && self.adapt(follower, server, (&noted, &stages), &problem).await?
+        {
+            return Ok(true);
+        }
+        let sources = follower.recent_sources().await;
+        if self.adapt(follower, server, (&sources, &stages), &problem).await? {
+            return Ok(true);
         }
         if self.copy_for_former_label(server, &problem).await {
             return Ok(true);
@@ -270,10 +330,10 @@ impl<S: Store> PostgresReplica<S> {
         let suspected =
             suspected_columns(&problem, follower.state.lock().rejection.as_ref(), &versions)
                 .map(with_new_names);
-        let as_text = follower.state.lock().as_text.get(table).cloned().unwrap_or_default();
+        let as_text = follower.state.lock().concessions.text_columns(table);
         let Some(columns) = suspected.into_iter().find(|columns| !columns.is_subset(&as_text))
         else {
-            return Ok(is_safe && follower.state.lock().outdated_copies.insert(table.clone()));
+            return Ok(is_safe && follower.state.lock().concessions.expect_older_copy(table));
         };
         let stage = Stage::AsText {
             table: quoted(versions.first().map_or(table, |schema| &schema.name)),
@@ -283,7 +343,7 @@ impl<S: Store> PostgresReplica<S> {
             return Ok(false);
         }
         info!(parent: None, table, ?columns, "storing columns as text until the schema has caught up");
-        follower.state.lock().as_text.entry(table.clone()).or_default().extend(columns);
+        follower.state.lock().concessions.store_as_text(table, columns);
         Ok(true)
     }
 }

@@ -1,10 +1,11 @@
 //! The migration that runs in the transaction that ends a hold, so that readers get a source's new
-//! definitions and its rows in one step. If it cannot, the rows are committed without it, and only
-//! privileges are revoked.
+//! definitions and its rows in one step. If it cannot, the rows are committed without it, and
+//! access is restricted until it can. They wait for it only if it moves rows itself (`moved_rows`).
 
 use super::alterations::Span;
 use super::notes::Noted;
 use super::{Follower, Schemas};
+use crate::error::ReplicaError;
 use crate::limits::MIGRATION_LOCK_ATTEMPTS;
 use crate::sessions::session::ReplicaSession;
 use crate::state::PostgresReplica;
@@ -14,7 +15,7 @@ use tracing::info;
 use untorn_core::definition::TableDefinition;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::Failure;
-use untorn_schema::Stage;
+use untorn_schema::{Published, Stage};
 use untorn_store::store::Store;
 
 /// A version of the sources' schemas whose rows and copies are all decided at a position.
@@ -28,7 +29,8 @@ pub(crate) struct Due {
 /// Where a migration's definitions come from.
 pub(crate) enum Definitions {
     Stream(Noted),
-    Catalog(Due),
+    /// With what serves instead if the sources change before the migration.
+    Catalog(Due, Option<Noted>),
 }
 
 impl Follower {
@@ -45,6 +47,28 @@ impl Follower {
         match noted.filter(has_all) {
             Some(noted) => noted,
             None => self.recent_sources().await,
+        }
+    }
+
+    /// Returns the schemas to migrate to, and the publications, unless they no longer fit the rows.
+    fn take_schemas(&self, definitions: Definitions) -> Option<(Schemas, Arc<Published>)> {
+        match definitions {
+            Definitions::Stream(noted) => {
+                let is_overtaken = self.notes.lock().postpone_if_overtaken(&noted);
+                (!is_overtaken).then(|| (noted.schemas(), noted.published))
+            }
+            Definitions::Catalog(due, kept) => {
+                let current = {
+                    let state = self.state.lock();
+                    (state.version == due.version).then(|| state.sources.clone())
+                };
+                match current {
+                    Some(catalogs) => {
+                        Some((Schemas::read(catalogs), self.state.lock().published_in(&due.tables)))
+                    }
+                    None => self.take_schemas(Definitions::Stream(kept?)),
+                }
+            }
         }
     }
 
@@ -73,15 +97,23 @@ impl Follower {
                 || attempts == MIGRATION_LOCK_ATTEMPTS
                 || session.is_blocking_others().await?
             {
+                if self.alters_rows(session, schemas).await? {
+                    return Err(failure);
+                }
                 info!(parent: None, cause = failure.message, "the schema will be migrated after its rows");
                 return Ok(false);
             }
         }
     }
 
-    /// Call it when the transaction of [`PostgresReplica::due_migration`] has committed.
-    pub(crate) fn end_migration(&self) {
-        self.state.lock().noted = None;
+    /// Call it when the transaction of [`PostgresReplica::due_migration`] has committed at this position.
+    pub(crate) fn end_migration(&self, position: LogPosition) {
+        {
+            let mut state = self.state.lock();
+            state.noted = None;
+            state.due.take_if(|due| due.position <= position);
+        }
+        self.guard.lock().commit();
     }
 }
 
@@ -94,13 +126,17 @@ impl<S: Store> PostgresReplica<S> {
         if let Some(noted) = noted {
             return Some(Definitions::Stream(noted));
         }
-        let due = follower.state.lock().due.clone().filter(|due| due.position <= to)?;
-        // If the version is unchanged, none of those rows is newer than it.
-        if follower.read_sources().await.ok() == Some(due.version) {
-            return Some(Definitions::Catalog(due));
+        let kept = follower.notes.lock().read_between(from, to);
+        let due = follower.state.lock().due.clone().filter(|due| due.position <= to);
+        if let Some(due) = due {
+            // If the version is unchanged, none of those rows is newer than it.
+            if follower.read_sources().await.ok() == Some(due.version) {
+                return Some(Definitions::Catalog(due, kept));
+            }
+            follower.state.lock().due.take_if(|known| known.version == due.version);
         }
-        follower.state.lock().due.take_if(|known| known.version == due.version);
-        None
+        follower.state.lock().noted = kept.as_ref().map(Noted::schemas);
+        kept.map(Definitions::Stream)
     }
 
     /// The next migration finds what remains, and starts any builds.
@@ -108,40 +144,28 @@ impl<S: Store> PostgresReplica<S> {
         &self,
         session: &mut ReplicaSession,
         definitions: Option<Definitions>,
-    ) -> Result<(), Failure> {
-        let Some((follower, definitions)) = self.follower.as_ref().zip(definitions) else {
-            return Ok(());
-        };
-        let (mut schemas, published, is_overtaken) = match definitions {
-            Definitions::Stream(noted) => {
-                let is_overtaken = follower.notes.lock().postpone_if_overtaken(&noted);
-                (noted.schemas(), noted.published, is_overtaken)
-            }
-            Definitions::Catalog(due) => {
-                let mut state = follower.state.lock();
-                state.due.take_if(|known| known.position == due.position);
-                if state.version != due.version {
-                    return Ok(());
-                }
-                (Schemas::read(state.sources.clone()), due.tables, false)
-            }
+        may_end_hold: bool,
+    ) -> Result<(), ReplicaError> {
+        let Some(follower) = &self.follower else { return Ok(()) };
+        let Some((mut schemas, published)) = definitions.and_then(|due| follower.take_schemas(due))
+        else {
+            return match may_end_hold {
+                true => follower.guard_rows(session).await,
+                false => follower.guard_copies(session).await,
+            };
         };
         session.sql.text("SAVEPOINT migrated").await?;
-        // A migration would take the index that is being built for one that has failed.
-        if !is_overtaken && follower.builds.borrow().is_empty() {
-            {
-                let mut state = follower.state.lock();
-                if let Some(names) = &mut schemas.names {
-                    let adapted = state.as_text.keys().chain(&state.outdated_copies);
-                    names.extend(adapted.map(|table| quoted(table)));
-                }
-                state.settled = None;
-                state.catch_up(&published);
+        {
+            let mut state = follower.state.lock();
+            if let Some(names) = &mut schemas.names {
+                names.extend(state.concessions.tables().map(|table| quoted(table)));
             }
-            if follower.try_migration(session, &schemas).await? {
-                return Ok(());
-            }
+            state.settled = None;
+            state.catch_up(published);
         }
-        follower.migrate(session, &schemas, &Stage::Revocations).await.map(drop)
+        if !follower.try_migration(session, &schemas).await? {
+            follower.migrate(session, &schemas, &Stage::Access).await?;
+        }
+        Ok(follower.check_exposure()?)
     }
 }

@@ -1,6 +1,5 @@
--- With these, untorn loses every deadlock, and can report or cancel the readers that block it. They
--- reveal and allow less than pg_read_all_stats and pg_signal_backend would.
-GRANT SET ON PARAMETER deadlock_timeout TO :role;
+-- With these, untorn can report or cancel the readers that block it. They reveal and allow less than
+-- pg_read_all_stats and pg_signal_backend would.
 DROP FUNCTION IF EXISTS untorn.activity, untorn.cancel_blocker;
 CREATE FUNCTION untorn.activity(process integer) RETURNS TABLE (state text, xact_start timestamptz, query_start timestamptz)
     LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$

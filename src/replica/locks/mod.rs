@@ -31,12 +31,11 @@ pub(crate) const DETECT_DEADLOCKS_FIRST: &str =
     "SELECT pg_catalog.set_config('deadlock_timeout', '1ms', false)
     WHERE pg_catalog.has_parameter_privilege('deadlock_timeout', 'SET')";
 
-/// A condition on the role's row of `pg_roles`: whether [`install_sql`] has been run.
-pub const IS_INSTALLED: &str = "pg_catalog.has_parameter_privilege(oid, 'deadlock_timeout', 'SET')
-    AND pg_catalog.to_regproc('untorn.activity') IS NOT NULL
+/// A condition: whether [`install_sql`] has been run.
+pub const IS_INSTALLED: &str = "pg_catalog.to_regproc('untorn.activity') IS NOT NULL
     AND pg_catalog.to_regproc('untorn.cancel_blocker') IS NOT NULL";
 
-/// Returns what a superuser runs for untorn's role, whose name must need no quotes.
+/// Returns what an administrator runs for untorn's role, whose name must need no quotes.
 #[must_use]
 pub fn install_sql(role: &str) -> String {
     include_str!("install.sql").trim_end().replace(":role", role)
@@ -86,6 +85,13 @@ impl LockWait {
     /// Returns what the work waits for, if anything.
     pub(crate) fn problem(&self) -> Option<Problem> {
         Some(self.current()?.problem)
+    }
+
+    /// Whether the last attempt waited for this backend.
+    pub(crate) fn waits_for(&self, process: i32) -> bool {
+        self.current().is_some_and(|conflict| {
+            conflict.blockers.iter().flatten().any(|blocker| blocker.process == Some(process))
+        })
     }
 
     /// How long the next attempt's DDL may wait for a lock.

@@ -51,7 +51,7 @@ pub(super) struct Blocker {
     /// Its virtual transaction ID.
     transaction: String,
     /// `None` for a prepared transaction.
-    process: Option<i32>,
+    pub(super) process: Option<i32>,
     relation: Option<u32>,
     is_reader: bool,
 }

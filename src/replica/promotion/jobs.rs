@@ -20,7 +20,7 @@ const MOVE_OUT: &str = "
         SET LOCAL session_replication_role = origin;
         DELETE FROM cron.job WHERE false;
         SET LOCAL session_replication_role = replica;
-    EXCEPTION WHEN read_only_sql_transaction THEN NULL;
+    EXCEPTION WHEN read_only_sql_transaction OR insufficient_privilege THEN NULL;
     END $$";
 
 /// A job that connected to its own server keeps doing so. One whose ID is taken gets a new

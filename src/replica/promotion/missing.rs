@@ -102,11 +102,12 @@ impl<S: Store> Missing<'_, S> {
             let mut at = Cursor::at(0);
             while at.decision < work.len() {
                 let (names, decisions) = (Arc::clone(&names), Arc::clone(&work));
-                let describe = move |staged: &[StagedWrites<'_>]| names.lines(&decisions, staged);
+                let describe =
+                    move |staged: &mut [StagedWrites<'_>]| names.lines(&decisions, staged);
                 let lines;
                 (lines, at) = self
                     .staging
-                    .read_staged(Arc::clone(&work), at, work.len(), REPLICA_RUN_BYTES, describe)
+                    .read_versioned(Arc::clone(&work), at, work.len(), REPLICA_RUN_BYTES, describe)
                     .await?;
                 sql.send_copy_data(&mut copy, lines.into()).await?;
             }

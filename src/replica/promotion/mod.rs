@@ -26,12 +26,14 @@ use futures::future::BoxFuture;
 use prost::Message;
 use sequences::{Promotion, Readings};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use untorn_api::promotion::{Promotable, PromoteAction, Received, Report, SequenceValue};
 use untorn_api::tablet::TabletLeader;
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Sql, Target};
+use untorn_schema::roles::undo_lock_out;
 use untorn_store::store::Store;
 
 /// What the applications may expect of a server and not find.
@@ -44,6 +46,9 @@ const WARNINGS: &str = "
             'tables that untorn created lack defaults, constraints and indexes: %s, such as %s')
     ) AS w (applies, text)
     WHERE applies AND relnamespace <> 'untorn'::regnamespace GROUP BY text ORDER BY text";
+
+/// Returns a row if changes are missing from a table that the replica does not have.
+const MISSES_UNKNOWN_TABLE: &str = "SELECT table_name FROM untorn.missing EXCEPT SELECT schemaname || '.' || tablename FROM pg_catalog.pg_tables";
 
 /// A session on one server.
 struct Session<'a> {
@@ -122,7 +127,7 @@ async fn lock_progress(sql: &mut Sql) -> Result<Progress, ReplicaError> {
 
 /// Starts a transaction that blocks a promotion, but not replication. Returns whether the server has
 /// not been promoted.
-async fn begin_before_promotion(sql: &mut Sql) -> Result<bool, Failure> {
+pub(crate) async fn begin_before_promotion(sql: &mut Sql) -> Result<bool, Failure> {
     let lock =
         format!("BEGIN; SELECT true FROM untorn.progress WHERE format = {FORMAT} FOR KEY SHARE");
     Ok(sql.text(&lock).await?.is_some())
@@ -134,6 +139,7 @@ async fn hand_over(sql: &mut Sql) -> Result<Vec<String>, Failure> {
         sql.text(&switch).await?;
     }
     let mut warnings = Vec::from_iter(jobs::resume(sql).await?);
+    warnings.extend(undo_lock_out(sql).await?);
     warnings.extend(dump_roles::update(sql).await?);
     warnings.extend(row_index::drop_all(sql).await?);
     Ok(warnings)
@@ -173,6 +179,10 @@ impl<S: Store> Promotable for PostgresReplica<S> {
         self.sequence_readings.note(source);
         self.follower.iter().for_each(|follower| follower.sequences_changed.notify_one());
         Ok(())
+    }
+
+    fn waive_access(&self, duration: Duration) {
+        self.follower.iter().for_each(|follower| follower.waive_access(duration));
     }
 
     async fn promotion(&self) -> Result<Option<Report>, Problem> {
@@ -239,6 +249,9 @@ impl<S: Store> Promotable for PostgresReplica<S> {
             let stored = missing.store(&mut first.sql).await;
             first.check(stored)?;
         }
+        let has_unknown_table = first.text(MISSES_UNKNOWN_TABLE).await?.is_some();
+        let hidden = dump_roles::hide_values(&mut first.sql, has_unknown_table).await;
+        first.check(hidden)?;
         for session in &mut sessions {
             let warnings = hand_over(&mut session.sql).await;
             report.warnings.extend(session.check(warnings)?);

@@ -1,6 +1,7 @@
 //! Describes a staged write as JSON, and as SQL that repeats it.
 
 use crate::rows::coalesce::{CellRef, decode_row};
+use crate::rows::selection::version_of;
 use crate::tables::names::quoted;
 use bytes::Bytes;
 use untorn_core::record::{Column, Key, TableSchema};
@@ -38,13 +39,14 @@ fn list(
     values.iter().map(item).collect::<Vec<_>>().join(separator)
 }
 
-/// A change of a key is staged as a put and then a delete. The delete must run first, or the old row
+/// A change of a key is staged as the new row and then a delete. The delete must run first, or the old row
 /// would conflict with the new one in another unique index.
 pub(super) fn in_replay_order<'a, 'b>(
     writes: &'b [StoredWrite<'a>],
 ) -> impl Iterator<Item = &'b StoredWrite<'a>> {
     let changes_key = |put: &StoredWrite<'_>, delete: &StoredWrite<'_>| {
-        matches!((put.op, delete.op), (StoredOp::Put(_), StoredOp::Delete))
+        matches!(put.op, StoredOp::Put(_) | StoredOp::Insert(_))
+            && delete.is_delete()
             && put.table == delete.table
             && put.key.0 != delete.key.0
     };
@@ -57,7 +59,7 @@ impl<'a> Change<'a> {
         write: &StoredWrite<'a>,
         mut versions: impl Iterator<Item = &'a TableSchema>,
     ) -> Option<Self> {
-        let op = write.op;
+        let op = if write.is_delete() { StoredOp::Delete } else { write.op };
         let (row, key) = match op {
             StoredOp::Truncate => {
                 return Some(Self {
@@ -68,8 +70,10 @@ impl<'a> Change<'a> {
                 });
             }
             StoredOp::Delete => {
-                let (schema, key) =
-                    versions.find_map(|schema| Some((schema, key_values(schema, write.key)?)))?;
+                let named = version_of(write);
+                let (schema, key) = versions
+                    .filter(|schema| named.is_none_or(|version| schema.version == version))
+                    .find_map(|schema| Some((schema, key_values(schema, write.key)?)))?;
                 return Some(Self { schema, op, values: key.clone(), key });
             }
             StoredOp::Fill { row, from } => (row, from.unwrap_or(write.key)),
@@ -119,7 +123,7 @@ impl<'a> Change<'a> {
             self.values.iter().filter(|value| !self.key.contains(value)).cloned().collect();
         let (set, key) = (list(&changed, ", ", equal), list(&self.key, " AND ", equal));
         match self.op {
-            // The key is new if the update has changed it.
+            // Rows that were staged by an older version do not say whether their key is new.
             StoredOp::Put(_) if !key.is_empty() => {
                 let action =
                     if set.is_empty() { "NOTHING".to_owned() } else { format!("UPDATE SET {set}") };

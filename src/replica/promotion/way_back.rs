@@ -121,6 +121,9 @@ pub async fn forget_promotion(target: &Target) -> Result<(), Problem> {
                  DROP TABLE IF EXISTS untorn.promotion;
                  TRUNCATE untorn.writers, untorn.sharded, untorn.relations, untorn.layouts, untorn.key_overlaps,
                      untorn.displaced_rows, untorn.sequences, untorn.unlogged, untorn.skipped;
+                 IF pg_catalog.to_regclass('untorn.shared_keys') IS NOT NULL THEN
+                     TRUNCATE untorn.shared_keys;
+                 END IF;
              END IF;
          END IF; END $$");
     Session::open(target).await?.text(&forget).await.map(drop)

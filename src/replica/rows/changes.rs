@@ -4,7 +4,9 @@
 
 use super::array::Array;
 use super::binary;
-use super::coalesce::{CellRef, NetEffect, RowEffect, RowRef, RunError, TableEffect, decode_row};
+use super::coalesce::{
+    CellRef, NetEffect, Origin, RowEffect, RowRef, RunError, TableEffect, decode_row,
+};
 use crate::tables::info::{StreamKey, TableCache, TableInfo, newest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -24,9 +26,8 @@ pub struct ColumnarRows {
     /// [`binary`].
     binary_columns: Vec<Option<Array>>,
     pub count: u64,
-    /// For each row that is put or deleted, whether its key came from an INSERT on the source, so
-    /// that it should not exist on the server.
-    pub inserted: Vec<bool>,
+    /// Where each row comes from. Empty unless they are the sources' own writes to keys.
+    pub origins: Vec<Origin>,
 }
 
 /// A row whose unchanged cells are stored under another key on the server.
@@ -37,6 +38,7 @@ pub struct MovedRow {
     pub cells: Vec<Option<Option<Vec<u8>>>>,
     /// The columns of the old key.
     pub from: Vec<Vec<u8>>,
+    pub origin: Option<Origin>,
 }
 
 /// The changes to one table on one server. They are applied in this order: complete the moved rows,
@@ -99,7 +101,7 @@ impl ColumnarRows {
             texts,
             binary_columns: Vec::new(),
             count: 0,
-            inserted: Vec::new(),
+            origins: Vec::new(),
         }
     }
 
@@ -162,6 +164,23 @@ impl ColumnarRows {
         })
     }
 
+    /// Returns for each row whether its key came from an INSERT on the source.
+    #[must_use]
+    pub fn inserted(&self) -> Vec<bool> {
+        self.origins.iter().map(|origin| origin.is_inserted).collect()
+    }
+
+    #[must_use]
+    pub fn has_inserted(&self) -> bool {
+        self.origins.iter().any(|origin| origin.is_inserted)
+    }
+
+    /// Returns the rows whose entry in `mask` is false.
+    #[must_use]
+    pub fn without(&self, mask: &[bool]) -> Self {
+        self.subset(&Vec::from_iter(mask.iter().map(|is_omitted| !is_omitted))).with_binary()
+    }
+
     /// Returns the rows whose entry in `mask` is true.
     #[must_use]
     pub fn subset(&self, mask: &[bool]) -> Self {
@@ -171,6 +190,8 @@ impl ColumnarRows {
             // A value that came from an array cannot be too long.
             texts.for_each(|(text, _)| drop(column.push(text)));
         }
+        let origins = self.origins.iter().zip(mask).filter(|(_, wanted)| **wanted);
+        subset.origins = origins.map(|(origin, _)| *origin).collect();
         subset.count = mask.iter().filter(|wanted| **wanted).count() as u64;
         subset
     }
@@ -205,34 +226,42 @@ impl ColumnarRows {
         Some(keys.with_binary())
     }
 
-    /// Collects keys that should not exist on the server. Returns `None` if there are none, or if
-    /// the table has no key.
+    /// Collects keys that have the same origin. Returns `None` if there are none, or if the table
+    /// has no key.
     #[must_use]
-    pub fn from_inserted_keys<'a>(
+    pub fn from_keys<'a>(
         info: &Arc<TableInfo>,
         mut keys: impl Iterator<Item = &'a Key>,
+        origin: Origin,
     ) -> Option<Self> {
         let cache = TableCache::default();
         let mut builder = ChangesBuilder::new(&cache, info.schema.table, info);
         info.key.first()?;
-        keys.try_for_each(|key| builder.delete(&key.0, true)).ok()?;
+        keys.try_for_each(|key| builder.delete(&key.0, origin)).ok()?;
         builder.deletes.map(Self::with_binary)
+    }
+
+    /// Collects rows that have all columns, apart from those with a fill.
+    pub fn from_cells<'a>(
+        info: &Arc<TableInfo>,
+        rows: impl Iterator<Item = (Vec<CellRef<'a>>, Option<Origin>)>,
+    ) -> Option<Self> {
+        let mut all = Self::new(info, vec![true; info.columns.len()]);
+        for (cells, origin) in rows {
+            all.push(&cells).ok()?;
+            all.origins.extend(origin);
+        }
+        Some(all)
     }
 
     /// Collects moved rows after they have been completed.
     #[must_use]
     pub fn from_moved(info: &Arc<TableInfo>, rows: &[MovedRow]) -> Option<Self> {
-        let mut all = Self::new(info, vec![true; info.columns.len()]);
-        for moved in rows {
-            let cell = |cell: &'_ Option<Option<Vec<u8>>>| cell.clone().flatten();
-            let owned: Vec<Option<Vec<u8>>> = moved.cells.iter().map(cell).collect();
-            let cells: Vec<CellRef<'_>> = owned
-                .iter()
-                .map(|cell| cell.as_deref().map_or(CellRef::Null, CellRef::Text))
-                .collect();
-            all.push(&cells).ok()?;
-        }
-        Some(all)
+        let rows = rows.iter().map(|moved| {
+            let texts = moved.cells.iter().map(|cell| cell.as_ref()?.as_deref());
+            (texts.map(CellRef::of).collect(), moved.origin)
+        });
+        Self::from_cells(info, rows)
     }
 }
 
@@ -317,8 +346,7 @@ impl KeySelection<'_> {
 struct KeyChange<'a> {
     key: &'a [u8],
     effect: &'a RowEffect<'a>,
-    /// Whether the key's first write in the run is an INSERT.
-    is_inserted: bool,
+    origin: Origin,
 }
 
 /// Returns a version of the table that has the key of these writes. It is the newest one, unless the
@@ -329,7 +357,7 @@ fn info_for_keys<'a>(
     cache: &'a TableCache,
 ) -> Result<&'a Arc<TableInfo>, RunError> {
     let newest = newest(cache, id).ok_or_else(|| RunError::UnknownTables(vec![(id, 0)]))?;
-    if let Some(version) = table.keys.values().find_map(RowEffect::version).transpose()? {
+    if let Some(version) = table.effects().find_map(RowEffect::version).transpose()? {
         let key_names =
             |info: &'a Arc<TableInfo>| info.key.iter().map(|&index| &info.columns[index].name);
         let written = cache.get(&(id, version));
@@ -338,7 +366,7 @@ fn info_for_keys<'a>(
             .unwrap_or(newest));
     }
     // A delete names no version.
-    let Some((key, _)) = table.keys.first() else { return Ok(newest) };
+    let Some(((key, _), _)) = table.keys.first() else { return Ok(newest) };
     if let Some(wanted) = table.streams.first().and_then(|stream| newest.stream_keys.get(stream)) {
         let mut cached = cache.range((id, 0)..=(id, u32::MAX)).map(|(_, info)| info);
         let found = cached.rfind(|info| StreamKey::of(&info.schema).columns == wanted.columns);
@@ -364,15 +392,22 @@ fn table_changes(
     selection: &mut KeySelection<'_>,
 ) -> Result<Vec<TableChanges>, RunError> {
     let info = info_for_keys(id, table, cache)?;
-    let keys = table.keys.iter().map(|(key, effect)| KeyChange { key, effect, is_inserted: false });
-    let mut keys: Vec<_> = keys.collect();
-    table.inserted.iter().for_each(|&index| keys[index].is_inserted = true);
+    let keys = table.keys.iter();
+    let mut keys: Vec<_> = keys
+        .map(|((key, _), (effect, origin))| KeyChange { key, effect, origin: *origin })
+        .collect();
     if info.integer_key {
         // Sort in the order of the server's index. Negative keys are out of order, but at least
         // grouped.
         keys.sort_by_key(|change| (change.key.len(), change.key));
     } else {
         keys.sort_by_key(|change| change.key);
+    }
+    if table.streams.len() > 1 {
+        let same_keys = keys.chunk_by_mut(|one, next| one.key == next.key);
+        for change in same_keys.filter(|changes| changes.len() > 1).flatten() {
+            change.origin.is_contested = true;
+        }
     }
     let mut shards: Vec<ChangesBuilder<'_>> =
         info.sharding.servers().iter().map(|_| ChangesBuilder::new(cache, id, info)).collect();
@@ -383,17 +418,17 @@ fn table_changes(
             builder.remove(&decode_row(bytes)?)?;
         }
     }
-    for KeyChange { key, effect, is_inserted } in keys {
+    for KeyChange { key, effect, origin } in keys {
         if !selection.select_next() {
             continue;
         }
         let Some(builder) = shards.get_mut(info.sharding.shard_of_key(key)) else { continue };
         match effect {
-            RowEffect::Put(bytes) => builder.put(&decode_row(bytes)?, is_inserted)?,
-            RowEffect::Merged(row) => builder.put(row, is_inserted)?,
-            RowEffect::Patch(row) => builder.patch(row)?,
-            RowEffect::Moved { row, from } => builder.move_here(row, from)?,
-            RowEffect::Delete => builder.delete(key, is_inserted)?,
+            RowEffect::Put(bytes) => builder.put(&decode_row(bytes)?, origin)?,
+            RowEffect::Merged(row) => builder.put(row, origin)?,
+            RowEffect::Patch(row) => builder.patch(row, origin)?,
+            RowEffect::Moved { row, from } => builder.move_here(row, from, origin)?,
+            RowEffect::Delete => builder.delete(key, origin)?,
         }
     }
     let at_server = |(&server, builder): (&usize, ChangesBuilder<'_>)| {
@@ -444,9 +479,9 @@ impl<'a> ChangesBuilder<'a> {
         Ok(Arc::clone(info))
     }
 
-    fn put(&mut self, row: &RowRef<'_>, is_inserted: bool) -> Result<(), RunError> {
+    fn put(&mut self, row: &RowRef<'_>, origin: Origin) -> Result<(), RunError> {
         self.push_complete(|builder| &mut builder.puts, row)?;
-        self.puts.entry(row.version).and_modify(|rows| rows.inserted.push(is_inserted));
+        self.puts.entry(row.version).and_modify(|rows| rows.origins.push(origin));
         Ok(())
     }
 
@@ -473,7 +508,7 @@ impl<'a> ChangesBuilder<'a> {
         Ok(())
     }
 
-    fn patch(&mut self, row: &RowRef<'_>) -> Result<(), RunError> {
+    fn patch(&mut self, row: &RowRef<'_>, origin: Origin) -> Result<(), RunError> {
         let info = self.version_info(row.version, row.cells.len())?;
         let mut included: Vec<bool> =
             row.cells.iter().map(|cell| *cell != CellRef::Unchanged).collect();
@@ -482,10 +517,11 @@ impl<'a> ChangesBuilder<'a> {
             .patches
             .entry((row.version, included.clone()))
             .or_insert_with(|| ColumnarRows::new(&info, included));
+        rows.origins.push(origin);
         rows.push(&row.cells)
     }
 
-    fn move_here(&mut self, row: &RowRef<'_>, from: &[u8]) -> Result<(), RunError> {
+    fn move_here(&mut self, row: &RowRef<'_>, from: &[u8], origin: Origin) -> Result<(), RunError> {
         let info = self.version_info(row.version, row.cells.len())?;
         let cell = |cell: &CellRef<'_>| match cell {
             CellRef::Null => Some(None),
@@ -494,11 +530,11 @@ impl<'a> ChangesBuilder<'a> {
         };
         let fills = info.fills_after(row.cells.len()).map(|fill| Some(Some(fill.into())));
         let cells = row.cells.iter().map(cell).chain(fills).collect();
-        self.moved.push(MovedRow { info, cells, from: columns(from)? });
+        self.moved.push(MovedRow { info, cells, from: columns(from)?, origin: Some(origin) });
         Ok(())
     }
 
-    fn delete(&mut self, key: &[u8], is_inserted: bool) -> Result<(), RunError> {
+    fn delete(&mut self, key: &[u8], origin: Origin) -> Result<(), RunError> {
         let info = self.info;
         let included: Vec<bool> =
             (0..info.columns.len()).map(|index| info.key.contains(&index)).collect();
@@ -512,7 +548,7 @@ impl<'a> ChangesBuilder<'a> {
         for (&index, text) in info.key.iter().zip(&texts) {
             cells[index] = CellRef::Text(text);
         }
-        rows.inserted.push(is_inserted);
+        rows.origins.push(origin);
         rows.push(&cells)
     }
 }

@@ -3,6 +3,7 @@
 
 use crate::tables::info::{TableCache, TableInfo, newest};
 use indexmap::IndexMap;
+use indexmap::map::Entry;
 use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,16 @@ pub enum CellRef<'a> {
     Unchanged,
 }
 
+impl<'a> CellRef<'a> {
+    pub fn of(text: Option<&'a [u8]>) -> Self {
+        text.map_or(Self::Null, Self::Text)
+    }
+
+    pub fn of_texts(texts: &'a [Option<String>]) -> Vec<Self> {
+        texts.iter().map(|text| Self::of(text.as_deref().map(str::as_bytes))).collect()
+    }
+}
+
 /// The net effect on one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RowEffect<'a> {
@@ -44,6 +55,27 @@ pub enum RowEffect<'a> {
     Delete,
 }
 
+/// Where a key's net effect comes from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Origin {
+    pub stream: SourceTabletId,
+    /// The number of the key's last write among the run's writes to the table.
+    pub last_write: u32,
+    /// Whether the key's first write is an INSERT, so that its source did not have it before.
+    pub is_inserted: bool,
+    /// Whether the run has another stream's effect on the same key.
+    pub is_contested: bool,
+}
+
+impl Origin {
+    pub fn insert_by(stream: SourceTabletId) -> Self {
+        Self { stream, is_inserted: true, ..Self::default() }
+    }
+}
+
+/// A key, and its stream if the streams' effects on it are kept apart.
+type KeyOfStream<'a> = (&'a [u8], Option<SourceTabletId>);
+
 /// The net effect on one table.
 #[derive(Default)]
 pub struct TableEffect<'a> {
@@ -52,10 +84,11 @@ pub struct TableEffect<'a> {
     /// The streams that wrote to the table.
     pub streams: BTreeSet<SourceTabletId>,
     /// The keys in arrival order, which is usually the order of the server's index.
-    pub keys: IndexMap<&'a [u8], RowEffect<'a>, FxBuildHasher>,
-    /// The ascending indexes in `keys` of the keys whose first write is an INSERT. They should not
-    /// exist on the server.
-    pub inserted: Vec<usize>,
+    pub keys: IndexMap<KeyOfStream<'a>, (RowEffect<'a>, Origin), FxBuildHasher>,
+    /// See [`TableInfo::keeps_versions`].
+    keeps_versions: bool,
+    /// The number of writes so far.
+    writes: u32,
     /// A key that was inserted although an earlier write in the run had left a row under it.
     pub overlap: Option<&'a [u8]>,
     /// The rows to delete from a table without a key: the key derived from their content, and a row
@@ -66,13 +99,48 @@ pub struct TableEffect<'a> {
 }
 
 impl<'a> TableEffect<'a> {
+    fn new(table: TableId, cache: &TableCache) -> Self {
+        let keeps_versions = newest(cache, table).is_some_and(|info| info.keeps_versions());
+        Self { keeps_versions, ..Self::default() }
+    }
+
+    fn key_of(&self, stream: SourceTabletId, key: &'a [u8]) -> KeyOfStream<'a> {
+        (key, self.keeps_versions.then_some(stream))
+    }
+
+    /// Sets a key's effect, and returns its former one.
+    fn set(
+        &mut self,
+        stream: SourceTabletId,
+        key: &'a [u8],
+        effect: RowEffect<'a>,
+        is_inserted: bool,
+    ) -> Option<RowEffect<'a>> {
+        self.writes += 1;
+        let origin = Origin { stream, last_write: self.writes, is_inserted, is_contested: false };
+        match self.keys.entry(self.key_of(stream, key)) {
+            Entry::Vacant(entry) => {
+                entry.insert((effect, origin));
+                None
+            }
+            Entry::Occupied(mut entry) => {
+                let (_, Origin { is_inserted, .. }) = *entry.get();
+                Some(entry.insert((effect, Origin { is_inserted, ..origin })).0)
+            }
+        }
+    }
+
+    pub fn effects(&self) -> impl Iterator<Item = &RowEffect<'a>> {
+        self.keys.values().map(|(effect, _)| effect)
+    }
+
     /// Returns the effect of a single write.
     fn from_write(
         stream: SourceTabletId,
         write: &StoredWrite<'a>,
         cache: &TableCache,
     ) -> Result<Self, RunError> {
-        let mut table = Self { streams: BTreeSet::from([stream]), ..Self::default() };
+        let mut table = Self { streams: BTreeSet::from([stream]), ..Self::new(write.table, cache) };
         table.apply(stream, write, cache)?;
         Ok(table)
     }
@@ -86,17 +154,15 @@ impl<'a> TableEffect<'a> {
     ) -> Result<(), RunError> {
         let key = write.key.0;
         match write.op {
-            StoredOp::Put(row) => drop(self.keys.insert(key, RowEffect::Put(row.0))),
-            StoredOp::Insert(row) => match self.keys.insert_full(key, RowEffect::Put(row.0)) {
-                (index, None) => self.inserted.push(index),
-                (_, Some(RowEffect::Delete)) => {}
-                (_, Some(_)) => self.overlap = Some(key),
+            StoredOp::Put(row) => drop(self.set(stream, key, RowEffect::Put(row.0), false)),
+            StoredOp::Insert(row) => match self.set(stream, key, RowEffect::Put(row.0), true) {
+                None | Some(RowEffect::Delete) => {}
+                Some(_) => self.overlap = Some(key),
             },
-            StoredOp::Delete => drop(self.keys.insert(key, RowEffect::Delete)),
+            StoredOp::Delete => drop(self.set(stream, key, RowEffect::Delete, false)),
             StoredOp::Remove(row) => self.removed.push((key, row.0)),
             StoredOp::Truncate => {
                 self.keys.clear();
-                self.inserted.clear();
                 self.removed.clear();
                 self.truncated = true;
             }
@@ -118,7 +184,7 @@ impl<'a> TableEffect<'a> {
         cache: &TableCache,
     ) -> Result<(), RunError> {
         let mut new = decode_row(bytes)?;
-        let base = self.keys.get(from);
+        let base = self.keys.get(&self.key_of(stream, from)).map(|(effect, _)| effect);
         if base == Some(&RowEffect::Delete) || base.is_none() && self.truncated {
             return match newest(cache, table) {
                 None => Err(RunError::UnknownTables(vec![(table, new.version)])),
@@ -144,7 +210,7 @@ impl<'a> TableEffect<'a> {
             None if from == key => RowEffect::Patch(new),
             None => RowEffect::Moved { row: new, from },
         };
-        self.keys.insert(key, effect);
+        self.set(stream, key, effect, self.keeps_versions && from != key);
         Ok(())
     }
 
@@ -163,14 +229,18 @@ impl<'a> TableEffect<'a> {
         if self.versions.insert(stream, current).is_none_or(|before| before == current) {
             return Ok(None);
         }
-        let altered = Self { versions: self.versions.clone(), ..Self::default() };
+        let altered = Self {
+            versions: self.versions.clone(),
+            keeps_versions: self.keeps_versions,
+            ..Self::default()
+        };
         Ok(Some(std::mem::replace(self, altered)))
     }
 
     /// Whether the effect is exactly one put, under a key other than `key`.
     fn is_put_of_other_key(&self, key: &[u8]) -> bool {
         let put = self.keys.first().filter(|_| self.keys.len() == 1);
-        put.is_some_and(|(put, effect)| {
+        put.is_some_and(|((put, _), (effect, _))| {
             *put != key && matches!(effect, RowEffect::Put(_) | RowEffect::Moved { .. })
         })
     }
@@ -178,15 +248,17 @@ impl<'a> TableEffect<'a> {
     /// Cancels removals against rows that the same run adds. It does not matter which of several
     /// identical rows is removed.
     fn cancel_removed(&mut self) {
-        let mut added: FxHashMap<&[u8], Vec<&[u8]>> = FxHashMap::default();
+        let mut added: FxHashMap<&[u8], Vec<KeyOfStream<'a>>> = FxHashMap::default();
         let removed_contents: FxHashSet<&[u8]> =
             self.removed.iter().map(|(content, _)| *content).collect();
-        for key in self.keys.keys().filter(|key| removed_contents.contains(Key::routing_part(key)))
-        {
-            added.entry(Key::routing_part(key)).or_default().push(key);
+        for &(key, stream) in self.keys.keys() {
+            let content = Key::routing_part(key);
+            if removed_contents.contains(content) {
+                added.entry(content).or_default().push((key, stream));
+            }
         }
         self.removed.retain(|(content, _)| match added.get_mut(content).and_then(Vec::pop) {
-            Some(key) => self.keys.swap_remove(key).is_none(),
+            Some(key) => self.keys.swap_remove(&key).is_none(),
             None => true,
         });
     }
@@ -208,7 +280,8 @@ pub struct NetEffect<'a> {
 
 /// For the current multi-stream transaction: the keys that it has put and not deleted, each with
 /// the stream that put it. Its streams are processed one after another, and such a row has moved to
-/// that stream, so other streams' writes to the key are ignored.
+/// that stream, so other streams' writes to the key are ignored. A table that keeps each stream's
+/// version needs no such rule.
 #[derive(Clone, Default, Debug)]
 pub struct KeyWriters {
     decision: usize,
@@ -391,8 +464,9 @@ impl<'a> NetEffect<'a> {
                     continue;
                 }
                 let is_apart = by_source || mixed.contains(&write.table);
-                let table =
-                    net.tables.entry((write.table, is_apart.then_some(*stream))).or_default();
+                let table = net.tables.entry((write.table, is_apart.then_some(*stream)));
+                let table = table.or_insert_with(|| TableEffect::new(write.table, cache));
+                let several = several && !table.keeps_versions;
                 if let Some(before) = table.change_version(*stream, write)? {
                     net.before.push((write.table, before));
                 }
@@ -441,7 +515,7 @@ impl<'a> NetEffect<'a> {
             (StoredOp::Delete, [.., (table, put)])
                 if *table == write.table && put.is_put_of_other_key(write.key.0) =>
             {
-                put.keys.insert(write.key.0, RowEffect::Delete);
+                put.set(stream, write.key.0, RowEffect::Delete, false);
             }
             _ => {
                 self.row_by_row.push((write.table, TableEffect::from_write(stream, write, cache)?))
@@ -462,7 +536,7 @@ impl<'a> NetEffect<'a> {
         let single = self.row_by_row.iter().map(|(id, table)| (*id, table));
         for (table, net) in self.in_order().chain(single) {
             let mut known = None;
-            let versions = net.keys.values().filter_map(RowEffect::version);
+            let versions = net.effects().filter_map(RowEffect::version);
             for version in versions.chain(net.removed.iter().map(|(_, row)| decode_version(row))) {
                 let version = version?;
                 if known != Some(version) {
@@ -515,6 +589,7 @@ mod tests {
             columns: ["id", "a", "b"].map(column).into(),
             exact_types: vec!["bigint".into(); 3],
             added: Vec::new(),
+            absent: BTreeSet::new(),
             fills: Vec::new(),
             labels: None,
             retyped: Vec::new(),
@@ -532,6 +607,7 @@ mod tests {
             has_citus: false,
             sharding: Sharding::default(),
             sources: None,
+            shares_keys: false,
             stream_keys: BTreeMap::new(),
         };
         Arc::new(BTreeMap::from([((TABLE, 1), Arc::new(info))]))
@@ -587,7 +663,7 @@ mod tests {
         let mut lines: Vec<String> = table
             .keys
             .iter()
-            .map(|(key, effect)| {
+            .map(|((key, _), (effect, _))| {
                 let key = Key(bytes::Bytes::copy_from_slice(key));
                 let cells = effect.resulting_row().unwrap().map_or_else(String::new, |row| {
                     let text = |cell: &CellRef<'_>| match cell {
@@ -693,8 +769,7 @@ mod tests {
             .unwrap();
             let table =
                 Changes::from_net_effect(&net, &table_cache(), None).unwrap().tables.remove(0);
-            let inserted =
-                table.deletes.iter().chain(&table.puts).flat_map(|rows| rows.inserted.clone());
+            let inserted = table.deletes.iter().chain(&table.puts).flat_map(|rows| rows.inserted());
             (inserted.collect::<Vec<_>>(), table.overlap.is_some())
         };
         assert_eq!(
@@ -743,7 +818,7 @@ mod tests {
             (1, 1),
             "two of them cancel each other out"
         );
-        assert!(table.keys.contains_key(&keys[2][..]));
+        assert!(table.keys.contains_key(&(&keys[2][..], None)));
         let changes = Changes::from_net_effect(&net, &cache, None).unwrap();
         assert_eq!((changes.row_count(), changes.tables[0].removes[0].count), (2, 1));
     }

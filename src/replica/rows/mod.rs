@@ -2,12 +2,15 @@
 //! last write of each key, and [`changes`] arranges the result in columns.
 //!
 //! A column is an [`mod@array`] of values in text or [`binary`] format. [`copy_format`] has the
-//! formats of COPY.
+//! formats of COPY. [`versions`] applies writes to a key that several source servers have.
 
 pub mod array;
 pub mod binary;
 pub mod changes;
 pub mod coalesce;
 pub mod copy_format;
+pub mod digits;
 pub mod labels;
 pub mod narrow_columns;
+pub mod selection;
+pub mod versions;

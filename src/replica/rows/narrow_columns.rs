@@ -2,14 +2,18 @@
 //! value is too long or out of range, but not in which column.
 
 use crate::rows::array::Array;
-use crate::rows::changes::{Changes, ColumnarRows};
+use crate::rows::changes::{Changes, ColumnarRows, TableChanges};
+use crate::rows::digits::Digits;
 use crate::tables::info::TableInfo;
 use tokio_postgres::error::SqlState;
 use untorn_pg_client::Failure;
 
-/// The SQLSTATEs for a string that is too long and for a number that is out of range.
-pub(crate) const TOO_NARROW: [SqlState; 2] =
-    [SqlState::STRING_DATA_RIGHT_TRUNCATION, SqlState::NUMERIC_VALUE_OUT_OF_RANGE];
+/// The SQLSTATEs for a string that is too long, and for a number or a time that is out of range.
+pub(crate) const TOO_NARROW: [SqlState; 3] = [
+    SqlState::STRING_DATA_RIGHT_TRUNCATION,
+    SqlState::NUMERIC_VALUE_OUT_OF_RANGE,
+    SqlState::DATETIME_FIELD_OVERFLOW,
+];
 
 /// Returns the SQL that widens the columns which cannot store this run's values.
 pub(crate) fn widening_sql(changes: &Changes) -> String {
@@ -21,51 +25,55 @@ pub(crate) fn widening_sql(changes: &Changes) -> String {
     sql.join("\n")
 }
 
-/// Returns the index and length limit of each of a table's `varchar(n)` columns.
-pub(crate) fn length_limits(info: &TableInfo) -> Vec<(usize, usize)> {
-    let limit =
-        |exact: &str| exact.strip_prefix("character varying(")?.strip_suffix(')')?.parse().ok();
-    info.exact_types
-        .iter()
-        .enumerate()
-        .filter_map(|(index, exact)| Some((index, limit(exact)?)))
-        .collect()
+/// A limit to which the server would fit a value without an error.
+#[derive(Clone, Copy)]
+pub(crate) enum SilentLimit {
+    /// A `varchar(n)` loses its excess spaces.
+    Length(usize),
+    Digits(Digits),
 }
 
-/// Refuses a value that is too long and ends with a space, because the server would truncate it
-/// silently.
-pub(crate) fn check_length(
-    info: &TableInfo,
-    index: usize,
-    limit: usize,
-    text: &[u8],
-) -> Result<(), Failure> {
-    if text.len() <= limit
-        || !text.ends_with(b" ")
-        || String::from_utf8_lossy(text).chars().count() <= limit
-    {
-        return Ok(());
+impl SilentLimit {
+    pub(crate) fn of(info: &TableInfo, index: usize) -> Option<Self> {
+        match info.exact_types.get(index)?.strip_prefix("character varying(") {
+            Some(length) => length.strip_suffix(')')?.parse().ok().map(Self::Length),
+            None => Digits::of_column(info, index).map(Self::Digits),
+        }
     }
-    Err(Failure::new(
-        SqlState::STRING_DATA_RIGHT_TRUNCATION.code(),
-        format!(
-            "value too long for column {} of type {}",
-            info.columns[index].name, info.exact_types[index]
-        ),
-    ))
+
+    /// Rejects a value that its column would change.
+    pub(crate) fn check(self, info: &TableInfo, index: usize, text: &[u8]) -> Result<(), Failure> {
+        let column = &info.columns[index].name;
+        let sql_type = &info.exact_types[index];
+        match self {
+            Self::Length(limit) if loses_spaces(text, limit) => Err(Failure::new(
+                SqlState::STRING_DATA_RIGHT_TRUNCATION.code(),
+                format!("value too long for column {column} of type {sql_type}"),
+            )),
+            Self::Digits(digits) if !digits.preserves(text) => {
+                Err(digits.rejection(column, sql_type))
+            }
+            Self::Length(_) | Self::Digits(_) => Ok(()),
+        }
+    }
 }
 
-pub(crate) fn check_lengths(rows: &ColumnarRows) -> Result<(), Failure> {
-    for (index, limit) in length_limits(&rows.info) {
-        let Some((_, texts)) =
-            rows.column_indexes().zip(&rows.texts).find(|(included, _)| *included == index)
-        else {
-            continue;
-        };
-        texts
-            .cells()
-            .flatten()
-            .try_for_each(|text| check_length(&rows.info, index, limit, text))?;
+fn loses_spaces(text: &[u8], limit: usize) -> bool {
+    text.len() > limit
+        && text.ends_with(b" ")
+        && String::from_utf8_lossy(text).chars().count() > limit
+}
+
+/// Rejects the values that the server would change. Moved rows must be among the puts.
+pub(crate) fn check_values(table: &TableChanges) -> Result<(), Failure> {
+    table.puts.iter().chain(&table.patches).try_for_each(check_rows)
+}
+
+pub(crate) fn check_rows(rows: &ColumnarRows) -> Result<(), Failure> {
+    for (index, texts) in rows.column_indexes().zip(&rows.texts) {
+        if let Some(limit) = SilentLimit::of(&rows.info, index) {
+            texts.cells().flatten().try_for_each(|text| limit.check(&rows.info, index, text))?;
+        }
     }
     Ok(())
 }
@@ -73,10 +81,11 @@ pub(crate) fn check_lengths(rows: &ColumnarRows) -> Result<(), Failure> {
 fn widening_statements(rows: &ColumnarRows) -> impl Iterator<Item = String> {
     let widen_column = |(index, texts): (usize, &Array)| {
         let (info, exact) = (&rows.info, rows.info.exact_types.get(index)?);
-        let wider = texts
-            .cells()
-            .flatten()
-            .find_map(|text| wider_type(exact, std::str::from_utf8(text).ok()?))?;
+        let digits = Digits::of_column(info, index);
+        let wider = texts.cells().flatten().find_map(|text| match digits {
+            Some(digits) if !digits.preserves(text) => Some(&*info.columns[index].type_name),
+            _ => wider_type(exact, std::str::from_utf8(text).ok()?),
+        })?;
         Some(format!(
             "ALTER TABLE {} ALTER COLUMN {} TYPE {wider};",
             info.quoted, info.columns[index].name

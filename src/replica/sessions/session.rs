@@ -37,8 +37,12 @@ pub struct ReplicaSession {
     pub(crate) scans: HashMap<TableId, u32>,
     /// The cached contents of `untorn.writers`. Cleared on rollback.
     writers: Option<BTreeSet<(TableId, SourceTabletId)>>,
-    /// Whether `untorn.key_overlaps` is unchanged since it was last read.
+    /// Whether the records of overlapping keys are unchanged since they were last read.
     pub(crate) are_overlaps_known: bool,
+    /// The cached IDs of the tables in `untorn.shared_keys`. Cleared on rollback.
+    pub(crate) shared_tables: Option<BTreeSet<i64>>,
+    /// Whether a key has become shared since this was last reset.
+    pub(crate) has_shared_new_keys: bool,
     /// Whether the transaction is an early one, which writes rows before it updates the progress
     /// row.
     pub(crate) is_early: bool,
@@ -110,6 +114,8 @@ impl ReplicaSession {
             scans: HashMap::new(),
             writers: None,
             are_overlaps_known: false,
+            shared_tables: None,
+            has_shared_new_keys: false,
             is_early: false,
             is_nested: false,
             compared_tables: 0,
@@ -281,6 +287,7 @@ impl ReplicaSession {
     /// have changed them.
     pub fn clear_caches(&mut self) {
         self.writers = None;
+        self.shared_tables = None;
         self.are_overlaps_known = false;
         self.relations.clear();
     }
@@ -313,6 +320,18 @@ impl ReplicaSession {
             "INSERT INTO untorn.writers (table_id, stream) VALUES ($1, $2) ON CONFLICT DO NOTHING";
         self.execute(insert, &[&i64::from(table.0), &i64::from(stream.0)]).await?;
         self.writers.get_or_insert_default().insert((table, stream));
+        Ok(())
+    }
+
+    /// Records that a table has no rows of a stream any more, in the open transaction.
+    pub async fn remove_writer(
+        &mut self,
+        table: TableId,
+        stream: SourceTabletId,
+    ) -> Result<(), Failure> {
+        let delete = "DELETE FROM untorn.writers WHERE table_id = $1 AND stream = $2";
+        self.execute(delete, &[&i64::from(table.0), &i64::from(stream.0)]).await?;
+        self.writers.iter_mut().for_each(|writers| _ = writers.remove(&(table, stream)));
         Ok(())
     }
 

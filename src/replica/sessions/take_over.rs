@@ -7,7 +7,9 @@
 
 use super::joint_commit;
 use super::joint_commit::PreparedOutcome;
+use crate::dump_roles;
 use crate::error::ReplicaError;
+use crate::statements::shared_keys;
 use std::time::{Duration, SystemTime};
 use tokio_postgres::Row;
 use untorn_api::tablet::TabletError;
@@ -195,11 +197,13 @@ pub(crate) async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
                          OR pg_catalog.to_regclass('untorn.layouts') IS NULL
                          OR pg_catalog.to_regclass('untorn.key_overlaps') IS NULL
                          OR pg_catalog.to_regclass('untorn.displaced_rows') IS NULL
+                         OR pg_catalog.to_regclass('untorn.shared_keys') IS NULL
         OR pg_catalog.to_regclass('untorn.sequences') IS NULL
         OR pg_catalog.to_regclass('untorn.unlogged') IS NULL
                          OR pg_catalog.to_regclass('untorn.skipped') IS NULL";
     if sql.text(no_tables).await?.as_deref() == Some("t") {
-        sql.text(SETUP).await?;
+        sql.text(&format!("{SETUP}\n{}", shared_keys::CREATE_TABLE)).await?;
+        dump_roles::hide_values(sql, false).await?;
     }
     Ok(())
 }
@@ -304,7 +308,7 @@ async fn reset(sql: &mut Sql, owner: &Owner, progress: &Row) -> Result<(), Failu
          SET log_id = {log_id}, tablet = {tablet}, epoch = {epoch}, started = false, position = 0, streams = '{{}}' WHERE format = {FORMAT};
          DELETE FROM untorn.writers; DELETE FROM untorn.relations; DELETE FROM untorn.sharded;
          DELETE FROM untorn.unlogged; TRUNCATE untorn.skipped; DELETE FROM untorn.key_overlaps;
-         DELETE FROM untorn.displaced_rows"
+         DELETE FROM untorn.displaced_rows; DELETE FROM untorn.shared_keys"
     ))
     .await
     .map(drop)
@@ -378,9 +382,10 @@ async fn terminate_backend(
 pub(crate) fn settings(lock_timeout: &str, durable: bool) -> String {
     let synchronous = if durable { "on" } else { "off" };
     format!(
-        "SET session_replication_role = replica; SET row_security = off; SET lock_timeout = \
+        "{}; SET row_security = off; SET lock_timeout = \
          '{lock_timeout}'; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; \
          SET max_parallel_workers_per_gather = 0; SET synchronous_commit = {synchronous}; {}",
+        untorn_pg_client::settings::ACT_AS_REPLICA,
         crate::locks::DETECT_DEADLOCKS_FIRST
     )
 }

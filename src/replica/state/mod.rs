@@ -12,6 +12,7 @@ use crate::follow::Follower;
 use crate::limits::DIRECT_COPY_FROM_BYTES;
 use crate::locks::LockWait;
 use crate::promotion::sequences::Readings;
+use crate::rows::selection::Selection;
 use crate::servers::Servers;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::{Owner, ProgressRow};
@@ -32,7 +33,7 @@ use untorn_api::direct_copy::LostCopies;
 use untorn_api::limits::APPLY_BATCH_DECISIONS;
 use untorn_api::tablet::Sources;
 use untorn_api::tablet::{Applied, JointCommitLog, TabletError};
-use untorn_core::coordinator::Decided;
+use untorn_core::coordinator::{Decided, Work};
 use untorn_core::definition::{Partition, TableDefinition};
 use untorn_core::problem::Kind;
 use untorn_core::record::{Epoch, HybridTime, LogPosition, SourceTabletId, TableId, TransactionId};
@@ -90,6 +91,8 @@ pub struct PostgresReplica<S: Store> {
     pub(super) lost_copies: watch::Sender<LostCopies>,
     /// The tables that could not be altered in place, each with the position of that change.
     pub(super) unaltered: Mutex<BTreeMap<TableId, LogPosition>>,
+    /// The writes that runs consist of. It is all of them, except while a key is changed.
+    pub(super) selection: Mutex<Arc<Selection>>,
     table_cache: Mutex<TableCache>,
     pub(super) catalogs: tokio::sync::Mutex<Vec<CatalogWatch>>,
     /// The statements that create the sources' types, keyed by their names in the transaction log.
@@ -145,6 +148,13 @@ pub struct ServerState {
     pub(crate) hold: HoldState,
     /// While held decisions are applied: the position at which their transaction commits.
     pub(crate) releasing_to: LogPosition,
+    /// The copies that this transaction omits, together with the changes on top of them.
+    pub(crate) transient: BTreeSet<(TableId, LogPosition)>,
+    /// The tables whose copies it has written before everything else.
+    pub(crate) copied_ahead: BTreeSet<TableId>,
+    /// Whether an attempt has failed after such copies. The next ones take the alterations' locks
+    /// first, because a reader could otherwise make them write the copies again and again.
+    pub(crate) alters_first: bool,
 }
 
 /// A transaction that an operator has skipped.
@@ -152,6 +162,23 @@ pub struct ServerState {
 pub(crate) struct Skip {
     pub(crate) position: LogPosition,
     pub(crate) transaction: TransactionId,
+}
+
+/// Replaces the commits of these transactions with discards, and returns those that it has found.
+pub(crate) fn discard_skipped(
+    to_skip: &BTreeSet<TransactionId>,
+    work: &mut [Decided],
+) -> Vec<Skip> {
+    let mut skipped = Vec::new();
+    for Decided { position, work } in work {
+        if let Work::Commit { transaction, branches, .. } = work
+            && to_skip.contains(transaction)
+        {
+            skipped.push(Skip { position: *position, transaction: *transaction });
+            *work = Work::Discard { branches: std::mem::take(branches) };
+        }
+    }
+    skipped
 }
 
 /// The refused transaction, as an index into the decisions that it was delivered with.
@@ -233,6 +260,7 @@ impl<S: Store> PostgresReplica<S> {
             sources: Mutex::default(),
             options: ReplicaOptions { synchronous_commit, ..options },
             unaltered: Mutex::default(),
+            selection: Mutex::default(),
             table_cache: Mutex::default(),
             incomplete: IncompleteTables::default(),
             copied_bases: Mutex::default(),
@@ -245,9 +273,9 @@ impl<S: Store> PostgresReplica<S> {
 
     /// Makes the schema of the only server follow those of these sources.
     #[must_use]
-    pub fn following(mut self, sources: Vec<Target>) -> Self {
+    pub fn following(mut self, sources: Vec<Target>, selection: Arc<crate::Selection>) -> Self {
         self.follower = self.servers.targets().next().map(|target| {
-            Follower::new(target.clone(), sources, self.options.cancel_readers_after)
+            Follower::new(target.clone(), (sources, selection), self.options.cancel_readers_after)
         });
         self.options.missing.follows = true;
         self

@@ -100,12 +100,18 @@ impl<S: Store> PostgresReplica<S> {
             for &server in found.sharding.servers().iter().filter(|_| found.sources.is_some()) {
                 session.at(server).ensure_source_column(&found, missing).await?;
             }
+            // Versions that were kept while the schema followed must not become outdated.
+            found.shares_keys = (self.follower.is_some()
+                || session.first().has_shared_keys(table).await?)
+                && found.sources.is_none()
+                && !found.has_citus
+                && !found.key.is_empty();
             self.cache_table(found);
         }
         Ok(())
     }
 
-    /// See [`TableInfo::stream_keys`]. A stream's key is that of its copy, because a change causes another.
+    /// See [`TableInfo::stream_keys`]. A stream's key is that of its copy, unless the bindings have another.
     async fn stream_keys(
         &self,
         versions: &[&TableSchema],
@@ -122,8 +128,17 @@ impl<S: Store> PostgresReplica<S> {
             };
             let version = self.staging.schema_of_copy(CopyId { table, stream, base }).await?;
             let copied = all.iter().find(|key| Some(key.version) == version);
-            let newest =
-                copied.and_then(|copied| all.iter().rfind(|key| key.columns == copied.columns));
+            let bindings = self.staging.bindings();
+            let changed = bindings
+                .get(&table)
+                .and_then(|bindings| bindings.key.as_ref())
+                .filter(|key| key.stream == stream && key.base == base);
+            let earlier = all.iter().find(|key| self.selection.lock().is_ahead(table, key.version));
+            let columns = earlier
+                .map(|key| &key.columns)
+                .or(changed.map(|key| &key.columns))
+                .or(copied.map(|key| &key.columns));
+            let newest = all.iter().rfind(|key| Some(&key.columns) == columns);
             keys.extend(newest.map(|key| (stream, key.clone())));
         }
         Ok(keys)

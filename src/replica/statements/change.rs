@@ -4,7 +4,8 @@ use super::source_column::Scope;
 use super::sql::{delete, insert, insert_empty, parameters, select, update};
 use crate::error::{SHARED_TRUNCATE, StatementError};
 use crate::rows::changes::{Changes, ColumnarRows, MovedRow, TableChanges};
-use crate::rows::narrow_columns::check_lengths;
+use crate::rows::coalesce::Origin;
+use crate::rows::narrow_columns::check_values;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::tables::info::TableInfo;
@@ -58,9 +59,10 @@ impl Sessions {
                     [sharding.shard_of_value(row.from.first().map_or(&[], |text| text))];
                 if let Some(stream) = table.source() {
                     let key = Key::from_columns(row.from.iter().map(Vec::as_slice));
-                    let keys = ColumnarRows::from_inserted_keys(&row.info, [key].iter());
+                    let keys = ColumnarRows::from_keys(&row.info, [key].iter(), Origin::default());
                     self.at(from).claim(&row.info, stream, keys.iter().collect()).await?;
                 }
+                self.at(from).fill_from_own_version(&mut row).await?;
                 if self.at(from).complete_moved_row(&mut row).await? {
                     table.moved.push(row);
                 }
@@ -146,29 +148,20 @@ impl ReplicaSession {
                 moved.first().and_then(|first| ColumnarRows::from_moved(&first.info, moved)),
             );
         }
-        let checked = table.puts.iter().chain(&table.patches).try_for_each(check_lengths);
-        checked.map_err(StatementError::at("INSERT"))?;
+        check_values(table).map_err(StatementError::at("INSERT"))?;
         if table.truncated {
             self.truncate(table).await?;
         }
         if let Some(key) = &table.overlap {
             self.note_overlap(&table.info, key).await?;
         }
+        self.resolve_shared_keys(table, put_mode == PutMode::Replace).await?;
         if let Some(stream) = table.source() {
             let deleted = match put_mode {
                 PutMode::Replace => table.rows().collect(),
                 PutMode::Merge => table.deletes.iter().chain(&table.removes).collect(),
             };
             self.claim(&table.info, stream, deleted).await?;
-        }
-        if put_mode == PutMode::Replace {
-            for patch in std::mem::take(&mut table.patches) {
-                table.puts.push(self.merge_patch(patch).await?);
-            }
-            for rows in table.puts.iter().filter(|rows| !rows.info.key.is_empty()) {
-                self.check_inserted_keys(rows).await?;
-                self.run(&delete(rows), &parameters(rows, rows.info.key.iter().copied())).await?;
-            }
         }
         if let Some(deletes) = &table.deletes {
             self.check_inserted_keys(deletes).await?;
@@ -177,6 +170,15 @@ impl ReplicaSession {
                 self.run(&statement, &parameters(deletes, deletes.column_indexes())).await?;
             if self.must_lock(&table.info) && found < deletes.count {
                 return Err(not_locked(statement));
+            }
+        }
+        if put_mode == PutMode::Replace {
+            for patch in std::mem::take(&mut table.patches) {
+                table.puts.push(self.merge_patch(patch).await?);
+            }
+            for rows in table.puts.iter().filter(|rows| !rows.info.key.is_empty()) {
+                self.check_inserted_keys(rows).await?;
+                self.run(&delete(rows), &parameters(rows, rows.info.key.iter().copied())).await?;
             }
         }
         for rows in &table.removes {
@@ -195,29 +197,7 @@ impl ReplicaSession {
             self.claim(info, stream, puts.iter().chain(patches).collect()).await?;
         }
         for rows in puts {
-            if rows.info.columns.is_empty() {
-                let statement = insert_empty(&rows.info.quoted, rows.count);
-                self.sql.text(&statement).await.map_err(StatementError::at("INSERT"))?;
-                continue;
-            }
-            let merge = put_mode == PutMode::Merge && !rows.info.key.is_empty();
-            // Citus sends all rows of an UPDATE to every shard, but routes the rows of an upsert to
-            // their own shards with COPY.
-            if put_mode == PutMode::Merge && !info.has_citus {
-                // A successful COPY proves that none of the keys existed.
-                if self.try_copy(rows).await? {
-                    continue;
-                }
-                self.check_inserted_keys(rows).await?;
-                if self.try_update(rows).await? {
-                    continue;
-                }
-            }
-            let statement = insert(rows, merge);
-            let found = self.run(&statement, &parameters(rows, rows.column_indexes())).await?;
-            if self.must_lock(info) && found < rows.count {
-                return Err(not_locked(statement));
-            }
+            self.write_puts(rows, put_mode).await?;
         }
         for patch in patches {
             let statement = update(patch);
@@ -225,6 +205,62 @@ impl ReplicaSession {
             if found != patch.count && !patch.info.may_lack_rows() {
                 return Err(self.missing_row_error(patch, statement).await);
             }
+        }
+        Ok(())
+    }
+
+    async fn write_puts(
+        &mut self,
+        rows: &ColumnarRows,
+        put_mode: PutMode,
+    ) -> Result<(), StatementError> {
+        let info = &rows.info;
+        if info.columns.is_empty() {
+            let statement = insert_empty(&info.quoted, rows.count);
+            return self.sql.text(&statement).await.map(drop).map_err(StatementError::at("INSERT"));
+        }
+        // Citus sends all rows of an UPDATE to every shard, but routes the rows of an upsert to
+        // their own shards with COPY.
+        if put_mode == PutMode::Replace || info.has_citus {
+            return self.insert_rows(rows, put_mode == PutMode::Merge).await;
+        }
+        // A successful COPY proves that none of the keys existed.
+        if self.try_copy(rows).await? {
+            return Ok(());
+        }
+        if !self.may_share_keys(info) || !rows.has_inserted() {
+            self.check_inserted_keys(rows).await?;
+            return self.merge_rows(rows).await;
+        }
+        if self.is_early {
+            // Another session may insert one of the keys at any time, and only an INSERT notices that.
+            let inserted = rows.inserted();
+            self.merge_rows(&rows.without(&inserted)).await?;
+            return self.insert_rows(&rows.subset(&inserted), false).await;
+        }
+        match self.share_inserted_keys(rows).await? {
+            Some(shared) => self.merge_rows(&rows.without(&shared)).await,
+            None => self.merge_rows(rows).await,
+        }
+    }
+
+    /// Writes rows whose keys may exist.
+    pub(super) async fn merge_rows(&mut self, rows: &ColumnarRows) -> Result<(), StatementError> {
+        if rows.count == 0 || self.try_update(rows).await? {
+            return Ok(());
+        }
+        self.insert_rows(rows, true).await
+    }
+
+    async fn insert_rows(
+        &mut self,
+        rows: &ColumnarRows,
+        merges: bool,
+    ) -> Result<(), StatementError> {
+        let statement = insert(rows, merges && !rows.info.key.is_empty());
+        let found = self.run(&statement, &parameters(rows, rows.column_indexes())).await?;
+        if self.must_lock(&rows.info) && found < rows.count {
+            return Err(not_locked(statement));
         }
         Ok(())
     }
@@ -324,15 +360,17 @@ impl ReplicaSession {
                 *next += usize::from(*given);
                 Some(column)
             });
-            let mut row = MovedRow { info: patch.info.clone(), cells: known_cells.collect(), from };
+            let mut row = MovedRow {
+                info: patch.info.clone(),
+                cells: known_cells.collect(),
+                from,
+                origin: None,
+            };
             if self.complete_moved_row(&mut row).await? {
                 rows.push(row);
             }
         }
-        ColumnarRows::from_moved(&patch.info, &rows).ok_or_else(|| StatementError {
-            failure: Failure::connection("a row is too long"),
-            statement: String::new(),
-        })
+        ColumnarRows::from_moved(&patch.info, &rows).ok_or_else(too_long)
     }
 
     /// Finds the row of a patch that is missing on the server, and returns the error for it.
@@ -367,9 +405,13 @@ pub(super) fn not_locked(statement: String) -> StatementError {
     StatementError { failure: Failure::new(SqlState::NO_DATA.code(), message), statement }
 }
 
+pub(crate) fn too_long() -> StatementError {
+    StatementError { failure: Failure::connection("a row is too long"), statement: String::new() }
+}
+
 /// The error for an update with unchanged cells whose row does not exist. It has PostgreSQL's
 /// SQLSTATE for "no data".
-fn no_row(info: &TableInfo, key: &str) -> Failure {
+pub(super) fn no_row(info: &TableInfo, key: &str) -> Failure {
     Failure::new(
         SqlState::NO_DATA.code(),
         format!(

@@ -7,6 +7,7 @@ use super::change::PutMode;
 use super::sql::{delete, existing_keys, insert, parameters, same_key, update};
 use crate::error::StatementError;
 use crate::rows::changes::{ColumnarRows, TableChanges};
+use crate::rows::narrow_columns::check_values;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use futures::future::join_all;
@@ -112,6 +113,7 @@ impl ReplicaSession {
             change.puts.extend(
                 moved.first().and_then(|first| ColumnarRows::from_moved(&first.info, &moved)),
             );
+            check_values(change).map_err(StatementError::at("INSERT"))?;
             if let Some(stream) = change.source() {
                 self.claim(&change.info, stream, change.rows().collect()).await?;
             }
@@ -120,20 +122,42 @@ impl ReplicaSession {
             }
             self.skip_delete_of_equal_key(change).await?;
         }
-        let keyed =
-            changes.iter().flat_map(|change| &change.puts).filter(|rows| !rows.info.key.is_empty());
-        let keyed: Vec<_> = keyed.collect();
+        let keyed = keyed_puts(&changes);
         let exists = self.rows_exist(&keyed).await?;
-        for (rows, _) in keyed
-            .iter()
-            .zip(&exists)
-            .filter(|(rows, is_there)| **is_there && rows.inserted == [true])
+        let mut shares_keys = false;
+        for (rows, _) in
+            keyed.iter().zip(&exists).filter(|(rows, is_there)| **is_there && rows.has_inserted())
         {
             self.check_inserted_keys(rows).await?;
+            shares_keys |= self.may_share_keys(&rows.info);
         }
+        for change in &changes {
+            shares_keys |= self.has_shared_keys(change.info.schema.table).await?;
+        }
+        if !shares_keys {
+            return self.execute_changes(&changes, exists, put_mode).await;
+        }
+        // What a write to a shared key changes depends on the earlier ones.
+        for mut change in changes {
+            self.resolve_shared_keys(&mut change, true).await?;
+            self.skip_delete_of_equal_key(&mut change).await?;
+            let change = [change];
+            let exists = self.rows_exist(&keyed_puts(&change)).await?;
+            self.execute_changes(&change, exists, put_mode).await?;
+        }
+        Ok(())
+    }
+
+    /// `exists` says for each of the [`keyed_puts`] whether the table has its key.
+    async fn execute_changes(
+        &mut self,
+        changes: &[TableChanges],
+        exists: Vec<bool>,
+        put_mode: PutMode,
+    ) -> Result<(), StatementError> {
         let mut exists = exists.into_iter();
         let mut all = Vec::with_capacity(changes.len());
-        for TableChanges { deletes, puts: rows, patches, .. } in &changes {
+        for TableChanges { deletes, puts: rows, patches, .. } in changes {
             let statement_for = |action, rows| RowStatement { action, rows, is_patch: false };
             let deleted = deletes.iter().map(|rows| statement_for(RowAction::Delete, rows));
             let put = rows.iter().map(|rows| {
@@ -161,7 +185,7 @@ impl ReplicaSession {
         if let Some((statement, _)) = missing {
             return Err(self.missing_row_error(statement.rows, statement.sql()).await);
         }
-        for change in &changes {
+        for change in changes {
             self.restore_after(change).await?;
         }
         Ok(())
@@ -184,6 +208,8 @@ impl ReplicaSession {
         let found = self.query(&statement, &as_parameters(&texts)).await;
         if !found.map_err(|failure| StatementError { failure, statement })?.is_empty() {
             change.deletes = None;
+            let origins = change.puts.iter_mut().flat_map(|rows| &mut rows.origins);
+            origins.for_each(|origin| origin.is_inserted = false);
         }
         Ok(())
     }
@@ -193,22 +219,11 @@ impl ReplicaSession {
     async fn rows_exist(&mut self, all: &[&ColumnarRows]) -> Result<Vec<bool>, StatementError> {
         let mut exists = Vec::with_capacity(all.len());
         for same_layout in all.chunk_by(|one, next| one.has_same_layout(next)) {
-            let mut found = vec![false; same_layout.len()];
             let keys = ColumnarRows::keys_of(same_layout).ok_or_else(|| StatementError {
                 failure: Failure::connection("a key is too long"),
                 statement: String::new(),
             })?;
-            let statement = existing_keys(&keys);
-            let rows = self.query(&statement, &parameters(&keys, keys.column_indexes())).await;
-            for row in rows.map_err(|failure| StatementError { failure, statement })? {
-                let number: i64 = row.get(0);
-                if let Some(found) =
-                    usize::try_from(number - 1).ok().and_then(|number| found.get_mut(number))
-                {
-                    *found = true;
-                }
-            }
-            exists.extend(found);
+            exists.extend(self.find_rows(&keys, &existing_keys(&keys)).await?);
         }
         Ok(exists)
     }
@@ -241,6 +256,11 @@ impl ReplicaSession {
             .map(|(result, row)| result.map_err(|failure| refused(failure, row)))
             .collect()
     }
+}
+
+fn keyed_puts(changes: &[TableChanges]) -> Vec<&ColumnarRows> {
+    let puts = changes.iter().flat_map(|change| &change.puts);
+    puts.filter(|rows| !rows.info.key.is_empty()).collect()
 }
 
 /// Returns how many leading changes can be batched: none of them may depend on a row that an

@@ -1,9 +1,9 @@
 //! Detects that two source servers had the same key.
 //!
-//! Unless rows record their source server ([`super::source_column`]), the last write wins, and a
-//! delete from either server removes the row. The evidence is an INSERT whose key already exists:
-//! it is recorded in `untorn.key_overlaps` by the same transaction, and stays there until a copy
-//! replaces the table.
+//! Unless each server's row is kept ([`super::shared_keys`], [`super::source_column`]), the last write
+//! wins, and a delete from either server removes the row. The evidence is an INSERT whose key already
+//! exists: it is recorded in `untorn.key_overlaps` by the same transaction, and stays there until a
+//! copy replaces the table.
 
 use super::change::not_locked;
 use super::sql::{delete, existing_keys, parameters};
@@ -12,7 +12,6 @@ use crate::rows::changes::ColumnarRows;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::tables::info::TableInfo;
-use std::sync::Arc;
 use untorn_api::tablet::Sources;
 use untorn_api::tablet::schema::TableProblems;
 use untorn_core::problem::{Kind, Problem};
@@ -21,7 +20,40 @@ use untorn_core::record::SourceTabletId;
 use untorn_pg_client::Failure;
 
 impl ReplicaSession {
-    /// Checks whether any key that a source inserted already exists. Call it before these rows are
+    /// Returns for each row whether a query like [`existing_keys`] returns its number.
+    pub(crate) async fn find_rows(
+        &mut self,
+        rows: &ColumnarRows,
+        query: &str,
+    ) -> Result<Vec<bool>, StatementError> {
+        let numbers = self.query(query, &parameters(rows, rows.info.key.iter().copied())).await;
+        let mut found = vec![false; rows.count as usize];
+        for row in numbers.map_err(StatementError::at(query))? {
+            let index = usize::try_from(row.get::<_, i64>("number") - 1).ok();
+            if let Some(is_found) = index.and_then(|index| found.get_mut(index)) {
+                *is_found = true;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns for each row whether a source has inserted it under a key that the table has.
+    pub(crate) async fn existing_inserts(
+        &mut self,
+        rows: &ColumnarRows,
+    ) -> Result<Vec<bool>, StatementError> {
+        let mut mask = rows.inserted();
+        if mask.contains(&true) {
+            let subset = mask.contains(&false).then(|| rows.subset(&mask));
+            let inserted = subset.as_ref().unwrap_or(rows);
+            let exist = self.find_rows(inserted, &existing_keys(inserted)).await?;
+            let of_inserted = mask.iter_mut().filter(|is_inserted| **is_inserted);
+            of_inserted.zip(exist).for_each(|(is_found, exists)| *is_found = exists);
+        }
+        Ok(mask)
+    }
+
+    /// Records an overlap if any key that a source inserted already exists. Call it before these rows are
     /// written.
     pub(crate) async fn check_inserted_keys(
         &mut self,
@@ -29,19 +61,14 @@ impl ReplicaSession {
     ) -> Result<(), StatementError> {
         let info = &rows.info;
         // Citus would send every key to every shard.
-        if !rows.inserted.contains(&true)
-            || self.writer_count(info.schema.table) < 2
+        if self.writer_count(info.schema.table) < 2
             || info.has_citus
             || info.sources.is_some()
+            || info.keeps_versions()
         {
             return Ok(());
         }
-        let inserted_rows = rows.inserted.contains(&false).then(|| rows.subset(&rows.inserted));
-        let rows = inserted_rows.as_ref().unwrap_or(rows);
-        let statement = format!("{} LIMIT 1", existing_keys(rows));
-        let found = self.query(&statement, &parameters(rows, info.key.iter().copied())).await;
-        let found = found.map_err(|failure| StatementError { failure, statement })?;
-        let index = found.first().and_then(|row| usize::try_from(row.get::<_, i64>(0) - 1).ok());
+        let index = self.existing_inserts(rows).await?.iter().position(|exists| *exists);
         match index.and_then(|index| rows.keys().nth(index)) {
             Some(key) => self.note_overlap(info, &key).await,
             None => Ok(()),
@@ -50,20 +77,16 @@ impl ReplicaSession {
 
     /// Deletes the rows that another source server's copy has written under these keys, and records
     /// the overlap if there were any.
-    pub(crate) async fn free_keys<'a>(
+    pub(crate) async fn free_keys(
         &mut self,
-        info: &Arc<TableInfo>,
         stream: SourceTabletId,
-        keys: impl Iterator<Item = &'a Key>,
+        keys: &ColumnarRows,
     ) -> Result<(), StatementError> {
-        let Some(keys) = ColumnarRows::from_inserted_keys(info, keys) else {
-            return Ok(());
-        };
-        if info.sources.is_some() {
-            return self.claim(info, stream, vec![&keys]).await;
+        if keys.info.sources.is_some() {
+            return self.claim(&keys.info, stream, vec![keys]).await;
         }
-        self.check_inserted_keys(&keys).await?;
-        self.run(&delete(&keys), &parameters(&keys, keys.column_indexes())).await.map(drop)
+        self.check_inserted_keys(keys).await?;
+        self.run(&delete(keys), &parameters(keys, keys.column_indexes())).await.map(drop)
     }
 
     /// Records that a source inserted a key that the table already had.
@@ -105,6 +128,7 @@ impl Sessions {
             if sources.has_column {
                 problems.extend(session.displaced_problems(sources).await?);
             }
+            problems.extend(session.differing_versions(sources).await?);
             for row in session.query("SELECT name, key FROM untorn.key_overlaps", &[]).await? {
                 problems.insert(row.get(0), problem(row.get(0), row.get(1)));
             }
@@ -121,9 +145,9 @@ fn problem(table: &str, key: &str) -> Problem {
     );
     Problem::new(Kind::KeyOverlap, message)
         .with_remedy(
-            "first make sure that each key is on only one server, or exclude the table on all \
-             servers but one (replica.source_column = true lets rows move between servers); then \
-             copy it again",
+            "first make sure that each key is on only one server, or name the server whose rows \
+             count in [[source.shared]] (replica.follow_schema = true or replica.source_column = \
+             true lets servers share keys); then copy it again",
         )
         .with_recopy(table)
 }

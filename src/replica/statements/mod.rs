@@ -2,14 +2,16 @@
 //! their text.
 //!
 //! [`write_method`] tries methods that are faster than an upsert, [`remove_rows`] deletes rows from
-//! tables without a key, and [`in_order`] executes changes one by one. [`key_overlaps`] detects
-//! keys that two source servers both had, and [`source_column`] keeps their rows apart.
+//! tables without a key, and [`in_order`] executes changes one by one. [`shared_keys`] and
+//! [`source_column`] keep each source server's row of a key that several have. Without either,
+//! [`key_overlaps`] only detects such keys.
 
 pub mod change;
 pub mod in_order;
 pub mod key_overlaps;
 pub mod remove_rows;
 pub(crate) mod row_index;
+pub mod shared_keys;
 pub mod source_column;
 pub mod sql;
 pub mod write_method;

@@ -6,10 +6,11 @@
 //! While a row moves, two servers have its key, and their streams arrive in any order. The table can
 //! store only one of the rows, so the other is *displaced* to `untorn.displaced_rows`. Before a server's
 //! changes are applied, it *claims* their keys: other servers' rows are displaced, and its own return.
-//! After a delete, a displaced row takes the free key. No order of the streams loses a row.
+//! After a delete, a displaced row takes the free key. No order of the streams loses a row. A displaced
+//! row is a problem only while it differs from the table's.
 
 use super::change::not_locked;
-use super::sql::{KeyJoin, key_condition, key_join, parameters};
+use super::sql::{KeyJoin, key_condition, key_hash, key_join, key_of, parameters};
 use crate::error::{ReplicaError, StatementError};
 use crate::rows::changes::{ColumnarRows, TableChanges};
 use crate::sessions::session::ReplicaSession;
@@ -26,6 +27,9 @@ use untorn_pg_client::{Failure, literal, quote};
 pub(crate) const COLUMN: &str = "untorn_source";
 /// The server whose changes the session is applying. NULL in the sessions of other clients.
 pub(crate) const CURRENT: &str = "NULLIF(pg_catalog.current_setting('untorn.source', true), '')";
+
+/// The entry in `columns` that marks a displaced row as equal to the table's. No column has this name.
+const EQUAL: &str = "''";
 
 /// Some of a table's rows.
 pub(crate) enum Scope {
@@ -80,12 +84,28 @@ pub(crate) fn server_name(
     name.map(String::as_str).ok_or_else(unknown).map_err(StatementError::at(COLUMN))
 }
 
-fn key_hash(values: &[String]) -> String {
-    format!("pg_catalog.sha256(pg_catalog.textsend(ROW({})::text))", values.join(", "))
-}
-
 fn displaced_value(column: &str, type_name: &str) -> String {
     format!("(d.columns ->> {})::{type_name}", literal(column))
+}
+
+/// Returns the keys if they find their displaced rows. An equal key with another text has another hash.
+fn hashed(keys: &ColumnarRows) -> Option<&ColumnarRows> {
+    keys.info.ambiguous_keys.is_empty().then_some(keys)
+}
+
+/// Returns the condition that the displaced row `d` has one of these keys.
+fn has_one_of(keys: &ColumnarRows) -> String {
+    let KeyJoin { from, values, .. } = key_join(keys);
+    format!("d.key_hash = ANY (ARRAY(SELECT {} FROM {from}))", key_hash(&values))
+}
+
+/// Builds the query for the row `t` that has the key of the displaced row `d`.
+fn row_with_key(info: &TableInfo) -> String {
+    let value = |&index: &usize| {
+        (index, displaced_value(&info.schema.columns[index].name, &info.columns[index].type_name))
+    };
+    let condition = key_condition(info, &Vec::from_iter(info.key.iter().map(value)));
+    format!("SELECT FROM {} AS t WHERE {condition}", info.relation_expr)
 }
 
 impl ReplicaSession {
@@ -198,8 +218,7 @@ impl ReplicaSession {
             .iter()
             .map(|(name, _)| format!("{}, t.{}::text", literal(name), quote(name)))
             .collect();
-        let key: Vec<String> =
-            info.key.iter().map(|&index| format!("t.{}", info.columns[index].name)).collect();
+        let key = key_of(info, "t");
         let (name, hash, key, pairs) =
             (literal(&info.schema.name), key_hash(&key), key.join(", "), pairs.join(", "));
         // Not one statement, because a table with rules cannot be changed in a WITH query.
@@ -215,26 +234,77 @@ impl ReplicaSession {
         self.run(&format!("DELETE FROM {table} AS t USING {foreign}"), &keys).await.map(drop)
     }
 
-    /// Gives the keys that these changes have freed to displaced rows.
+    /// Gives the keys that these changes have freed to displaced rows, and compares those that remain.
     pub(crate) async fn restore_after(
         &mut self,
         changes: &TableChanges,
     ) -> Result<(), StatementError> {
-        match (&changes.info.sources, &changes.deletes) {
-            _ if changes.truncated => self.restore_all(&changes.info).await,
-            (Some(sources), Some(keys)) => {
-                // An equal key with another text has another hash.
-                let hashed = keys.info.ambiguous_keys.is_empty().then_some(keys);
-                self.restore(&keys.info, hashed, &Scope::live(sources)).await
-            }
-            _ => Ok(()),
+        let Some(sources) = &changes.info.sources else { return Ok(()) };
+        if changes.truncated {
+            return self.restore_all(&changes.info).await;
         }
+        let live = Scope::live(sources);
+        let is_affected =
+            changes.deletes.is_some() || self.writer_count(changes.info.schema.table) > 1;
+        if !is_affected
+            || !self.has_displaced(&changes.info, &live.displaced(&changes.info)).await?
+        {
+            return Ok(());
+        }
+        if let Some(keys) = &changes.deletes {
+            self.restore(&keys.info, hashed(keys), &live).await?;
+        }
+        for rows in changes.rows() {
+            self.compare_displaced(&rows.info, hashed(rows)).await?;
+        }
+        Ok(())
+    }
+
+    /// Records which displaced rows equal the table's, among those with `keys` if given.
+    pub(crate) async fn compare_displaced(
+        &mut self,
+        info: &TableInfo,
+        keys: Option<&ColumnarRows>,
+    ) -> Result<(), StatementError> {
+        let Some(sources) = &info.sources else { return Ok(()) };
+        let mut wanted = Scope::live(sources).displaced(info);
+        if self.writer_count(info.schema.table) < 2 || !self.has_displaced(info, &wanted).await? {
+            return Ok(());
+        }
+        wanted.extend(keys.map(|keys| format!(" AND {}", has_one_of(keys))));
+        let mut stored = self.stored_columns(info).await?;
+        stored.retain(|(name, _)| info.source_columns().any(|own| own == name));
+        let is_equal = |(name, value): &(String, String)| {
+            format!(" AND t.{}::text IS NOT DISTINCT FROM ({value})::text", quote(name))
+        };
+        let toggle = format!(
+            "UPDATE untorn.displaced_rows AS d SET columns = CASE WHEN d.columns ? {EQUAL}
+                 THEN d.columns - {EQUAL} ELSE d.columns || pg_catalog.jsonb_build_object({EQUAL}, 'equal') END
+             WHERE {wanted} AND (d.columns ? {EQUAL}) <> EXISTS ({}{})",
+            row_with_key(info),
+            String::from_iter(stored.iter().map(is_equal))
+        );
+        let keys = keys.map(|keys| parameters(keys, info.key.iter().copied())).unwrap_or_default();
+        if self.run(&toggle, &keys).await? > 0 {
+            self.are_overlaps_known = false;
+        }
+        Ok(())
+    }
+
+    async fn has_displaced(
+        &mut self,
+        info: &TableInfo,
+        condition: &str,
+    ) -> Result<bool, StatementError> {
+        let any = format!("SELECT FROM untorn.displaced_rows AS d WHERE {condition} LIMIT 1");
+        Ok(!info.key.is_empty() && self.run(&any, &[]).await? > 0)
     }
 
     /// Gives all free keys to displaced rows. Those of removed servers stay where they are.
     pub(crate) async fn restore_all(&mut self, info: &TableInfo) -> Result<(), StatementError> {
         let Some(sources) = &info.sources else { return Ok(()) };
-        self.restore(info, None, &Scope::live(sources)).await
+        self.restore(info, None, &Scope::live(sources)).await?;
+        self.compare_displaced(info, None).await
     }
 
     /// Returns displaced rows to the table if their keys are free, and are among `keys` if given.
@@ -245,25 +315,11 @@ impl ReplicaSession {
         scope: &Scope,
     ) -> Result<(), StatementError> {
         let mut wanted = scope.displaced(info);
-        let any = format!("SELECT FROM untorn.displaced_rows AS d WHERE {wanted} LIMIT 1");
-        if info.key.is_empty() || self.run(&any, &[]).await? == 0 {
+        if !self.has_displaced(info, &wanted).await? {
             return Ok(());
         }
-        if let Some(KeyJoin { from, values, .. }) = keys.map(key_join) {
-            wanted +=
-                &format!(" AND d.key_hash = ANY (ARRAY(SELECT {} FROM {from}))", key_hash(&values));
-        }
-        let key = info.key.iter().map(|&index| {
-            (
-                index,
-                displaced_value(&info.schema.columns[index].name, &info.columns[index].type_name),
-            )
-        });
-        let has_key = format!(
-            "SELECT FROM {} AS t WHERE {}",
-            info.relation_expr,
-            key_condition(info, &key.collect::<Vec<_>>())
-        );
+        wanted.extend(keys.map(|keys| format!(" AND {}", has_one_of(keys))));
+        let has_key = row_with_key(info);
         let stored = self.stored_columns(info).await?;
         let (names, values): (Vec<_>, Vec<_>) =
             stored.iter().map(|(name, value)| (quote(name), value.as_str())).unzip();
@@ -329,22 +385,22 @@ impl ReplicaSession {
         sources: &Sources,
     ) -> Result<TableProblems, Failure> {
         // Steps from one table to the next in the index, because a table may have millions.
-        let query = "WITH RECURSIVE tables(name) AS (
+        let query = format!("WITH RECURSIVE tables(name) AS (
                 SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows
                 UNION ALL SELECT (SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows
                     WHERE table_name > name) FROM tables WHERE name IS NOT NULL)
             SELECT name, source, pg_catalog.left(key, 200) FROM tables, LATERAL (
                 SELECT source, key FROM untorn.displaced_rows
-                WHERE table_name = name AND source = ANY ($1) LIMIT 1) AS d";
-        let rows = self.query(query, &[&sources.live_names().collect::<Vec<_>>()]).await?;
+                WHERE table_name = name AND source = ANY ($1) AND NOT columns ? {EQUAL} LIMIT 1) AS d");
+        let rows = self.query(&query, &[&sources.live_names().collect::<Vec<_>>()]).await?;
         let problem = |row: &tokio_postgres::Row| {
             let (table, server, key): (&str, &str, &str) = (row.get(0), row.get(1), row.get(2));
             let message = format!(
                 "table {table} lacks the row {key} of {server}, because another source server has \
-                 the same key"
+                 a different row with the same key"
             );
-            let remedy = "delete one of the rows at its source; until then, untorn.displaced_rows \
-                 keeps the row";
+            let remedy = "at the sources, make the rows equal or delete one, or name the server whose \
+                 rows count in [[source.shared]]; until then, untorn.displaced_rows keeps the row";
             (
                 table.to_owned(),
                 Problem::new(Kind::KeyOverlap, message).with_table(table).with_remedy(remedy),

@@ -112,23 +112,32 @@ pub(crate) fn same_key(info: &TableInfo) -> String {
     format!("SELECT WHERE {}", equal.collect::<Vec<_>>().join(" AND "))
 }
 
-/// Builds a query that returns the 1-based numbers of the rows whose keys exist.
+/// Returns the key columns of the table with this alias.
+pub(crate) fn key_of(info: &TableInfo, alias: &str) -> Vec<String> {
+    info.key.iter().map(|&index| format!("{alias}.{}", info.columns[index].name)).collect()
+}
+
+/// Returns the hash under which untorn's own tables have a key.
+pub(crate) fn key_hash(values: &[String]) -> String {
+    format!("pg_catalog.sha256(pg_catalog.textsend(ROW({})::text))", values.join(", "))
+}
+
+/// Builds the FROM item `u`, which has these columns and each row's 1-based `number`.
+pub(crate) fn numbered(rows: &ColumnarRows, indexes: impl Iterator<Item = usize>) -> String {
+    let Unnested { arrays, names, is_single_row, .. } = unnested(rows, indexes);
+    if is_single_row {
+        return "(SELECT 1::int8 AS number) AS u".to_owned();
+    }
+    format!("unnest({}) WITH ORDINALITY AS u({names}, number)", arrays.join(", "))
+}
+
+/// Builds a query that returns the numbers of the rows whose keys exist. It ends with its condition.
 pub(crate) fn existing_keys(rows: &ColumnarRows) -> String {
-    let info = &rows.info;
-    let unnested = unnested(rows, info.key.iter().copied());
-    let from = if unnested.is_single_row {
-        "(SELECT 1::int8 AS number) AS u".to_owned()
-    } else {
-        format!(
-            "unnest({}) WITH ORDINALITY AS u({}, number)",
-            unnested.arrays.join(", "),
-            unnested.names
-        )
-    };
     format!(
-        "SELECT u.number FROM {} AS t, {from} WHERE {}",
-        info.relation_expr,
-        key_condition(info, &unnested.columns)
+        "SELECT u.number FROM {} AS t, {} WHERE {}",
+        rows.info.relation_expr,
+        numbered(rows, rows.info.key.iter().copied()),
+        key_join(rows).condition
     )
 }
 
@@ -198,14 +207,18 @@ pub(crate) fn update(rows: &ColumnarRows) -> String {
 pub(crate) fn select(info: &TableInfo) -> String {
     let columns: Vec<String> =
         info.columns.iter().map(|column| format!("t.{}::text", column.name)).collect();
+    select_by_key(info, &columns.join(", "))
+}
+
+/// Builds a query for expressions on one row `t`, whose key is given as text.
+pub(crate) fn select_by_key(info: &TableInfo, expressions: &str) -> String {
     let key = info.key.iter().enumerate().map(|(nth, &index)| {
         let ColumnInfo { name, type_name } = &info.columns[index];
         let (cast, operator) = &info.key_operators[nth];
         format!("t.{name}{cast} {operator} ${}::pg_catalog.text::{type_name}{cast}", nth + 1)
     });
     format!(
-        "SELECT {} FROM {} AS t WHERE {}",
-        columns.join(", "),
+        "SELECT {expressions} FROM {} AS t WHERE {}",
         info.relation_expr,
         key.collect::<Vec<_>>().join(" AND ")
     )

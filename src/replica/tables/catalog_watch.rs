@@ -1,31 +1,33 @@
 //! The tables of one replica server, each of which is read again when its catalog rows change.
 
-use super::layout::{Attribute, Layout};
+use super::layout::{Attribute, Layout, StoredLayout};
 use crate::dump_roles;
 use crate::error::problem;
 use std::collections::{BTreeMap, HashSet};
 use untorn_core::problem::Problem;
 use untorn_core::record::table_name;
-use untorn_pg_client::catalog_changes::{Fingerprints, WAL};
+use untorn_pg_client::catalog_changes::Fingerprints;
 use untorn_pg_client::column_types::read_column_types;
+use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, Sql, Target};
+use untorn_schema::roles;
 
 const TABLES: &str = "
     SELECT c.oid, n.nspname::text, c.relname::text, c.relkind = 'p',
            (SELECT ARRAY[s.nspname::text, p.relname::text] FROM pg_catalog.pg_inherits
             JOIN pg_catalog.pg_class p ON p.oid = inhparent JOIN pg_catalog.pg_namespace s ON s.oid = p.relnamespace
             WHERE c.relispartition AND inhrelid = c.oid),
-           ARRAY(SELECT pg_catalog.format('ALTER COLUMN %I SET NOT NULL', attname) FROM pg_catalog.pg_attribute
-                 WHERE c.relkind = 'p' AND attrelid = c.oid AND attnum > 0 AND attnotnull AND NOT attisdropped
-                 UNION ALL
-                 SELECT pg_catalog.format('DROP CONSTRAINT IF EXISTS %1$I, ADD CONSTRAINT %1$I %2$s', conname, pg_catalog.pg_get_constraintdef(oid))
-                 FROM pg_catalog.pg_constraint WHERE c.relkind = 'p' AND conrelid = c.oid AND contype = 'c'),
+           ARRAY(SELECT attname::text FROM pg_catalog.pg_attribute
+                 WHERE c.relkind = 'p' AND attrelid = c.oid AND attnum > 0 AND attnotnull AND NOT attisdropped) AS required,
            coalesce((SELECT p.relfilenode FROM pg_catalog.pg_inherits JOIN pg_catalog.pg_class p ON p.oid = inhrelid
                      WHERE c.relkind = 'p' AND inhparent = c.oid ORDER BY p.oid LIMIT 1), c.relfilenode),
-           coalesce(a.names, '{}'), coalesce(a.numbers, '{}'), coalesce(a.xmins, '{}')
+           coalesce(a.names, '{}'), coalesce(a.numbers, '{}'), coalesce(a.xmins, '{}'),
+           coalesce(k.names, '{}') AS checks, coalesce(k.definitions, '{}') AS check_definitions
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace, LATERAL (
         SELECT pg_catalog.array_agg(attname::text), pg_catalog.array_agg(attnum), pg_catalog.array_agg(xmin::text::int8)
-        FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped) a (names, numbers, xmins)
+        FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped) a (names, numbers, xmins), LATERAL (
+        SELECT pg_catalog.array_agg(conname::text), pg_catalog.array_agg(coalesce(pg_catalog.pg_get_constraintdef(oid), ''))
+        FROM pg_catalog.pg_constraint WHERE c.relkind = 'p' AND conrelid = c.oid AND contype = 'c') k (names, definitions)
     WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
         AND ($1::oid[] IS NULL OR c.oid = ANY ($1))";
 
@@ -40,8 +42,10 @@ pub(crate) struct WatchedTable {
     pub(crate) is_partitioned: bool,
     /// The table that this one is a partition of.
     pub(crate) parent: Option<String>,
-    /// The `ALTER TABLE` actions that a table needs before it can become a partition of this one.
-    pub(crate) inherited: Vec<String>,
+    /// The columns that must be NOT NULL in a partition of this table.
+    pub(crate) required: Vec<String>,
+    /// The CHECK constraints that such a partition needs. The key is the constraint name.
+    pub(crate) checks: BTreeMap<String, String>,
 }
 
 pub(crate) struct CatalogWatch {
@@ -50,15 +54,15 @@ pub(crate) struct CatalogWatch {
     pub(crate) sql: Option<Sql>,
     wal: Option<String>,
     fingerprints: Fingerprints,
-    /// See [`dump_roles::VERSION`].
+    /// See [`roles::VERSION`].
     roles: Option<String>,
     /// The tables, keyed by their names in the transaction log.
     pub(crate) tables: BTreeMap<String, WatchedTable>,
     /// The layouts that the replicated tables had when they were last compared, from
     /// `untorn.layouts`.
-    pub(crate) stored_layouts: BTreeMap<String, Layout>,
+    pub(crate) stored_layouts: BTreeMap<String, StoredLayout>,
     /// The layouts that differ from the stored ones and must be saved.
-    pub(crate) changed_layouts: BTreeMap<String, Layout>,
+    pub(crate) changed_layouts: BTreeMap<String, StoredLayout>,
 }
 
 impl CatalogWatch {
@@ -92,7 +96,7 @@ impl CatalogWatch {
 
     /// Whether a query returns any row.
     pub(crate) async fn has_rows(&mut self, query: &str) -> Result<bool, Problem> {
-        let mut sql = self.take_session().await.map_err(|failure| self.problem(&failure))?;
+        let sql = self.take_session().await.map_err(|failure| self.problem(&failure))?;
         let rows = sql.rows(query).await.map_err(|failure| self.problem(&failure))?;
         self.sql = Some(sql);
         Ok(!rows.is_empty())
@@ -101,17 +105,17 @@ impl CatalogWatch {
     /// Reads the tables that have changed, and returns whether the catalog has.
     pub(crate) async fn refresh(&mut self) -> Result<bool, Failure> {
         let mut sql = self.take_session().await?;
-        let wal = sql.text(WAL).await?;
+        let wal = sql.text(self.fingerprints.replica_activity()).await?;
         if wal == self.wal {
             self.sql = Some(sql);
             return Ok(false);
         }
-        let begin = format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {}", dump_roles::VERSION);
+        let begin = format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {}", roles::VERSION);
         let roles = sql.text(&begin).await?;
-        let changes = self.fingerprints.changes(&mut sql).await?;
+        let changes = self.fingerprints.changes(&sql).await?;
         let has_changed = changes.is_some() || roles != self.roles;
         if let Some(changes) = &changes {
-            let mut oids = changes.affected(&mut sql).await?;
+            let mut oids = changes.affected(&sql).await?;
             // A partitioned table's layout has the file of one of its partitions.
             let partitioned = self.tables.values().filter(|table| table.is_partitioned);
             if let Some(oids) = &mut oids {
@@ -120,7 +124,8 @@ impl CatalogWatch {
             self.read(&mut sql, oids).await?;
         }
         if has_changed {
-            sql.text("COMMIT; BEGIN").await?;
+            sql.text(&format!("COMMIT; BEGIN; {}", briefly(""))).await?;
+            dump_roles::hide_values(&mut sql, false).await?;
             // The next change repeats it. A concurrent one is the usual cause of a failure.
             if let Some(warning) = dump_roles::update(&mut sql).await? {
                 tracing::warn!(parent: None, server = self.target.name(), "{warning}");
@@ -153,8 +158,15 @@ impl CatalogWatch {
                 types: types.remove(&row.get(0)).unwrap_or_default(),
                 columns: names.into_iter().zip(attributes).collect(),
             };
-            let table =
-                WatchedTable { layout, is_partitioned: row.get(3), parent, inherited: row.get(5) };
+            let checks: Vec<String> = row.get("checks");
+            let definitions: Vec<String> = row.get("check_definitions");
+            let table = WatchedTable {
+                layout,
+                is_partitioned: row.get(3),
+                parent,
+                required: row.get("required"),
+                checks: checks.into_iter().zip(definitions).collect(),
+            };
             (table_name(row.get(1), row.get(2)), table)
         });
         let watched: BTreeMap<String, WatchedTable> = watched.collect();

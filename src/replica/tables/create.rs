@@ -1,20 +1,20 @@
 //! Creates the tables, columns and keys that a server lacks if that is enabled, and otherwise
-//! reports the SQL that does.
+//! reports the SQL that does. This decides what may be created, and the planner writes the statements.
 
-use super::catalog::CatalogTable;
+use super::catalog::{CatalogTable, read_table};
 use super::find::{Lineage, MissingPolicy, TableLookupError, mismatch};
 use super::names::{parts, quoted, relation_expr, type_in_sql};
 use super::partitions;
 use crate::error::sql_state;
 use rustc_hash::FxBuildHasher;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
 use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Column, TableSchema};
 use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, Sql, quote};
-use untorn_schema::{PROVISIONAL_COMMENT, PROVISIONAL_PREFIX};
+use untorn_schema::{Outline, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, Runner};
 
 /// The comment on tables that untorn created. Only such tables ever have their keys replaced.
 pub(crate) const CREATED_COMMENT: &str = "created by untorn";
@@ -44,15 +44,15 @@ pub async fn resolve_types(
     Ok(sql.query(query, &[&names]).await?.iter().map(resolve).collect())
 }
 
-/// Returns the definition of each column for `CREATE TABLE` or `ADD COLUMN`. A missing type is an
-/// error if its definition is known, or if the column is about to be created.
-async fn definitions(
+/// Adds columns to an outline, with the server's names for their types. A missing type is an error if
+/// its definition is known, or if the column is about to be created.
+async fn outline_columns(
     sql: &mut Sql,
-    quoted: &str,
+    (outline, quoted): (&mut Outline, &str),
     columns: &[&Column],
     lineage: &Lineage<'_>,
     will_create: bool,
-) -> Result<Vec<String>, TableLookupError> {
+) -> Result<(), TableLookupError> {
     let is_text =
         |column: &Column| lineage.types.get(&column.name).is_some_and(|exact| exact == "text");
     let typed: Vec<_> = columns.iter().copied().filter(|column| !is_text(column)).collect();
@@ -70,24 +70,23 @@ async fn definitions(
             Problem::new(Kind::TypeMissing, message).with_remedy("create them as at the source");
         return Err(TableLookupError::Mismatch(problem.with_sql(create.join("\n"))));
     }
-    let define = |column: &&Column| {
-        let found = lineage
-            .types
-            .get(&column.name)
-            .or_else(|| types.get(&column.type_name)?.as_ref())
-            .cloned();
-        format!(
-            "{} {}",
-            quote(&column.name),
-            found.unwrap_or_else(|| type_in_sql(&column.type_name))
-        )
-    };
-    Ok(columns.iter().map(define).collect())
+    for Column { name, type_name, .. } in columns {
+        let found = lineage.types.get(name).or_else(|| types.get(type_name)?.as_ref());
+        outline.add_column(&quote(name), &found.cloned().unwrap_or_else(|| type_in_sql(type_name)));
+    }
+    Ok(())
 }
 
-fn key_columns(schema: &TableSchema) -> String {
+fn key_columns(schema: &TableSchema) -> Vec<String> {
     let key = schema.columns.iter().filter(|column| column.key);
-    key.map(|column| quote(&column.name)).collect::<Vec<_>>().join(", ")
+    key.map(|column| quote(&column.name)).collect()
+}
+
+/// Returns the statement with which an administrator creates an index on the source's key.
+pub(super) fn key_index_sql(schema: &TableSchema, quoted: &str) -> String {
+    let mut wanted = Outline::new(quoted);
+    wanted.add_unique_index(None, &key_columns(schema));
+    wanted.alter(&Outline::new(quoted), Runner::Administrator).concat()
 }
 
 /// Creates a table like the source's, as far as the stream describes it.
@@ -97,34 +96,30 @@ pub(super) async fn table(
     missing: MissingPolicy,
     lineage: &Lineage<'_>,
 ) -> Result<(), TableLookupError> {
-    let (name, (namespace, _)) = (quoted(&schema.name), parts(&schema.name));
+    let name = quoted(&schema.name);
+    let (namespace, _) = parts(&schema.name);
     let columns: Vec<&Column> = schema.columns.iter().collect();
-    let mut columns = definitions(sql, &name, &columns, lineage, missing.create_tables).await?;
+    let mut wanted = Outline::new(&name);
+    outline_columns(sql, (&mut wanted, &name), &columns, lineage, missing.create_tables).await?;
     // Rows with another key may have NULL in this one, so it becomes a provisional index.
     let is_unsettled = missing.follows && missing.add_columns && lineage.has_other_keys;
-    columns.extend(
-        Some(key_columns(schema))
-            .filter(|key| !key.is_empty() && !is_unsettled)
-            .map(|key| format!("PRIMARY KEY ({key})")),
-    );
-    let create = format!("CREATE TABLE {name} ({});", columns.join(", "));
-    let as_partition = match &lineage.partition {
-        Some(partition) => partitions::create_sql(sql, &name, partition).await?,
-        None => None,
-    };
-    let manual = as_partition.as_ref().map_or(&create, |statements| &statements.manual);
-    let role = sql.text("SELECT pg_catalog.quote_ident(current_user)").await?.unwrap_or_default();
-    let (create_schema, use_schema) = match quote(&namespace) {
-        _ if namespace == "public" => Default::default(),
-        schema => (
-            format!("CREATE SCHEMA IF NOT EXISTS {schema};\n"),
-            format!("\nGRANT USAGE ON SCHEMA {schema} TO {role};"),
-        ),
-    };
-    let manual_sql = format!(
-        "{create_schema}{manual}{use_schema}\nGRANT SELECT, INSERT, UPDATE, DELETE ON {name} TO \
-         {role};"
-    );
+    let key = key_columns(schema);
+    if !key.is_empty() && !is_unsettled {
+        wanted.add_primary_key(None, &key);
+    }
+    let mut manual = wanted.clone();
+    let mut has_parent = false;
+    if let Some(partition) = &lineage.partition
+        && let Some(parent) = read_table(sql, &quoted(&partition.parent)).await?
+        && parent.partitioned
+    {
+        has_parent = true;
+        manual.add_parent(&quoted(&partition.parent), &partition.bound);
+        if parent.is_owned {
+            wanted = manual.clone();
+        }
+    }
+    let manual_sql = manual_table_sql(sql, manual, &namespace, &name).await?;
     let absent = |what: &str| {
         Problem::new(Kind::TableMissing, format!("table {name} {what}")).with_sql(&manual_sql)
     };
@@ -135,30 +130,58 @@ pub(super) async fn table(
         ));
     }
     if !missing.create_tables {
-        let problem = absent("does not exist");
-        let hint = partitions::find_possible_parent(sql, schema)
-            .await?
-            .filter(|_| as_partition.is_none())
-            .map(|parent| partitions::partition_hint(&name, &parent));
-        return Err(TableLookupError::Mismatch(
-            hint.into_iter().fold(problem, Problem::with_remedy),
-        ));
+        let mut problem = absent("does not exist");
+        if !has_parent && let Some(parent) = partitions::find_possible_parent(sql, schema).await? {
+            problem = problem.with_remedy(partitions::partition_hint(&name, &parent));
+        }
+        return Err(TableLookupError::Mismatch(problem));
     }
     // Even with IF NOT EXISTS, CREATE SCHEMA requires the privilege to create a schema.
-    let has_schema = !sql
-        .query("SELECT FROM pg_catalog.pg_namespace WHERE nspname = $1", &[&&*namespace])
-        .await?
-        .is_empty();
-    let create_schema = if has_schema { "" } else { &create_schema };
-    let create = as_partition.and_then(|statements| statements.automatic).unwrap_or(create);
-    let comment = if missing.follows { PROVISIONAL_COMMENT } else { CREATED_COMMENT };
-    let created = sql
-        .text(&briefly(&format!("{create_schema}{create} COMMENT ON TABLE {name} IS '{comment}'")))
-        .await;
+    let find_schema = "SELECT FROM pg_catalog.pg_namespace WHERE nspname = $1";
+    if namespace != "public" && sql.query(find_schema, &[&&*namespace]).await?.is_empty() {
+        wanted.add_schema(&quote(&namespace));
+    }
+    wanted.add_comment(if missing.follows { PROVISIONAL_COMMENT } else { CREATED_COMMENT });
+    let created = sql.text(&briefly(&wanted.create(Runner::Untorn).join("\n"))).await;
     created.map_err(|failure| {
         ddl_error(failure, absent("does not exist, and the role may not create it"))
     })?;
     Ok(())
+}
+
+/// Returns the SQL with which an administrator creates a table, and lets untorn's role write to it.
+async fn manual_table_sql(
+    sql: &mut Sql,
+    mut table: Outline,
+    namespace: &str,
+    name: &str,
+) -> Result<String, Failure> {
+    let role = sql.text("SELECT pg_catalog.quote_ident(current_user)").await?.unwrap_or_default();
+    let mut grants = Vec::new();
+    if namespace != "public" {
+        table.add_schema(&quote(namespace));
+        grants.push(format!("GRANT USAGE ON SCHEMA {} TO {role};", quote(namespace)));
+    }
+    grants.push(format!("GRANT SELECT, INSERT, UPDATE, DELETE ON {name} TO {role};"));
+    Ok([table.create(Runner::Administrator), grants].concat().join("\n"))
+}
+
+/// What is to change about a table.
+struct Change {
+    found: Outline,
+    wanted: Outline,
+    /// The statement that deletes its rows first.
+    deletion: Option<String>,
+}
+
+impl Change {
+    fn new(table: &str) -> Self {
+        Self { found: Outline::new(table), wanted: Outline::new(table), deletion: None }
+    }
+
+    fn statements(&self, runner: Runner) -> Vec<String> {
+        self.deletion.iter().cloned().chain(self.wanted.alter(&self.found, runner)).collect()
+    }
 }
 
 /// Alters a table to have the columns and key of this schema version. Returns whether it changed
@@ -171,22 +194,42 @@ pub(super) async fn alter(
     missing: MissingPolicy,
     lineage: &Lineage<'_>,
 ) -> Result<bool, TableLookupError> {
+    let changes = [
+        change_columns(sql, schema, name, table, missing, lineage).await?,
+        change_key(schema, name, table, missing),
+    ];
+    let script = |runner| changes.each_ref().map(|one| one.statements(runner)).concat().join("\n");
+    // untorn must not mark a column as provisional that somebody else has just added.
+    let executed = script(if missing.follows { Runner::Untorn } else { Runner::Administrator });
+    if executed.is_empty() {
+        return Ok(false);
+    }
+    let message = format!(
+        "table {name} lacks columns that the source has, and the role, which does not own it, \
+         may not add them"
+    );
+    let manual = Problem::new(Kind::ColumnMissing, message).with_sql(script(Runner::Administrator));
+    sql.text(&briefly(&executed)).await.map_err(|failure| ddl_error(failure, manual))?;
+    Ok(true)
+}
+
+async fn change_columns(
+    sql: &mut Sql,
+    schema: &TableSchema,
+    name: &str,
+    table: &CatalogTable,
+    missing: MissingPolicy,
+    lineage: &Lineage<'_>,
+) -> Result<Change, TableLookupError> {
     // A partition has the columns of its root.
     let root = table.ancestors.last().map_or_else(|| name.to_owned(), |root| quoted(root));
+    let mut change = Change::new(&root);
     let absent: Vec<&Column> =
         schema.columns.iter().filter(|column| !table.columns.contains_key(&column.name)).collect();
-    // Two forms of the statements that add columns, and the statements that follow either.
-    let (mut printed, mut executed, mut statements) = (Vec::new(), Vec::new(), Vec::new());
     if !absent.is_empty() {
-        let columns = definitions(sql, name, &absent, lineage, missing.add_columns).await?;
-        let add = |condition: &str| -> Vec<String> {
-            let add = |column| format!("ALTER TABLE {root} ADD COLUMN {condition}{column};");
-            columns.iter().map(add).collect()
-        };
-        // The status shows this SQL until a retry has finished, so an operator may run it twice.
-        // But untorn must not mark a column as provisional that somebody else has just added.
-        printed = add("IF NOT EXISTS ");
-        executed = if missing.follows { add("") } else { printed.clone() };
+        let outline = (&mut change.wanted, name);
+        outline_columns(sql, outline, &absent, lineage, missing.add_columns).await?;
+        let manual = change.statements(Runner::Administrator).join("\n");
         if missing.has_rows
             && absent.iter().any(|column| lineage.in_all_versions.contains(&&*column.name))
         {
@@ -198,7 +241,7 @@ pub(super) async fn alter(
                 ),
             );
             return Err(TableLookupError::Mismatch(
-                problem.with_sql(printed.join("\n")).with_recopy(&schema.name),
+                problem.with_sql(manual).with_recopy(&schema.name),
             ));
         }
         if !missing.add_columns {
@@ -206,75 +249,65 @@ pub(super) async fn alter(
                 "table {name} lacks columns that the source has (if it renamed them, rename them \
                  here, too)"
             );
-            return Err(mismatch(Kind::ColumnMissing, message, printed.join("\n")));
+            return Err(mismatch(Kind::ColumnMissing, message, manual));
         }
-        statements.extend(absent.iter().filter(|_| missing.follows).map(|column| {
-            format!("COMMENT ON COLUMN {root}.{} IS '{PROVISIONAL_COMMENT}';", quote(&column.name))
-        }));
     }
-    let key = key_columns(schema);
-    let is_key = |numbers: &BTreeMap<i16, String>| {
-        let mut columns = schema.columns.iter().filter(|column| column.key);
-        numbers.len() == columns.clone().count()
-            && columns.all(|column| {
-                table
-                    .columns
-                    .get(&column.name)
-                    .is_some_and(|found| numbers.contains_key(&found.number))
-            })
-    };
-    if !key.is_empty() && !table.partitioned && !table.arbiters.iter().any(is_key) {
-        let may_empty = missing.is_full_copy && !(missing.replaces_rows && missing.keeps_rows);
-        let is_provisional = missing.follows && missing.add_columns;
-        if is_provisional || table.created_by_untorn && missing.create_tables && may_empty {
-            if may_empty && missing.replaces_rows {
-                statements.push(format!("DELETE FROM {};", relation_expr(name, false)));
-            }
-            if let Some(old) = &table.primary_key
-                && may_empty
-                && table.created_by_untorn
-            {
-                statements.push(format!("ALTER TABLE {name} DROP CONSTRAINT {};", quote(old)));
-            }
-            statements.push(if is_provisional {
-                let hash = FxBuildHasher.hash_one((name, &key, schema.version));
-                format!("CREATE UNIQUE INDEX {PROVISIONAL_PREFIX}{hash:x} ON {name} ({key});")
-            } else {
-                format!("ALTER TABLE {name} ADD PRIMARY KEY ({key});")
-            });
-        } else if absent.iter().any(|column| column.key) {
-            statements.push(format!("CREATE UNIQUE INDEX ON {name} ({key});"));
+    if missing.follows {
+        for column in absent {
+            change.wanted.add_column_comment(&quote(&column.name), PROVISIONAL_COMMENT);
         }
     }
     // Columns that the source has dropped or renamed must become nullable. This excludes version 0,
     // which may lack any non-key column.
-    let blocks_inserts = |column: &&&str| {
-        table.columns.get(**column).is_some_and(|found| found.is_required && !found.is_primary)
-    };
-    let retired = lineage
-        .retired
-        .iter()
-        .filter(blocks_inserts)
-        .filter(|_| missing.add_columns && table.is_owned && schema.version > 0);
-    statements.extend(
-        retired.map(|column| {
-            format!("ALTER TABLE {root} ALTER COLUMN {} DROP NOT NULL;", quote(column))
-        }),
-    );
-    printed.extend_from_slice(&statements);
-    executed.append(&mut statements);
-    if executed.is_empty() {
-        return Ok(false);
+    if missing.add_columns && table.is_owned && schema.version > 0 {
+        let blocks_inserts = |column: &&&str| {
+            table.columns.get(**column).is_some_and(|found| found.is_required && !found.is_primary)
+        };
+        for column in lineage.retired.iter().filter(blocks_inserts) {
+            change.found.add_not_null(&quote(column));
+        }
     }
-    let message = format!(
-        "table {name} lacks columns that the source has, and the role, which does not own it, \
-         may not add them"
-    );
-    let altered = sql.text(&briefly(&executed.join("\n"))).await;
-    altered.map_err(|failure| {
-        ddl_error(failure, Problem::new(Kind::ColumnMissing, message).with_sql(printed.join("\n")))
-    })?;
-    Ok(true)
+    Ok(change)
+}
+
+fn change_key(
+    schema: &TableSchema,
+    name: &str,
+    table: &CatalogTable,
+    missing: MissingPolicy,
+) -> Change {
+    let mut change = Change::new(name);
+    let key = key_columns(schema);
+    let number = |column: &Column| table.columns.get(&column.name).map(|found| found.number);
+    let numbers: Option<BTreeSet<i16>> =
+        schema.columns.iter().filter(|column| column.key).map(number).collect();
+    let has_index = numbers
+        .as_ref()
+        .is_some_and(|numbers| table.arbiters.iter().any(|index| index.keys().eq(numbers)));
+    if key.is_empty() || table.partitioned || has_index {
+        return change;
+    }
+    let may_empty = missing.is_full_copy && !(missing.replaces_rows && missing.keeps_rows);
+    let may_replace_key = table.created_by_untorn && may_empty;
+    if missing.follows && missing.add_columns {
+        let hash = FxBuildHasher.hash_one((name, key.join(", "), schema.version));
+        change.wanted.add_unique_index(Some(&format!("{PROVISIONAL_PREFIX}{hash:x}")), &key);
+    } else if may_replace_key && missing.create_tables {
+        change.wanted.add_primary_key(None, &key);
+    } else {
+        // Nobody can have created an index on a column that is about to be added.
+        if numbers.is_none() {
+            change.wanted.add_unique_index(None, &key);
+        }
+        return change;
+    }
+    if may_empty && missing.replaces_rows {
+        change.deletion = Some(format!("DELETE FROM {};", relation_expr(name, false)));
+    }
+    if may_replace_key && let Some(old) = &table.primary_key {
+        change.found.add_primary_key(Some(&quote(old)), &[]);
+    }
+    change
 }
 
 /// Returns `manual_fix` if the role lacks the privilege, because a user must then run the SQL.

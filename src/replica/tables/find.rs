@@ -263,6 +263,7 @@ fn table_info(
         columns,
         exact_types,
         added: Vec::new(),
+        absent: BTreeSet::new(),
         fills: Vec::new(),
         labels: None,
         retyped: Vec::new(),
@@ -280,6 +281,7 @@ fn table_info(
         has_citus: table.has_citus,
         sharding: Sharding::default(),
         sources: None,
+        shares_keys: false,
         stream_keys: BTreeMap::new(),
     })
 }
@@ -361,9 +363,7 @@ fn arbiter<'a>(
         )));
     }
     if !key.is_empty() && arbiter.is_none() {
-        let names: Vec<String> =
-            key.iter().map(|&index| quote(&schema.columns[index].name)).collect();
-        let sql = format!("CREATE UNIQUE INDEX ON {quoted} ({});", names.join(", "));
+        let sql = create::key_index_sql(schema, quoted);
         return Err(mismatch(
             Kind::KeyMissing,
             format!("table {quoted} has no unique index on its key"),

@@ -2,7 +2,7 @@
 
 use super::names::quoted;
 use crate::servers::sharding::Sharding;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_api::tablet::Sources;
 use untorn_core::coordinator::Labels;
@@ -10,7 +10,7 @@ use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{SourceTabletId, TableId, TableSchema};
 
 /// A column, as statements refer to it.
-#[derive(PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ColumnInfo {
     /// The quoted name.
     pub name: String,
@@ -37,7 +37,7 @@ impl StreamKey {
 }
 
 /// A replica table, as seen through one schema version of the source's table.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct TableInfo {
     pub schema: TableSchema,
     /// The quoted, schema-qualified name.
@@ -57,6 +57,8 @@ pub struct TableInfo {
     /// The columns that some version of the source's table lacks. They are NULL in rows that
     /// predate them.
     pub added: Vec<usize>,
+    /// The names of the columns that only other versions of the source's table have.
+    pub absent: BTreeSet<String>,
     /// Each column's value in the rows that lack it, unless that is NULL. It may be empty if none has one.
     pub fills: Vec<Option<String>>,
     /// Set if its rows may have former names of enum labels.
@@ -93,6 +95,8 @@ pub struct TableInfo {
     pub sharding: Sharding,
     /// Set if its rows record their source server.
     pub sources: Option<Arc<Sources>>,
+    /// Whether several source servers may have one key; see [`crate::statements::shared_keys`].
+    pub shares_keys: bool,
 }
 
 impl TableInfo {
@@ -124,6 +128,18 @@ impl TableInfo {
         keys().min() != keys().max()
     }
 
+    /// Whether each stream's version of a key is kept. That needs the same key on all of them.
+    #[must_use]
+    pub fn keeps_versions(&self) -> bool {
+        self.shares_keys && !self.has_mixed_keys()
+    }
+
+    /// Iterates over the names of the columns that any version of the source's table has.
+    pub fn source_columns(&self) -> impl Iterator<Item = &str> {
+        let own = self.schema.columns.iter().map(|column| &column.name);
+        own.chain(&self.absent).map(String::as_str)
+    }
+
     /// Returns the values that complete a row with this many cells. Some are missing if it is corrupt.
     pub fn fills_after(&self, cells: usize) -> impl Iterator<Item = &str> {
         self.fills.iter().skip(cells).map_while(Option::as_deref)
@@ -136,8 +152,13 @@ impl TableInfo {
     }
 
     /// Finds the columns that other versions of the source's table lack or have with a different
-    /// type.
+    /// type, and those that only they have.
     pub fn compare_with<'a>(&mut self, versions: impl Iterator<Item = &'a TableSchema> + Clone) {
+        let all = versions.clone().flat_map(|version| &version.columns);
+        self.absent = all.map(|column| column.name.clone()).collect();
+        for column in &self.schema.columns {
+            self.absent.remove(&column.name);
+        }
         for (index, column) in self.schema.columns.iter().enumerate() {
             let found = |version: &'a TableSchema| {
                 version.columns.iter().find(|known| known.name == column.name)

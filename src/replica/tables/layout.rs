@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use untorn_core::definition::column_types::ColumnTypes;
+use untorn_pg_client::{Failure, Sql};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Layout {
@@ -13,6 +14,16 @@ pub(crate) struct Layout {
     pub(crate) file: u32,
     pub(crate) types: ColumnTypes,
     pub(crate) columns: BTreeMap<String, Attribute>,
+}
+
+/// A row of `untorn.layouts`.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct StoredLayout {
+    #[serde(flatten)]
+    pub(crate) layout: Layout,
+    /// Whether no column had rounded a value when [`crate::rows::digits`] began to check them.
+    #[serde(default)]
+    pub(crate) are_digits_checked: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -34,4 +45,19 @@ impl Layout {
             || now.number != then.number
             || self.file != before.file && now.xmin != then.xmin
     }
+}
+
+/// Deletes the stored layouts of tables that the open transaction changes. Otherwise that would look
+/// like somebody else's migration, and cause a copy.
+pub(crate) async fn forget_layouts(sql: &Sql, tables: &[impl AsRef<str>]) -> Result<(), Failure> {
+    let names: Vec<&str> = tables.iter().map(AsRef::as_ref).collect();
+    sql.query_cached("DELETE FROM untorn.layouts WHERE name = ANY ($1)", &[&names]).await.map(drop)
+}
+
+/// Like [`forget_layouts`], for those of the tables that have a new file.
+pub(crate) async fn forget_rewritten_layouts(sql: &Sql, tables: &[&str]) -> Result<(), Failure> {
+    let delete =
+        "DELETE FROM untorn.layouts WHERE name = ANY ($1) AND (layout::jsonb ->> 'file')::oid
+        <> pg_catalog.pg_relation_filenode((layout::jsonb ->> 'oid')::oid)";
+    sql.query_cached(delete, &[&tables]).await.map(drop)
 }

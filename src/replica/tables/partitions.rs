@@ -1,49 +1,9 @@
 //! Tables that are partitioned differently on the replica than on the source.
 
-use super::catalog::read_table;
 use super::names::parts;
-use super::names::quoted;
-use untorn_core::definition::Partition;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::TableSchema;
-use untorn_pg_client::literal;
 use untorn_pg_client::{Failure, Sql, quote};
-use untorn_schema::lock_before_attaching;
-
-/// The statements that create a table as a partition.
-pub(super) struct CreatePartition {
-    /// For a user to run.
-    pub(super) manual: String,
-    /// For untorn to run, if its role owns the parent.
-    pub(super) automatic: Option<String>,
-}
-
-/// Returns the statements for the table with this quoted name, if the server has its parent.
-pub(super) async fn create_sql(
-    sql: &mut Sql,
-    name: &str,
-    Partition { parent, bound }: &Partition,
-) -> Result<Option<CreatePartition>, Failure> {
-    let parent = quoted(parent);
-    let Some(found) = read_table(sql, &parent).await?.filter(|found| found.partitioned) else {
-        return Ok(None);
-    };
-    // ATTACH does not block the parent's readers, unlike PARTITION OF. It fails while another partition
-    // overlaps the bounds or the default one has such rows. The table is then used on its own, so that
-    // replication continues, and status reports it.
-    let lock = lock_before_attaching(&parent);
-    let attach = literal(&format!(
-        "BEGIN {lock} ALTER TABLE {parent} ATTACH PARTITION {name} {bound}; EXCEPTION WHEN \
-         check_violation OR invalid_object_definition THEN NULL; END"
-    ));
-    let automatic = format!(
-        "CREATE TABLE {name} (LIKE {parent} INCLUDING ALL EXCLUDING IDENTITY); DO {attach};"
-    );
-    Ok(Some(CreatePartition {
-        manual: format!("CREATE TABLE {name} PARTITION OF {parent} {bound};"),
-        automatic: found.is_owned.then_some(automatic),
-    }))
-}
 
 /// Finds a partitioned table on the server with the same columns as a missing table. The stream
 /// does not identify partitions, and if one is created as a standalone table, its parent lacks its

@@ -76,13 +76,23 @@ impl Server {
     }
 }
 
+/// Returns the timeline of a new process, whose stream continues after a position.
+fn opened(past: Past, after: u64) -> Timeline {
+    let mut timeline = Timeline::default();
+    timeline.restore(past);
+    timeline.restart(after);
+    timeline.open();
+    timeline
+}
+
 fn changed(table: &str) -> Effect {
     Effect::Known { names: Some([table.to_owned()].into()), affects_rows: false }
 }
 
 #[test]
 fn a_transaction_without_definitions_needs_a_later_reading() {
-    let (mut server, mut timeline) = (Server::new(), Timeline::default());
+    let mut server = Server::new();
+    let mut timeline = opened(Past::default(), 0);
     assert_eq!(server.run(&mut timeline, 1, true), Effect::Unknown);
     timeline.add_reading(&server.read());
     assert_eq!(
@@ -95,7 +105,8 @@ fn a_transaction_without_definitions_needs_a_later_reading() {
     assert_eq!(server.run(&mut timeline, 1, false), Effect::Unknown);
     assert_eq!(server.run(&mut timeline, 2, true), Effect::Unknown);
     timeline.add_reading(&server.read());
-    assert_eq!(timeline.catalog(server.wal), Some(catalog(&server.tables)));
+    timeline.advance(server.wal);
+    assert_eq!(timeline.catalog(), Some(catalog(&server.tables)));
     assert_eq!(server.run(&mut timeline, 3, true), changed("t3"));
 
     timeline.add_reading(&Reading { has_notes: false, ..server.read() });
@@ -129,23 +140,96 @@ fn only_changes_of_logged_tables_and_of_types_affect_rows() {
     }
 }
 
+#[test]
+fn a_new_process_continues_from_the_schema_at_its_checkpoint() {
+    let mut server = Server::new();
+    let mut timeline = opened(Past::default(), 0);
+    timeline.add_reading(&server.read());
+    server.run(&mut timeline, 1, true);
+    let checkpoint = server.wal;
+    let expected = catalog(&server.tables);
+    server.run(&mut timeline, 2, false);
+    assert_eq!(opened(timeline.past().clone(), checkpoint).catalog(), Some(expected));
+    assert_eq!(opened(timeline.past().clone(), server.wal).catalog(), None);
+
+    timeline.add_reading(&server.read());
+    timeline.advance(server.wal);
+    assert_eq!(opened(timeline.past().clone(), checkpoint).catalog(), None);
+    let mut timeline = opened(timeline.past().clone(), server.wal);
+    assert_eq!(server.run(&mut timeline, 3, true), changed("t3"));
+}
+
+#[test]
+fn a_note_must_have_seen_the_commits_before_a_restart() {
+    let mut server = Server::new();
+    let mut timeline = opened(Past::default(), 0);
+    timeline.add_reading(&server.read());
+    server.begin(1, true);
+    let before_commit = server.snapshot();
+    server.commit(0);
+    let (end, first, _) = server.committed.pop_front().unwrap();
+    timeline.add(end, first);
+    // That commit is in the WAL, but still waits for a standby.
+    server.begin(1, true);
+    let (_, mut second) = server.open.remove(0);
+    second.notes.as_mut().unwrap()[0].snapshot = before_commit;
+    assert_eq!(opened(timeline.past().clone(), end).add(end + 9, second), Effect::Unknown);
+}
+
+#[test]
+fn a_new_process_undoes_nothing_that_was_taken_from_a_reading() {
+    let mut server = Server::new();
+    let mut timeline = opened(Past::default(), 0);
+    timeline.add_reading(&server.read());
+    timeline.advance(server.wal);
+    let old = catalog(&server.tables);
+    // The event triggers are off for this change.
+    server.begin(1, true);
+    server.commit(0);
+    timeline.add_reading(&server.read());
+    timeline.mark_used();
+    assert_eq!(timeline.overtaken(&old, 1), Some(["t1".to_owned()].into()));
+    let successor = opened(timeline.past().clone(), server.wal);
+    assert_eq!(successor.catalog(), None);
+    assert_eq!(successor.overtaken(&old, 1), None);
+
+    timeline.advance(server.wal);
+    let successor = opened(timeline.past().clone(), server.wal);
+    assert_eq!(successor.catalog(), Some(catalog(&server.tables)));
+}
+
 proptest! {
     #[test]
-    fn a_known_schema_is_the_one_at_the_position_of_the_stream(steps in vec((0..8, 0..12_u32), 0..80)) {
-        let (mut server, mut timeline) = (Server::new(), Timeline::default());
+    fn a_known_schema_is_the_one_at_the_position_of_the_stream(steps in vec((0..10, 0..12_u32), 0..80)) {
+        let mut server = Server::new();
+        let mut timeline = opened(Past::default(), 0);
         timeline.add_reading(&server.read());
+        // How many of the committed transactions the stream has sent, and how many it will not repeat.
+        let mut sent = 0;
+        let mut reported = 0;
         for (step, number) in steps {
+            let end_of = |count: usize| count.checked_sub(1).map_or(1, |last| server.committed[last].0);
             match step {
                 0 | 1 => server.begin(1 + number % 3, number > 0),
                 2..=4 if !server.open.is_empty() => server.commit(number as usize % server.open.len()),
                 5 => timeline.add_reading(&server.read()),
-                _ => if let Some((end, transaction, tables)) = server.committed.pop_front() {
-                    let effect = timeline.add(end, transaction);
-                    let known = timeline.catalog(end);
-                    prop_assert!(effect == Effect::Unknown || known.is_some());
-                    prop_assert!(known.is_none_or(|known| known == catalog(&tables)));
+                6 => {
+                    reported = sent.min(reported + number as usize);
+                    timeline.advance(end_of(reported));
+                }
+                7 => {
+                    reported = sent.min(reported + number as usize % 3);
+                    sent = reported;
+                    timeline = opened(timeline.past().clone(), end_of(reported));
+                }
+                _ => if let Some((end, transaction, _)) = server.committed.get(sent) {
+                    sent += 1;
+                    let effect = timeline.add(*end, transaction.clone());
+                    prop_assert!(effect == Effect::Unknown || timeline.is_known());
                 },
             }
+            let tables = sent.checked_sub(1).map_or(Server::new().tables, |last| server.committed[last].2.clone());
+            prop_assert!(timeline.catalog().is_none_or(|known| known == catalog(&tables)));
         }
     }
 }

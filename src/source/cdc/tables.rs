@@ -56,7 +56,7 @@ impl AnnouncedTables {
             )));
         }
         let catalog_columns = columns.iter().cloned().map(Column::from).collect();
-        let relation_info = RelationInfo { relation: version, content: Vec::new(), is_read: false };
+        let relation_info = RelationInfo::new(version, Vec::new());
         let registered = self
             .catalog
             .table(&name, catalog_columns, Some(relation_info))

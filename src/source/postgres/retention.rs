@@ -33,7 +33,7 @@ impl PostgresSource {
     pub async fn drop_event_triggers(&self) {
         let dropped = async {
             let mut sql = self.target.sql().await?;
-            Triggers::read(&mut sql, self.target.user()).await?.uninstall(&mut sql).await
+            Triggers::read(&sql, self.target.user()).await?.uninstall(&mut sql).await
         };
         if let Err(Failure { message, .. }) = dropped.await {
             let schema = format!("{}{}", triggers::PREFIX, self.target.user());

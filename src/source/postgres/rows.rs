@@ -82,13 +82,9 @@ impl PostgresSource {
     ) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
         let to_error = |failure: Failure| failure.to_source_error(&self.target.label());
         let mut sql = self.target.session().await?;
-        let tables =
-            relation::published(&mut sql, &self.options.publication).await.map_err(to_error)?;
-        let Some(mut found) =
-            tables.into_iter().find(|published| self.name_of(published).as_deref() == Some(table))
-        else {
-            return Ok(None);
-        };
+        let found =
+            relation::published_as(&sql, &self.options.publication, &self.options.tables, table);
+        let Some(mut found) = found.await.map_err(to_error)? else { return Ok(None) };
         if let Some(keys) = keys {
             let columns = found.relation.columns.iter().filter(|column| column.key);
             let columns: Vec<&str> = columns.map(|column| &column.name[..]).collect();

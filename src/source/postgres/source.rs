@@ -14,37 +14,39 @@ use super::server::tracker::{Continuation, ServerTracker};
 use super::server::{inspect, slot_sessions};
 use super::stream::connection::{BlockAttempts, Connection, Positions};
 use super::stream::decoded::{DecodeState, PostgresStream};
-use super::tables::copy::PostgresSnapshot;
+use super::stream::schema_changes::read_signer;
+use super::tables::described::Tables;
 use super::tables::guard::ReadGuards;
-use super::tables::publication_watch::{Publication, PublicationError, PublicationWatch};
+use super::tables::publication_watch::{PublicationWatch, are_notes_reliable};
+use super::tables::reports::Reports;
 use super::tables::rules::{RenamingCatalog, TableRules};
-use super::tables::unpublished;
+use super::tables::snapshot::PostgresSnapshot;
+use super::tables::writers::Writers;
+use super::wal::EMIT_MESSAGE;
 use crate::limits::FRAME_GROUPS;
-use crate::postgres::error::{SourceFailure, fatal, transient};
+use crate::limits::WRITERS_TIMEOUT;
+use crate::postgres::error::{SourceFailure, transient};
 use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use rand::{RngCore, SeedableRng};
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
-use untorn_api::source::tables::{Absence, SourceTables};
+use untorn_api::source::tables::SourceTables;
 use untorn_api::source::wal::Wal;
 use untorn_api::source::{
     Catalog, ConnectionTask, CopyReader, NewSlot, Prepared, Probe, Resume, SlotCreationGuard,
     SlotSession, Source, SourceError, SourceSnapshot, Stream,
 };
-use untorn_core::coordinator::PublishedTable;
-use untorn_core::definition::TableDefinition;
 use untorn_core::flow::Retention;
 use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{HybridTime, Key, OpId, SourceTransactionId};
-use untorn_pg_client::{Failure, Sql, Target, quote};
+use untorn_pg_client::{Failure, Sql, Target};
 
 /// One `[[source.tablets]]` of a `postgres` source.
 #[derive(Clone, Debug)]
@@ -96,15 +98,19 @@ pub struct PostgresSource {
     pub(super) successor_lsn: AtomicU64,
     /// How long slot creation waits for running transactions.
     pub(super) creation_timeout: GrowingTimeout,
+    /// How long a later copy waits for those that have written to its table.
+    writers_timeout: GrowingTimeout,
+    /// How long a reading of the publication may take.
+    pub(super) reading_timeout: GrowingTimeout,
     /// The outcome of earlier connections' attempts to read in blocks.
     pub(super) block_attempts: Arc<BlockAttempts>,
     /// Whether the next change contains a value that is too long for the text format.
     pub(super) has_long_value: Arc<AtomicBool>,
     /// The publication as it was last read.
     pub(super) publication_watch: PublicationWatch,
-    definitions: Mutex<Option<Arc<[TableDefinition]>>>,
-    /// The last result of [`Source::publication`].
-    reported: Mutex<Option<Arc<[PublishedTable]>>>,
+    pub(super) reports: Arc<Reports>,
+    /// The tables of the last reading that may be reported.
+    pub(super) last_read: Mutex<Option<Arc<Tables>>>,
     flushes: Mutex<FlushHistory>,
     omits_first_copy: bool,
     pub(super) guards: ReadGuards,
@@ -120,6 +126,8 @@ impl PostgresSource {
         Ok(Self {
             target,
             creation_timeout: GrowingTimeout::new(options.slot_lock_timeout),
+            writers_timeout: GrowingTimeout::new(WRITERS_TIMEOUT),
+            reading_timeout: GrowingTimeout::new(CONNECT_TIMEOUT),
             options,
             sql: CachedSession::default(),
             last_response: LastResponse::default(),
@@ -132,8 +140,8 @@ impl PostgresSource {
             block_attempts: Arc::default(),
             has_long_value: Arc::default(),
             publication_watch: PublicationWatch::default(),
-            definitions: Mutex::default(),
-            reported: Mutex::default(),
+            reports: Arc::default(),
+            last_read: Mutex::default(),
             flushes: Mutex::default(),
             omits_first_copy: false,
             guards: ReadGuards::default(),
@@ -183,6 +191,15 @@ impl PostgresSource {
         check: impl Fn(&ServerIdentity) -> Result<(), SourceError>,
         run: impl AsyncFnOnce(&mut Sql) -> Result<T, Failure>,
     ) -> Result<T, SourceError> {
+        self.query_within(CONNECT_TIMEOUT, check, run).await
+    }
+
+    pub(super) async fn query_within<T>(
+        &self,
+        timeout: Duration,
+        check: impl Fn(&ServerIdentity) -> Result<(), SourceError>,
+        run: impl AsyncFnOnce(&mut Sql) -> Result<T, Failure>,
+    ) -> Result<T, SourceError> {
         let mut cached = self.sql.lock().await;
         let alive = cached.take().and_then(|(sql, identity)| Some((sql.if_alive()?, identity)));
         // After a failover, the session may still be connected to the old primary.
@@ -198,7 +215,7 @@ impl PostgresSource {
                 (sql, identity)
             }
         };
-        let result = tokio::time::timeout(CONNECT_TIMEOUT, run(&mut sql)).await;
+        let result = tokio::time::timeout(timeout, run(&mut sql)).await;
         let result =
             result.unwrap_or_else(|_| Err(Failure::connection("the server does not respond")));
         self.last_response.note(result.is_ok());
@@ -233,36 +250,20 @@ impl PostgresSource {
         Arc::new(RenamingCatalog { catalog, rules: Arc::clone(&self.options.tables) })
     }
 
-    /// Wraps the snapshot that creating a slot exported.
+    /// Wraps the snapshot of a session's transaction, for the tables of these OIDs or for all.
     pub(super) async fn wrap_snapshot(
         &self,
         mut session: Sql,
         position: u64,
+        oids: Option<&[u32]>,
     ) -> Result<Box<PostgresSnapshot>, SourceError> {
         let SourceOptions { publication, tables, .. } = &self.options;
         let (target, rules) = (self.target.clone(), Arc::clone(tables));
         let guard = self.guards.start(&target, &mut session, "copy").await?;
         Ok(Box::new(
-            PostgresSnapshot::new(target, session, guard, publication, rules, position).await?,
+            PostgresSnapshot::new(target, session, guard, publication, rules, position, oids)
+                .await?,
         ))
-    }
-
-    async fn read_publication(&self) -> Result<Publication, SourceError> {
-        let (SourceOptions { publication, tables: rules, .. }, server) =
-            (&self.options, self.target.label());
-        let read = self
-            .query_followed(async |sql| {
-                self.publication_watch.read(sql, self.target.user(), publication, rules).await
-            })
-            .await?;
-        let read = read.map_err(|unusable| match unusable {
-            PublicationError::Missing => {
-                SourceError::Retry(inspect::no_publication(&server, publication))
-            }
-            PublicationError::NameClash(clash) => fatal(&server, clash),
-        })?;
-        *self.definitions.lock() = Some(Arc::clone(&read.definitions));
-        Ok(read)
     }
 
     /// Records that the server has flushed its WAL up to `position`.
@@ -354,7 +355,7 @@ impl Source for PostgresSource {
         .await?;
         self.follow(ServerIdentity::parse(&created.identity));
         let (start, session) = (created.start, created.snapshot);
-        let mut snapshot = self.wrap_snapshot(session, start).await?;
+        let mut snapshot = self.wrap_snapshot(session, start, None).await?;
         if self.omits_first_copy {
             snapshot.omit_rows();
         }
@@ -366,55 +367,27 @@ impl Source for PostgresSource {
         })
     }
 
-    async fn snapshot(&self) -> Result<Box<dyn SourceSnapshot>, SourceError> {
-        self.distributed_tables(&mut self.target.session().await?).await?;
-        let slot = format!("untorn_copy_{:016x}", rand::rngs::SmallRng::from_os_rng().next_u64());
-        let created = slot::snapshot(&self.target, &slot, &self.creation_timeout).await?;
-        self.check_followed(&ServerIdentity::parse(&created.identity))?;
-        Ok(self.wrap_snapshot(created.snapshot, created.start).await?)
-    }
-
-    async fn publication(&self) -> Result<Option<(Vec<PublishedTable>, OpId)>, SourceError> {
-        let new_tables = &self.publication_watch.new_tables;
-        if let Some(gid) =
-            self.query_followed(async |sql| new_tables.prepared_creator(sql).await).await?
-        {
-            let cause = format!(
-                "prepared transaction {gid:?} creates or renames a table that it writes to"
-            );
-            let problem = self.target.label().problem(Kind::SourceError, cause);
-            return Err(SourceError::Retry(problem.with_remedy("commit it or roll it back")));
+    async fn snapshot(&self, tables: &[String]) -> Result<Box<dyn SourceSnapshot>, SourceError> {
+        let to_error = |failure| self.source_error(&failure);
+        let mut sql = self.target.session().await?;
+        self.check_followed(&ServerIdentity::query(&mut sql).await.map_err(to_error)?)?;
+        self.distributed_tables(&mut sql).await?;
+        let oids = self.publication_watch.oids_of(tables).await;
+        let writers = Writers::wait(&mut sql, oids.as_deref(), self.writers_timeout.current())
+            .await
+            .map_err(to_error)?;
+        if writers.is_empty() {
+            self.writers_timeout.reset();
+        } else {
+            self.writers_timeout.grow();
         }
-        let read = self.read_publication().await?.tables;
-        let is_changed =
-            self.reported.lock().as_ref().is_some_and(|last| !Arc::ptr_eq(last, &read));
-        if is_changed {
-            // The position that is returned must follow a migration that committed asynchronously.
-            Wal::flush(self).await.ok();
-        }
-        let mut tables = read.to_vec();
-        *self.reported.lock() = Some(read);
-        for table in &mut tables {
-            table.is_new = new_tables.take(table.relation, &table.name);
-        }
-        // The WAL may be flushed up to the middle of a record, which the stream cannot reach until
-        // the rest is flushed.
-        if self.lag() > Duration::ZERO && self.positions().has_newly_stalled() {
-            self.nudge().await.ok();
-        }
-        let flushed = self.flushed().await?.unwrap_or(OpId::ZERO);
-        // The order matters: every change of a transaction before xmin then precedes the WAL
-        // position that is read next.
-        let horizon = "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text,
-                pg_catalog.pg_current_wal_insert_lsn()::text";
-        let horizon = self.query_followed(async |sql| sql.query(horizon, &[]).await).await?;
-        if let Some(row) = horizon.first()
-            && let (Ok(xmin), Some(wal_end)) =
-                (row.get::<_, &str>(0).parse(), parse_lsn(row.get(1)))
-        {
-            self.server_tracker.observe_xmin(xmin, wal_end);
-        }
-        Ok(Some((tables, flushed)))
+        sql.text("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT")
+            .await
+            .map_err(to_error)?;
+        let position = Wal::flush(self).await?;
+        let mut snapshot = self.wrap_snapshot(sql, position, oids.as_deref()).await?;
+        snapshot.writers = writers;
+        Ok(snapshot)
     }
 
     async fn open(
@@ -440,11 +413,15 @@ impl Source for PostgresSource {
         // Checked after the server's identity, because a changed server explains a missing slot or
         // a lost position.
         server.check_resumable(&label, slot, resumes_at.term)?;
-        let new_tables = self.publication_watch.new_tables.clone();
-        new_tables
-            .restart(&mut sql, publication)
-            .await
-            .map_err(|failure| self.source_error(&failure))?;
+        let to_error = |failure| self.source_error(&failure);
+        self.reports.new_tables.restart(&sql, publication).await.map_err(to_error)?;
+        // The stream then needs no query for its notes, even if the server is lost after it has sent them.
+        let mut signer = None;
+        let mut has_notes = false;
+        if catalog.follows_schema() {
+            signer = Some(read_signer(&mut sql, &self.target).await.map_err(to_error)?);
+            has_notes = are_notes_reliable(&sql).await.map_err(to_error)?;
+        }
         let catalog = self.renaming_catalog(catalog);
         let citus = self.open_citus(&mut sql, catalog.as_ref()).await?;
         // The server cannot resume within a term. It resends that transaction, and the duplicate
@@ -498,6 +475,7 @@ impl Source for PostgresSource {
         }
         self.server_tracker.on_opened(&identity, ServerIdentity::parse(&encoded_identity).xmin);
         let sessions = StreamSessions::new(self.target.clone(), identity.clone(), self.sql.clone());
+        self.reports.timeline().on_opened(&identity.to_string(), has_notes);
         self.follow(identity);
         *self.positions() = positions.clone();
         let task: ConnectionTask = match copy {
@@ -515,8 +493,7 @@ impl Source for PostgresSource {
             publication: publication.clone(),
             gids: gids.clone(),
             gid_watch: self.options.gid_watch.clone(),
-            columns: self.publication_watch.columns.clone(),
-            new_tables,
+            reports: Arc::clone(&self.reports),
             sql: Some(sql),
             sessions,
             assembler: TransactionAssembler::new(
@@ -525,7 +502,12 @@ impl Source for PostgresSource {
                 connection_id,
                 &resume,
             ),
-            state: DecodeState::new(in_binary.then(|| self.has_long_value.clone()), charset),
+            state: DecodeState::new(
+                in_binary.then(|| self.has_long_value.clone()),
+                charset,
+                resumed_at,
+                signer,
+            ),
             commits: CommitWatch::new(resumed_at, resume.last_commit),
             identity: encoded_identity,
             start,
@@ -622,7 +604,7 @@ impl Probe for PostgresSource {
     async fn prepared(&self) -> Result<Vec<Prepared>, SourceError> {
         let query = "SELECT gid, (EXTRACT(EPOCH FROM prepared) * 1000000)::int8
              FROM pg_catalog.pg_prepared_xacts WHERE database = pg_catalog.current_database() ORDER BY prepared";
-        let rows = self.query_followed(async |sql| sql.query(query, &[]).await).await?;
+        let rows = self.query_followed(async |sql| sql.query_cached(query, &[]).await).await?;
         let to_prepared = |row: &tokio_postgres::Row| {
             let gid: String = row.get(0);
             let transaction =
@@ -666,53 +648,8 @@ impl Probe for PostgresSource {
     }
 
     async fn nudge(&self) -> Result<(), SourceError> {
-        self.query(async |sql| sql.text(super::wal::EMIT_MESSAGE).await).await?;
+        self.query(async |sql| sql.text(EMIT_MESSAGE).await).await?;
         Ok(())
-    }
-}
-
-#[async_trait]
-impl SourceTables for PostgresSource {
-    async fn definitions(&self) -> Result<Arc<[TableDefinition]>, SourceError> {
-        Ok(self.read_publication().await?.definitions)
-    }
-
-    fn last_definitions(&self) -> Option<Arc<[TableDefinition]>> {
-        self.definitions.lock().clone()
-    }
-
-    fn without_identity(&self) -> usize {
-        self.publication_watch.hazards.lock().rejected.len()
-    }
-
-    fn altered_ago(&self) -> Option<Duration> {
-        self.publication_watch.columns.altered_ago()
-    }
-
-    async fn absences(&self, names: &[String]) -> Result<BTreeMap<String, Absence>, SourceError> {
-        let (SourceOptions { publication, tables: rules, .. }, server) =
-            (&self.options, self.target.label());
-        self.query_followed(async |sql| {
-            unpublished::absences(sql, &server, publication, rules, names).await
-        })
-        .await
-    }
-
-    fn restricted_problem(&self) -> Problem {
-        let publication = &self.options.publication;
-        let message =
-            format!("publication {publication:?} has stopped sending some kinds of changes");
-        self.target
-            .label()
-            .problem(Kind::PublicationRestricted, message)
-            .with_remedy(
-                "if that is intended, confirm it with `untorn skip --table '*'`; otherwise \
-                 publish them again",
-            )
-            .with_sql(format!(
-                "ALTER PUBLICATION {} SET (publish = 'insert, update, delete, truncate');",
-                quote(publication)
-            ))
     }
 }
 

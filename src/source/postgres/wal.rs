@@ -143,7 +143,7 @@ async fn write_point(sql: &mut Sql) -> Result<WalPoint, Failure> {
     })
 }
 
-async fn flush(sql: &mut Sql) -> Result<u64, Failure> {
+pub(super) async fn flush(sql: &mut Sql) -> Result<u64, Failure> {
     let flushed_end = "SELECT at FROM pg_catalog.pg_current_wal_insert_lsn() at WHERE at <= \
          pg_catalog.pg_current_wal_flush_lsn()";
     let end = match sql.text(flushed_end).await? {

@@ -40,7 +40,7 @@ pub use handle::Engine;
 pub use parts::alterations::TableBindings;
 pub use parts::chunks::StreamedTransaction;
 pub use parts::placeholder;
-pub use staging::{CopyId, Cursor, StagedWrites, WrittenChunks};
+pub use staging::{CopyId, Cursor, RecordChanges, StagedWrites, WrittenChunks};
 pub use state::TabletOptions;
 pub use worker::Worker;
 

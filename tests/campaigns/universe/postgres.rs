@@ -52,6 +52,7 @@ fn shape(table: u32, schema: TableSchema) -> TableLayout {
             ReplicaIdentity::Key
         },
         unreadable: None,
+        versions_deletes: false,
     }
 }
 
@@ -219,7 +220,7 @@ impl Source for SimPostgres {
         Ok(NewSlot { start, identity, snapshot, creation_guard: Some(Box::new(making)) })
     }
 
-    async fn snapshot(&self) -> Result<Box<dyn SourceSnapshot>, SourceError> {
+    async fn snapshot(&self, _tables: &[String]) -> Result<Box<dyn SourceSnapshot>, SourceError> {
         self.node.io_point().await;
         self.server.wait_responsive().await;
         Ok(SimSnapshot::capture(&self.world, &self.server, self.server.snapshot().await))
@@ -378,7 +379,7 @@ impl SimStream {
                 let TableDescription { relation, layout: now, .. } = description;
                 let content =
                     if number as usize == ENTRIES { shapes::published(now) } else { Vec::new() };
-                let info = Some(RelationInfo { relation, content, is_read: false });
+                let info = Some(RelationInfo::new(relation, content));
                 let schema = self.catalog.table(table, shapes::columns(number, now), info).await?;
                 self.schemas.insert(number, (description, schema.clone()));
                 self.assembler.relation(number, Arc::new(shape(number, schema)));

@@ -122,14 +122,14 @@ async fn rejected_rows_and_overlapping_keys_are_reported() {
     let mut site = site("").await;
     site.configure();
     site.at_replica("ALTER TABLE docs ADD CHECK (id <> 77)").await;
-    site.at_sources("INSERT INTO tagged VALUES (0)").await;
+    site.at_sources("INSERT INTO tagged VALUES (0, NULL, inet_server_port())").await;
     open_gate(&site).await;
     site.start();
     let problem = site.until_problem("row-refused", Some("public.docs")).await;
     site.apply_remedy(&problem).await;
     site.until_problem("key-overlap", Some("public.tagged")).await;
     site.at_source("DELETE FROM tagged WHERE id = 0").await;
-    site.fix("key-overlap", "public.tagged").await;
+    site.green("one row is left").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

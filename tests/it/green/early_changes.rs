@@ -11,6 +11,8 @@ const MIGRATION: &str = "
     ALTER TABLE tasks ADD phase phase; INSERT INTO tasks SELECT generate_series(1, 3000), 'open';
     CREATE TABLE events (phase phase); ALTER TABLE events REPLICA IDENTITY FULL;
     INSERT INTO events VALUES ('open'), ('open'), (NULL)";
+/// Its note carries no definitions, so untorn needs the catalog for the whole transaction.
+const UNDESCRIBED: &str = "GRANT SELECT ON tasks TO PUBLIC";
 const WAITS_FOR_STANDBY: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
 
 /// The migration is streamed before its end if it exceeds `decoding_memory`.
@@ -32,10 +34,14 @@ async fn running_site(decoding_memory: &str, standby: &str) -> Site {
     site
 }
 
-/// Gives untorn the time to read the publication twice. A slow machine can only make this pass.
-async fn assert_nothing_arrives(site: &Site) {
+/// Gives untorn the time to read the publication twice. A slow machine can only make a test pass.
+async fn let_untorn_poll(site: &Site) {
     site.at_source("CHECKPOINT").await;
     tokio::time::sleep(Duration::from_secs(5)).await;
+}
+
+async fn assert_nothing_arrives(site: &Site) {
+    let_untorn_poll(site).await;
     assert_eq!(site.replica().execute("SELECT count(*) FROM migrations").await, ["0"]);
 }
 
@@ -53,9 +59,26 @@ async fn migrate_synchronously(site: &Site, end: &str) {
         .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_described_migration_arrives_before_the_catalog_shows_it() {
+    let site = running_site("64MB", "absent").await;
+    tokio::join!(migrate_synchronously(&site, "COMMIT"), async {
+        until_true(site.replica(), "SELECT count(*) = 1 FROM migrations").await;
+        let counts = "SELECT (SELECT count(phase) FROM tasks) || ' ' || count(*) FROM events";
+        assert_eq!(site.replica().execute(counts).await, ["3000 3"]);
+        // These readings lack the new column and table, and must not undo them.
+        let_untorn_poll(&site).await;
+        assert_eq!(site.replica().execute(counts).await, ["3000 3"]);
+        let cancel = format!("SELECT pg_cancel_backend(pid) {WAITS_FOR_STANDBY}");
+        assert_eq!(site.sources[0].execute(&cancel).await, ["t"]);
+    });
+    assert_migrated(&site).await;
+}
+
 async fn wait_for_standby(decoding_memory: &str, end: &str) -> Site {
     let site = running_site(decoding_memory, "absent").await;
-    tokio::join!(migrate_synchronously(&site, end), async {
+    let end = format!("{UNDESCRIBED}; {end}");
+    tokio::join!(migrate_synchronously(&site, &end), async {
         until_true(&site.sources[0], &format!("SELECT count(*) = 1 {WAITS_FOR_STANDBY}")).await;
         assert_nothing_arrives(&site).await;
         site.until_problem("source-waits-for-standby", None).await;
@@ -97,7 +120,8 @@ async fn untorn_yields_to_another_standby() {
     let is_second = "SELECT count(*) = 1 FROM pg_stat_replication WHERE sync_state = 'potential'";
     until_true(&site.sources[0], is_second).await;
     let frozen = standby.freeze();
-    tokio::join!(migrate_synchronously(&site, "COMMIT"), async {
+    let end = format!("{UNDESCRIBED}; COMMIT");
+    tokio::join!(migrate_synchronously(&site, &end), async {
         assert_nothing_arrives(&site).await;
         site.until_problem("source-waits-for-standby", None).await;
         drop(frozen);

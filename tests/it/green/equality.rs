@@ -73,6 +73,15 @@ async fn of_several_sources(
         };
         rows.sort_unstable();
         actual.sort_unstable();
+        if let Some(server) = replica {
+            // Equal rows with the same key are one row.
+            let key = format!(
+                "SELECT 1 FROM pg_index WHERE indrelid = '{table}'::regclass AND indisprimary"
+            );
+            if !server.execute(&key).await.is_empty() {
+                rows.dedup();
+            }
+        }
         if rows != actual {
             found.push(format!("{table}: {rows:?} at the sources, {actual:?} at the replica"));
         }

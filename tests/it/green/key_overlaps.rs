@@ -1,7 +1,9 @@
-//! Two source servers have a row with the same key, but a PostgreSQL replica can store only one.
+//! Two source servers have a row with the same key, but a PostgreSQL replica whose schema does not
+//! follow can store only one.
 
 use super::setup::Setup;
 use super::site::{Site, until_true};
+use untorn_support::installation::Variant;
 
 /// Makes the replica write the table row by row.
 pub const TRIGGER: &str =
@@ -9,9 +11,13 @@ pub const TRIGGER: &str =
     CREATE TRIGGER nothing AFTER INSERT ON customers FOR EACH ROW EXECUTE FUNCTION nothing();
     ALTER TABLE customers ENABLE ALWAYS TRIGGER nothing";
 
+fn setup() -> Setup {
+    Setup { sources: 2, ..Setup::new(Variant::Manual) }
+}
+
 /// The first server has the keys 1 to 1,000, and the second has 5,000.
 async fn site(at_replica: &str) -> Site {
-    let mut site = Site::new(Setup { sources: 2, ..Setup::default() }).await;
+    let mut site = Site::new(setup()).await;
     site.everywhere("CREATE TABLE customers (id int PRIMARY KEY, name text)").await;
     site.at_source("INSERT INTO customers SELECT id, 'a' FROM generate_series(1, 1000) id").await;
     site.sources[1].execute("INSERT INTO customers VALUES (5000, 'b')").await;
@@ -96,7 +102,7 @@ async fn moves_that_lose_nothing_are_no_alarm() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overlap_in_the_first_copy_is_reported() {
-    let mut site = Site::new(Setup { sources: 2, ..Setup::default() }).await;
+    let mut site = Site::new(setup()).await;
     site.everywhere("CREATE TABLE customers (id int PRIMARY KEY, name text)").await;
     site.at_sources("INSERT INTO customers VALUES (1); CREATE PUBLICATION untorn FOR ALL TABLES")
         .await;

@@ -21,6 +21,7 @@ mod replica_schema;
 mod restarts;
 mod rewound;
 pub mod setup;
+mod shared_keys;
 pub mod site;
 mod source_column;
 pub mod status;

@@ -4,6 +4,7 @@
 use super::setup::{Setup, WRITER_ROLE};
 use super::site::{Site, until_true};
 use serde_json::{Value, json};
+use untorn_harness::server::DELAY_COPIES;
 use untorn_support::installation::Variant;
 use untorn_support::replica::until_equal;
 
@@ -169,7 +170,8 @@ async fn a_promotion_during_a_hold_lists_what_is_held() {
     // Where the schema follows, the replica lacks the new column, so the listed rows cannot be replayed.
     let site = site(Variant::Manual).await;
     // The copy's snapshot waits for this transaction.
-    prepare(&site, 1, "blocker", "INSERT INTO visits DEFAULT VALUES").await;
+    prepare(&site, 1, "blocker", &format!("{DELAY_COPIES}; INSERT INTO visits DEFAULT VALUES"))
+        .await;
     site.everywhere("ALTER TABLE accounts ADD fee int DEFAULT 1").await;
     site.until("a hold", |status| status.get("hold").map(drop)).await;
     site.at_source(OPEN_ACCOUNT).await;

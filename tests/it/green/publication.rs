@@ -53,8 +53,8 @@ async fn a_table_leaves_the_publication_before_it_is_visible(variant: Variant) {
     site.green("the first copy").await;
 
     // The copy's snapshot waits for this transaction.
-    let blocker = site.sources[0].connect().await;
-    blocker.batch_execute("BEGIN; INSERT INTO kept VALUES (1)").await.unwrap();
+    let blocker = site.sources[0].delay_copies().await;
+    blocker.batch_execute("INSERT INTO kept VALUES (1)").await.unwrap();
     site.at_source("ALTER PUBLICATION untorn ADD TABLE bills").await;
     site.until("the table is listed", |status| {
         states_of(status, "public.bills").first().map(|_| ())

@@ -135,6 +135,24 @@ async fn rows_survive_moving_in_a_table_with_a_trigger() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_displaced_row_is_reported_only_while_it_differs() {
+    let mut site = site(setup()).await;
+    site.at_sources("INSERT INTO customers VALUES (0, 'copied', 1, '{}')").await;
+    site.start();
+    site.green("equal copied rows").await;
+    site.at_sources("INSERT INTO customers VALUES (1, 'streamed', 1, NULL)").await;
+    site.green("equal streamed rows").await;
+    // The server whose row is visible writes first, and then the other one does.
+    for (first, second) in [(1, 0), (1, 0)] {
+        site.sources[first].execute("UPDATE customers SET n = n + 1 WHERE id < 2").await;
+        site.until_problem("key-overlap", Some("public.customers")).await;
+        site.sources[second].execute("UPDATE customers SET n = n + 1 WHERE id < 2").await;
+        site.green("they agree again").await;
+    }
+    site.run(&["verify"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_existing_replica_gets_the_column_with_a_rebuild() {
     let mut site = site(Setup {
         variant: Variant::Manual,

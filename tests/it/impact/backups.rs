@@ -6,6 +6,7 @@ use std::process::Command;
 use untorn_support::postgres::{Postgres, client_programs};
 
 const PAGE: &str = include_str!("../../../docs/application-impact.md");
+const MAY_READ: &str = "has_table_privilege('app', 'untorn.displaced_rows', 'SELECT')";
 
 fn url(server: &Postgres, role: &str, database: &str) -> String {
     server.url(database).replace("postgres@", &format!("{role}@"))
@@ -45,15 +46,7 @@ async fn owners_and_administrators_can_dump_and_restore() {
         session.batch_execute("CREATE TABLE work AS TABLE app.t; DELETE FROM work").await.unwrap();
     }
 
-    let may_read = "has_table_privilege('app', 'untorn.displaced_rows', 'SELECT')";
-    site.at_source("ALTER TABLE app.t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY").await;
-    until_true(site.replica(), &format!("SELECT NOT {may_read}")).await;
-    site.at_replica("ALTER ROLE app BYPASSRLS").await;
-    until_true(site.replica(), &format!("SELECT {may_read}")).await;
-    site.at_replica("ALTER ROLE app NOBYPASSRLS").await;
-    until_true(site.replica(), &format!("SELECT NOT {may_read}")).await;
-    site.at_source("ALTER TABLE app.t NO FORCE ROW LEVEL SECURITY").await;
-    until_true(site.replica(), &format!("SELECT {may_read}")).await;
+    until_true(site.replica(), &format!("SELECT {MAY_READ}")).await;
     site.at_replica("ALTER ROLE app LOGIN").await;
     let dump = format!("pg_dump -Fc -f replica.dump {}", url(site.replica(), "app", "postgres"));
     shell(&site, &dump);
@@ -63,5 +56,25 @@ async fn owners_and_administrators_can_dump_and_restore() {
     shell(
         &site,
         &format!("pg_restore --single-transaction -d {} replica.dump", other.url("of_replica")),
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_row_security_an_owner_dumps_without_untorns_tables() {
+    let tables = "CREATE ROLE app LOGIN; CREATE SCHEMA app AUTHORIZATION app; SET ROLE app; CREATE TABLE t (n serial)";
+    let site = replicating(Setup::default(), tables).await;
+    until_true(site.replica(), &format!("SELECT {MAY_READ}")).await;
+    site.at_source("ALTER TABLE app.t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY").await;
+    until_true(site.replica(), &format!("SELECT NOT {MAY_READ}")).await;
+    site.at_replica("ALTER ROLE app BYPASSRLS").await;
+    until_true(site.replica(), &format!("SELECT {MAY_READ}")).await;
+    site.at_replica("ALTER ROLE app NOBYPASSRLS").await;
+    until_true(site.replica(), &format!("SELECT NOT {MAY_READ}")).await;
+    site.at_source("ALTER TABLE app.t NO FORCE ROW LEVEL SECURITY").await;
+    until_true(site.replica(), &format!("SELECT {MAY_READ}")).await;
+    site.at_replica("ALTER ROLE app LOGIN").await;
+    shell(
+        &site,
+        &format!("pg_dump --exclude-schema=untorn {}", url(site.replica(), "app", "postgres")),
     );
 }

@@ -1,6 +1,6 @@
 //! Reads at a source give way. In each test the read cannot end by itself, so no time is asserted.
 
-use super::{Setup, Site, replicating, until_reported};
+use super::{Setup, Site, open_transaction, replicating, until_reported};
 use crate::green::until_true;
 use std::time::Duration;
 use untorn_pg_client::Target;
@@ -52,6 +52,77 @@ async fn a_copy_yields_and_starts_again() {
     migrate(source, "ALTER TABLE t ALTER body TYPE text USING left(body, 3)").await;
     site.green("the last copy").await;
     until_true(source, "SELECT count(*) = 0 FROM pg_stat_activity WHERE query ~ '^DO'").await;
+}
+
+/// Migrates a table of 40 MB during its copy, each time after more of its rows have arrived.
+async fn resumes(columns: &str, is_first: bool, migrations: &[&str]) {
+    const ROWS: u64 = 40_000;
+    let mut site = Site::new(Setup { source_keys: "copy_rate = '4MiB'", ..Setup::default() }).await;
+    site.at_source(&format!(
+        "CREATE TABLE t ({columns}, n int NOT NULL, body text);
+         INSERT INTO t SELECT n, n, repeat('x', 999) || chr(9) FROM generate_series(1, {ROWS}) n"
+    ))
+    .await;
+    site.start();
+    let mut before = 0;
+    if !is_first {
+        site.green("the first copy").await;
+        before = ROWS;
+        site.at_source("ALTER TABLE t ALTER n TYPE bigint USING n + 1").await;
+    }
+    let source = &site.sources[0];
+    for (index, migration) in migrations.iter().enumerate() {
+        let copied = site.daemon.copied_rows();
+        site.daemon.until("more rows", || (site.daemon.copied_rows() > copied).then_some(())).await;
+        migrate(source, migration).await;
+        let resumed = || site.daemon.log().matches("and has resumed").count();
+        site.daemon.until(migration, || (resumed() > index).then_some(())).await;
+    }
+    site.green("the resumed copy").await;
+    assert_eq!(site.daemon.copied_rows() - before, ROWS, "{}", site.daemon.log());
+}
+
+const DURING_COPY: [&str; 3] = [
+    "BEGIN; LOCK t; UPDATE t SET id = -id WHERE id IN (1, 39000); DELETE FROM t WHERE id IN (2, 39001); COMMIT",
+    "ALTER TABLE t ADD paid boolean NOT NULL DEFAULT false; UPDATE t SET paid = true WHERE id IN (3, 39002)",
+    "ALTER TABLE t DROP n; INSERT INTO t VALUES (0, 'new')",
+];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_copy_resumes() {
+    resumes("id int PRIMARY KEY", true, &DURING_COPY).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_later_copy_resumes() {
+    resumes("id int PRIMARY KEY", false, &DURING_COPY).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copy_of_a_table_without_a_key_resumes() {
+    resumes("id int", true, &[DURING_COPY[0], "ALTER TABLE t ALTER n SET DEFAULT 1"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_waits_only_for_the_writers_of_its_table() {
+    let tables = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE other (LIKE t INCLUDING ALL); INSERT INTO t VALUES (1)";
+    let site = replicating(Setup::default(), tables).await;
+    let source = &site.sources[0];
+    let (writer, process) = open_transaction(source, "INSERT INTO other VALUES (1)").await;
+    source.execute("BEGIN; INSERT INTO other VALUES (2); PREPARE TRANSACTION 'p'").await;
+    source
+        .execute("ALTER TABLE t ADD r float8 DEFAULT random(); INSERT INTO other VALUES (3)")
+        .await;
+    site.replica().until_rows("TABLE other").await;
+    assert_eq!(site.replica().execute("TABLE t").await, source.execute("TABLE t").await);
+
+    site.run(&["recopy", "--table", "public.other"]);
+    let status =
+        until_reported(&site, &format!("waits for the transaction of process {process}")).await;
+    assert!(status.contains("COMMIT PREPARED 'p'"), "{status}");
+    execute(&writer, "COMMIT").await;
+    source.execute("COMMIT PREPARED 'p'").await;
+    site.green("the copy").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

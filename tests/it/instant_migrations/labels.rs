@@ -187,3 +187,27 @@ async fn a_rename_that_a_copy_overtakes_is_left_out() {
     drop(reader);
     site.until_same("a name is used again").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_table_is_copied_if_its_first_rows_have_former_labels() {
+    let site = Site::start(1, "CREATE TABLE first (id int PRIMARY KEY)").await;
+    let create = |name: &str| {
+        format!(
+            "CREATE TYPE {name}_label AS ENUM ('a', 'b'); CREATE TABLE {name} (label {name}_label);
+             INSERT INTO {name} VALUES ('a')"
+        )
+    };
+    let before = site.copies();
+    site.sources[0].execute(&create("kept")).await;
+    until_followed(&site.daemon).await;
+    site.assert_no_copy(before, "without a rename");
+
+    let rename = "ALTER TYPE swapped_label RENAME VALUE";
+    let migration = format!(
+        "{}; {rename} 'a' TO 'c'; {rename} 'b' TO 'a'; {rename} 'c' TO 'b'",
+        create("swapped")
+    );
+    site.sources[0].execute(&migration).await;
+    until_followed(&site.daemon).await;
+    site.assert_rows(&migration).await;
+}

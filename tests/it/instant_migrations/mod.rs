@@ -1,9 +1,15 @@
 //! A migration that changes only a source's catalog changes only the replica's.
 
+mod digits;
+mod from_notes;
+mod keys;
 mod labels;
 mod moved_rows;
 mod needs_copy;
 mod random;
+mod readings;
+mod removed_rows;
+mod reused_names;
 mod rewrites;
 mod several_servers;
 
@@ -170,6 +176,147 @@ async fn a_default_appears_with_its_transaction_and_in_older_snapshots() {
         let sum = "SELECT sum((to_jsonb(t) ->> 'n')::int) FROM t HAVING count(*) = 3";
         assert_eq!(site.replica.until_rows(sum).await, ["12"]);
         site.assert_no_copy(before, "a prepared transaction");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_later_default_stays_out_of_the_first_rows_of_a_new_table() {
+    let tables =
+        "CREATE DOMAIN seven AS int DEFAULT 7; CREATE TABLE replaced (id int, c int DEFAULT 5)";
+    let site = Site::start(1, tables).await;
+    let default = "ADD c int, ALTER c SET DEFAULT 5";
+    for (table, create, change) in [
+        ("plain", "CREATE TABLE plain (id int PRIMARY KEY)", default),
+        ("replaced", "DROP TABLE replaced; CREATE TABLE replaced (id int)", default),
+        (
+            "parted",
+            "CREATE TABLE parted (id int) PARTITION BY LIST (id); CREATE TABLE part PARTITION OF parted DEFAULT",
+            default,
+        ),
+        (
+            "typed",
+            "CREATE TABLE typed (id int)",
+            "ADD c seven DEFAULT NULL; ALTER TABLE typed ALTER c DROP DEFAULT",
+        ),
+    ] {
+        let migration = format!(
+            "{create}; INSERT INTO {table} VALUES (1); ALTER TABLE {table} {change}; INSERT INTO {table} VALUES (2)"
+        );
+        site.sources[0].execute(&migration).await;
+        until_followed(&site.daemon).await;
+        site.assert_rows(&migration).await;
+    }
+
+    // Several new tables are created at once, and an old one is altered before its rows are applied.
+    let typed = |table| {
+        format!(
+            "INSERT INTO {table} VALUES (3); ALTER TABLE {table} ADD d int; ALTER TABLE {table} ALTER d TYPE seven;
+             INSERT INTO {table} VALUES (4);"
+        )
+    };
+    let migration = format!(
+        "CREATE TABLE one (id int); CREATE TABLE other (id int PRIMARY KEY); {}",
+        ["one", "other", "plain", "parted"].map(typed).concat()
+    );
+    site.sources[0].execute(&migration).await;
+    until_followed(&site.daemon).await;
+    site.assert_rows(&migration).await;
+    assert_eq!(definitions(&site.replica), definitions(&site.sources[0]));
+}
+
+/// A reading of the publication can show a table before the stream has sent its rows. With notes, it is held back.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_later_default_stays_out_of_rows_that_the_stream_sends_late() {
+    for options in [&[], POLLING] {
+        let tables = "CREATE DOMAIN seven AS int DEFAULT 7; CREATE TABLE t (id int PRIMARY KEY)";
+        let site = Site::start_with(1, tables, options).await;
+        let source = &site.sources[0];
+        let slot = source.slot().await;
+        for (table, change) in [
+            ("early", "ADD c int, ALTER c SET DEFAULT 5"),
+            ("retyped", "ADD d int; ALTER TABLE retyped ALTER d TYPE seven"),
+        ] {
+            source.signal_walsender(&slot, "STOP").await;
+            let migration = format!(
+                "CREATE TABLE {table} (id int); INSERT INTO {table} VALUES (1); ALTER TABLE {table} {change}"
+            );
+            source.execute(&migration).await;
+            let exists = format!("SELECT 1 FROM pg_class WHERE relname = '{table}'");
+            if options == POLLING {
+                site.replica.until_rows(&exists).await;
+            } else {
+                // A slow machine can only make this pass.
+                tokio::time::sleep(std::time::Duration::from_secs(4)).await;
+                assert!(site.replica.execute(&exists).await.is_empty());
+            }
+            source.signal_walsender(&slot, "CONT").await;
+            until_followed(&site.daemon).await;
+            site.assert_rows(&migration).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_type_or_key_is_rewritten_unless_the_source_has() {
+    let tables = "CREATE EXTENSION citext; ALTER DATABASE postgres SET timezone = 'UTC';
+        CREATE TABLE t (id int PRIMARY KEY, at timestamp, mail varchar(30), net cidr, page xml, bits bit(2));
+        CREATE UNIQUE INDEX built ON t (id);
+        INSERT INTO t VALUES (inet_server_port(), '2020-06-01 12:00', 'A@b', '10.0.0.1/32', '<?xml version=\"1.0\"?><p/>', '01')";
+    for servers in [1, 2] {
+        let mut site = Site::start(servers, tables).await;
+        site.daemon.kill();
+        site.replica.execute("ALTER ROLE untorn_writer SET timezone = 'Asia/Tokyo'; ALTER ROLE postgres SET timezone = 'UTC'").await;
+        site.daemon.start();
+        let before = site.copies();
+        let files = site.files().await;
+        let write = "INSERT INTO t SELECT max(id) + 100000, '2021-06-01 12:00', 'C@d', '10.1.0.0/16' FROM t";
+        for change in [
+            "ALTER at TYPE timestamptz, ALTER mail TYPE citext, ALTER net TYPE inet, ALTER bits TYPE varbit",
+            "ALTER at TYPE timestamp, ALTER mail TYPE text",
+            "DROP CONSTRAINT t_pkey, ADD CONSTRAINT t_pkey PRIMARY KEY USING INDEX built",
+        ] {
+            for source in &site.sources {
+                source.execute(&format!("{write}; ALTER TABLE t {change}; {write}")).await;
+                site.daemon.until_green();
+            }
+            until_followed(&site.daemon).await;
+            site.assert_rows(change).await;
+            site.assert_no_copy(before, change);
+        }
+        let now = site.files().await;
+        assert!(now.iter().all(|file| files.contains(file)), "{files:?} {now:?}");
+
+        // This needs no rewrite either, but the replica lacks the declaration.
+        for source in &site.sources {
+            source.execute("ALTER TABLE t ALTER page TYPE text").await;
+        }
+        until_followed(&site.daemon).await;
+        site.assert_rows("xml as text").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_without_a_key_are_found_after_a_change_of_type_without_a_rewrite() {
+    let tables = "ALTER DATABASE postgres SET timezone = 'UTC'; CREATE TABLE t (server int, at timestamp, net cidr);
+        INSERT INTO t SELECT inet_server_port(), '2020-06-01'::date + i % 6, '10.0.0.1/32' FROM generate_series(0, 11) i";
+    let mut site = Site::start(2, tables).await;
+    site.daemon.kill();
+    site.replica.execute("ALTER ROLE untorn_writer SET timezone = 'Asia/Tokyo'; ALTER ROLE postgres SET timezone = 'UTC'").await;
+    site.daemon.start();
+    let before = site.copies();
+    let write = "UPDATE t SET at = at + '1 hour' WHERE at < '2020-06-04'; DELETE FROM t WHERE ctid = (SELECT min(ctid) FROM t)";
+    for change in ["ALTER at TYPE timestamptz, ALTER net TYPE inet", "ALTER at TYPE timestamp"] {
+        for (source, other) in site.sources.iter().zip(site.sources.iter().rev()) {
+            source.execute(&format!("{write}; ALTER TABLE t {change}; {write}")).await;
+            other.execute(write).await;
+            site.daemon.until_green();
+        }
+        until_followed(&site.daemon).await;
+        site.assert_rows(change).await;
+        site.assert_no_copy(before, change);
+        for source in &site.sources {
+            source.execute("INSERT INTO t SELECT inet_server_port(), '2020-06-02', '10.0.0.2/32' FROM generate_series(1, 6)").await;
+        }
     }
 }
 

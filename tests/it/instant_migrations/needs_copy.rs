@@ -15,7 +15,7 @@ const CASES: [&str; 14] = [
     "BEGIN; ALTER TABLE # DROP a; ALTER TABLE # RENAME b TO a; UPDATE # SET a = 7; ALTER TABLE # RENAME a TO c;
      PREPARE TRANSACTION 'p'",
     "BEGIN; ALTER TABLE # RENAME a TO x; UPDATE # SET x = 7; ALTER TABLE # RENAME x TO a; PREPARE TRANSACTION 'p'",
-    // The others need no copy. A domain's default is not the column's.
+    // A domain's default is not the column's.
     "CREATE DOMAIN five AS int DEFAULT 5; ALTER TABLE # ADD n five DEFAULT NULL, ADD c int DEFAULT 1",
     "CREATE DOMAIN six AS int DEFAULT 6; ALTER TABLE # ADD n six DEFAULT NULL",
     // These rows use a name that the catalog never shows.
@@ -29,7 +29,7 @@ async fn no_value_ends_up_in_another_column() {
     let named = |sql: &str, number: usize| sql.replace('#', &format!("t{number}"));
     let tables: String = (0..CASES.len()).map(|number| named(table, number)).collect();
     let site = Site::start(1, &format!("{tables} CREATE TABLE log (id int PRIMARY KEY)")).await;
-    // The prepared ones come first, because a copy would wait for them.
+    // The prepared ones come first, so that no earlier case still holds the readers.
     let mut cases = Vec::from_iter(CASES.iter().enumerate());
     cases.sort_by_key(|(_, case)| !case.contains("PREPARE"));
     for (number, case) in cases {
@@ -48,7 +48,8 @@ async fn no_value_ends_up_in_another_column() {
     let is_copied = |number: &usize| {
         log.contains(&format!("a table needs a new copy table=\"public.t{number}\""))
     };
-    assert_eq!(Vec::from_iter((0..CASES.len()).filter(is_copied)), Vec::from_iter(0..10), "{log}");
+    // The rewrite, and the prepared transactions, whose rows arrive before the catalog shows their columns.
+    assert_eq!(Vec::from_iter((0..CASES.len()).filter(is_copied)), [5, 8, 9], "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -77,8 +78,7 @@ async fn a_rewrite_is_not_mistaken_for_vacuum_full() {
     site.assert_no_copy(before, "a forged and a rolled-back note");
 
     // The copy waits for this transaction, so that the status shows it.
-    let open = source.connect().await;
-    open.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.unwrap();
+    let _open = source.delay_copies().await;
     source.execute("ALTER TABLE t ADD r float8 DEFAULT random()").await;
     let has_reason = |status: &serde_json::Value| {
         status["streams"][0]["tables"][0]["copy_reason"] == "the source rewrote its rows"
@@ -131,7 +131,8 @@ async fn a_new_column_does_not_get_the_values_of_one_that_no_reading_has_shown()
     site.replica.until_rows("TABLE log").await;
     reader.batch_execute("BEGIN; TABLE t").await.unwrap();
     source.execute("ALTER TABLE t ADD x int").await;
-    site.until_logged("a table needs a new copy").await;
+    let is_waiting = |status: &serde_json::Value| status.to_string().contains("needs a lock on");
+    site.daemon.until_status("the lock", is_waiting).await;
     drop(reader);
     until_followed(&site.daemon).await;
     site.assert_rows("added again").await;
@@ -172,5 +173,45 @@ async fn a_replaced_column_moves_to_the_end_as_at_the_source() {
         until_followed(&site.daemon).await;
         let expected = site.sources[0].execute("TABLE t").await;
         assert_eq!(site.replica.execute("TABLE t").await, expected, "{migration}\n{}", site.daemon.log());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_series_of_columns_with_new_types_needs_no_copy() {
+    let site =
+        Site::start(1, "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await;
+    let before = site.copies();
+    let session = site.sources[0].connect().await;
+    for number in 0..30 {
+        let migration = format!(
+            "CREATE DOMAIN d{number} AS int; ALTER TABLE t ADD c{number} d{number} DEFAULT 1"
+        );
+        session.batch_execute(&migration).await.unwrap();
+        // Some arrive while the replica creates the type of an earlier one.
+        tokio::time::sleep(std::time::Duration::from_millis(number * 10)).await;
+    }
+    until_followed(&site.daemon).await;
+    site.assert_rows("all").await;
+    site.assert_no_copy(before, "new types");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_altered_type_arrives_with_one_copy_of_each_table() {
+    let tables = "CREATE TYPE mood AS ENUM ('a', 'b'); CREATE TYPE pair AS (n int, m mood); CREATE DOMAIN pairs AS pair[];
+        CREATE TABLE t (id int PRIMARY KEY, p pair); CREATE TABLE u (id int PRIMARY KEY, p pairs); CREATE VIEW v AS TABLE t;
+        INSERT INTO t VALUES (1, (1, 'a')); INSERT INTO u SELECT id, ARRAY[p] FROM t";
+    let site = Site::start(1, tables).await;
+    for migration in [
+        "ALTER TYPE pair ADD ATTRIBUTE added int; UPDATE t SET p.added = 2",
+        "ALTER TYPE mood RENAME VALUE 'a' TO 'c'; ALTER TYPE mood RENAME VALUE 'b' TO 'a'",
+        "ALTER TYPE pair DROP ATTRIBUTE n",
+    ] {
+        let before = site.daemon.copied_rows();
+        site.sources[0].execute(migration).await;
+        until_followed(&site.daemon).await;
+        site.assert_rows(migration).await;
+        let log = site.daemon.log();
+        assert!(!log.contains("storing columns as text"), "{migration}: {log}");
+        assert_eq!(site.daemon.copied_rows() - before, 2, "{migration}: {log}");
     }
 }

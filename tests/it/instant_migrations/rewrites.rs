@@ -3,7 +3,6 @@
 use crate::follow_schema::{POLLING, Site, until_followed};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use tokio_postgres::Client;
 
 /// The servers' keys interleave, and their other values are equal, so that a row with a shifted key
 /// looks exactly like another server's. Server number `n` has the keys `n`, `n + 3`, and so on.
@@ -35,17 +34,21 @@ impl Site {
         self.assert_rows(&format!("{case}\n{}", self.daemon.log())).await;
     }
 
-    /// Keeps a server's copies from taking their snapshots, until the session is dropped.
-    async fn delay_copies(&self, server: usize) -> Client {
-        let open = self.sources[server].connect().await;
-        open.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.unwrap();
-        open
-    }
-
     fn assert_logged(&self, phrase: &str) {
         let log = self.daemon.log();
         assert!(log.contains(phrase), "{phrase}\n{log}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_parent_and_its_child_are_copied_once() {
+    let tables = "CREATE TABLE parent (id int PRIMARY KEY, v text); CREATE TABLE child (w int) INHERITS (parent);
+        INSERT INTO parent VALUES (1, 'x'); INSERT INTO child VALUES (2, 'yy', 1)";
+    let site = Site::start(1, tables).await;
+    let before = site.copies();
+    site.copies_for(0, "ALTER TABLE parent ALTER v TYPE int USING length(v)").await;
+    until_followed(&site.daemon).await;
+    site.assert_no_copy(before + 2, "after one copy of each");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,7 +93,7 @@ async fn changes_during_the_copy_are_kept_and_survive_a_kill() {
     site.sources[0].execute("UPDATE t SET code = id").await;
     site.daemon.until_green();
     let before = site.copies();
-    let open = site.delay_copies(0).await;
+    let open = site.sources[0].delay_copies().await;
     let migration = r#"DELETE FROM t WHERE id = 0; UPDATE t SET id = 300 WHERE id = 3;
         ALTER TABLE "t" ALTER COLUMN "id" TYPE bigint USING "id"::bigint, ALTER n TYPE bigint;
         DELETE FROM t WHERE id = 6; INSERT INTO t VALUES (5000000000), (5000000003); INSERT INTO log VALUES (1)"#;
@@ -159,7 +162,7 @@ async fn a_rewrite_that_may_change_keys_copies_all_servers() {
             "because only the event triggers can tell",
         ),
         (
-            "ALTER TABLE t ALTER n SET NOT NULL; CLUSTER t USING t_pkey",
+            "ALTER TABLE t ALTER n SET NOT NULL; CLUSTER t USING t_pkey; ALTER TABLE t ALTER n DROP NOT NULL",
             "because no event trigger has reported",
         ),
         ("ALTER TABLE t ALTER id TYPE numeric USING id / 10.0", "because its key has another type"),
@@ -174,9 +177,10 @@ async fn a_rewrite_that_may_change_keys_copies_all_servers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_that_become_those_of_another_server_are_reported() {
     let site = start(2, 5, &[]).await;
-    site.sources[0].execute("ALTER TABLE t ALTER id TYPE bigint USING id + 1").await;
-    let is_reported =
-        |status: &serde_json::Value| status.to_string().contains("while another had it");
+    site.sources[0]
+        .execute("ALTER TABLE t ALTER id TYPE bigint USING id + 1, ALTER n TYPE int USING 8")
+        .await;
+    let is_reported = |status: &serde_json::Value| status.to_string().contains("key-overlap");
     site.daemon.until_status("the overlap", is_reported).await;
     assert_eq!(site.replica.execute("SELECT count(*) FROM t WHERE id % 3 = 0").await, ["0"]);
 }
@@ -279,4 +283,43 @@ async fn rewrites_under_load_keep_every_row() {
     tokio::join!(write(0), write(1), migrate);
     site.until_equal("under load").await;
     assert_eq!(site.copies() - before, 4, "{}", site.daemon.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_altered_table_is_not_locked_while_another_ones_copy_is_written() {
+    let site = start(1, 2000, &[]).await;
+    let source = &site.sources[0];
+    source.execute("CREATE VIEW joined AS SELECT id, note FROM log JOIN t USING (id)").await;
+    until_followed(&site.daemon).await;
+    let before = site.copies();
+    let open = source.delay_copies().await;
+    source
+        .execute("DELETE FROM t WHERE id = 0; ALTER TABLE t ALTER n TYPE bigint USING n + 1")
+        .await;
+    source.execute("INSERT INTO log VALUES (1); ALTER TABLE log ADD paid int DEFAULT 1; ALTER TABLE log RENAME id TO number").await;
+    source.execute("UPDATE t SET n = 0 WHERE id = 3").await;
+    drop(open);
+    until_followed(&site.daemon).await;
+    site.assert_rows("one hold").await;
+    // Subtransactions get their XIDs in order, and a table's row in the catalog changes with a new column.
+    let is_copy_first =
+        "SELECT age(t.xmin) > age(c.xmin) FROM t, pg_class c WHERE id = 6 AND relname = 'log'";
+    assert_eq!(site.replica.execute(is_copy_first).await, ["t"], "{}", site.daemon.log());
+
+    // A reader makes that attempt fail after it has written the copy.
+    let reader = site.replica.connect().await;
+    reader.batch_execute("BEGIN; TABLE log").await.unwrap();
+    let pid: i32 = reader.query_one("SELECT pg_backend_pid()", &[]).await.unwrap().get(0);
+    source
+        .execute(
+            "ALTER TABLE t ALTER n TYPE int USING n + 1; ALTER TABLE log ADD sent int DEFAULT 2",
+        )
+        .await;
+    site.daemon
+        .until_status("the reader", |status| status.to_string().contains(&format!("process {pid}")))
+        .await;
+    drop(reader);
+    until_followed(&site.daemon).await;
+    site.assert_rows("after a reader").await;
+    assert_eq!(site.copies() - before, 2, "{}", site.daemon.log());
 }

@@ -4,7 +4,7 @@ use crate::cdc_source::output_text;
 use crate::follow_schema::{Site, until_followed};
 
 impl Site {
-    async fn assert_verified(&self, case: &str) {
+    pub(super) async fn assert_verified(&self, case: &str) {
         let verified = self.daemon.admin_command(&["verify"]);
         assert!(verified.status.success(), "{case}: {}", output_text(&verified));
     }

@@ -151,7 +151,7 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
                 now,
                 &table,
                 key_columns,
-                Some((stream, RelationInfo { relation, content, is_read: false })),
+                Some((stream, RelationInfo::new(relation, content))),
             );
         }
         "recopy" => {

@@ -15,7 +15,8 @@ pub enum Check {
     Operator,
     /// Under a green status, the rows are equal.
     Rows,
-    /// Under a green status, `pg_dump` prints the same definitions.
+    /// Under a green status, `pg_dump` prints the same definitions, unless `verify --schema` says that one
+    /// does not follow.
     Schema,
     /// Readers see only states that the source has had, and in that order.
     Reads,
@@ -61,6 +62,8 @@ pub struct Findings {
     pub reads: u64,
     /// States of the replica that match none of the source, while some of those are unknown.
     pub unjudged_states: u64,
+    /// How often `untorn init` had to be run again, to trust a new owner.
+    pub init_runs: u64,
     pub rows_copied: u64,
     pub longest_hold: Duration,
     /// How much longer a statement took at the source than at the twin.
@@ -88,6 +91,7 @@ impl Findings {
         self.comparisons += other.comparisons;
         self.reads += other.reads;
         self.unjudged_states += other.unjudged_states;
+        self.init_runs += other.init_runs;
         self.rows_copied += other.rows_copied;
         self.longest_hold = self.longest_hold.max(other.longest_hold);
         self.longest_delay = self.longest_delay.max(other.longest_delay);
@@ -102,6 +106,7 @@ impl Findings {
             ("comparisons", json!(self.comparisons)),
             ("reads", json!(self.reads)),
             ("unjudged_states", json!(self.unjudged_states)),
+            ("init_runs", json!(self.init_runs)),
             ("rows_copied", json!(self.rows_copied)),
             ("longest_hold_ms", json!(self.longest_hold.as_millis())),
             ("longest_delay_ms", json!(self.longest_delay.as_millis())),

@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
+use untorn_harness::init::Init;
 use untorn_support::daemon::{Daemon, status_at};
-use untorn_support::installation::{Installation, Variant};
+use untorn_support::installation::{Installation, Variant, init_of, run_init};
 use untorn_support::postgres::Postgres;
 use untorn_support::sql_file::Statement;
 use untorn_support::{compare, schema};
@@ -22,6 +23,9 @@ const GREEN_TIMEOUT: &str = "45s";
 const SCHEMA_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval at which holds are sampled. Shorter ones may be missed.
 const HOLD_POLL: Duration = Duration::from_millis(50);
+
+const OWNERS: &str = "SELECT DISTINCT rolname FROM pg_shdepend JOIN pg_roles r ON r.oid = refobjid
+    WHERE deptype = 'o' AND dbid <> 0 AND NOT rolsuper";
 
 #[derive(Clone, Copy)]
 pub struct Mode {
@@ -45,6 +49,7 @@ pub async fn play(statements: &[Statement], mode: Mode, trace: bool) -> Findings
     let history = History::start(&replica).await;
     let mut site = Site {
         daemon,
+        variant: mode.variant,
         is_running: true,
         source: &source,
         replica: &replica,
@@ -124,6 +129,7 @@ async fn sample_holds(admin_port: u16, longest: Arc<Mutex<Duration>>) {
 
 struct Site<'a> {
     daemon: Daemon,
+    variant: Variant,
     is_running: bool,
     source: &'a Postgres,
     replica: &'a Postgres,
@@ -146,6 +152,7 @@ impl Site<'_> {
         if self.findings.count(Check::Operator) > 0 {
             return;
         }
+        self.trust_new_owners().await;
         if !std::mem::replace(&mut self.is_running, true) {
             self.daemon.start();
         }
@@ -158,6 +165,26 @@ impl Site<'_> {
         self.findings.comparisons += 1;
         self.compare_rows(line).await;
         self.compare_schemas(line).await;
+    }
+
+    /// untorn never decides by itself to run the code of a new owner.
+    async fn trust_new_owners(&mut self) {
+        let trusted = self
+            .replica
+            .execute(
+                "SELECT rolname FROM pg_roles WHERE pg_has_role('untorn_writer', oid, 'USAGE')",
+            )
+            .await;
+        if self.source.execute(OWNERS).await.iter().all(|owner| trusted.contains(owner)) {
+            return;
+        }
+        let options = self.variant.init_options().unwrap_or_default();
+        let init = Init {
+            options,
+            ..init_of(&self.daemon, std::slice::from_ref(self.source), self.replica)
+        };
+        run_init(&self.daemon, init);
+        self.findings.init_runs += 1;
     }
 
     async fn compare_rows(&mut self, line: usize) {
@@ -180,12 +207,9 @@ impl Site<'_> {
             let dumped = schema::try_definitions(self.replica);
             let is_late = started_at.elapsed() > SCHEMA_TIMEOUT;
             let actual = if is_late { dumped.unwrap() } else { dumped.unwrap_or_default() };
-            let mut objects: BTreeSet<&String> = expected.keys().chain(actual.keys()).collect();
-            objects.retain(|name| {
-                expected.get(*name) != actual.get(*name) && !self.reported.contains(*name)
-            });
+            let objects = &schema::unexplained(&self.daemon, &expected, &actual) - &self.reported;
             if objects.is_empty() || is_late {
-                for name in objects {
+                for name in &objects {
                     let [expected, actual] = [&expected, &actual]
                         .map(|side| side.get(name).map_or("nothing", String::as_str));
                     let what =

@@ -104,8 +104,7 @@ impl TransactionService for Service {
         let content: Result<_, _> =
             request.content.into_iter().map(PublishedColumn::try_from).collect();
         let content = content.map_err(malformed)?;
-        let relation_info =
-            request.relation.map(|relation| RelationInfo { relation, content, is_read: false });
+        let relation_info = request.relation.map(|relation| RelationInfo::new(relation, content));
         respond(
             self.leader()?
                 .table(SourceTabletId(request.stream), &request.name, columns, relation_info)

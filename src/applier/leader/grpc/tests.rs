@@ -236,6 +236,9 @@ async fn requests_and_responses_round_trip() {
     for (relation, version) in [(None, 2), (Some(7), 7)] {
         let relation_info = relation.map(|relation| RelationInfo {
             is_read: false,
+            is_reported: false,
+            is_key_sent: false,
+            passed_drops: Default::default(),
             relation,
             content: created_slot().tables.swap_remove(0).columns,
         });

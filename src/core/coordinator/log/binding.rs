@@ -8,10 +8,13 @@
 
 use super::Labels;
 use crate::definition::TableDefinition;
-use crate::record::{Column, OpId, SourceTabletId, TableId, TableSchema};
+use crate::record::{Column, HybridTime, OpId, SourceTabletId, TableId, TableSchema};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+
+/// PostgreSQL's limit on a table's attribute numbers.
+const ATTRIBUTES_MAX: i16 = 1600;
 
 /// The value of a column in the rows that were written without it.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
@@ -22,6 +25,26 @@ pub struct Fill {
     pub sql_type: String,
     /// The value's text form.
     pub value: String,
+}
+
+/// A name that has passed from one column to another.
+#[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
+pub struct ReusedName {
+    pub name: String,
+    /// The last version of the table's columns in which it has its former meaning.
+    pub through_version: u32,
+    /// The replica's name for the column that it meant.
+    pub column: String,
+}
+
+/// The key with which a stream writes, if that is no longer the one of its copy.
+#[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
+pub struct ChangedKey {
+    pub stream: SourceTabletId,
+    /// The base of that copy. A later copy has its own key.
+    pub base: HybridTime,
+    /// The replica's names, in the order of the source's columns.
+    pub columns: Vec<String>,
 }
 
 /// How the sources' rows of one table map to the replica's table.
@@ -35,10 +58,13 @@ pub struct Bindings {
     pub source_names: BTreeMap<SourceTabletId, String>,
     /// The replica's name for each other name that a column has had.
     pub aliases: BTreeMap<String, String>,
+    /// Oldest first. These take precedence over the aliases.
+    pub reused: Vec<ReusedName>,
     /// By the replica's name of the column.
     pub fills: BTreeMap<String, Fill>,
     /// Set if a label that its columns use was renamed since its last copy.
     pub labels: Option<Labels>,
+    pub key: Option<ChangedKey>,
 }
 
 impl Bindings {
@@ -53,12 +79,27 @@ impl Bindings {
         self.aliases.get(name).map_or(name, String::as_str)
     }
 
-    /// Returns the columns that rows with these source columns lack, with their values.
+    /// Like [`Self::column`], for rows that were written with a version of the table's columns.
+    #[must_use]
+    pub fn column_in<'a>(&'a self, version: u32, name: &'a str) -> &'a str {
+        let mut reused = self.reused.iter();
+        let former = reused.find(|former| former.name == name && version <= former.through_version);
+        former.map_or_else(|| self.column(name), |former| &former.column)
+    }
+
+    /// Returns how many of the table's versions cannot describe new rows.
+    pub(crate) fn outdated_versions(&self) -> u32 {
+        self.reused.last().map_or(0, |former| former.through_version)
+    }
+
+    /// Returns the columns that the rows of a source's schema lack, with their values.
     pub fn missing_from<'a>(
         &'a self,
-        columns: &'a [Column],
+        schema: &'a TableSchema,
     ) -> impl Iterator<Item = (&'a String, &'a Fill)> {
-        let has = |name: &str| columns.iter().any(|column| self.column(&column.name) == name);
+        let has = |name: &str| {
+            schema.columns.iter().any(|column| self.column_in(schema.version, &column.name) == name)
+        };
         self.fills.iter().filter(move |(name, _)| !has(name))
     }
 
@@ -66,8 +107,11 @@ impl Bindings {
     /// its own.
     #[must_use]
     pub fn bind(&self, schema: &TableSchema) -> TableSchema {
-        let own = schema.columns.iter().map(|column| self.bind_column(column));
-        let filled = self.missing_from(&schema.columns).map(|(name, fill)| Column {
+        let own = schema.columns.iter().map(|column| Column {
+            name: self.column_in(schema.version, &column.name).to_owned(),
+            ..column.clone()
+        });
+        let filled = self.missing_from(schema).map(|(name, fill)| Column {
             name: name.clone(),
             type_name: fill.type_name.clone(),
             key: false,
@@ -81,13 +125,9 @@ impl Bindings {
         let mut bound = definition.clone();
         bound.name.clone_from(&self.name);
         for defined in &mut bound.columns {
-            defined.column = self.bind_column(&defined.column);
+            defined.column.name = self.column(&defined.column.name).to_owned();
         }
         bound
-    }
-
-    fn bind_column(&self, column: &Column) -> Column {
-        Column { name: self.column(&column.name).to_owned(), ..column.clone() }
     }
 
     pub(crate) fn binds_columns(&self) -> bool {
@@ -97,7 +137,11 @@ impl Bindings {
     /// Gives the replica's column another name, and makes its current one an alias.
     pub(crate) fn rename_column(&mut self, from: &str, to: &str) {
         self.aliases.remove(to);
-        for target in self.aliases.values_mut().filter(|target| *target == from) {
+        let reused = self.reused.iter_mut().map(|former| &mut former.column);
+        let key = self.key.iter_mut().flat_map(|key| &mut key.columns);
+        for target in
+            self.aliases.values_mut().chain(reused).chain(key).filter(|target| *target == from)
+        {
             to.clone_into(target);
         }
         self.aliases.insert(from.to_owned(), to.to_owned());
@@ -154,6 +198,20 @@ pub enum Step {
     DeleteRows {
         stream: SourceTabletId,
     },
+    /// Renames a column whose name another one needs, if the replica has it.
+    SetColumnAside {
+        from: String,
+        to: String,
+    },
+    /// The rows until the end of the hold may have other keys before [`Bindings::key`].
+    ChangeKey,
+    /// These streams' copies, which the same entry makes visible, have only keys. Their rows stay, and all
+    /// others are deleted.
+    KeepKeys {
+        streams: Vec<SourceTabletId>,
+        /// The names of the key's columns, in order.
+        key: Vec<String>,
+    },
 }
 
 impl fmt::Display for Step {
@@ -161,10 +219,13 @@ impl fmt::Display for Step {
         match self {
             Self::RenameTable { from, to, .. } => write!(f, "rename table {from} to {to}"),
             Self::RenameColumn { from, to } => write!(f, "rename column {from} to {to}"),
+            Self::SetColumnAside { from, .. } => write!(f, "free the name of column {from}"),
+            Self::ChangeKey => write!(f, "change the key"),
             Self::AddColumn { name, .. } => write!(f, "add column {name} with a default"),
             Self::AddNullColumn { name, .. } => write!(f, "add column {name}"),
             Self::Upsert { .. } => write!(f, "replace one server's rows by their keys"),
             Self::DeleteRows { .. } => write!(f, "delete the rows of a server that has dropped it"),
+            Self::KeepKeys { .. } => write!(f, "delete the rows that no other server has"),
             Self::RenameLabel { type_name, from, to, .. } => {
                 write!(f, "rename label {from} of {type_name} to {to}")
             }
@@ -184,15 +245,21 @@ pub struct Alteration {
 /// last reading of the catalog.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct ColumnHistory {
-    /// Rows up to this position may predate the last change. The next three fields describe all
+    /// Rows up to this position may predate the last change. The next five fields describe all
     /// changes that the stream had not passed when that one was read.
     pub until: OpId,
     /// The highest attribute number before those changes.
     pub highest_before: i16,
     /// Whether they added or renamed a column.
     pub has_new_names: bool,
-    /// Whether they dropped a column, so that a position in a row does not identify one.
-    pub has_drops: bool,
+    /// Whether they changed the key.
+    pub has_new_key: bool,
+    /// The attribute numbers of the columns that they dropped.
+    pub dropped: BTreeSet<i16>,
+    /// Whether a name does not identify a column among them, so that rows are attributed by number.
+    pub is_numbered: bool,
+    /// The stream's notes about dropped columns, by attribute number. `None` if a column has several.
+    pub drop_notes: BTreeMap<i16, Option<DropNote>>,
     /// The names that uncommitted transactions have sent, and that no reading has shown.
     pub unexplained: BTreeSet<String>,
     /// The attribute numbers of new columns that no [`Step`] has added.
@@ -200,9 +267,39 @@ pub struct ColumnHistory {
     /// Whether the table got a new file that was assumed to have the same rows. A note about a
     /// rewrite counts only then, so that a forged or rolled-back one causes no copy.
     pub has_new_file: bool,
-    /// Set while the part is copied without the other servers' parts. Any other request for its copy
-    /// clears it.
+    /// Set while the part is copied without the other servers' parts, or without its values. Any other
+    /// request for its copy clears it.
     pub upsert: Option<KeptKeys>,
+}
+
+/// A stream's note that a transaction has dropped a column.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
+pub struct DropNote {
+    /// The table's OID.
+    pub relation: u32,
+    pub number: i16,
+    /// Whether the column had a default, or was generated.
+    pub had_expression: bool,
+    /// Where the transaction ends in the WAL, once it has.
+    pub end: u64,
+}
+
+impl DropNote {
+    /// Parses a table's OID, an attribute number and a Boolean.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut words = text.split(' ');
+        Some(Self {
+            relation: words.next()?.parse().ok()?,
+            number: words
+                .next()?
+                .parse()
+                .ok()
+                .filter(|number| (1..=ATTRIBUTES_MAX).contains(number))?,
+            had_expression: words.next()? != "f",
+            end: 0,
+        })
+    }
 }
 
 /// How well it is known that a part's next copy has the keys that the stream has sent.
@@ -211,6 +308,8 @@ pub enum KeptKeys {
     /// The catalog allows it, but the note about the rewrite has not arrived.
     AwaitingNote,
     Proved,
+    /// Its rows are unchanged, and the copy has nothing but their keys.
+    OnlyKeys,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]

@@ -14,7 +14,10 @@ mod published;
 mod scope;
 mod traces;
 
-pub use binding::{Alteration, BindingItem, Bindings, ColumnHistory, Fill, KeptKeys, Step};
+pub use binding::{
+    Alteration, BindingItem, Bindings, ChangedKey, ColumnHistory, DropNote, Fill, KeptKeys,
+    ReusedName, Step,
+};
 pub use cdc::{Adoption, CdcItem, Dispute};
 pub use distribution::Distribution;
 pub use entry::{
@@ -26,7 +29,9 @@ pub use hold::{Awaited, HoldItem, RemovalItem};
 pub use incident::IncidentItem;
 pub use labels::{Labels, Shape};
 pub use local::LocalItem;
-pub use published::{ColumnDetails, OldValue, PublishedColumn, PublishedTable, RelationInfo};
+pub use published::{
+    ColumnDetails, OldValue, PassedDrops, PublishedColumn, PublishedTable, RelationInfo,
+};
 pub(crate) use scope::REWRITTEN;
 pub use scope::{GENERATED, KEY, NAMES, NOW, RENAMES, Scope};
 pub use traces::Traces;

@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// How the part [`super::NOW`] of a scope begins. It is neither the first nor the last.
+const NOW_PART: &str = ",now:";
+
 /// A column as the source's catalog describes it.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct PublishedColumn {
@@ -67,6 +70,17 @@ impl PublishedTable {
     #[must_use]
     pub fn as_logged(&self) -> Self {
         Self { scope: String::new(), is_new: false, details: None, ..self.clone() }
+    }
+
+    /// Whether the log's scope of this table says the same as its own. The log does not store which
+    /// transactions were running, and they matter only while it waits for [some](super::Scope::stored_successor).
+    #[must_use]
+    pub fn has_scope(&self, logged: &str) -> bool {
+        if logged == self.scope {
+            return true;
+        }
+        let Some((before, rest)) = self.scope.split_once(NOW_PART) else { return false };
+        rest.find(',').is_some_and(|end| logged.strip_prefix(before) == Some(&rest[end..]))
     }
 
     /// Returns what the log stores for `newer` if the existing rows stay. A dropped column is
@@ -136,6 +150,35 @@ pub struct RelationInfo {
     pub content: Vec<PublishedColumn>,
     /// Whether the publication was reported after the changes' transaction had committed.
     pub is_read: bool,
+    /// Whether such a report had been made before the stream arrived here, so that it need not wait for one.
+    pub is_reported: bool,
+    /// Whether the stream says which columns are the key. Otherwise the catalog does, which may be ahead.
+    pub is_key_sent: bool,
+    pub passed_drops: PassedDrops,
+}
+
+impl RelationInfo {
+    /// For a stream that knows nothing about migrations.
+    #[must_use]
+    pub fn new(relation: u32, content: Vec<PublishedColumn>) -> Self {
+        Self {
+            relation,
+            content,
+            is_read: false,
+            is_reported: false,
+            is_key_sent: false,
+            passed_drops: PassedDrops::default(),
+        }
+    }
+}
+
+/// Says which of a table's [`super::DropNote`]s precede a place in its stream.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct PassedDrops {
+    /// Those of the transactions that end at or before this position in the WAL.
+    pub through: u64,
+    /// Those for these attribute numbers, which the transaction leader has not received yet.
+    pub unreported: Vec<i16>,
 }
 
 #[cfg(test)]
@@ -144,6 +187,20 @@ mod tests {
 
     fn column(number: i16, name: &str, type_id: u32, filled: bool) -> PublishedColumn {
         PublishedColumn { number, name: name.into(), type_id, filled }
+    }
+
+    #[test]
+    fn running_transactions_are_no_change_of_a_scope() {
+        let scope = |parts: &str| format!("#1 t 7/5:eabcd,renames:0{parts},key:1 2:2 ");
+        let table = PublishedTable {
+            scope: scope(&format!(",{}:8.9", super::super::NOW)),
+            ..PublishedTable::default()
+        };
+        assert!(table.has_scope(&scope("")));
+        assert!(
+            !table.has_scope(&scope(",open:8"))
+                && !table.has_scope(&scope("").replace("2:2", "2:3"))
+        );
     }
 
     #[test]

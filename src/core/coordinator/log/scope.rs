@@ -185,6 +185,14 @@ impl<'a> Scope<'a> {
         Scope { types: &types, ..*self }.to_string()
     }
 
+    /// Returns this scope with the key of `newer`.
+    pub(crate) fn rekeyed_as(&self, newer: &Self) -> String {
+        let key = format!("{KEY}:{}", newer.part(KEY).unwrap_or_default());
+        let is_key = |part: &str| part.split_once(':').is_some_and(|(id, _)| id == KEY);
+        let parts = self.types.split(',').map(|part| if is_key(part) { &key } else { part });
+        Scope { types: &Vec::from_iter(parts).join(","), ..*self }.to_string()
+    }
+
     /// Returns the OID of the table's schema.
     pub(crate) fn namespace(&self) -> Option<&'a str> {
         self.traces().namespace

@@ -4,11 +4,15 @@
 //! A reading of the catalog may be ahead of the stream. So readers are held from the entry that
 //! alters a table until the stream has passed that reading, and get the change with its rows.
 
-use super::Coordinator;
-use super::column_changes::{ColumnChange, KnownColumns, Reason, SentColumns};
+use super::attribution::newly_dropped;
+use super::column_changes::{ColumnChange, Reason};
+use super::replacing::was_visible;
+use super::reused_names::FreedNames;
+use super::{Coordinator, Settings};
 use crate::coordinator::Awaited;
 use crate::coordinator::log::{
-    Alteration, BindingItem, Bindings, ColumnHistory, Item, PublishedColumn, PublishedTable, Scope,
+    Alteration, BindingItem, Bindings, ColumnHistory, CopyState, Item, PublishedColumn,
+    PublishedTable, Scope, Step,
 };
 use crate::coordinator::state::{State, TableCopy};
 use crate::record::{HybridTime, OpId, SourceTabletId, TableId};
@@ -24,7 +28,7 @@ pub(super) fn all_parts<'a>(
 }
 
 /// Returns a part's columns without the dropped ones.
-fn live_columns<'a>(
+pub(super) fn live_columns<'a>(
     state: &'a State,
     stream: SourceTabletId,
     copy: &'a TableCopy,
@@ -65,6 +69,8 @@ pub(super) struct Changes {
     pub(super) alterations: Vec<Alteration>,
     /// What is logged with them, under the tables' new names.
     pub(super) items: Vec<Item>,
+    /// The tables for which readers are held, besides those with steps.
+    pub(super) held: Vec<String>,
 }
 
 impl Changes {
@@ -88,6 +94,13 @@ impl Coordinator {
 
     /// Returns a stream's part of a table, if the replica has all its rows, and keeps them.
     pub(super) fn settled_part(&self, stream: SourceTabletId, table: &str) -> Option<&TableCopy> {
+        self.followed_part(stream, table)
+            .filter(|copy| self.alters_in_place() && copy.is_complete())
+    }
+
+    /// Like [`Self::settled_part`], but its rows may still be on their way.
+    pub(super) fn followed_part(&self, stream: SourceTabletId, table: &str) -> Option<&TableCopy> {
+        let Settings { follows_schema, holds, read_directly, .. } = self.settings;
         let state = self.state();
         let has_joined = state.stream(stream).is_some_and(|record| record.joining.is_none());
         let scope = Scope::parse(state.scope(stream, table));
@@ -95,7 +108,21 @@ impl Coordinator {
             && scope.distribution().is_none()
             && scope.highest_column().is_some();
         let copy = state.table_copy(stream, table)?;
-        (self.alters_in_place() && has_joined && is_plain && copy.is_complete()).then_some(copy)
+        let has_begun = copy.state != CopyState::Pending;
+        (follows_schema && holds && read_directly && has_joined && is_plain && has_begun)
+            .then_some(copy)
+    }
+
+    /// Returns the replica's names for the key columns in a version of a table.
+    pub(super) fn bound_key(&self, table: TableId, version: u32) -> Option<Vec<&str>> {
+        let logged = self.state().tables.get(table)?;
+        let bindings = self.state().bound.get(&logged.name);
+        let key =
+            logged.columns(version)?.iter().filter(|column| column.key).map(|column| &*column.name);
+        Some(
+            key.map(|name| bindings.map_or(name, |bindings| bindings.column_in(version, name)))
+                .collect(),
+        )
     }
 
     /// Returns the replica's name for a source's column.
@@ -110,17 +137,22 @@ impl Coordinator {
             return pending.clone();
         }
         let scope = Scope::parse(state.scope(stream, table));
-        let known = state.column_history(stream, table).cloned().unwrap_or_default();
+        let mut known = state.column_history(stream, table).cloned().unwrap_or_default();
+        let dropped = scope.dropped_columns();
+        known.drop_notes.retain(|number, _| !dropped.contains(number));
         ColumnHistory {
             highest_before: scope.highest_column().unwrap_or_default(),
             has_new_names: false,
-            has_drops: false,
+            has_new_key: false,
+            dropped: BTreeSet::new(),
+            is_numbered: false,
             ..known
         }
     }
 
     pub(super) fn log_changes(&mut self, now: HybridTime, changes: Changes) {
-        let Changes { dropped, alterations, items } = changes;
+        let Changes { dropped, alterations, items, held } = changes;
+        held.into_iter().for_each(|table| self.log.hold_for(now, Awaited::Table(table)));
         if alterations.is_empty() {
             items.into_iter().for_each(|item| self.log.add(now, item));
             return;
@@ -179,13 +211,15 @@ impl Coordinator {
         let state = self.state();
         let name = &*table.name;
         let known_scope = state.scope(stream, name);
-        if known_scope == table.scope {
+        if table.has_scope(known_scope) {
             return Ok(());
         }
-        let Some(copy) = self.settled_part(stream, name) else {
+        let Some(copy) = self.followed_part(stream, name) else {
             return Ok(());
         };
-        let known_scope = Scope::parse(known_scope);
+        let dropped = newly_dropped(known_scope, table);
+        let rekeyed = self.rekeyed_scope(stream, table);
+        let known_scope = Scope::parse(rekeyed.as_deref().unwrap_or(known_scope));
         let scope = Scope::parse(&table.scope);
         let is_comparable = copy.published.relation == table.relation
             && table.details.is_some()
@@ -195,44 +229,103 @@ impl Coordinator {
         if !is_comparable {
             return Ok(());
         }
-        let Some((id, _)) = state.tables.find(name) else {
-            return Ok(());
-        };
-
         let others = OtherColumns::of(state, stream, name);
-        let history = self.current_history(stream, name);
         let change = ColumnChange {
             known: &copy.published.columns,
             known_scope,
             table,
             other_live: &others.live,
             other_known: &others.known,
-            history: &history,
+            history: &self.current_history(stream, name),
         };
+        // The staging store matches a copy's rows with later changes by their contents and their columns' names.
+        let has_key = scope.key().is_some_and(|key| !key.is_empty());
+        if self.settled_part(stream, name).is_none()
+            && !(has_key && change.renamed().next().is_none())
+        {
+            return Ok(());
+        }
+        self.follow_change((stream, flushed), change, &dropped, rekeyed.is_some(), changes)
+    }
+
+    fn follow_change(
+        &self,
+        (stream, flushed): (SourceTabletId, OpId),
+        change: ColumnChange<'_>,
+        dropped: &BTreeSet<i16>,
+        has_new_key: bool,
+        changes: &mut Changes,
+    ) -> Result<(), Reason> {
+        let state = self.state();
+        let name = &*change.table.name;
+        let Some((id, logged)) = state.tables.find(name) else { return Ok(()) };
+        let mut history = change.history.clone();
+        history.has_new_names |= change.has_new_names();
+        history.dropped.extend(dropped);
+        history.has_new_key |= has_new_key;
+        let can_number =
+            self.settled_part(stream, name).is_some() && change.can_number(&history.dropped);
+        if history.is_numbered && !can_number {
+            return Err("its columns changed several times in a row".into());
+        }
+
         let before = bindings_of(state, name);
         let mut bindings = before.clone();
-        let (steps, unadded) = change.follow(&mut bindings)?;
+        // Another server's rows from before its own migration would still use a name as it was.
+        let are_others_current = all_parts(state, name).all(|(other, copy)| {
+            other == stream || copy.is_complete() && state.pending_history(other, name).is_none()
+        });
+        let mut freed = FreedNames::default();
+        if can_number && are_others_current {
+            freed = FreedNames::free(&change, &mut bindings, logged.last_version(), flushed);
+        }
+        history.is_numbered |=
+            !freed.is_empty() || can_number && history.has_new_names && !history.dropped.is_empty();
+
+        let mut known = change.known.to_vec();
+        freed.rename(&mut known);
+        let other_known = &change.other_known.iter().map(|known| freed.name_of(known)).collect();
+        let remaining = ColumnChange { known: &known, other_known, history: &history, ..change };
+        let (steps, unadded) = remaining.follow(&mut bindings)?;
+        let mut steps = [freed.steps.clone(), steps].concat();
+        if has_new_key {
+            bindings.key = self.changed_key(stream, change.table, &bindings);
+            steps.push(Step::ChangeKey);
+            changes.items.push(Item::Scoped {
+                stream,
+                table: name.to_owned(),
+                scope: change.known_scope.to_string(),
+            });
+        }
+        // The first copy of a table gives it its columns.
+        if state.safe.is_none() || !all_parts(state, name).any(|(_, copy)| was_visible(copy)) {
+            steps.clear();
+        }
+
         if bindings != before || !steps.is_empty() {
             changes.alterations.push(Alteration { table: id, steps, bindings });
         }
-        if change.has_new_names() || change.has_drops() {
-            let history = ColumnHistory {
-                until: flushed,
-                has_new_names: history.has_new_names || change.has_new_names(),
-                has_drops: history.has_drops || change.has_drops(),
-                unexplained: BTreeSet::new(),
-                unadded,
-                ..history.clone()
-            };
+        if change.has_new_names() || has_new_key || !dropped.is_empty() {
+            if history.is_numbered {
+                changes.held.push(name.to_owned());
+            }
+            let history =
+                ColumnHistory { until: flushed, unexplained: BTreeSet::new(), unadded, ..history };
             changes.items.push(Item::Binding(BindingItem::History {
                 stream,
                 table: name.to_owned(),
                 history,
             }));
         }
-        let described = copy.published.succeeded_by(table);
-        if described != copy.published {
-            changes.items.push(Item::Published { stream, table: described });
+        for (part, copy) in all_parts(state, name) {
+            let mut described = copy.published.clone();
+            freed.rename(&mut described.columns);
+            if part == stream {
+                described = described.succeeded_by(change.table);
+            }
+            if described != copy.published {
+                changes.items.push(Item::Published { stream: part, table: described });
+            }
         }
         Ok(())
     }
@@ -291,78 +384,18 @@ impl Coordinator {
         let Some((bindings, (id, _))) = bindings.zip(state.tables.find(table)) else { return };
         let bindings =
             Bindings { aliases: BTreeMap::new(), fills: BTreeMap::new(), ..bindings.clone() };
-        let requests =
-            all_parts(state, table).filter(|(_, copy)| copy.is_complete()).map(|(stream, copy)| {
-                Item::CopyAsked { stream, table: table.to_owned(), after: copy.after }
+        let requests = all_parts(state, table)
+            .filter(|(stream, copy)| {
+                copy.state != CopyState::Pending || state.copies_only_keys(*stream, table)
+            })
+            .map(|(stream, copy)| Item::CopyAsked {
+                stream,
+                table: table.to_owned(),
+                after: copy.after,
             });
         let items = requests.collect();
         self.copy_reasons.note(table, "a name that its rows use now means another column");
         self.log.hold_for(now, Awaited::Table(table.to_owned()));
         self.log_changes(now, Changes { items, ..Changes::of_bindings(id, bindings) });
-    }
-
-    /// Examines the columns with which a stream is about to send a table's rows. Returns whether
-    /// their values can be attributed to the replica's columns.
-    pub(super) fn attribute_columns(
-        &mut self,
-        now: HybridTime,
-        stream: SourceTabletId,
-        (id, version): (TableId, u32),
-        is_read: bool,
-    ) -> bool {
-        let state = self.state();
-        let Some(logged) = state.tables.get(id) else { return true };
-        let table = &*logged.name;
-        let Some((copy, sent)) = state.table_copy(stream, table).zip(logged.columns(version))
-        else {
-            return true;
-        };
-        if copy.published.columns.is_empty() {
-            return true;
-        }
-        let mut history = self.current_history(stream, table);
-        let mut bindings = bindings_of(state, table);
-        let live: Vec<i16> =
-            live_columns(state, stream, copy).map(|column| column.number).collect();
-        let known = KnownColumns {
-            known: &copy.published.columns,
-            live: &live,
-            bindings: &bindings,
-            other_known: &OtherColumns::of(state, stream, table).known,
-            pending: state.pending_history(stream, table),
-        };
-        match known.classify(sent, is_read) {
-            SentColumns::Known => {}
-            SentColumns::Ambiguous => return false,
-            SentColumns::Aliases(aliases) => {
-                bindings.aliases.extend(aliases);
-                self.log_changes(now, Changes::of_bindings(id, bindings));
-            }
-            // The replica gets these columns with their rows, so their names are no longer free.
-            SentColumns::Unexplained(names) if is_read || history.has_drops => {
-                let mut described = copy.published.clone();
-                for name in names {
-                    if described.columns.iter().all(|known| known.name != name) {
-                        described.columns.push(PublishedColumn {
-                            number: 0,
-                            name,
-                            type_id: 0,
-                            filled: false,
-                        });
-                    }
-                }
-                if described != copy.published {
-                    self.log.add(now, Item::Published { stream, table: described });
-                }
-            }
-            SentColumns::Unexplained(names) => {
-                history.unexplained.extend(names);
-                if state.column_history(stream, table) != Some(&history) {
-                    let item = BindingItem::History { stream, table: table.to_owned(), history };
-                    self.log.add(now, Item::Binding(item));
-                }
-            }
-        }
-        true
     }
 }

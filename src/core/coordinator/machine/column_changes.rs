@@ -2,23 +2,36 @@
 //! and which [`Step`]s then lead there.
 //!
 //! The catalog is read now and then, so it shows the sum of several migrations, and the stream may
-//! carry rows from between them. Whenever those rows could be attributed to the wrong column, the
-//! table is copied.
+//! carry rows from between them. If their names could mean another column, and
+//! `attribution` cannot find their attribute numbers either, the table is copied.
 
 use crate::coordinator::log::{
     Bindings, ColumnDetails, ColumnHistory, Fill, OldValue, PublishedColumn, PublishedTable, Scope,
     Step,
 };
-use crate::record::Column;
 use std::collections::BTreeSet;
 
 /// The OIDs of `text` and `varchar`, whose values are stored and printed alike.
 const STRING_TYPES: [u32; 2] = [25, 1043];
 
+/// The OIDs of the other types between which a column changes without a rewrite, and that read each other's
+/// text: `timestamp` and `timestamptz` in UTC, `cidr` to `inet`, and `bit` to `varbit`. `xml` is not
+/// one of them, because its output omits the declaration that it stores.
+const COERCIBLE_TYPES: [(u32, u32); 4] = [(1114, 1184), (1184, 1114), (650, 869), (1560, 1562)];
+const FIRST_USER_OID: u32 = 16384;
+
+/// Whether a change of type that needed no rewrite has kept the values. A user's type is then stored
+/// like a string, as `citext` is.
+fn is_coercible(before: u32, now: u32) -> bool {
+    COERCIBLE_TYPES.contains(&(before, now))
+        || STRING_TYPES.contains(&before.min(now)) && before.max(now) >= FIRST_USER_OID
+}
+
 /// Why the existing rows cannot be kept.
 pub(super) type Reason = String;
 
 /// One server's table in two readings of its catalog.
+#[derive(Clone, Copy)]
 pub(super) struct ColumnChange<'a> {
     /// The earlier columns, followed by dropped ones whose values the replica may still have.
     pub(super) known: &'a [PublishedColumn],
@@ -32,7 +45,7 @@ pub(super) struct ColumnChange<'a> {
 }
 
 impl ColumnChange<'_> {
-    fn known(&self, number: i16) -> Option<&PublishedColumn> {
+    pub(super) fn known(&self, number: i16) -> Option<&PublishedColumn> {
         self.known.iter().find(|known| known.number == number)
     }
 
@@ -40,7 +53,7 @@ impl ColumnChange<'_> {
         self.known_scope.highest_column().unwrap_or_default()
     }
 
-    fn added(&self) -> impl Iterator<Item = &PublishedColumn> {
+    pub(super) fn added(&self) -> impl Iterator<Item = &PublishedColumn> {
         let highest = self.highest_before();
         let is_new = move |column: &&PublishedColumn| {
             column.number > highest || self.known(column.number).is_none()
@@ -49,7 +62,7 @@ impl ColumnChange<'_> {
     }
 
     /// Returns the old and the new name of each renamed column.
-    fn renamed(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub(super) fn renamed(&self) -> impl Iterator<Item = (&str, &str)> {
         self.table.columns.iter().filter_map(|column| {
             let known = self.known(column.number).filter(|known| known.name != column.name)?;
             Some((&*known.name, &*column.name))
@@ -82,8 +95,12 @@ impl ColumnChange<'_> {
         self.added().next().is_some() || self.renamed().next().is_some()
     }
 
-    pub(super) fn has_drops(&self) -> bool {
-        self.dropped().next().is_some() || self.has_unseen_column()
+    /// Whether the attribute numbers of all rows since the earlier reading are known. `dropped` has the
+    /// columns that such rows may or may not contain.
+    pub(super) fn can_number(&self, dropped: &BTreeSet<i16>) -> bool {
+        let has_notes = self.known_scope.has_notes(&Scope::parse(&self.table.scope));
+        self.history.unexplained.is_empty()
+            && dropped.iter().all(|number| has_notes && !self.known_scope.is_generated(*number))
     }
 
     fn is_null_in_old_rows(&self, number: i16) -> bool {
@@ -97,12 +114,23 @@ impl ColumnChange<'_> {
         bindings: &mut Bindings,
     ) -> Result<(Vec<Step>, BTreeSet<i16>), Reason> {
         self.check_types()?;
-        self.check_attributable(bindings)?;
+        if !self.history.is_numbered {
+            self.check_attributable(bindings)?;
+        }
         let mut steps = Vec::new();
+        let mut unadded = self.history.unadded.clone();
+        // The replica may not have a column yet that is renamed soon after it was added.
+        let is_renamed = |number: &i16| {
+            self.known(*number)
+                .is_some_and(|known| self.renamed().any(|(from, _)| from == known.name))
+        };
+        if unadded.iter().any(is_renamed) {
+            let earlier = std::mem::take(&mut unadded).into_iter();
+            steps.extend(earlier.filter_map(|number| self.add_null(bindings, self.known, number)));
+        }
         for (from, to) in self.renamed() {
             steps.extend(self.rename(bindings, from, to)?);
         }
-        let mut unadded = self.history.unadded.clone();
         let scope = Scope::parse(&self.table.scope);
         for column in self.added() {
             let step = self.add(bindings, column)?;
@@ -113,15 +141,23 @@ impl ColumnChange<'_> {
             // An ordinary ADD COLUMN would give the old rows the default of the column's domain.
             if step.is_some() || is_null && scope.base_type(column.number).is_some() {
                 let earlier = std::mem::take(&mut unadded).into_iter();
-                steps.extend(earlier.filter_map(|number| self.add_null(bindings, number)));
+                steps.extend(
+                    earlier
+                        .filter_map(|number| self.add_null(bindings, &self.table.columns, number)),
+                );
                 steps.extend(step);
             }
         }
         Ok((steps, unadded))
     }
 
-    fn add_null(&self, bindings: &Bindings, number: i16) -> Option<Step> {
-        let column = self.table.columns.iter().find(|column| column.number == number)?;
+    fn add_null(
+        &self,
+        bindings: &Bindings,
+        names: &[PublishedColumn],
+        number: i16,
+    ) -> Option<Step> {
+        let column = names.iter().find(|column| column.number == number)?;
         let sql_type = self.table.details_of(number)?.sql_type.clone();
         Some(Step::AddNullColumn { name: bindings.column(&column.name).to_owned(), sql_type })
     }
@@ -133,7 +169,11 @@ impl ColumnChange<'_> {
             let before = self.known_scope.base_type(known.number).unwrap_or(known.type_id);
             let now = scope.base_type(column.number).unwrap_or(column.type_id);
             let is_string = STRING_TYPES.contains(&before) && STRING_TYPES.contains(&now);
-            if known.type_id != column.type_id && before != now && !is_string {
+            // The text or the equality of these values may change, so they must not be in a key. A row without
+            // a key is found by its values in the replica's types, one version of the columns at a time.
+            let is_plain_value = scope.key().is_some_and(|key| !key.contains(&column.number));
+            let is_kept = before == now || is_string || is_plain_value && is_coercible(before, now);
+            if known.type_id != column.type_id && !is_kept {
                 return Err(format!("column {} has another type", column.name));
             }
         }
@@ -243,84 +283,6 @@ impl ColumnChange<'_> {
         let fill = fill.ok_or_else(differs)?;
         bindings.fills.insert(name.clone(), fill.clone());
         Ok(Some(Step::AddColumn { name: name.clone(), fill }))
-    }
-}
-
-/// How the columns that a stream is about to send relate to the last reading of the catalog.
-#[derive(PartialEq, Eq, Debug)]
-pub(super) enum SentColumns {
-    Known,
-    /// They are known columns, and some had these names for a while. Each is paired with the
-    /// replica's name.
-    Aliases(Vec<(String, String)>),
-    /// These names are unknown. A later reading must explain them.
-    Unexplained(Vec<String>),
-    Ambiguous,
-}
-
-/// The last reading of one server's table.
-pub(super) struct KnownColumns<'a> {
-    pub(super) known: &'a [PublishedColumn],
-    pub(super) live: &'a [i16],
-    pub(super) bindings: &'a Bindings,
-    /// The names of the other servers' columns.
-    pub(super) other_known: &'a BTreeSet<&'a str>,
-    /// Set if the rows may predate that reading.
-    pub(super) pending: Option<&'a ColumnHistory>,
-}
-
-impl KnownColumns<'_> {
-    fn number_of(&self, name: &str) -> Option<i16> {
-        let name = self.bindings.column(name);
-        let found = self.known.iter().find(|known| self.bindings.column(&known.name) == name);
-        found.map(|known| known.number).filter(|number| *number > 0)
-    }
-
-    /// `is_read` says that the catalog was read after the rows' transaction had committed.
-    pub(super) fn classify(&self, sent: &[Column], is_read: bool) -> SentColumns {
-        let numbers: Vec<i16> =
-            sent.iter().filter_map(|column| self.number_of(&column.name)).collect();
-        let is_ordered = numbers.is_sorted_by(|one, next| one < next);
-        let has_new_names = self.pending.is_some_and(|history| history.has_new_names);
-        // A column that exists now and existed then cannot be missing.
-        let highest = self.pending.map_or(0, |history| history.highest_before);
-        let highest = highest.max(numbers.last().copied().unwrap_or_default());
-        let mut required = self.live.iter().filter(|number| **number <= highest);
-        let is_complete = !has_new_names || required.all(|number| numbers.contains(number));
-        if numbers.len() == sent.len() && is_ordered && is_complete {
-            return SentColumns::Known;
-        }
-        let has_drops = self.pending.is_some_and(|history| history.has_drops);
-        if is_read && !has_drops {
-            return self.by_position(sent).map_or(SentColumns::Ambiguous, SentColumns::Aliases);
-        }
-        if has_new_names || !is_ordered {
-            return SentColumns::Ambiguous;
-        }
-        let unknown = sent.iter().filter(|column| self.number_of(&column.name).is_none());
-        SentColumns::Unexplained(unknown.map(|column| column.name.clone()).collect())
-    }
-
-    /// While no column is dropped, a row has the first of the current columns.
-    fn by_position(&self, sent: &[Column]) -> Option<Vec<(String, String)>> {
-        let mut aliases = Vec::new();
-        for (index, Column { name, .. }) in sent.iter().enumerate() {
-            let number = self.live.get(index)?;
-            let known = self.known.iter().find(|known| known.number == *number)?;
-            let current = self.bindings.column(&known.name);
-            if self.bindings.column(name) == current {
-                continue;
-            }
-            let is_taken = self.bindings.aliases.contains_key(name)
-                || self.bindings.aliases.values().any(|target| target == name)
-                || self.other_known.contains(&**name)
-                || self.known.iter().any(|known| known.name == *name);
-            if is_taken {
-                return None;
-            }
-            aliases.push((name.clone(), current.to_owned()));
-        }
-        Some(aliases)
     }
 }
 

@@ -23,10 +23,15 @@ impl CopyReasons {
 
     /// Adds why the rows of servers that have not changed the table are copied as well.
     pub(super) fn note_all_servers(&mut self, table: &str, cause: &str) {
-        let addition = format!("it is copied from all servers, because {cause}");
+        self.extend(table, &format!("it is copied from all servers, because {cause}"));
+    }
+
+    /// Adds a clause to a table's reason, unless it has that clause.
+    pub(super) fn extend(&mut self, table: &str, addition: &str) {
         let reason = match self.by_table.get(table) {
+            Some(reason) if reason.contains(addition) => return,
             Some(reason) => format!("{reason}; {addition}"),
-            None => addition,
+            None => addition.to_owned(),
         };
         self.by_table.insert(table.to_owned(), reason);
         if !self.new.iter().any(|new| new == table) {

@@ -65,10 +65,18 @@ impl CopyRequests<'_> {
     pub(super) fn request_all_parts(&mut self, now: HybridTime, table: &str) {
         self.log.hold_for(now, Awaited::Table(table.to_owned()));
         let replaces_all = self.read_directly && !self.log.state().removals.has_source_column;
-        let complete =
-            parts(self.log.state(), table).filter(|(_, copy)| replaces_all && copy.is_complete());
+        if replaces_all {
+            self.request_kept_parts(now, table);
+        }
+    }
+
+    /// Requests copies of all parts of a table whose rows no copy is going to replace.
+    pub(super) fn request_kept_parts(&mut self, now: HybridTime, table: &str) {
+        let state = self.log.state();
+        let kept =
+            parts(state, table).filter(|(record, copy)| state.keeps_rows(record.stream, copy));
         for (stream, after) in
-            complete.map(|(record, copy)| (record.stream, copy.after)).collect::<Vec<_>>()
+            kept.map(|(record, copy)| (record.stream, copy.after)).collect::<Vec<_>>()
         {
             self.request_copy(now, stream, table, after, OldRows::Keep);
         }

@@ -5,11 +5,18 @@ use super::copy_requests::OldRows;
 use super::replacing::ReadyCopy;
 use super::replacing::{parts, was_visible};
 use super::{Coordinator, Promise, distributed};
-use crate::coordinator::log::{CommitOrder, CopyState, Item, PublishedTable, Scope};
+use crate::coordinator::log::{BindingItem, CommitOrder, CopyState, Item, PublishedTable, Scope};
 use crate::coordinator::state::Refused;
 use crate::coordinator::{Awaited, StreamRecord};
 use crate::planted::{Bug, planted};
 use crate::record::{Epoch, HybridTime, OpId, SourceTabletId};
+use std::collections::BTreeMap;
+
+/// Returns the form in which the log stores a table's scope, after the one that it has.
+fn stored_scope(known: &str, table: &PublishedTable) -> String {
+    let stored = Scope::parse(known).stored_successor(&Scope::parse(&table.scope));
+    stored.unwrap_or_else(|| table.scope.clone())
+}
 
 impl Coordinator {
     /// Whether each stream's tables are copied independently. With a common clock they are not (see
@@ -64,13 +71,34 @@ impl Coordinator {
         table: &PublishedTable,
     ) {
         let known = self.state().scope(stream, &table.name);
-        let scope = Scope::parse(known)
-            .stored_successor(&Scope::parse(&table.scope))
-            .unwrap_or_else(|| table.scope.clone());
+        let scope = stored_scope(known, table);
         if known != scope {
             let table = table.name.clone();
             self.log.add(now, Item::Scoped { stream, table, scope });
         }
+    }
+
+    /// Whether a stream's last report of its publication had exactly these tables. A scope changes with its
+    /// table's name and columns.
+    #[must_use]
+    pub fn has_published(&self, stream: SourceTabletId, tables: &[PublishedTable]) -> bool {
+        let state = self.state();
+        let copies = state.copies(stream);
+        let scopes: BTreeMap<u32, &str> = copies
+            .iter()
+            .map(|copy| (copy.published.relation, state.scope(stream, &copy.table)))
+            .collect();
+        let is_logged = |table: &PublishedTable| {
+            scopes.get(&table.relation).is_some_and(|known| *known == stored_scope(known, table))
+        };
+        copies.len() == tables.len() && tables.iter().all(is_logged)
+    }
+
+    /// Whether a copy of one of a stream's tables has been requested, and is not finished.
+    #[must_use]
+    pub fn has_unfinished_copies(&self, stream: SourceTabletId) -> bool {
+        let mut copies = self.state().copies(stream).iter();
+        copies.any(|copy| !matches!(copy.state, CopyState::Done { .. }))
     }
 
     /// Starts copies of these tables, and returns the base of their rows. The snapshot is taken
@@ -112,6 +140,13 @@ impl Coordinator {
         base
     }
 
+    /// Whether the copy that began with this base is still the one that the table waits for.
+    #[must_use]
+    pub fn is_copying(&self, stream: SourceTabletId, table: &str, base: HybridTime) -> bool {
+        let current = self.state().table_copy(stream, table).map(|copy| copy.state);
+        matches!(current, Some(CopyState::Running { base: running, .. }) if running == base)
+    }
+
     /// Records that every row of a table's copy is durable at the replica tablets. Ignored if the
     /// copy has been restarted since.
     ///
@@ -126,8 +161,7 @@ impl Coordinator {
         (base, snapshot, rows): (HybridTime, OpId, u64),
     ) -> Result<Promise<()>, Refused> {
         self.check_puller(stream, puller)?;
-        let current = self.state().table_copy(stream, table).map(|copy| copy.state);
-        if matches!(current, Some(CopyState::Running { base: running, .. }) if running == base) {
+        if self.is_copying(stream, table, base) {
             let state = CopyState::Done { base, snapshot, rows };
             self.log.add(now, Item::Copy { stream, table: table.to_owned(), state });
             self.pullers.flush_heads(&mut self.log, now);
@@ -141,15 +175,16 @@ impl Coordinator {
     pub(super) fn ready_copies(&mut self) -> Vec<ReadyCopy> {
         let live = self.state().streams.iter().filter(|s| !s.left && s.joining.is_none());
         let done = live.flat_map(|s| s.copies.iter().map(move |copy| (s.stream, copy)));
-        let done =
-            done.filter_map(|(stream, copy)| Some((stream, copy.table.clone(), copy.as_ready()?)));
+        let done = done.filter_map(|(stream, copy)| {
+            copy.as_ready().map(|ready| (stream, copy.table.clone(), ready))
+        });
         let mut ready = Vec::new();
         for (stream, table, (base, snapshot)) in done.collect::<Vec<_>>() {
             let mut is_ready = self.blockers.is_decided_upto(self.log.state(), stream, snapshot);
             if planted(Bug::CopyVisibleTooEarly) {
                 is_ready = true;
             }
-            if is_ready {
+            if is_ready && !self.is_unusable_key_copy(stream, &table) {
                 ready.push(ReadyCopy { stream, table, base });
             }
         }
@@ -191,6 +226,7 @@ impl Coordinator {
         if self.state().safe.is_none() && self.first_copies_wait_for_parts() {
             return self.settle(now);
         }
+        self.give_up_key_copies(now);
         let mut ready = self.ready_copies();
         distributed::make_distributed_visible(&mut self.log, now, &mut ready);
         self.give_up_unproved_upserts(now, &ready);
@@ -221,8 +257,10 @@ impl Coordinator {
                 time = time.next();
                 item
             };
-            let upserts = self.upsert_item(parts);
-            let items = parts.iter().map(to_item).chain(upserts);
+            let alterations =
+                [self.upsert_alterations(parts), self.key_copy_alterations(parts)].concat();
+            let altered = (!alterations.is_empty()).then_some(BindingItem::Altered(alterations));
+            let items = parts.iter().map(to_item).chain(altered.map(Item::Binding));
             if self.replacement_rules().replaces_tables() || has_readers && parts.len() > 1 {
                 self.log.add_together(now, items);
             } else {

@@ -1,21 +1,52 @@
 //! A table that one of several servers has dropped.
 //!
-//! Unless the rows record their server, only a copy from the other servers removes that one's rows.
-//! The transaction may have moved them to another table, so readers wait for that copy. If
+//! Unless the rows record their server, the replica needs the other servers' keys to find that one's rows.
+//! The transaction may have moved them to another table, so readers wait for those keys. If
 //! they do record it, the replica deletes them in the transaction that ends the hold.
 
 use super::binding::{Changes, bindings_of};
-use super::copy_requests::OldRows;
 use super::replacing::parts;
 use super::{Coordinator, Promise};
 use crate::coordinator::Awaited;
-use crate::coordinator::log::{Alteration, Step};
+use crate::coordinator::log::{Alteration, CopyState, IncidentItem, Item, Step};
 use crate::coordinator::state::TableEvent;
-use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId};
+use crate::record::{HybridTime, LogPosition, SourceTabletId};
+use std::collections::BTreeSet;
+
+/// What is known about the parts that have left their publications. Not logged: a new leader examines
+/// them again, and assumes that they had rows.
+#[derive(Clone, Debug, Default, Hash, PartialEq)]
+pub(super) struct Departures {
+    /// Those whose servers have said why.
+    examined: BTreeSet<(SourceTabletId, String)>,
+    /// Those of which the replica has no row.
+    empty: BTreeSet<(SourceTabletId, String)>,
+}
 
 impl Coordinator {
-    /// Returns the parts that have left their publications during the current hold, and whose rows
-    /// would be visible beside those of other servers when it ends.
+    /// Must be called before a part that has left its publication is hidden.
+    pub(super) fn note_leaving_part(&mut self, stream: SourceTabletId, table: &str) {
+        let state = self.log.state();
+        let Departures { examined, empty } = &mut self.departures;
+        let is_open = |part: &(SourceTabletId, String)| {
+            (part.0, &*part.1) != (stream, table)
+                && state.incidents.tables.get(part).is_some_and(|incident| incident.is_open)
+        };
+        examined.retain(is_open);
+        empty.retain(is_open);
+        let Some(copy) = state.table_copy(stream, table) else { return };
+        // A stream describes a table before it sends the first change to it.
+        let is_unwritten = copy.relation_version.0 == 0;
+        if is_unwritten
+            && copy.is_complete()
+            && matches!(copy.state, CopyState::Done { rows: 0, .. })
+        {
+            empty.insert((stream, table.to_owned()));
+        }
+    }
+
+    /// Returns the parts that have left their publications during the current hold for an unknown
+    /// reason, and whose rows would be visible beside those of other servers when it ends.
     #[must_use]
     pub fn leftover_parts(&self) -> Vec<(SourceTabletId, String)> {
         let state = self.state();
@@ -23,8 +54,9 @@ impl Coordinator {
             return Vec::new();
         };
         let mut leftover = Vec::new();
-        for ((stream, table), incident) in &state.incidents.tables {
+        for (part @ (stream, table), incident) in &state.incidents.tables {
             let has_left = incident.is_open
+                && !self.departures.examined.contains(part)
                 && incident.position > hold.at
                 && incident.event == TableEvent::Left { was_visible: true };
             let is_left_over = || {
@@ -33,8 +65,7 @@ impl Coordinator {
                         && state.bound.altered_at(table) <= incident.position
                         && parts(state, table).next().is_some()
                 } else {
-                    !state.holds.awaited.contains(&Awaited::Table(table.clone()))
-                        && self.has_removable_rows(table)
+                    self.has_removable_rows(table)
                 }
             };
             if has_left && is_left_over() {
@@ -53,33 +84,73 @@ impl Coordinator {
             && parts(state, table).any(|(_, copy)| copy.visible_at > LogPosition(0))
     }
 
-    /// Records that a server has dropped one of the tables of [`Self::leftover_parts`].
+    /// Records that one of the tables of [`Self::leftover_parts`] still exists, and so keeps its rows.
+    pub fn handle_unpublished_part(&mut self, stream: SourceTabletId, table: &str) -> Promise<()> {
+        self.departures.examined.insert((stream, table.to_owned()));
+        self.log.promise(())
+    }
+
+    /// Records that a server has dropped a table that others still have. Returns whether its rows are gone,
+    /// or leave with the current hold.
     pub fn handle_dropped_part(
         &mut self,
         now: HybridTime,
         stream: SourceTabletId,
         table: &str,
-    ) -> Promise<()> {
-        let state = self.state();
-        if !state.removals.has_source_column {
-            self.copy_remaining_parts(now, table, "one of the servers that share it dropped it");
-        } else if let Some((id, _)) = state.tables.find(table) {
-            let steps = vec![Step::DeleteRows { stream }];
-            let alteration = Alteration { table: id, steps, bindings: bindings_of(state, table) };
-            self.log_changes(now, Changes { alterations: vec![alteration], ..Changes::default() });
+    ) -> Promise<bool> {
+        let part = (stream, table.to_owned());
+        let left = self.state().incidents.tables.get(&part);
+        // The server may have created the table again since it was asked.
+        let Some(left_at) = left.filter(|left| left.event.is_left()).map(|left| left.position)
+        else {
+            return self.log.promise(true);
+        };
+        let mut is_handled = true;
+        if self.state().removals.has_source_column {
+            self.log_deletion(now, stream, table);
+        } else if !self.alters_in_place() || !self.has_removable_rows(table) {
+            is_handled = false;
+        } else if self.departures.empty.contains(&part) {
+            let closed = IncidentItem::TableClosed { stream, table: table.to_owned() };
+            self.log.add(now, Item::Incident(closed));
+        } else if parts(self.state(), table)
+            .any(|(_, copy)| copy.is_complete() && copy.visible_at <= left_at)
+        {
+            self.log.hold_for(now, Awaited::Table(table.to_owned()));
+            self.copy_reasons.note(table, "one of the servers that share it dropped it");
+            self.request_other_keys(now, stream, table);
+        } else if parts(self.state(), table).any(|(_, copy)| !copy.is_complete()) {
+            self.log.hold_for(now, Awaited::Table(table.to_owned()));
         }
+        self.departures.examined.insert(part);
         self.settle(now);
-        self.log.promise(())
+        self.log.promise(is_handled)
+    }
+
+    /// Lets the replica delete the rows that a server has left behind in a table that it dropped. They must
+    /// record their server, or be the table's only ones. Returns the position at which they are gone.
+    pub fn delete_dropped_rows(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        table: &str,
+    ) -> Promise<LogPosition> {
+        self.log_deletion(now, stream, table);
+        self.settle(now);
+        self.log.promise(self.state().bound.altered_at(table))
+    }
+
+    fn log_deletion(&mut self, now: HybridTime, stream: SourceTabletId, table: &str) {
+        let state = self.state();
+        let Some((id, _)) = state.tables.find(table) else { return };
+        let steps = vec![Step::DeleteRows { stream }];
+        let alteration = Alteration { table: id, steps, bindings: bindings_of(state, table) };
+        self.log_changes(now, Changes { alterations: vec![alteration], ..Changes::default() });
     }
 
     pub(super) fn copy_remaining_parts(&mut self, now: HybridTime, table: &str, reason: &str) {
         self.log.hold_for(now, Awaited::Table(table.to_owned()));
         self.copy_reasons.note(table, reason);
-        let complete = parts(self.state(), table).filter(|(_, copy)| copy.is_complete());
-        let complete: Vec<(SourceTabletId, OpId)> =
-            complete.map(|(record, copy)| (record.stream, copy.after)).collect();
-        for (stream, after) in complete {
-            self.copy_requests().request_copy(now, stream, table, after, OldRows::Keep);
-        }
+        self.copy_requests().request_kept_parts(now, table);
     }
 }

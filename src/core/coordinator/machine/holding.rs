@@ -25,12 +25,13 @@ impl Coordinator {
 
     /// Ends the hold once everything that it awaits is visible, or holds have been disabled.
     pub(super) fn end_hold(&mut self, now: HybridTime) {
+        self.check_drop_notes(now);
         let (state, hold) = (self.log.state(), self.log.state().holds.current());
         let is_active = hold.is_some() || !state.holds.awaited.is_empty();
         let is_disabled = !self.settings.holds && hold.is_some_and(|hold| !hold.is_rebuild);
         // The schema sorts last.
         let first = state.still_awaited().next();
-        let awaits_schema = first == Some(&Awaited::Schema);
+        let awaits_schema = first == Some(&Awaited::Schema) && !state.is_drop_undecided();
         let is_over = first.is_none() || awaits_schema && self.schema_hold.is_over(now);
         if is_over || !awaits_schema {
             self.schema_hold.since = None;

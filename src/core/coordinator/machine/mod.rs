@@ -24,6 +24,7 @@
 //! | the log's next entries | `pending_log` |
 //! | actions for the applier, and responses that wait for the log | `output` |
 
+mod attribution;
 mod backlog;
 mod backpressure;
 mod backup_cut;
@@ -44,6 +45,7 @@ mod incidents;
 pub mod invariants;
 mod joining;
 mod joint_commits;
+mod key_copies;
 mod local;
 mod marked_parts;
 mod naming;
@@ -56,10 +58,12 @@ mod promoting;
 mod pulling;
 mod reading;
 mod recopying;
+mod rekeying;
 mod relabeling;
 mod removing;
 mod renaming;
 mod replacing;
+mod reused_names;
 mod rewrites;
 mod schema_hold;
 mod skipping;
@@ -77,12 +81,13 @@ pub use output::{OpenBranchView, Output, Promise, StreamOpening};
 pub use rewrites::{Rewrite, RewriteNote};
 pub use skipping::{SkipResult, dispute_remedies};
 pub use source_positions::SourcePositions;
+pub use tables::PullerTables;
 
 use crate::coordinator::log::{CommitOrder, Entry, TabletMap};
 use crate::coordinator::state::{Refused, State};
 use crate::limits::{APPLY_WINDOW, TRANSACTIONS_HELD};
 use crate::record::codec::CodecError;
-use crate::record::{Epoch, HybridTime, LogPosition, SourceTabletId, TableId, TableSchema};
+use crate::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId, TableId, TableSchema};
 use backpressure::{Backpressure, Laggards};
 use copy_requests::CopyRequests;
 use deciding::Blockers;
@@ -186,10 +191,13 @@ pub struct Coordinator {
     groups: Groups,
     backpressure: Backpressure,
     schema_hold: SchemaHold,
+    departures: dropping::Departures,
     /// When streams recently truncated tables that they do not share.
     truncated_at: BTreeMap<(SourceTabletId, String), HybridTime>,
     /// See [`Self::lost_bindings`].
     lost_bindings: BTreeMap<SourceTabletId, u64>,
+    /// See [`Self::note_pending_copies`].
+    copies_begin_after: BTreeMap<(SourceTabletId, String), OpId>,
     copy_reasons: copy_reasons::CopyReasons,
 }
 
@@ -218,8 +226,10 @@ impl Coordinator {
             blockers: Blockers::default(),
             groups: Groups::default(),
             schema_hold: SchemaHold::default(),
+            departures: dropping::Departures::default(),
             truncated_at: BTreeMap::new(),
             lost_bindings: BTreeMap::new(),
+            copies_begin_after: BTreeMap::new(),
             copy_reasons: copy_reasons::CopyReasons::default(),
         })
     }

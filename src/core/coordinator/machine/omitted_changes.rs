@@ -17,6 +17,21 @@ use crate::coordinator::state::Refused;
 use crate::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId, TableId};
 
 impl Coordinator {
+    /// Records that the requested copies will begin after the server had flushed this position.
+    pub(super) fn note_pending_copies(&mut self, stream: SourceTabletId, flushed: OpId) {
+        let copies = self.log.state().copies(stream).iter();
+        let pending = copies.filter(|copy| copy.state == CopyState::Pending);
+        self.copies_begin_after.extend(pending.map(|copy| ((stream, copy.table.clone()), flushed)));
+    }
+
+    /// Returns a position up to which a finished copy contains all commits. That of its snapshot is only
+    /// an upper bound, because commits do not become visible in their order.
+    fn copied_through(&self, stream: SourceTabletId, table: &str) -> OpId {
+        let requested = self.state().table_copy(stream, table).map(|copy| copy.after);
+        let reported = self.copies_begin_after.get(&(stream, table.to_owned())).copied();
+        requested.max(reported).unwrap_or(OpId::ZERO)
+    }
+
     /// Checks whether a transaction that ends at `end`, or is only prepared, may continue without
     /// its changes to a table. With `auto_copy`, a copy is requested if none contains the changes,
     /// so that no operator action is needed.
@@ -35,13 +50,16 @@ impl Coordinator {
         self.check_puller(stream, puller)?;
         let copy = self.state().table_copy(stream, table);
         match copy.map(|copy| copy.state) {
-            // The snapshot has not been taken yet, and will wait for every transaction that is
-            // prepared by then.
+            // The snapshot has not been taken yet, and will wait for every transaction that has
+            // written to the table by then.
             Some(CopyState::Pending) => {}
             Some(CopyState::Running { .. }) => {
                 return Err(Refused::CopyInProgress(table.to_owned()));
             }
-            Some(CopyState::Done { snapshot, .. }) if end.is_some_and(|end| end <= snapshot) => {}
+            Some(CopyState::Done { snapshot, .. })
+                if end.is_some_and(|end| {
+                    end <= snapshot && end <= self.copied_through(stream, table)
+                }) => {}
             Some(_) if auto_copy => {
                 let after = copy.map_or(OpId::ZERO, |copy| copy.after);
                 self.copy_requests().request_copy(now, stream, table, after, OldRows::Hide);
@@ -85,7 +103,9 @@ impl Coordinator {
             self.log.add(now, Item::Cdc(CdcItem::WriteLost));
         } else if let (Some(name), Some(copy)) = (&name, copy)
             && (copy.visible_base.is_some() || copy.is_complete())
-            && !(self.replacement_rules().replaces_tables() && copy.state == CopyState::Pending)
+            && (!self.replacement_rules().replaces_tables()
+                || copy.state != CopyState::Pending
+                || self.copies_only_keys(stream, name))
         {
             let after = copy.after;
             if !self.replacement_rules().replaces_tables() {

@@ -65,7 +65,11 @@ impl Coordinator {
     ) -> Result<(), Reason> {
         let state = self.state();
         let name = &*table.name;
-        let known = Scope::parse(state.scope(stream, name));
+        let known = state.scope(stream, name);
+        if table.has_scope(known) {
+            return Ok(());
+        }
+        let known = Scope::parse(known);
         let newer = Scope::parse(&table.scope);
         let is_changed = |id: &u32| known.parts_of(*id).ne(newer.parts_of(*id));
         let changed: Vec<u32> = newer.enums().filter(is_changed).collect();

@@ -193,7 +193,7 @@ impl Coordinator {
     }
 
     /// Whether an operator may have to act on a table, under this name.
-    fn needs_attention(&self, table: &str) -> bool {
+    pub(super) fn needs_attention(&self, table: &str) -> bool {
         let state = self.state();
         let has_incident = state.streams.iter().any(|record| {
             let incident = state.incidents.tables.get(&(record.stream, table.to_owned()));

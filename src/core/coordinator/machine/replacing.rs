@@ -4,7 +4,8 @@
 //! one table depend on each other:
 //!
 //! - when one stream's part of a table needs a copy, every other part that is present is copied
-//!   too, unless the rows record their source server, or the part has kept its keys (`upserts`);
+//!   too, unless the rows record their source server, or the part has kept its keys (`upserts`). Their
+//!   keys may be enough (`key_copies`);
 //! - none becomes visible until all copies that replace existing rows are ready, and then all
 //!   become visible in one entry. So a part that is copied for the first time is not discarded by
 //!   another part's copy, and does not block it either.

@@ -9,7 +9,7 @@ use super::copy_requests::OldRows;
 use super::upserts::MAY_HAVE_OTHER_ROWS;
 use super::{Coordinator, Promise};
 use crate::coordinator::Awaited;
-use crate::coordinator::log::{BindingItem, ColumnHistory, Item, PublishedTable, REWRITTEN, Scope};
+use crate::coordinator::log::{ColumnHistory, PublishedTable, REWRITTEN, Scope};
 use crate::record::{HybridTime, OpId, SourceTabletId};
 use std::collections::BTreeSet;
 
@@ -70,8 +70,7 @@ impl Coordinator {
         let history = self.current_history(stream, &table.name);
         if !history.has_new_file {
             let history = ColumnHistory { has_new_file: true, ..history };
-            let item = BindingItem::History { stream, table: table.name.clone(), history };
-            self.log.add(now, Item::Binding(item));
+            self.log_history(now, stream, &table.name, history);
         }
     }
 

@@ -1,12 +1,15 @@
 //! Holds readers before a transaction that changes the schema, until the replica is ready to apply
 //! the new definitions together with the rows.
 //!
-//! Rows are complete without those definitions, so this hold alone ends after a time.
+//! Most rows are complete without those definitions, so this hold alone may be given up after a time. That
+//! time begins once the streams have passed the drops of tables. The replica knows whether the definitions
+//! remove or move rows, so the applier decides.
 
 use super::{Coordinator, Promise};
-use crate::coordinator::Awaited;
+use crate::coordinator::state::DROPPED_TABLES;
+use crate::coordinator::{Awaited, ColumnHistory};
 use crate::limits::SCHEMA_HOLD_MAX;
-use crate::record::{HybridTime, LogPosition};
+use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId};
 
 /// Not logged: a new leader waits again.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
@@ -20,8 +23,8 @@ pub(super) struct SchemaHold {
 
 impl SchemaHold {
     pub(super) fn is_over(&mut self, now: HybridTime) -> bool {
+        self.since.get_or_insert(now);
         self.ready_for == Some(self.changes)
-            || self.since.get_or_insert(now).seconds_behind(now) >= SCHEMA_HOLD_MAX.as_secs_f64()
     }
 }
 
@@ -36,10 +39,42 @@ impl Coordinator {
         self.log.promise(self.state().position)
     }
 
+    /// Holds readers until a stream has passed a reading that no longer shows one of its tables. That table's
+    /// last changes are not applied, so their transactions are incomplete until it is dropped. Its rows leave in
+    /// the transaction that ends the hold, even if the stream has passed that reading already.
+    pub(super) fn hold_for_dropped_table(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        flushed: OpId,
+    ) {
+        if self.alters_in_place() {
+            let history = ColumnHistory { until: flushed, ..ColumnHistory::default() };
+            self.log_history(now, stream, DROPPED_TABLES, history);
+            self.schema_hold.changes += 1;
+            self.log.hold_for(now, Awaited::Schema);
+        }
+    }
+
     /// Returns the number of the newest change, while readers are held for it.
     #[must_use]
     pub fn awaited_schema_change(&self) -> Option<u64> {
         self.state().holds.awaited.contains(&Awaited::Schema).then_some(self.schema_hold.changes)
+    }
+
+    /// Whether readers have waited too long for nothing but definitions.
+    #[must_use]
+    pub fn is_schema_overdue(&self, now: HybridTime) -> bool {
+        let waited = self.schema_hold.since.map(|since| since.seconds_behind(now));
+        waited >= Some(SCHEMA_HOLD_MAX.as_secs_f64()) && self.leftover_parts().is_empty()
+    }
+
+    /// Stops holding readers for a schema that is overdue, whatever has changed meanwhile.
+    pub fn give_up_schema(&mut self, now: HybridTime) -> Promise<()> {
+        if !self.is_schema_overdue(now) {
+            return self.log.promise(());
+        }
+        self.handle_schema_ready(now, self.schema_hold.changes)
     }
 
     /// Stops holding readers for the schema, unless it has changed again.

@@ -6,7 +6,8 @@ use super::distributed::{self, Hide};
 use super::{Coordinator, Promise};
 use crate::coordinator::Awaited;
 use crate::coordinator::log::{
-    CdcItem, CommitOrder, CopyState, Item, PublishedColumn, PublishedTable, RelationInfo, Scope,
+    Bindings, CdcItem, CommitOrder, CopyState, Item, PublishedColumn, PublishedTable, RelationInfo,
+    Scope,
 };
 use crate::coordinator::state::{Refused, TableCopy};
 use crate::limits::TRUNCATION_KEPT_SECONDS;
@@ -14,6 +15,19 @@ use crate::planted::{Bug, planted};
 use crate::record::LogPosition;
 use crate::record::{Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema};
 use std::collections::BTreeSet;
+
+/// A puller's report of its stream's tables.
+#[derive(Clone, Copy)]
+pub struct PullerTables<'a> {
+    pub stream: SourceTabletId,
+    pub puller: Epoch,
+    /// The server had flushed this position after their last change.
+    pub flushed: OpId,
+    pub tables: &'a [PublishedTable],
+    /// Whether they were read after the last such report. Otherwise they are those at the stream's position, and
+    /// do not show that the server lacks a table which another one has added.
+    pub is_newest: bool,
+}
 
 /// What a publication check requires for one table.
 struct CopyRequirement {
@@ -48,17 +62,26 @@ impl Coordinator {
         &mut self,
         now: HybridTime,
         name: &str,
-        columns: Vec<Column>,
+        mut columns: Vec<Column>,
         relation_info: Option<(SourceTabletId, RelationInfo)>,
     ) -> Promise<TableSchema> {
         let bound = relation_info
             .as_ref()
             .map(|(stream, info)| self.bound_name(*stream, name, info.relation));
         let name = bound.as_deref().unwrap_or(name);
+        self.check_drop_notes(now);
+        if let Some((stream, _)) = &relation_info {
+            self.check_key_copy_columns(now, (*stream, name), &columns);
+        }
+        let is_ambiguous = relation_info.as_ref().is_some_and(|(stream, info)| {
+            self.state().active_stream(*stream).is_ok()
+                && !self.attribute_columns(now, (*stream, name), &mut columns, info)
+        });
+        let outdated = self.state().bound.get(name).map_or(0, Bindings::outdated_versions);
         let tables = &self.state().tables;
         let (table, version, is_known) = match tables.find(name) {
             Some((table, known)) => {
-                let version = known.version_of(&columns);
+                let version = known.version_of(&columns, outdated);
                 (table, version, known.columns(version).is_some())
             }
             None => (tables.next_id(), 1, false),
@@ -83,7 +106,14 @@ impl Coordinator {
         };
         match relation_info.filter(is_relevant) {
             Some((stream, info))
-                if self.handle_relation_info(now, stream, name, (table, version), &info) =>
+                if self.handle_relation_info(
+                    now,
+                    stream,
+                    name,
+                    (table, version),
+                    &info,
+                    is_ambiguous,
+                ) =>
             {
                 self.log.promise(promise.value)
             }
@@ -119,13 +149,12 @@ impl Coordinator {
         stream: SourceTabletId,
         name: &str,
         (table, version): (TableId, u32),
-        RelationInfo { relation, content, is_read }: &RelationInfo,
+        info @ RelationInfo { relation, content, .. }: &RelationInfo,
+        is_ambiguous: bool,
     ) -> bool {
         let is_settled = self
             .settled_part(stream, name)
             .is_some_and(|copy| copy.published.relation == *relation);
-        let is_ambiguous =
-            is_settled && !self.attribute_columns(now, stream, (table, version), *is_read);
         let copy = self.state().table_copy(stream, name);
         let mut is_content_changed = copy.is_some_and(|copy| {
             // On a server that is read directly, existing rows are located by the columns that they
@@ -136,15 +165,14 @@ impl Coordinator {
         if planted(Bug::DroppedColumnIgnored) {
             is_content_changed = false;
         }
-        let keys = |version: u32| {
-            let columns = self.state().tables.get(table)?.columns(version)?;
-            let key = columns.iter().filter(|column| column.key);
-            Some(key.map(|column| self.bound_column(name, &column.name)).collect::<Vec<_>>())
-        };
+        let keys = |version| self.bound_key(table, version);
+        let accepts_key = self.accepts_key(stream, name, (table, version), info);
         // A copy may have brought another key since the stream last described the table. One transaction can
         // then go back to the former key and forward again, which no publication check sees.
-        let contradicts_copied_key =
-            self.copied_key(stream, name).is_some_and(|known| Some(known) != keys(version));
+        let contradicts_copied_key = match accepts_key {
+            Some(accepts) => !accepts,
+            None => self.copied_key(stream, name).is_some_and(|known| Some(known) != keys(version)),
+        };
         let is_key_changed = contradicts_copied_key
             && copy.is_some_and(|copy| !matches!(copy.state, CopyState::Pending));
         let before = copy.map(|copy| copy.relation_version);
@@ -153,13 +181,18 @@ impl Coordinator {
             return false;
         }
         let copied = copy.map_or(0, |copy| copy.published.relation);
+        // It may also be a table that the server has dropped since.
+        let is_replacement =
+            before.is_none_or(|(known, _)| known != 0 && known != *relation) || copied != *relation;
         let is_different_table = match before {
             None => true,
             Some((0, _)) if copied != 0 && copied != *relation => true,
             // The rows were copied, with the key that the publication reported.
             Some((0, _)) => contradicts_copied_key,
             Some((known, as_version)) => {
-                known != *relation || is_key_changed || keys(as_version) != keys(version)
+                known != *relation
+                    || is_key_changed
+                    || accepts_key.is_none() && keys(as_version) != keys(version)
             }
         };
         let is_different_table =
@@ -186,7 +219,11 @@ impl Coordinator {
             self.copy_former_names(now, stream, name, *relation);
         }
         if needs_copy {
-            self.copy_requests().request_other_parts(now, stream, name);
+            if is_replacement {
+                self.request_other_keys(now, stream, name);
+            } else {
+                self.copy_requests().request_other_parts(now, stream, name);
+            }
             // The next publication check sets the position that the stream must reach first.
             let must_hide = is_different_table || !self.replacement_rules().replaces_tables();
             self.copy_requests().request_copy(
@@ -210,7 +247,7 @@ impl Coordinator {
     }
 
     /// Records that a stream is about to report a TRUNCATE. A replica that cannot tell which rows are
-    /// that stream's would reject it, so one whose schema follows gets a copy instead.
+    /// that stream's would reject it, so one whose schema follows gets a copy of that part instead.
     pub fn handle_truncated(
         &mut self,
         now: HybridTime,
@@ -233,7 +270,7 @@ impl Coordinator {
             if self.replacement_rules().is_shared(stream, &name) {
                 self.log.hold_for(now, Awaited::Table(name.clone()));
                 self.copy_reasons.note(&name, "one of the servers that share it truncated it");
-                self.copy_requests().request_other_parts(now, stream, &name);
+                self.request_other_keys(now, stream, &name);
                 self.copy_requests().request_copy(now, stream, &name, OpId::MAX, OldRows::Hide);
             } else {
                 self.truncated_at.insert((stream, name), at);
@@ -347,13 +384,28 @@ impl Coordinator {
         flushed: OpId,
         tables: &[PublishedTable],
     ) -> Result<Promise<Vec<String>>, Refused> {
+        self.handle_tables(now, PullerTables { stream, puller, flushed, tables, is_newest: true })
+    }
+
+    /// Like [`Self::handle_published`], for tables that may be older than the publication's current ones.
+    ///
+    /// # Errors
+    /// The puller is fenced.
+    pub fn handle_tables(
+        &mut self,
+        now: HybridTime,
+        PullerTables { stream, puller, flushed, tables, is_newest }: PullerTables<'_>,
+    ) -> Result<Promise<Vec<String>>, Refused> {
         self.check_puller(stream, puller)?;
         if !self.copies_per_stream() {
             return Ok(self.log.promise(Vec::new()));
         }
+        self.check_drop_notes(now);
         let tables = &*self.follow_tables(now, stream, flushed, tables);
         let mut unfollowed = self.follow_labels(now, stream, flushed, tables);
         unfollowed.extend(self.follow_columns(now, stream, flushed, tables));
+        // The stream may have passed this reading already.
+        self.check_drop_notes(now);
         let known = self.state().copies(stream);
         let published: BTreeSet<&str> = tables.iter().map(|table| table.name.as_str()).collect();
         let removed = known.iter().filter(|copy| !published.contains(copy.table.as_str()));
@@ -377,6 +429,10 @@ impl Coordinator {
                 self.copy_reasons
                     .note(&renamed.name, &format!("it could not be renamed from {name}"));
             }
+            if has_rows {
+                self.hold_for_dropped_table(now, stream, flushed);
+            }
+            self.note_leaving_part(stream, &name);
             distributed::hide(&mut self.log, now, stream, &name, Hide::Permanently);
             // Its rows must disappear under the old name at the same time.
             if renamed.is_some() && self.alters_in_place() && self.has_removable_rows(&name) {
@@ -394,10 +450,15 @@ impl Coordinator {
             tables.iter().filter(|table| table.is_new).filter(needs_rows).collect();
         for table in tables {
             let reason = unfollowed.remove(&table.name);
-            self.handle_published_table(now, (stream, flushed), table, reason);
+            if reason.is_some() || !self.is_logged_as(stream, table) {
+                self.handle_published_table(now, (stream, flushed), table, reason);
+            }
             self.check_bindings(now, &table.name);
         }
-        self.pullers.note_publication(stream, self.log.state().last_time);
+        self.note_pending_copies(stream, flushed);
+        if is_newest {
+            self.pullers.note_publication(stream, self.log.state().last_time);
+        }
         self.pullers.flush_heads(&mut self.log, now);
         self.settle(now);
         let copies = self.state().copies(stream);
@@ -411,6 +472,17 @@ impl Coordinator {
             .filter(|(_, after)| self.blockers.is_decided_upto(self.log.state(), stream, *after));
         let may_begin = may_begin.map(|(table, _)| table).collect();
         Ok(self.log.promise(may_begin))
+    }
+
+    /// Whether a copied table is exactly as the log describes it. Most are, in every reading.
+    fn is_logged_as(&self, stream: SourceTabletId, table: &PublishedTable) -> bool {
+        let state = self.state();
+        state.table_copy(stream, &table.name).is_some_and(|copy| {
+            copy.is_complete()
+                && copy.published.relation == table.relation
+                && copy.published.columns == table.columns
+                && table.has_scope(state.scope(stream, &table.name))
+        })
     }
 
     /// Whether the stream's rows alone make up a table. Those that lack a later column would get
@@ -430,7 +502,10 @@ impl Coordinator {
         table: &PublishedTable,
         unfollowed: Option<String>,
     ) {
+        self.check_key_copy(now, (stream, flushed), table);
         let known = self.state().table_copy(stream, &table.name);
+        let is_replacement =
+            known.map_or(table.is_new, |copy| copy.published.relation != table.relation);
         let scope = Scope::parse(self.state().scope(stream, &table.name));
         let unfollowed = unfollowed.or_else(|| self.wrongly_filled(known?, table));
         let required = match known {
@@ -451,7 +526,8 @@ impl Coordinator {
         if let Some(reason) = &required.reason {
             self.copy_reasons.note(&table.name, reason);
         }
-        let upsert = required.is_outdated.then(|| self.plan_upsert(stream, table)).flatten();
+        let may_upsert = required.is_outdated && !is_replacement;
+        let upsert = may_upsert.then(|| self.plan_upsert(stream, table)).flatten();
         if let Some(Err(cause)) = upsert {
             self.note_all_servers(stream, &table.name, cause);
         }
@@ -464,7 +540,11 @@ impl Coordinator {
         if let Some(Ok(kept)) = upsert {
             self.request_upsert(now, stream, &table.name, after, kept);
         } else if required.needs_copy {
-            self.copy_requests().request_other_parts(now, stream, &table.name);
+            if is_replacement {
+                self.request_other_keys(now, stream, &table.name);
+            } else {
+                self.copy_requests().request_other_parts(now, stream, &table.name);
+            }
             self.copy_requests().request_copy(
                 now,
                 stream,
@@ -474,6 +554,7 @@ impl Coordinator {
             );
         } else {
             self.note_new_file(now, stream, table);
+            self.note_dropped_columns(now, (stream, flushed), table);
         }
         if is_changed {
             self.log.add(now, Item::Published { stream, table: described });
@@ -558,7 +639,7 @@ mod tests {
         for (stream, version, expected) in
             [(a, 1, 1), (a, 2, 2), (b, 1, 2), (a, 1, 1), (b, 2, 2), (b, 1, 1)]
         {
-            let info = RelationInfo { relation: 7, content: Vec::new(), is_read: false };
+            let info = RelationInfo::new(7, Vec::new());
             let columns = registered[version - 1].columns.clone();
             machine.handle_table(now, "public.t", columns, Some((stream, info)));
             assert_eq!(last(&machine), Some(expected), "after version {version} of {stream:?}");

@@ -41,7 +41,7 @@ impl Coordinator {
     /// Returns the mark of a part that is being copied alone.
     fn upsert_of(&self, stream: SourceTabletId, table: &str) -> Option<KeptKeys> {
         let state = self.state();
-        if state.table_copy(stream, table)?.is_complete() {
+        if state.keeps_rows(stream, state.table_copy(stream, table)?) {
             return None;
         }
         state.column_history(stream, table)?.upsert
@@ -158,8 +158,7 @@ impl Coordinator {
         let known = self.state().column_history(stream, table);
         let Some(known) = known.filter(|known| known.upsert != to) else { return };
         let history = ColumnHistory { upsert: to, ..known.clone() };
-        let item = BindingItem::History { stream, table: table.to_owned(), history };
-        self.log.add(now, Item::Binding(item));
+        self.log_history(now, stream, table, history);
     }
 
     /// Records why the other parts of a table are about to be copied with this one, if there are any.
@@ -214,6 +213,9 @@ impl Coordinator {
     /// Requests the other parts for each ready copy that would replace rows without that proof.
     pub(super) fn give_up_unproved_upserts(&mut self, now: HybridTime, ready: &[ReadyCopy]) {
         for ReadyCopy { stream, table, .. } in ready {
+            if self.copies_only_keys(*stream, table) {
+                continue;
+            }
             let has_rows = self.state().table_copy(*stream, table).is_some_and(was_visible);
             let cause = match self.upsert_of(*stream, table) {
                 Some(KeptKeys::Proved) if self.alters_in_place() => continue,
@@ -226,9 +228,9 @@ impl Coordinator {
         }
     }
 
-    /// Returns the item that tells the replica which of these copies replace rows by their keys. It
-    /// belongs in the entry that makes them visible.
-    pub(super) fn upsert_item(&self, parts: &[&ReadyCopy]) -> Option<Item> {
+    /// Returns the alterations that tell the replica which of these copies replace rows by their keys. They
+    /// belong in the entry that makes them visible.
+    pub(super) fn upsert_alterations(&self, parts: &[&ReadyCopy]) -> Vec<Alteration> {
         let state = self.state();
         let alteration = |ReadyCopy { stream, table, .. }: &ReadyCopy| {
             if self.upsert_of(*stream, table)? != KeptKeys::Proved
@@ -241,7 +243,6 @@ impl Coordinator {
             let (id, _) = state.tables.find(table)?;
             Some(Alteration { table: id, steps, bindings: bindings_of(state, table) })
         };
-        let alterations: Vec<Alteration> = parts.iter().copied().filter_map(alteration).collect();
-        (!alterations.is_empty()).then_some(Item::Binding(BindingItem::Altered(alterations)))
+        parts.iter().copied().filter_map(alteration).collect()
     }
 }

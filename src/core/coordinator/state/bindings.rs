@@ -1,7 +1,9 @@
 //! The tables' [`Bindings`], and what a stream's rows may look like while it is behind its catalog.
 
-use super::{State, Undecided, WorkItem};
-use crate::coordinator::log::{Alteration, Awaited, BindingItem, Bindings, ColumnHistory};
+use super::{State, TableCopy, Undecided, WorkItem};
+use crate::coordinator::log::{
+    Alteration, Awaited, BindingItem, Bindings, ColumnHistory, CopyState, KeptKeys,
+};
 use crate::definition::TableDefinition;
 use crate::record::{LogPosition, OpId, SourceTabletId, TableId, TableSchema};
 use serde::{Deserialize, Serialize};
@@ -17,6 +19,9 @@ pub struct BoundTables {
 
 /// By stream and table name.
 pub(super) type ColumnHistories = BTreeMap<(SourceTabletId, String), ColumnHistory>;
+
+/// The name under which a stream has one history for all the tables that have left its publication.
+pub(crate) const DROPPED_TABLES: &str = "";
 
 impl BoundTables {
     #[must_use]
@@ -121,6 +126,9 @@ impl State {
                 self.work.push(self.position, WorkItem::Alter(alterations.clone()));
             }
             BindingItem::History { stream, table, history } => {
+                if history.upsert != Some(KeptKeys::OnlyKeys) {
+                    self.discard_key_copy(*stream, table);
+                }
                 self.column_histories.insert((*stream, table.clone()), history.clone());
             }
         }
@@ -158,8 +166,39 @@ impl State {
     /// A copy makes the history of a part's columns irrelevant, and so does its removal.
     pub(super) fn forget_column_history(&mut self, stream: SourceTabletId, table: &str) {
         if !self.column_histories.is_empty() {
+            self.discard_key_copy(stream, table);
             self.column_histories.remove(&(stream, table.to_owned()));
         }
+    }
+
+    /// Whether a part waits for a copy that has only its keys.
+    pub(crate) fn copies_only_keys(&self, stream: SourceTabletId, table: &str) -> bool {
+        self.table_copy(stream, table).is_some_and(|copy| !copy.is_complete())
+            && self.column_history(stream, table).and_then(|history| history.upsert)
+                == Some(KeptKeys::OnlyKeys)
+    }
+
+    /// Returns those parts.
+    pub(crate) fn key_copies(&self) -> impl Iterator<Item = (SourceTabletId, &TableCopy)> {
+        let histories = self.column_histories.iter();
+        let marked = histories.filter(|(_, history)| history.upsert == Some(KeptKeys::OnlyKeys));
+        let parts = marked
+            .filter_map(|((stream, table), _)| Some((*stream, self.table_copy(*stream, table)?)));
+        parts.filter(|(_, copy)| !copy.is_complete())
+    }
+
+    /// Must precede the removal of a part's mark, without which its keys would be taken for rows.
+    fn discard_key_copy(&mut self, stream: SourceTabletId, table: &str) {
+        if self.copies_only_keys(stream, table)
+            && let Some(copy) = self.table_copy_mut(stream, table)
+        {
+            copy.state = CopyState::Pending;
+        }
+    }
+
+    /// Whether the replica has a part's rows, and no copy is going to replace them.
+    pub(crate) fn keeps_rows(&self, stream: SourceTabletId, copy: &TableCopy) -> bool {
+        copy.is_complete() || self.copies_only_keys(stream, &copy.table)
     }
 
     pub(crate) fn column_history(
@@ -186,11 +225,18 @@ impl State {
         self.undecided_upto(stream, until) != Undecided::None
     }
 
+    /// Whether a transaction may be undecided that has written to a table which has since been dropped.
+    pub(crate) fn is_drop_undecided(&self) -> bool {
+        self.live_streams()
+            .any(|record| self.is_alteration_undecided(record.stream, DROPPED_TABLES))
+    }
+
     /// Whether readers may be waiting for a stream to pass a change of its tables.
     pub(crate) fn is_behind_alteration(&self, stream: SourceTabletId) -> bool {
         self.holds.awaited.iter().any(|awaited| match awaited {
             Awaited::Table(table) => self.pending_history(stream, table).is_some(),
-            Awaited::Server(_) | Awaited::Schema => false,
+            Awaited::Schema => self.pending_history(stream, DROPPED_TABLES).is_some(),
+            Awaited::Server(_) => false,
         })
     }
 

@@ -15,7 +15,7 @@
 //!    after every time in the log, and is durable before the snapshot is taken. Whatever is decided
 //!    later is after the base, and is applied on top of the copied rows. Whatever was decided
 //!    earlier is in the snapshot, including branches that the server had not yet finished: a
-//!    snapshot comes from a slot, whose creation waits for every transaction that was prepared when
+//!    snapshot is taken only after every transaction has ended that had written to the table when
 //!    it was requested. A transaction that committed between the two points is in the snapshot, and
 //!    is also decided after the base. So during a copy every version stores its transaction's xid,
 //!    and the copied rows come with the xids that the snapshot sees

@@ -54,6 +54,7 @@ use crate::record::{
     BranchId, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, TransactionId,
 };
 pub(crate) use agenda::Agenda;
+pub(crate) use bindings::DROPPED_TABLES;
 pub use bindings::{BoundTables, TableNames};
 pub use copies::TableCopy;
 pub(crate) use copies::Undecided;

@@ -255,8 +255,8 @@ mod tests {
     use crate::coordinator::log::{CdcItem, IncidentItem, Item, LocalItem};
     use crate::coordinator::state::{Branch, MarkedPart, Transaction};
     use crate::coordinator::{
-        Alteration, Awaited, BindingItem, Bindings, ColumnHistory, Fill, HoldItem, KeptKeys,
-        Labels, Shape, Step,
+        Alteration, Awaited, BindingItem, Bindings, ChangedKey, ColumnHistory, DropNote, Fill,
+        HoldItem, KeptKeys, Labels, ReusedName, Shape, Step,
     };
     use crate::pg_text::scalar::{from_hex, hex};
     use crate::record::{
@@ -288,14 +288,15 @@ mod tests {
          000000000000010001056368696c64016100000107736b6970706564000001010101016d0201010d000e0f01\
          016d0100010d0101010000000000000000000005120110111200000113141500010001720000010101740401\
          0400000000000001017401620000",
-        "0d15edf2bf000000050400000100016100000000000000000001000000000000000000000000000003000105\
+        "0daf5acbdb000000050400000100016100000000000000000001000000000000000000000000000003000105\
          080116060001740175010101610162020163016e017301760301640173040001016b051b0165016c016d0175\
-         010174010001740101610162010163016e017301760100010162010202000103001b0165011b01016c016d01\
-         016c00000000000001010203010006070100010761626f7274656400090a8080a0cb98010100010174017301\
-         0b0c00000000000000010001056368696c64016100000107736b6970706564000001010101016d0201010d00\
-         0e0f01016d0100010d0101010000000000000000000005120110111200000113141500010001720000010101\
-         74040104000000000000010174016200000101750175010174010001740101610162010163016e0173017601\
-         00010162010202000103001b0165011b01016c016d01016c050100017517183201000101780134010101",
+         010174010001740101610162010172020162010163016e017301760100010162010202000103001b0165011b\
+         01016c016d01016c01001e01016b00000000000001010203010006070100010761626f7274656400090a8080\
+         a0cb980101000101740173010b0c00000000000000010001056368696c64016100000107736b697070656400\
+         0001010101016d0201010d000e0f01016d0100010d0101010000000000000000000005120110111200000113\
+         1415000100017200000101017404010400000000000001017401620000010175017501017401000174010161\
+         0162010172020162010163016e017301760100010162010202000103001b0165011b01016c016d01016c0100\
+         1e01016b050100017517183201000138010138011d3801000101780134010101",
     ];
 
     fn time(time: u64) -> HybridTime {
@@ -357,6 +358,11 @@ mod tests {
             bindings.former_names.insert("t".into());
             bindings.source_names.insert(STREAM, "t".into());
             bindings.aliases.insert("a".into(), "b".into());
+            bindings.reused.push(ReusedName {
+                name: "r".into(),
+                through_version: 2,
+                column: "b".into(),
+            });
             let fill = Fill { type_name: "n".into(), sql_type: "s".into(), value: "v".into() };
             bindings.fills.insert("c".into(), fill.clone());
             let mut labels = Labels::new(STREAM);
@@ -365,6 +371,8 @@ mod tests {
             labels.shapes.insert("b".into(), Shape::Array(Box::new(fields)));
             labels.former.entry(27).or_default().rename("l", "m");
             bindings.labels = Some(labels);
+            bindings.key =
+                Some(ChangedKey { stream: STREAM, base: time(30), columns: vec!["k".into()] });
             let steps = vec![
                 Step::RenameTable { from: "t".into(), to: "u".into(), with_schema: true },
                 Step::RenameColumn { from: "a".into(), to: "b".into() },
@@ -386,7 +394,10 @@ mod tests {
                 until: OpId::new(23, 24),
                 highest_before: 25,
                 has_new_names: true,
-                has_drops: false,
+                has_new_key: false,
+                dropped: [28].into(),
+                is_numbered: true,
+                drop_notes: [(28, DropNote::parse("29 28 t"))].into(),
                 unexplained: ["x".to_owned()].into(),
                 unadded: [26].into(),
                 has_new_file: true,

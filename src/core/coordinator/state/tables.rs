@@ -21,11 +21,16 @@ impl Table {
         self.versions.last().map(Vec::as_slice)
     }
 
-    /// Returns the version that has these columns, or the next unused version if none has.
-    pub(crate) fn version_of(&self, columns: &[Column]) -> u32 {
-        self.versions.iter().position(|known| known == columns).unwrap_or(self.versions.len())
-            as u32
-            + 1
+    pub(crate) fn last_version(&self) -> u32 {
+        self.versions.len() as u32
+    }
+
+    /// Returns the version after `outdated` that has these columns, or else the next unused one.
+    pub(crate) fn version_of(&self, columns: &[Column], outdated: u32) -> u32 {
+        let mut usable = outdated + 1..=self.last_version();
+        usable
+            .find(|version| self.columns(*version) == Some(columns))
+            .unwrap_or(self.last_version() + 1)
     }
 }
 
@@ -76,7 +81,7 @@ impl Tables {
         Some(std::mem::replace(&mut known.name, name.to_owned()))
     }
 
-    /// Adds a new version of a table's columns, which differs from all earlier versions.
+    /// Adds a new version of a table's columns.
     pub(super) fn add_version(&mut self, table: TableId, name: &str, columns: &[Column]) {
         if table == self.next_id() {
             self.tables.push(Table { name: name.to_owned(), versions: Vec::new() });

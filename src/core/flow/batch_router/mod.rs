@@ -132,6 +132,8 @@ struct RoutedTablet {
     watermark: OpId,
     /// Whether this run has writes for the tablet, whether stored now or earlier.
     touched: bool,
+    /// See [`BatchRouter::force_watermark`].
+    needs_watermark: bool,
     branches: Vec<BranchWrites>,
 }
 
@@ -168,6 +170,7 @@ impl BatchRouter {
                 id: t.id,
                 watermark: watermarks.get(&t.id).copied().unwrap_or(OpId::ZERO),
                 touched: false,
+                needs_watermark: false,
                 branches: Vec::new(),
             })
             .collect();
@@ -315,6 +318,12 @@ impl BatchRouter {
         self.gathering.has_content = true;
     }
 
+    /// Makes the next run that advances the stream also advance the tablets' watermarks, even without
+    /// writes. The transaction log then rejects a tablet that has lost what it stored before.
+    pub fn force_watermark(&mut self) {
+        self.tablets.iter_mut().for_each(|tablet| tablet.needs_watermark = true);
+    }
+
     /// Returns the position that the stream has reached, including keepalives.
     #[must_use]
     pub fn reached(&self) -> OpId {
@@ -374,7 +383,8 @@ impl BatchRouter {
             let branches = std::mem::take(&mut tablet.branches);
             let has_content =
                 !branches.is_empty() || !schemas.is_empty() || !rolled_back.is_empty();
-            if has_content && tablet.watermark < upto {
+            if (has_content || tablet.needs_watermark) && tablet.watermark < upto {
+                tablet.touched |= std::mem::take(&mut tablet.needs_watermark);
                 let batch = ProvisionalBatch {
                     stream: self.stream,
                     owner: self.owner,

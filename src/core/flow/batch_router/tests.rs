@@ -176,6 +176,19 @@ proptest! {
 }
 
 #[test]
+fn a_forced_watermark_is_stored_and_reported_once_the_stream_advances() {
+    let tablet = ReplicaTabletId(0);
+    let mut router = BatchRouter::new(opening(1, vec![(tablet, at(1))]));
+    router.force_watermark();
+    for (upto, expected) in [(1, vec![]), (2, vec![(tablet, at(2))]), (3, vec![])] {
+        router.push(SourceBatch { upto: at(upto), ..SourceBatch::default() }).unwrap();
+        let run = router.take().unwrap();
+        assert_eq!(Vec::from_iter(run.parts.iter().map(|(id, part)| (*id, part.upto))), expected);
+        assert_eq!(run.report.stored, expected);
+    }
+}
+
+#[test]
 fn a_record_that_ends_a_branch_is_reported_after_its_writes() {
     let mut assembler = BatchRouter::new(opening(2, Vec::new()));
     let commit = Record::Commit {

@@ -5,7 +5,7 @@ use super::error::VerifyError;
 use super::window::ComparedServers;
 use async_trait::async_trait;
 use untorn_api::source::{CopyReader, Source, SourceError};
-use untorn_core::coordinator::{BoundTables, Coordinator, TableNames};
+use untorn_core::coordinator::{Bindings, BoundTables, Coordinator, TableNames};
 use untorn_core::record::{Cell, Key, Row, TableSchema};
 
 impl ComparedServers {
@@ -40,9 +40,11 @@ impl ComparedServers {
         let (bound, names) = self.bindings(source).await?;
         let Some(rows) = source.rows(names.at_source(table), keys).await? else { return Ok(None) };
         let Some(bindings) = bound.get(table) else { return Ok(Some(rows)) };
-        let missing = bindings.missing_from(&rows.schema().columns);
+        // These rows use each name in its newest meaning.
+        let current = Bindings { reused: Vec::new(), ..bindings.clone() };
+        let missing = current.missing_from(rows.schema());
         let fills = missing.map(|(_, fill)| Cell::Text(fill.value.clone().into())).collect();
-        Ok(Some(Box::new(BoundRows { schema: bindings.bind(rows.schema()), fills, rows })))
+        Ok(Some(Box::new(BoundRows { schema: current.bind(rows.schema()), fills, rows })))
     }
 }
 

@@ -187,10 +187,12 @@ impl ComparedTable {
         // If the history does not reach back to the start of the window, only its newest value is
         // conclusive.
         let covers_window = complete || versions.iter().any(|version| version.before);
-        let outcome = match evaluate(
-            &versions,
-            &ObservedRow { values: source_row.values.clone(), quiet: *quiet },
-        ) {
+        let mut values = source_row.values.clone();
+        if !self.servers.reader.keeps_versions() {
+            // In a PostgreSQL replica, equal rows of several servers are one row.
+            values.dedup();
+        }
+        let outcome = match evaluate(&versions, &ObservedRow { values, quiet: *quiet }) {
             RowOutcome::Different(_) if !covers_window => RowOutcome::Unsettled,
             outcome => outcome,
         };

@@ -87,7 +87,7 @@ pub enum DifferenceKind {
     Extra,
     /// Both have it, with different values.
     Changed,
-    /// Several servers have it.
+    /// Several servers have it. For a PostgreSQL replica, their values differ too.
     Twice,
 }
 

@@ -23,6 +23,8 @@ impl ConfigBuilder<'_> {
                 "direct_copy_from",
                 "staging",
                 "follow_schema",
+                "include_schemas",
+                "exclude_schemas",
                 "sharded",
             ];
             self.reject_keys(section, &keys, "replica.kind = \"postgres\"");

@@ -5,9 +5,11 @@ use super::{ConfigBuilder, Section};
 use crate::config::{PostgresReplicaConfig, PostgresServerConfig, Secret};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 use toml::Value;
 use untorn_core::record::split_table_name;
+use untorn_replica::Selection;
 use untorn_replica::servers::sharding::HashKind;
 use untorn_replica::servers::{ServerTables, Sharded};
 
@@ -42,6 +44,10 @@ impl ConfigBuilder<'_> {
                 &[("stop", false), ("create", true)],
             ),
             follow_schema: is_set("follow_schema"),
+            schemas: Arc::new(Selection {
+                include: section.names("include_schemas").unwrap_or_default(),
+                exclude: section.names("exclude_schemas").unwrap_or_default(),
+            }),
             reject_writes: is_set("reject_writes"),
             direct_copy_from: self.size(
                 section,
@@ -225,7 +231,12 @@ impl ConfigBuilder<'_> {
     }
 
     /// Returns a list of names that must not be missing or empty.
-    fn required_names(&mut self, section: &Section<'_>, name: &str, remedy: &str) -> Vec<String> {
+    pub(super) fn required_names(
+        &mut self,
+        section: &Section<'_>,
+        name: &str,
+        remedy: &str,
+    ) -> Vec<String> {
         let (key, names) = (section.key(name), section.names(name).unwrap_or_default());
         if names.is_empty() && !self.errors.has(&key) {
             let message = if section.get(name).is_some() { "is empty" } else { "is missing" };

@@ -13,6 +13,8 @@ use untorn_api::access::Secret;
 use untorn_core::limits::STREAMS_MAX;
 use untorn_source::postgres::{Pattern, Rename, TableRules};
 
+const PATTERN_REMEDY: &str = "use the form \"public.accounts\" or \"public.*\"";
+
 impl ConfigBuilder<'_> {
     pub(super) fn source(&mut self, section: &Section<'_>) -> SourceConfig {
         let kind = section.text("kind");
@@ -39,6 +41,7 @@ impl ConfigBuilder<'_> {
                 "include",
                 "exclude",
                 "rename",
+                "shared",
                 "copy_rate",
                 "copy_parallel",
             ];
@@ -114,7 +117,8 @@ impl ConfigBuilder<'_> {
         tablets: &[Section<'_>],
     ) -> Vec<PostgresTabletConfig> {
         let mut slots = BTreeMap::new();
-        let shared = self.rules(source, &TableRules::default());
+        let common = self.rules(source, &TableRules::default());
+        let shared = self.shared_tables(source, tablets);
         let mut read = |tablet: &Section<'_>| {
             self.reject_keys(tablet, &["tablet", "tls"], "source.kind = \"cdc\"");
             let slot = self.required(
@@ -148,7 +152,9 @@ impl ConfigBuilder<'_> {
                 self.errors.push(&tablet.key("slot"), message, "give each stream its own slot");
             }
             let name = tablet.text("name").unwrap_or_default().to_owned();
-            let tables = Arc::new(self.rules(tablet, &shared));
+            let is_own = |(tables, server): &(Pattern, String)| (tables.clone(), *server == name);
+            let shared = shared.iter().map(is_own).collect();
+            let tables = Arc::new(TableRules { shared, ..self.rules(tablet, &common) });
             PostgresTabletConfig {
                 name,
                 url: Secret::new(url),
@@ -159,6 +165,28 @@ impl ConfigBuilder<'_> {
             }
         };
         tablets.iter().map(&mut read).collect()
+    }
+
+    /// Returns the patterns of `[[source.shared]]`, each with the server whose rows count.
+    fn shared_tables(
+        &mut self,
+        source: &Section<'_>,
+        tablets: &[Section<'_>],
+    ) -> Vec<(Pattern, String)> {
+        let servers: Vec<&str> = tablets.iter().filter_map(|tablet| tablet.text("name")).collect();
+        let remedy = format!("use one of these names: {}", servers.join(", "));
+        let mut shared = Vec::new();
+        for entry in source.tables("shared") {
+            self.required_names(&entry, "tables", "list them: [\"public.schema_migrations\"]");
+            let tables = self.rule(&entry, "tables", &[], Pattern::parse, PATTERN_REMEDY);
+            let server = self.required(&entry, "server", &remedy);
+            if !server.is_empty() && !servers.contains(&&*server) {
+                let message = format!("{server:?} is not a source server");
+                self.errors.push(&entry.key("server"), message, &remedy);
+            }
+            shared.extend(tables.into_iter().map(|pattern| (pattern, server.clone())));
+        }
+        shared
     }
 
     pub(super) fn postgres_url(
@@ -182,12 +210,16 @@ impl ConfigBuilder<'_> {
                 return None;
             }
         };
-        if !parts.loopback && !tablet.flag("insecure") {
+        // The variable also covers the entries that `untorn init` has yet to write.
+        let is_insecure = tablet.flag("insecure")
+            || self.vars.get("UNTORN_INSECURE").is_some_and(|value| value == "true");
+        if !parts.loopback && !is_insecure {
             let insecure = tablet.key("insecure");
             if !parts.verified {
                 let message = "is a non-loopback address without TLS server verification";
-                let remedy =
-                    format!("add ?sslmode=verify-full to the URL, or set {insecure} = true");
+                let remedy = format!(
+                    "add ?sslmode=verify-full to the URL, or set {insecure} = true (or UNTORN_INSECURE=true)"
+                );
                 self.errors.push(&key, message, remedy);
             }
             if !parts.credentials && !has_password_file {
@@ -219,14 +251,14 @@ impl ConfigBuilder<'_> {
     }
 
     /// Returns a section's table rules. Each kind of rule that it does not set is taken from
-    /// `shared`.
-    fn rules(&mut self, section: &Section<'_>, shared: &TableRules) -> TableRules {
-        const REMEDY: &str = "use the form \"public.accounts\" or \"public.*\"";
+    /// `common`.
+    fn rules(&mut self, section: &Section<'_>, common: &TableRules) -> TableRules {
         const RENAME_REMEDY: &str = "use the form \"shop.* -> public.*\"";
         TableRules {
-            include: self.rule(section, "include", &shared.include, Pattern::parse, REMEDY),
-            exclude: self.rule(section, "exclude", &shared.exclude, Pattern::parse, REMEDY),
-            rename: self.rule(section, "rename", &shared.rename, Rename::parse, RENAME_REMEDY),
+            include: self.rule(section, "include", &common.include, Pattern::parse, PATTERN_REMEDY),
+            exclude: self.rule(section, "exclude", &common.exclude, Pattern::parse, PATTERN_REMEDY),
+            rename: self.rule(section, "rename", &common.rename, Rename::parse, RENAME_REMEDY),
+            shared: Vec::new(),
         }
     }
 
@@ -234,11 +266,11 @@ impl ConfigBuilder<'_> {
         &mut self,
         section: &Section<'_>,
         name: &str,
-        shared: &[T],
+        common: &[T],
         parse: fn(&str) -> Result<T, String>,
         remedy: &str,
     ) -> Vec<T> {
-        let Some(texts) = section.names(name) else { return shared.to_vec() };
+        let Some(texts) = section.names(name) else { return common.to_vec() };
         let mut rules = Vec::with_capacity(texts.len());
         for (i, text) in texts.iter().enumerate() {
             match parse(text) {

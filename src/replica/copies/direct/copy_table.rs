@@ -2,8 +2,9 @@
 
 use super::table_name;
 use crate::error::ReplicaError;
-use crate::rows::narrow_columns::length_limits;
+use crate::rows::narrow_columns::SilentLimit;
 use crate::sessions::session::ReplicaSession;
+use crate::statements::sql::key_of;
 use crate::tables::info::TableInfo;
 use bytes::Bytes;
 use std::collections::{HashMap, VecDeque};
@@ -25,6 +26,17 @@ const TYPES: &str = "
     JOIN pg_catalog.pg_type t ON t.oid = atttypid WHERE attrelid = $1::text::regclass AND attnum > 0 ORDER BY attnum";
 /// The rows that one statement looks up.
 const LOOKUP_ROWS: usize = 4096;
+
+const ADD_CHANGED_KEYS: &str =
+    "INSERT INTO untorn.changed_keys SELECT pg_catalog.unnest($1::bytea[])";
+
+/// Which of a copy's unchanged rows are read.
+#[derive(Clone, Copy)]
+pub(super) enum Rows {
+    All,
+    /// Those whose keys the table has.
+    Existing,
+}
 
 pub(crate) struct CopyTable {
     pub(crate) id: CopyId,
@@ -84,11 +96,7 @@ impl CopyTable {
             sql.text(CHANGED_KEYS).await?;
         }
         while !keys.is_empty() {
-            sql.query(
-                "INSERT INTO untorn.changed_keys SELECT pg_catalog.unnest($1::bytea[])",
-                &[&keys],
-            )
-            .await?;
+            sql.query(ADD_CHANGED_KEYS, &[&keys]).await?;
             keys = staging.changed_keys(id, position, keys.pop()).await?;
         }
         Ok(Self { id, info, name, types, has_changed_keys, are_keys_located: false, unread: None })
@@ -137,7 +145,51 @@ impl CopyTable {
                 self.name,
                 self.key()
             ),
-            false => format!("{} t", self.name),
+            false => format!("{} t WHERE true", self.name),
+        }
+    }
+
+    /// Treats rows that have been read and written as changed, so that they are not inserted.
+    pub(super) async fn omit(
+        &mut self,
+        sql: &mut Sql,
+        rows: &[VersionedRow],
+    ) -> Result<(), Failure> {
+        if !std::mem::replace(&mut self.has_changed_keys, true) {
+            sql.text(CHANGED_KEYS).await?;
+        }
+        let keys = Vec::from_iter(rows.iter().map(|row| &row.key.0[..]));
+        sql.query(ADD_CHANGED_KEYS, &[&keys]).await.map(drop)
+    }
+
+    /// Returns the condition that the table has a row's key.
+    fn has_existing_key(&self) -> String {
+        let info = &self.info;
+        let own = Vec::from_iter(info.key.iter().map(|&index| self.value(index))).join(", ");
+        let stored = key_of(info, "stored").join(", ");
+        format!("({own}) IN (SELECT {stored} FROM {} AS stored)", info.relation_expr)
+    }
+
+    /// A column as the table needs it. A value that the server would change silently causes an error.
+    fn value(&self, index: usize) -> String {
+        let text = self.text(index);
+        let wanted = &self.info.columns[index].type_name;
+        let value = if *wanted == self.types[index] {
+            format!("c{index}")
+        } else {
+            format!("{text}::{wanted}")
+        };
+        match SilentLimit::of(&self.info, index) {
+            Some(SilentLimit::Length(limit)) => format!(
+                "CASE WHEN pg_catalog.length({text}) > {limit} THEN {text} || '.' ELSE {text} END"
+            ),
+            Some(SilentLimit::Digits(digits)) => {
+                let is_changed = digits.changes_sql(&value, &self.info.exact_types[index]);
+                format!(
+                    "CASE WHEN {is_changed} THEN ({text} || ' has other digits')::{wanted} ELSE {value} END"
+                )
+            }
+            None => value,
         }
     }
 
@@ -147,18 +199,9 @@ impl CopyTable {
         session: &mut ReplicaSession,
         table: &str,
     ) -> Result<(), ReplicaError> {
-        let (columns, limits) =
-            (&self.info.columns, HashMap::<_, _>::from_iter(length_limits(&self.info)));
+        let columns = &self.info.columns;
         let mut names = self.each_column(", ", |index| columns[index].name.clone());
-        let mut values = self.each_column(", ", |index| {
-            let (text, wanted) = (self.text(index), &columns[index].type_name);
-            match limits.get(&index) {
-                // Excess spaces must cause an error too.
-                Some(limit) => format!("CASE WHEN pg_catalog.length({text}) > {limit} THEN {text} || '.' ELSE {text} END"),
-                None if *wanted == self.types[index] => format!("c{index}"),
-                None => format!("{text}::{wanted}"),
-            }
-        });
+        let mut values = self.each_column(", ", |index| self.value(index));
         let copied = self.types.len();
         for (column, fill) in columns.iter().skip(copied).zip(self.info.fills_after(copied)) {
             names += &format!(", {}", column.name);
@@ -172,14 +215,23 @@ impl CopyTable {
         Ok(scan(&mut session.sql, &insert).await?)
     }
 
+    /// Returns a query for the keys of the unchanged rows, in the encoding of [`Key`].
+    pub(crate) fn unchanged_keys(&self) -> String {
+        format!("SELECT {} AS key FROM {}", self.key(), self.unchanged_rows())
+    }
+
     /// Returns the next unchanged rows, or `None` at the end.
     pub(super) async fn next_page(
         &mut self,
         sql: &mut Sql,
+        wanted: Rows,
     ) -> Result<Option<Vec<VersionedRow>>, Failure> {
         if self.unread.is_none() {
-            let rows =
+            let mut rows =
                 format!("SELECT {} FROM {}", self.location_and_size(), self.unchanged_rows());
+            if matches!(wanted, Rows::Existing) {
+                rows += &format!(" AND {}", self.has_existing_key());
+            }
             scan(sql, &format!("DECLARE copied NO SCROLL CURSOR FOR {rows}")).await?;
         }
         let unread = self.unread.get_or_insert_default();

@@ -156,8 +156,10 @@ impl<S: Store> DirectCopies for PostgresReplica<S> {
         let column =
             |(index, name): (usize, &String)| format!("c{index} pg_catalog.{}", quote(name));
         let columns = format.types.iter().enumerate().map(column).collect::<Vec<_>>().join(", ");
+        // Row security keeps out the members of `pg_read_all_data`.
         let create = format!(
-            "CREATE UNLOGGED TABLE {name} ({columns}) USING heap WITH (autovacuum_enabled = off)"
+            "CREATE UNLOGGED TABLE {name} ({columns}) USING heap WITH (autovacuum_enabled = off);
+             ALTER TABLE {name} ENABLE ROW LEVEL SECURITY"
         );
         let writer = Writer {
             staging: &self.staging,

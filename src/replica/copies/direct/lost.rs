@@ -40,8 +40,16 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<Option<BTreeSet<(TableId, LogPosition)>>> {
         let mut switches = self.staging.switches();
         switches.retain(|(.., switch)| from < switch.position && switch.position <= to);
-        let last: BTreeMap<_, _> =
-            switches.iter().map(|(table, stream, switch)| ((*table, *stream), *switch)).collect();
+        // A later copy of only the keys replaces no copy of rows.
+        let key_copies = self.key_copies(from);
+        let mut last = BTreeMap::new();
+        for &(table, stream, switch) in &switches {
+            let has_only_keys = key_copies.contains(&(table, stream, switch.position));
+            last.insert((table, stream, true), switch);
+            if !has_only_keys {
+                last.insert((table, stream, false), switch);
+            }
+        }
         let mut omitted = BTreeSet::new();
         let mut needed = self.unaltered_tables((from, to));
         for (copy, position) in self.staging.direct_copies_of(switches).await? {
@@ -49,7 +57,7 @@ impl<S: Store> PostgresReplica<S> {
             if !found.map_err(|failure| session.tablet_error(&failure))? {
                 omitted.insert((copy.table, position));
                 // The parts of a table that become visible together are omitted together.
-                let is_needed = last.iter().any(|((table, _), switch)| {
+                let is_needed = last.iter().any(|((table, ..), switch)| {
                     (*table, switch.position) == (copy.table, position) && switch.base.is_some()
                 });
                 needed.extend(is_needed.then_some((copy.table, position)));
@@ -64,7 +72,9 @@ impl<S: Store> PostgresReplica<S> {
                 Some((_, alteration)) => &alteration.bindings.name,
                 None => &schemas.iter().find(|schema| schema.table == *table)?.name,
             };
-            Some((name.clone(), *position))
+            // The leader takes any later copy of a part for the one that is needed.
+            let later = key_copies.iter().filter(|(of, ..)| of == table).map(|(.., at)| *at);
+            Some((name.clone(), later.fold(*position, Ord::max)))
         });
         self.lost_copies.send_replace(LostCopies::from_iter(lost));
         Ok(needed.is_empty().then_some(omitted))

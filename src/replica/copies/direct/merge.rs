@@ -1,9 +1,11 @@
 //! Writes a table from its copy tables and the staged changes.
 //!
-//! The server first tries to move the rows by itself. If it rejects any, they are read back and
-//! written like staged rows, which resolves overlapping keys or finds the cause.
+//! The server first tries to move the rows by itself, then all but those whose keys another source
+//! server has. If it still rejects any, they are read back and written like staged rows, which resolves
+//! overlapping keys or finds the cause.
 
 use super::CopyTable;
+use super::copy_table::Rows;
 use crate::copies::transfer::Transfer;
 use crate::error::{ReplicaError, is_refusal};
 use crate::sessions::all_servers::Sessions;
@@ -93,39 +95,56 @@ impl<S: Store> PostgresReplica<S> {
             session.first().ensure_empty(&info).await?;
         }
         // Rules act on INSERT, but not on COPY.
-        if transfer.put_mode == PutMode::Merge && !info.is_order_sensitive {
-            session.run_on_all("SAVEPOINT moved").await?;
-            let has_readers = only.is_some() || transfer.missing.replaces_rows;
-            match Box::pin(self.move_rows(
-                session,
-                &transfer,
-                &parts,
-                Some(&*info).filter(|_| !has_readers),
-            ))
-            .await
-            {
-                Ok(()) => return Ok(session.run_on_all("RELEASE moved").await?),
-                Err(ReplicaError::Server(error)) if is_refusal(&error.failure) => {}
-                Err(ReplicaError::Copy(copy)) if is_refusal(&copy.failure) => {}
-                Err(error) => return Err(error),
-            }
-            session.run_on_all("ROLLBACK TO moved; RELEASE moved").await?;
-            session.first().clear_caches();
-            self.clear_table_cache();
+        let may_move = !info.is_order_sensitive;
+        let has_readers = only.is_some() || transfer.missing.replaces_rows;
+        let unread = (!has_readers).then_some(&*info);
+        if transfer.put_mode == PutMode::Merge
+            && may_move
+            && self.try_to_move(session, &transfer, &parts, unread).await?
+        {
+            return Ok(());
         }
-        if parts.len() > 1 {
+        if parts.len() > 1 || transfer.may_overlap {
             transfer.put_mode = PutMode::Replace;
+        }
+        if transfer.put_mode == PutMode::Replace
+            && may_move
+            && info.keeps_versions()
+            && self.try_to_move(session, &transfer, &parts, None).await?
+        {
+            return Ok(());
         }
         for part in &parts {
             let mut copy = self.open_copy_table(session, &transfer, part).await?;
             while let Some(copy) = &mut copy
-                && let Some(rows) = copy.next_page(&mut session.first().sql).await?
+                && let Some(rows) = copy.next_page(&mut session.first().sql, Rows::All).await?
             {
                 self.transfer_page(session, &transfer, &rows, &mut false).await?;
             }
             self.transfer_staged(session, &transfer, part.stream, copy).await?;
         }
         Ok(())
+    }
+
+    /// Returns whether the server has accepted the rows. If not, nothing has changed.
+    async fn try_to_move(
+        &self,
+        session: &mut Sessions,
+        transfer: &Transfer,
+        parts: &[Part],
+        unread: Option<&TableInfo>,
+    ) -> Result<bool, ReplicaError> {
+        session.run_on_all("SAVEPOINT moved").await?;
+        match Box::pin(self.move_rows(session, transfer, parts, unread)).await {
+            Ok(()) => return Ok(session.run_on_all("RELEASE moved").await.map(|()| true)?),
+            Err(ReplicaError::Server(error)) if is_refusal(&error.failure) => {}
+            Err(ReplicaError::Copy(copy)) if is_refusal(&copy.failure) => {}
+            Err(error) => return Err(error),
+        }
+        session.run_on_all("ROLLBACK TO moved; RELEASE moved").await?;
+        session.first().clear_caches();
+        self.clear_table_cache();
+        Ok(false)
     }
 
     /// `unread` is the table if nobody reads it yet, so that it may be locked.
@@ -145,11 +164,19 @@ impl<S: Store> PostgresReplica<S> {
             }
         }
         for part in parts {
-            let copy = self.open_copy_table(session, transfer, part).await?;
-            if let Some(copy @ CopyTable { id, info, .. }) = &copy {
-                session.first().note_writers(info, &BTreeSet::from([id.stream])).await?;
-                session.first().filled.insert(id.table);
-                copy.insert_into(session.first(), &info.quoted).await?;
+            let mut copy = self.open_copy_table(session, transfer, part).await?;
+            if let Some(copy) = &mut copy {
+                session.first().note_writers(&copy.info, &BTreeSet::from([copy.id.stream])).await?;
+                session.first().filled.insert(copy.id.table);
+                while transfer.put_mode == PutMode::Replace
+                    && session.first().may_share_keys(&copy.info)
+                    && let Some(rows) =
+                        copy.next_page(&mut session.first().sql, Rows::Existing).await?
+                {
+                    self.transfer_page(session, transfer, &rows, &mut false).await?;
+                    copy.omit(&mut session.first().sql, &rows).await?;
+                }
+                copy.insert_into(session.first(), &copy.info.quoted).await?;
             }
             self.transfer_staged(session, transfer, part.stream, copy).await?;
         }

@@ -281,7 +281,7 @@ impl TransactionAssembler {
                 // key is the exception. It is sent in full, and its old version may contain a value
                 // that is unique on the replica.
                 let (first, second) = match old {
-                    Some(removal @ (_, WriteOp::Remove(_))) => (removal, Some(new)),
+                    Some(removal) if Key::is_content(&removal.0.0) => (removal, Some(new)),
                     old => (new, old),
                 };
                 self.write(change.sub_xid, &layout, first, second)

@@ -1,16 +1,18 @@
 //! Collects the signs that a transaction changes the schema, until it ends. The server may send its
 //! changes long before the catalog shows them.
 
+use super::drop_notes::DropNotes;
 use crate::postgres::tables::relation::Relation;
+use crate::postgres::tables::timeline::Coverage;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use untorn_core::coordinator::RewriteNote;
+use untorn_core::coordinator::{DropNote, RewriteNote};
 use untorn_core::record::TableId;
 use untorn_pg_client::triggers::PREFIX;
-use untorn_pg_client::triggers::notes::{Notes, REWRITE_NOTE};
+use untorn_pg_client::triggers::notes::{DROP_NOTE, Notes, REWRITE_NOTE};
 
 /// The memory for the definitions of all transactions that are not yet announced.
-const DEFINITIONS_BYTES_MAX: usize = 32 << 20;
+pub(super) const DEFINITIONS_BYTES_MAX: usize = 32 << 20;
 
 /// How far a transaction had come in the WAL when the server sent it.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -32,13 +34,37 @@ pub(crate) struct NotedTransaction {
     /// Its end in the WAL.
     pub(crate) end: u64,
     pub(crate) notes: Notes,
+    /// `None` until it has been added to the publication's timeline.
+    pub(crate) coverage: Option<Coverage>,
+}
+
+/// A message that an event trigger may have written.
+pub(super) enum NoteKind<'a> {
+    Drop(DropNote),
+    Rewrite(RewriteNote),
+    /// It may be a mark, or definitions.
+    Other(&'a [u8]),
+}
+
+pub(super) fn note_of<'a>(message: &'a Message, role: &str) -> Option<NoteKind<'a>> {
+    let Message::Message { flags, prefix, content, .. } = message else { return None };
+    if flags & 1 == 0 || prefix.strip_prefix(PREFIX) != Some(role) {
+        return None;
+    }
+    let after = |prefix: &str| str::from_utf8(content.strip_prefix(prefix.as_bytes())?).ok();
+    let dropped = after(DROP_NOTE).and_then(DropNote::parse).map(NoteKind::Drop);
+    let rewritten = || after(REWRITE_NOTE).and_then(RewriteNote::parse).map(NoteKind::Rewrite);
+    Some(dropped.or_else(rewritten).unwrap_or(NoteKind::Other(content)))
 }
 
 #[derive(Default)]
 pub(crate) struct DdlWatch {
     /// The transaction whose changes are arriving.
     pub(crate) current: SentTransaction,
+    /// Whether it has committed, and its COMMIT has yet to arrive.
+    is_committing: bool,
     open_notes: HashMap<u32, Notes>,
+    pub(crate) drops: DropNotes,
     open_relations: HashMap<u32, BTreeMap<u32, Relation>>,
     open_truncated: HashMap<u32, Vec<TableId>>,
     open_rewritten: HashMap<u32, BTreeSet<RewriteNote>>,
@@ -55,33 +81,42 @@ pub(crate) struct DdlWatch {
     pub(crate) notes: Vec<NotedTransaction>,
     /// The tables that the publication lacked while an ended transaction wrote to them.
     pub(crate) relations: Vec<Relation>,
-    /// The transactions that `notes` and `relations` come from.
+    /// The transactions that `has_altered`, `rewritten` and `relations` come from.
     pub(crate) ended: Vec<SentTransaction>,
     /// The tables that ended transactions have truncated.
     pub(crate) truncated: Vec<TableId>,
 }
 
 impl DdlWatch {
+    /// For a connection that continues after this position in the WAL.
+    pub(crate) fn after(position: u64) -> Self {
+        Self { drops: DropNotes::after(position), ..Self::default() }
+    }
+
     pub(crate) fn observe(&mut self, message: &Message, role: &str) {
+        if let Message::Commit { .. } = message {
+            self.is_committing = false;
+        }
         match message {
             Message::Begin { xid, .. } => self.begin(*xid, Phase::Committed),
             Message::BeginPrepare { xid, .. } => self.begin(*xid, Phase::Prepared),
             Message::StreamStart { xid, .. } => self.begin(*xid, Phase::InProgress),
-            Message::Message { flags, prefix, content, .. }
-                if flags & 1 == 1 && prefix.strip_prefix(PREFIX) == Some(role) =>
-            {
-                self.add_note(content)
+            Message::Message { .. } => {
+                if let Some(note) = note_of(message, role) {
+                    self.add_note(note);
+                }
             }
             Message::Commit { end_lsn, .. }
                 if !(self.open_notes.is_empty() && self.open_rewritten.is_empty()) =>
             {
                 self.commit(self.current.xid, *end_lsn)
             }
-            Message::Prepare { xid, .. } => self.prepare(*xid),
+            Message::Commit { end_lsn, .. } => self.drops.end(self.current.xid, *end_lsn),
+            Message::Prepare { xid, end_lsn, .. } => self.prepare(*xid, *end_lsn),
             Message::StreamCommit { xid, end_lsn, .. }
             | Message::CommitPrepared { xid, end_lsn, .. } => self.commit(*xid, *end_lsn),
-            Message::StreamPrepare { xid, .. } => {
-                self.prepare(*xid);
+            Message::StreamPrepare { xid, end_lsn, .. } => {
+                self.prepare(*xid, *end_lsn);
                 self.end_writes(*xid, Phase::Prepared);
             }
             Message::StreamAbort { xid, subtransaction_xid, .. } if xid != subtransaction_xid => {
@@ -92,6 +127,7 @@ impl DdlWatch {
             }
             Message::StreamAbort { xid, .. } | Message::RollbackPrepared { xid, .. } => {
                 self.open_notes.remove(xid);
+                self.drops.abort(*xid);
                 self.open_rewritten.remove(xid);
                 self.open_altering.remove(xid);
                 self.open_relations.remove(xid);
@@ -101,28 +137,35 @@ impl DdlWatch {
         }
     }
 
-    fn add_note(&mut self, content: &[u8]) {
+    fn add_note(&mut self, note: NoteKind<'_>) {
         let xid = self.current.xid;
-        let rewritten =
-            str::from_utf8(content).ok().and_then(|note| note.strip_prefix(REWRITE_NOTE));
-        if let Some(relation) = rewritten.and_then(RewriteNote::parse) {
-            self.open_rewritten.entry(xid).or_default().insert(relation);
-        } else {
-            let all = self.open_notes.values().chain(self.notes.iter().map(|noted| &noted.notes));
-            let room = DEFINITIONS_BYTES_MAX.saturating_sub(all.map(Notes::bytes).sum());
-            self.open_notes.entry(xid).or_default().add(content, room);
+        match note {
+            NoteKind::Drop(note) => self.drops.add(xid, note),
+            NoteKind::Rewrite(note) => {
+                self.open_rewritten.entry(xid).or_default().insert(note);
+                self.open_notes.entry(xid).or_default().add_rewrite();
+            }
+            NoteKind::Other(content) => {
+                let all =
+                    self.open_notes.values().chain(self.notes.iter().map(|noted| &noted.notes));
+                let room = DEFINITIONS_BYTES_MAX.saturating_sub(all.map(Notes::bytes).sum());
+                self.open_notes.entry(xid).or_default().add(content, room);
+            }
         }
     }
 
-    /// Returns the notes so far of the transaction that is arriving, if it has committed.
+    /// Whether the transaction that is arriving has committed.
+    pub(crate) fn is_committing(&self) -> bool {
+        self.is_committing
+    }
+
+    /// Returns the notes so far of such a transaction.
     pub(crate) fn current_notes(&self) -> Option<&Notes> {
-        match self.current.phase {
-            Phase::Committed => self.open_notes.get(&self.current.xid),
-            Phase::InProgress | Phase::Prepared => None,
-        }
+        if self.is_committing { self.open_notes.get(&self.current.xid) } else { None }
     }
 
-    fn prepare(&mut self, xid: u32) {
+    fn prepare(&mut self, xid: u32, end: u64) {
+        self.drops.end(xid, end);
         self.unreliable.extend(self.open_rewritten.remove(&xid).unwrap_or_default());
     }
 
@@ -156,9 +199,11 @@ impl DdlWatch {
 
     fn begin(&mut self, xid: u32, phase: Phase) {
         self.current = SentTransaction { xid, phase };
+        self.is_committing = phase == Phase::Committed;
     }
 
     fn commit(&mut self, xid: u32, end: u64) {
+        self.drops.end(xid, end);
         if self.open_altering.remove(&xid) {
             self.has_altered = true;
             self.ended.push(SentTransaction { xid, phase: Phase::Committed });
@@ -168,8 +213,7 @@ impl DdlWatch {
             self.ended.push(SentTransaction { xid, phase: Phase::Committed });
         }
         if let Some(notes) = self.open_notes.remove(&xid) {
-            self.notes.push(NotedTransaction { xid, end, notes });
-            self.ended.push(SentTransaction { xid, phase: Phase::Committed });
+            self.notes.push(NotedTransaction { xid, end, notes, coverage: None });
         }
         self.end_writes(xid, Phase::Committed);
     }

@@ -140,6 +140,15 @@ pub fn header(frame: &[u8]) -> Header {
     }
 }
 
+/// Returns the first byte of a frame's pgoutput message, which says what kind it is.
+#[must_use]
+pub fn message_kind(frame: &[u8]) -> Option<u8> {
+    match frame.first() {
+        Some(b'w') => frame.get(25).copied(),
+        _ => None,
+    }
+}
+
 /// Reads the eight bytes at `offset`. Returns zero if the frame is too short.
 fn read_u64(frame: &[u8], offset: usize) -> u64 {
     frame

@@ -80,9 +80,18 @@ pub struct TableLayout {
     pub identity: ReplicaIdentity,
     /// Why incoming updates and deletes cannot be replicated, and the remedy.
     pub unreadable: Option<Problem>,
+    /// Whether deletes name their schema version, so that the replica can follow a change of the key.
+    pub versions_deletes: bool,
 }
 
 impl TableLayout {
+    fn delete_op(&self) -> WriteOp {
+        match self.versions_deletes {
+            true => WriteOp::Remove(Row { schema_version: self.schema.version, cells: Vec::new() }),
+            false => WriteOp::Delete,
+        }
+    }
+
     /// Whether rows have no key of their own and get a synthetic one.
     #[must_use]
     pub fn is_keyless(&self) -> bool {
@@ -174,7 +183,9 @@ impl TableLayout {
             let cells = self.cells(new, Some(&old))?;
             let key = self.row_key(&cells, stream, origin)?;
             let old = Some(self.remove(old, stream)?);
-            return Ok(UpdateWrites { old, new: (key, self.put(cells, None)) });
+            let row = Row { schema_version: self.schema.version, cells };
+            let op = WriteOp::Put { row, fill_from: None, is_insert: false };
+            return Ok(UpdateWrites { old, new: (key, op) });
         }
         let old = old.map(|tuple| self.cells(tuple, None)).transpose()?;
         let old_key = old.as_deref().map(|cells| self.key(cells)).transpose()?;
@@ -182,8 +193,9 @@ impl TableLayout {
         let key = self.key(&cells)?;
         let old_key = old_key.filter(|old_key| *old_key != key);
         let fill_from = old_key.clone().filter(|_| cells.contains(&Cell::Unchanged));
-        let op = self.put(cells, fill_from);
-        Ok(UpdateWrites { old: old_key.map(|old| (old, WriteOp::Delete)), new: (key, op) })
+        let row = Row { schema_version: self.schema.version, cells };
+        let op = WriteOp::Put { row, fill_from, is_insert: old_key.is_some() };
+        Ok(UpdateWrites { old: old_key.map(|old| (old, self.delete_op())), new: (key, op) })
     }
 
     /// Returns the write for a DELETE.
@@ -195,7 +207,7 @@ impl TableLayout {
         if self.is_keyless() {
             self.remove(cells, stream)
         } else {
-            Ok((self.key(&cells)?, WriteOp::Delete))
+            Ok((self.key(&cells)?, self.delete_op()))
         }
     }
 
@@ -221,14 +233,6 @@ impl TableLayout {
             return Err(format!("expected {expected} columns, found {found}").into());
         }
         Ok(())
-    }
-
-    fn put(&self, cells: Vec<Cell>, fill_from: Option<Key>) -> WriteOp {
-        WriteOp::Put {
-            row: Row { schema_version: self.schema.version, cells },
-            fill_from,
-            is_insert: false,
-        }
     }
 
     /// Returns a tuple's cells. Values that were not sent are taken from the old row if it has
@@ -311,6 +315,7 @@ mod tests {
             schema: TableSchema { table: TableId(1), name: "public.t".into(), version: 4, columns },
             identity,
             unreadable: None,
+            versions_deletes: false,
         }
     }
 

@@ -9,13 +9,15 @@ pub struct ManagedService {
     /// A role that only its servers have.
     role: &'static str,
     /// The service's display name.
-    name: &'static str,
+    pub name: &'static str,
     /// Where its servers are configured.
     settings_location: &'static str,
     /// Its equivalent of `wal_level = logical`.
     logical: &'static str,
     /// A role whose members may replicate, if the REPLICATION attribute cannot be granted.
     pub replication_role: Option<&'static str>,
+    /// Whether it rejects a hashed password, and does so only at COMMIT.
+    pub needs_plain_password: bool,
 }
 
 /// The first service whose role exists wins, because AlloyDB also has Cloud SQL's role.
@@ -42,7 +44,10 @@ const SERVICES: [ManagedService; 8] = [
         "the server parameters",
         "wal_level = logical",
     ),
-    service("neon_superuser", "Neon", "the project's settings", "Logical Replication"),
+    ManagedService {
+        needs_plain_password: true,
+        ..service("neon_superuser", "Neon", "the project's settings", "Logical Replication")
+    },
     service(
         "supabase_admin",
         "Supabase",
@@ -59,7 +64,14 @@ const fn service(
     settings_location: &'static str,
     logical: &'static str,
 ) -> ManagedService {
-    ManagedService { role, name, settings_location, logical, replication_role: None }
+    ManagedService {
+        role,
+        name,
+        settings_location,
+        logical,
+        replication_role: None,
+        needs_plain_password: false,
+    }
 }
 
 impl ManagedService {
@@ -68,7 +80,9 @@ impl ManagedService {
         let roles: Vec<&str> = SERVICES.iter().map(|service| service.role).collect();
         let rows = sql
             .query(
-                "SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolname = ANY ($1)",
+                // A replica also has the roles of a hosted source.
+                "SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolname = ANY ($1)
+                    AND pg_catalog.starts_with(pg_catalog.shobj_description(oid, 'pg_authid'), 'created by untorn') IS NOT TRUE",
                 &[&roles],
             )
             .await?;

@@ -89,35 +89,6 @@ pub async fn create(
     }
     let failover = if server.version >= FAILOVER_FROM { ", FAILOVER" } else { "" };
     let options = format!("LOGICAL pgoutput (SNAPSHOT 'export', TWO_PHASE{failover})");
-    create_as(target, sql, slot, &options, timeout, unfinished).await
-}
-
-/// Takes a snapshot with a known position by creating a temporary slot. That waits until all
-/// running and prepared transactions have ended: only a slot that has waited exports a snapshot.
-///
-/// # Errors
-/// Same as [`create`].
-pub async fn snapshot(
-    target: &Target,
-    slot: &str,
-    timeout: &GrowingTimeout,
-) -> Result<SlotWithSnapshot, SourceError> {
-    let sql = target.session().await?;
-    let options = "TEMPORARY LOGICAL pgoutput (SNAPSHOT 'export')";
-    // A temporary slot is dropped with its session, so it needs no cleanup.
-    create_as(target, sql, slot, options, timeout, &AtomicBool::new(false)).await
-}
-
-async fn create_as(
-    target: &Target,
-    mut sql: Sql,
-    slot: &str,
-    options: &str,
-    timeout: &GrowingTimeout,
-    unfinished: &AtomicBool,
-) -> Result<SlotWithSnapshot, SourceError> {
-    let label = target.label();
-    let to_error = |failure: Failure| failure.to_source_error(&label);
     let lock_timeout = timeout.current();
     let mut session = target.replication(lock_timeout).await?;
     let identity = ServerIdentity::identify(&mut session).await.map_err(to_error)?.encode();

@@ -12,9 +12,9 @@
 
 use crate::postgres::decoding::assemble::{Change, TransactionAssembler};
 use crate::postgres::decoding::tuple::UnreadableChange;
-use crate::postgres::tables::copy;
 use crate::postgres::tables::relation::Relation;
 use crate::postgres::tables::shards::{CitusNode, TableKind};
+use crate::postgres::tables::snapshot;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use rustc_hash::{FxHashMap, FxHashSet};
 use untorn_core::record::XidSnapshot;
@@ -59,7 +59,7 @@ pub struct CitusStream {
 impl CitusStream {
     /// Reads the node's Citus metadata.
     pub async fn load(sql: &mut Sql) -> Result<Self, Failure> {
-        let visible_xids = copy::current_snapshot(sql).await?;
+        let visible_xids = snapshot::current_snapshot(sql).await?;
         let node = CitusNode::load(sql).await?;
         Ok(Self {
             node,

@@ -1,13 +1,14 @@
-//! A running stream: decodes its connection's frames, resolves table layouts, and assembles
-//! batches.
+//! A running stream: decodes its connection's frames, and assembles batches.
 
 use super::citus::{CitusStream, MessageAction, SHARDS_CHANGE};
 use super::connection::{FrameGroup, Positions};
+use super::layouts::LoadedRelation;
+use super::schema_changes::SchemaChanges;
 use crate::postgres::decoding::assemble::{Change, TransactionAssembler};
 use crate::postgres::decoding::charset::Charset;
 use crate::postgres::decoding::commit_watch::CommitWatch;
 use crate::postgres::decoding::confirm::ConfirmTracker;
-use crate::postgres::decoding::ddl_watch::{DdlWatch, NotedTransaction, Phase};
+use crate::postgres::decoding::ddl_watch::DdlWatch;
 use crate::postgres::decoding::frame::{Decoder, Frame};
 use crate::postgres::decoding::gid::GidPattern;
 use crate::postgres::decoding::gid_watch::GidWatch;
@@ -16,11 +17,9 @@ use crate::postgres::decoding::long_values::TextConverter;
 use crate::postgres::decoding::transaction::UnreplicableChange;
 use crate::postgres::error::{SourceFailure, fatal, transient};
 use crate::postgres::server::stream_session::StreamSessions;
-use crate::postgres::tables::column_watch::ColumnWatch;
-use crate::postgres::tables::new_tables::NewTables;
 use crate::postgres::tables::relation::Relation;
+use crate::postgres::tables::reports::Reports;
 use crate::postgres::tables::rules::TableRules;
-use untorn_pg_client::triggers::Triggers;
 use untorn_pg_client::triggers::notes::Signer;
 
 use async_trait::async_trait;
@@ -31,9 +30,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
 use untorn_api::metrics::{CAUSE, MARKER_FAULTS};
-use untorn_api::source::{Catalog, SchemaChange, SourceError, Stream, StreamEvent};
+use untorn_api::source::{Catalog, SourceError, Stream, StreamEvent};
 use untorn_core::coordinator::MarkerError;
-use untorn_core::record::{HybridTime, OpId, split_table_name};
+use untorn_core::record::{HybridTime, OpId};
 use untorn_pg_client::{Failure, Sql, Target};
 
 pub struct PostgresStream {
@@ -51,8 +50,7 @@ pub struct PostgresStream {
     pub gids: GidPattern,
     /// Detects similar gids that the pattern does not group.
     pub gid_watch: GidWatch,
-    pub columns: ColumnWatch,
-    pub new_tables: NewTables,
+    pub reports: Arc<Reports>,
     pub citus: CitusStream,
     /// A session for querying table columns.
     pub sql: Option<Sql>,
@@ -84,11 +82,15 @@ struct HeldMessage {
 /// The decoding state of one connection.
 pub struct DecodeState {
     decoder: Decoder,
-    frames: VecDeque<Bytes>,
+    pub(super) frames: VecDeque<Bytes>,
     /// A RELATION message whose layout must be resolved before the next frame is processed.
-    relation: Option<Box<LogicalReplicationMessage>>,
+    pub(super) relation: Option<Box<LogicalReplicationMessage>>,
+    /// What the source has said about it. It outlives a canceled wait for the transaction leader.
+    pub(super) loaded: Option<LoadedRelation>,
+    /// The last transaction that may have waited for a reading of the publication, until its batch is ended.
+    pub(super) waited_in: Option<u32>,
     /// The names in the TYPE messages that precede it, by OID.
-    types: HashMap<u32, String>,
+    pub(super) types: HashMap<u32, String>,
     /// The end of a transaction with unreplicable changes. It waits for permission to omit them.
     missing: Option<(MissingChanges, HeldMessage)>,
     /// A change whose binary values must first be converted to text.
@@ -97,13 +99,10 @@ pub struct DecodeState {
     ignored: IgnoredColumns,
     /// The tables whose rows are identified by user-defined types. `ALTER TYPE` silently changes the text
     /// by which their rows are found, so the catalog is checked before a removal is delivered.
-    identified_by_types: BTreeSet<u32>,
+    pub(super) identified_by_types: BTreeSet<u32>,
     needs_refresh: bool,
-    ddl: DdlWatch,
-    /// It is read for the connection's first note, and again for notes that do not match it.
-    signer: Option<Signer>,
-    /// The genuine ones among the notes of committed transactions, until they are announced.
-    schema_changes: Vec<SchemaChange>,
+    pub(super) ddl: DdlWatch,
+    pub(super) schema: SchemaChanges,
     /// The event that waits until the leader knows of those changes.
     unchecked: Option<StreamEvent>,
     /// Present while values arrive in binary format. The flag is cleared once that is no longer
@@ -111,6 +110,8 @@ pub struct DecodeState {
     in_binary: Option<Arc<AtomicBool>>,
     /// Once this position is acknowledged, values may be requested as text again.
     text_from: Option<OpId>,
+    /// Why no more frames will arrive. Those that have are still processed.
+    pub(super) lost: Option<SourceError>,
     failed: Option<SourceError>,
     confirm_tracker: ConfirmTracker,
     /// Whether ignored markers have been logged, which happens once per connection.
@@ -120,11 +121,18 @@ pub struct DecodeState {
 impl DecodeState {
     /// Creates the state for a connection that has just started streaming.
     #[must_use]
-    pub fn new(in_binary: Option<Arc<AtomicBool>>, charset: Option<Charset>) -> Self {
+    pub fn new(
+        in_binary: Option<Arc<AtomicBool>>,
+        charset: Option<Charset>,
+        resumed_at: u64,
+        signer: Option<Signer>,
+    ) -> Self {
         Self {
             decoder: Decoder::with_charset(charset),
             frames: VecDeque::new(),
             relation: None,
+            loaded: None,
+            waited_in: None,
             types: HashMap::new(),
             missing: None,
             binary_row: None,
@@ -132,12 +140,12 @@ impl DecodeState {
             ignored: IgnoredColumns::default(),
             identified_by_types: BTreeSet::new(),
             needs_refresh: false,
-            ddl: DdlWatch::default(),
-            signer: None,
-            schema_changes: Vec::new(),
+            ddl: DdlWatch::after(resumed_at),
+            schema: SchemaChanges::new(signer),
             unchecked: None,
             in_binary,
             text_from: None,
+            lost: None,
             failed: None,
             confirm_tracker: ConfirmTracker::default(),
             has_logged_markers: false,
@@ -145,7 +153,7 @@ impl DecodeState {
     }
 
     /// Records a table's columns, and the positions in its rows of those that are not among them.
-    fn set_columns(&mut self, id: u32, relation: &Relation, ignored: Vec<usize>) {
+    pub(super) fn set_columns(&mut self, id: u32, relation: &Relation, ignored: Vec<usize>) {
         self.ignored.set(id, ignored);
         if self.in_binary.is_some() {
             self.converter
@@ -158,20 +166,6 @@ impl DecodeState {
     fn has_pending(&self) -> bool {
         self.relation.is_some() || self.binary_row.is_some() || self.missing.is_some()
     }
-}
-
-/// Reads what identifies the triggers' notes. Only a connection failure is an error, because polling
-/// finds a change whose notes are ignored.
-async fn read_signer(sql: &mut Sql, target: &Target) -> Result<Signer, Failure> {
-    match async { Triggers::read(sql, target.user()).await?.signer(sql).await }.await {
-        Err(failure) if failure.code.is_empty() || !sql.is_alive() => Err(failure),
-        read => Ok(read.unwrap_or_default()),
-    }
-}
-
-/// Whether the transaction that is arriving has committed, and changes the schema.
-fn is_changing_schema(ddl: &DdlWatch, signer: Option<&Signer>) -> bool {
-    ddl.current_notes().zip(signer).is_some_and(|(notes, signer)| notes.has_mark(signer))
 }
 
 impl PostgresStream {
@@ -240,7 +234,7 @@ impl PostgresStream {
     /// Runs the query that the pending message is waiting for.
     async fn resolve_pending(&mut self) -> Result<(), SourceError> {
         if self.state.relation.is_some() {
-            self.resolve_layout().await.inspect(|()| self.state.types.clear())
+            Box::pin(self.resolve_layout()).await.inspect(|()| self.state.types.clear())
         } else if self.state.binary_row.is_some() {
             self.convert_binary_row().await
         } else {
@@ -294,153 +288,20 @@ impl PostgresStream {
         self.release(held)
     }
 
-    /// Resolves the layout of the pending relation. If canceled, it restarts but keeps its session.
-    /// Otherwise a server whose latency exceeds the caller's timeout would be reconnected to
-    /// forever.
-    async fn resolve_layout(&mut self) -> Result<(), SourceError> {
-        let Self { target, catalog, rules, publication, sql, state, .. } = self;
-        let Some(mut relation) = state.relation.as_deref().and_then(Relation::from_message) else {
-            return Ok(());
-        };
-        let id = relation.id;
-        state.set_columns(id, &relation, Vec::new());
-        let relation_id = self.citus.relation(&mut relation, &self.assembler);
-        if relation_id.is_none() || rules.name_of(&relation.namespace, &relation.name).is_none() {
-            // A replicated table misses the rows that were written while it had an excluded name.
-            let listed = self.new_tables.listed_name(id).filter(|_| relation_id.is_some());
-            let listed = listed.as_deref().and_then(split_table_name);
-            if listed.is_some_and(|(schema, table)| rules.name_of(&schema, table).is_some()) {
-                state.ddl.unreliable.insert(id.into());
-            }
-            self.assembler.exclude(id);
-            self.state.relation = None;
-            return Ok(());
-        }
-
-        let server = target.label();
-        let session = match sql {
-            Some(session) => session,
-            None => sql.insert(self.sessions.open().await?),
-        };
-        let is_listed = self.new_tables.is_listed(&relation);
-        let is_known = is_listed && self.columns.is_published(&relation);
-        let loaded = async {
-            if !is_known {
-                let transaction = state.ddl.current;
-                if self.positions.visibility.wait(session, transaction).await? {
-                    // Any other transaction may have ended with a rollback.
-                    relation.is_committed = transaction.phase == Phase::Committed;
-                } else {
-                    relation.uncommitted_types.clone_from(&state.types);
-                    state.ddl.add_altered();
-                }
-            }
-            if !is_known && self.may_send_generated {
-                let ignored = relation.remove_ignored_columns(session, publication).await?;
-                state.set_columns(id, &relation, ignored);
-            }
-            if state.signer.is_none() && state.ddl.current_notes().is_some() {
-                state.signer = Some(read_signer(session, target).await?);
-            }
-            self.columns.note_streamed(&relation);
-            relation.load_key(session, publication).await?;
-            relation.has_alterable_identity(session).await
-        };
-        let loaded = loaded.await.map_err(|failure| failure.to_source_error(&server));
-        // Otherwise readers would see a new table before its first rows.
-        if !is_known && loaded.is_ok() && is_changing_schema(&state.ddl, state.signer.as_ref()) {
-            catalog.schema_changing().await?;
-        }
-        if relation_id == Some(id) && !is_listed {
-            self.new_tables.note_described(&relation);
-            state.ddl.add_unlisted(relation.clone());
-        }
-        let is_alterable = matches!(loaded, Ok(true));
-        let layout = match loaded {
-            Ok(_) => relation.layout(session, &server, catalog.as_ref(), relation_id).await,
-            Err(error) => Err(error),
-        };
-        // The session may be unusable after an error.
-        let layout = layout.inspect_err(|_| *sql = None)?;
-        self.new_tables.note_streamed(id, &layout.schema.name);
-        match is_alterable {
-            true => self.state.identified_by_types.insert(id),
-            false => self.state.identified_by_types.remove(&id),
-        };
-        self.assembler.relation(id, Arc::new(layout));
-        self.state.relation = None;
-        Ok(())
-    }
-
-    /// Tells the leader how the transactions that have ended changed the schema. May be canceled and repeated.
-    async fn announce_ddl(&mut self) -> Result<(), SourceError> {
-        let Self {
-            target,
-            catalog,
-            sql,
-            state: DecodeState { ddl, signer, schema_changes, .. },
-            ..
-        } = self;
-        let session = match sql {
-            Some(session) => session,
-            None => sql.insert(self.sessions.open().await?),
-        };
-        while let Some(&transaction) = ddl.ended.last() {
-            let waited = self.positions.visibility.wait(session, transaction).await;
-            waited.map_err(|failure| failure.to_source_error(&target.label()))?;
-            ddl.ended.pop();
-        }
-        while let Some(relation) = ddl.relations.last().cloned() {
-            self.new_tables.note_described(&relation);
-            let id = Some(relation.id);
-            relation.layout(session, &target.label(), catalog.as_ref(), id).await?;
-            ddl.relations.pop();
-        }
-        if ddl.has_altered {
-            catalog.refresh().await;
-            ddl.has_altered = false;
-        }
-        if !ddl.rewritten.is_empty() {
-            catalog.rewritten(&ddl.rewritten, true).await?;
-            ddl.rewritten.clear();
-        }
-        let is_foreign = |noted: &NotedTransaction| {
-            signer.as_ref().is_none_or(|signer| noted.notes.has_foreign(signer))
-        };
-        if ddl.notes.iter().any(is_foreign) {
-            let read = read_signer(session, target).await;
-            *signer = Some(read.map_err(|failure| failure.to_source_error(&target.label()))?);
-        }
-        for NotedTransaction { xid, end, notes } in ddl.notes.drain(..) {
-            if let Some(signer) = signer.as_ref().filter(|signer| notes.has_mark(signer)) {
-                schema_changes.push(SchemaChange {
-                    xid,
-                    end,
-                    definitions: notes.definitions(signer),
-                });
-            }
-        }
-        if !schema_changes.is_empty() {
-            catalog
-                .schema_changed(schema_changes, is_changing_schema(ddl, signer.as_ref()))
-                .await?;
-            schema_changes.clear();
-        }
-        Ok(())
-    }
-
-    fn on_received(&mut self, group: Option<FrameGroup>) {
+    pub(super) fn on_received(&mut self, group: Option<FrameGroup>) {
         match group {
             Some(Ok(frames)) => {
                 self.positions.set_in_large_transaction(self.assembler.has_streamed_transaction());
-                self.state.frames = frames.into();
+                if self.state.frames.is_empty() {
+                    self.state.frames = frames.into();
+                } else {
+                    self.state.frames.extend(frames);
+                }
             }
-            Some(Err(error)) => self.state.failed = Some(error),
+            Some(Err(error)) => self.state.lost = Some(error),
             None => {
-                self.state.failed = Some(
-                    Failure::connection("the connection task has exited")
-                        .to_source_error(&self.target.label()),
-                )
+                let failure = Failure::connection("the connection task has exited");
+                self.state.lost = Some(failure.to_source_error(&self.target.label()));
             }
         }
     }
@@ -480,9 +341,19 @@ impl PostgresStream {
         }
     }
 
+    /// Whether the first transaction after an awaited reading of the publication has begun. More frames
+    /// arrive during each reading, so a series of migrations would otherwise never end its batch.
+    fn has_passed_reading(&mut self) -> bool {
+        let xid = self.state.ddl.current.xid;
+        let is_passed =
+            |waited: &mut u32| *waited != xid && !self.positions.visibility.is_reported(xid);
+        self.state.waited_in.take_if(is_passed).is_some()
+    }
+
     async fn assemble_next(&mut self) -> Result<StreamEvent, SourceError> {
         loop {
-            if let Some(event) = self.assembler.poll(false) {
+            let ends_batch = self.has_passed_reading();
+            if let Some(event) = self.assembler.poll(ends_batch) {
                 return Ok(event);
             }
             if self.state.has_pending() && self.state.failed.is_none() {
@@ -501,6 +372,9 @@ impl PostgresStream {
                     self.state.failed = Some(fatal(&self.target.label(), violation));
                 }
                 continue;
+            }
+            if let Some(error) = self.state.lost.take() {
+                self.state.failed.get_or_insert(error);
             }
             if self.state.failed.is_none()
                 && let Ok(group) = self.groups.try_recv()
@@ -528,6 +402,10 @@ impl Stream for PostgresStream {
             self.sessions.release(&mut self.sql);
         }
         loop {
+            if self.state.unchecked.is_some() && !self.state.ddl.drops.ended.is_empty() {
+                self.catalog.dropped_columns(&self.state.ddl.drops.ended).await?;
+                self.state.ddl.drops.ended.clear();
+            }
             if self.state.unchecked.is_some() && self.state.needs_refresh {
                 self.catalog.refresh().await;
                 self.state.needs_refresh = false;
@@ -541,7 +419,7 @@ impl Stream for PostgresStream {
                 self.state.ddl.unreliable.clear();
             }
             if self.state.unchecked.is_some()
-                && (self.state.ddl.has_news() || !self.state.schema_changes.is_empty())
+                && (self.state.ddl.has_news() || !self.state.schema.unannounced.is_empty())
             {
                 Box::pin(self.announce_ddl()).await.inspect_err(|_| self.sql = None)?;
             }

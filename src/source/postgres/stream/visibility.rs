@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::XidSnapshot;
 use untorn_pg_client::{Failure, Sql, Target};
 
 /// A transaction holds this lock until it is visible. Once prepared, it has no process.
@@ -37,6 +38,14 @@ struct State {
     /// The last transaction and when its wait began. The stream's calls are canceled and repeated.
     awaited: Option<(SentTransaction, Instant)>,
     is_overdue: bool,
+    /// The last transaction that was found to have ended.
+    ended: Option<u32>,
+    /// Whether a wait has ended since the publication was last read.
+    has_news: bool,
+    /// The transactions that the last reading of the publication has seen.
+    read: XidSnapshot,
+    /// Likewise for the last one that the transaction leader has received.
+    reported: XidSnapshot,
     /// Expires, because a canceled wait may never be repeated.
     yields_until: Option<Instant>,
 }
@@ -50,7 +59,10 @@ impl VisibilityWait {
     ) -> Result<bool, Failure> {
         let (xid, started_at) = (transaction.xid.to_string(), self.started_at(transaction));
         let has_ended = loop {
-            let locks = sql.query(XID_LOCK, &[&xid]).await?;
+            if self.has_ended(transaction.xid) {
+                break true;
+            }
+            let locks = sql.query_cached(XID_LOCK, &[&xid]).await?;
             let Some(lock) = locks.first() else { break true };
             let (is_prepared, clients): (bool, Vec<&str>) = (lock.get(0), lock.get(2));
             match transaction.phase {
@@ -76,7 +88,36 @@ impl VisibilityWait {
         };
         let mut state = self.state.lock();
         (state.is_overdue, state.yields_until) = (false, None);
+        if has_ended {
+            state.ended = Some(transaction.xid);
+            state.has_news |= !state.reported.contains(transaction.xid);
+        }
         Ok(has_ended)
+    }
+
+    fn has_ended(&self, xid: u32) -> bool {
+        let state = self.state.lock();
+        state.ended == Some(xid) || state.reported.contains(xid)
+    }
+
+    /// Whether the stream has met a change of the catalog since the last call.
+    pub(crate) fn take_news(&self) -> bool {
+        std::mem::take(&mut self.state.lock().has_news)
+    }
+
+    /// The reading must have begun after the stream's connection, because a failover or a crash reuses XIDs.
+    pub(crate) fn on_read(&self, snapshot: XidSnapshot) {
+        self.state.lock().read = snapshot;
+    }
+
+    pub(crate) fn on_reported(&self) {
+        let state = &mut *self.state.lock();
+        state.reported.clone_from(&state.read);
+    }
+
+    /// Whether the leader has received a reading of the publication from after a transaction's end.
+    pub(crate) fn is_reported(&self, xid: u32) -> bool {
+        self.state.lock().reported.contains(xid)
     }
 
     /// Whether the connection should report no flush position.

@@ -3,9 +3,9 @@
 //! already have rounded the new rows.
 
 use super::relation::Relation;
+use super::row_identity::sends_key;
 use parking_lot::Mutex;
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 /// The properties of a column that are compared.
@@ -16,13 +16,15 @@ struct WatchedColumn {
     modifier: i32,
 }
 
-#[derive(Clone, Default)]
-pub struct ColumnWatch(Arc<Mutex<State>>);
+#[derive(Default)]
+pub struct ColumnWatch(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     /// The columns by table OID, as of the last time the publication was read.
     tables: HashMap<u32, Vec<WatchedColumn>>,
+    /// Likewise their replica identities, and which columns are in their keys.
+    keys: HashMap<u32, (u8, Vec<bool>)>,
     altered_at: Option<Instant>,
 }
 
@@ -38,6 +40,11 @@ fn columns(table: &Relation) -> Vec<WatchedColumn> {
         .collect()
 }
 
+fn key(table: &Relation) -> (u8, Vec<bool>) {
+    let is_sent = sends_key(table.replident);
+    (table.replident, table.columns.iter().map(|column| is_sent && column.key).collect())
+}
+
 impl State {
     fn compare(&mut self, table: &Relation) {
         if self.tables.get(&table.id).is_some_and(|known| *known != columns(table)) {
@@ -47,13 +54,24 @@ impl State {
 }
 
 impl ColumnWatch {
+    /// Records the tables that a reading has described again.
     pub fn note_published<'a>(&self, tables: impl Iterator<Item = &'a Relation>) {
         let mut state = self.0.lock();
-        let tables = tables
-            .inspect(|table| state.compare(table))
-            .map(|table| (table.id, columns(table)))
-            .collect();
-        state.tables = tables;
+        for table in tables {
+            state.compare(table);
+            state.keys.insert(table.id, key(table));
+            state.tables.insert(table.id, columns(table));
+        }
+    }
+
+    /// Forgets the tables that have left the publication, given all that remain.
+    pub fn retain(&self, published: impl ExactSizeIterator<Item = u32>) {
+        let mut state = self.0.lock();
+        if state.tables.len() != published.len() {
+            let published: HashSet<u32> = published.collect();
+            state.tables.retain(|id, _| published.contains(id));
+            state.keys.retain(|id, _| published.contains(id));
+        }
     }
 
     pub fn note_streamed(&self, table: &Relation) {
@@ -63,6 +81,28 @@ impl ColumnWatch {
     /// Whether the last reading of the publication had the table with these columns.
     pub fn is_published(&self, table: &Relation) -> bool {
         self.0.lock().tables.get(&table.id) == Some(&columns(table))
+    }
+
+    /// Whether the last reading of the publication identified the table's rows otherwise.
+    pub fn has_other_key(&self, table: &Relation) -> bool {
+        self.0.lock().keys.get(&table.id) != Some(&key(table))
+    }
+
+    /// Whether the last reading of the publication had all of these columns, and the same ones as its key.
+    pub fn confirms(&self, table: &Relation) -> bool {
+        let state = self.0.lock();
+        let Some((known, (replident, in_key))) =
+            state.tables.get(&table.id).zip(state.keys.get(&table.id))
+        else {
+            return false;
+        };
+        let known: HashMap<&String, &bool> =
+            known.iter().map(|column| &column.name).zip(in_key).collect();
+        let key_length = in_key.iter().filter(|is_key| **is_key).count();
+        *replident == table.replident
+            && key_length > 0
+            && key_length == table.columns.iter().filter(|column| column.key).count()
+            && table.columns.iter().all(|column| known.get(&column.name) == Some(&&column.key))
     }
 
     /// How long ago a table was last seen with changed columns.
@@ -76,7 +116,6 @@ impl ColumnWatch {
 mod tests {
     use super::super::relation::RelationColumn;
     use super::*;
-    use crate::postgres::decoding::tuple::ReplicaIdentity;
 
     fn table(modifier: i32) -> Relation {
         let price = RelationColumn {
@@ -87,18 +126,7 @@ mod tests {
             modifier,
             key: true,
         };
-        Relation {
-            id: 16384,
-            namespace: "public".into(),
-            name: "items".into(),
-            replident: b'd',
-            identity: ReplicaIdentity::Key,
-            unreadable: None,
-            columns: vec![price],
-            later_columns: Vec::new(),
-            uncommitted_types: HashMap::new(),
-            is_committed: false,
-        }
+        Relation::new(16384, "public", "items", b'd', vec![price])
     }
 
     #[test]

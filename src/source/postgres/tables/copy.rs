@@ -1,175 +1,29 @@
-//! Copies the publication's tables from a snapshot that creating a slot exported.
+//! Reads the rows of a published table with COPY.
 
+use super::bookmark::Bookmark;
 use super::guard::ReadGuard;
-use super::relation::{self, PublishedRelation, RelationColumn};
-use super::rules::{RenamingCatalog, TableRules};
-use super::{privileges, raw_copy};
+use super::privileges;
+use super::relation::{PublishedRelation, RelationColumn};
+use super::snapshot::Exported;
 use crate::postgres::decoding::charset::{Charset, ENCODING_REMEDY, is_unencodable};
 use crate::postgres::decoding::long_values::is_too_long;
 use crate::postgres::decoding::tuple::{ROW_VALUE_BYTES_MAX, TableLayout};
 use crate::postgres::error::{SourceFailure, fatal, transient};
 use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
-use bytes::{Bytes, BytesMut};
-use parking_lot::Mutex;
-use std::collections::HashMap;
+use bytes::{Buf, Bytes, BytesMut};
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio_postgres::CopyOutStream;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
-use untorn_api::direct_copy::RawCopy;
+use tracing::info;
 use untorn_api::limits::COPY_PAGE_BYTES;
-use untorn_api::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
+use untorn_api::source::{Catalog, CopyReader, SourceError};
 use untorn_core::problem::Kind;
-use untorn_core::record::{Key, OpId, Row, TableSchema, XidSnapshot};
-use untorn_pg_client::copy_text::{cells, lines};
+use untorn_core::record::{Key, Row, TableSchema};
+use untorn_pg_client::copy_text::{BINARY_HEADER, BINARY_TRAILER, cells, lines};
 use untorn_pg_client::{Failure, Sql, Target, literal, quote};
-
-/// The snapshot from creating a slot: a transaction that sees exactly what had committed at the
-/// slot's position. Each reader imports it into its own session.
-pub struct PostgresSnapshot {
-    pub(super) target: Target,
-    position: u64,
-    visible_xids: XidSnapshot,
-    /// The name by which other sessions import the snapshot while the exporting transaction is
-    /// open.
-    name: String,
-    rules: Arc<TableRules>,
-    published: Vec<PublishedRelation>,
-    tables: Vec<SnapshotTable>,
-    sizes: HashMap<String, u64>,
-    pub(super) guard: Arc<ReadGuard>,
-    _exporter: Mutex<Sql>,
-}
-
-impl PostgresSnapshot {
-    /// Creates the snapshot from a session whose transaction has imported it.
-    pub async fn new(
-        target: Target,
-        mut exporter: Sql,
-        guard: Arc<ReadGuard>,
-        publication: &str,
-        rules: Arc<TableRules>,
-        position: u64,
-    ) -> Result<Self, SourceError> {
-        let label = target.label();
-        let to_error = |failure: Failure| failure.to_source_error(&label);
-        // Otherwise the transaction would keep its locks on the catalog for as long as the copies take.
-        exporter.text("SAVEPOINT described").await.map_err(to_error)?;
-        let mut published =
-            relation::published(&mut exporter, publication).await.map_err(to_error)?;
-        relation::retain_replicated(&mut published, &rules)
-            .map_err(|clash| fatal(&label, clash))?;
-        let sizes = raw_copy::sizes(&mut exporter, &published).await.map_err(to_error)?;
-        exporter.text("ROLLBACK TO described; RELEASE described").await.map_err(to_error)?;
-        let name = exporter
-            .text("SELECT pg_catalog.pg_export_snapshot()")
-            .await
-            .map_err(to_error)?
-            .unwrap_or_default();
-        let visible_xids = current_snapshot(&mut exporter).await.map_err(to_error)?;
-        let tables = published.iter().map(|table| SnapshotTable {
-            published: table.to_published_table(),
-            estimate: table.estimate,
-        });
-        let tables = tables.collect();
-        Ok(Self {
-            sizes,
-            guard,
-            target,
-            position,
-            visible_xids,
-            name,
-            rules,
-            published,
-            tables,
-            _exporter: Mutex::new(exporter),
-        })
-    }
-
-    /// Makes every table read as empty.
-    pub fn omit_rows(&mut self) {
-        self.published.iter_mut().for_each(|table| table.filter = Some("false".into()));
-    }
-}
-
-#[async_trait]
-impl SourceSnapshot for PostgresSnapshot {
-    fn position(&self) -> OpId {
-        OpId::end_of_term(self.position)
-    }
-
-    fn visible_xids(&self) -> &XidSnapshot {
-        &self.visible_xids
-    }
-
-    fn tables(&self) -> &[SnapshotTable] {
-        &self.tables
-    }
-
-    async fn read(
-        &self,
-        table: &str,
-        catalog: Arc<dyn Catalog>,
-    ) -> Result<Box<dyn CopyReader>, SourceError> {
-        let (table, catalog) =
-            (self.find(table)?, RenamingCatalog { catalog, rules: Arc::clone(&self.rules) });
-        let sql = self.session(table).await?;
-        let guard = Some(Arc::clone(&self.guard));
-        Ok(Box::new(
-            TableReader::begin(self.target.clone(), sql, guard, table.clone(), &catalog).await?,
-        ))
-    }
-
-    fn bytes(&self, table: &str) -> u64 {
-        self.sizes.get(table).copied().unwrap_or_default()
-    }
-
-    async fn read_raw(
-        &self,
-        table: &str,
-        catalog: Arc<dyn Catalog>,
-        ranges: u64,
-    ) -> Result<Option<RawCopy>, SourceError> {
-        let catalog = RenamingCatalog { catalog, rules: Arc::clone(&self.rules) };
-        self.read_ranges(self.find(table)?, &catalog, ranges).await
-    }
-}
-
-impl PostgresSnapshot {
-    fn find(&self, table: &str) -> Result<&PublishedRelation, SourceError> {
-        let found = self.published.iter().find(|published| published.name == table);
-        found.ok_or_else(|| {
-            transient(
-                &self.target.label(),
-                format!("table {table} is no longer in the publication"),
-            )
-        })
-    }
-
-    /// Opens a session that sees the snapshot, to read this table.
-    pub(super) async fn session(&self, published: &PublishedRelation) -> Result<Sql, SourceError> {
-        let (label, mut sql) = (self.target.label(), self.target.session().await?);
-        let begin = format!(
-            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}; {}",
-            literal(&self.name),
-            self.guard.name.set_sql()
-        );
-        // The exporting session may have given way, and then the next attempt takes a new snapshot.
-        sql.text(&begin).await.map_err(|failure| transient(&label, failure.message))?;
-        if let Some(distributed) = &published.distributed {
-            match distributed.misplaced_row(&mut sql).await {
-                Ok(None) => {}
-                Ok(Some(cause)) => {
-                    return Err(fatal(&label, cause));
-                }
-                Err(failure) => return Err(read_error(&self.target, published, failure).await),
-            }
-        }
-        Ok(sql)
-    }
-}
 
 /// If the failure is due to missing privileges, returns an error with the statements that grant
 /// them.
@@ -244,15 +98,23 @@ const PLANNING: &str = "
 /// unqualified names. So a complete table is read without a query. If a query is needed, it is
 /// planned under a `search_path` that suits such functions, and restores the session's own before
 /// it outputs any value.
-async fn copy_source(sql: &mut Sql, table: &PublishedRelation) -> Result<String, Failure> {
+async fn copy_source(
+    sql: &mut Sql,
+    table: &PublishedRelation,
+    bookmark: Option<&Bookmark>,
+    only_keys: bool,
+) -> Result<String, Failure> {
+    let query = select(table, bookmark, only_keys);
     let stored_in = table.stored_in();
     let oids: Vec<u32> = stored_in.iter().map(|(oid, _)| *oid).collect();
     let names: Vec<&str> = table.relation.columns.iter().map(|column| &*column.name).collect();
     let rows = sql.query(PLANNING, &[&oids, &names]).await?;
-    let Some(row) = rows.first() else { return Ok(format!("({})", select(table))) };
+    let Some(row) = rows.first() else { return Ok(format!("({query})")) };
     let (has_generated, own_path, planning_path): (bool, &str, Option<&str>) =
         (row.get(0), row.get(1), row.get(2));
     if let [(_, name)] = &stored_in[..]
+        && bookmark.is_none()
+        && !only_keys
         && !(table.partitioned || has_generated || names.is_empty() || table.filter.is_some())
     {
         return Ok(format!(
@@ -260,7 +122,9 @@ async fn copy_source(sql: &mut Sql, table: &PublishedRelation) -> Result<String,
             names.into_iter().map(quote).collect::<Vec<_>>().join(", ")
         ));
     }
-    let Some(planning_path) = planning_path else { return Ok(format!("({})", select(table))) };
+    let Some(planning_path) = planning_path else {
+        return Ok(format!("({query})"));
+    };
     let set = |path: &str| {
         format!("SELECT pg_catalog.set_config('search_path', {}, false)", literal(path))
     };
@@ -269,18 +133,20 @@ async fn copy_source(sql: &mut Sql, table: &PublishedRelation) -> Result<String,
         if own_path.is_empty() { "pg_catalog" } else { own_path }
     )))
     .await?;
-    Ok(format!("(SELECT * FROM ({}) AS t WHERE ({}) IS NOT NULL)", select(table), set(own_path)))
+    Ok(format!("(SELECT * FROM ({query}) AS t WHERE ({}) IS NOT NULL)", set(own_path)))
 }
 
 /// Returns the query for a table's rows on this server.
-fn select(table: &PublishedRelation) -> String {
-    let columns = table
-        .relation
-        .columns
-        .iter()
-        .map(|column| quote(&column.name))
-        .collect::<Vec<_>>()
-        .join(", ");
+fn select(table: &PublishedRelation, bookmark: Option<&Bookmark>, only_keys: bool) -> String {
+    let value = |column: &RelationColumn| {
+        let is_dropped = bookmark.is_some_and(|bookmark| bookmark.dropped.contains(&column.number));
+        if is_dropped || only_keys && !column.key { "NULL".to_owned() } else { quote(&column.name) }
+    };
+    let mut columns: Vec<String> = table.relation.columns.iter().map(value).collect();
+    if bookmark.is_some() {
+        columns.push("ctid".to_owned());
+    }
+    let columns = columns.join(", ");
     // ONLY, because an inheriting table is published separately.
     let only = if table.partitioned { "" } else { "ONLY " };
     let filter = table.filter.as_ref().map(|filter| format!(" WHERE {filter}")).unwrap_or_default();
@@ -289,15 +155,7 @@ fn select(table: &PublishedRelation) -> String {
     if selects.is_empty() { "SELECT WHERE false".to_owned() } else { selects.join(" UNION ALL ") }
 }
 
-/// Returns the transactions that are visible to a session.
-pub async fn current_snapshot(sql: &mut Sql) -> Result<XidSnapshot, Failure> {
-    let snapshot = sql.text("SELECT pg_catalog.pg_current_snapshot()").await?.unwrap_or_default();
-    let invalid =
-        || Failure::connection(format!("the server returned an invalid snapshot: {snapshot:?}"));
-    XidSnapshot::parse(&snapshot).ok_or_else(invalid)
-}
-
-/// A table that is being read, in one statement.
+/// A table that is being read, from one snapshot.
 pub struct TableReader {
     target: Target,
     sql: Sql,
@@ -307,9 +165,14 @@ pub struct TableReader {
     pub(super) layout: TableLayout,
     /// `None` after the last row.
     rows: Option<Pin<Box<CopyOutStream>>>,
-    /// The start of an incomplete line.
-    partial: BytesMut,
-    pub(super) count: u64,
+    /// Set if it resumes after it has given way.
+    bookmark: Option<Bookmark>,
+    pub(super) is_binary: bool,
+    /// Whether the columns outside the key are read as NULL.
+    pub(super) only_keys: bool,
+    /// The rows that were received, and those that were decoded.
+    received: u64,
+    decoded: u64,
     /// The row count of the last page, as an estimate for the next.
     page_rows: usize,
     /// Set if text arrives in the database's encoding.
@@ -326,7 +189,7 @@ impl TableReader {
         catalog: &dyn Catalog,
     ) -> Result<Self, SourceError> {
         let mut reader = Self::new(target, sql, guard, table, catalog).await?;
-        reader.start(if reader.charset.is_some() { " (ENCODING 'SQL_ASCII')" } else { "" }).await?;
+        reader.start().await?;
         Ok(reader)
     }
 
@@ -341,10 +204,6 @@ impl TableReader {
         if let Some(cause) = table.distributed.as_ref().and_then(|table| table.missing_shard()) {
             return Err(fatal(&label, cause));
         }
-        // A policy would silently omit rows. With this setting, the server raises an error instead.
-        sql.text("SET row_security = off")
-            .await
-            .map_err(|failure| failure.to_source_error(&label))?;
         let layout = table.relation.clone().layout(&mut sql, &label, catalog, None).await?;
         let charset = Charset::load(&target, &mut sql).await?;
         Ok(Self {
@@ -354,52 +213,146 @@ impl TableReader {
             table,
             layout,
             rows: None,
-            partial: BytesMut::new(),
-            count: 0,
+            bookmark: None,
+            is_binary: false,
+            only_keys: false,
+            received: 0,
+            decoded: 0,
             page_rows: 0,
             charset,
         })
     }
 
-    pub(super) async fn start(&mut self, options: &str) -> Result<(), SourceError> {
-        let source = copy_source(&mut self.sql, &self.table).await;
-        let source = source.map_err(|failure| failure.to_source_error(&self.target.label()))?;
-        match self.sql.copy_out(&format!("COPY {source} TO STDOUT{options}")).await {
-            Ok(rows) => self.rows = Some(rows),
+    pub(super) async fn keep_bookmark(
+        &mut self,
+        snapshot: &Arc<Exported>,
+    ) -> Result<(), SourceError> {
+        match Bookmark::new(snapshot, &mut self.sql, &self.table).await {
+            Ok(bookmark) => self.bookmark = bookmark,
             Err(failure) => return Err(read_error(&self.target, &self.table, failure).await),
         }
         Ok(())
     }
 
-    pub(super) async fn next_message(&mut self) -> Result<Option<Bytes>, SourceError> {
-        let Some(rows) = &mut self.rows else { return Ok(None) };
-        // The rare paths are boxed, because this future is created for every row.
-        match self.sql.next_copy_data(rows).await {
-            Ok(Some(data)) => Ok(Some(data)),
-            Ok(None) => {
-                self.rows = None;
-                Box::pin(self.check_complete()).await?;
-                self.guard.iter().for_each(|guard| guard.note_finished(&self.table.name));
-                Ok(None)
+    pub(super) async fn start(&mut self) -> Result<(), SourceError> {
+        let Err(failure) = self.send_statement().await else { return Ok(()) };
+        if self.resume_if_yielded().await? {
+            return Ok(());
+        }
+        Err(read_error(&self.target, &self.table, failure).await)
+    }
+
+    async fn send_statement(&mut self) -> Result<(), Failure> {
+        // A policy would silently omit rows. With this setting, the server raises an error instead.
+        self.sql.text("SET row_security = off").await?;
+        let mut table = self.table.clone();
+        if let Some(last) =
+            self.bookmark.as_ref().and_then(|bookmark| bookmark.last(self.is_binary))
+        {
+            let filter = table.filter.as_deref().unwrap_or("true");
+            table.filter = Some(format!("({filter}) AND ctid > {}", literal(&last)));
+        }
+        let source =
+            copy_source(&mut self.sql, &table, self.bookmark.as_ref(), self.only_keys).await?;
+        let options = match (self.is_binary, &self.charset) {
+            (true, _) => " (FORMAT binary)",
+            (false, Some(_)) => " (ENCODING 'SQL_ASCII')",
+            (false, None) => "",
+        };
+        self.rows = Some(self.sql.copy_out(&format!("COPY {source} TO STDOUT{options}")).await?);
+        Ok(())
+    }
+
+    /// Returns complete rows without the format's header and trailer, or `None` after the last.
+    pub(super) async fn next_page(&mut self) -> Result<Option<Bytes>, SourceError> {
+        if self.rows.is_none() {
+            return Ok(None);
+        }
+        // The socket of a session that has given way may still have megabytes of rows.
+        Box::pin(self.resume_if_yielded()).await?;
+        let mut page = Vec::with_capacity(COPY_PAGE_BYTES + COPY_PAGE_BYTES / 8);
+        while page.len() < COPY_PAGE_BYTES
+            && let Some(rows) = &mut self.rows
+        {
+            // The server sends one message per row.
+            match self.sql.next_copy_data(rows).await {
+                Ok(Some(row)) => self.add_row(row, &mut page)?,
+                Ok(None) => Box::pin(self.finish()).await?,
+                Err(failure) => Box::pin(self.recover(failure)).await?,
             }
-            Err(failure) if is_too_long(&failure) => {
-                Err(Box::pin(self.long_value_error(&failure)).await)
-            }
-            Err(failure) if is_unencodable(&failure) => Err(self.on_unencodable(&failure)),
-            Err(failure) => {
-                Box::pin(self.check_guard()).await?;
-                Err(failure.to_source_error(&self.target.label()))
-            }
+        }
+        Ok((!page.is_empty()).then(|| page.into()))
+    }
+
+    fn add_row(&mut self, mut row: Bytes, page: &mut Vec<u8>) -> Result<(), SourceError> {
+        if self.is_binary && row.starts_with(BINARY_HEADER) {
+            row.advance(BINARY_HEADER.len());
+        }
+        if self.is_binary && row.len() <= BINARY_TRAILER.len() {
+            return Ok(());
+        }
+        self.received += 1;
+        let Some(bookmark) = &mut self.bookmark else {
+            page.extend_from_slice(&row);
+            return Ok(());
+        };
+        bookmark.pass(&row, self.is_binary, page).ok_or_else(|| {
+            fatal(
+                &self.target.label(),
+                format!("could not copy {}: the server sent an incomplete row", self.table.name),
+            )
+        })
+    }
+
+    async fn finish(&mut self) -> Result<(), SourceError> {
+        self.rows = None;
+        if let Err(error) = self.check_complete().await {
+            return if self.resume_if_yielded().await? { Ok(()) } else { Err(error) };
+        }
+        self.guard.iter().for_each(|guard| guard.note_finished(&self.table.name));
+        Ok(())
+    }
+
+    /// Succeeds if the statement failed because it gave way, and another one continues it.
+    async fn recover(&mut self, failure: Failure) -> Result<(), SourceError> {
+        if is_too_long(&failure) {
+            Err(self.long_value_error(&failure).await)
+        } else if is_unencodable(&failure) {
+            Err(self.on_unencodable(&failure))
+        } else if self.resume_if_yielded().await? {
+            Ok(())
+        } else {
+            Err(failure.to_source_error(&self.target.label()))
         }
     }
 
-    /// Fails if the session has given way to a user. Its socket may still have megabytes of rows.
-    pub(super) async fn check_guard(&mut self) -> Result<(), SourceError> {
-        match &self.guard {
-            Some(guard) if self.rows.is_some() => {
-                guard.check(&mut self.sql, &self.table.name).await
+    /// Continues in a new session if this one has given way to a user, and returns whether it had.
+    async fn resume_if_yielded(&mut self) -> Result<bool, SourceError> {
+        let Some(guard) = self.guard.clone() else { return Ok(false) };
+        let Some(mut process) = guard.yielded_to(&mut self.sql).await? else { return Ok(false) };
+        loop {
+            let Some(bookmark) = &mut self.bookmark else {
+                return Err(guard.restart_error(&self.table.name, process, None));
+            };
+            self.rows = None;
+            self.sql = bookmark.snapshot.import().await?;
+            let mut current = self.target.session().await?;
+            let resumed =
+                match bookmark.find_table(&mut self.sql, &mut current, &mut self.table).await {
+                    Ok(Ok(())) => self.send_statement().await,
+                    Ok(Err(obstacle)) => {
+                        return Err(guard.restart_error(&self.table.name, process, Some(obstacle)));
+                    }
+                    Err(failure) => Err(failure),
+                };
+            let Err(failure) = resumed else {
+                info!(parent: None, stream = self.target.name(), table = self.table.name, process, "a copy yielded its lock, and has resumed");
+                return Ok(true);
+            };
+            match guard.yielded_to(&mut self.sql).await? {
+                Some(next) => process = next,
+                None => return Err(read_error(&self.target, &self.table, failure).await),
             }
-            _ => Ok(()),
         }
     }
 
@@ -465,7 +418,7 @@ impl TableReader {
         // VACUUM FULL preserves the rows for every snapshot. So if any row was read, all were,
         // unless it came from another partition or shard.
         let may_be_empty =
-            self.table.partitioned || self.table.distributed.is_some() || self.count == 0;
+            self.table.partitioned || self.table.distributed.is_some() || self.received == 0;
         for (id, name) in self.table.stored_in() {
             let result = self.sql.query(query, &[&id, &name, &may_be_empty]).await;
             if result
@@ -495,60 +448,35 @@ impl CopyReader for TableReader {
     }
 
     async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {
-        self.check_guard().await?;
+        let Some(text) = self.next_page().await? else { return Ok(None) };
         let label = self.target.label();
-        let (mut page, mut bytes) = (Vec::with_capacity(self.page_rows), 0);
-        while (bytes < COPY_PAGE_BYTES || page.is_empty())
-            && let Some(fragment) = self.next_message().await?
-        {
-            bytes += fragment.len();
-            for line in lines(&mut self.partial, fragment) {
-                let line = match &self.charset {
-                    Some(charset) => charset.convert_text(line),
-                    None => line,
-                };
-                let number = self.count;
-                // A table without columns yields empty lines, just like a single empty string.
-                let has_no_columns = self.layout.schema.columns.is_empty();
-                let row = if has_no_columns {
-                    Ok(Vec::new())
-                } else {
-                    cells(&line, self.layout.schema.columns.len())
-                };
-                let copied = |cells| {
-                    self.layout
-                        .copied_row(cells, self.target.name(), number)
-                        .map_err(|unreadable| unreadable.cause.to_string())
-                };
-                let row = row.and_then(copied);
-                let to_error =
-                    |e| fatal(&label, format!("could not copy {}: {e}", self.layout.schema.name));
-                page.push(row.map_err(to_error)?);
-                self.count += 1;
-            }
+        let bytes = text.len();
+        let mut page = Vec::with_capacity(self.page_rows);
+        for line in lines(&mut BytesMut::new(), text) {
+            let line = match &self.charset {
+                Some(charset) => charset.convert_text(line),
+                None => line,
+            };
+            let number = self.decoded;
+            // A table without columns yields empty lines, just like a single empty string.
+            let has_no_columns = self.layout.schema.columns.is_empty();
+            let row = if has_no_columns {
+                Ok(Vec::new())
+            } else {
+                cells(&line, self.layout.schema.columns.len())
+            };
+            let copied = |cells| {
+                self.layout
+                    .copied_row(cells, self.target.name(), number)
+                    .map_err(|unreadable| unreadable.cause.to_string())
+            };
+            let row = row.and_then(copied);
+            let to_error =
+                |e| fatal(&label, format!("could not copy {}: {e}", self.layout.schema.name));
+            page.push(row.map_err(to_error)?);
+            self.decoded += 1;
         }
         self.page_rows = page.len();
         Ok((!page.is_empty()).then_some((page, bytes)))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn snapshots_are_parsed() {
-        let some = XidSnapshot { xmin: 753, xmax: 760, running: vec![753, 755] };
-        assert_eq!(XidSnapshot::parse("753:760:753,755"), Some(some));
-        let round = XidSnapshot { xmin: u32::MAX, xmax: 1, running: vec![0, u32::MAX] };
-        assert_eq!(XidSnapshot::parse("8589934591:8589934593:8589934591,8589934592"), Some(round));
-        assert_eq!(
-            XidSnapshot::parse("9:9:"),
-            Some(XidSnapshot { xmin: 9, xmax: 9, running: vec![] })
-        );
-        assert_eq!(
-            (XidSnapshot::parse(""), XidSnapshot::parse("9:9"), XidSnapshot::parse("9:x:")),
-            (None, None, None)
-        );
     }
 }

@@ -1,5 +1,6 @@
 //! Lets copies and verifications give way to a source's users, and reports when they do.
 
+use crate::limits::GUARD_REPORT_WAIT;
 use crate::postgres::error::SourceFailure;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -64,15 +65,22 @@ async fn start_loop(target: &Target, name: &GuardedName) -> Result<LockGuard, So
 }
 
 impl ReadGuard {
-    /// Fails if the session has given way. Otherwise ensures that it still would.
-    pub async fn check(&self, sql: &mut Sql, table: &str) -> Result<(), SourceError> {
+    /// Returns the process to which the session has given way. Otherwise ensures that it still would.
+    pub async fn yielded_to(&self, sql: &mut Sql) -> Result<Option<i32>, SourceError> {
         let mut guard = self.guard.lock().await;
-        let Some(process) = guard.yielded_to(sql) else {
-            if !guard.is_running() {
-                *guard = start_loop(&self.target, &self.name).await?;
-            }
-            return Ok(());
-        };
+        // The guard's report comes over another connection, and may arrive after the session's end.
+        if guard.yielded_to(sql).is_none() && !sql.is_alive() {
+            tokio::time::sleep(GUARD_REPORT_WAIT).await;
+        }
+        let process = guard.yielded_to(sql);
+        if process.is_none() && !guard.is_running() {
+            *guard = start_loop(&self.target, &self.name).await?;
+        }
+        Ok(process)
+    }
+
+    /// Returns the error for a read that has given way, and cannot resume.
+    pub fn restart_error(&self, table: &str, process: i32, obstacle: Option<&str>) -> SourceError {
         let count = *self
             .all
             .0
@@ -86,10 +94,12 @@ impl ReadGuard {
         if count > 1 {
             message += &format!(", and has yielded {count} times in a row");
         }
+        if let Some(obstacle) = obstacle {
+            message += &format!("; it cannot resume, because {obstacle}");
+        }
         let problem = self.target.label().problem(Kind::ReadYielded, message).with_table(table);
-        Err(SourceError::Retry(problem.with_remedy(
-            "it must start again; if that keeps happening, pause whatever locks the table exclusively",
-        )))
+        SourceError::Retry(problem.with_remedy(
+            "it must start again; if that keeps happening, pause whatever locks the table exclusively",))
     }
 
     pub fn note_finished(&self, table: &str) {

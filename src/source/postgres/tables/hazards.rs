@@ -17,7 +17,7 @@ pub struct Hazards {
 }
 
 impl Hazards {
-    pub async fn read(sql: &mut Sql, role: &str, publication: &str) -> Result<Self, Failure> {
+    pub async fn read(sql: &Sql, role: &str, publication: &str) -> Result<Self, Failure> {
         let mut rejected = identity::unsuitable(sql, publication).await?;
         rejected.retain(|table| table.is_rejected);
         let state = Triggers::read(sql, role).await?.state;
@@ -28,7 +28,7 @@ impl Hazards {
     /// Examines the tables of these OIDs again. The publication and the triggers must be unchanged.
     pub async fn update(
         mut self,
-        sql: &mut Sql,
+        sql: &Sql,
         publication: &str,
         oids: &[u32],
     ) -> Result<Self, Failure> {

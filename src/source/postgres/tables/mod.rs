@@ -1,23 +1,36 @@
-//! Published tables: which are replicated and under which names (`rules`), how the server describes
-//! them (`relation`, polled by `publication_watch`), how their rows are identified
-//! (`row_identity`), who may read them (`privileges`), which are Citus shards (`shards`), and
-//! copying them (`copy`).
+//! Published tables.
+//!
+//! | files | subject |
+//! |---|---|
+//! | `rules` | which are replicated, and under which names |
+//! | `entry`, `types`, `type_parts`, `relation`, `row_identity`, `described` | how the server describes them |
+//! | `publication_watch`, `note` | their descriptions from the catalog, and from the stream |
+//! | `timeline`, `reports`, `new_tables`, `column_watch` | what the transaction leader is told, and when |
+//! | `privileges`, `hazards`, `unpublished` | what can be wrong with them |
+//! | `shards` | which are Citus shards |
+//! | `snapshot`, `writers`, `copy`, `raw_copy`, `bookmark`, `guard` | copying them |
 
+pub mod activity;
+mod bookmark;
 pub mod column_watch;
 pub mod copy;
-pub mod definitions;
+pub mod described;
+pub mod entry;
 pub mod guard;
 pub mod hazards;
 pub mod new_tables;
-mod old_values;
+pub mod note;
 pub mod privileges;
 pub mod publication_watch;
 mod raw_copy;
 pub mod relation;
+pub mod reports;
 mod row_identity;
 pub mod rules;
-mod shapes;
 pub mod shards;
-mod traces;
+pub mod snapshot;
+pub mod timeline;
 pub mod type_parts;
+mod types;
 pub mod unpublished;
+pub mod writers;

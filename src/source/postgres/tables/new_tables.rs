@@ -5,9 +5,10 @@
 //! schema, or a partitioned table above it), and that rule is unchanged. A table for which this
 //! cannot be proved is copied.
 
-use super::relation::{PublishedRelation, Relation};
+use super::described::{Described, Tables};
+use super::relation::Relation;
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use untorn_pg_client::{Failure, Sql};
 
@@ -30,45 +31,6 @@ const RULES: &str = "
     SELECT rule, pg_catalog.concat_ws('.', b.oid, b.altered, version), bound::text::int8 + pg_catalog.age(bound::xid)
     FROM rules, b, pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot()) AS s (bound)";
 
-/// For those of these tables that were never rewritten or unlogged, and whose rows have had the same
-/// columns: the XID that created it, and the rules that would have covered it from then on. A
-/// transaction may fill a table before it moves or attaches it, so the command must match too.
-///
-/// The planner has no statistics on `xmin`. If it may join on that column and then test `= ANY` for each
-/// pair, the time grows with the square of the number of tables.
-const CREATIONS: &str = "
-    SELECT c.oid, made.xmin::text::int8, ARRAY(
-        SELECT 'all'
-        UNION ALL
-        SELECT 'schema ' || refobjid FROM pg_catalog.pg_depend d
-        WHERE classid = 'pg_catalog.pg_class'::regclass AND objid = c.oid
-          AND refclassid = 'pg_catalog.pg_namespace'::regclass AND d.xmin = made.xmin AND d.cmin = made.cmin
-        UNION ALL
-        SELECT 'parent ' || inhparent FROM pg_catalog.pg_inherits i
-        WHERE inhrelid = c.oid AND i.xmin = made.xmin AND EXISTS (
-            SELECT FROM pg_catalog.pg_attribute a
-            WHERE attrelid = c.oid AND attinhcount > 0 AND a.xmin = made.xmin AND a.cmin = made.cmin))
-    FROM pg_catalog.unnest($2::oid[]) AS candidates (id)
-    JOIN pg_catalog.pg_class c ON c.oid = id
-    JOIN pg_catalog.pg_attribute made ON made.attrelid = c.oid AND made.attname = 'tableoid'
-    JOIN pg_catalog.pg_publication b ON b.pubname = $1
-    WHERE c.relkind = 'r' AND c.relfilenode = c.oid
-      -- Its row type follows its name and schema. Rows under a former name may have been excluded.
-      AND (SELECT t.xmin = made.xmin AND t.cmin = made.cmin FROM pg_catalog.pg_type t WHERE t.oid = c.reltype)
-      -- The rows of a detached partition were sent under the name of its root.
-      AND (NOT b.pubviaroot OR c.xmin = made.xmin)
-      AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND (attisdropped OR atthasmissing))
-      -- A value that was sent with a composite type's dropped attribute would get it as a new one.
-      AND NOT EXISTS (
-          WITH RECURSIVE types(type) AS (
-              SELECT atttypid FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND atttypid >= 16384
-              UNION SELECT part FROM types JOIN pg_catalog.pg_type t ON t.oid = type, LATERAL (
-                  SELECT typelem UNION ALL SELECT typbasetype
-                  UNION ALL SELECT atttypid FROM pg_catalog.pg_attribute WHERE attrelid = typrelid) p (part)
-              WHERE part >= 16384)
-          SELECT FROM types JOIN pg_catalog.pg_type t ON t.oid = type
-          JOIN pg_catalog.pg_attribute ON attrelid = typrelid AND attisdropped)";
-
 /// A prepared transaction that has created or renamed one of these tables. With NULL: one that has
 /// created any table and written to it.
 const PREPARED_CREATOR: &str = "
@@ -79,27 +41,29 @@ const PREPARED_CREATOR: &str = "
         THEN l.mode = 'RowExclusiveLock' AND l.relation NOT IN (SELECT oid FROM pg_catalog.pg_class)
         ELSE l.mode = 'AccessExclusiveLock' AND l.relation = ANY ($1) END LIMIT 1";
 
-#[derive(Clone, Default)]
-pub struct NewTables(Arc<Mutex<State>>);
+#[derive(Default)]
+pub struct NewTables(Mutex<State>);
+
+/// A publication's rules, by name.
+pub type Rules = HashMap<String, Rule>;
 
 #[derive(Default)]
 struct State {
-    rules: HashMap<String, Rule>,
-    /// The tables at the last reading of the publication, if there was one.
-    listed: Option<HashMap<u32, String>>,
+    rules: Rules,
+    /// The tables of the last report.
+    listed: Arc<Tables>,
     /// The tables that the stream has described under a name that was not listed.
     unlisted: Vec<u32>,
     /// Whether `unlisted` accounts for the transactions that earlier connections sent.
     is_unlisted_complete: bool,
-    /// The new tables that have not been reported.
-    found: HashSet<u32>,
     /// The tables whose changes the stream has sent. A new table with the name of one of them cannot
     /// be told apart from it in the transaction log.
     streamed_ids: HashSet<u32>,
     streamed_names: HashSet<String>,
 }
 
-struct Rule {
+#[derive(Clone)]
+pub struct Rule {
     version: String,
     /// The next XID when this version was first seen.
     since: i64,
@@ -115,63 +79,56 @@ impl Rule {
     }
 }
 
-async fn read_rules(sql: &mut Sql, publication: &str) -> Result<HashMap<String, Rule>, Failure> {
+pub async fn read_rules(sql: &Sql, publication: &str) -> Result<Rules, Failure> {
     let rule = |row: &tokio_postgres::Row| {
         (row.get(0), Rule { version: row.get(1), since: row.get(2), until: row.get(2) })
     };
-    Ok(sql.query(RULES, &[&publication]).await?.iter().map(rule).collect())
+    Ok(sql.query_cached(RULES, &[&publication]).await?.iter().map(rule).collect())
 }
 
 impl NewTables {
     /// Begins again for a stream that is being opened, because another process may have read it.
-    pub async fn restart(&self, sql: &mut Sql, publication: &str) -> Result<(), Failure> {
+    pub async fn restart(&self, sql: &Sql, publication: &str) -> Result<(), Failure> {
         let rules = read_rules(sql, publication).await?;
         let mut state = self.0.lock();
-        *state = State { rules, listed: state.listed.take(), ..State::default() };
+        *state = State { rules, listed: Arc::clone(&state.listed), ..State::default() };
         Ok(())
     }
 
-    /// Examines the tables that were just read from the publication, including excluded ones.
-    pub async fn update(
+    /// Records the tables of a report, and returns those that are new. `read` has the rules if the report has a
+    /// new reading, and `created` the tables whose notes show that they are covered.
+    pub fn update(
         &self,
-        sql: &mut Sql,
-        publication: &str,
-        tables: &[&PublishedRelation],
-    ) -> Result<(), Failure> {
-        let ids = || {
-            tables.iter().filter(|table| table.distributed.is_none()).map(|table| table.relation.id)
-        };
-        let candidates: Vec<u32> = {
-            let State { listed, found, .. } = &*self.0.lock();
-            ids()
-                .filter(|id| {
-                    found.contains(id)
-                        || !listed.as_ref().is_some_and(|listed| listed.contains_key(id))
-                })
-                .collect()
-        };
-        let mut creations = Vec::new();
-        if !candidates.is_empty() {
-            creations = sql.query(CREATIONS, &[&publication, &candidates]).await?;
-        }
-        let mut rules = read_rules(sql, publication).await?;
+        tables: &Arc<Tables>,
+        read: Option<&Rules>,
+        created: &BTreeSet<u32>,
+    ) -> BTreeSet<u32> {
         let mut state = self.0.lock();
-        for (name, rule) in &mut rules {
-            if let Some(known) = state.rules.get(name).filter(|known| known.version == rule.version)
-            {
-                rule.since = known.since;
+        if let Some(mut rules) = read.cloned() {
+            for (name, rule) in &mut rules {
+                if let Some(known) =
+                    state.rules.get(name).filter(|known| known.version == rule.version)
+                {
+                    rule.since = known.since;
+                }
             }
+            state.rules = rules;
         }
-        let is_covered = |row: &&tokio_postgres::Row| {
-            let names: Vec<&str> = row.get(2);
-            names.iter().filter_map(|name| rules.get(*name)).any(|rule| rule.precedes(row.get(1)))
+        let before = std::mem::replace(&mut state.listed, Arc::clone(tables));
+        let is_covered = |table: &Described| {
+            let Some(creation) = table.entry.creation() else { return false };
+            let mut rules = creation.rules.iter().filter_map(|name| state.rules.get(name));
+            read.is_some() && rules.any(|rule| rule.precedes(creation.xid))
         };
-        state.found = creations.iter().filter(is_covered).map(|row| row.get(0)).collect();
-        (state.rules, state.listed) = (
-            rules,
-            Some(tables.iter().map(|table| (table.relation.id, table.relation.name())).collect()),
-        );
-        Ok(())
+        let is_new = |table: &&Arc<Described>| {
+            let oid = table.entry.oid;
+            before.get(oid).is_none()
+                && table.relation.distributed.is_none()
+                && (created.contains(&oid) || is_covered(table))
+                && !state.streamed_ids.contains(&oid)
+                && !state.streamed_names.contains(&table.relation.name)
+        };
+        tables.iter().filter(is_new).map(|table| table.entry.oid).collect()
     }
 
     /// Records that the stream is about to send changes of a table, which has this name on the
@@ -182,15 +139,14 @@ impl NewTables {
         state.streamed_names.insert(name.to_owned());
     }
 
-    /// Whether the last reading has the table under this name.
+    /// Whether the last report has the table under this name.
     pub fn is_listed(&self, relation: &Relation) -> bool {
-        let state = self.0.lock();
-        state.listed.as_ref().and_then(|listed| listed.get(&relation.id)) == Some(&relation.name())
+        self.listed_name(relation.id) == Some(relation.name())
     }
 
-    /// Returns a table's name in the last reading.
+    /// Returns a table's name in the last report.
     pub fn listed_name(&self, id: u32) -> Option<String> {
-        self.0.lock().listed.as_ref()?.get(&id).cloned()
+        self.0.lock().listed.get(id).map(|table| table.relation.relation.name())
     }
 
     /// Records the stream's description of a table.
@@ -202,7 +158,7 @@ impl NewTables {
 
     /// Returns the gid of a prepared transaction whose rows belong to a table that the catalog does not show
     /// yet. That table would be mistaken for a dropped one.
-    pub async fn prepared_creator(&self, sql: &mut Sql) -> Result<Option<String>, Failure> {
+    pub async fn prepared_creator(&self, sql: &Sql) -> Result<Option<String>, Failure> {
         let (ids, is_complete) = {
             let state = self.0.lock();
             (state.unlisted.clone(), state.is_unlisted_complete)
@@ -211,7 +167,7 @@ impl NewTables {
             .into_iter()
             .flatten()
         {
-            if let Some(row) = sql.query(PREPARED_CREATOR, &[&ids]).await?.first() {
+            if let Some(row) = sql.query_cached(PREPARED_CREATOR, &[&ids]).await?.first() {
                 return Ok(Some(row.try_get(0).unwrap_or_default()));
             }
         }
@@ -220,14 +176,6 @@ impl NewTables {
         state.unlisted.drain(..checked);
         state.is_unlisted_complete |= !is_complete;
         Ok(None)
-    }
-
-    /// Whether a table is new. It is reported as new only once.
-    pub fn take(&self, id: u32, name: &str) -> bool {
-        let mut state = self.0.lock();
-        state.found.remove(&id)
-            && !state.streamed_ids.contains(&id)
-            && !state.streamed_names.contains(name)
     }
 }
 

@@ -1,28 +1,44 @@
 //! Polls a publication. Describing thousands of tables takes the server a second, so only those whose
 //! catalog rows have changed are described again. Even that check is skipped if the server has
 //! written no WAL since.
+//!
+//! A stream may be waiting, so independent queries are sent together. After an ordinary migration, a reading takes
+//! four round trips: it finds the changed objects, finds their dependents, describes the tables, and commits.
 
-use super::column_watch::ColumnWatch;
+use super::activity::Activity;
+use super::described::{Described, Tables};
 use super::hazards::Hazards;
-use super::new_tables::NewTables;
-use super::relation::{self, PublishedRelation, Relation};
+use super::new_tables::{Rules, read_rules};
+use super::relation::{self, PublishedRelation};
 use super::rules::TableRules;
-use super::{definitions, old_values, shards, type_parts};
-use std::collections::{BTreeMap, BTreeSet};
+use super::{shards, type_parts};
+use crate::limits::CACHED_PLAN_OBJECTS_MAX;
+use futures::future::{try_join, try_join3, try_join5};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Mutex;
-use untorn_core::coordinator::{NAMES, NOW, PublishedTable, Scope};
-use untorn_core::definition::TableDefinition;
-use untorn_pg_client::catalog_changes::{Changes, Fingerprints, WAL};
+use untorn_core::coordinator::{NAMES, NOW, Scope};
+use untorn_core::record::XidSnapshot;
+use untorn_pg_client::catalog_changes::{Changes, Fingerprints};
+use untorn_pg_client::triggers::notes::ARE_RELIABLE;
 use untorn_pg_client::{Failure, Sql};
 
-/// The replicated tables of a publication.
+/// What a publication consists of.
 #[derive(Clone)]
 pub struct Publication {
-    /// For the transaction log.
-    pub tables: Arc<[PublishedTable]>,
-    /// For the comparison with the replica.
-    pub definitions: Arc<[TableDefinition]>,
+    pub tables: Arc<Tables>,
+    pub rules: Arc<Rules>,
+    /// Whether notes that nobody can forge announce every change of the tables.
+    pub has_notes: bool,
+}
+
+/// One poll of a publication.
+pub struct Poll {
+    pub result: Result<Publication, PublicationError>,
+    /// It shows at least these transactions.
+    pub seen: XidSnapshot,
+    /// The server's state afterward.
+    pub after: Activity,
 }
 
 /// Why there is no [`Publication`].
@@ -38,17 +54,8 @@ pub enum PublicationError {
 #[derive(Default)]
 pub struct PublicationWatch {
     last: Mutex<Option<CachedPublication>>,
-    pub columns: ColumnWatch,
-    pub new_tables: NewTables,
     /// As of the last reading.
     pub hazards: parking_lot::Mutex<Hazards>,
-}
-
-/// A published table, which may be an excluded one.
-struct Described {
-    relation: PublishedRelation,
-    /// `None` if it is excluded.
-    replicated: Option<(PublishedTable, TableDefinition)>,
 }
 
 impl Described {
@@ -73,16 +80,18 @@ struct OpenWriters {
 }
 
 struct CachedPublication {
-    wal: Option<String>,
+    wal: String,
     fingerprints: Fingerprints,
     /// Empty unless the server has Citus.
     placements: String,
     /// The names of the objects that the tables' values may refer to.
     names: BTreeSet<String>,
     open: Option<OpenWriters>,
-    /// By schema and name.
-    tables: BTreeMap<(String, String), Arc<Described>>,
-    result: Result<Publication, PublicationError>,
+    tables: Arc<Tables>,
+    rules: Arc<Rules>,
+    name_clash: Option<String>,
+    /// See [`ARE_RELIABLE`].
+    are_notes_reliable: bool,
 }
 
 /// What has to be read again.
@@ -93,9 +102,23 @@ enum Outdated {
 }
 
 impl CachedPublication {
+    fn result(&self) -> Result<Publication, PublicationError> {
+        if let Some(clash) = &self.name_clash {
+            return Err(PublicationError::NameClash(clash.clone()));
+        }
+        Ok(Publication {
+            tables: Arc::clone(&self.tables),
+            rules: Arc::clone(&self.rules),
+            // No note says that a shard has moved, or that an object which a value names was renamed.
+            has_notes: self.are_notes_reliable
+                && self.placements.is_empty()
+                && self.names.is_empty(),
+        })
+    }
+
     async fn outdated(
         &self,
-        sql: &mut Sql,
+        sql: &Sql,
         changes: Option<&Changes>,
         placements: &str,
     ) -> Result<Outdated, Failure> {
@@ -106,7 +129,7 @@ impl CachedPublication {
         if let Some(OpenWriters { tables, below }) = &self.open {
             let oldest =
                 "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text";
-            let oldest = sql.text(oldest).await?.and_then(|text| text.parse::<u64>().ok());
+            let oldest = sql.shared_text(oldest).await?.and_then(|text| text.parse::<u64>().ok());
             if oldest.is_none_or(|oldest| oldest >= *below) {
                 oids.extend(tables);
             }
@@ -115,7 +138,7 @@ impl CachedPublication {
             return Ok(Outdated::Nothing);
         }
         // A distributed table is described by its shards, and any object may be what a value names.
-        let is_distributed = self.tables.values().any(|table| table.relation.distributed.is_some());
+        let is_distributed = self.tables.iter().any(|table| table.relation.distributed.is_some());
         if is_distributed || !placements.is_empty() || !self.names.is_empty() {
             return Ok(Outdated::Everything);
         }
@@ -125,7 +148,7 @@ impl CachedPublication {
         let Some(affected) = affected else { return Ok(Outdated::Everything) };
         // The catalog has no trace of a dropped partition in its parent. The number of renamed
         // labels is counted for all enums together.
-        let others = self.tables.values().filter(|table| {
+        let others = self.tables.iter().filter(|table| {
             table.relation.partitioned || changes.has_enums() && table.next_xid().is_some()
         });
         oids.extend(affected.into_iter().chain(others.map(|table| table.relation.relation.id)));
@@ -134,102 +157,140 @@ impl CachedPublication {
 }
 
 impl PublicationWatch {
-    /// Returns the publication, from the cache as far as that is current.
+    /// Returns the OIDs that these tables had in the last reading, unless Citus stores one in others.
+    pub async fn oids_of(&self, names: &[String]) -> Option<Vec<u32>> {
+        let names = BTreeSet::from_iter(names);
+        let last = self.last.lock().await;
+        let tables = last.as_ref()?.tables.iter().map(|table| &table.relation);
+        let named = tables.filter(|table| names.contains(&table.name));
+        named.map(|table| table.distributed.is_none().then_some(table.relation.id)).collect()
+    }
+
+    /// Returns the publication, from the cache as far as that is current. `has_news` says that it probably is not.
     pub async fn read(
         &self,
-        sql: &mut Sql,
+        sql: &Sql,
         role: &str,
         publication: &str,
         rules: &TableRules,
-    ) -> Result<Result<Publication, PublicationError>, Failure> {
+        has_news: bool,
+    ) -> Result<Poll, Failure> {
         let mut last = self.last.lock().await;
-        // Read before the tables, so that the next call detects a concurrent change.
-        let wal = sql.text(WAL).await?;
-        if let Some(found) = last.as_ref().filter(|found| found.wal == wal) {
-            return Ok(found.result.clone());
+        if let Some(found) = last.as_ref().filter(|_| !has_news) {
+            let now = Activity::read(sql).await?;
+            if now.fingerprint == found.wal {
+                return Ok(Poll { result: found.result(), seen: now.snapshot.clone(), after: now });
+            }
         }
-        let placements = shards::placement_fingerprint(sql).await?;
+
         // Otherwise a migration between two of the queries could look like one that needs a copy,
         // or hide one that does.
-        sql.text("BEGIN ISOLATION LEVEL REPEATABLE READ").await?;
+        let begin = sql.shared_text("BEGIN ISOLATION LEVEL REPEATABLE READ");
         let known = last.as_ref().map(|found| found.fingerprints.clone()).unwrap_or_default();
-        let changes = known.changes(sql).await?;
+        // The activity comes before the tables, so that the next call detects a concurrent change.
+        let (
+            Activity { fingerprint: wal, snapshot: seen, .. },
+            _,
+            placements,
+            changes,
+            are_notes_reliable,
+        ) = try_join5(
+            Activity::read(sql),
+            begin,
+            shards::placement_fingerprint(sql),
+            known.changes(sql),
+            are_notes_reliable(sql),
+        )
+        .await?;
         let outdated = match last.as_ref() {
             Some(found) => found.outdated(sql, changes.as_ref(), &placements).await?,
             None => Outdated::Everything,
         };
         let oids = match (outdated, last.as_mut()) {
             (Outdated::Nothing, Some(found)) => {
-                sql.text("COMMIT").await?;
+                let after = commit(sql).await?;
                 found.wal = wal;
-                return Ok(found.result.clone());
+                found.are_notes_reliable = are_notes_reliable;
+                return Ok(Poll { result: found.result(), seen, after });
             }
             (Outdated::Tables(oids), _) => Some(oids),
             _ => None,
         };
-        let before = relation::publication_id(sql, publication).await?;
-        let read = relation::published_among(sql, publication, oids.as_deref()).await?;
-        let details = old_values::load(sql, &read).await?;
-        sql.text("COMMIT").await?;
-        // A dropped publication, which may be about to be recreated, says nothing about its tables.
-        // Treating them all as unpublished would remove their rows for readers.
-        if before.is_none() || before != relation::publication_id(sql, publication).await? {
-            *last = None;
-            return Ok(Err(PublicationError::Missing));
+        if oids.as_ref().is_none_or(|oids| oids.len() > CACHED_PLAN_OBJECTS_MAX) {
+            sql.forget_plans();
         }
         let known_hazards = self.hazards.lock().clone();
-        let hazards = match &oids {
-            Some(oids) => known_hazards.update(sql, publication, oids).await?,
-            None => Hazards::read(sql, role, publication).await?,
+        let hazards = async {
+            match &oids {
+                Some(oids) => known_hazards.update(sql, publication, oids).await,
+                None => Hazards::read(sql, role, publication).await,
+            }
         };
-        *self.hazards.lock() = hazards;
-        let described = describe(sql, read, &details, rules).await?;
-
-        let mut tables = BTreeMap::new();
-        if let Some((found, oids)) = last.as_ref().zip(oids) {
-            let oids = BTreeSet::from_iter(oids);
-            tables.clone_from(&found.tables);
-            tables.retain(|_, table| !oids.contains(&table.relation.relation.id));
+        let (id, entries, hazards) = try_join3(
+            relation::publication_id(sql, publication),
+            relation::entries(sql, publication, oids.as_deref()),
+            hazards,
+        )
+        .await?;
+        let (after, current_id, publication_rules) = try_join3(
+            commit(sql),
+            relation::publication_id(sql, publication),
+            read_rules(sql, publication),
+        )
+        .await?;
+        // A dropped publication, which may be about to be recreated, says nothing about its tables.
+        // Treating them all as unpublished would remove their rows for readers.
+        if id.is_none() || id != current_id {
+            *last = None;
+            return Ok(Poll { result: Err(PublicationError::Missing), seen, after });
         }
+        *self.hazards.lock() = hazards;
+        let describe = |(entry, relation)| Arc::new(Described::new(entry, relation, rules));
+        let described: Vec<Arc<Described>> = entries.into_iter().map(describe).collect();
         // Without changes, this reading was made because those transactions have ended.
         let mut open = None;
         if changes.is_some() || last.as_ref().is_some_and(|found| found.placements != placements) {
             open = open_writers(last.as_ref().and_then(|found| found.open.clone()), &described);
         }
-        for table in described {
-            let Relation { namespace, name, .. } = &table.relation.relation;
-            tables.insert((namespace.clone(), name.clone()), Arc::new(table));
-        }
-        let relations: Vec<&PublishedRelation> =
-            tables.values().map(|table| &table.relation).collect();
-        self.new_tables.update(sql, publication, &relations).await?;
-        self.columns.note_published(relations.iter().map(|table| &table.relation));
-        let result = match relation::name_clash(&relations, rules) {
-            Some(clash) => Err(PublicationError::NameClash(clash)),
-            None => {
-                let replicated = || tables.values().filter_map(|table| table.replicated.as_ref());
-                Ok(Publication {
-                    tables: replicated().map(|(table, _)| table.clone()).collect(),
-                    definitions: replicated().map(|(_, defined)| defined.clone()).collect(),
-                })
-            }
+        let tables = match last.as_ref().zip(oids) {
+            Some((found, oids)) => found.tables.replacing(oids, described),
+            None => Tables::default().replacing([], described),
         };
-        let parts = tables.values().flat_map(|table| table.type_parts());
-        *last = Some(CachedPublication {
+        let relations: Vec<&PublishedRelation> =
+            tables.iter().map(|table| &table.relation).collect();
+        let name_clash = relation::name_clash(&relations, rules);
+        let parts = tables.iter().flat_map(|table| table.type_parts());
+        let names = parts.filter(|part| part.starts_with(NAMES)).map(str::to_owned).collect();
+        let found = last.insert(CachedPublication {
             wal,
             fingerprints: changes.map_or(known, |changes| changes.fingerprints),
             placements,
-            names: parts.filter(|part| part.starts_with(NAMES)).map(str::to_owned).collect(),
+            names,
             open,
-            tables,
-            result: result.clone(),
+            tables: Arc::new(tables),
+            rules: Arc::new(publication_rules),
+            name_clash,
+            are_notes_reliable,
         });
-        Ok(result)
+        Ok(Poll { result: found.result(), seen, after })
     }
 }
 
+/// See [`ARE_RELIABLE`].
+pub async fn are_notes_reliable(sql: &Sql) -> Result<bool, Failure> {
+    Ok(sql.shared_text(&format!("SELECT {ARE_RELIABLE}")).await?.as_deref() == Some("t"))
+}
+
+async fn commit(sql: &Sql) -> Result<Activity, Failure> {
+    let (_, after) = try_join(sql.shared_text("COMMIT"), Activity::read(sql)).await?;
+    Ok(after)
+}
+
 /// Adds the tables that were just read to those that wait for running transactions.
-fn open_writers(mut open: Option<OpenWriters>, described: &[Described]) -> Option<OpenWriters> {
+fn open_writers(
+    mut open: Option<OpenWriters>,
+    described: &[Arc<Described>],
+) -> Option<OpenWriters> {
     for table in described {
         if let Some(next) = table.next_xid() {
             let open =
@@ -239,30 +300,4 @@ fn open_writers(mut open: Option<OpenWriters>, described: &[Described]) -> Optio
         }
     }
     open
-}
-
-/// Adds what the transaction log and the replica need to know about the replicated ones of these tables.
-async fn describe(
-    sql: &mut Sql,
-    tables: Vec<PublishedRelation>,
-    details: &old_values::Details,
-    rules: &TableRules,
-) -> Result<Vec<Described>, Failure> {
-    let (mut replicated, mut described) = (Vec::new(), Vec::new());
-    for mut table in tables {
-        match rules.name_of(&table.relation.namespace, &table.relation.name) {
-            Some(name) => {
-                table.name = name;
-                replicated.push(table);
-            }
-            None => described.push(Described { relation: table, replicated: None }),
-        }
-    }
-    let definitions = definitions::load(sql, &replicated, rules).await?;
-    for (relation, definition) in replicated.into_iter().zip(definitions) {
-        let details = details.get(&relation.relation.id).cloned();
-        let table = PublishedTable { details, ..relation.to_published_table() };
-        described.push(Described { relation, replicated: Some((table, definition)) });
-    }
-    Ok(described)
 }

@@ -1,16 +1,14 @@
 //! Reads a snapshot's table without decoding its rows.
 
-use super::copy::{PostgresSnapshot, TableReader, read_error};
+use super::copy::{TableReader, read_error};
 use super::relation::PublishedRelation;
+use super::snapshot::PostgresSnapshot;
 use async_trait::async_trait;
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use std::collections::HashMap;
-use std::sync::Arc;
 use tokio_postgres::types::Type;
 use untorn_api::direct_copy::{RawCopy, RawFormat, RawReader};
-use untorn_api::limits::COPY_PAGE_BYTES;
 use untorn_api::source::{Catalog, SourceError};
-use untorn_pg_client::copy_text::{BINARY_HEADER, BINARY_TRAILER};
 use untorn_pg_client::{Failure, Sql};
 
 /// Types whose binary and text forms mean the same in every database and supported version.
@@ -102,22 +100,21 @@ impl PostgresSnapshot {
         let mut sessions = vec![self.session(table).await?];
         let blocks = match self.add_sessions(&mut sessions, table, count).await {
             Ok(blocks) => blocks,
-            Err(failure) => return Err(read_error(&self.target, table, failure).await),
+            Err(failure) => return Err(read_error(&self.exported.target, table, failure).await),
         };
         let (format, count) = (format_of(table), sessions.len() as i64);
         let (mut schema, mut ranges) = (None, Vec::<Box<dyn RawReader>>::new());
         for (index, sql) in (0..).zip(sessions) {
             let range = range_of(table, blocks, index, count);
-            let guard = Some(Arc::clone(&self.guard));
-            let mut reader =
-                TableReader::new(self.target.clone(), sql, guard, range, catalog).await?;
+            let mut reader = self.reader(sql, range, catalog).await?;
             // Changes find a row without a key by its decoded contents.
             if reader.layout.is_keyless() || reader.charset.is_some() {
                 return Ok(None);
             }
-            reader.start(if format.is_binary { " (FORMAT binary)" } else { "" }).await?;
+            reader.is_binary = format.is_binary;
+            reader.start().await?;
             schema = Some(reader.layout.schema.clone());
-            ranges.push(Box::new(Range { reader, is_binary: format.is_binary }));
+            ranges.push(Box::new(reader));
         }
         Ok(schema.map(|schema| RawCopy { schema, format, ranges }))
     }
@@ -149,28 +146,9 @@ impl PostgresSnapshot {
     }
 }
 
-struct Range {
-    reader: TableReader,
-    is_binary: bool,
-}
-
 #[async_trait]
-impl RawReader for Range {
+impl RawReader for TableReader {
     async fn next_raw(&mut self) -> Result<Option<Bytes>, SourceError> {
-        self.reader.check_guard().await?;
-        let mut page = Vec::with_capacity(COPY_PAGE_BYTES + COPY_PAGE_BYTES / 8);
-        // The server sends one message per row.
-        while page.len() < COPY_PAGE_BYTES
-            && let Some(mut row) = self.reader.next_message().await?
-        {
-            if self.is_binary && row.starts_with(BINARY_HEADER) {
-                row.advance(BINARY_HEADER.len());
-            }
-            if !self.is_binary || row.len() > BINARY_TRAILER.len() {
-                page.extend_from_slice(&row);
-                self.reader.count += 1;
-            }
-        }
-        Ok((!page.is_empty()).then(|| page.into()))
+        self.next_page().await
     }
 }

@@ -1,21 +1,23 @@
 //! Published tables: the server's description of them and their columns, and their layout in the
 //! transaction log.
 
-use super::row_identity::{RowIdentity, SentColumns, identify};
+use super::entry::Entry;
+use super::row_identity::{Keys, RowIdentity, SentColumns, sends_key};
 use super::rules::TableRules;
 use super::shards::{CitusNode, DistributedTable, NodeTable, TableKind};
-use super::traces;
-use super::type_parts::TypeParts;
+use super::type_parts::Names;
 use crate::postgres::decoding::tuple::{ReplicaIdentity, TableLayout};
 use crate::postgres::error::SourceFailure;
+use futures::future::try_join;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio_postgres::types::Type;
 use untorn_api::source::{Catalog, SourceError};
-use untorn_core::coordinator::{GENERATED, PublishedColumn, PublishedTable, RelationInfo, Scope};
+use untorn_core::coordinator::{PassedDrops, PublishedColumn, PublishedTable, RelationInfo};
 use untorn_core::problem::{Problem, Server};
 use untorn_core::record::{Column, table_name};
+use untorn_pg_client::published::{ALL_ENTRIES, SOME_ENTRIES};
 use untorn_pg_client::triggers::generated;
 use untorn_pg_client::{Failure, Sql, quote};
 
@@ -41,7 +43,7 @@ impl RelationColumn {
     /// [`type_names`].
     pub(super) fn to_column(&self, names: &HashMap<u32, String>) -> Column {
         // A type that has since been dropped is treated as text.
-        let type_name = names.get(&self.type_id).cloned().unwrap_or_else(|| "text".into());
+        let type_name = type_name(names, self.type_id).unwrap_or_else(|| "text".into());
         Column { name: self.name.clone(), type_name, key: self.key }
     }
 }
@@ -66,9 +68,35 @@ pub struct Relation {
     pub uncommitted_types: HashMap<u32, String>,
     /// Whether the catalog shows the transaction whose changes the stream describes.
     pub is_committed: bool,
+    /// See [`RelationInfo::is_reported`].
+    pub is_reported: bool,
+    pub passed_drops: PassedDrops,
 }
 
 impl Relation {
+    pub(super) fn new(
+        id: u32,
+        namespace: &str,
+        name: &str,
+        replident: u8,
+        columns: Vec<RelationColumn>,
+    ) -> Self {
+        Self {
+            id,
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            replident,
+            identity: ReplicaIdentity::Key,
+            unreadable: None,
+            columns,
+            later_columns: Vec::new(),
+            uncommitted_types: HashMap::new(),
+            is_committed: false,
+            is_reported: false,
+            passed_drops: PassedDrops::default(),
+        }
+    }
+
     /// Converts a RELATION message. Returns `None` for any other message.
     #[must_use]
     pub fn from_message(message: &Message) -> Option<Self> {
@@ -87,18 +115,8 @@ impl Relation {
         };
         // An empty namespace means pg_catalog.
         let namespace = if namespace.is_empty() { "pg_catalog" } else { namespace };
-        Some(Self {
-            id: *relation_id,
-            namespace: namespace.to_owned(),
-            name: relation_name.to_string(),
-            replident: *replica_identity,
-            identity: ReplicaIdentity::Key,
-            unreadable: None,
-            columns: columns.iter().map(described).collect(),
-            later_columns: Vec::new(),
-            uncommitted_types: HashMap::new(),
-            is_committed: false,
-        })
+        let columns = columns.iter().map(described).collect();
+        Some(Self::new(*relation_id, namespace, relation_name, *replica_identity, columns))
     }
 
     /// Replaces a shard's OID and name with those of its distributed table.
@@ -115,54 +133,109 @@ impl Relation {
     /// be filled and which were added later (none if the publication has a column list). A table
     /// that has since been dropped keeps the message's key, or has none if it logged full rows.
     pub async fn load_key(&mut self, sql: &mut Sql, publication: &str) -> Result<(), Failure> {
-        let sent = self.columns.iter().map(|column| column.name.as_str()).collect();
-        let identified = identify(
-            sql,
-            &[SentColumns { table: self.id, sent, was_full: self.replident == b'f' }],
-        )
-        .await?
-        .remove(&self.id);
-        let Some(identified) = identified else { return Ok(()) };
-        let flagged =
-            |column: &RelationColumn| column.key == identified.declared.contains(&column.name);
-        // The table's key may have changed since this point in the stream. In that case the
-        // message's own flags apply.
-        if matches!(self.replident, b'f' | b'n') || self.columns.iter().all(flagged) {
-            self.set_row_identity(identified);
-        }
+        self.set_streamed_key(Keys::load(sql, self.id).await?.as_ref());
         if !self.is_matched_by_content() {
             return Ok(());
         }
         let rows = sql
-            .query(
-                "SELECT a.attname::text, a.atthasdef OR a.atthasmissing OR a.attnotnull, a.attnum,
+            .query_cached(
+                "SELECT a.attname::text, a.atthasdef OR a.atthasmissing OR a.attnotnull AS filled, a.attnum,
                     a.atttypid, a.attgenerated <> '' OR EXISTS (
                         SELECT FROM pg_catalog.pg_publication_rel r JOIN pg_catalog.pg_publication p ON p.oid = r.prpubid
-                        WHERE r.prrelid = a.attrelid AND p.pubname = $2 AND r.prattrs IS NOT NULL), a.atttypmod
+                        WHERE r.prrelid = a.attrelid AND p.pubname = $2 AND r.prattrs IS NOT NULL) AS is_omitted, a.atttypmod
                  FROM pg_catalog.pg_attribute a
                  WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped",
                 &[&self.id, &publication],
             )
             .await?;
-        let known: HashMap<String, (bool, i16)> =
-            rows.iter().map(|row| (row.get(0), (row.get(1), row.get(2)))).collect();
-        for column in &mut self.columns {
-            (column.filled, column.number) = known.get(&column.name).copied().unwrap_or_default();
-        }
-        let is_later = |row: &&tokio_postgres::Row| {
-            let name: &str = row.get(0);
-            !row.get::<_, bool>(4) && self.columns.iter().all(|column| column.name != name)
+        let column = |row: &tokio_postgres::Row| {
+            let column = RelationColumn {
+                number: row.get("attnum"),
+                filled: row.get("filled"),
+                name: row.get("attname"),
+                type_id: row.get("atttypid"),
+                modifier: row.get("atttypmod"),
+                key: false,
+            };
+            (column, !row.get::<_, bool>("is_omitted"))
         };
-        let later = rows.iter().filter(is_later).map(|row| RelationColumn {
-            number: row.get(2),
-            filled: row.get(1),
-            name: row.get(0),
-            type_id: row.get(3),
-            modifier: row.get(5),
-            key: false,
-        });
-        self.later_columns = later.collect();
+        self.set_content_columns(rows.iter().map(column));
         Ok(())
+    }
+
+    /// Like [`Self::remove_ignored_columns`] and [`Self::load_key`], with an entry instead of the catalog. It is
+    /// `None` if the table has been dropped.
+    pub fn complete_from(&mut self, entry: Option<&Entry>) -> Vec<usize> {
+        let columns = entry.map_or(&[][..], |entry| &entry.columns);
+        let ignored = columns.iter().filter(|column| column.is_ignored);
+        let positions = self.remove_columns(&Vec::from_iter(ignored.map(|column| &*column.name)));
+        self.set_streamed_key(entry.map(|entry| &entry.keys));
+        if self.is_matched_by_content() {
+            let has_list = entry.is_some_and(|entry| entry.column_list.is_some());
+            self.set_content_columns(
+                columns
+                    .iter()
+                    .map(|column| (column.to_relation_column(), column.is_sent && !has_list)),
+            );
+        }
+        positions
+    }
+
+    /// Whether an entry has all that [`Self::type_names`] and [`Self::has_alterable_identity`] would look up.
+    pub fn has_only_types_of(&self, entry: Option<&Entry>) -> bool {
+        let known = entry.map_or(&[][..], |entry| &entry.columns);
+        let mut types = self.columns.iter().map(|column| column.type_id);
+        types.all(|id| {
+            Type::from_oid(id).is_some() || known.iter().any(|column| column.type_id == id)
+        })
+    }
+
+    fn sent_columns(&self, was_full: bool) -> SentColumns<'_> {
+        SentColumns {
+            sent: self.columns.iter().map(|column| column.name.as_str()).collect(),
+            was_full,
+        }
+    }
+
+    /// For a table that was read from the catalog together with its keys.
+    pub(super) fn set_published_key(&mut self, keys: &Keys) {
+        self.set_row_identity(keys.identify(&self.sent_columns(false)));
+    }
+
+    /// For a RELATION message, whose table may have other keys by now, or have been dropped.
+    fn set_streamed_key(&mut self, keys: Option<&Keys>) {
+        let was_full = self.replident == b'f';
+        let dropped = was_full.then(Keys::default);
+        let Some(keys) = keys.or(dropped.as_ref()) else { return };
+        let identified = keys.identify(&self.sent_columns(was_full));
+        let flagged =
+            |column: &RelationColumn| column.key == identified.declared.contains(&column.name);
+        // If the key has changed since this point in the stream, the message's own flags apply.
+        if !sends_key(self.replident) || self.columns.iter().all(flagged) {
+            self.set_row_identity(identified);
+        }
+    }
+
+    /// `current` has the table's columns, each with whether rows get it from now on.
+    fn set_content_columns(&mut self, current: impl Iterator<Item = (RelationColumn, bool)>) {
+        for (known, is_sent) in current {
+            match self.columns.iter_mut().find(|column| column.name == known.name) {
+                Some(column) => {
+                    column.filled = known.filled;
+                    column.number = known.number;
+                }
+                None if is_sent => self.later_columns.push(known),
+                None => {}
+            }
+        }
+    }
+
+    /// Removes the columns of these names, and returns their positions.
+    fn remove_columns(&mut self, names: &[&str]) -> Vec<usize> {
+        let is_named = |column: &RelationColumn| names.contains(&column.name.as_str());
+        let positions = (0..self.columns.len()).filter(|at| is_named(&self.columns[*at])).collect();
+        self.columns.retain(|column| !is_named(column));
+        positions
     }
 
     /// Removes the [generated] columns that the publication sends only for the server's sake, and returns
@@ -177,26 +250,23 @@ impl Relation {
              WHERE attrelid = $1 AND attgenerated <> '' AND pubname = $2 AND {}",
             generated::are_ignored()
         );
-        let rows = sql.query(&query, &[&self.id, &publication]).await?;
-        let is_ignored =
-            |column: &RelationColumn| rows.iter().any(|row| row.get::<_, &str>(0) == column.name);
-        let positions =
-            (0..self.columns.len()).filter(|at| is_ignored(&self.columns[*at])).collect();
-        self.columns.retain(|column| !is_ignored(column));
-        Ok(positions)
+        let rows = sql.query_cached(&query, &[&self.id, &publication]).await?;
+        Ok(self.remove_columns(&Vec::from_iter(rows.iter().map(|row| row.get::<_, &str>(0)))))
+    }
+
+    /// Returns the types of the columns that identify a row.
+    pub fn identity_types(&self) -> impl Iterator<Item = u32> {
+        let has_key = self.columns.iter().any(|column| column.key);
+        let columns = self.columns.iter().filter(move |column| column.key || !has_key);
+        columns.map(|column| column.type_id)
     }
 
     /// Whether `ALTER TYPE` can change the text that identifies a row.
-    pub async fn has_alterable_identity(&self, sql: &mut Sql) -> Result<bool, Failure> {
-        let has_key = self.columns.iter().any(|column| column.key);
-        let types = self
-            .columns
-            .iter()
-            .filter(|column| column.key || !has_key)
-            .map(|column| column.type_id);
-        let types: Vec<u32> = types.filter(|id| *id >= super::type_parts::FIRST_USER_OID).collect();
+    pub async fn has_alterable_identity(&self, sql: &Sql) -> Result<bool, Failure> {
+        let is_user_defined = |id: &u32| *id >= super::type_parts::FIRST_USER_OID;
+        let types: Vec<u32> = self.identity_types().filter(is_user_defined).collect();
         let query = "SELECT FROM pg_catalog.pg_type WHERE oid = ANY ($1) AND typcategory IN ('A', 'C', 'E', 'R')";
-        Ok(!types.is_empty() && !sql.query(query, &[&types]).await?.is_empty())
+        Ok(!types.is_empty() && !sql.query_cached(query, &[&types]).await?.is_empty())
     }
 
     fn set_row_identity(&mut self, RowIdentity { key, identity, unreadable, .. }: RowIdentity) {
@@ -237,19 +307,42 @@ impl Relation {
         catalog: &dyn Catalog,
         relation: Option<u32>,
     ) -> Result<TableLayout, SourceError> {
+        let names =
+            self.type_names(sql).await.map_err(|failure| failure.to_source_error(server))?;
+        self.register(&names, catalog, relation).await
+    }
+
+    /// Returns the names of its columns' user-defined types, by OID.
+    pub async fn type_names(&self, sql: &Sql) -> Result<HashMap<u32, String>, Failure> {
         let types: Vec<u32> = self.columns.iter().map(|column| column.type_id).collect();
         let mut names = self.uncommitted_types.clone();
-        names.extend(
-            type_names(sql, &types).await.map_err(|failure| failure.to_source_error(server))?,
-        );
-        let columns = self.columns.iter().map(|column| column.to_column(&names)).collect();
+        names.extend(type_names(sql, &types).await?);
+        Ok(names)
+    }
+
+    /// Like [`Self::layout`], given the result of [`Self::type_names`].
+    pub async fn register(
+        self,
+        names: &HashMap<u32, String>,
+        catalog: &dyn Catalog,
+        relation: Option<u32>,
+    ) -> Result<TableLayout, SourceError> {
+        let columns = self.columns.iter().map(|column| column.to_column(names)).collect();
         let relation_info = relation.map(|relation| RelationInfo {
             relation,
             content: self.content(),
             is_read: self.is_committed,
+            is_reported: self.is_reported,
+            is_key_sent: sends_key(self.replident) || self.columns.iter().all(|column| !column.key),
+            passed_drops: self.passed_drops.clone(),
         });
         let schema = catalog.table(&self.name(), columns, relation_info).await?;
-        Ok(TableLayout { schema, identity: self.identity, unreadable: self.unreadable })
+        Ok(TableLayout {
+            schema,
+            identity: self.identity,
+            unreadable: self.unreadable,
+            versions_deletes: catalog.follows_schema(),
+        })
     }
 
     /// Returns the table's name as used in the transaction log and by users.
@@ -265,22 +358,17 @@ impl Relation {
     }
 }
 
-/// Returns the transaction log's names for these types, by OID. Only user-defined types are
-/// queried.
-pub(super) async fn type_names(
-    sql: &mut Sql,
-    types: &[u32],
-) -> Result<HashMap<u32, String>, Failure> {
-    let mut names = HashMap::new();
-    let mut user_defined = Vec::new();
-    for &oid in types {
-        match Type::from_oid(oid) {
-            Some(known) => drop(names.insert(oid, known.name().to_owned())),
-            None => user_defined.push(oid),
-        }
-    }
+/// Returns the transaction log's name for a type. `names` is the result of [`type_names`].
+fn type_name(names: &HashMap<u32, String>, id: u32) -> Option<String> {
+    Type::from_oid(id).map(|known| known.name().to_owned()).or_else(|| names.get(&id).cloned())
+}
+
+/// Returns the transaction log's names for the user-defined ones of these types, by OID.
+async fn type_names(sql: &Sql, types: &[u32]) -> Result<HashMap<u32, String>, Failure> {
+    let user_defined: Vec<u32> =
+        types.iter().copied().filter(|id| Type::from_oid(*id).is_none()).collect();
     if user_defined.is_empty() {
-        return Ok(names);
+        return Ok(HashMap::new());
     }
     // A domain's values have the same format as its base type's.
     let query = "WITH RECURSIVE based(oid, base) AS (
@@ -288,9 +376,8 @@ pub(super) async fn type_names(
             UNION ALL SELECT b.oid, t.typbasetype FROM based b JOIN pg_catalog.pg_type t ON t.oid = b.base
             WHERE t.typtype = 'd')
          SELECT b.oid, t.typname::text FROM based b JOIN pg_catalog.pg_type t ON t.oid = b.base WHERE t.typtype <> 'd'";
-    let rows = sql.query(query, &[&user_defined]).await?;
-    names.extend(rows.iter().map(|row| (row.get(0), row.get(1))));
-    Ok(names)
+    let rows = sql.query_cached(query, &[&user_defined]).await?;
+    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 
 /// A published table, with the information needed to copy it.
@@ -337,49 +424,6 @@ impl PublishedRelation {
     }
 }
 
-/// Lists the published tables and their columns. Per-table values are computed once, because this
-/// runs every two seconds. It avoids pg_partition_tree(), which would lock every partition for as
-/// long as a copy's snapshot is held.
-const PUBLISHED: &str =
-    "WITH t AS MATERIALIZED (
-         SELECT c.oid, n.nspname, c.relname, c.relreplident, c.relkind, c.reltuples, p.rowfilter, p.attnames, r.prattrs,
-                b.oid AS publication, :ignores_generated AS ignores_generated,
-                pg_catalog.concat_ws('.', b.pubinsert, b.pubupdate, b.pubdelete, b.pubtruncate,
-                    coalesce(r.oid::text,
-                        (SELECT s.oid::text FROM pg_catalog.pg_publication_namespace s
-                         WHERE s.pnpubid = b.oid AND s.pnnspid = c.relnamespace),
-                        (SELECT pg_catalog.string_agg(m.oid::text, '.' ORDER BY m.oid)
-                         FROM pg_catalog.pg_publication_rel m
-                         WHERE m.prpubid = b.oid
-                           AND m.prrelid = ANY (ARRAY(SELECT relid FROM pg_catalog.pg_partition_ancestors(c.oid))))
-                        || '.' || (SELECT pg_catalog.sum(h.xmin::text::int8)
-                                   FROM pg_catalog.pg_inherits h WHERE h.inhrelid = c.oid))) AS since,
-                (SELECT pg_catalog.sum(d.xmin::text::int8) FROM pg_catalog.pg_attribute d
-                 WHERE d.attrelid = c.oid AND d.attnum > 0) AS altered,
-                (SELECT pg_catalog.string_agg(d.attnum::text, '.' ORDER BY d.attnum) FROM pg_catalog.pg_attribute d
-                 WHERE d.attrelid = c.oid AND d.attnum > 0 AND d.attgenerated <> '') AS generated,
-                (WITH RECURSIVE tree(part) AS (
-                     SELECT c.oid UNION ALL
-                     SELECT i.inhrelid FROM tree JOIN pg_catalog.pg_inherits i ON i.inhparent = part)
-                 SELECT f.oid || ':' || f.relfilenode FROM pg_catalog.pg_class f
-                 -- As an array: the server would walk all of pg_class for each table to join them.
-                 WHERE f.oid = ANY (ARRAY(SELECT part FROM tree)) AND f.relfilenode <> 0
-                 ORDER BY f.oid LIMIT 1) AS file
-         FROM pg_catalog.pg_publication_tables p
-         JOIN pg_catalog.pg_namespace n ON n.nspname = p.schemaname
-         JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = p.tablename
-         JOIN pg_catalog.pg_publication b ON b.pubname = p.pubname
-         LEFT JOIN pg_catalog.pg_publication_rel r ON r.prpubid = b.oid AND r.prrelid = c.oid
-         WHERE p.pubname = $1 AND ($2::oid[] IS NULL OR c.oid = ANY ($2)))
-     SELECT t.oid, t.nspname::text, t.relname::text, t.relreplident, t.relkind = 'p', t.reltuples::float8,
-            t.rowfilter::text, a.attname::text, a.atttypid, a.attnum, a.atthasdef OR a.atthasmissing OR a.attnotnull, t.prattrs::text,
-            t.publication::text, t.since, t.altered::text, t.file, a.atttypmod, t.generated
-     FROM t LEFT JOIN pg_catalog.pg_attribute a ON a.attrelid = t.oid AND a.attname = ANY (t.attnames)
-          -- Before 18 they are listed, and never sent.
-          AND (a.attgenerated = '' OR pg_catalog.current_setting('server_version_num')::int >= 180000
-               AND NOT t.ignores_generated)
-     ORDER BY 2, 3, a.attnum";
-
 /// Returns the tables of a publication, sorted by name.
 pub async fn published(
     sql: &mut Sql,
@@ -390,121 +434,79 @@ pub async fn published(
 
 /// Like [`published`], but only those of these OIDs, if there are any.
 pub(super) async fn published_among(
-    sql: &mut Sql,
+    sql: &Sql,
     publication: &str,
     oids: Option<&[u32]>,
 ) -> Result<Vec<PublishedRelation>, Failure> {
-    let query = PUBLISHED.replace(":ignores_generated", &generated::are_ignored());
-    let rows = sql.query(&query, &[&publication, &oids]).await?;
-    let mut tables: Vec<PublishedRelation> = Vec::new();
-    let mut generated = HashMap::new();
-    for row in rows {
-        let id: u32 = row.get(0);
-        if tables.last().is_none_or(|last| last.relation.id != id) {
-            let estimate: f64 = row.get(5);
-            generated.extend(
-                row.get::<_, Option<&str>>(17)
-                    .map(|numbers| (id, format!(",{GENERATED}:{numbers}"))),
-            );
-            let (namespace, name): (String, String) = (row.get(1), row.get(2));
-            let (filter, listed): (Option<String>, Option<String>) = (row.get(6), row.get(11));
-            let sent = [
-                listed.map(|numbers| format!("columns {numbers}")),
-                filter.as_ref().map(|rows| format!("rows {rows}")),
-            ];
-            let sent = sent.into_iter().flatten().collect::<Vec<_>>().join(", ");
-            let text = |column: usize| row.get::<_, Option<&str>>(column).unwrap_or_default();
-            let (publication, since, columns, file) = (text(12), text(13), text(14), text(15));
-            // The types' components are not known yet.
-            let scope =
-                Scope { publication, since, columns, types: "", file, sent: &sent }.to_string();
-            tables.push(PublishedRelation {
-                name: format!("{namespace}.{name}"),
-                relation: Relation {
-                    id,
-                    namespace,
-                    name,
-                    replident: row.get::<_, i8>(3).cast_unsigned(),
-                    identity: ReplicaIdentity::Key,
-                    unreadable: None,
-                    columns: Vec::new(),
-                    later_columns: Vec::new(),
-                    uncommitted_types: HashMap::new(),
-                    is_committed: false,
-                },
-                partitioned: row.get(4),
-                // -1 means that the table was never analyzed.
-                estimate: (estimate >= 0.0).then_some(estimate as u64),
-                filter,
-                scope,
-                distributed: None,
-            });
-        }
-        if let (Some(table), Some(name)) = (tables.last_mut(), row.get::<_, Option<String>>(7)) {
-            let (number, filled) = (row.get(9), row.get(10));
-            table.relation.columns.push(RelationColumn {
-                number,
-                filled,
-                modifier: row.get(16),
-                name,
-                type_id: row.get(8),
-                key: false,
-            });
-        }
-    }
-    if let Some(node) = CitusNode::load(sql).await? {
-        gather_shards(&mut tables, &node);
-    }
-    let requests = tables.iter().map(|PublishedRelation { relation, .. }| SentColumns {
-        was_full: false,
-        table: relation.id,
-        sent: relation.columns.iter().map(|column| column.name.as_str()).collect(),
-    });
-    let mut identified = identify(sql, &requests.collect::<Vec<_>>()).await?;
-    for PublishedRelation { relation, .. } in &mut tables {
-        if let Some(identified) = identified.remove(&relation.id) {
-            relation.set_row_identity(identified);
-        }
-    }
-    let types_of = |table: &PublishedRelation| {
-        table.relation.columns.iter().map(|column| column.type_id).collect::<Vec<_>>()
-    };
-    let mut traces = traces::load(sql, publication, &tables).await?;
-    let parts = TypeParts::load(sql, tables.iter().flat_map(types_of)).await?;
-    for table in &mut tables {
-        let key =
-            table.relation.columns.iter().filter(|column| column.key).map(|column| column.number);
-        let mut types = parts.scope_text(types_of(table).into_iter(), key);
-        types.extend(generated.remove(&table.relation.id));
-        types.extend(table.distributed.iter().map(|table| format!(",{}", table.distribution)));
-        types.extend(traces.remove(&table.relation.id).filter(|_| table.distributed.is_none()));
-        table.scope = Scope { types: &types, ..Scope::parse(&table.scope) }.to_string();
-    }
-    Ok(tables)
+    Ok(entries(sql, publication, oids).await?.into_iter().map(|(_, table)| table).collect())
 }
 
-/// Replaces shards with their distributed tables.
-fn gather_shards(tables: &mut Vec<PublishedRelation>, node: &CitusNode) {
-    let estimates: HashMap<u32, Option<u64>> =
-        tables.iter().map(|table| (table.relation.id, table.estimate)).collect();
-    tables.retain_mut(|table| {
-        match node.kind(table.relation.id, &table.relation.namespace, &table.relation.name) {
-            TableKind::Ordinary => true,
-            TableKind::Shell(distributed) => {
-                table.estimate =
-                    distributed.shards.iter().map(|shard| *estimates.get(&shard.table.id)?).sum();
-                table.distributed = Some(distributed);
-                true
-            }
-            TableKind::Shard(_) | TableKind::Spare | TableKind::Internal => false,
-        }
+/// Returns the published table that has this name on the replica.
+pub async fn published_as(
+    sql: &Sql,
+    publication: &str,
+    rules: &TableRules,
+    name: &str,
+) -> Result<Option<PublishedRelation>, Failure> {
+    let all = "SELECT c.oid, nspname::text, relname::text FROM pg_catalog.pg_class c
+        JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace WHERE c.oid >= 16384 AND relkind IN ('r', 'p', 'f')";
+    let mut rows = sql.query_cached(all, &[]).await?;
+    rows.retain(|row| {
+        rules.name_of(row.get("nspname"), row.get("relname")).as_deref() == Some(name)
     });
+    let oids: Vec<u32> = rows.iter().map(|row| row.get("oid")).collect();
+    Ok(published_among(sql, publication, Some(&oids)).await?.into_iter().next())
+}
+
+/// Like [`published_among`], with their entries. Citus's distributed tables stand for their shards.
+pub(super) async fn entries(
+    sql: &Sql,
+    publication: &str,
+    oids: Option<&[u32]>,
+) -> Result<Vec<(Entry, PublishedRelation)>, Failure> {
+    let listed = async {
+        match oids {
+            Some(oids) => sql.query_cached(&SOME_ENTRIES, &[&publication, &oids]).await,
+            None => sql.query_cached(&ALL_ENTRIES, &[&publication]).await,
+        }
+    };
+    let (rows, citus) = try_join(listed, CitusNode::load(sql)).await?;
+    let parse = |row: &tokio_postgres::Row| {
+        serde_json::from_str(row.try_get("entry")?).map_err(|error| {
+            Failure::connection(format!("could not read a published table's description: {error}"))
+        })
+    };
+    let mut entries: Vec<Entry> = rows.iter().map(parse).collect::<Result<_, _>>()?;
+    entries.sort_by(|one, other| (&one.namespace, &one.name).cmp(&(&other.namespace, &other.name)));
+    let names = Names::load(sql, &entries).await?;
+    let estimates: HashMap<u32, Option<u64>> =
+        entries.iter().map(|entry| (entry.oid, entry.estimate())).collect();
+    let describe = |entry: Entry| {
+        let kind = citus.as_ref().map(|node| node.kind(entry.oid, &entry.namespace, &entry.name));
+        let table = match kind {
+            None | Some(TableKind::Ordinary) => entry.to_relation(&names, None),
+            Some(TableKind::Shell(distributed)) => PublishedRelation {
+                estimate: distributed
+                    .shards
+                    .iter()
+                    .map(|shard| *estimates.get(&shard.table.id)?)
+                    .sum(),
+                ..entry.to_relation(&names, Some(Arc::clone(&distributed)))
+            },
+            Some(TableKind::Shard(_) | TableKind::Spare | TableKind::Internal) => return None,
+        };
+        Some((entry, table))
+    };
+    Ok(entries.into_iter().filter_map(describe).collect())
 }
 
 /// Returns a publication's OID, which changes when it is dropped and recreated.
-pub async fn publication_id(sql: &mut Sql, publication: &str) -> Result<Option<u32>, Failure> {
+pub async fn publication_id(sql: &Sql, publication: &str) -> Result<Option<u32>, Failure> {
     let rows = sql
-        .query("SELECT oid FROM pg_catalog.pg_publication WHERE pubname = $1", &[&publication])
+        .query_cached(
+            "SELECT oid FROM pg_catalog.pg_publication WHERE pubname = $1",
+            &[&publication],
+        )
         .await?;
     Ok(rows.first().map(|row| row.get(0)))
 }

@@ -8,15 +8,15 @@
 //! matched by all columns if full rows are logged. Otherwise an update's row cannot be identified.
 
 use crate::postgres::decoding::tuple::ReplicaIdentity;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use untorn_core::problem::{Kind, Problem};
+use untorn_pg_client::published::KEYS;
 use untorn_pg_client::{Failure, Sql, quote};
 
 type Names = BTreeSet<String>;
 
 pub struct SentColumns<'a> {
-    /// The table's OID.
-    pub table: u32,
     /// The columns that are sent.
     pub sent: BTreeSet<&'a str>,
     /// Whether it had REPLICA IDENTITY FULL when they were, whatever it has now.
@@ -36,7 +36,7 @@ pub struct RowIdentity {
     pub unreadable: Option<Problem>,
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 struct UniqueIndex {
     columns: Names,
     is_identity: bool,
@@ -53,7 +53,6 @@ struct LoggedIdentity {
     columns: Names,
 }
 
-#[derive(Default)]
 struct TableKeys {
     quoted: String,
     is_partitioned: bool,
@@ -139,95 +138,75 @@ impl TableKeys {
     }
 }
 
-/// Reads the row identity of these tables from the current catalog. Dropped tables are omitted from
-/// the result, unless they logged full rows.
-pub async fn identify(
-    sql: &mut Sql,
-    requests: &[SentColumns<'_>],
-) -> Result<HashMap<u32, RowIdentity>, Failure> {
-    let oids: Vec<u32> = requests.iter().map(|request| request.table).collect();
-    let tables = "SELECT c.oid, pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname), c.relkind = 'p',
-                c.relreplident, i.indisreplident, i.indisprimary,
-                ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
-                      WHERE a.attrelid = c.oid AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1]))
-         FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-         LEFT JOIN pg_catalog.pg_index i ON i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indimmediate
-             AND i.indpred IS NULL AND i.indexprs IS NULL
-             AND (i.indisprimary OR i.indisreplident OR c.relkind = 'p' AND NOT EXISTS (
-                  SELECT FROM pg_catalog.pg_attribute a
-                  WHERE a.attrelid = c.oid AND NOT a.attnotnull AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])))
-         WHERE c.oid = ANY ($1)";
-    let mut found: BTreeMap<u32, TableKeys> = BTreeMap::new();
-    for row in sql.query(tables, &[&oids]).await? {
-        let table = found.entry(row.get(0)).or_default();
-        (table.quoted, table.is_partitioned) = (row.get(1), row.get(2));
-        table.replident = row.get::<_, i8>(3).cast_unsigned();
-        if let (Some(is_identity), Some(is_primary)) = (row.get(4), row.get(5)) {
-            let columns: Vec<String> = row.get(6);
-            table.indexes.push(UniqueIndex {
-                columns: columns.into_iter().collect(),
-                is_identity,
-                is_primary,
-            });
-        }
-    }
-    let partitioned: Vec<u32> =
-        found.iter().filter(|(_, table)| table.is_partitioned).map(|(oid, _)| *oid).collect();
-    if !partitioned.is_empty() {
-        load_partitions(sql, &partitioned, &mut found).await?;
-    }
-    for request in requests.iter().filter(|request| request.was_full) {
-        let table = found.entry(request.table).or_default();
-        // A table loses FULL when it gets a key, which its earlier rows need not satisfy.
-        if !table.is_partitioned && table.replident != b'f' {
-            table.replident = b'f';
-            table.indexes.clear();
-        }
-    }
-    for table in found.values_mut().filter(|table| !table.is_partitioned) {
-        let columns = if matches!(table.replident, b'd' | b'i') {
-            table.declared_identity()
-        } else {
-            Names::new()
-        };
-        table.parts.insert(LoggedIdentity { replident: table.replident, columns });
-    }
-    let identity_of = |request: &SentColumns<'_>| {
-        Some((request.table, found.get(&request.table)?.identify(&request.sent)))
-    };
-    Ok(requests.iter().filter_map(identity_of).collect())
+/// A table's unique indexes and replica identities, as [`KEYS`] describes them.
+#[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct Keys {
+    quoted: String,
+    pub is_partitioned: bool,
+    pub replident: u8,
+    indexes: Vec<UniqueIndex>,
+    partitions: Vec<Partitions>,
 }
 
-async fn load_partitions(
-    sql: &mut Sql,
-    roots: &[u32],
-    found: &mut BTreeMap<u32, TableKeys>,
-) -> Result<(), Failure> {
-    // Most partitions are alike, so each distinct identity is returned once, with the names of its
-    // partitions unless they log full rows.
-    let partitions = "WITH RECURSIVE tree(root, part) AS (
-             SELECT root, root FROM pg_catalog.unnest($1::oid[]) root
-             UNION ALL SELECT t.root, i.inhrelid FROM tree t JOIN pg_catalog.pg_inherits i ON i.inhparent = t.part),
-         logged AS (
-             SELECT t.root, c.relreplident, pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname) AS name,
-                    ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
-                          WHERE a.attrelid = c.oid AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])
-                          ORDER BY 1) AS columns
-             FROM tree t JOIN pg_catalog.pg_class c ON c.oid = t.part AND c.relkind IN ('r', 'f')
-             JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-             LEFT JOIN pg_catalog.pg_index i ON i.indrelid = c.oid AND i.indisvalid AND i.indimmediate
-                 AND CASE c.relreplident WHEN 'i' THEN i.indisreplident WHEN 'd' THEN i.indisprimary ELSE false END)
-         SELECT root, relreplident, columns,
-                CASE WHEN relreplident = 'f' THEN '{}' ELSE pg_catalog.array_agg(name ORDER BY name) END
-         FROM logged GROUP BY root, relreplident, columns";
-    for row in sql.query(partitions, &[&roots]).await? {
-        let Some(table) = found.get_mut(&row.get::<_, u32>(0)) else { continue };
-        let (columns, names): (Vec<String>, Vec<String>) = (row.get(2), row.get(3));
-        let replident = row.get::<_, i8>(1).cast_unsigned();
-        table.parts.insert(LoggedIdentity { replident, columns: columns.into_iter().collect() });
-        table.not_full.extend(names);
+/// The partitions that have the same replica identity.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Partitions {
+    replident: u8,
+    columns: Names,
+    /// Their quoted names, unless they log full rows.
+    not_full: Vec<String>,
+    unlogged: Vec<String>,
+}
+
+impl Keys {
+    /// Reads them from the current catalog. Returns `None` if the table has been dropped.
+    pub async fn load(sql: &Sql, table: u32) -> Result<Option<Self>, Failure> {
+        let query = format!(
+            "SELECT (\n{KEYS})::text AS keys
+             FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = $1"
+        );
+        let rows = sql.query_cached(&query, &[&table]).await?;
+        let Some(row) = rows.first() else { return Ok(None) };
+        serde_json::from_str(row.try_get("keys")?)
+            .map_err(|error| Failure::connection(format!("could not read a table's keys: {error}")))
     }
-    Ok(())
+
+    /// Returns the quoted names of the UNLOGGED partitions, in order.
+    pub fn unlogged_partitions(&self) -> Vec<String> {
+        let names = self.partitions.iter().flat_map(|alike| alike.unlogged.iter().cloned());
+        Vec::from_iter(BTreeSet::from_iter(names))
+    }
+
+    pub fn identify(&self, request: &SentColumns<'_>) -> RowIdentity {
+        let logged = |alike: &Partitions| LoggedIdentity {
+            replident: alike.replident,
+            columns: alike.columns.clone(),
+        };
+        let mut table = TableKeys {
+            quoted: self.quoted.clone(),
+            is_partitioned: self.is_partitioned,
+            replident: self.replident,
+            indexes: self.indexes.clone(),
+            parts: self.partitions.iter().map(logged).collect(),
+            not_full: self.partitions.iter().flat_map(|alike| alike.not_full.clone()).collect(),
+        };
+        if !table.is_partitioned {
+            // A table loses FULL when it gets a key, which its earlier rows need not satisfy.
+            if request.was_full && table.replident != b'f' {
+                table.replident = b'f';
+                table.indexes.clear();
+            }
+            let columns =
+                if sends_key(table.replident) { table.declared_identity() } else { Names::new() };
+            table.parts.insert(LoggedIdentity { replident: table.replident, columns });
+        }
+        table.identify(&request.sent)
+    }
+}
+
+/// Whether a `relreplident` makes the stream show the key. FULL and NOTHING do not.
+pub(super) fn sends_key(replident: u8) -> bool {
+    matches!(replident, b'd' | b'i')
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use untorn_api::source::{Catalog, SchemaChange, SourceError};
-use untorn_core::coordinator::{RelationInfo, RewriteNote};
+use untorn_core::coordinator::{DropNote, RelationInfo, RewriteNote};
 use untorn_core::record::{Column, OpId, TableId, TableSchema, split_table_name, table_name};
 
 /// `schema.table`, where a `*` in either part matches anything.
@@ -75,7 +75,8 @@ impl Pattern {
         Ok(Self { schema: PatternPart::parse(&schema)?, table: PatternPart::parse(table)? })
     }
 
-    fn matches(&self, schema: &str, table: &str) -> bool {
+    #[must_use]
+    pub fn matches(&self, schema: &str, table: &str) -> bool {
         self.schema.capture(schema).is_some() && self.table.capture(table).is_some()
     }
 }
@@ -131,11 +132,14 @@ pub struct TableRules {
     pub exclude: Vec<Pattern>,
     /// The first matching rule determines the table's name on the replica.
     pub rename: Vec<Rename>,
+    /// The tables of which only one server's rows are replicated, each with whether that is this
+    /// server. The first match applies.
+    pub shared: Vec<(Pattern, bool)>,
 }
 
 /// untorn's bookkeeping tables in a replica's `untorn` schema. They describe that replica's
 /// progress, and would be wrong on another replica.
-const INTERNAL_TABLES: [&str; 16] = [
+const INTERNAL_TABLES: [&str; 18] = [
     "progress",
     "layouts",
     "key_overlaps",
@@ -145,8 +149,10 @@ const INTERNAL_TABLES: [&str; 16] = [
     "unlogged",
     "skipped",
     "displaced_rows",
+    "shared_keys",
     "sequences",
     "schema_ledger",
+    "role_ledger",
     "promotion",
     "missing",
     "missing_sources",
@@ -173,6 +179,10 @@ impl TableRules {
         if (!self.include.is_empty() && !matches_any(&self.include)) || matches_any(&self.exclude) {
             return None;
         }
+        let shared = self.shared.iter().find(|(pattern, _)| pattern.matches(schema, table));
+        if shared.is_some_and(|(_, is_own)| !is_own) {
+            return None;
+        }
         let renamed = self.rename.iter().find_map(|rename| rename.apply(schema, table));
         let (schema, table) = renamed.unwrap_or_else(|| (schema.to_owned(), table.to_owned()));
         Some(table_name(&schema, &table))
@@ -193,9 +203,12 @@ impl TableRules {
         };
         let renames = self.rename.iter().filter(|rename| !used(&rename.from));
         let renames = renames.map(|rename| ("rename", rename.to_string()));
+        let own = self.shared.iter().filter(|(_, is_own)| *is_own);
+        let own: Vec<Pattern> = own.map(|(pattern, _)| pattern.clone()).collect();
         of("include", &self.include)
             .into_iter()
             .chain(of("exclude", &self.exclude))
+            .chain(of("source.shared", &own))
             .chain(renames)
             .collect()
     }
@@ -217,8 +230,21 @@ impl Catalog for RenamingCatalog {
         &self,
         changes: &[SchemaChange],
         is_changing: bool,
-    ) -> Result<(), SourceError> {
-        self.catalog.schema_changed(changes, is_changing).await
+        are_visible: bool,
+    ) -> Result<bool, SourceError> {
+        self.catalog.schema_changed(changes, is_changing, are_visible).await
+    }
+
+    async fn tables_noted(&self) {
+        self.catalog.tables_noted().await;
+    }
+
+    fn follows_schema(&self) -> bool {
+        self.catalog.follows_schema()
+    }
+
+    async fn dropped_columns(&self, notes: &[DropNote]) -> Result<(), SourceError> {
+        self.catalog.dropped_columns(notes).await
     }
 
     async fn truncated(&self, tables: &[TableId]) -> Result<(), SourceError> {
@@ -267,7 +293,12 @@ mod tests {
         let patterns =
             |texts: &[&str]| texts.iter().map(|text| Pattern::parse(text).unwrap()).collect();
         let rename = rename.iter().map(|text| Rename::parse(text).unwrap()).collect();
-        TableRules { include: patterns(include), exclude: patterns(exclude), rename }
+        TableRules {
+            include: patterns(include),
+            exclude: patterns(exclude),
+            rename,
+            shared: Vec::new(),
+        }
     }
 
     #[test]

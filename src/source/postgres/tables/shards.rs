@@ -141,14 +141,14 @@ impl DistributedTable {
 
     /// Returns the error message for a shard with a row that belongs in another shard. Every key
     /// includes the distribution column, so only such a row can exist in two shards.
-    pub async fn misplaced_row(&self, sql: &mut Sql) -> Result<Option<String>, Failure> {
+    pub async fn misplaced_row(&self, sql: &Sql) -> Result<Option<String>, Failure> {
         let Some(column) = self.hashed_by.as_deref().map(quote) else { return Ok(None) };
         for NodeShard { table, hashes } in &self.shards {
             let (shard, Some((first, last))) = (table.quoted(), hashes) else { continue };
             let rows = format!(
                 "SELECT * FROM {shard} WHERE worker_hash({column}) NOT BETWEEN {first} AND {last}"
             );
-            if sql.text(&format!("SELECT EXISTS ({rows})")).await?.as_deref() == Some("t") {
+            if sql.shared_text(&format!("SELECT EXISTS ({rows})")).await?.as_deref() == Some("t") {
                 return Ok(Some(format!(
                     "shard {shard} contains rows that belong in another shard, so a row may exist \
                      in both; remove them from it. To list them, run: {rows};"
@@ -183,17 +183,18 @@ pub struct CitusNode {
 
 impl CitusNode {
     /// Reads the node's metadata. Returns `None` if Citus is not installed.
-    pub async fn load(sql: &mut Sql) -> Result<Option<Self>, Failure> {
+    pub async fn load(sql: &Sql) -> Result<Option<Self>, Failure> {
         if untorn_pg_client::citus_version(sql).await?.is_none() {
             return Ok(None);
         }
-        let group =
-            sql.query("SELECT groupid::oid FROM pg_catalog.pg_dist_local_group", &[]).await?;
+        let group = sql
+            .query_cached("SELECT groupid::oid FROM pg_catalog.pg_dist_local_group", &[])
+            .await?;
         let group = group.first().map_or(0, |row| row.get(0));
         // The order matters: a shard exists before it is placed.
-        let rows = sql.query(SHARDS, &[]).await?;
+        let rows = sql.query_cached(SHARDS, &[]).await?;
         let mut numbered: HashMap<i64, Vec<NodeTable>> = HashMap::new();
-        for table in sql.query(NUMBERED, &[]).await?.iter().map(NodeTable::from_row) {
+        for table in sql.query_cached(NUMBERED, &[]).await?.iter().map(NodeTable::from_row) {
             numbered.entry(shard_id(&table.name).unwrap_or_default()).or_default().push(table);
         }
         let mut node = Self { tables: HashMap::new(), unlisted: Vec::new(), group };
@@ -270,13 +271,13 @@ impl CitusNode {
 }
 
 /// Returns a fingerprint that changes whenever a placement does. Empty without Citus.
-pub async fn placement_fingerprint(sql: &mut Sql) -> Result<String, Failure> {
+pub async fn placement_fingerprint(sql: &Sql) -> Result<String, Failure> {
     if untorn_pg_client::citus_version(sql).await?.is_none() {
         return Ok(String::new());
     }
     let all = "SELECT ' ' || pg_catalog.sum(pg_catalog.hashint8extended(shardid, xmin::text::int8))
                FROM pg_catalog.pg_dist_placement";
-    Ok(sql.text(all).await?.unwrap_or_default())
+    Ok(sql.shared_text(all).await?.unwrap_or_default())
 }
 
 fn shard_id(name: &str) -> Option<i64> {

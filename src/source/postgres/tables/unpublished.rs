@@ -36,7 +36,7 @@ pub async fn absences(
     if rules.rename.is_empty() {
         unqualified = names.iter().map(|name| Some(split_table_name(name)?.1)).collect();
     }
-    for row in sql.query(TABLES, &[&publication, &unqualified]).await? {
+    for row in sql.query_cached(TABLES, &[&publication, &unqualified]).await? {
         let (schema, table): (&str, &str) = (row.get(0), row.get(1));
         let (is_unlogged, is_sent, is_covered): (bool, bool, bool) =
             (row.get(2), row.get(3), row.get(4));

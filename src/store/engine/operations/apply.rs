@@ -408,7 +408,8 @@ impl<S: Store> TabletState<S> {
             transaction, time, position, xid, several_streams, one_writer, ..
         } = applying;
         let stream = applying.branch.stream;
-        let (several_writers, is_new_writer) = if one_writer {
+        // A staging store keeps each stream's rows apart, and its replica resolves their keys.
+        let (several_writers, is_new_writer) = if one_writer && !self.copies.is_staging() {
             self.writers.register(&mut applying.step.batch, write.table, stream)
         } else {
             (false, false)

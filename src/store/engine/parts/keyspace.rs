@@ -56,7 +56,7 @@ pub(crate) fn check_keys<'a>(writes: impl IntoIterator<Item = (&'a Key, &'a Writ
                     .into(),
             ));
         }
-        if matches!(op, WriteOp::Remove(_)) && !Key::is_content(&key.0) {
+        if matches!(op, WriteOp::Remove(row) if !row.cells.is_empty()) && !Key::is_content(&key.0) {
             return Err(TabletError::Refused(
                 format!(
                     "cannot remove a row by content under {key:?}: expected a content key, found \

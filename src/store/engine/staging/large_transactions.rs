@@ -56,7 +56,9 @@ impl<S: Store> Engine<S> {
                 progress.count += values.len();
                 let staged = |value| {
                     let Chunk { writes, .. } = decode("a chunk", value)?;
-                    Ok(StagedWrites { decision: 0, stream, writes })
+                    let mut staged = StagedWrites { decision: 0, stream, writes };
+                    staged.forget_delete_versions();
+                    Ok(staged)
                 };
                 let staged = values.iter().map(|value| staged(value.as_ref()));
                 Ok((visit(&staged.collect::<Result<Vec<_>>>()?)?, progress))

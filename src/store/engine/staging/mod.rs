@@ -7,9 +7,11 @@ mod copies;
 mod direct;
 mod held;
 mod large_transactions;
+mod schema_records;
 
 pub use direct::CopyId;
 pub use large_transactions::WrittenChunks;
+pub use schema_records::RecordChanges;
 
 use super::handle::Engine;
 use super::parts::runs::StoredRecord;
@@ -18,7 +20,9 @@ use super::parts::step::Step;
 use super::state::TabletState;
 use super::worker::ReplyWhen;
 use crate::format::HeldWrites;
-use crate::format::{AppliedThrough, Chunk, ProvisionalRecord, StoredWrite, decode, encode};
+use crate::format::{
+    AppliedThrough, Chunk, ProvisionalRecord, StoredOp, StoredWrite, decode, encode,
+};
 use crate::keys::{self, KeyKind};
 use crate::limits::APPLY_BYTES;
 use crate::store::{Read, Space, Store};
@@ -72,6 +76,17 @@ pub struct StagedWrites<'a> {
     pub writes: Vec<StoredWrite<'a>>,
 }
 
+impl StagedWrites<'_> {
+    /// Turns the deletes that name their schema version into ordinary ones.
+    pub fn forget_delete_versions(&mut self) {
+        for write in &mut self.writes {
+            if write.is_delete() {
+                write.op = StoredOp::Delete;
+            }
+        }
+    }
+}
+
 /// A provisional record or chunk in its stored form.
 struct StagedItem<T> {
     decision: usize,
@@ -105,6 +120,22 @@ impl<S: Store> Engine<S> {
         max_bytes: usize,
         visit: impl FnOnce(&[StagedWrites<'_>]) -> Result<T> + Send + 'static,
     ) -> Result<(T, Cursor)> {
+        let visit = |staged: &mut [StagedWrites<'_>]| {
+            staged.iter_mut().for_each(StagedWrites::forget_delete_versions);
+            visit(staged)
+        };
+        self.read_versioned(work, from, end, max_bytes, visit).await
+    }
+
+    /// Like [`Self::read_staged`], before [`StagedWrites::forget_delete_versions`].
+    pub async fn read_versioned<T: Send + 'static>(
+        &self,
+        work: Arc<[Decided]>,
+        from: Cursor,
+        end: usize,
+        max_bytes: usize,
+        visit: impl FnOnce(&mut [StagedWrites<'_>]) -> Result<T> + Send + 'static,
+    ) -> Result<(T, Cursor)> {
         let shared = Arc::clone(&self.shared);
         self.queue
             .read(move || {
@@ -115,7 +146,7 @@ impl<S: Store> Engine<S> {
                     }
                     _ => read_items(&shared, &work, from, end, max_bytes)?,
                 };
-                Ok((visit(&decode_items(&items)?)?, next))
+                Ok((visit(&mut decode_items(&items)?)?, next))
             })
             .await
     }

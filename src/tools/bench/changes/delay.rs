@@ -24,9 +24,10 @@ const NOISE: f64 = 2.0;
 pub(super) async fn run(
     args: &ChangesArgs,
     servers: u32,
+    distance: Duration,
     printer: &mut Printer<'_, impl Write + Send>,
 ) -> io::Result<()> {
-    let site = Site::start(args, servers, |_| TABLES.to_owned()).await?;
+    let site = Site::start_at_distance(args, servers, |_| TABLES.to_owned(), distance).await?;
     let Some(first) = site.sources.first() else { return Ok(()) };
     let writer = first.server.connect("postgres").await?;
     // The first rows wait for the stream to look up their table.
@@ -38,10 +39,14 @@ pub(super) async fn run(
     )?;
     site.until_followed().await?;
     site.verify("probe").await?;
+    let mut name = "delay during ten DDL statements a second".to_owned();
+    if !distance.is_zero() {
+        name += &format!(", {} ms away", distance.as_millis());
+    }
     for (unit, fraction) in [("ms (median)", 0.5), ("ms (99th percentile)", 0.99)] {
         let without = percentile(&mut without, fraction);
         printer.print(&Figure {
-            name: "delay during ten DDL statements a second",
+            name: &name,
             value: percentile(&mut with, fraction),
             unit,
             baseline: Some(("without DDL", without)),

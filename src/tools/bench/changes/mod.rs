@@ -12,6 +12,7 @@ use clap::{Args, ValueEnum};
 use figure::Printer;
 use std::io::{self, Write};
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// `untorn bench changes`.
 #[derive(Args, Debug)]
@@ -37,6 +38,15 @@ pub struct ChangesArgs {
     /// Seconds of each measurement of the parts catalog, idle and delay
     #[arg(long, value_name = "N", default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub seconds: u64,
+    /// Round-trip times to the sources for the part delay, in milliseconds; each value is one run
+    #[arg(
+        long,
+        value_name = "MS",
+        value_delimiter = ',',
+        default_values_t = [0, 80],
+        value_parser = clap::value_parser!(u64).range(0..=1000)
+    )]
+    pub distance: Vec<u64>,
     /// Single-row transactions during the hold; the default is ten minutes at 5,000 per second
     #[arg(long, value_name = "N", default_value_t = 3_000_000, value_parser = clap::value_parser!(u32).range(1..))]
     pub transactions: u32,
@@ -90,7 +100,10 @@ pub async fn changes(args: &ChangesArgs, out: &mut (impl Write + Send)) -> io::R
             Box::pin(catalog::run(args, servers, &mut printer)).await?;
         }
         if args.has(Part::Delay) {
-            Box::pin(delay::run(args, servers, &mut printer)).await?;
+            for &distance in &args.distance {
+                let distance = Duration::from_millis(distance);
+                Box::pin(delay::run(args, servers, distance, &mut printer)).await?;
+            }
         }
     }
     if args.has(Part::Operations) {

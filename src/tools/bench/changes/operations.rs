@@ -9,6 +9,7 @@ use crate::bench::wait::{percentile, until, until_true};
 use std::io::{self, Write};
 use std::time::Instant;
 use untorn_daemon::admin::client::AdminClient;
+use untorn_harness::server::DELAY_COPIES;
 
 const TABLES: &str = "
     CREATE TABLE items (id int PRIMARY KEY, n int, body text);
@@ -100,9 +101,7 @@ impl Site {
     ) -> io::Result<(f64, f64)> {
         if is_held {
             // The migration needs a copy, whose snapshot waits for the prepared transaction.
-            self.source
-                .run("BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION 'open'")
-                .await?;
+            self.source.run(&format!("{DELAY_COPIES}; PREPARE TRANSACTION 'open'")).await?;
             self.source.run("ALTER TABLE migrated ADD r float8 DEFAULT random(); INSERT INTO migrated VALUES (1)").await?;
             until(async || Ok(self.admin.status().await.map_err(io::Error::other)?.hold.is_some()))
                 .await?;

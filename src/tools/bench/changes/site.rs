@@ -7,11 +7,13 @@ use crate::bench::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, Scratc
 use crate::bench::wait::TIMEOUT;
 use std::io;
 use std::process::Command;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use untorn_api::metrics::STREAM_COPIED_ROWS;
 use untorn_harness::ports::free_port;
 use untorn_harness::process;
+use untorn_harness::proxy::{Fault, Proxy};
 
 const SETTINGS: [&str; 6] = [
     "fsync=off",
@@ -73,6 +75,7 @@ pub(super) struct Site {
     daemon: Daemon,
     pub sources: Vec<Node>,
     pub replica: Node,
+    _lines: Vec<Proxy>,
     admin: String,
     metrics: String,
     _dir: ScratchDir,
@@ -84,6 +87,16 @@ impl Site {
         args: &ChangesArgs,
         servers: u32,
         setup: impl Fn(u32) -> String,
+    ) -> io::Result<Self> {
+        Self::start_at_distance(args, servers, setup, Duration::ZERO).await
+    }
+
+    /// Like [`Self::start`], with this round-trip time between the daemon and each source.
+    pub(super) async fn start_at_distance(
+        args: &ChangesArgs,
+        servers: u32,
+        setup: impl Fn(u32) -> String,
+        distance: Duration,
     ) -> io::Result<Self> {
         let dir = args.output.scratch_dir(NAME);
         let mut source_servers = Vec::new();
@@ -99,7 +112,22 @@ impl Site {
         let options: &[&str] = if args.no_event_triggers { &["--no-event-triggers"] } else { &[] };
         let installation =
             Installation { options, ..Installation::new(NAME, &source_servers, &replica.server) };
-        let sections = installation.init(&dir.path).await?;
+        let mut sections = installation.init(&dir.path).await?;
+        let mut lines = Vec::new();
+        if !distance.is_zero() {
+            for server in &source_servers {
+                let address = format!("127.0.0.1:{}", server.port);
+                let line = Proxy::to(address.clone()).await?;
+                line.set_fault(Fault::Delay(distance / 2));
+                if !sections.contains(&format!("{address}/")) {
+                    return Err(io::Error::other(format!(
+                        "the configuration does not name {address}"
+                    )));
+                }
+                sections = sections.replace(&format!("{address}/"), &format!("{}/", line.address));
+                lines.push(line);
+            }
+        }
         replica.sql = replica.server.connect(NAME).await?;
         let metrics = format!("127.0.0.1:{}", free_port()?);
         let admin = write_with_metrics(NAME, &sections, &metrics, &dir.path)?;
@@ -109,7 +137,7 @@ impl Site {
             .zip(sessions)
             .map(|(server, (sql, statistics))| Node { sql, statistics, server })
             .collect();
-        let site = Self { daemon, sources, replica, admin, metrics, _dir: dir };
+        let site = Self { daemon, sources, replica, _lines: lines, admin, metrics, _dir: dir };
         site.until_followed().await?;
         Ok(site)
     }

@@ -21,7 +21,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::FromSql;
 use untorn_api::txn_log::{LogError, LogWatch, WatchState};
 use untorn_core::record::LogPosition;
-use untorn_pg_client::{Target, quote};
+use untorn_pg_client::{Target, literal, quote, row_security};
 
 /// `epoch` and `owner` duplicate the manifest's fields in human-readable form. Values live only for
 /// minutes, so compression is not worthwhile.
@@ -47,6 +47,11 @@ const APPEND: &str = "
 
 /// A row lock is logged, so its commit waits until the synchronous standby has every earlier one.
 const AWAIT_STANDBY: &str = "SELECT FROM head FOR SHARE";
+
+/// Entries contain keys, and those of a staging journal whole rows.
+fn hide_rows_sql() -> String {
+    row_security::enable_sql(&["entry", "part"])
+}
 
 pub(super) struct PostgresStore {
     connection: Connection<Hosts>,
@@ -125,6 +130,15 @@ impl PostgresStore {
         Ok(self.has_tables)
     }
 
+    /// Updates the tables of version 0.2.0. A backup's lock must not delay a takeover, so the next one may
+    /// have to do it.
+    async fn hide_rows(&mut self) -> Result<(), LogError> {
+        let block =
+            format!("BEGIN {}; EXCEPTION WHEN lock_not_available THEN NULL; END", hide_rows_sql());
+        let script = format!("SET LOCAL lock_timeout = '200ms'; DO {}", literal(&block));
+        self.connection.request(&script, |session, script| session.run_script(script).boxed()).await
+    }
+
     async fn create_tables(&mut self) -> Result<(), LogError> {
         if self.has_tables().await? {
             return Ok(());
@@ -134,7 +148,7 @@ impl PostgresStore {
         let exists = !self.query(FIND_TABLES, &[&schema]).await?.is_empty();
         let create =
             if exists { String::new() } else { format!("CREATE SCHEMA {};", quote(&schema)) };
-        let script = format!("SET LOCAL lock_timeout = 0; {create} {TABLES}");
+        let script = format!("SET LOCAL lock_timeout = 0; {create} {TABLES}; {}", hide_rows_sql());
         let created = self
             .connection
             .request(&script, |session, script| session.run_script(script).boxed())
@@ -170,6 +184,9 @@ impl LogStore for PostgresStore {
                 "INSERT INTO head VALUES (1, $1, $2, $3) ON CONFLICT DO NOTHING RETURNING true";
             self.write(insert, &[&epoch, &new.owner, &&after[..]]).await
         } else {
+            if new.epoch != old.epoch {
+                self.hide_rows().await?;
+            }
             let update = "UPDATE head SET epoch = $1, owner = $2, manifest = $3 \
                           WHERE id = 1 AND manifest = $4 RETURNING true";
             self.write(update, &[&epoch, &new.owner, &&after[..], &&before[..]]).await

@@ -1,4 +1,6 @@
 use super::*;
+use crate::coordinator::machine::attribution::{KnownColumns, SentColumns};
+use crate::record::Column;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -85,39 +87,49 @@ fn later_servers_need_no_steps_if_they_do_the_same() {
     assert_eq!(follow(&mut Bindings::default(), "id", "id c=1", "id c"), None);
 }
 
-#[test]
-fn rows_from_between_two_readings_are_attributed_by_position_unless_a_column_was_dropped() {
+/// Classifies rows against the reading `id - b c`, in which `b` was called `a` and `old` was dropped.
+fn classify(sent: &str, history: &ColumnHistory, gone: &[i16], is_read: bool) -> SentColumns {
     let mut bindings = Bindings::default();
     bindings.rename_column("a", "b");
-    let known = table("id b c").columns;
-    let classify = |sent: &str, has_drops: bool, is_read: bool| {
-        let history = ColumnHistory {
-            highest_before: 2,
-            has_new_names: true,
-            has_drops,
-            ..ColumnHistory::default()
-        };
-        let column =
-            |name: &str| Column { name: name.into(), type_name: "int4".into(), key: false };
-        let columns = KnownColumns {
-            known: &known,
-            live: &[1, 2, 3],
-            bindings: &bindings,
-            other_known: &BTreeSet::new(),
-            pending: Some(&history),
-        };
-        columns.classify(&Vec::from_iter(sent.split(' ').map(column)), is_read)
+    let column = |name: &str| Column { name: name.into(), type_name: "int4".into(), key: false };
+    let columns = KnownColumns {
+        known: &table("id old b c").columns,
+        live: &[1, 3, 4],
+        bindings: &bindings,
+        history,
+        gone: &gone.iter().copied().collect(),
     };
+    columns.classify(&Vec::from_iter(sent.split(' ').map(column)), is_read)
+}
+
+fn called(names: &str) -> SentColumns {
+    SentColumns::Called(names.split(' ').map(String::from).collect())
+}
+
+#[test]
+fn rows_from_between_two_readings_are_attributed_by_position_unless_a_column_was_dropped() {
+    let renamed =
+        ColumnHistory { highest_before: 3, has_new_names: true, ..ColumnHistory::default() };
+    let dropped = ColumnHistory { dropped: [2].into(), ..renamed.clone() };
     for sent in ["id a", "id b", "id a c"] {
-        assert_eq!(classify(sent, true, false), SentColumns::Known, "{sent}");
+        assert_eq!(classify(sent, &dropped, &[], false), SentColumns::Known, "{sent}");
     }
-    assert_eq!(classify("id x", false, true), SentColumns::Aliases(vec![("x".into(), "b".into())]));
-    for (sent, has_drops, is_read) in [
-        ("id x", true, true),
-        ("id x", false, false),
-        ("id c", false, true),
-        ("id c b", false, true),
-    ] {
-        assert_eq!(classify(sent, has_drops, is_read), SentColumns::Ambiguous, "{sent}");
-    }
+    assert_eq!(classify("id x", &renamed, &[], true), called("id b"));
+    assert_eq!(classify("id c", &renamed, &[], true), called("id b"));
+    assert_eq!(classify("id c b", &renamed, &[], true), called("id b c"));
+    assert_eq!(classify("id x", &dropped, &[], true), SentColumns::Ambiguous);
+    assert_eq!(classify("id x", &renamed, &[], false), SentColumns::Ambiguous);
+}
+
+#[test]
+fn a_note_says_whether_a_row_still_has_a_dropped_column() {
+    let history =
+        ColumnHistory { dropped: [2].into(), is_numbered: true, ..ColumnHistory::default() };
+    assert_eq!(classify("id b c", &history, &[], false), called("id old b"));
+    assert_eq!(classify("id b c", &history, &[2], false), called("id b c"));
+    assert_eq!(classify("id old x", &history, &[2], true), called("id b c"));
+    // These rows may be newer than the reading.
+    assert_eq!(classify("id old x", &history, &[2], false), SentColumns::Ambiguous);
+    assert_eq!(classify("id b c", &history, &[2, 4], false), SentColumns::Ambiguous);
+    assert_eq!(classify("id old b c", &history, &[2], true), SentColumns::Ambiguous);
 }

@@ -16,7 +16,12 @@ fn layout(table: u32, version: u32) -> Arc<TableLayout> {
     });
     let name = if table == ACCOUNTS { "public.accounts" } else { "public.events" }.to_owned();
     let schema = TableSchema { table: TableId(table), name, version, columns: columns.into() };
-    Arc::new(TableLayout { schema, identity: ReplicaIdentity::Key, unreadable: None })
+    Arc::new(TableLayout {
+        schema,
+        identity: ReplicaIdentity::Key,
+        unreadable: None,
+        versions_deletes: false,
+    })
 }
 
 /// An assembler, and a record of what it emitted.

@@ -1,0 +1,128 @@
+//! Reports what a stream's notes say about its published tables, and keeps that across restarts.
+//!
+//! The stream waits meanwhile, but its calls are canceled and repeated. So the copier's task does the work.
+
+use super::copier::Copier;
+use crate::exit::{ExitReason, SessionError};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tracing::{debug, info};
+use untorn_api::leader::StreamOpened;
+use untorn_api::source::publication::Publication;
+use untorn_api::tablet::schema::{RecordKind, SchemaFollower};
+use untorn_core::record::{Epoch, SourceTabletId};
+
+#[derive(Default)]
+pub(super) struct NotedTables {
+    /// The number of requests, and how many of those have ended.
+    requested: watch::Sender<u64>,
+    served: watch::Sender<u64>,
+    /// The stream and the leader for which the saved tables have been restored.
+    restored_for: Mutex<Option<(SourceTabletId, Epoch)>>,
+}
+
+impl NotedTables {
+    /// Waits until the copier has restored, reported and saved the tables, as far as that is due.
+    pub(super) async fn wait(&self) {
+        self.requested.send_modify(|count| *count += 1);
+        let request = *self.requested.borrow();
+        self.served.subscribe().wait_for(|served| *served >= request).await.ok();
+    }
+}
+
+impl Copier {
+    /// Serves [`NotedTables::wait`]. Returns only if the applier must exit.
+    pub(super) async fn report_notes_meanwhile(&self) -> ExitReason {
+        let NotedTables { requested, served, .. } = &self.context.noted_tables;
+        let mut requests = requested.subscribe();
+        let mut last = 0;
+        loop {
+            requests.wait_for(|request| *request > last).await.ok();
+            last = *requests.borrow();
+            if let Some((publication, _)) = self.noted_publication() {
+                let mut has_reported = false;
+                if let Some(opened) = self.context.opened() {
+                    match self.report_notes(&opened, publication).await {
+                        Ok(reported) => has_reported = reported,
+                        Err(SessionError::Exit(exit)) => return exit,
+                        Err(_) => publication.distrust_notes(),
+                    }
+                }
+                // Saved tables that differ from the log's are never used, so the stream need not wait for those.
+                if has_reported {
+                    served.send_replace(last);
+                }
+                self.save_tables().await;
+            }
+            served.send_replace(last);
+        }
+    }
+
+    /// Returns the source's publication and the replica, if its schema follows.
+    fn noted_publication(&self) -> Option<(&dyn Publication, &dyn SchemaFollower)> {
+        let follower = self.tablets.named().first()?.leader.schema()?.follower()?;
+        Some((self.context.source.tables()?.publication(), follower))
+    }
+
+    /// Returns whether notes had changed the tables.
+    async fn report_notes(
+        &self,
+        opened: &StreamOpened,
+        publication: &dyn Publication,
+    ) -> Result<bool, SessionError> {
+        self.restore_tables(opened).await?;
+        let lock = self.context.reports.lock().await;
+        if !publication.has_noted() {
+            return Ok(false);
+        }
+        // A copy is read from a current snapshot, so the leader must know the catalog as it is now.
+        if self.leader.has_unfinished_copies(opened.stream).await? {
+            drop(lock);
+            self.report_publication(opened).await?;
+            if publication.has_noted() {
+                publication.distrust_notes();
+            }
+            return Ok(false);
+        }
+        let Some(report) = publication.take_noted() else { return Ok(false) };
+        if !self.send_report(opened, report, None).await?.is_empty() {
+            self.context.wake_copier();
+        }
+        Ok(true)
+    }
+
+    /// Gives the source the tables at its stream's position, unless it has followed the stream since then.
+    pub(super) async fn restore_tables(&self, opened: &StreamOpened) -> Result<(), SessionError> {
+        let Some((publication, follower)) = self.noted_publication() else { return Ok(()) };
+        let restored_for = &self.context.noted_tables.restored_for;
+        let _lock = self.context.reports.lock().await;
+        if *restored_for.lock() == Some((opened.stream, opened.owner)) {
+            return Ok(());
+        }
+        let name = &self.context.name;
+        let records =
+            follower.load_records(name, RecordKind::Publication).await.unwrap_or_default();
+        if let Some(tables) = publication.restore(&records) {
+            let is_logged = self.leader.has_published(opened.stream, tables).await;
+            if !matches!(is_logged, Ok(true)) {
+                info!(parent: None, stream = name, "the saved tables differ from the transaction log's; reading the publication");
+                publication.forget();
+            }
+        }
+        *restored_for.lock() = Some((opened.stream, opened.owner));
+        Ok(())
+    }
+
+    pub(super) async fn save_tables(&self) {
+        let Some((publication, follower)) = self.noted_publication() else { return };
+        let _lock = self.context.reports.lock().await;
+        let Some(changes) = publication.unsaved() else { return };
+        match follower.save_records(&self.context.name, RecordKind::Publication, changes).await {
+            Ok(()) => publication.on_saved(),
+            // The rows cannot be staged either, and the stream reports that.
+            Err(error) => {
+                debug!(parent: None, stream = self.context.name, %error, "could not save the tables")
+            }
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Compares the published tables with the replica's.
+
+use super::{TableCheck, TableChecker, copies};
+use crate::limits::TABLE_CHECK_TICK;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use tracing::warn;
+use untorn_api::tablet::schema::{ExpectedTable, SchemaComparison};
+use untorn_core::coordinator::Coordinator;
+use untorn_core::definition::TableDefinition;
+use untorn_core::problem::{Kind, Problem, Server};
+use untorn_core::record::TableSchema;
+
+impl TableChecker {
+    /// Returns the results, keyed by stream name and table name. A table that cannot be checked yet
+    /// is omitted.
+    pub(super) async fn compare(
+        &mut self,
+    ) -> Result<BTreeMap<String, BTreeMap<String, TableCheck>>, Problem> {
+        let mut is_current = true;
+        if self.replica().is_some() {
+            // Read the source after the replica's catalog, so that a column that was widened on the
+            // replica is compared with the source's current definition.
+            for definitions in self.definitions.values_mut() {
+                let Some(source) = definitions.context.source.tables() else { continue };
+                match tokio::time::timeout(4 * TABLE_CHECK_TICK, source.definitions()).await {
+                    Ok(Ok(tables)) => definitions.tables = tables,
+                    _ => is_current = false,
+                }
+            }
+        }
+        let visible = |coordinator: &Coordinator, _| {
+            let visible = copies(coordinator).filter(|(_, copy)| copy.is_complete());
+            visible
+                .map(|(stream, copy)| ((stream, copy.table.clone()), copy.visible_at))
+                .collect::<HashMap<_, _>>()
+        };
+        let visible = self.query(visible).await?;
+        let schemas = self.view.reader.schemas();
+        let schemas: HashMap<&str, &TableSchema> =
+            schemas.iter().map(|schema| (&*schema.name, schema)).collect();
+        let mut expected = Vec::new();
+        let mut streams = Vec::new();
+        let bound = self.bound_tables().await?;
+        let tables: Vec<_> = self.definitions.values().map(|known| known.bound(&bound)).collect();
+        for ((name, definitions), tables) in self.definitions.iter().zip(&tables) {
+            for definition in tables.iter() {
+                let Some(schema) = schemas.get(&*definition.name) else { continue };
+                // Until then, the replica's table has its old name and columns.
+                if !self.view.reader.is_visible(bound.altered_at(&definition.name)) {
+                    continue;
+                }
+                let visible_at = visible.get(&(definitions.stream, definition.name.clone()));
+                expected.push(ExpectedTable {
+                    id: schema.table,
+                    definition,
+                    is_copied: visible_at.is_some_and(|at| self.view.reader.is_visible(*at)),
+                });
+                streams.push(name);
+            }
+        }
+        self.update_columns(&expected, &schemas).await?;
+        let comparisons = match self.replica() {
+            Some(replica) => replica.compare(&expected).await?,
+            None => vec![SchemaComparison::Same; expected.len()],
+        };
+        let mut results: BTreeMap<_, BTreeMap<_, _>> =
+            self.definitions.keys().map(|name| (name.clone(), BTreeMap::new())).collect();
+        let mut to_copy = BTreeMap::new();
+        for ((table, stream), comparison) in expected.iter().zip(streams).zip(comparisons) {
+            let name = table.definition.name.clone();
+            let check = match comparison {
+                SchemaComparison::Same => unlogged(stream, table.definition)
+                    .map_or(TableCheck::Same, TableCheck::Different),
+                SchemaComparison::Different(problem) => TableCheck::Different(problem),
+                SchemaComparison::Unknown => continue,
+                SchemaComparison::NeedsCopy(cause) => {
+                    to_copy.insert(name, cause);
+                    continue;
+                }
+            };
+            results.entry(stream.clone()).or_default().insert(name, check);
+        }
+        for (table, cause) in &to_copy {
+            warn!(table, "{cause}; copying the table again");
+            self.recopy(table).await?;
+        }
+        if (is_current || !to_copy.is_empty())
+            && let Some(replica) = self.replica()
+        {
+            replica.save_layouts().await?;
+        }
+        Ok(results)
+    }
+
+    /// Updates the columns that readers see to the sources' current ones.
+    async fn update_columns(
+        &self,
+        expected: &[ExpectedTable<'_>],
+        schemas: &HashMap<&str, &TableSchema>,
+    ) -> Result<(), Problem> {
+        let is_current = |table: &ExpectedTable<'_>| {
+            schemas
+                .get(&*table.definition.name)
+                .is_none_or(|schema| table.definition.logged_columns().eq(&schema.columns))
+        };
+        // Skip tables that are being copied, since a copy carries its own columns, and tables for
+        // which some source still has the current columns.
+        let unchanged: BTreeSet<_> = expected
+            .iter()
+            .filter(|table| !table.is_copied || is_current(table))
+            .map(|table| table.id)
+            .collect();
+        let mut changed: BTreeMap<_, _> =
+            expected.iter().map(|table| (table.id, table.definition)).collect();
+        changed.retain(|table, _| !unchanged.contains(table));
+        for definition in changed.into_values() {
+            let (name, columns) =
+                (definition.name.clone(), definition.logged_columns().cloned().collect());
+            let updated = self.view.leader.update(move |coordinator, now| {
+                coordinator.handle_current_columns(now, &name, columns)
+            });
+            updated.await.map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+}
+
+fn unlogged(stream: &str, table: &TableDefinition) -> Option<Problem> {
+    let message = format!(
+        "partition {} of table {} is UNLOGGED, so its changes are not sent",
+        table.unlogged.first()?,
+        table.name
+    );
+    let sql: Vec<_> = table
+        .unlogged
+        .iter()
+        .map(|partition| format!("ALTER TABLE {partition} SET LOGGED;"))
+        .collect();
+    Some(
+        Server::named(stream)
+            .problem(Kind::TableUnpublished, message)
+            .with_table(&table.name)
+            .with_sql(sql.join("\n")),
+    )
+}

@@ -1,0 +1,233 @@
+//! Finds out what has happened to the tables with open incidents, such as those that left a publication.
+
+use super::{LoggedTables, OpenIncident, SourceDefinitions, TableCheck, TableChecker, copies};
+use crate::pull::StreamContext;
+use crate::schema_pacer::awaited_change;
+use std::collections::BTreeMap;
+use untorn_api::source::SourceError;
+use untorn_api::source::tables::Absence;
+use untorn_core::coordinator::{IncidentItem, TableEvent};
+use untorn_core::problem::{Kind, Problem, Server, command};
+use untorn_core::record::{LogPosition, SourceTabletId};
+
+/// What an open incident needs.
+enum Review {
+    /// The replica has yet to apply something.
+    Pending,
+    Closed,
+    Open(Problem),
+}
+
+impl From<Option<Problem>> for Review {
+    fn from(problem: Option<Problem>) -> Self {
+        problem.map_or(Self::Closed, Self::Open)
+    }
+}
+
+impl TableChecker {
+    /// Asks a stream's server why these tables of the log have left its publication.
+    async fn absences(
+        &self,
+        context: &StreamContext,
+        stream: SourceTabletId,
+        tables: &[String],
+    ) -> Result<BTreeMap<String, Absence>, Problem> {
+        if tables.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let Some(source) = context.source.tables() else {
+            return Ok(BTreeMap::new());
+        };
+        let names = self.bound_tables().await?.names_at(stream);
+        let asked: Vec<String> =
+            tables.iter().map(|table| names.at_source(table).to_owned()).collect();
+        let found = source.absences(&asked).await.map_err(SourceError::into_problem)?;
+        let with_absence =
+            |(table, asked): (&String, &String)| Some((table.clone(), found.get(asked)?.clone()));
+        Ok(tables.iter().zip(&asked).filter_map(with_absence).collect())
+    }
+
+    /// Extends the hold for a migration until the rows of the tables that it dropped are gone. It
+    /// must see the reports that the pacer is about to rely on.
+    pub(super) async fn hold_for_dropped_parts(&self) -> Result<(), Problem> {
+        if awaited_change(&self.view).await.is_none() {
+            return Ok(());
+        }
+        let leftover = self.query(|coordinator, _| coordinator.leftover_parts()).await?;
+        for SourceDefinitions { context, stream, .. } in self.definitions.values() {
+            let own = leftover.iter().filter(|(of, _)| of == stream);
+            let names = self.bound_tables().await?.names_at(*stream);
+            let source = context.source.tables();
+            let (dropped, tables): (Vec<String>, Vec<String>) =
+                own.map(|(_, table)| table.clone()).partition(|table| {
+                    source.is_some_and(|source| source.was_dropped(names.at_source(table)))
+                });
+            for table in dropped {
+                self.remove_dropped_part(*stream, &table).await?;
+            }
+            let absences = self.absences(context, *stream, &tables).await?;
+            for table in tables {
+                let stream = *stream;
+                if absences.get(&table) == Some(&Absence::Dropped) {
+                    self.remove_dropped_part(stream, &table).await?;
+                } else {
+                    let noted = self.view.leader.update(move |coordinator, _| {
+                        coordinator.handle_unpublished_part(stream, &table)
+                    });
+                    noted.await.map_err(|error| error.to_string())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// See [`untorn_core::coordinator::Coordinator::handle_dropped_part`].
+    async fn remove_dropped_part(
+        &self,
+        stream: SourceTabletId,
+        table: &str,
+    ) -> Result<bool, Problem> {
+        let table = table.to_owned();
+        let handled = self
+            .view
+            .leader
+            .update(move |coordinator, now| coordinator.handle_dropped_part(now, stream, &table));
+        Ok(handled.await.map_err(|error| error.to_string())?)
+    }
+
+    /// Adds the problems of the open incidents, and closes those that need no attention.
+    pub(super) async fn review_incidents(
+        &mut self,
+        logged: &LoggedTables,
+        results: &mut BTreeMap<String, BTreeMap<String, TableCheck>>,
+    ) -> Result<(), Problem> {
+        self.deletions.retain(|(open, _)| logged.incidents.contains(open));
+        for (name, SourceDefinitions { context, stream, .. }) in self.definitions.clone() {
+            let Some(source) = context.source.tables() else { continue };
+            let own = || logged.incidents.iter().filter(|open| open.stream == stream);
+            let left: Vec<_> = own()
+                .filter(|open| open.incident.event.is_left())
+                .map(|open| open.table.clone())
+                .collect();
+            let mut absences = self.absences(&context, stream, &left).await?;
+            for open @ OpenIncident { table, incident, .. } in own() {
+                let review = match (&incident.event, absences.remove(table)) {
+                    (TableEvent::Restricted, _) => Review::Open(source.restricted_problem()),
+                    (TableEvent::Skipped(transaction), _) => {
+                        Review::Open(lacks_skipped(table, transaction))
+                    }
+                    (TableEvent::Left { .. }, Some(Absence::Unpublished(problem))) => {
+                        Review::Open(problem)
+                    }
+                    // The table's last changes may still be in flight to the replica.
+                    (TableEvent::Left { .. }, _)
+                        if !self.view.reader.is_visible(incident.position) =>
+                    {
+                        Review::Pending
+                    }
+                    (TableEvent::Left { was_visible: true }, Some(Absence::Dropped)) => {
+                        self.review_dropped(&name, open).await?
+                    }
+                    (TableEvent::Left { .. }, _) => Review::Closed,
+                };
+                match review {
+                    Review::Pending => {}
+                    Review::Closed => {
+                        let closed = IncidentItem::TableClosed { stream, table: table.clone() };
+                        self.view
+                            .leader
+                            .update(|coordinator, now| coordinator.handle_incident(now, closed))
+                            .await
+                            .ok();
+                    }
+                    Review::Open(problem) => {
+                        let checks = results.entry(name.clone()).or_default();
+                        checks.insert(table.clone(), TableCheck::Incident(problem));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reviews a table that was dropped at one server. Only a PostgreSQL replica keeps its rows.
+    ///
+    /// If its schema follows, they usually left with the hold for that migration. They remain if holds are
+    /// disabled, or if the table was unpublished first, or dropped before the server got a new slot.
+    async fn review_dropped(
+        &mut self,
+        server: &str,
+        open @ OpenIncident { stream, table, incident }: &OpenIncident,
+    ) -> Result<Review, Problem> {
+        let Some(replica) = self.replica() else { return Ok(Review::Closed) };
+        let requested = self.deletions.iter().find(|(known, _)| known == open);
+        if requested.is_some_and(|(_, position)| !self.view.reader.is_visible(*position)) {
+            return Ok(Review::Pending);
+        }
+        let follows = replica.follower().is_some();
+        let are_replaced = self.are_parts_replaced(table, incident.position).await?;
+        let problem = if are_replaced.is_empty() {
+            replica.leftover(table).await?
+        } else if self
+            .query(|coordinator, _| coordinator.state().removals.has_source_column)
+            .await?
+        {
+            replica.leftover_rows(table, server).await?
+        } else if !are_replaced.contains(&false)
+            || follows
+                && (self.remove_dropped_part(*stream, table).await? || self.recopy(table).await?)
+        {
+            None
+        } else {
+            return Ok(Review::Open(needs_copy(server, table)));
+        };
+        if problem.is_none() || !follows || requested.is_some() {
+            return Ok(problem.into());
+        }
+        let stream = *stream;
+        let table = table.clone();
+        let logged = self
+            .view
+            .leader
+            .update(move |coordinator, now| coordinator.delete_dropped_rows(now, stream, &table));
+        let position = logged.await.map_err(|error| error.to_string())?;
+        self.deletions.push((open.clone(), position));
+        Ok(Review::Pending)
+    }
+
+    /// Returns for each part of a table whether it is copied after a position.
+    async fn are_parts_replaced(&self, table: &str, at: LogPosition) -> Result<Vec<bool>, Problem> {
+        let table = table.to_owned();
+        let found = self.query(move |coordinator, _| {
+            let parts = copies(coordinator).filter(|(_, copy)| copy.table == table);
+            parts.map(|(_, copy)| !copy.is_complete() || copy.visible_at > at).collect()
+        });
+        found.await
+    }
+}
+
+fn needs_copy(server: &str, table: &str) -> Problem {
+    let message = format!(
+        "table {table} was dropped or renamed there, and the replica still has that server's rows"
+    );
+    let remedy = format!(
+        "keep them with `{}`, or copy the table from the other servers",
+        command("skip --table", table)
+    );
+    Server::named(server)
+        .problem(Kind::TableDropped, message)
+        .with_remedy(remedy)
+        .with_recopy(table)
+}
+
+fn lacks_skipped(table: &str, transaction: &str) -> Problem {
+    Problem::new(
+        Kind::TransactionSkipped,
+        format!("table {table} is missing the writes of the skipped transaction {transaction}"),
+    )
+    .with_remedy(format!(
+        "accept that with `{}`, or copy the table again",
+        command("skip --table", table)
+    ))
+    .with_recopy(table)
+}

@@ -1,0 +1,420 @@
+//! Verifies that the replica has every published table as its source currently defines it, even
+//! while nothing is written.
+//!
+//! Each copier reads its publication every two seconds, and the leader requests any copies that are
+//! needed. This task then compares the definitions with the replica's, and checks what happened to
+//! the tables that left the publication. A table without a result does not count as replicated.
+//! Nothing is compared while neither catalog changes.
+
+mod compare;
+mod incidents;
+
+use super::host::Clock;
+use super::inspector::LeaderView;
+use super::leader::LeaderCommand;
+use super::pull::StreamContext;
+use crate::limits::{PUBLICATION_POLL_MS, PUBLICATION_WAIT, TABLE_CHECK_TICK};
+use crate::noted_changes::{NotedActivity, follow_notes};
+use crate::positions::prove_visible;
+use crate::schema_pacer::{Publications, SchemaPacer, awaited_change, give_up_overdue_holds};
+use futures::future::{join_all, join4};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::warn;
+use untorn_api::leader::StreamState;
+use untorn_api::tablet::schema::ReplicaSchema;
+use untorn_core::coordinator::{BoundTables, Coordinator, TableCopy, TableIncident};
+use untorn_core::definition::TableDefinition;
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{HybridTime, LogPosition, OpId, SourceTabletId};
+
+/// The result for one stream's part of a table.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum TableCheck {
+    Same,
+    /// The replica's table has a different definition.
+    Different(Problem),
+    /// The table has left the publication or lacks changes: see [`untorn_core::coordinator::TableEvent`].
+    Incident(Problem),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StreamCheck {
+    /// The results are valid for the source's catalog as of this time or later.
+    pub as_of: HybridTime,
+    /// They were valid at the stream's position at this time, which may be later while it lags.
+    pub known_at: HybridTime,
+    /// The server's flush position at that time or later.
+    pub flushed: OpId,
+    pub tables: Arc<BTreeMap<String, TableCheck>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct TableChecks {
+    /// By stream name.
+    pub streams: BTreeMap<String, StreamCheck>,
+    /// By stream name, the time of the last check whose flush position is visible.
+    pub visible_as_of: BTreeMap<String, HybridTime>,
+    /// Why the last check failed.
+    pub error: Option<Problem>,
+    /// What keeps a schema that follows from being equal to the sources'.
+    pub schema_warning: Option<String>,
+}
+
+/// A stream's tables as its source defines them.
+#[derive(Clone)]
+struct SourceDefinitions {
+    context: Arc<StreamContext>,
+    stream: SourceTabletId,
+    as_of: HybridTime,
+    known_at: HybridTime,
+    flushed: OpId,
+    /// When the leader received that reading of the publication.
+    received_at: HybridTime,
+    /// Under the source's names.
+    tables: Arc<[TableDefinition]>,
+}
+
+impl SourceDefinitions {
+    /// Returns the tables under the replica's names.
+    fn bound(&self, bound: &BoundTables) -> Arc<[TableDefinition]> {
+        bound.bind_definitions(self.stream, &self.tables)
+    }
+}
+
+/// The part of the transaction log's state that the results depend on.
+#[derive(Clone, PartialEq, Default)]
+struct LoggedTables {
+    visible_copies: usize,
+    /// The position of the entry that made the last copy visible, or altered the last table.
+    last_visible_at: LogPosition,
+    incidents: Vec<OpenIncident>,
+}
+
+#[derive(Clone, PartialEq)]
+struct OpenIncident {
+    stream: SourceTabletId,
+    table: String,
+    incident: TableIncident,
+}
+
+impl LoggedTables {
+    fn of(coordinator: &Coordinator, _: HybridTime) -> Self {
+        let state = coordinator.state();
+        let visible = || copies(coordinator).filter(|(_, copy)| copy.is_complete());
+        let open = state.incidents.tables.iter().filter(|(_, incident)| incident.is_open);
+        Self {
+            visible_copies: visible().count(),
+            last_visible_at: visible()
+                .map(|(_, copy)| copy.visible_at)
+                .fold(state.bound.last_altered_at(), Ord::max),
+            incidents: open
+                .map(|((stream, table), incident)| OpenIncident {
+                    stream: *stream,
+                    table: table.clone(),
+                    incident: incident.clone(),
+                })
+                .collect(),
+        }
+    }
+}
+
+fn copies(coordinator: &Coordinator) -> impl Iterator<Item = (SourceTabletId, &TableCopy)> {
+    let live = coordinator.state().streams.iter().filter(|record| !record.left);
+    live.flat_map(|record| record.copies.iter().map(|copy| (record.stream, copy)))
+}
+
+fn awaits_type_definition(state: &StreamState) -> bool {
+    let StreamState::Stopped { cause } = state else { return false };
+    cause.kind == Kind::TypeMissing && cause.sql.is_none()
+}
+
+pub(super) struct TableChecker {
+    view: LeaderView,
+    streams: Vec<Arc<StreamContext>>,
+    clock: Clock,
+    checks: watch::Sender<TableChecks>,
+    definitions: BTreeMap<String, SourceDefinitions>,
+    logged: LoggedTables,
+    /// Whether the last comparison produced a result for every table.
+    is_complete: bool,
+    pacer: SchemaPacer,
+    noted: Arc<NotedActivity>,
+    /// When the last check began.
+    checked_at: Instant,
+    /// The dropped tables whose rows this task has asked the replica to delete, with that entry of the log.
+    deletions: Vec<(OpenIncident, LogPosition)>,
+}
+
+impl TableChecker {
+    pub(super) fn new(
+        view: LeaderView,
+        streams: Vec<Arc<StreamContext>>,
+        clock: Clock,
+        checks: watch::Sender<TableChecks>,
+    ) -> Self {
+        Self {
+            view,
+            streams,
+            clock,
+            checks,
+            definitions: BTreeMap::new(),
+            logged: LoggedTables::default(),
+            is_complete: false,
+            pacer: SchemaPacer::default(),
+            noted: Arc::default(),
+            checked_at: Instant::now(),
+            deletions: Vec::new(),
+        }
+    }
+
+    pub(super) async fn run(self) {
+        let (view, streams, checks) =
+            (self.view.clone(), self.streams.clone(), self.checks.clone());
+        let proofs = streams.iter().map(|context| prove_visible(&view, context, &checks));
+        let noted = Arc::clone(&self.noted);
+        let notes = follow_notes(&view, &streams, &noted);
+        join4(self.check_periodically(), join_all(proofs), notes, give_up_overdue_holds(&view))
+            .await;
+    }
+
+    async fn check_periodically(mut self) {
+        loop {
+            tokio::time::sleep(TABLE_CHECK_TICK).await;
+            if self.may_rest().await {
+                continue;
+            }
+            self.checked_at = Instant::now();
+            if let Err(problem) = self.check().await {
+                self.is_complete = false;
+                self.checks.send_modify(|checks| checks.error = Some(problem));
+                tokio::time::sleep(4 * TABLE_CHECK_TICK).await;
+            }
+        }
+    }
+
+    /// Whether notes are migrating the replica, so that one check for each poll of the publications is enough.
+    async fn may_rest(&self) -> bool {
+        if self.checked_at.elapsed() >= Duration::from_millis(PUBLICATION_POLL_MS) {
+            return false;
+        }
+        match awaited_change(&self.view).await {
+            Some(_) => self.noted.may_end_hold(&self.streams),
+            None => self.noted.is_recent(),
+        }
+    }
+
+    fn replica(&self) -> Option<&dyn ReplicaSchema> {
+        self.view.reader.replica_schema()
+    }
+
+    async fn query<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&Coordinator, HybridTime) -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        self.view.leader.query(query).await.map_err(|error| error.to_string().into())
+    }
+
+    async fn bound_tables(&self) -> Result<BoundTables, Problem> {
+        self.query(|coordinator, _| coordinator.state().bound.clone()).await
+    }
+
+    async fn check(&mut self) -> Result<(), Problem> {
+        self.define_missing_types().await;
+        let before = self.definitions.clone();
+        self.refresh_definitions().await?;
+        let differs = |same: fn(&SourceDefinitions, &SourceDefinitions) -> bool| {
+            self.definitions
+                .iter()
+                .any(|(name, now)| before.get(name).is_none_or(|before| !same(before, now)))
+        };
+
+        let is_due = self.pacer.polls_fast(self.clock.now())
+            || awaited_change(&self.view).await.is_some()
+            || differs(|before, now| before.as_of == now.as_of && before.known_at == now.known_at);
+        let is_redefined = differs(|before, now| Arc::ptr_eq(&before.tables, &now.tables));
+        if !is_due && self.is_complete {
+            return Ok(());
+        }
+        let logged = self.query(LoggedTables::of).await?;
+        let log_changed = logged != self.logged;
+        // A copy that is not visible on the replica yet is checked again as soon as it is.
+        if !(is_due || log_changed && self.view.reader.is_visible(logged.last_visible_at)) {
+            return Ok(());
+        }
+        self.hold_for_dropped_parts().await?;
+        if Box::pin(self.follow_schema()).await {
+            self.is_complete = false;
+            return Ok(());
+        }
+        let is_altered = match self.replica() {
+            Some(replica) => replica.refresh().await?,
+            None => false,
+        };
+        if is_redefined
+            || log_changed
+            || is_altered
+            || !self.is_complete
+            || !logged.incidents.is_empty()
+        {
+            let is_visible = self.view.reader.is_visible(logged.last_visible_at);
+            let mut results = self.compare().await?;
+            self.is_complete = self
+                .definitions
+                .iter()
+                .all(|(name, definitions)| results[name].len() == definitions.tables.len());
+            self.review_incidents(&logged, &mut results).await?;
+            self.log_new_problems(&results);
+            self.checks.send_modify(|checks| {
+                let check = |(name, tables): (String, _)| {
+                    let SourceDefinitions { as_of, known_at, flushed, .. } =
+                        self.definitions[&name];
+                    (name, StreamCheck { as_of, known_at, flushed, tables: Arc::new(tables) })
+                };
+                checks.streams = results.into_iter().map(check).collect();
+            });
+            if is_visible {
+                self.logged = logged;
+            }
+        }
+        self.checks.send_modify(|checks| {
+            checks.error = None;
+            for (name, check) in &mut checks.streams {
+                let SourceDefinitions { as_of, known_at, flushed, .. } = self.definitions[name];
+                check.as_of = as_of;
+                check.known_at = known_at;
+                check.flushed = flushed;
+            }
+        });
+        Ok(())
+    }
+
+    /// A stopped stream does not read its publication, from which the replica learns how to create
+    /// a missing type. It may even have stopped before its first reading.
+    async fn define_missing_types(&self) {
+        for context in self.streams.iter() {
+            if let Some((replica, source)) = self.replica().zip(context.source.tables())
+                && awaits_type_definition(&context.progress().state)
+                && let Ok(Ok(tables)) =
+                    tokio::time::timeout(PUBLICATION_WAIT, source.definitions()).await
+            {
+                replica.define(&tables);
+            }
+        }
+    }
+
+    /// Lets the replica's schema follow the sources', and returns whether it is about to change.
+    async fn follow_schema(&mut self) -> bool {
+        let Some(follower) = self.view.reader.replica_schema().and_then(ReplicaSchema::follower)
+        else {
+            return false;
+        };
+        let read_at =
+            |context: &Arc<StreamContext>| Some(self.definitions.get(&context.name)?.as_of);
+        let bound = self.bound_tables().await.unwrap_or_default();
+        let publications = Publications {
+            tables: self.definitions.values().map(|known| known.bound(&bound)).collect(),
+            as_of: self.streams.iter().map(read_at).min().flatten().unwrap_or(HybridTime::MIN),
+        };
+        self.pacer.step(follower, &self.view, &self.streams, &publications, &self.clock).await;
+        let warning = self.pacer.warning(follower, self.clock.now());
+        self.checks.send_modify(|checks| checks.schema_warning = warning);
+        self.pacer.is_migrating(self.clock.now())
+    }
+
+    /// Updates the definitions of the streams whose publications the leader has received again.
+    async fn refresh_definitions(&mut self) -> Result<(), Problem> {
+        let published = self.view.pullers.borrow().published.clone();
+        let is_newer = |(stream, at): (&SourceTabletId, &HybridTime)| {
+            let is_outdated = |known: &SourceDefinitions| {
+                known.received_at < *at
+                    || Some(known.known_at) < known.context.progress().publication_known_at
+            };
+            self.definitions.values().all(|known| known.stream != *stream || is_outdated(known))
+        };
+        let streams: Vec<_> = published
+            .iter()
+            .filter(|entry| is_newer(*entry))
+            .map(|(stream, at)| (*stream, *at))
+            .collect();
+        for (stream, received_at) in streams {
+            let name = self.query(move |coordinator, _| {
+                Some(coordinator.state().stream(stream).filter(|s| !s.left)?.name.clone())
+            });
+            let name = name.await?;
+            let Some(context) =
+                self.streams.iter().find(|context| Some(&context.name) == name.as_ref())
+            else {
+                continue;
+            };
+            let Some(source) = context.source.tables() else { continue };
+            let progress = context.progress();
+            let last =
+                self.definitions.get(&context.name).map(|known| (known.as_of, known.known_at));
+            let (as_of, known_at, tables) = match progress.publication_known_at {
+                // The copier records the time once the leader has responded.
+                Some(at) if !context.is_elsewhere() => {
+                    let read_at = progress.publication_read_at.unwrap_or(HybridTime::MIN);
+                    if last == Some((read_at, at)) {
+                        continue;
+                    }
+                    (read_at, at, source.last_definitions())
+                }
+                _ if context.opened().is_some() => continue,
+                // Another process pulls the stream.
+                _ => {
+                    let at = received_at.min(self.clock.now());
+                    (at, at, source.definitions().await.ok())
+                }
+            };
+            // Read after `as_of`, so that it is not from an earlier report.
+            let flushed = self.view.pullers.borrow().flushed.get(&stream).copied();
+            let definitions = tables.zip(flushed).map(|(tables, flushed)| SourceDefinitions {
+                context: Arc::clone(context),
+                stream,
+                as_of,
+                known_at,
+                flushed,
+                received_at,
+                tables,
+            });
+            self.definitions
+                .extend(definitions.map(|definitions| (context.name.clone(), definitions)));
+        }
+        Ok(())
+    }
+
+    /// Requests a copy of a table from all servers, and returns whether that was accepted.
+    async fn recopy(&self, table: &str) -> Result<bool, Problem> {
+        let table = Some(table.to_owned());
+        let request =
+            self.view.leader.request(|reply| LeaderCommand::Recopy { stream: None, table, reply });
+        Ok(request.await.map_err(|error| error.to_string())?.is_ok())
+    }
+
+    /// Logs each problem once.
+    fn log_new_problems(&self, results: &BTreeMap<String, BTreeMap<String, TableCheck>>) {
+        let (known, mut logged) = (self.checks.borrow(), std::collections::HashSet::new());
+        for (stream, (table, check)) in results
+            .iter()
+            .flat_map(|(stream, tables)| tables.iter().map(move |table| (stream, table)))
+        {
+            if let TableCheck::Different(problem) | TableCheck::Incident(problem) = check
+                && known.streams.get(stream).and_then(|known| known.tables.get(table))
+                    != Some(check)
+                && logged.insert(problem)
+            {
+                warn!(
+                    stream,
+                    table,
+                    kind = problem.kind.name(),
+                    cause = %problem,
+                    "a table differs from its source"
+                );
+            }
+        }
+    }
+}

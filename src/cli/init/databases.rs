@@ -1,0 +1,166 @@
+//! The databases that `untorn init` creates on the replica's server. CREATE DATABASE cannot be part of a
+//! transaction, and so cannot be rehearsed.
+
+use super::Setting;
+use super::report::Report;
+use crate::CommandError;
+use crate::administrator::{Address, Administrator, error_at};
+use untorn_daemon::config::pgdog::string;
+use untorn_pg_client::{Target, quote};
+use untorn_schema::roles::Locale;
+
+const MAY_CREATE: &str =
+    "(SELECT rolsuper OR rolcreatedb FROM pg_roles WHERE rolname = current_user)";
+
+/// The replica's database, which may not exist yet.
+pub(super) struct ReplicaDatabase {
+    pub(super) address: Address,
+    pub(super) target: Target,
+    /// A session in that database, or in another one of its server while it is missing.
+    pub(super) server: Administrator,
+    pub(super) exists: bool,
+}
+
+impl ReplicaDatabase {
+    pub(super) async fn connect(address: Address) -> Result<Self, CommandError> {
+        let target = address.target()?;
+        if let Some(server) = Administrator::connect_if_exists(address.clone()).await? {
+            return Ok(Self { address, target, server, exists: true });
+        }
+        for database in ["postgres", "template1"] {
+            if let Ok(mut server) = Administrator::connect(address.in_database(database)).await
+                && server.holds(MAY_CREATE).await?
+            {
+                return Ok(Self { address, target, server, exists: false });
+            }
+        }
+        Err(error_at(
+            &target,
+            "the database does not exist, and this user may not create it; that needs CREATEDB, and access \
+             to the database postgres",
+        ))
+    }
+
+    pub(super) fn url_as(&self, user: &str) -> String {
+        self.address.url_as(user, self.target.database())
+    }
+
+    fn create_sql(&self, locale: Option<&Locale>) -> String {
+        let options = locale.map(Locale::options_sql).unwrap_or_default();
+        format!("CREATE DATABASE {} TEMPLATE template0 {options};", quote(self.target.database()))
+    }
+
+    /// Lists the changes for a missing database, in which nothing can be rehearsed yet.
+    pub(super) fn creation_report(&self, locale: Option<&Locale>, setting: &Setting<'_>) -> Report {
+        let role = &setting.writer;
+        let logins = if setting.args.with_logins { " with their logins" } else { "" };
+        let later = "-- The other statements depend on what this user may do in that database.";
+        Report {
+            statements: vec![self.create_sql(locale), later.to_owned()],
+            changes: vec![
+                "create the database, with the sources' encoding, locale, owner and settings"
+                    .to_owned(),
+                format!("set up role {role}, which writes the rows and runs the migrations"),
+                format!("create the sources' roles{logins}, extensions and schema"),
+                format!("let {role} act as the owners, who can then run code as that role"),
+            ],
+            ..Report::default()
+        }
+    }
+
+    /// Creates the database, and returns the session from which it can be dropped again.
+    pub(super) async fn create(
+        &mut self,
+        locale: Option<&Locale>,
+    ) -> Result<Administrator, CommandError> {
+        let create = self.create_sql(locale);
+        if let Err(failure) = self.server.sql.text(&create).await {
+            let message = format!(
+                "could not create the database: {}; nothing was changed. Install the sources' locale, or create \
+                 the database yourself, like this but with the closest locale:\n{create}",
+                failure.message
+            );
+            return Err(error_at(&self.target, &message));
+        }
+        let server = Administrator::connect(self.address.clone()).await?;
+        self.exists = true;
+        Ok(std::mem::replace(&mut self.server, server))
+    }
+
+    /// Undoes [`Self::create`], with the session that it has returned.
+    pub(super) async fn drop_again(&mut self, session: Administrator) -> Result<(), CommandError> {
+        self.server = session;
+        self.exists = false;
+        self.server
+            .text(&format!("DROP DATABASE {}", quote(self.target.database())))
+            .await
+            .map(drop)
+    }
+}
+
+/// The database for the transaction log. There, long queries on the replica do not block vacuum.
+pub(super) struct LogDatabase {
+    name: String,
+    url: String,
+    statements: Vec<String>,
+    /// The `[log]` section of the configuration.
+    pub(super) section: String,
+}
+
+impl LogDatabase {
+    /// Returns `None` if the user may not create it, or another role owns it.
+    pub(super) async fn plan(
+        replica: &mut ReplicaDatabase,
+        setting: &Setting<'_>,
+    ) -> Result<Option<Self>, CommandError> {
+        let name = format!("{}_log", setting.args.prefix);
+        let role = &setting.writer;
+        let server = &mut replica.server;
+        let this = format!("FROM pg_database WHERE datname = '{name}'");
+        let mut statements = Vec::new();
+        match server.text(&format!("SELECT datdba::regrole {this}")).await? {
+            Some(owner) if owner == *role => {}
+            None if server.holds(MAY_CREATE).await? => {
+                statements.push(format!("CREATE DATABASE {name} OWNER {role} TEMPLATE template0;"));
+            }
+            _ => return Ok(None),
+        }
+        if !server.holds(&format!("(SELECT datacl IS NOT NULL {this})")).await? {
+            statements.push(format!("REVOKE ALL ON DATABASE {name} FROM PUBLIC;"));
+        }
+        // Another replica on this server, or one that was dropped, has another OID.
+        let oid = match replica.exists {
+            true => {
+                server
+                    .text("SELECT oid FROM pg_database WHERE datname = current_database()")
+                    .await?
+            }
+            false => None,
+        };
+        let url = replica.address.url_as(role, &name);
+        let section = format!(
+            "\n[log]\nkind = \"postgres\"\nurl = {}\npassword_file = \"{role}.password\"\nname = \"replica_{}\"\n",
+            string(&url),
+            oid.as_deref().unwrap_or("oid")
+        );
+        Ok(Some(Self { name, url, statements, section }))
+    }
+
+    pub(super) fn url(&self) -> &str {
+        &self.url
+    }
+
+    pub(super) fn describe(&self, report: &mut Report) {
+        if !self.statements.is_empty() {
+            report.statements.extend(self.statements.iter().cloned());
+            report.changes.push(format!("set up database {}, for untorn's own state", self.name));
+        }
+    }
+
+    pub(super) async fn create(&self, server: &mut Administrator) -> Result<(), CommandError> {
+        for statement in &self.statements {
+            server.text(statement).await?;
+        }
+        Ok(())
+    }
+}

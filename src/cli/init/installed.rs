@@ -1,0 +1,206 @@
+//! A configuration that exists already, and which of its servers the command line names.
+//!
+//! It is read without the daemon's checks, because files that it names may be missing until this run.
+
+use super::Setting;
+use super::databases::ReplicaDatabase;
+use crate::CommandError;
+use crate::administrator::{Administrator, Identity, error_at, slot_name};
+use serde::Deserialize;
+use std::path::{Path, PathBuf};
+use untorn_pg_client::Target;
+use untorn_schema::Selection;
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct Sections {
+    source: Section,
+    replica: Section,
+    log: Entry,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct Section {
+    servers: Vec<Entry>,
+    /// Another name for `servers`.
+    tablets: Vec<Entry>,
+    password_file: Option<PathBuf>,
+    include: Vec<String>,
+    exclude: Vec<String>,
+    include_schemas: Vec<String>,
+    exclude_schemas: Vec<String>,
+    shared: Vec<SharedRule>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct Entry {
+    name: String,
+    url: String,
+    password_file: Option<PathBuf>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct SharedRule {
+    tables: Vec<String>,
+}
+
+pub(super) struct Installed {
+    file: PathBuf,
+    pub(super) text: String,
+    sections: Sections,
+}
+
+/// Whether two URLs have the same hosts and database.
+fn is_same_address(one: &Target, other: &Target) -> bool {
+    one.servers().eq(other.servers()) && one.database() == other.database()
+}
+
+impl Installed {
+    pub(super) fn read(file: &Path) -> Result<Option<Self>, CommandError> {
+        if !file.exists() {
+            return Ok(None);
+        }
+        let text = std::fs::read_to_string(file).map_err(CommandError::in_file(file))?;
+        let refused = |cause: &str| {
+            let file = file.display();
+            CommandError::of(format!(
+                "{file} exists, and {cause}; fix it, or choose another file with --config"
+            ))
+        };
+        // The whole error would quote a line, which may contain a password.
+        let sections: Sections = toml::from_str(&text)
+            .map_err(|error| refused(&format!("is not valid: {}", error.message())))?;
+        if sections.source.servers.is_empty() && sections.source.tablets.is_empty() {
+            return Err(refused("has no source server"));
+        }
+        Ok(Some(Self { file: file.to_owned(), text, sections }))
+    }
+
+    /// The name of the list of source servers.
+    pub(super) fn list_key(&self) -> &'static str {
+        if self.sections.source.tablets.is_empty() { "servers" } else { "tablets" }
+    }
+
+    pub(super) fn schemas(&self) -> Selection {
+        let Section { include_schemas, exclude_schemas, .. } = &self.sections.replica;
+        Selection { include: include_schemas.clone(), exclude: exclude_schemas.clone() }
+    }
+
+    /// Returns `source.include` and `source.exclude`.
+    pub(super) fn table_patterns(&self) -> [Vec<String>; 2] {
+        [self.sections.source.include.clone(), self.sections.source.exclude.clone()]
+    }
+
+    pub(super) fn shared_patterns(&self) -> impl Iterator<Item = &String> {
+        self.sections.source.shared.iter().flat_map(|rule| &rule.tables)
+    }
+
+    pub(super) fn has_log(&self, url: &str) -> bool {
+        self.sections.log.url == url
+    }
+
+    fn targets(&self, section: &Section) -> Result<Vec<Target>, CommandError> {
+        let target = |entry: &Entry| {
+            let file = entry.password_file.as_ref().or(section.password_file.as_ref());
+            let file = file.map(|file| self.file.parent().unwrap_or(Path::new("")).join(file));
+            Target::parse(&entry.name, &entry.url, file).map_err(|error| {
+                CommandError::of(format!("{}: server {}: {error}", self.file.display(), entry.name))
+            })
+        };
+        section.servers.iter().chain(&section.tablets).map(target).collect()
+    }
+
+    /// Returns the index of the server that an entry stands for. The entry's URL may be another way to it, or
+    /// one that only the daemon's network has.
+    async fn find(entry: &Target, servers: &[&Administrator], asked: &[Target]) -> Option<usize> {
+        if let Some(index) = asked.iter().position(|target| is_same_address(target, entry)) {
+            return Some(index);
+        }
+        match async { Identity::read(&mut entry.sql().await?).await }.await {
+            Ok(identity) => servers.iter().position(|server| server.identity == identity),
+            Err(_) => servers
+                .iter()
+                .position(|server| server.address.is_named && server.address.name == entry.name()),
+        }
+    }
+
+    fn check_role(&self, entry: &Target, role: &str) -> Result<(), CommandError> {
+        if entry.user() == role {
+            return Ok(());
+        }
+        let message = format!(
+            "{} logs in there as {}, not as {role}; give the --prefix of the first run, or choose another file \
+             with --config",
+            self.file.display(),
+            entry.user()
+        );
+        Err(error_at(entry, &message))
+    }
+
+    /// Gives the sources the names that they have in the file, and the new ones names that are free. Returns
+    /// the file's entries, each with the index of its source if the command line has it.
+    pub(super) async fn match_sources(
+        &self,
+        sources: &mut [Administrator],
+        setting: &Setting<'_>,
+    ) -> Result<Vec<(Target, Option<usize>)>, CommandError> {
+        let asked: Vec<Target> = sources.iter().map(|source| source.target.clone()).collect();
+        let mut entries = Vec::new();
+        for entry in self.targets(&self.sections.source)? {
+            let index = Self::find(&entry, &Vec::from_iter(&*sources), &asked).await;
+            if let Some(index) = index {
+                self.check_role(&entry, &setting.reader)?;
+                sources[index].rename(entry.name())?;
+            }
+            entries.push((entry, index));
+        }
+        let mut names: Vec<String> =
+            entries.iter().map(|(entry, _)| entry.name().to_owned()).collect();
+        for (index, source) in sources.iter_mut().enumerate() {
+            if entries.iter().any(|(_, known)| *known == Some(index)) {
+                continue;
+            }
+            if !source.address.is_named {
+                let mut free = (names.len() + 1..).map(|number| format!("source-{number}"));
+                source.rename(&free.find(|name| !names.contains(name)).unwrap_or_default())?;
+            } else if names
+                .iter()
+                .any(|name| slot_name("", name) == slot_name("", &source.address.name))
+            {
+                let file = self.file.display();
+                return Err(source.error(&format!(
+                    "{file} has another database of this or a similar name; choose another name"
+                )));
+            }
+            names.push(source.address.name.clone());
+        }
+        Ok(entries)
+    }
+
+    /// Returns the file's entry for the replica, which cannot be replaced.
+    pub(super) async fn match_replica(
+        &self,
+        replica: &ReplicaDatabase,
+        setting: &Setting<'_>,
+    ) -> Result<Target, CommandError> {
+        let asked = &replica.target;
+        // Until the database exists, the connection is to another one.
+        let servers = Vec::from_iter(replica.exists.then_some(&replica.server));
+        for entry in self.targets(&self.sections.replica)? {
+            if Self::find(&entry, &servers, std::slice::from_ref(asked)).await.is_some() {
+                self.check_role(&entry, &setting.writer)?;
+                return Ok(entry);
+            }
+        }
+        let file = self.file.display();
+        Err(error_at(
+            asked,
+            &format!(
+                "{file} exists, and does not have this replica; for a second one, give another --config and --prefix"
+            ),
+        ))
+    }
+}

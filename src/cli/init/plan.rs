@@ -1,0 +1,223 @@
+//! Everything that one run changes, as the rehearsals on all servers have found it.
+
+use super::Setting;
+use super::databases::LogDatabase;
+use super::files::{Additions, Entry};
+use super::installed::Installed;
+use super::replica::{self, Model};
+use super::report::{self, Report};
+use super::script::Mode;
+use super::selection::{self, Choice};
+use super::servers::Servers;
+use super::shards::Shards;
+use super::source;
+use crate::CommandError;
+use std::io::{self, Write};
+use untorn_core::problem::Server;
+use untorn_core::record::split_table_name;
+use untorn_source::postgres::{Pattern, TableRules};
+
+pub(super) struct Plan {
+    /// In the order of [`Servers::sources`].
+    pub(super) sources: Vec<(Server, Report)>,
+    pub(super) replica: Option<(Server, Report)>,
+    pub(super) log: Option<LogDatabase>,
+    /// What to write or append to the configuration, and the same in words.
+    pub(super) configuration: String,
+    file_changes: Vec<String>,
+    /// Those that concern no single server.
+    warnings: Vec<String>,
+}
+
+/// Returns the rules that select the tables with these patterns. The daemon reports an invalid one.
+fn rules(include: &[String], exclude: &[String]) -> TableRules {
+    let parse =
+        |texts: &[String]| texts.iter().filter_map(|text| Pattern::parse(text).ok()).collect();
+    TableRules { include: parse(include), exclude: parse(exclude), ..TableRules::default() }
+}
+
+fn is_among(table: &str, patterns: &[String]) -> bool {
+    let Some((schema, name)) = split_table_name(table) else { return false };
+    patterns
+        .iter()
+        .any(|text| Pattern::parse(text).is_ok_and(|pattern| pattern.matches(&schema, name)))
+}
+
+impl Plan {
+    pub(super) async fn rehearse(
+        servers: &mut Servers,
+        model: Option<&Model>,
+        installed: Option<&Installed>,
+        setting: &Setting<'_>,
+    ) -> Result<Self, CommandError> {
+        let mut plan = Self {
+            sources: Vec::new(),
+            replica: None,
+            log: None,
+            configuration: String::new(),
+            file_changes: Vec::new(),
+            warnings: Vec::new(),
+        };
+        // One after the other, because the databases of one server share its roles.
+        for server in &mut servers.sources {
+            let report = Box::pin(source::set_up(server, setting, Mode::Rehearsal)).await?;
+            plan.sources.push((server.target.label(), report));
+        }
+        if let Some(model) = model {
+            Box::pin(plan.rehearse_replica(servers, model, installed, setting)).await?;
+        }
+        plan.configure(servers, installed, setting).await?;
+        Ok(plan)
+    }
+
+    async fn rehearse_replica(
+        &mut self,
+        servers: &mut Servers,
+        model: &Model,
+        installed: Option<&Installed>,
+        setting: &Setting<'_>,
+    ) -> Result<(), CommandError> {
+        let wants_log =
+            servers.is_replica_apart() && cfg!(feature = "postgres") && !setting.args.local_log;
+        let Some(replica) = &mut servers.replica else { return Ok(()) };
+        let mut report = match replica.exists {
+            true => replica::set_up(&mut replica.server, model, setting, Mode::Rehearsal).await?,
+            false => replica.creation_report(model.survey.locale(), setting),
+        };
+        if wants_log {
+            self.log = LogDatabase::plan(replica, setting).await?;
+            if self.log.is_none() && installed.is_none() {
+                report.warnings.push(format!(
+                    "this user may not create or use the database {}_log, so untorn keeps its own state in its \
+                     data directory, which must be persistent",
+                    setting.args.prefix
+                ));
+            }
+        }
+        self.log.take_if(|log| installed.is_some_and(|installed| !installed.has_log(log.url())));
+        if let Some(log) = &self.log {
+            log.describe(&mut report);
+        }
+        self.replica = Some((replica.target.label(), report));
+        Ok(())
+    }
+
+    async fn configure(
+        &mut self,
+        servers: &Servers,
+        installed: Option<&Installed>,
+        setting: &Setting<'_>,
+    ) -> Result<(), CommandError> {
+        let args = setting.args;
+        let [include, exclude] = &setting.table_patterns;
+        let shards = Shards::read(&servers.all_sources, &rules(include, exclude)).await?;
+        let mut known: Vec<String> =
+            installed.iter().flat_map(|file| file.shared_patterns()).cloned().collect();
+        let mut shared: Vec<String> = args.shared.iter().map(Choice::pattern).collect();
+        shared.retain(|pattern| !known.contains(pattern));
+        known.extend(shared.iter().cloned());
+        // A rule that the user has removed comes back only with another shard.
+        if !servers.new_sources.is_empty() {
+            let histories = shards.histories(servers.all_sources.len());
+            shared.extend(histories.filter(|table| !is_among(table, &known)).cloned());
+        }
+        known.extend(shared.iter().cloned());
+        self.warnings.extend(shards.collision_warning(|table| is_among(table, &known)));
+        self.warnings.extend(shards.keyless_warning(|table| is_among(table, &known)));
+        for pattern in selection::unmatched(&servers.all_sources, args).await? {
+            self.warnings.push(format!(
+                "the pattern {pattern} matches nothing at the sources; case matters"
+            ));
+        }
+        self.warn_about_options(servers, installed, setting);
+
+        let additions = Additions {
+            sources: servers.new_sources.clone(),
+            replica: servers.replica.as_ref().map(|replica| Entry {
+                name: replica.address.name.clone(),
+                url: replica.url_as(&setting.writer),
+            }),
+            log: self.log.as_ref().map(|log| log.section.clone()),
+            shared,
+            first_source: servers
+                .all_sources
+                .first()
+                .map(|first| first.name().to_owned())
+                .unwrap_or_default(),
+        };
+        self.configuration = additions.text(installed, setting)?;
+        self.file_changes = additions.describe(installed.is_none(), &args.config);
+        Ok(())
+    }
+
+    fn warn_about_options(
+        &mut self,
+        servers: &Servers,
+        installed: Option<&Installed>,
+        setting: &Setting<'_>,
+    ) {
+        let args = setting.args;
+        let file = args.config.display();
+        let given = args.table_patterns();
+        if given.iter().any(|patterns| !patterns.is_empty()) && given != setting.table_patterns {
+            self.warnings.push(format!(
+                "{file} keeps its own selection of tables; to change that, edit source.include, source.exclude, \
+                 replica.include_schemas and replica.exclude_schemas there"
+            ));
+        }
+        let replica = servers.replica.iter().map(|replica| &replica.address);
+        let mut addresses = servers.sources.iter().map(|source| &source.address).chain(replica);
+        if installed.is_none() && addresses.any(|address| address.has_client_certificate()) {
+            self.warnings.push(format!(
+                "untorn does not get the administrator's client certificate; if its roles need one, add sslcert \
+                 and sslkey to their URLs in {file}, and run this command again"
+            ));
+        }
+    }
+
+    fn reports(&self) -> Vec<(&Server, &Report)> {
+        self.sources.iter().chain(&self.replica).map(|(server, report)| (server, report)).collect()
+    }
+
+    pub(super) fn has_changes(&self) -> bool {
+        !self.configuration.is_empty()
+            || self.reports().iter().any(|(_, report)| report.has_changes())
+    }
+
+    /// Fails if any server cannot be set up.
+    pub(super) fn check(&self) -> Result<(), CommandError> {
+        let obstacles = report::collect(&self.reports(), |report| &report.obstacles);
+        if obstacles.is_empty() {
+            return Ok(());
+        }
+        let obstacles = obstacles.join("\n");
+        Err(CommandError::of(format!(
+            "{obstacles}\nnothing was changed; run this command again afterward"
+        )))
+    }
+
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.warnings.clone();
+        warnings.extend(report::collect(&self.reports(), |report| &report.warnings));
+        warnings
+    }
+
+    /// Prints all statements and warnings, as a script with comments.
+    pub(super) fn print_sql(&self, setting: &Setting<'_>, out: &mut impl Write) -> io::Result<()> {
+        report::print_sql(&self.reports(), out)?;
+        if !self.configuration.is_empty() {
+            writeln!(out, "-- {}:", setting.args.config.display())?;
+            self.configuration.lines().try_for_each(|line| writeln!(out, "--   {line}"))?;
+        }
+        self.warnings()
+            .iter()
+            .try_for_each(|warning| writeln!(out, "-- warning: {}", warning.replace('\n', "\n-- ")))
+    }
+
+    pub(super) fn print_summary(&self, out: &mut impl Write) -> io::Result<()> {
+        let mut lines = report::summary(&self.reports());
+        lines.extend(self.file_changes.iter().cloned());
+        lines.extend(report::first_warnings(&self.warnings(), "untorn init --dry-run"));
+        lines.iter().try_for_each(|line| writeln!(out, "{line}"))
+    }
+}

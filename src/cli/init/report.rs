@@ -1,0 +1,87 @@
+//! What `untorn init` is about to do, as SQL and as a summary that fits on a screen.
+
+use crate::limits::INIT_WARNINGS_PRINTED;
+use std::io::{self, Write};
+use untorn_core::problem::Server;
+
+/// The outcome of one server's rehearsal. It contains no secrets.
+#[derive(Default)]
+pub(super) struct Report {
+    pub(super) statements: Vec<String>,
+    /// The same in words.
+    pub(super) changes: Vec<String>,
+    /// What will not work, although replication does.
+    pub(super) warnings: Vec<String>,
+    /// What an administrator must do first.
+    pub(super) obstacles: Vec<String>,
+}
+
+impl Report {
+    pub(super) fn has_changes(&self) -> bool {
+        !self.changes.is_empty()
+    }
+}
+
+/// Returns a count with its noun.
+pub(super) fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Lists the first few names, and counts the others.
+pub(super) fn listed(names: &[impl AsRef<str>]) -> String {
+    crate::administrator::first_names(names, 3)
+}
+
+/// Collects the servers that have equal items, in the order of their first appearance.
+fn grouped<'a, T: PartialEq>(items: impl Iterator<Item = (&'a Server, T)>) -> Vec<(String, T)> {
+    let mut groups: Vec<(Vec<&Server>, T)> = Vec::new();
+    for (server, item) in items {
+        match groups.iter_mut().find(|(_, known)| *known == item) {
+            Some((servers, _)) => servers.push(server),
+            None => groups.push((vec![server], item)),
+        }
+    }
+    let label = |servers: &[&Server]| match servers {
+        [only] => only.label.clone(),
+        several => listed(&Vec::from_iter(several.iter().map(|server| &server.name))),
+    };
+    groups.into_iter().map(|(servers, item)| (label(&servers), item)).collect()
+}
+
+pub(super) fn print_sql(reports: &[(&Server, &Report)], out: &mut impl Write) -> io::Result<()> {
+    for (server, report) in reports.iter().filter(|(_, report)| report.has_changes()) {
+        writeln!(out, "-- On {server}:\n{}\n", report.statements.join("\n"))?;
+    }
+    Ok(())
+}
+
+/// Returns a line for each change. Shards that need the same changes share theirs.
+pub(super) fn summary(reports: &[(&Server, &Report)]) -> Vec<String> {
+    let changed = reports.iter().filter(|(_, report)| report.has_changes());
+    let mut lines = Vec::new();
+    for (servers, changes) in grouped(changed.map(|(server, report)| (*server, &report.changes))) {
+        lines.push(format!("{servers}:"));
+        lines.extend(changes.iter().map(|change| format!("  {change}")));
+    }
+    lines
+}
+
+/// Returns one of the lists of all reports, with each item's servers.
+pub(super) fn collect(
+    reports: &[(&Server, &Report)],
+    list: fn(&Report) -> &[String],
+) -> Vec<String> {
+    let items =
+        reports.iter().flat_map(|(server, report)| list(report).iter().map(|item| (*server, item)));
+    grouped(items).into_iter().map(|(servers, item)| format!("{servers}: {item}")).collect()
+}
+
+/// Returns the lines for the first warnings. `command` prints all of them.
+pub(super) fn first_warnings(warnings: &[String], command: &str) -> Vec<String> {
+    let first = warnings.iter().take(INIT_WARNINGS_PRINTED);
+    let mut lines: Vec<String> = first.map(|warning| format!("warning: {warning}")).collect();
+    if let more @ 1.. = warnings.len() - lines.len() {
+        lines.push(format!("warning: `{command}` prints {more} more"));
+    }
+    lines
+}

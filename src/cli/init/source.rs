@@ -1,0 +1,182 @@
+//! Prepares a source: untorn's role, the event triggers and the publication.
+
+use super::Setting;
+use super::publication::Publication;
+use super::report::{Report, listed};
+use super::script::{Mode, Script};
+use crate::CommandError;
+use crate::administrator::Administrator;
+use untorn_pg_client::Failure;
+use untorn_schema::Selection;
+use untorn_schema::roles::SetupStep;
+use untorn_source::postgres::how_to_set;
+
+const TABLES_WITH_ROW_SECURITY: &str = "
+    SELECT nspname::text AS schema, c.oid::regclass::text AS name
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relrowsecurity AND nspname <> 'untorn' ORDER BY name";
+
+pub(super) async fn set_up(
+    server: &mut Administrator,
+    setting: &Setting<'_>,
+    mode: Mode,
+) -> Result<Report, CommandError> {
+    let role = &setting.reader;
+    let in_transaction = async {
+        let wants_triggers = !setting.args.no_event_triggers;
+        let mut publication =
+            Publication::plan(&mut server.sql, &setting.args.prefix, role, wants_triggers).await?;
+        let mut script = Script::begin(&mut server.sql, role).await?;
+        require_logical_decoding(&mut script).await?;
+        if script.create_role(setting.passwords.of(role)).await? {
+            allow_replication(&mut script).await?;
+            allow_plpgsql(&mut script).await?;
+            allow_reading(&mut script, &setting.schemas).await?;
+            bypass_row_security(&mut script, &setting.schemas).await?;
+            script.describe(format!(
+                "set up role {role}, which can read all tables and their changes"
+            ));
+            publication.prepare(&mut script).await?;
+        }
+        Ok::<_, Failure>((script.end(mode).await?, publication))
+    };
+    let (report, publication) = in_transaction.await.map_err(|failure| {
+        server.error(&format!(
+            "{}; this server is unchanged, so fix that and run the command again",
+            failure.message
+        ))
+    })?;
+    if mode == Mode::Commit {
+        publication.apply(&mut server.sql).await.map_err(|failure| {
+            server.error(&format!("{}; run the command again to finish", failure.message))
+        })?;
+    }
+    Ok(report)
+}
+
+async fn require_logical_decoding(script: &mut Script<'_>) -> Result<(), Failure> {
+    for (setting, is_lacking, value, problem) in [
+        ("wal_level", "<> 'logical'", "logical", "logical decoding is off"),
+        ("max_replication_slots", "= '0'", "10", "the server allows no replication slots"),
+        ("max_wal_senders", "= '0'", "10", "the server allows no replication connections"),
+    ] {
+        let query = format!("SELECT true WHERE current_setting('{setting}') {is_lacking}");
+        if script.sql.text(&query).await?.is_some() {
+            let (hint, statement) = how_to_set(script.service, setting, value);
+            script.report.obstacles.push(if statement.is_empty() {
+                format!("{problem}{hint}")
+            } else {
+                format!("{problem}; run this, and restart the server:\n{statement}")
+            });
+        }
+    }
+    Ok(())
+}
+
+/// The session that makes a copy give way runs a DO block.
+async fn allow_plpgsql(script: &mut Script<'_>) -> Result<(), Failure> {
+    let grant = format!("GRANT USAGE ON LANGUAGE plpgsql TO {};", script.role);
+    let may_use = "has_language_privilege(oid, 'plpgsql', 'USAGE')";
+    if let Err(reason) = script.ensure(may_use, std::slice::from_ref(&grant)).await? {
+        script.report.obstacles.push(format!("have a superuser run {grant} ({reason})"));
+    }
+    Ok(())
+}
+
+async fn allow_replication(script: &mut Script<'_>) -> Result<(), Failure> {
+    let role = script.role;
+    let (condition, grant) = match script.service.and_then(|service| service.replication_role) {
+        Some(group) => (
+            format!("rolreplication OR pg_has_role(oid, to_regrole('{group}'), 'MEMBER')"),
+            format!("GRANT {group} TO {role};"),
+        ),
+        None => ("rolreplication".to_owned(), format!("ALTER ROLE {role} REPLICATION;")),
+    };
+    if let Err(reason) = script.ensure(&condition, std::slice::from_ref(&grant)).await? {
+        script.report.obstacles.push(format!(
+            "this user may not let {role} replicate ({reason}); put a password in {role}.password, and \
+             have a superuser or the service's console run:\nCREATE ROLE {role} LOGIN PASSWORD '…'; {grant}"
+        ));
+    }
+    Ok(())
+}
+
+/// A privilege that the role lacks.
+struct Grant {
+    /// A table that cannot be read without it.
+    table: Option<String>,
+    statement: String,
+}
+
+async fn missing_grants(
+    script: &mut Script<'_>,
+    schemas: &Selection,
+) -> Result<Vec<Grant>, Failure> {
+    let mut grants = Vec::new();
+    for row in script.sql.query(include_str!("source_grants.sql"), &[&script.role]).await? {
+        if row.try_get::<_, Option<&str>>("schema")?.is_none_or(|schema| schemas.has(schema)) {
+            grants.push(Grant {
+                table: row.try_get("object")?,
+                statement: row.try_get("statement")?,
+            });
+        }
+    }
+    Ok(grants)
+}
+
+async fn allow_reading(script: &mut Script<'_>, schemas: &Selection) -> Result<(), Failure> {
+    let role = script.role;
+    // It covers future tables, and reveals nothing that a replication connection does not.
+    let reads_all = "pg_has_role(oid, 'pg_read_all_data', 'USAGE')";
+    if script.ensure(reads_all, &[format!("GRANT pg_read_all_data TO {role};")]).await?.is_ok() {
+        return Ok(());
+    }
+    let step = |Grant { statement, .. }| SetupStep::new(format!("`{statement}`"), statement);
+    let steps: Vec<SetupStep> =
+        missing_grants(script, schemas).await?.into_iter().map(step).collect();
+    script.steps(&steps).await?;
+    script.report.warnings.push(format!(
+        "this user may not grant pg_read_all_data, so {role} gets a privilege on each table, which dumps \
+         then contain. The tables of a new owner cannot be copied until you run this command again"
+    ));
+    let missing = missing_grants(script, schemas).await?;
+    let mut tables: Vec<String> = missing.into_iter().filter_map(|grant| grant.table).collect();
+    tables.sort_unstable();
+    tables.dedup();
+    if !tables.is_empty() {
+        script.report.obstacles.push(format!(
+            "this user may not let {role} read {}; become a member of their owners, or omit their schemas \
+             with --exclude",
+            listed(&tables)
+        ));
+    }
+    Ok(())
+}
+
+async fn bypass_row_security(script: &mut Script<'_>, schemas: &Selection) -> Result<(), Failure> {
+    let role = script.role;
+    let Err(reason) =
+        script.ensure("rolbypassrls", &[format!("ALTER ROLE {role} BYPASSRLS;")]).await?
+    else {
+        return Ok(());
+    };
+    let mut tables: Vec<String> = Vec::new();
+    for row in script.sql.query(TABLES_WITH_ROW_SECURITY, &[]).await? {
+        if schemas.has(row.try_get("schema")?) {
+            tables.push(row.try_get("name")?);
+        }
+    }
+    let lacking = format!("this user may not give {role} BYPASSRLS ({reason})");
+    if tables.is_empty() {
+        script
+            .report
+            .warnings
+            .push(format!("{lacking}, so a table with row security could not be copied"));
+    } else {
+        script.report.obstacles.push(format!(
+            "{lacking}, which it needs to copy {}; have a superuser or the service grant that, or omit their \
+             schemas with --exclude",
+            listed(&tables)
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,80 @@
+//! The replica's transaction log and staged rows: two schemas in a database that the replicas of one
+//! server share.
+
+use super::plan::Plan;
+use super::role::Role;
+use super::server::Server;
+use untorn_pg_client::{Failure, Sql, quote};
+
+/// A `DROP DATABASE` that was interrupted leaves a database that accepts no connection.
+const DATABASE: &str = "
+    SELECT pg_get_userbyid(datdba)::text AS owner, datconnlimit = -2 AS is_invalid FROM pg_database WHERE datname = $1";
+const DEFAULT_NAME: &str =
+    "SELECT 'replica_' || oid FROM pg_database WHERE datname = current_database()";
+const SCHEMAS: &str = "
+    SELECT nspname::text FROM pg_namespace n WHERE nspname !~ '^pg_' AND nspname <> 'information_schema'
+        AND (nspname <> 'public' OR EXISTS (SELECT FROM pg_depend WHERE (refclassid, refobjid) = (n.tableoid, n.oid)))";
+
+async fn schemas(sql: &Sql) -> Result<Vec<String>, Failure> {
+    let rows = sql.query_cached(SCHEMAS, &[]).await?;
+    Ok(rows.iter().map(|row| row.try_get("nspname")).collect::<Result<_, _>>()?)
+}
+
+fn drop_schemas(names: &[String]) -> impl Iterator<Item = String> {
+    names.iter().map(|name| format!("DROP SCHEMA {} CASCADE;", quote(name)))
+}
+
+/// Returns the schemas that it drops in the replica's own database.
+pub(super) async fn plan(
+    server: &Server,
+    role: Option<&mut Role>,
+    plan: &mut Plan,
+) -> Result<Vec<String>, Failure> {
+    let (database, name) = match server.configured_log.clone() {
+        Some(configured) => configured,
+        None => (
+            format!("{}_log", server.prefix),
+            server.sql.shared_text(DEFAULT_NAME).await?.unwrap_or_default(),
+        ),
+    };
+    let names = [format!("{name}_staging"), name];
+    if database == server.target.database() {
+        let mut own = schemas(&server.sql).await?;
+        own.retain(|schema| names.contains(schema));
+        plan.add(drop_schemas(&own));
+        return Ok(own);
+    }
+
+    let rows = server.sql.query_cached(DATABASE, &[&database]).await?;
+    let Some(row) = rows.first() else { return Ok(Vec::new()) };
+    let is_untorns = row.try_get::<_, &str>("owner")? == server.role;
+    if !is_untorns && server.configured_log.is_none() {
+        return Ok(Vec::new());
+    }
+    let existing = if row.try_get("is_invalid")? {
+        Vec::new()
+    } else if is_untorns && role.as_ref().is_some_and(|role| !role.is_joined) {
+        // Only the owner's members may connect. The plan is made again once the administrator is one.
+        names.to_vec()
+    } else {
+        schemas(&server.open(&database).await?).await?
+    };
+    let (own, others): (Vec<_>, Vec<_>) =
+        existing.into_iter().partition(|schema| names.contains(schema));
+
+    // Another replica has no schemas there until its daemon has run, but it has the role.
+    if let Some(role) = role
+        && is_untorns
+        && others.is_empty()
+        && role.used_by.iter().all(|other| *other == database)
+    {
+        role.used_by.clear();
+        plan.add([format!("DROP DATABASE {};", quote(&database))]);
+    } else {
+        plan.add_in(Some(database.clone()), drop_schemas(&own));
+        if is_untorns {
+            plan.notes.push(format!("database {database} stays, because others use it"));
+        }
+    }
+    Ok(Vec::new())
+}

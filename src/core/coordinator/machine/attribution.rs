@@ -1,0 +1,297 @@
+//! Finds the columns to which the values of a stream's rows belong.
+//!
+//! The stream names them as they were called when the rows were written, and the last reading of the catalog
+//! may be many migrations later. But a row has its table's columns in the order of their attribute numbers.
+//! So it is enough to know which ones had been dropped by then, and the event triggers write a note for each.
+//! The rows are then logged under the names of that reading.
+//!
+//! Any role can write such a note, but none can suppress the genuine one. So readers are held until the stream
+//! has passed the reading, and the table is copied unless each dropped column had exactly one note.
+
+use super::binding::{all_parts, bindings_of, live_columns};
+use super::copy_requests::OldRows;
+use super::{Coordinator, Promise};
+use crate::coordinator::log::{
+    Awaited, BindingItem, Bindings, ColumnHistory, DropNote, Item, PublishedColumn, PublishedTable,
+    RelationInfo, Scope,
+};
+use crate::definition::PROVISIONAL_PREFIX;
+use crate::record::{Column, HybridTime, OpId, SourceTabletId};
+use std::collections::BTreeSet;
+
+/// How the columns that a stream is about to send relate to the last reading of the catalog.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum SentColumns {
+    /// Their names identify them.
+    Known,
+    /// The reading calls them so.
+    Called(Vec<String>),
+    /// These names are unknown. A later reading must explain them.
+    Unexplained(Vec<String>),
+    Ambiguous,
+}
+
+/// The last reading of one server's table.
+pub(super) struct KnownColumns<'a> {
+    pub(super) known: &'a [PublishedColumn],
+    pub(super) live: &'a [i16],
+    pub(super) bindings: &'a Bindings,
+    /// The changes that the rows may predate.
+    pub(super) history: &'a ColumnHistory,
+    /// The columns that were dropped before the rows, according to the notes.
+    pub(super) gone: &'a BTreeSet<i16>,
+}
+
+impl KnownColumns<'_> {
+    /// Returns the column of a name, unless it was dropped before the rows.
+    fn number_of(&self, name: &str) -> Option<i16> {
+        let name = self.bindings.column(name);
+        let found = self.known.iter().find(|known| self.bindings.column(&known.name) == name);
+        let is_present = |number: &i16| {
+            self.live.contains(number)
+                || self.history.dropped.contains(number) && !self.gone.contains(number)
+        };
+        found.map(|known| known.number).filter(is_present)
+    }
+
+    /// Whether the rows follow a drop that the reading does not show.
+    fn is_outdated(&self) -> bool {
+        let mut known = self
+            .known
+            .iter()
+            .map(|column| column.number)
+            .chain(self.history.dropped.iter().copied());
+        self.live.iter().any(|number| self.gone.contains(number))
+            || self.gone.last().is_some_and(|last| known.all(|number| number < *last))
+    }
+
+    /// `is_read` says that the catalog was read after the rows' transaction had committed.
+    pub(super) fn classify(&self, sent: &[Column], is_read: bool) -> SentColumns {
+        let ColumnHistory { has_new_names, highest_before, dropped, is_numbered, .. } =
+            self.history;
+        if *is_numbered {
+            return self.by_position(sent, is_read);
+        }
+        let numbers: Vec<i16> =
+            sent.iter().filter_map(|column| self.number_of(&column.name)).collect();
+        let is_ordered = numbers.is_sorted_by(|one, next| one < next);
+        // A column that exists now and existed then cannot be missing.
+        let highest = numbers.last().map_or(highest_before, |last| last.max(highest_before));
+        let mut required = self.live.iter().filter(|number| *number <= highest);
+        let is_current = !has_new_names && dropped.is_empty();
+        let is_complete = is_current || required.all(|number| numbers.contains(number));
+        if numbers.len() == sent.len() && is_ordered && is_complete {
+            return SentColumns::Known;
+        }
+        if is_read && dropped.is_empty() {
+            return self.by_position(sent, is_read);
+        }
+        // Between two readings, a column may have lent its name to one that has since been dropped.
+        let is_known = |column: &Column| self.number_of(&column.name).is_some();
+        let are_unknown_last = sent.iter().take(numbers.len()).all(is_known);
+        if *has_new_names || !is_ordered || !is_complete || !(is_current || are_unknown_last) {
+            return SentColumns::Ambiguous;
+        }
+        let unknown = sent.iter().filter(|column| !is_known(column));
+        SentColumns::Unexplained(unknown.map(|column| column.name.clone()).collect())
+    }
+
+    fn by_position(&self, sent: &[Column], is_read: bool) -> SentColumns {
+        let mut numbers = &self.history.dropped - self.gone;
+        let precedes_reading = is_read || !numbers.is_empty();
+        numbers.extend(self.live);
+        let name = |number| match self.known.iter().find(|known| known.number == number) {
+            Some(known) => known.name.clone(),
+            None => format!("{PROVISIONAL_PREFIX}{number}"),
+        };
+        let names: Vec<String> = numbers.into_iter().take(sent.len()).map(name).collect();
+        let is_current =
+            names.iter().eq(sent.iter().map(|column| &column.name)) && !self.is_outdated();
+        if names.len() == sent.len() && (precedes_reading || is_current) {
+            SentColumns::Called(names)
+        } else {
+            SentColumns::Ambiguous
+        }
+    }
+}
+
+/// Returns the columns that a reading shows as dropped for the first time.
+pub(super) fn newly_dropped(known_scope: &str, table: &PublishedTable) -> BTreeSet<i16> {
+    &Scope::parse(&table.scope).dropped_columns() - &Scope::parse(known_scope).dropped_columns()
+}
+
+impl Coordinator {
+    pub(super) fn log_history(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        table: &str,
+        history: ColumnHistory,
+    ) {
+        if self.state().column_history(stream, table) != Some(&history) {
+            let item = BindingItem::History { stream, table: table.to_owned(), history };
+            self.log.add(now, Item::Binding(item));
+        }
+    }
+
+    /// Gives the columns with which a stream is about to send a table's rows names that the bindings know.
+    /// Returns whether their values can be attributed to the replica's columns.
+    pub(super) fn attribute_columns(
+        &mut self,
+        now: HybridTime,
+        (stream, table): (SourceTabletId, &str),
+        sent: &mut [Column],
+        info: &RelationInfo,
+    ) -> bool {
+        let state = self.state();
+        let Some(copy) = self.followed_part(stream, table) else { return true };
+        if copy.published.relation != info.relation || copy.published.columns.is_empty() {
+            return true;
+        }
+        let mut history = self.current_history(stream, table);
+        let passed = history
+            .drop_notes
+            .iter()
+            .filter(|(_, note)| note.is_none_or(|note| note.end <= info.passed_drops.through));
+        let gone = passed
+            .map(|(number, _)| number)
+            .chain(&info.passed_drops.unreported)
+            .copied()
+            .collect();
+        let live: Vec<i16> =
+            live_columns(state, stream, copy).map(|column| column.number).collect();
+        let known = KnownColumns {
+            known: &copy.published.columns,
+            live: &live,
+            bindings: &bindings_of(state, table),
+            history: &history,
+            gone: &gone,
+        };
+        let mut unexplained = Vec::new();
+        if !info.is_read && known.is_outdated() {
+            unexplained.extend(sent.iter().map(|column| column.name.clone()));
+        }
+        match known.classify(sent, info.is_read) {
+            SentColumns::Known => {}
+            SentColumns::Called(names) if copy.is_complete() => {
+                sent.iter_mut().zip(names).for_each(|(column, name)| column.name = name);
+                return true;
+            }
+            // The snapshot of a copy that is under way may have the same names.
+            SentColumns::Called(_) | SentColumns::Ambiguous => return false,
+            // The replica gets these columns with their rows, so their names are no longer free.
+            SentColumns::Unexplained(names) if info.is_read || !history.dropped.is_empty() => {
+                let mut described = copy.published.clone();
+                for name in &names {
+                    if described.columns.iter().all(|known| known.name != *name) {
+                        described.columns.push(PublishedColumn {
+                            number: 0,
+                            name: name.clone(),
+                            type_id: 0,
+                            filled: false,
+                        });
+                    }
+                }
+                if described != copy.published {
+                    self.log.add(now, Item::Published { stream, table: described });
+                }
+                if !info.is_read {
+                    unexplained.extend(names);
+                }
+            }
+            SentColumns::Unexplained(names) => unexplained.extend(names),
+        }
+        if !unexplained.is_empty() {
+            history.unexplained.extend(unexplained);
+            self.log_history(now, stream, table, history);
+        }
+        true
+    }
+
+    /// Records the notes of transactions that a stream is about to report. They may be repeated.
+    pub fn handle_dropped_columns(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        notes: &[DropNote],
+    ) -> Promise<()> {
+        self.check_drop_notes(now);
+        let mut notes = notes.to_vec();
+        notes.sort_unstable_by_key(|note| (note.relation, note.number));
+        for notes in notes.chunk_by(|one, next| one.relation == next.relation) {
+            let mut copies = self.state().copies(stream).iter();
+            let Some(copy) = copies.find(|copy| copy.published.relation == notes[0].relation)
+            else {
+                continue;
+            };
+            if !self.settings.follows_schema || self.state().active_stream(stream).is_err() {
+                break;
+            }
+            let table = copy.table.clone();
+            let mut history = self.current_history(stream, &table);
+            for notes in notes.chunk_by(|one, next| one.number == next.number) {
+                let known = history.drop_notes.entry(notes[0].number).or_insert(Some(notes[0]));
+                if known.as_slice() != notes {
+                    *known = None;
+                }
+            }
+            self.log_history(now, stream, &table, history);
+        }
+        self.log.promise(())
+    }
+
+    /// Records that a stream may still send the columns that a reading shows as dropped, even if the
+    /// change was not followed. The log must still have the part's former scope.
+    pub(super) fn note_dropped_columns(
+        &mut self,
+        now: HybridTime,
+        (stream, flushed): (SourceTabletId, OpId),
+        table: &PublishedTable,
+    ) {
+        let known_scope = self.state().scope(stream, &table.name);
+        if !self.settings.follows_schema
+            || known_scope == table.scope
+            || self.settled_part(stream, &table.name).is_some()
+        {
+            return;
+        }
+        let dropped = newly_dropped(known_scope, table);
+        if !dropped.is_empty() {
+            let mut history = self.current_history(stream, &table.name);
+            history.dropped.extend(dropped);
+            history.until = flushed;
+            self.log_history(now, stream, &table.name, history);
+        }
+    }
+
+    /// Copies the parts whose rows were attributed by notes that have turned out to be missing or forged.
+    /// It must run before a hold ends, and before such a history is replaced.
+    pub(super) fn check_drop_notes(&mut self, now: HybridTime) {
+        let state = self.state();
+        let mut unproved = Vec::new();
+        for awaited in &state.holds.awaited {
+            let Awaited::Table(table) = awaited else { continue };
+            for (stream, copy) in all_parts(state, table) {
+                let Some(history) = state.column_history(stream, table) else { continue };
+                // A column that no reading has shown may have been generated, and then no row had it.
+                let is_proved = |number: &i16| {
+                    let was_read =
+                        copy.published.columns.iter().any(|known| known.number == *number);
+                    matches!(history.drop_notes.get(number), Some(Some(note)) if was_read || !note.had_expression)
+                };
+                if history.is_numbered
+                    && state.pending_history(stream, table).is_none()
+                    && !history.dropped.iter().all(is_proved)
+                {
+                    unproved.push((stream, table.clone()));
+                }
+            }
+        }
+        for (stream, table) in unproved {
+            self.copy_reasons
+                .note(&table, "its stream does not show exactly when a column was dropped");
+            self.copy_requests().request_other_parts(now, stream, &table);
+            self.copy_requests().request_copy(now, stream, &table, OpId::MAX, OldRows::Keep);
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! Copies of only the keys of a table whose rows do not record their server.
+//!
+//! When one server drops, replaces or truncates such a table, the other servers' rows stay valid. The replica
+//! only has to find them, and deletes the rest ([`Step::KeepKeys`]). So their parts are copied as usual, but
+//! without the values outside the key, and the replica goes on applying their streams' changes.
+//!
+//! Such a part is marked ([`KeptKeys::OnlyKeys`]). Any other request for its copy removes the mark and starts
+//! again. Its old rows are then deleted too, and the complete copy replaces them.
+
+use super::Coordinator;
+use super::binding::{bindings_of, live_columns};
+use super::copy_requests::OldRows;
+use super::replacing::{ReadyCopy, parts};
+use crate::coordinator::log::{
+    Alteration, Awaited, BindingItem, ColumnHistory, Item, KeptKeys, PublishedTable, Scope, Step,
+};
+use crate::coordinator::state::TableCopy;
+use crate::record::{Column, HybridTime, OpId, SourceTabletId};
+use std::collections::BTreeMap;
+
+/// Why the servers' rows are needed.
+type Cause = &'static str;
+
+const CHANGED: Cause = "another server has changed it meanwhile";
+
+impl Coordinator {
+    /// Requests what the replica needs from the other servers in order to remove this one's rows.
+    pub(super) fn request_other_keys(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        table: &str,
+    ) {
+        let others = self.replacement_rules().copied_with(stream, table);
+        if others.is_empty() {
+            return;
+        }
+        self.copy_reasons.note(table, "one of the servers that share it dropped or replaced it");
+        if let Err(cause) = self.check_other_keys(stream, table) {
+            self.note_all_servers(stream, table, cause);
+            return self.copy_requests().request_other_parts(now, stream, table);
+        }
+        self.log.hold_for(now, Awaited::Table(table.to_owned()));
+        self.copy_reasons.extend(table, "only the keys are read from the other servers");
+        for stream in others {
+            let after =
+                self.state().table_copy(stream, table).map_or(OpId::ZERO, |copy| copy.after);
+            let history = ColumnHistory {
+                upsert: Some(KeptKeys::OnlyKeys),
+                ..self.current_history(stream, table)
+            };
+            let request = Item::CopyAsked { stream, table: table.to_owned(), after };
+            let mark = BindingItem::History { stream, table: table.to_owned(), history };
+            self.log.add_together(now, [request, Item::Binding(mark)]);
+        }
+    }
+
+    /// Checks that the replica has the rows of all other parts as they are, and can find them by one key.
+    fn check_other_keys(&self, stream: SourceTabletId, table: &str) -> Result<(), Cause> {
+        let state = self.state();
+        self.check_replica_keeps_rows()?;
+        let mut keys = Vec::new();
+        for (record, copy) in parts(state, table) {
+            let other = record.stream;
+            if other == stream || copy.visible_base.is_none() {
+                continue;
+            }
+            let scope = Scope::parse(state.scope(other, table));
+            if let Some(doubt) = scope.doubt_about_keys(&scope) {
+                return Err(doubt);
+            }
+            if scope.distribution().is_some() {
+                return Err("it is distributed");
+            }
+            if state.incidents.event(other, table).is_some() {
+                return Err("the replica lacks some of its changes");
+            }
+            if state.pending_history(other, table).is_some()
+                || !copy.is_complete() && !state.copies_only_keys(other, table)
+            {
+                return Err("another server is migrating it");
+            }
+            keys.push(self.copied_key(other, table));
+        }
+        if keys.contains(&None) || keys.iter().min() != keys.iter().max() {
+            return Err("the servers have different keys");
+        }
+        if state.bound.get(table).is_some_and(|bindings| bindings.labels.is_some()) {
+            return Err("a label that it uses was renamed");
+        }
+        Ok(())
+    }
+
+    fn check_replica_keeps_rows(&self) -> Result<(), Cause> {
+        if !self.alters_in_place() {
+            return Err("holds are disabled, or the schema is not followed");
+        }
+        // Copies may become visible together with such a server, which replaces all rows.
+        if self.state().live_streams().any(|record| record.joining.is_some()) {
+            return Err("a server is joining");
+        }
+        Ok(())
+    }
+
+    /// Whether a copy that has begun needs only the keys.
+    #[must_use]
+    pub fn copies_only_keys(&self, stream: SourceTabletId, table: &str) -> bool {
+        self.state().copies_only_keys(stream, table)
+    }
+
+    /// Whether the replica can only take this ready copy together with its [`Step::KeepKeys`], and
+    /// that is not possible now.
+    pub(super) fn is_unusable_key_copy(&self, stream: SourceTabletId, table: &str) -> bool {
+        self.copies_only_keys(stream, table) && self.check_replica_keeps_rows().is_err()
+    }
+
+    fn copy_rows_instead(
+        &mut self,
+        now: HybridTime,
+        (stream, table): (SourceTabletId, &str),
+        after: OpId,
+        cause: Cause,
+    ) {
+        self.copy_reasons.extend(table, &format!("rows are copied after all, because {cause}"));
+        self.copy_requests().request_copy(now, stream, table, after, OldRows::Keep);
+    }
+
+    /// Requests the rows of a marked part if a reading shows that it was altered. Changes are followed without a
+    /// copy only in complete parts.
+    pub(super) fn check_key_copy(
+        &mut self,
+        now: HybridTime,
+        (stream, flushed): (SourceTabletId, OpId),
+        table: &PublishedTable,
+    ) {
+        let name = &*table.name;
+        if !self.copies_only_keys(stream, name) {
+            return;
+        }
+        let known = Scope::parse(self.state().scope(stream, name));
+        let newer = Scope::parse(&table.scope);
+        // A scope also has traces that mean nothing by themselves, such as that of the first ANALYZE.
+        let is_unaltered = known.keeps_values(&newer)
+            && known.columns == newer.columns
+            && known.dropped_columns() == newer.dropped_columns();
+        let is_same = |copy: &TableCopy| {
+            copy.published.relation == table.relation
+                && table.columns.iter().all(|column| copy.published.columns.contains(column))
+        };
+        if !is_unaltered || !self.state().table_copy(stream, name).is_some_and(is_same) {
+            self.copy_rows_instead(now, (stream, name), flushed, CHANGED);
+        }
+    }
+
+    /// Does the same if its stream is about to send other columns than the last reading has.
+    pub(super) fn check_key_copy_columns(
+        &mut self,
+        now: HybridTime,
+        (stream, table): (SourceTabletId, &str),
+        sent: &[Column],
+    ) {
+        let state = self.state();
+        let Some(copy) = state.table_copy(stream, table) else { return };
+        if !state.copies_only_keys(stream, table) {
+            return;
+        }
+        let known = live_columns(state, stream, copy).map(|column| &column.name);
+        if known.ne(sent.iter().map(|column| &column.name)) {
+            self.copy_rows_instead(now, (stream, table), OpId::MAX, CHANGED);
+        }
+    }
+
+    /// Requests the rows of the marked parts whose keys would not be enough any more.
+    pub(super) fn give_up_key_copies(&mut self, now: HybridTime) {
+        let state = self.state();
+        let mut given_up = Vec::new();
+        for (stream, TableCopy { table, after, .. }) in state.key_copies() {
+            if let Err(cause) = self.check_replica_keeps_rows() {
+                given_up.push((stream, table.clone(), *after, cause));
+            } else if parts(state, table).any(|(_, copy)| copy.is_complete()) {
+                let cause = "another server's rows have appeared meanwhile";
+                given_up.push((stream, table.clone(), *after, cause));
+            }
+        }
+        for (stream, table, after, cause) in given_up {
+            self.copy_rows_instead(now, (stream, &table), after, cause);
+            self.copy_requests().request_other_parts(now, stream, &table);
+        }
+    }
+
+    /// Returns the alterations that tell the replica which of these copies have only keys. They belong in
+    /// the entry that makes them visible.
+    pub(super) fn key_copy_alterations(&self, ready: &[&ReadyCopy]) -> Vec<Alteration> {
+        let state = self.state();
+        let mut by_table: BTreeMap<&str, Vec<SourceTabletId>> = BTreeMap::new();
+        for ReadyCopy { stream, table, .. } in ready {
+            if state.copies_only_keys(*stream, table) {
+                by_table.entry(table).or_default().push(*stream);
+            }
+        }
+        let alteration = |(table, streams): (&str, Vec<SourceTabletId>)| {
+            // Without a key, the replica asks for the rows.
+            let key = self.copied_key(*streams.first()?, table).unwrap_or_default();
+            let key = key.into_iter().map(str::to_owned).collect();
+            let (id, _) = state.tables.find(table)?;
+            let steps = vec![Step::KeepKeys { streams, key }];
+            Some(Alteration { table: id, steps, bindings: bindings_of(state, table) })
+        };
+        by_table.into_iter().filter_map(alteration).collect()
+    }
+}

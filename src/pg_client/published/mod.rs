@@ -1,0 +1,73 @@
+//! The query that describes published tables, each in one JSON entry.
+//!
+//! untorn runs it to read a publication, and the event triggers to put the changed tables' entries into
+//! their notes. So both describe a table alike. It needs the settings of untorn's sessions.
+
+use crate::column_types;
+use crate::triggers::{REWRITE_TRIGGER, generated};
+use std::sync::LazyLock;
+
+/// The longest value of old rows that the transaction log stores. A table with a longer one is copied.
+const VALUE_BYTES_MAX: usize = 8192;
+/// The most bytes of one enum's labels that the transaction log stores with each table that uses it.
+/// Renaming a label of a larger one needs a copy.
+const LABEL_BYTES_MAX: usize = 4096;
+
+/// The built-in types whose values are the names of objects, and their arrays.
+pub const NAMING_TYPES: [u32; 24] = [
+    24, 1008, 1033, 1034, 2202, 2203, 2204, 2205, 2206, 2207, 2208, 2209, 2210, 2211, 3734, 3735,
+    3769, 3770, 4089, 4090, 4096, 4097, 4191, 4192,
+];
+
+/// Describes the keys of the table `c` in the schema `n`.
+pub const KEYS: &str = include_str!("keys.sql");
+
+/// Whether the publication `$1` sends whole tables under their own names. A later version of PostgreSQL may have
+/// rules that `members.sql` does not know.
+pub(crate) const IS_PLAIN: &str = "EXISTS (
+    SELECT FROM pg_catalog.pg_publication b WHERE pubname = $1 AND NOT pubviaroot
+        AND pg_catalog.current_setting('server_version_num')::int < 190000
+        AND NOT EXISTS (SELECT FROM pg_catalog.pg_publication_rel
+            WHERE prpubid = b.oid AND (prqual IS NOT NULL OR prattrs IS NOT NULL)))";
+
+const PLAIN_MEMBERS: &str = include_str!("members.sql");
+const ALL_MEMBERS: &str = "SELECT c.oid, p.rowfilter::text, coalesce(p.attnames, '{}')
+    FROM pg_catalog.pg_publication_tables p
+    JOIN pg_catalog.pg_namespace n ON n.nspname = p.schemaname
+    JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = p.tablename
+    WHERE p.pubname = $1";
+
+/// The entries of the publication `$1`, as text.
+pub static ALL_ENTRIES: LazyLock<String> = LazyLock::new(|| as_text(ALL_MEMBERS));
+
+/// Like [`ALL_ENTRIES`], but only those of the tables `$2`.
+pub static SOME_ENTRIES: LazyLock<String> = LazyLock::new(|| {
+    as_text(&format!(
+        "{PLAIN_MEMBERS} AND {IS_PLAIN} UNION ALL {ALL_MEMBERS} AND c.oid = ANY ($2) AND NOT {IS_PLAIN}"
+    ))
+});
+
+/// Like [`SOME_ENTRIES`], as JSON, for a publication that [is plain](IS_PLAIN).
+pub(crate) static PLAIN_ENTRIES: LazyLock<String> = LazyLock::new(|| entries(PLAIN_MEMBERS));
+
+fn as_text(members: &str) -> String {
+    format!("SELECT entry::text FROM (\n{}) entries", entries(members))
+}
+
+fn entries(members: &str) -> String {
+    let naming_types = NAMING_TYPES.map(|id| id.to_string()).join(",");
+    include_str!("entries.sql")
+        .replace(":members", members)
+        .replace(":columns", include_str!("columns.sql"))
+        .replace(":traces", include_str!("traces.sql"))
+        .replace(":keys", KEYS)
+        .replace(":types", include_str!("types.sql"))
+        .replace(":creation", include_str!("creation.sql"))
+        .replace(":column_types", &column_types::query("c.oid"))
+        .replace(":naming_types", &format!("'{{{naming_types}}}'::oid[]"))
+        .replace(":value_bytes_max", &VALUE_BYTES_MAX.to_string())
+        .replace(":label_bytes_max", &LABEL_BYTES_MAX.to_string())
+        .replace(":ignores_generated", &generated::are_ignored())
+        .replace(":options_version", &generated::options_version())
+        .replace(":rewrite_trigger", REWRITE_TRIGGER)
+}

@@ -1,0 +1,63 @@
+-- The types `a.types`, and all that they consist of.
+WITH RECURSIVE tree (type) AS (
+    SELECT pg_catalog.unnest(a.types)
+    UNION SELECT part FROM tree, LATERAL (
+        SELECT part FROM pg_catalog.pg_type t, LATERAL (
+            SELECT t.typelem UNION ALL SELECT t.typbasetype
+            UNION ALL SELECT atttypid FROM pg_catalog.pg_attribute WHERE attrelid = t.typrelid AND attnum > 0 AND NOT attisdropped
+            UNION ALL SELECT rngsubtype FROM pg_catalog.pg_range
+            WHERE t.typtype IN ('r', 'm') AND t.oid IN (rngtypid, rngmultitypid)) below (part)
+        WHERE t.oid = tree.type AND (part >= 16384 OR part = ANY (:naming_types)) OFFSET 0) parts)
+SELECT pg_catalog.json_build_object(
+    'all', pg_catalog.json_object_agg(t.oid, pg_catalog.json_build_object(
+        'kind', t.typtype, 'is_array', t.typcategory = 'A' AND t.typtype <> 'd',
+        'namespace', pg_catalog.quote_ident(s.nspname), 'name', pg_catalog.quote_ident(t.typname),
+        'parts', CASE t.typtype
+            WHEN 'd' THEN ARRAY[t.typbasetype] WHEN 'b' THEN ARRAY[t.typelem] WHEN 'c' THEN coalesce(f.types, '{}')
+            ELSE ARRAY(SELECT rngsubtype FROM pg_catalog.pg_range WHERE t.oid IN (rngtypid, rngmultitypid)) END::int8[],
+        -- Additions come last, so the existing text stays a prefix. Each label is a 16-bit hash. The XID that last wrote
+        -- it is recorded too, because rows may have arrived while it had another name, and an upgrade rewrites all labels.
+        -- For the same reason, the attribute count includes dropped attributes.
+        'versions', pg_catalog.array_remove(ARRAY[
+            t.oid || ':e' || e.hashes,
+            t.oid || '.l:l' || e.names,
+            CASE WHEN e.writers IS NOT NULL THEN
+                t.oid || '.' || (SELECT system_identifier % 1000000007 FROM pg_catalog.pg_control_system()) || ':' || e.writers END,
+            t.oid || ':c' || pg_catalog.cardinality(f.types) || '.' || f.numbers,
+            (SELECT t.oid || '.n:' || relnatts || '.' FROM pg_catalog.pg_class WHERE t.typtype = 'c' AND oid = t.typrelid)], NULL),
+        'extension', (
+            SELECT (SELECT pg_catalog.quote_ident(extname) FROM pg_catalog.pg_extension WHERE oid = refobjid) FROM pg_catalog.pg_depend
+            WHERE classid = 'pg_catalog.pg_type'::regclass AND objid = t.oid AND deptype = 'e' LIMIT 1),
+        'definition', CASE t.typtype
+            WHEN 'd' THEN pg_catalog.format_type(t.typbasetype, t.typtypmod)
+            WHEN 'e' THEN 'ENUM (' || e.labels || ')'
+            WHEN 'c' THEN '(' || f.definitions || ')'
+            WHEN 'r' THEN (SELECT 'RANGE (SUBTYPE = ' || pg_catalog.format_type(rngsubtype, NULL) || ')'
+                FROM pg_catalog.pg_range WHERE rngtypid = t.oid) END)),
+    -- A value that was sent with a composite type's dropped attribute would get it as a new one, and a label that was
+    -- written after the table may have had another name in its rows.
+    'may_postdate_rows', pg_catalog.bool_or(
+        EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = t.typrelid AND attisdropped)
+        OR EXISTS (SELECT FROM pg_catalog.pg_enum l WHERE enumtypid = t.oid AND NOT (l.xmin = t.xmin AND l.cmin = t.cmin)
+            AND pg_catalog.age(l.xmin) <= pg_catalog.age(made.xmin))),
+    'renamed_labels', pg_catalog.pg_stat_get_tuples_updated('pg_catalog.pg_enum'::regclass),
+    -- Any transaction that is running now may have started before the state that is read here.
+    'running', pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()) || '.'
+        || pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot()))
+FROM pg_catalog.pg_type t,
+    LATERAL (SELECT nspname FROM pg_catalog.pg_namespace WHERE oid = t.typnamespace OFFSET 0) s,
+    LATERAL (
+        SELECT pg_catalog.array_agg(atttypid ORDER BY attnum) AS types,
+            pg_catalog.string_agg(attnum || '.' || atttypid, '.' ORDER BY attnum) AS numbers,
+            pg_catalog.string_agg(pg_catalog.format('%I %s', attname, pg_catalog.format_type(atttypid, atttypmod)), ', ' ORDER BY attnum) AS definitions
+        FROM pg_catalog.pg_attribute WHERE attrelid = t.typrelid AND attnum > 0 AND NOT attisdropped) f,
+    LATERAL (
+        SELECT pg_catalog.string_agg(pg_catalog.lpad(pg_catalog.to_hex(pg_catalog.hashtext(enumlabel::text) & 65535), 4, '0'), '' ORDER BY l.oid) AS hashes,
+            pg_catalog.string_agg(pg_catalog.lpad(pg_catalog.to_hex(l.xmin::text::int8 & 65535), 4, '0'), '' ORDER BY l.oid) AS writers,
+            CASE WHEN pg_catalog.sum(pg_catalog.octet_length(enumlabel::text)) <= :label_bytes_max
+                AND (pg_catalog.getdatabaseencoding() = 'UTF8' OR pg_catalog.bool_and(enumlabel ~ '^[ -~]*$'))
+            THEN pg_catalog.string_agg(pg_catalog.encode(
+                pg_catalog.convert_to(enumlabel::text, pg_catalog.getdatabaseencoding()), 'hex') || '.', '' ORDER BY l.oid) END AS names,
+            pg_catalog.string_agg(pg_catalog.quote_literal(enumlabel), ', ' ORDER BY enumsortorder) AS labels
+        FROM pg_catalog.pg_enum l WHERE enumtypid = t.oid) e
+WHERE t.oid = ANY (ARRAY(SELECT type FROM tree))

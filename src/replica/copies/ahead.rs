@@ -1,0 +1,126 @@
+//! Writes a hold's copies before its alterations, so that the altered tables are not locked meanwhile.
+//!
+//! A copy that replaces all rows of a table contains the hold's earlier changes to it, and depends on no
+//! other table's rows. It can therefore move to the start of the transaction, unless an alteration affects it.
+
+use crate::error::{ReplicaError, is_refusal};
+use crate::follow::Span;
+use crate::sessions::all_servers::Sessions;
+use crate::state::PostgresReplica;
+use crate::state::table_parts::PartSwitch;
+use crate::statements::change::PutMode;
+use crate::tables::names::quoted;
+use std::collections::{BTreeMap, BTreeSet};
+use untorn_api::tablet::TabletError;
+use untorn_core::coordinator::Step;
+use untorn_core::record::TableId;
+use untorn_store::store::Store;
+
+/// Those of the tables $1 that share no columns with the tables $2 by inheritance. There are none if a
+/// column or a type contains the rows of one of those.
+const UNAFFECTED: &str = "
+    WITH RECURSIVE related (relation) AS (
+        SELECT pg_catalog.to_regclass(name)::oid FROM pg_catalog.unnest($2::text[]) AS name
+        UNION SELECT CASE relation WHEN inhrelid THEN inhparent ELSE inhrelid END
+        FROM related JOIN pg_catalog.pg_inherits ON relation = inhrelid OR relation = inhparent)
+    SELECT name FROM pg_catalog.unnest($1::text[]) AS name
+    WHERE pg_catalog.to_regclass(name)::oid NOT IN (TABLE related) AND NOT EXISTS (
+        SELECT FROM related JOIN pg_catalog.pg_type t ON typrelid = relation
+        JOIN pg_catalog.pg_depend ON refclassid = t.tableoid AND refobjid IN (t.oid, typarray)
+        WHERE deptype = 'n' AND classid IN (t.tableoid, 'pg_catalog.pg_class'::regclass))";
+
+impl<S: Store> PostgresReplica<S> {
+    /// Writes those copies at the start of a span's transaction, and returns their tables. If the server
+    /// rejects one, all stay in their places, where the cause is dealt with.
+    pub(crate) async fn write_copies_ahead(
+        &self,
+        session: &mut Sessions,
+        span: Span,
+    ) -> Result<BTreeSet<TableId>, ReplicaError> {
+        let parts = self.independent_copies(session, span).await?;
+        let tables: BTreeSet<TableId> = parts.iter().map(|part| part.table).collect();
+        match self.swap_in_copies(session, parts, PutMode::Merge).await {
+            Ok(()) => return Ok(tables),
+            Err(ReplicaError::Server(error)) if is_refusal(&error.failure) => {}
+            Err(ReplicaError::Copy(copy)) if is_refusal(&copy.failure) => {}
+            Err(ReplicaError::Tablet(TabletError::Refused(_))) => {}
+            Err(error) => return Err(error),
+        }
+        session.roll_back().await?;
+        self.clear_table_cache();
+        Ok(BTreeSet::new())
+    }
+
+    async fn independent_copies(
+        &self,
+        session: &mut Sessions,
+        span: Span,
+    ) -> Result<Vec<PartSwitch>, ReplicaError> {
+        let mut with_steps = BTreeSet::new();
+        let mut locked = Vec::new();
+        for (_, alteration) in self.staging.alterations(span.0, span.1) {
+            for step in &alteration.steps {
+                with_steps.insert(alteration.table);
+                match step {
+                    // A copy's values may contain these names.
+                    Step::RenameTable { .. } | Step::RenameLabel { .. } => return Ok(Vec::new()),
+                    Step::Upsert { .. } | Step::KeepKeys { .. } | Step::DeleteRows { .. } => {}
+                    Step::RenameColumn { .. }
+                    | Step::SetColumnAside { .. }
+                    | Step::AddColumn { .. }
+                    | Step::AddNullColumn { .. }
+                    | Step::ChangeKey => locked.push(quoted(&alteration.bindings.name)),
+                }
+            }
+        }
+        if locked.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut copies = self.sole_recopies(span);
+        copies.retain(|table, _| !with_steps.contains(table));
+        if copies.is_empty() {
+            return Ok(Vec::new());
+        }
+        let schemas = self.staging.known_schemas().await?;
+        let mut named: BTreeMap<String, Vec<PartSwitch>> = schemas
+            .iter()
+            .filter_map(|schema| Some((quoted(&schema.name), copies.remove(&schema.table)?)))
+            .collect();
+        let rows = session
+            .first()
+            .sql
+            .query(UNAFFECTED, &[&Vec::from_iter(named.keys()), &locked])
+            .await?;
+        Ok(rows.iter().filter_map(|row| named.remove(row.get::<_, &str>(0))).flatten().collect())
+    }
+
+    /// Returns the switches of the tables whose parts were all visible before a span, and are replaced
+    /// together and only once within it.
+    fn sole_recopies(&self, span @ (from, to): Span) -> BTreeMap<TableId, Vec<PartSwitch>> {
+        let mut was_visible = BTreeMap::new();
+        let mut tables: BTreeMap<TableId, Vec<PartSwitch>> = BTreeMap::new();
+        for (table, stream, switch) in self.staging.switches() {
+            let position = switch.position;
+            let is_visible = switch.base.is_some();
+            if position <= from {
+                was_visible.insert((table, stream), is_visible);
+            } else if position <= to {
+                tables.entry(table).or_default().push(PartSwitch {
+                    position,
+                    table,
+                    stream,
+                    is_visible,
+                });
+            }
+        }
+        let replaced = self.replaced_tables(span);
+        tables.retain(|table, parts| {
+            let is_recopy = |part: &PartSwitch| {
+                part.is_visible && was_visible.get(&(*table, part.stream)) == Some(&true)
+            };
+            replaced.contains(table)
+                && parts.iter().all(|part| is_recopy(part) && part.position == parts[0].position)
+        });
+        tables
+    }
+}

@@ -1,0 +1,224 @@
+//! Deletes the rows of a server that has dropped or truncated a table whose rows do not record their server.
+//!
+//! The transaction leader has the other servers' keys copied ([`Step::KeepKeys`]). Those copies replace
+//! nothing, so their streams' changes are applied as usual. At the copies' position, the rows and
+//! [versions](crate::statements::shared_keys) that none of them accounts for are deleted.
+//!
+//! Keys are compared as text. If one is then missing from the table, the replica stays where it is until
+//! all servers' rows have been copied.
+
+use super::direct::{CopyTable, scan};
+use super::shared_keys::texts;
+use super::transfer::Transfer;
+use super::upsert::{encoded_key, has_rows};
+use crate::error::ReplicaError;
+use crate::promotion::jobs;
+use crate::rows::versions::Action;
+use crate::sessions::all_servers::Sessions;
+use crate::state::PostgresReplica;
+use crate::state::table_parts::PartSwitch;
+use crate::statements::change::PutMode;
+use crate::statements::shared_keys::is_version_of;
+use crate::statements::sql::key_of;
+use crate::tables::catalog::read_table;
+use crate::tables::layout::forget_layouts;
+use crate::tables::names::relation_expr;
+use std::collections::BTreeSet;
+use untorn_core::coordinator::{Alteration, Step};
+use untorn_core::mvcc::SwitchAt;
+use untorn_core::record::{LogPosition, SourceTabletId, TableId};
+use untorn_pg_client::quote;
+use untorn_store::engine::placeholder;
+use untorn_store::store::Store;
+
+/// The keys are in the encoding of `untorn_core::record::Key`. The table exists only within the
+/// transaction, and one serves all copies, to save locks.
+const PREPARE: &str = "
+    CREATE UNLOGGED TABLE IF NOT EXISTS untorn.kept_keys (stream int8, key bytea);
+    TRUNCATE untorn.kept_keys";
+const ADD: &str = "INSERT INTO untorn.kept_keys SELECT $1, pg_catalog.unnest($2::bytea[])";
+const OVERLAPS: &str = "SELECT FROM untorn.key_overlaps WHERE table_id = $1";
+
+/// Why the rows must be copied after all.
+type Cause = &'static str;
+
+impl<S: Store> PostgresReplica<S> {
+    /// Returns the copies after a position that have only keys. Those that the server has durably
+    /// may be missing.
+    pub(crate) fn key_copies(
+        &self,
+        after: LogPosition,
+    ) -> BTreeSet<(TableId, SourceTabletId, LogPosition)> {
+        let mut copies = BTreeSet::new();
+        for (position, Alteration { table, steps, .. }) in
+            self.staging.alterations(after, LogPosition(u64::MAX))
+        {
+            for step in steps {
+                if let Step::KeepKeys { streams, .. } = step {
+                    copies.extend(streams.into_iter().map(|stream| (table, stream, position)));
+                }
+            }
+        }
+        copies
+    }
+
+    /// Returns all switches, except those of [`Self::key_copies`].
+    pub(crate) fn row_switches(
+        &self,
+        after: LogPosition,
+    ) -> Vec<(TableId, SourceTabletId, SwitchAt)> {
+        let key_copies = self.key_copies(after);
+        let mut switches = self.staging.switches();
+        switches.retain(|(table, stream, switch)| {
+            !key_copies.contains(&(*table, *stream, switch.position))
+        });
+        switches
+    }
+
+    /// Removes the copies that have only keys from the switches of one position, and deletes the rows that
+    /// they lack.
+    pub(super) async fn take_key_copies(
+        &self,
+        session: &mut Sessions,
+        parts: &mut Vec<PartSwitch>,
+    ) -> Result<(), ReplicaError> {
+        let Some(position) = parts.first().map(|part| part.position) else { return Ok(()) };
+        let before = LogPosition(position.0.saturating_sub(1));
+        let mut has_loaded = false;
+        for (_, Alteration { table, steps, .. }) in self.staging.alterations(before, position) {
+            for step in steps {
+                let Step::KeepKeys { streams, key } = step else { continue };
+                let is_own =
+                    |part: &mut PartSwitch| part.table == table && streams.contains(&part.stream);
+                let mut kept = Vec::from_iter(parts.extract_if(.., is_own).map(|part| part.stream));
+                // A later copy in this transaction replaces such a part, so it lacks its recent changes.
+                let hidden = self.incomplete.hidden();
+                kept.retain(|stream| !hidden.contains(&(table, *stream)));
+                let mut gone = session.first().all_writers_of(table).await?;
+                gone.retain(|stream| !kept.contains(stream));
+                // If no part stays, the next copy replaces all rows.
+                if kept.is_empty() || gone.is_empty() {
+                    continue;
+                }
+                has_loaded = true;
+                let deleted = self.delete_other_rows(session, (table, position), &kept, &key).await;
+                let replica = session.first();
+                if let Err(cause) =
+                    deleted.map_err(|error| self.blame_table(replica, table, error))?
+                {
+                    self.copy_instead((table, position), &self.bound_name(table), cause);
+                    return Err(self.refusal(replica, table, cause));
+                }
+                for stream in gone {
+                    replica.remove_writer(table, stream).await?;
+                }
+                for stream in kept {
+                    replica.add_writer(table, stream).await?;
+                }
+                // The copy of a server that has replaced the table may change a column's type.
+                if parts.iter().any(|part| part.table == table) {
+                    forget_layouts(&replica.sql, &[self.bound_name(table)]).await?;
+                }
+            }
+        }
+        if has_loaded {
+            let sql = &mut session.first().sql;
+            sql.text("DROP TABLE untorn.kept_keys").await?;
+            CopyTable::close_all(sql).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete_other_rows(
+        &self,
+        session: &mut Sessions,
+        (table, position): (TableId, LogPosition),
+        kept: &[SourceTabletId],
+        key: &[String],
+    ) -> Result<Result<(), Cause>, ReplicaError> {
+        let all = self.staging.bindings();
+        let Some(bindings) = all.get(&table) else { return Ok(Err("its name is unknown")) };
+        let key =
+            Vec::from_iter(key.iter().map(|name| format!("t.{}", quote(bindings.column(name)))));
+        if key.is_empty() {
+            return Ok(Err("it has no key"));
+        }
+        let sql = &mut session.first().sql;
+        if !sql.query(OVERLAPS, &[&i64::from(table.0)]).await?.is_empty() {
+            return Ok(Err("one server's row has replaced another's"));
+        }
+        let name = jobs::stored_in(sql, &bindings.name).await?;
+        let Some(found) = read_table(sql, &name).await? else {
+            return Ok(Err("the table is missing"));
+        };
+        let relation = relation_expr(&name, found.partitioned);
+        let encoded = encoded_key(key.iter().cloned());
+
+        sql.text(PREPARE).await?;
+        let missing = self.options.missing;
+        let transfer =
+            Transfer { table, position, missing, put_mode: PutMode::Merge, may_overlap: false };
+        for &stream in kept {
+            self.load_keys(session, &transfer, stream).await?;
+        }
+        if session.first().has_shared_keys(table).await? {
+            let info = self.table_info(session, table, 0, missing).await?;
+            if !info.keeps_versions() || key_of(&info, "t") != key {
+                return Ok(Err("the servers have different keys"));
+            }
+            let versions = format!(
+                include_str!("foreign_versions.sql"),
+                relation = relation,
+                key = encoded,
+                is_version = is_version_of(table, &key),
+                texts = texts(info.columns.iter().map(|column| format!("t.{}", column.name))),
+                // A delete by a stream without a version removes the anonymous one.
+                anonymous = u32::MAX,
+            );
+            session.first().write_queried(&info, Action::Delete, &versions).await?;
+        }
+        let sql = &mut session.first().sql;
+        let delete = format!(
+            "DELETE FROM {relation} AS t
+             WHERE NOT EXISTS (SELECT FROM untorn.kept_keys AS k WHERE k.key = {encoded})"
+        );
+        scan(sql, &delete).await?;
+        let lacking = format!(
+            "SELECT FROM untorn.kept_keys AS k
+             WHERE NOT EXISTS (SELECT FROM {relation} AS t WHERE k.key = {encoded})"
+        );
+        if has_rows(sql, &lacking).await? {
+            return Ok(Err("the table lacks a key that another server has"));
+        }
+        Ok(Ok(()))
+    }
+
+    /// Adds the keys of a stream's copy to `untorn.kept_keys`.
+    async fn load_keys(
+        &self,
+        session: &mut Sessions,
+        transfer: &Transfer,
+        stream: SourceTabletId,
+    ) -> Result<(), ReplicaError> {
+        let id = i64::from(stream.0);
+        for part in self.parts(transfer, Some(stream)).await? {
+            if let Some(copy) = self.open_copy_table(session, transfer, &part).await? {
+                let keys = copy.unchanged_keys();
+                let insert = format!(
+                    "INSERT INTO untorn.kept_keys SELECT {id}, key FROM ({keys}) AS copied"
+                );
+                scan(&mut session.first().sql, &insert).await?;
+            }
+        }
+        let placeholder = placeholder::key(stream);
+        let mut next = Some(transfer.request(None));
+        while let Some(request) = next {
+            let page = self.staging.read_copied(request, Some(stream)).await?;
+            let rows = page.rows.iter().filter(|row| row.row.is_some() && row.key != placeholder);
+            let keys = Vec::from_iter(rows.map(|row| &row.key.0[..]));
+            session.first().sql.query(ADD, &[&id, &keys]).await?;
+            next = page.more_after.map(|after| transfer.request(Some(after)));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,143 @@
+//! Writes those rows of a copy whose keys other source servers have too. They become versions of
+//! these keys ([`crate::statements::shared_keys`]), and the other rows are written in bulk as usual.
+
+use super::differences::COPY;
+use super::direct::scan;
+use crate::error::{ReplicaError, StatementError};
+use crate::limits::SHARED_ROWS_AT_ONCE;
+use crate::rows::changes::ColumnarRows;
+use crate::rows::coalesce::{CellRef, Origin};
+use crate::rows::versions::{Action, Value};
+use crate::sessions::all_servers::Sessions;
+use crate::sessions::session::ReplicaSession;
+use crate::state::PostgresReplica;
+use crate::state::table_parts::{PartSwitch, TableParts};
+use crate::statements::change::too_long;
+use crate::statements::shared_keys::output;
+use crate::tables::info::TableInfo;
+use std::sync::Arc;
+use untorn_core::record::{Cell, Row, SourceTabletId};
+use untorn_pg_client::Failure;
+use untorn_store::store::Store;
+
+/// The rows that were taken out of [`COPY`]. Exists only within the transaction.
+const SET_ASIDE: &str = "untorn.copied_versions";
+
+/// SQL expressions that select rows of [`COPY`], whose alias is `c`, and say where they come from.
+pub(super) struct Selection {
+    /// What follows `DELETE FROM`'s table.
+    pub(super) rows: String,
+    pub(super) stream: String,
+    pub(super) is_inserted: String,
+}
+
+/// Returns the array of these values as text.
+pub(super) fn texts(values: impl Iterator<Item = String>) -> String {
+    format!("ARRAY[{}]", Vec::from_iter(values.map(|value| output(&value))).join(", "))
+}
+
+impl ReplicaSession {
+    /// Writes copied rows whose keys the table already has.
+    pub(super) async fn add_versions<'a>(
+        &mut self,
+        info: &Arc<TableInfo>,
+        stream: SourceTabletId,
+        rows: impl Iterator<Item = &'a Row>,
+    ) -> Result<(), StatementError> {
+        let cell = |cell: &'a Cell| match cell {
+            Cell::Text(text) => CellRef::Text(text),
+            Cell::Null | Cell::Unchanged => CellRef::Null,
+        };
+        let origin = Some(Origin::insert_by(stream));
+        let rows = rows.map(|row| (row.cells.iter().map(cell).collect(), origin));
+        let rows = ColumnarRows::from_cells(info, rows).ok_or_else(too_long)?;
+        self.write_versions(Action::Put, rows).await
+    }
+
+    /// Takes rows out of [`COPY`], for [`Self::write_set_aside`].
+    pub(super) async fn set_aside(
+        &mut self,
+        info: &TableInfo,
+        Selection { rows, stream, is_inserted }: Selection,
+    ) -> Result<(), Failure> {
+        let texts = texts(info.columns.iter().map(|column| format!("c.{}", column.name)));
+        let create = format!(
+            "CREATE UNLOGGED TABLE {SET_ASIDE} AS WITH taken AS (
+                 DELETE FROM {COPY} AS c {rows}
+                 RETURNING {stream}::int8 AS stream, {is_inserted} AS is_inserted, {texts} AS texts)
+             SELECT * FROM taken"
+        );
+        scan(&mut self.sql, &create).await
+    }
+
+    pub(super) async fn write_set_aside(
+        &mut self,
+        info: &Arc<TableInfo>,
+    ) -> Result<(), ReplicaError> {
+        self.write_queried(info, Action::Put, &format!("SELECT * FROM {SET_ASIDE}")).await?;
+        Ok(self.sql.text(&format!("DROP TABLE {SET_ASIDE}")).await.map(drop)?)
+    }
+
+    /// Applies the writes that a query returns as `stream`, `is_inserted` and the `texts` of all columns.
+    pub(super) async fn write_queried(
+        &mut self,
+        info: &Arc<TableInfo>,
+        action: Action,
+        query: &str,
+    ) -> Result<(), ReplicaError> {
+        scan(&mut self.sql, &format!("DECLARE versions NO SCROLL CURSOR FOR {query}")).await?;
+        loop {
+            let page =
+                self.sql.query(&format!("FETCH {SHARED_ROWS_AT_ONCE} FROM versions"), &[]).await?;
+            if page.is_empty() {
+                return Ok(self.sql.text("CLOSE versions").await.map(drop)?);
+            }
+            let texts: Vec<Vec<Value>> = page.iter().map(|row| row.get("texts")).collect();
+            let rows = page.iter().zip(&texts).map(|(row, texts)| {
+                let stream = u32::try_from(row.get::<_, i64>("stream")).unwrap_or_default();
+                let origin = Origin {
+                    stream: SourceTabletId(stream),
+                    is_inserted: row.get("is_inserted"),
+                    ..Origin::default()
+                };
+                (CellRef::of_texts(texts), Some(origin))
+            });
+            let rows = ColumnarRows::from_cells(info, rows).ok_or_else(too_long)?;
+            self.write_versions(action, rows).await?;
+        }
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Whether a row that has a key of this part can only be another server's, so that both are kept.
+    pub(super) async fn may_share_keys(
+        &self,
+        session: &mut Sessions,
+        part: PartSwitch,
+    ) -> Result<bool, Failure> {
+        let names = &self.sources().names;
+        let writers = session.first().all_writers_of(part.table).await?;
+        let is_other = |writer| names.get(writer) != names.get(&part.stream);
+        Ok(self.follower.is_some() && writers.iter().all(is_other))
+    }
+
+    /// Deletes the versions in the tables whose last parts these switches hide. Only copies that replace
+    /// all rows can follow.
+    pub(super) async fn forget_departed_keys(
+        &self,
+        session: &mut ReplicaSession,
+        parts: &[PartSwitch],
+    ) -> Result<(), ReplicaError> {
+        let leaving = parts.iter().filter(|part| !part.is_visible);
+        let leaving: TableParts = leaving.map(|part| (part.table, part.stream)).collect();
+        let hidden = self.incomplete.hidden();
+        for &(table, _) in &leaving {
+            let is_gone =
+                |stream| leaving.contains(&(table, stream)) || hidden.contains(&(table, stream));
+            if session.all_writers_of(table).await?.into_iter().all(is_gone) {
+                session.forget_shared_keys(table).await?;
+            }
+        }
+        Ok(())
+    }
+}

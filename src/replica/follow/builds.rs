@@ -1,0 +1,91 @@
+//! Builds the indexes and constraints of large tables in a session of its own.
+//!
+//! A concurrent build waits for every older snapshot at the replica, and so may take any time. Migrations
+//! continue meanwhile. One that needs the build's table cancels it, and the next one starts it again.
+
+use super::Follower;
+use crate::locks::{DETECT_DEADLOCKS_FIRST, LockWait};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tracing::info;
+use untorn_pg_client::Failure;
+use untorn_pg_client::login::Session;
+use untorn_schema::{Build, compare_changed};
+
+#[derive(Default)]
+pub(super) struct Builds {
+    /// Emptied when they are finished.
+    requested: watch::Sender<Vec<Build>>,
+    /// The backend that runs them.
+    process: Mutex<Option<i32>>,
+    canceled: Notify,
+    /// Whether a migration has found others to do meanwhile.
+    has_more: Mutex<bool>,
+}
+
+impl Builds {
+    pub(super) fn running(&self) -> Vec<Build> {
+        self.requested.borrow().clone()
+    }
+
+    pub(super) fn start(&self, builds: Vec<Build>) {
+        let mut has_more = self.has_more.lock();
+        if self.requested.borrow().is_empty() {
+            self.requested.send_replace(builds);
+        } else {
+            *has_more |= !builds.is_empty();
+        }
+    }
+
+    /// Returns whether others are due.
+    fn finish(&self) -> bool {
+        let mut has_more = self.has_more.lock();
+        *self.process.lock() = None;
+        self.requested.send_replace(Vec::new());
+        std::mem::take(&mut has_more)
+    }
+}
+
+impl Follower {
+    /// Cancels the builds if other work waits for their locks.
+    pub(crate) fn cancel_blocking_build(&self, work: &LockWait) {
+        if self.builds.process.lock().is_some_and(|process| work.waits_for(process)) {
+            self.builds.canceled.notify_waiters();
+        }
+    }
+
+    pub(super) async fn run_builds(&self) {
+        let mut requests = self.builds.requested.subscribe();
+        while requests.wait_for(|builds| !builds.is_empty()).await.is_ok() {
+            let result = tokio::select! {
+                result = self.build() => result,
+                () = self.builds.canceled.notified() => Err(Failure::connection("a migration needs its table")),
+            };
+            if let Err(failure) = &result {
+                info!(parent: None, cause = failure.message, "a build was interrupted, and will start again");
+            }
+            if self.builds.finish() || result.is_err() {
+                self.state.lock().settled = None;
+            }
+        }
+    }
+
+    async fn build(&self) -> Result<(), Failure> {
+        // Otherwise the build would continue after its session is closed, or untorn is killed.
+        let mut sql = self.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
+        *self.builds.process.lock() = Some(sql.backend_pid());
+        sql.text(DETECT_DEADLOCKS_FIRST).await?;
+        let mut describer = self.describer();
+        untorn_schema::build(&mut sql, &mut describer, &self.builds.running(), &self.build_locks)
+            .await?;
+        let (sources, baseline) = {
+            let state = self.state.lock();
+            state.inputs(&state.sources)
+        };
+        sql.text("SET lock_timeout = '5s'").await?;
+        let inputs = (&sources, baseline.as_deref());
+        let role = Some(self.target.user());
+        self.summarize(compare_changed(&mut sql, &mut describer, inputs, role).await?, None);
+        Ok(())
+    }
+}

@@ -1,0 +1,48 @@
+//! What a table gives up so that it accepts rows whose definition untorn has never seen.
+//!
+//! Definitions in the stream cannot replace this. Polling misses a definition that is replaced between two
+//! readings, and so do the triggers for the transactions that they only mark. A type may also need an
+//! extension that only an administrator can create. Such rows fit neither the replica's table nor the
+//! sources' current one, and would stop replication.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// They last until the rows have caught up with the sources' definitions. All names are unquoted.
+#[derive(Default)]
+pub(super) struct Concessions {
+    /// The columns that must accept any value, by table.
+    text_columns: BTreeMap<String, BTreeSet<String>>,
+    /// The tables whose copies have the sources' current columns, but violate a later key or constraint.
+    /// No remedy can relax a definition that is rolled back with its copy.
+    older_copies: BTreeSet<String>,
+}
+
+impl Concessions {
+    pub(super) fn text_columns(&self, table: &str) -> BTreeSet<String> {
+        self.text_columns.get(table).cloned().unwrap_or_default()
+    }
+
+    /// Whether a copy must leave all of a table's columns as they are.
+    pub(super) fn has_text_columns(&self, table: &str) -> bool {
+        self.text_columns.contains_key(table)
+    }
+
+    pub(super) fn store_as_text(&mut self, table: &str, columns: BTreeSet<String>) {
+        self.text_columns.entry(table.to_owned()).or_default().extend(columns);
+    }
+
+    /// Whether a copy may widen a table's columns, but must not give it the sources' definition.
+    pub(super) fn has_older_copy(&self, table: &str) -> bool {
+        self.older_copies.contains(table)
+    }
+
+    /// Returns whether that is new, so that the copy is worth another try.
+    pub(super) fn expect_older_copy(&mut self, table: &str) -> bool {
+        self.older_copies.insert(table.to_owned())
+    }
+
+    /// Returns the tables that have yet to get their definitions.
+    pub(super) fn tables(&self) -> impl Iterator<Item = &String> {
+        self.text_columns.keys().chain(&self.older_copies)
+    }
+}

@@ -1,0 +1,253 @@
+//! Decides when access is compared with the sources', and lets no newer row become visible while a role
+//! could read more than at a source. Every migration ends with that comparison. This file adds it where
+//! rows are committed without one.
+
+use super::{Follower, Schemas};
+use crate::error::ReplicaError;
+use crate::limits::ACCESS_POLL_GRACE;
+use crate::sessions::session::ReplicaSession;
+use crate::state::{PostgresReplica, ServerState};
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+use tracing::{info, warn};
+use untorn_api::tablet::TabletError;
+use untorn_core::problem::{Kind, Problem};
+use untorn_schema::roles::Roles;
+use untorn_schema::{Access, Outcome, Stage};
+use untorn_store::store::Store;
+
+/// How many statements a problem shows.
+const STATEMENTS_MAX: usize = 50;
+
+#[derive(Default)]
+pub(super) struct Guard {
+    /// The result of the last comparison.
+    access: Access,
+    /// The objects to compare next time, whether or not they change. The transaction of a comparison may
+    /// be rolled back, so they are forgotten only when another one has committed.
+    pub(super) suspects: BTreeSet<String>,
+    /// Whether the next rows must be preceded by a comparison.
+    pub(super) is_due: bool,
+    /// Whether this process has looked for changes that the streams do not announce.
+    has_started: bool,
+    /// Since when polling has shown changes that were neither migrated nor compared.
+    behind_since: Option<Instant>,
+    /// The version of the sources' schemas that was compared last for that reason.
+    compared_version: u64,
+    /// Until when a promotion needs the remaining rows, whoever can read them.
+    waived_until: Option<Instant>,
+    /// The objects that have been logged as closed.
+    logged: BTreeSet<String>,
+}
+
+impl Guard {
+    pub(super) fn record(&mut self, Outcome { access, unguarded, .. }: &Outcome) {
+        self.suspects.extend(unguarded.iter().cloned());
+        if let Some(access) = access {
+            self.suspects.extend(access.suspects.iter().cloned());
+            self.access.clone_from(access);
+        }
+    }
+
+    /// Call it when the transaction of the last comparison has committed.
+    pub(super) fn commit(&mut self) {
+        let Access { suspects, denied, .. } = &self.access;
+        self.suspects.clone_from(suspects);
+        for (object, cause) in denied.iter().filter(|(object, _)| !self.logged.contains(*object)) {
+            warn!(parent: None, object, cause, "denied access to an object");
+        }
+        for object in self.logged.iter().filter(|object| !denied.contains_key(*object)) {
+            info!(parent: None, object, "access to an object is as at the sources again");
+        }
+        self.logged = denied.keys().cloned().collect();
+    }
+
+    /// Records the result of a poll. Without event triggers, nothing else tells that a source has changed.
+    fn poll(&mut self, version: u64, is_behind: bool) {
+        if !is_behind || self.compared_version == version {
+            self.behind_since = None;
+        } else if self.behind_since.get_or_insert_with(Instant::now).elapsed() >= ACCESS_POLL_GRACE
+        {
+            self.compared_version = version;
+            self.is_due = true;
+        }
+    }
+
+    fn is_exposed(&self) -> bool {
+        self.access.exposure.as_ref().is_some_and(|exposure| exposure.shows_rows)
+    }
+
+    fn is_waived(&self) -> bool {
+        self.waived_until.is_some_and(|until| Instant::now() < until)
+    }
+}
+
+impl Follower {
+    /// Lets rows be applied for some time although access cannot be restricted.
+    pub(crate) fn waive_access(&self, duration: Duration) {
+        self.guard.lock().waived_until = Instant::now().checked_add(duration);
+    }
+
+    /// Whether there may be anybody to hide rows from.
+    fn has_readers(&self) -> bool {
+        self.state.lock().role_readings.replica.as_ref().is_none_or(|roles| roles.has_ordinary())
+    }
+
+    fn must_wait(&self) -> bool {
+        self.has_readers() && !self.guard.lock().is_waived()
+    }
+
+    pub(super) fn access_problem(&self) -> Option<Problem> {
+        if !self.has_readers() {
+            return None;
+        }
+        let guard = self.guard.lock();
+        let server = self.target.label();
+        if let Some(exposure) = &guard.access.exposure {
+            let message = format!(
+                "a role has more access to {} than at a source, and untorn may not revoke it{}",
+                exposure.object,
+                if exposure.shows_rows { ", so newer rows wait" } else { "" }
+            );
+            let statements = &exposure.sql[..exposure.sql.len().min(STATEMENTS_MAX)];
+            return Some(
+                server.problem(Kind::AccessExceeded, message).with_sql(statements.join("\n")),
+            );
+        }
+        let (object, cause) = guard.access.denied.first_key_value()?;
+        let mut message = format!("access to {object} is denied, because {cause}");
+        if let count @ 2.. = guard.access.denied.len() {
+            message += &format!(" (objects in all: {count})");
+        }
+        let remedy = "wait for the migration, or fix the differences that `untorn verify --schema` lists; \
+            for a new owner or role, run `untorn init` again";
+        Some(server.problem(Kind::AccessDenied, message).with_remedy(remedy))
+    }
+
+    /// Fails if the last comparison has found that rows must wait.
+    pub(super) fn check_exposure(&self) -> Result<(), TabletError> {
+        if !self.guard.lock().is_exposed() || !self.must_wait() {
+            return Ok(());
+        }
+        self.access_problem().map_or(Ok(()), |problem| Err(TabletError::Indeterminate(problem)))
+    }
+
+    /// Returns schemas that are at least as new as every row that has arrived.
+    async fn latest_schemas(&self) -> Result<Schemas, TabletError> {
+        let latest = || self.notes.lock().latest();
+        if let Some(catalogs) = latest() {
+            return Ok(Schemas::read(catalogs));
+        }
+        // A reading that begins now has seen all rows at hand, whatever is announced meanwhile.
+        let result = self.read_sources().await;
+        match (latest(), result) {
+            (Some(catalogs), _) => Ok(Schemas::read(catalogs)),
+            (None, Err(problem)) if self.must_wait() => {
+                let message = format!(
+                    "rows wait, because privileges may have changed: {}",
+                    problem.description()
+                );
+                Err(TabletError::Indeterminate(
+                    self.target.label().problem(Kind::AccessExceeded, message),
+                ))
+            }
+            (None, _) => Ok(Schemas::read(self.state.lock().sources.clone())),
+        }
+    }
+
+    /// Restricts access in a transaction that makes rows visible without their migration.
+    pub(crate) async fn guard_rows(
+        &self,
+        session: &mut ReplicaSession,
+    ) -> Result<(), ReplicaError> {
+        self.guard_with(session, None).await
+    }
+
+    /// Like [`Self::guard_rows`], for only the objects that copies have created or changed.
+    pub(crate) async fn guard_copies(
+        &self,
+        session: &mut ReplicaSession,
+    ) -> Result<(), ReplicaError> {
+        if self.guard.lock().suspects.is_empty() {
+            return Ok(());
+        }
+        self.guard_with(session, Some(BTreeSet::new())).await
+    }
+
+    async fn guard_with(
+        &self,
+        session: &mut ReplicaSession,
+        names: Option<BTreeSet<String>>,
+    ) -> Result<(), ReplicaError> {
+        // A migration may just have created the first role.
+        if !Roles::read(&mut session.sql).await?.has_ordinary() {
+            return Ok(());
+        }
+        let schemas = Schemas { names, ..self.latest_schemas().await? };
+        self.migrate(session, &schemas, &Stage::Access).await?;
+        Ok(self.check_exposure()?)
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Restricts access even if no rows arrive. If the server is busy or that fails, the next rows do it.
+    pub(super) async fn guard_after_poll(&self, follower: &Follower, is_settled: bool) {
+        let is_behind = !is_settled && follower.notes.lock().relies_on_polling();
+        let version = follower.state.lock().version;
+        follower.guard.lock().poll(version, is_behind);
+        let is_due = follower.guard.lock().is_due;
+        if is_due && let Ok(mut server) = self.server.try_lock() {
+            self.guard_if_due(&mut server).await.ok();
+        }
+    }
+
+    /// Lets what was revoked while untorn was stopped precede the backlog.
+    async fn start_guard(
+        &self,
+        follower: &Follower,
+        server: &mut ServerState,
+    ) -> Result<(), TabletError> {
+        let mut session = self.take_sessions(server).await?;
+        let roles = Roles::read(&mut session.first().sql).await;
+        let roles = roles.map_err(|failure| session.tablet_error(&failure))?;
+        server.session = Some(session);
+        if roles.has_ordinary() {
+            // A source that is down must not delay the others' rows.
+            follower.read_catalogs().await.ok();
+            follower.follow_roles().await.map_err(TabletError::Indeterminate)?;
+            let is_polled = follower.notes.lock().relies_on_polling();
+            follower.guard.lock().is_due |= is_polled;
+        }
+        follower.guard.lock().has_started = true;
+        Ok(())
+    }
+
+    /// Restricts access in a transaction of its own, if polling has called for that or the last attempt
+    /// has not been enough.
+    pub(crate) async fn guard_if_due(&self, server: &mut ServerState) -> Result<(), TabletError> {
+        let Some(follower) = &self.follower else { return Ok(()) };
+        // The transaction that makes the first rows visible compares anyway.
+        if !server.progress.started {
+            return Ok(());
+        }
+        if !follower.guard.lock().has_started {
+            Box::pin(self.start_guard(follower, server)).await?;
+        }
+        // The transaction that ends a hold compares anyway.
+        if server.is_held() {
+            return Ok(());
+        }
+        let is_due = {
+            let mut guard = follower.guard.lock();
+            std::mem::take(&mut guard.is_due) || guard.is_exposed()
+        };
+        if !is_due || !follower.must_wait() {
+            return Ok(());
+        }
+        // An announced change is compared at the end of its hold, so this need not wait for a source.
+        let schemas = Schemas::read(follower.state.lock().sources.clone());
+        let restricted = Box::pin(self.migrate(follower, server, &schemas, &Stage::Access));
+        restricted.await.inspect_err(|_| follower.guard.lock().is_due = true)?;
+        follower.check_exposure()
+    }
+}

@@ -1,0 +1,299 @@
+//! Changes a table's key among its rows.
+//!
+//! A run keeps only the last write of each key, and a key's index may reject the rows of another. So the
+//! transaction first applies the writes with each earlier key, in turn, and drops each key that the source has
+//! given up. The writes with the new key follow with those of all other tables.
+
+use super::{Follower, Span};
+use crate::error::{ReplicaError, is_refusal};
+use crate::limits::{HELD_GROUP_DECISIONS, REPLICA_RUN_BYTES};
+use crate::rows::changes::Changes;
+use crate::rows::coalesce::KeyWriters;
+use crate::rows::selection::{Selection, Versions, version_of};
+use crate::sessions::all_servers::Sessions;
+use crate::state::{PostgresReplica, discard_skipped};
+use crate::statements::change::PutMode;
+use crate::tables::info::StreamKey;
+use crate::tables::names::quoted;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use untorn_api::tablet::{Decided, TabletError};
+use untorn_core::coordinator::Step;
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{LogPosition, TableId, TableSchema, TransactionId};
+use untorn_pg_client::quote;
+use untorn_schema::Stage;
+use untorn_store::engine::{Cursor, StagedWrites};
+use untorn_store::store::Store;
+
+/// A table whose key changes.
+struct Rekeyed {
+    name: String,
+    /// The entry of its last change.
+    position: LogPosition,
+    /// Its keys in the order of their use, each with the versions that are written. The last is the new one.
+    keys: Vec<(Vec<String>, Versions)>,
+}
+
+impl Rekeyed {
+    /// Inserts the keys before the new one, given the versions of the table's writes in their order.
+    fn add_earlier_keys(
+        &mut self,
+        table: TableId,
+        written: &[Option<u32>],
+        schemas: &[TableSchema],
+    ) -> Result<(), &'static str> {
+        let mut keys = Vec::new();
+        for version in written {
+            let schema = schemas
+                .iter()
+                .find(|schema| schema.table == table && Some(schema.version) == *version);
+            let key = StreamKey::of(schema.ok_or("it was truncated while its key changed")?);
+            keys.push((key.columns, Versions::from([(table, key.version)])));
+        }
+        keys.append(&mut self.keys);
+        for (columns, versions) in keys {
+            match self.keys.iter().position(|(known, _)| *known == columns) {
+                None => self.keys.push((columns, versions)),
+                Some(index) if index + 1 == self.keys.len() => self.keys[index].1.extend(versions),
+                Some(_) => return Err("its key changed back and forth"),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Follower {
+    /// Lets migrations drop the indexes of a table's other keys.
+    fn use_only_keys<'a>(&self, table: &str, keys: impl Iterator<Item = &'a Vec<String>>) {
+        let state = &mut *self.state.lock();
+        let keys = keys
+            .filter(|key| !key.is_empty())
+            .map(|key| key.iter().map(|name| quote(name)).collect());
+        Arc::make_mut(&mut state.published).entry(quoted(table)).or_default().keys = keys.collect();
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    fn rekeyed_tables(&self, (from, to): Span) -> BTreeMap<TableId, Rekeyed> {
+        let mut tables = BTreeMap::new();
+        for (position, alteration) in self.staging.alterations(from, to) {
+            let known = tables.get(&alteration.table).map(|known: &Rekeyed| known.position);
+            let changed_at =
+                alteration.steps.contains(&Step::ChangeKey).then_some(position).or(known);
+            if let Some((position, key)) = changed_at.zip(alteration.bindings.key) {
+                let keys = vec![(key.columns, Versions::new())];
+                tables.insert(
+                    alteration.table,
+                    Rekeyed { name: alteration.bindings.name, position, keys },
+                );
+            }
+        }
+
+        tables
+    }
+
+    /// Asks for another copy of the tables whose key changes after a copy within the same span. Their writes
+    /// cannot be applied ahead of that.
+    pub(super) fn check_changed_keys(&self, span: Span) {
+        let tables = self.rekeyed_tables(span);
+        if tables.is_empty() {
+            return;
+        }
+        let replaced = self.replaced_tables(span);
+        let key_copies = self.key_copies(span.0);
+        for (table, Rekeyed { name, position, .. }) in tables {
+            let has_key_copy = key_copies.iter().any(|(of, _, at)| *of == table && *at <= span.1);
+            if (replaced.contains(&table) || has_key_copy)
+                && !self.replaced_tables((position, span.1)).contains(&table)
+            {
+                self.copy_instead((table, position), &name, "its key changed right after its copy");
+            }
+        }
+    }
+
+    /// Takes the [`Step::ChangeKey`]s within a span, in the open transaction. Later runs omit the
+    /// writes that this has applied, until the selection is reset.
+    pub(crate) async fn change_keys(
+        &self,
+        session: &mut Sessions,
+        span: Span,
+        to_skip: &BTreeSet<TransactionId>,
+    ) -> Result<(), ReplicaError> {
+        let mut tables = self.rekeyed_tables(span);
+        let Some(follower) = &self.follower else { return Ok(()) };
+        if tables.is_empty() {
+            return Ok(());
+        }
+        let schemas = self.staging.known_schemas().await?;
+        // A table that is then copied has its earlier writes hidden. One that is dropped needs none either.
+        let switches = self.staging.switches().into_iter();
+        let copied: BTreeSet<TableId> = switches
+            .filter(|(.., switch)| {
+                switch.base.is_some() && span.0 < switch.position && switch.position <= span.1
+            })
+            .map(|(table, ..)| table)
+            .collect();
+        let replaced = self.replaced_tables(span);
+        let unneeded = schemas.iter().filter(|schema| {
+            tables.contains_key(&schema.table) && replaced.contains(&schema.table)
+        });
+        let gone = unneeded.filter(|schema| !copied.contains(&schema.table));
+        let mut done: Versions = gone.map(|schema| (schema.table, schema.version)).collect();
+        tables.retain(|table, _| !replaced.contains(table));
+        for (table, written) in
+            self.written_versions(span, tables.keys().copied().collect()).await?
+        {
+            let Some(rekeyed) = tables.get_mut(&table) else { continue };
+            if let Err(cause) = rekeyed.add_earlier_keys(table, &written, &schemas) {
+                self.copy_instead((table, rekeyed.position), &rekeyed.name, cause);
+                return Err(refusal(session, &rekeyed.name, cause));
+            }
+        }
+
+        loop {
+            for Rekeyed { name, keys, .. } in tables.values() {
+                follower.use_only_keys(name, keys.iter().map(|(columns, _)| columns));
+            }
+            let sources = follower.schemas_for(&[]).await;
+            follower.migrate(session.first(), &sources, &Stage::Rejected).await?;
+            if tables.values().all(|rekeyed| rekeyed.keys.len() == 1) {
+                break;
+            }
+            // One pass over the held writes serves the earliest key of every table.
+            let changing = tables.values_mut().filter(|rekeyed| rekeyed.keys.len() > 1);
+            let earliest: Vec<_> =
+                changing.map(|rekeyed| (&rekeyed.name, rekeyed.keys.remove(0).1)).collect();
+            let selected: Versions =
+                earliest.iter().flat_map(|(_, versions)| versions).copied().collect();
+            done.extend(&selected);
+            self.select(Selection::Only(selected));
+            for (name, versions) in earliest {
+                self.create_key(session, &versions)
+                    .await
+                    .map_err(|error| blame(session, name, error))?;
+            }
+            self.apply_selected(session, span, to_skip).await?;
+        }
+        self.select(Selection::Except(done));
+        for (_, versions) in tables.values().flat_map(|rekeyed| &rekeyed.keys) {
+            self.create_key(session, versions).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the index for the key of these versions. A delete would not, because runs ignore its version.
+    async fn create_key(
+        &self,
+        session: &mut Sessions,
+        versions: &Versions,
+    ) -> Result<(), ReplicaError> {
+        self.look_up_tables(session, versions.first().copied().as_slice(), self.options.missing)
+            .await
+    }
+
+    fn select(&self, selection: Selection) {
+        *self.selection.lock() = Arc::new(selection);
+        self.clear_table_cache();
+    }
+
+    /// Returns the versions with which these tables are written, in order and without repetitions in a row.
+    async fn written_versions(
+        &self,
+        (mut from, to): Span,
+        tables: BTreeSet<TableId>,
+    ) -> Result<BTreeMap<TableId, Vec<Option<u32>>>, TabletError> {
+        let mut written: BTreeMap<_, Vec<_>> =
+            tables.into_iter().map(|table| (table, Vec::new())).collect();
+        while let Some(work) = self.next_held(&mut from, to).await? {
+            let mut at = Cursor::default();
+            while at.decision < work.len() {
+                let collect = move |staged: &mut [StagedWrites<'_>]| {
+                    for write in staged.iter().flat_map(|item| &item.writes) {
+                        if let Some(versions) = written.get_mut(&write.table)
+                            && versions.last() != Some(&version_of(write))
+                        {
+                            versions.push(version_of(write));
+                        }
+                    }
+                    Ok(written)
+                };
+                (written, at) = self
+                    .staging
+                    .read_versioned(Arc::clone(&work), at, work.len(), REPLICA_RUN_BYTES, collect)
+                    .await?;
+            }
+        }
+        Ok(written)
+    }
+
+    async fn apply_selected(
+        &self,
+        session: &mut Sessions,
+        (mut from, to): Span,
+        to_skip: &BTreeSet<TransactionId>,
+    ) -> Result<(), ReplicaError> {
+        while let Some(mut work) = self.next_held(&mut from, to).await? {
+            discard_skipped(to_skip, Arc::make_mut(&mut work));
+            let mut at = Cursor::default();
+            while at.decision < work.len() {
+                let run = self
+                    .prepare_run(session, &work, at, work.len(), KeyWriters::default(), None)
+                    .await?;
+                for (name, changes) in by_table(run.changes) {
+                    // Unique values may have moved between rows, and these runs have no second attempt.
+                    let applied = session.apply_changes(changes, PutMode::Replace).await;
+                    applied.map_err(|error| blame(session, &name, error.into()))?;
+                }
+                at = run.next;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the next held decisions up to a position, and advances `from` past them.
+    pub(crate) async fn next_held(
+        &self,
+        from: &mut LogPosition,
+        to: LogPosition,
+    ) -> Result<Option<Arc<[Decided]>>, TabletError> {
+        if *from >= to {
+            return Ok(None);
+        }
+        let work = self.staging.held_decisions(*from, to, HELD_GROUP_DECISIONS).await?;
+        *from = work.last().map_or(to, |last| last.position);
+        Ok(Some(work.into()))
+    }
+}
+
+/// Splits a run by its tables' names, so that a rejection can be attributed.
+fn by_table(changes: Changes) -> BTreeMap<String, Changes> {
+    let mut tables: BTreeMap<String, Changes> = BTreeMap::new();
+    for table in changes.tables {
+        tables.entry(table.info.schema.name.clone()).or_default().tables.push(table);
+    }
+    for row in changes.row_by_row {
+        tables.entry(row.info.schema.name.clone()).or_default().row_by_row.push(row);
+    }
+    tables
+}
+
+/// Turns the server's rejection into a [`refusal`].
+fn blame(session: &Sessions, table: &str, error: ReplicaError) -> ReplicaError {
+    match error {
+        ReplicaError::Server(error) if is_refusal(&error.failure) => {
+            refusal(session, table, &error.failure.message)
+        }
+        error => error,
+    }
+}
+
+/// Returns an error after which the table's schema is adapted, or the table is copied.
+fn refusal(session: &Sessions, table: &str, cause: &str) -> ReplicaError {
+    let message = format!("could not change the key of table {table}: {cause}");
+    TabletError::Refused(
+        Problem::new(Kind::TableDefinition, message).with_table(table).at(session.label()),
+    )
+    .into()
+}

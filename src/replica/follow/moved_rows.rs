@@ -1,0 +1,58 @@
+//! Says whether rows must wait for their definitions, because those [move rows](untorn_schema::moved_rows) too.
+//!
+//! That helps only if the event triggers hold readers before the transaction. Otherwise its rows are
+//! visible before a reading shows the change.
+
+use super::{Follower, Schemas};
+use crate::sessions::session::ReplicaSession;
+use untorn_core::problem::Problem;
+use untorn_pg_client::{Failure, Sql};
+use untorn_schema::{Catalog, Extent, MovedRows, moved_rows};
+
+impl Follower {
+    async fn moved_rows(
+        &self,
+        sql: &mut Sql,
+        replica: &Catalog,
+        Schemas { catalogs, names, .. }: &Schemas,
+    ) -> Result<MovedRows, Failure> {
+        let (sources, baseline) = self.state.lock().inputs(catalogs);
+        let extent = names.as_ref().map_or(Extent::Changed(baseline.as_deref()), Extent::Named);
+        moved_rows(sql, replica, (&sources, extent)).await
+    }
+
+    /// Whether waiting for a migration can keep a transaction whole.
+    fn may_wait_for_migration(&self) -> bool {
+        let is_refused = self.state.lock().is_refused;
+        !is_refused && !self.notes.lock().relies_on_polling()
+    }
+
+    /// Whether the open transaction must not commit without its migration to these schemas.
+    pub(super) async fn alters_rows(
+        &self,
+        session: &mut ReplicaSession,
+        schemas: &Schemas,
+    ) -> Result<bool, Failure> {
+        if !self.may_wait_for_migration() {
+            return Ok(false);
+        }
+        let replica = self.describer().describe(&mut session.sql).await?;
+        Ok(self.moved_rows(&mut session.sql, &replica, schemas).await?.alters_table)
+    }
+
+    /// Whether a hold must not end without a migration. It asks no source, because one may be the cause.
+    pub(super) async fn has_moved_rows(&self) -> Result<bool, Problem> {
+        if !self.may_wait_for_migration() {
+            return Ok(false);
+        }
+        let latest = self.notes.lock().latest();
+        let schemas = Schemas::read(latest.unwrap_or_else(|| self.state.lock().sources.clone()));
+        let replica = self.read_replica().await?;
+        let compare = async {
+            let mut sql = self.target.sql().await?;
+            self.moved_rows(&mut sql, &replica, &schemas).await
+        };
+        let moved = compare.await.map_err(|failure| self.problem(&failure))?;
+        Ok(moved.drops_table || moved.alters_table)
+    }
+}

@@ -1,0 +1,109 @@
+//! Reads the catalogs of the sources and of the replica.
+
+use super::Follower;
+use crate::limits::SCHEMA_READ_TIMEOUT;
+use futures::future::join_all;
+use std::sync::Arc;
+use untorn_core::problem::{Kind, Problem};
+use untorn_pg_client::Failure;
+use untorn_schema::{Catalog, Watch, has_reliable_notes};
+
+impl Follower {
+    /// Returns the version of the sources' schemas. After an error, the others are still updated.
+    pub(super) async fn read_sources(&self) -> Result<u64, Problem> {
+        let version = self.read_catalogs().await;
+        // A new policy or privilege may rely on a new membership.
+        let followed = self.follow_roles().await;
+        version.and_then(|version| followed.map(|()| version))
+    }
+
+    /// Whether no row that has arrived is newer than this version. Rows may be waiting, so the sources are asked
+    /// only if their notes cannot tell.
+    pub(super) async fn is_unchanged(&self, version: u64) -> Result<bool, Problem> {
+        let are_read = self.notes.lock().are_read();
+        match are_read {
+            Some(are_read) => Ok(are_read && self.state.lock().version == version),
+            None => Ok(self.read_sources().await? == version),
+        }
+    }
+
+    pub(super) async fn read_catalogs(&self) -> Result<u64, Problem> {
+        let mut watches = self.sources.lock().await;
+        let restarts = self.notes.lock().restarts;
+        let results = join_all(
+            watches.iter_mut().map(|watch| tokio::time::timeout(SCHEMA_READ_TIMEOUT, watch.read())),
+        )
+        .await;
+        for (watch, result) in watches.iter().zip(&results) {
+            let mut notes = self.notes.lock();
+            // A stream that was opened meanwhile may have passed a transaction that this has not seen.
+            let is_early = notes.restarts != restarts;
+            if let (Ok(Ok(_)), Some(reading)) = (result, watch.reading())
+                && let Some(timeline) = notes.timeline(watch.target.name())
+            {
+                if is_early {
+                    timeline.add_early_reading(reading);
+                } else {
+                    timeline.add_reading(reading);
+                }
+            }
+        }
+        let mut state = self.state.lock();
+        state.role_readings.sources = watches.iter().map(Watch::roles).collect();
+        let mut error = None;
+        for (Watch { target, .. }, result) in watches.iter().zip(results) {
+            match result.unwrap_or_else(|_| Err(Failure::connection("timed out"))) {
+                Ok(schema) => {
+                    let before =
+                        state.sources.insert(target.name().to_owned(), Arc::clone(&schema));
+                    state.version +=
+                        u64::from(before.is_none_or(|before| !Arc::ptr_eq(&before, &schema)));
+                }
+                Err(Failure { message, .. }) => {
+                    error = Some(target.label().problem(
+                        Kind::SourceError,
+                        format!("could not read the schema: {message}"),
+                    ))
+                }
+            }
+        }
+        error.map_or(Ok(state.version), Err)
+    }
+
+    /// Returns why the notes of a stream that has just been opened must not continue its known schema.
+    /// They would arrive before the first reading of the catalog.
+    pub(super) async fn reason_to_distrust(&self, server: &str) -> Option<String> {
+        let source = self.source_targets.iter().find(|source| source.name() == server)?;
+        if !self.notes.lock().timeline(server)?.is_known() {
+            return None;
+        }
+        let result = tokio::time::timeout(SCHEMA_READ_TIMEOUT, has_reliable_notes(source)).await;
+        match result.unwrap_or_else(|_| Err(Failure::connection("timed out"))) {
+            Ok(true) => None,
+            Ok(false) => {
+                Some("the event triggers are off, or another role can read their key".into())
+            }
+            Err(failure) => {
+                Some(format!("could not check the event triggers: {}", failure.message))
+            }
+        }
+    }
+
+    pub(super) async fn read_replica(&self) -> Result<Arc<Catalog>, Problem> {
+        let mut watch = self.replica.lock().await;
+        let before = Arc::clone(watch.describer().catalog());
+        let catalog = watch.read().await;
+        self.state.lock().role_readings.replica = watch.roles();
+        let catalog = catalog.map_err(|failure| self.problem(&failure))?;
+        // Only this session reads in one snapshot, so its description replaces the migrations' own.
+        if !Arc::ptr_eq(&before, &catalog) {
+            self.state.lock().describer = Some(watch.describer().clone());
+        }
+        Ok(catalog)
+    }
+
+    /// Whether the last reading of any source has an object with this quoted name.
+    pub(crate) fn is_at_any_source(&self, name: &str) -> bool {
+        self.state.lock().sources.values().any(|catalog| catalog.has_named(name))
+    }
+}

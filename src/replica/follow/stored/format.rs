@@ -1,0 +1,81 @@
+//! The records in which the notes are stored. Each is a checksum followed by JSON.
+
+use super::versions::Extent;
+use crate::follow::notes::{Names, Pending};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use std::collections::BTreeMap;
+use untorn_core::coordinator::SourcePositions;
+use untorn_core::record::{Epoch, LogPosition};
+use untorn_schema::roles::RoleState;
+use untorn_schema::{Past, describe_query};
+
+/// Increase it when a record changes, or the meaning of an object that `describe.sql` returns. Records
+/// of another format are discarded.
+const FORMAT: u32 = 1;
+const CHECKSUM_BYTES: usize = 8;
+
+/// The server name of the records that belong to all servers.
+pub(super) const ALL: &str = "";
+
+/// The first part of a header, which every version can read.
+#[derive(PartialEq, Serialize, Deserialize)]
+pub(super) struct Format {
+    format: String,
+}
+
+impl Format {
+    pub(super) fn current() -> Self {
+        Self { format: format!("{FORMAT} {}", describe_query().format()) }
+    }
+}
+
+/// It changes with every other record. Catalogs and publications are referred to by their versions.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Header {
+    #[serde(flatten)]
+    pub(super) format: Format,
+    /// The last owner of the staging store that has kept these records.
+    pub(super) owner: Epoch,
+    /// Definitions cannot be applied without knowing which roles have other names at the replica.
+    pub(super) roles: Option<RoleState>,
+    pub(super) servers: BTreeMap<String, StoredServer>,
+    pub(super) names: Names,
+    pub(super) published: Option<u64>,
+    pub(super) published_tables: Extent,
+    pub(super) due_count: usize,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct StoredServer {
+    pub(super) past: Past<u64>,
+    pub(super) pending: Pending,
+    pub(super) units: Extent,
+}
+
+/// See [`crate::follow::notes::Noted`].
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredDue {
+    pub(super) position: LogPosition,
+    pub(super) until: Option<LogPosition>,
+    pub(super) catalogs: BTreeMap<String, u64>,
+    pub(super) reached: SourcePositions,
+    pub(super) names: Names,
+    pub(super) published: u64,
+}
+
+pub(super) fn encode(record: &impl Serialize) -> Vec<u8> {
+    // None of these types can fail, and an empty record would count as damaged.
+    let json = serde_json::to_vec(record).unwrap_or_default();
+    [&Sha256::digest(&json)[..CHECKSUM_BYTES], &json].concat()
+}
+
+/// Returns `None` if the record is damaged.
+pub(super) fn decode<T: DeserializeOwned>(record: &[u8]) -> Option<T> {
+    let (checksum, json) = record.split_at_checked(CHECKSUM_BYTES)?;
+    if *checksum != Sha256::digest(json)[..CHECKSUM_BYTES] {
+        return None;
+    }
+    serde_json::from_slice(json).ok()
+}

@@ -1,0 +1,140 @@
+//! Restores the notes of the previous process, unless there is any doubt about them.
+
+use super::format::{ALL, Format, Header, StoredDue, decode};
+use super::versions::Versions;
+use super::{Contents, HEADER_ID};
+use crate::follow::notes::{Noted, Notes};
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use untorn_api::tablet::schema::RecordKind;
+use untorn_api::tablet::{TabletError, TabletLeader};
+use untorn_core::record::Epoch;
+use untorn_schema::Catalog;
+use untorn_schema::roles::RoleState;
+use untorn_store::engine::{Engine, RecordChanges};
+use untorn_store::store::Store;
+
+const DAMAGED: &str = "a record is damaged or missing";
+
+type RecordMap = BTreeMap<u64, Bytes>;
+
+pub(super) struct Records {
+    /// The last owner of the staging store, unless that is new.
+    pub(super) owner: Option<Epoch>,
+    header: RecordMap,
+    due: RecordMap,
+    published_tables: RecordMap,
+    /// For each server that is followed.
+    units: BTreeMap<String, RecordMap>,
+}
+
+pub(super) struct Restored {
+    pub(super) contents: Contents,
+    pub(super) notes: Notes,
+    pub(super) roles: RoleState,
+}
+
+impl Records {
+    pub(super) async fn read<S: Store>(
+        staging: &Engine<S>,
+        servers: &[String],
+    ) -> Result<Self, TabletError> {
+        let mut units = BTreeMap::new();
+        for server in servers {
+            units.insert(server.clone(), staging.load_records(server, RecordKind::Unit).await?);
+        }
+        Ok(Self {
+            owner: staging.binding().await?.map(|binding| binding.owner),
+            header: staging.load_records(ALL, RecordKind::Header).await?,
+            due: staging.load_records(ALL, RecordKind::DueSchemas).await?,
+            published_tables: staging.load_records(ALL, RecordKind::PublishedTable).await?,
+            units,
+        })
+    }
+
+    pub(super) fn deletions(&self) -> RecordChanges {
+        let shared = [
+            (ALL, RecordKind::Header, &self.header),
+            (ALL, RecordKind::DueSchemas, &self.due),
+            (ALL, RecordKind::PublishedTable, &self.published_tables),
+        ];
+        let units = self.units.iter().map(|(name, units)| (name.as_str(), RecordKind::Unit, units));
+        let mut changes = RecordChanges::default();
+        for (server, kind, records) in units.chain(shared) {
+            records.keys().for_each(|id| changes.set(server, kind, *id, None));
+        }
+        changes
+    }
+
+    /// `writer` is untorn's role at the replica. The error says why nothing can be restored.
+    pub(super) fn restore(&self, writer: &str) -> Result<Restored, &'static str> {
+        let record = self.header.get(&HEADER_ID).ok_or("the previous process has stored none")?;
+        if decode::<Format>(record).ok_or(DAMAGED)? != Format::current() {
+            return Err("another version of untorn has stored them");
+        }
+        let mut header: Header = decode(record).ok_or(DAMAGED)?;
+        if self.owner > Some(header.owner) {
+            return Err("another process has read the streams since they were stored");
+        }
+        let roles = header.roles.take().filter(|roles| roles.is_for(writer));
+        let roles = roles.ok_or("the roles had not been compared for this user of the replica")?;
+        let (mut contents, notes) = self.decode(header).ok_or(DAMAGED)?;
+        contents.header = record.to_vec();
+        Ok(Restored { contents, notes, roles })
+    }
+
+    fn decode(&self, mut header: Header) -> Option<(Contents, Notes)> {
+        if self.due.len() != header.due_count {
+            return None;
+        }
+        let mut contents = Contents::default();
+        let mut notes = Notes::new(self.units.keys().cloned());
+        let mut due = BTreeMap::new();
+        for (number, record) in &self.due {
+            let stored: StoredDue = decode(record)?;
+            contents.due.insert(*number, stored.until);
+            notes.last_number = *number;
+            // A removed server's catalogs are gone, and an added one's objects would be dropped.
+            if stored.catalogs.keys().eq(self.units.keys()) {
+                due.insert(*number, stored);
+            }
+        }
+        if header.servers.keys().eq(self.units.keys()) {
+            notes.names = header.names;
+        }
+
+        let mut catalogs = BTreeMap::new();
+        for (name, records) in &self.units {
+            let stored = header.servers.remove(name).unwrap_or_default();
+            let of_due = due.values().filter_map(|due| due.catalogs.get(name));
+            let wanted = stored.past.catalogs().chain(of_due).copied().collect();
+            let (versions, loaded) =
+                Versions::<Catalog>::load(name, records, stored.units, wanted)?;
+            let server = notes.servers.get_mut(name)?;
+            server.timeline.restore(stored.past.map(|version| loaded.get(version).cloned()));
+            server.pending = stored.pending;
+            contents.catalogs.insert(name.clone(), versions);
+            catalogs.insert(name.clone(), loaded);
+        }
+
+        let wanted: BTreeSet<u64> =
+            due.values().map(|due| due.published).chain(header.published).collect();
+        let (versions, publications) =
+            Versions::load(ALL, &self.published_tables, header.published_tables, wanted)?;
+        contents.published = versions;
+        notes.published = header.published.and_then(|version| publications.get(&version).cloned());
+
+        let catalog = |(name, version): (String, u64)| {
+            let catalog = catalogs.get(&name)?.get(&version).cloned()?;
+            Some((name, catalog))
+        };
+        for (number, StoredDue { position, until, catalogs, reached, names, published }) in due {
+            let catalogs = catalogs.into_iter().map(catalog).collect::<Option<_>>()?;
+            let published = publications.get(&published).cloned()?;
+            notes
+                .due
+                .insert(number, Noted { position, until, catalogs, reached, names, published });
+        }
+        Some((contents, notes))
+    }
+}

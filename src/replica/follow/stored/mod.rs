@@ -1,0 +1,204 @@
+//! Keeps the [`Notes`] in the staging store, so that a source's definitions are as durable as its rows.
+//!
+//! Each save is one atomic batch with what has changed since the last, and none if nothing has. The
+//! records are valid only if every owner of the store since has kept them. An outdated copy of the
+//! store is rejected as a whole, because a schema change advances its stream's watermark like a row.
+
+mod format;
+mod load;
+#[cfg(test)]
+mod tests;
+mod versions;
+
+use super::Follower;
+use super::notes::{Noted, Notes, Server};
+use crate::state::PostgresReplica;
+use format::{ALL, Format, Header, StoredDue, StoredServer, encode};
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use load::{Records, Restored};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tracing::info;
+use untorn_api::tablet::TabletError;
+use untorn_api::tablet::schema::RecordKind;
+use untorn_core::record::{Epoch, LogPosition};
+use untorn_schema::roles::RoleState;
+use untorn_schema::{Catalog, Published};
+use untorn_store::engine::{Engine, RecordChanges};
+use untorn_store::store::Store;
+use versions::Versions;
+
+const HEADER_ID: u64 = 0;
+
+type Write = BoxFuture<'static, Result<(), TabletError>>;
+
+pub(super) struct Stored {
+    contents: Contents,
+    owner: Epoch,
+    write: Box<dyn Fn(RecordChanges) -> Write + Send>,
+    /// All writes so far, in order. If a caller is canceled, the next one completes them.
+    written: Shared<Write>,
+}
+
+/// What the store contains.
+struct Contents {
+    header: Vec<u8>,
+    catalogs: BTreeMap<String, Versions<Catalog>>,
+    published: Versions<Published>,
+    /// The only part of each of the due schemas that can change.
+    due: BTreeMap<u64, Option<LogPosition>>,
+}
+
+impl Default for Contents {
+    fn default() -> Self {
+        let published = Versions::new(ALL);
+        Self { header: Vec::new(), catalogs: BTreeMap::new(), published, due: BTreeMap::new() }
+    }
+}
+
+impl Contents {
+    fn catalogs_of(&mut self, server: &str) -> &mut Versions<Catalog> {
+        self.catalogs.entry(server.to_owned()).or_insert_with(|| Versions::new(server))
+    }
+
+    /// Returns the changes that store these notes, and counts them as made.
+    fn update(&mut self, notes: &Notes, owner: Epoch, roles: Option<RoleState>) -> RecordChanges {
+        let mut changes = RecordChanges::default();
+        for (number, _) in self.due.extract_if(.., |number, _| !notes.due.contains_key(number)) {
+            changes.set(ALL, RecordKind::DueSchemas, number, None);
+        }
+        for (number, noted) in &notes.due {
+            self.add_due(*number, noted, &mut changes);
+        }
+        let mut servers = BTreeMap::new();
+        for (name, Server { timeline, pending }) in &notes.servers {
+            let versions = self.catalogs_of(name);
+            let past = timeline.past().map(|catalog| Some(versions.add(catalog, &mut changes)));
+            let units = versions.finish(&mut changes);
+            servers.insert(name.clone(), StoredServer { past, pending: *pending, units });
+        }
+        let published = notes.published.as_ref().map(|map| self.published.add(map, &mut changes));
+        let header = encode(&Header {
+            format: Format::current(),
+            owner,
+            roles,
+            servers,
+            names: notes.names.clone(),
+            published,
+            published_tables: self.published.finish(&mut changes),
+            due_count: self.due.len(),
+        });
+        if header != self.header {
+            changes.set(ALL, RecordKind::Header, HEADER_ID, Some(header.clone()));
+            self.header = header;
+        }
+        changes
+    }
+
+    fn add_due(&mut self, number: u64, noted: &Noted, changes: &mut RecordChanges) {
+        let mut catalogs = BTreeMap::new();
+        for (server, catalog) in &noted.catalogs {
+            catalogs.insert(server.clone(), self.catalogs_of(server).add(catalog, changes));
+        }
+        let published = self.published.add(&noted.published, changes);
+        if self.due.insert(number, noted.until) != Some(noted.until) {
+            let stored = StoredDue {
+                position: noted.position,
+                until: noted.until,
+                catalogs,
+                reached: noted.reached.clone(),
+                names: noted.names.clone(),
+                published,
+            };
+            changes.set(ALL, RecordKind::DueSchemas, number, Some(encode(&stored)));
+        }
+    }
+}
+
+impl Follower {
+    fn server_names(&self) -> Vec<String> {
+        self.source_targets.iter().map(|source| source.name().to_owned()).collect()
+    }
+
+    /// Makes the notes durable. It may be canceled and repeated.
+    pub(super) async fn save_notes(&self) -> Result<(), TabletError> {
+        let Some(stored) = self.stored.get() else { return Ok(()) };
+        let written = {
+            let Stored { contents, owner, write, written } = &mut *stored.lock();
+            let roles = {
+                let state = self.state.lock();
+                state.has_roles.then(|| RoleState::clone(&state.roles))
+            };
+            let changes = contents.update(&self.notes.lock(), *owner, roles);
+            if !changes.is_empty() {
+                let earlier = written.clone();
+                let next = write(changes);
+                *written = async move {
+                    earlier.await?;
+                    next.await
+                }
+                .boxed()
+                .shared();
+            }
+            written.clone()
+        };
+        written.await
+    }
+
+    async fn load_notes<S: Store>(
+        &self,
+        staging: &Engine<S>,
+        owner: Epoch,
+    ) -> Result<Mutex<Stored>, TabletError> {
+        let records = Records::read(staging, &self.server_names()).await?;
+        let contents = match records.restore(self.target.user()) {
+            Ok(Restored { contents, notes, roles }) => {
+                self.notes.lock().restore(notes);
+                let mut state = self.state.lock();
+                if !std::mem::replace(&mut state.has_roles, true) {
+                    state.roles = Arc::new(roles);
+                }
+                contents
+            }
+            Err(cause) => {
+                if records.owner.is_some() {
+                    info!(parent: None, cause, "starting without stored definitions");
+                }
+                staging.save_records(records.deletions()).await?;
+                Contents::default()
+            }
+        };
+        let staging = staging.clone();
+        let write = Box::new(move |changes| {
+            let staging = staging.clone();
+            async move { staging.save_records(changes).await }.boxed()
+        });
+        let written = futures::future::ok(()).boxed().shared();
+        Ok(Mutex::new(Stored { contents, owner, write, written }))
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Loads the notes, and records who keeps them. Call it before the staging store learns of that owner.
+    pub(crate) async fn take_over_notes(&self, owner: Epoch) -> Result<(), TabletError> {
+        let Some(follower) = &self.follower else { return Ok(()) };
+        let load = || follower.load_notes(&self.staging, owner);
+        {
+            let mut stored = follower.stored.get_or_try_init(load).await?.lock();
+            stored.owner = stored.owner.max(owner);
+        }
+        follower.save_notes().await
+    }
+
+    /// Deletes the records of the servers whose schemas are not followed.
+    pub(crate) async fn drop_unused_records(&self) -> Result<(), TabletError> {
+        let mut servers = BTreeSet::new();
+        if let Some(follower) = &self.follower {
+            servers.extend(follower.server_names());
+            servers.insert(ALL.to_owned());
+        }
+        self.staging.retain_records(servers).await
+    }
+}

@@ -1,0 +1,170 @@
+//! Stores several versions of a large map, at a cost that is proportional to their differences.
+//!
+//! Each record sets or removes one entry. Version `n` is the result of the records with IDs below `n`. A
+//! record is deleted once a later one replaces it in every version that is still needed.
+
+use super::format::{decode, encode};
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use untorn_api::tablet::schema::RecordKind;
+use untorn_schema::{Catalog, Published, PublishedTable, StoredUnit};
+use untorn_store::engine::RecordChanges;
+
+pub(super) trait Map: Clone + Default {
+    const KIND: RecordKind;
+    type Key: Clone + Ord + Serialize + DeserializeOwned;
+    type Value: Serialize + DeserializeOwned;
+
+    fn changes_since(&self, old: &Self) -> Vec<(Self::Key, Option<Self::Value>)>;
+
+    fn set(&mut self, key: Self::Key, value: Option<Self::Value>);
+}
+
+impl Map for Catalog {
+    const KIND: RecordKind = RecordKind::Unit;
+    type Key = u32;
+    type Value = StoredUnit;
+
+    fn changes_since(&self, old: &Self) -> Vec<(u32, Option<StoredUnit>)> {
+        Catalog::changes_since(self, old)
+    }
+
+    fn set(&mut self, oid: u32, unit: Option<StoredUnit>) {
+        Catalog::set(self, oid, unit);
+    }
+}
+
+impl Map for Published {
+    const KIND: RecordKind = RecordKind::PublishedTable;
+    type Key = String;
+    type Value = PublishedTable;
+
+    fn changes_since(&self, old: &Self) -> Vec<(String, Option<PublishedTable>)> {
+        let changed = self.iter().filter(|(name, table)| old.get(*name) != Some(table));
+        let changed = changed.map(|(name, table)| (name.clone(), Some(table.clone())));
+        let removed = old.keys().filter(|name| !self.contains_key(*name));
+        changed.chain(removed.map(|name| (name.clone(), None))).collect()
+    }
+
+    fn set(&mut self, name: String, table: Option<PublishedTable>) {
+        match table {
+            Some(table) => self.insert(name, table),
+            None => self.remove(&name),
+        };
+    }
+}
+
+/// Which records there are.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Extent {
+    count: usize,
+    next_id: u64,
+}
+
+/// Maps with their versions, by address. A map cannot change while it is shared.
+type Shared<T> = BTreeMap<usize, (Arc<T>, u64)>;
+
+/// Maps by version.
+pub(super) type Loaded<T> = BTreeMap<u64, Arc<T>>;
+
+pub(super) struct Versions<T: Map> {
+    server: String,
+    newest: Arc<T>,
+    next_id: u64,
+    /// The record of each entry of the newest version.
+    live: BTreeMap<T::Key, u64>,
+    /// The other records, each with the first version that does not need it. Oldest first.
+    replaced: VecDeque<(u64, u64)>,
+    /// The maps that were needed at the last [`Self::finish`], and those since.
+    stored: Shared<T>,
+    needed: Shared<T>,
+}
+
+impl<T: Map> Versions<T> {
+    pub(super) fn new(server: &str) -> Self {
+        Self {
+            server: server.to_owned(),
+            newest: Arc::default(),
+            next_id: 0,
+            live: BTreeMap::new(),
+            replaced: VecDeque::new(),
+            stored: Shared::new(),
+            needed: Shared::new(),
+        }
+    }
+
+    /// Also returns the wanted versions. Returns `None` if a record is damaged or missing.
+    pub(super) fn load(
+        server: &str,
+        records: &BTreeMap<u64, Bytes>,
+        extent: Extent,
+        mut wanted: BTreeSet<u64>,
+    ) -> Option<(Self, Loaded<T>)> {
+        let mut versions = Self::new(server);
+        let mut loaded = Loaded::new();
+        wanted.insert(extent.next_id);
+        for version in wanted {
+            for (id, record) in records.range(versions.next_id..version) {
+                let (key, value): (T::Key, Option<T::Value>) = decode(record)?;
+                versions.track(*id, &key, value.is_some());
+                Arc::make_mut(&mut versions.newest).set(key, value);
+            }
+            versions.next_id = version;
+            let map = Arc::clone(&versions.newest);
+            versions.stored.insert(Arc::as_ptr(&map).addr(), (Arc::clone(&map), version));
+            loaded.insert(version, map);
+        }
+        let is_complete = versions.next_id == extent.next_id
+            && records.len() == extent.count
+            && versions.count() == extent.count;
+        is_complete.then_some((versions, loaded))
+    }
+
+    /// Returns a map's version, and adds the records that it needs.
+    pub(super) fn add(&mut self, map: &Arc<T>, changes: &mut RecordChanges) -> u64 {
+        let address = Arc::as_ptr(map).addr();
+        let version = match self.needed.get(&address).or(self.stored.get(&address)) {
+            Some((_, version)) => *version,
+            None => self.write(map, changes),
+        };
+        self.needed.insert(address, (Arc::clone(map), version));
+        version
+    }
+
+    /// Deletes the records that none of the maps needs which were added since the last call.
+    pub(super) fn finish(&mut self, changes: &mut RecordChanges) -> Extent {
+        self.stored = std::mem::take(&mut self.needed);
+        let oldest =
+            self.stored.values().map(|(_, version)| *version).min().unwrap_or(self.next_id);
+        while let Some((_, id)) = self.replaced.pop_front_if(|(version, _)| *version <= oldest) {
+            changes.set(&self.server, T::KIND, id, None);
+        }
+        Extent { count: self.count(), next_id: self.next_id }
+    }
+
+    fn write(&mut self, map: &Arc<T>, changes: &mut RecordChanges) -> u64 {
+        for change in map.changes_since(&self.newest) {
+            changes.set(&self.server, T::KIND, self.next_id, Some(encode(&change)));
+            self.track(self.next_id, &change.0, change.1.is_some());
+            self.next_id += 1;
+        }
+        self.newest = Arc::clone(map);
+        self.next_id
+    }
+
+    fn track(&mut self, id: u64, key: &T::Key, has_value: bool) {
+        self.replaced.extend(self.live.remove(key).map(|old| (id + 1, old)));
+        if has_value {
+            self.live.insert(key.clone(), id);
+        } else {
+            self.replaced.push_back((id + 1, id));
+        }
+    }
+
+    fn count(&self) -> usize {
+        self.live.len() + self.replaced.len()
+    }
+}

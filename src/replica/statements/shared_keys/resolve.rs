@@ -1,0 +1,304 @@
+//! Reads the versions of some keys, applies writes to them, and stores them again.
+
+use super::is_version_of;
+use crate::error::StatementError;
+use crate::rows::changes::ColumnarRows;
+use crate::rows::coalesce::CellRef;
+use crate::rows::versions::{Action, Value, Version, Versions, Write};
+use crate::sessions::session::ReplicaSession;
+use crate::statements::change::{no_row, not_locked, too_long};
+use crate::statements::sql::{key_join, key_of, numbered, parameters};
+use crate::tables::info::{ColumnInfo, TableInfo};
+use indexmap::IndexMap;
+use std::sync::Arc;
+use tokio_postgres::Row;
+use untorn_core::record::{Column, Key, SourceTabletId};
+use untorn_pg_client::{literal, quote};
+
+/// The changes to the table's rows.
+pub(super) struct Visible {
+    pub(super) puts: Option<ColumnarRows>,
+    pub(super) deletes: Vec<Key>,
+}
+
+/// The writes to each key, by the text under which `untorn.shared_keys` has it.
+type WritesByKey = IndexMap<String, Vec<Write>>;
+
+/// The rows to insert into `untorn.shared_keys`, by column.
+#[derive(Default)]
+struct Records {
+    keys: Vec<String>,
+    ranks: Vec<i32>,
+    streams: Vec<Option<i64>>,
+    differences: Vec<Option<String>>,
+}
+
+impl Records {
+    fn add(&mut self, info: &TableInfo, key: &str, versions: &Versions) {
+        let visible = versions.visible().unwrap_or_default();
+        for (rank, Version { stream, values }) in (1..).zip(&versions.0) {
+            let columns = info.schema.columns.iter().zip(values).zip(visible);
+            let differences: serde_json::Map<_, _> = columns
+                .filter(|((_, value), visible)| value != visible)
+                .map(|((column, value), _)| (column.name.clone(), value.clone().into()))
+                .collect();
+            self.keys.push(key.to_owned());
+            self.ranks.push(rank);
+            self.streams.push(stream.map(|stream| i64::from(stream.0)));
+            self.differences.push(
+                (!differences.is_empty()).then(|| serde_json::Value::from(differences).to_string()),
+            );
+        }
+    }
+}
+
+/// Returns the expression that prints a value as a stream does. A cast to `text` does not always.
+pub(crate) fn output(value: &str) -> String {
+    format!("CASE WHEN pg_catalog.num_nulls({value}) = 0 THEN pg_catalog.concat({value}) END")
+}
+
+/// Returns the expression that prints a text as a column would, whose type may not be the source's.
+fn normalized(text: &str, ColumnInfo { type_name, .. }: &ColumnInfo) -> String {
+    format!("CASE WHEN {text} IS NOT NULL THEN pg_catalog.concat({text}::{type_name}) END")
+}
+
+fn key_in(info: &TableInfo, values: &[Value]) -> Key {
+    let texts = info.key.iter().map(|&index| values[index].as_deref().unwrap_or_default());
+    Key::from_columns(texts.map(str::as_bytes))
+}
+
+/// Returns the rows' cells in the columns of `all`. A cell that was not sent is unchanged.
+fn in_all_columns<'a>(rows: &'a ColumnarRows, all: &TableInfo) -> Vec<Vec<CellRef<'a>>> {
+    let mut widened = vec![vec![CellRef::Unchanged; all.columns.len()]; rows.origins.len()];
+    for (index, Column { name, .. }) in all.schema.columns.iter().enumerate() {
+        let mut sent = rows.column_indexes().zip(&rows.texts);
+        if let Some((_, texts)) = sent.find(|(own, _)| rows.info.schema.columns[*own].name == *name)
+        {
+            widened
+                .iter_mut()
+                .zip(texts.cells())
+                .for_each(|(row, text)| row[index] = CellRef::of(text));
+        } else if rows.info.absent.contains(name) {
+            // As in any other new row of a server that lacks this column.
+            let inserted =
+                widened.iter_mut().zip(&rows.origins).filter(|(_, origin)| origin.is_inserted);
+            inserted.for_each(|(row, _)| row[index] = CellRef::Null);
+        }
+    }
+    widened
+}
+
+impl ReplicaSession {
+    /// Applies writes to the versions of their keys, and returns what the table needs to follow.
+    pub(super) async fn resolve(
+        &mut self,
+        taken: &[(Action, ColumnarRows)],
+    ) -> Result<Visible, StatementError> {
+        if self.is_early {
+            // A version that is not visible has no row to lock.
+            return Err(not_locked("untorn.shared_keys".to_owned()));
+        }
+        let Some((_, first)) = taken.first() else {
+            return Ok(Visible { puts: None, deletes: Vec::new() });
+        };
+        let info = self.with_all_columns(&first.info, taken).await?;
+        let (writes, keys) = self.group_writes(&info, taken).await?;
+        let stored = self.read_versions(&keys).await?;
+        let mut outdated = Vec::new();
+        let mut records = Records::default();
+        let mut puts = Vec::new();
+        let mut deletes = Vec::new();
+        for ((key, writes), mut versions) in writes.into_iter().zip(stored) {
+            let was_shared = versions.0.len() > 1;
+            let before = versions.visible().map(<[Value]>::to_vec);
+            apply_in_order(&info, &key, &mut versions, writes)?;
+            if versions.0.len() > 1 {
+                records.add(&info, &key, &versions);
+                self.has_shared_new_keys |= !was_shared;
+            }
+            if was_shared {
+                outdated.push(key);
+            }
+            let old_key = before.as_ref().map(|before| key_in(&info, before));
+            let after = versions.0.pop().map(|version| version.values);
+            if old_key != after.as_ref().map(|after| key_in(&info, after)) {
+                deletes.extend(old_key);
+            }
+            if after != before {
+                puts.extend(after);
+            }
+        }
+        self.replace_records(&info, &outdated, &records).await?;
+        let rows = puts.iter().map(|values| (CellRef::of_texts(values), None));
+        let rows = ColumnarRows::from_cells(&info, rows).ok_or_else(too_long)?;
+        Ok(Visible { puts: (rows.count > 0).then_some(rows), deletes })
+    }
+
+    /// Describes the table with the columns of all servers, which differ during a migration.
+    async fn with_all_columns(
+        &mut self,
+        info: &TableInfo,
+        taken: &[(Action, ColumnarRows)],
+    ) -> Result<Arc<TableInfo>, StatementError> {
+        let mut all = TableInfo { is_order_sensitive: false, fills: Vec::new(), ..info.clone() };
+        let mut add = |name: &str, type_name: &str, exact_type: &str| {
+            if all.schema.columns.iter().all(|column| column.name != name) {
+                let type_name = type_name.to_owned();
+                all.columns.push(ColumnInfo { name: quote(name), type_name: type_name.clone() });
+                all.schema.columns.push(Column { name: name.to_owned(), type_name, key: false });
+                all.exact_types.push(exact_type.to_owned());
+            }
+        };
+        for (_, ColumnarRows { info, .. }) in taken {
+            for (index, column) in info.schema.columns.iter().enumerate() {
+                add(&column.name, &info.columns[index].type_name, &info.exact_types[index]);
+            }
+        }
+        let query = include_str!("columns.sql");
+        let stored =
+            self.query(query, &[&info.quoted, &Vec::from_iter(info.source_columns())]).await;
+        for row in stored.map_err(StatementError::at(query))? {
+            add(row.get("name"), row.get("type_name"), row.get("exact_type"));
+        }
+        Ok(Arc::new(all))
+    }
+
+    /// Returns the writes with their values as the server prints them, and their distinct keys in the
+    /// same order. Equal keys may have different texts, so the text of the table's row counts.
+    async fn group_writes(
+        &mut self,
+        info: &Arc<TableInfo>,
+        taken: &[(Action, ColumnarRows)],
+    ) -> Result<(WritesByKey, ColumnarRows), StatementError> {
+        let mut sent = Vec::new();
+        for (action, rows) in taken {
+            let widened = in_all_columns(rows, info).into_iter().zip(&rows.origins);
+            sent.extend(widened.map(|(cells, origin)| (*action, *origin, cells)));
+        }
+        let rows = sent.iter().map(|(.., cells)| (cells.clone(), None));
+        let rows = ColumnarRows::from_cells(info, rows).ok_or_else(too_long)?;
+        let given = key_join(&rows);
+        let values = info.columns.iter().enumerate();
+        let values = values.map(|(index, column)| normalized(&format!("u.c{index}"), column));
+        let query = format!(
+            "SELECT CASE WHEN t.ctid IS NULL THEN ROW({})::text ELSE ROW({})::text END AS key,
+                 ARRAY[{}] AS texts
+             FROM {} LEFT JOIN {} AS t ON {} ORDER BY u.number",
+            given.values.join(", "),
+            key_of(info, "t").join(", "),
+            Vec::from_iter(values).join(", "),
+            numbered(&rows, rows.column_indexes()),
+            info.relation_expr,
+            given.condition
+        );
+        let found = self.query(&query, &parameters(&rows, rows.column_indexes())).await;
+        let found = found.map_err(StatementError::at(&query))?;
+        let mut writes = WritesByKey::new();
+        let mut is_first = Vec::new();
+        for ((action, origin, cells), row) in sent.into_iter().zip(found) {
+            let texts = row.get::<_, Vec<Value>>("texts").into_iter().zip(cells);
+            let values = texts.map(|(text, cell)| (cell != CellRef::Unchanged).then_some(text));
+            let of_key = writes.entry(row.get("key")).or_default();
+            is_first.push(of_key.is_empty());
+            of_key.push(Write { origin, action, values: values.collect() });
+        }
+        Ok((writes, rows.subset(&is_first)))
+    }
+
+    /// Returns the versions of each row's key. A row that is not shared is an anonymous version.
+    async fn read_versions(
+        &mut self,
+        keys: &ColumnarRows,
+    ) -> Result<Vec<Versions>, StatementError> {
+        let info = &keys.info;
+        let value = |(source, column): (&Column, &ColumnInfo)| {
+            let name = literal(&source.name);
+            format!(
+                "CASE WHEN s.differences ? {name} THEN {} ELSE {} END",
+                normalized(&format!("(s.differences ->> {name})"), column),
+                output(&format!("t.{}", column.name))
+            )
+        };
+        let query = format!(
+            "SELECT u.number, s.stream, ARRAY[{}] AS texts FROM {} JOIN {} AS t ON {}
+             LEFT JOIN untorn.shared_keys AS s ON {} ORDER BY u.number, s.rank",
+            Vec::from_iter(info.schema.columns.iter().zip(&info.columns).map(value)).join(", "),
+            numbered(keys, info.key.iter().copied()),
+            info.relation_expr,
+            key_join(keys).condition,
+            is_version_of(info.schema.table, &key_of(info, "t"))
+        );
+        let found = self.query(&query, &parameters(keys, info.key.iter().copied())).await;
+        let mut found = found.map_err(StatementError::at(&query))?.into_iter().peekable();
+        let version = |row: Row| {
+            let stream = row.get::<_, Option<i64>>("stream").and_then(|id| id.try_into().ok());
+            Version { stream: stream.map(SourceTabletId), values: row.get("texts") }
+        };
+        let versions_of = |number: i64| {
+            let own =
+                std::iter::from_fn(|| found.next_if(|row| row.get::<_, i64>("number") == number));
+            Versions(own.map(version).collect())
+        };
+        Ok((1..).take(keys.count as usize).map(versions_of).collect())
+    }
+
+    async fn replace_records(
+        &mut self,
+        info: &TableInfo,
+        outdated: &[String],
+        Records { keys, ranks, streams, differences }: &Records,
+    ) -> Result<(), StatementError> {
+        let table = i64::from(info.schema.table.0);
+        if !outdated.is_empty() {
+            let delete =
+                "DELETE FROM untorn.shared_keys WHERE table_id = $1 AND key_hash = ANY (ARRAY(
+                SELECT pg_catalog.sha256(pg_catalog.textsend(pg_catalog.unnest($2::text[])))))";
+            self.run(delete, &[&table, &outdated]).await?;
+            self.shared_tables = None;
+            self.are_overlaps_known = false;
+        }
+        if !keys.is_empty() {
+            let name = &info.schema.name;
+            self.run(
+                include_str!("insert.sql"),
+                &[&table, name, keys, ranks, streams, differences],
+            )
+            .await?;
+            self.shared_tables = None;
+            self.are_overlaps_known = false;
+        }
+        Ok(())
+    }
+}
+
+fn apply_in_order(
+    info: &TableInfo,
+    key: &str,
+    versions: &mut Versions,
+    mut writes: Vec<Write>,
+) -> Result<(), StatementError> {
+    let key_values = |index: usize| match versions.visible() {
+        Some(visible) => visible[index].clone(),
+        None => writes.first()?.values[index].clone()?,
+    };
+    let known_key: Vec<Value> = info.key.iter().copied().map(key_values).collect();
+    // A stream that changes only the text of a key sends the new one before it deletes the old one.
+    let is_first =
+        |write: &Write| write.action == Action::Delete && !info.ambiguous_keys.is_empty();
+    writes.sort_by_key(|write| (!is_first(write), write.origin.last_write));
+    for write in writes {
+        if !versions.apply(write) && !info.may_lack_rows() {
+            let failure = no_row(info, key.trim_matches(['(', ')']));
+            return Err(StatementError { failure, statement: String::new() });
+        }
+    }
+    // The versions are found by the text of the visible row's key, so that must stay.
+    if versions.0.len() > 1 {
+        for version in &mut versions.0 {
+            for (&index, value) in info.key.iter().zip(&known_key) {
+                version.values[index].clone_from(value);
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,59 @@
+//! Finds what may show other rows because a view or a function is not the source's.
+
+use crate::catalog::Catalog;
+use crate::object::{Id, Kind, Object};
+use crate::tokens::tokens;
+use std::collections::BTreeMap;
+
+fn words(text: &str) -> impl Iterator<Item = String> {
+    let words = text.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+    words.filter(|word| !word.is_empty()).map(str::to_lowercase)
+}
+
+/// Returns the last word of a text, as the name of a function.
+fn call(text: &str) -> Option<String> {
+    words(text).last().map(|word| word + "(")
+}
+
+/// The server does not know what a function's body uses, so each of its words may be a view, and each
+/// one before a parenthesis a function.
+fn mentions(id: &Id, object: &Object) -> Vec<String> {
+    match id.kind {
+        Kind::Function => {
+            words(&object.definition).chain(object.definition.split('(').filter_map(call)).collect()
+        }
+        Kind::View | Kind::MaterializedView | Kind::Policy => tokens(&object.definition)
+            .filter(|token| token.starts_with('"'))
+            .map(str::to_owned)
+            .collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the views and functions that use one of these, directly or not, and the tables whose policies
+/// do. Each comes with the one that it uses.
+pub(super) fn of<'a>(catalog: &'a Catalog, names: &[&'a str]) -> BTreeMap<&'a str, &'a str> {
+    let mut found = BTreeMap::new();
+    if names.is_empty() {
+        return found;
+    }
+    let mut users: BTreeMap<String, Vec<&Id>> = BTreeMap::new();
+    for (id, object) in catalog.objects() {
+        for mention in mentions(id, object) {
+            users.entry(mention).or_default().push(id);
+        }
+    }
+    let mut pending: Vec<(&str, &str)> = names.iter().map(|name| (*name, *name)).collect();
+    while let Some((name, cause)) = pending.pop() {
+        let qualified = tokens(name).next().unwrap_or_default();
+        let is_function = name != qualified;
+        let bare = if is_function { call(qualified) } else { words(qualified).last() };
+        let spellings = [qualified.to_owned()].into_iter().chain(bare);
+        for user in spellings.filter_map(|spelling| users.remove(&spelling)).flatten() {
+            if found.insert(user.top_name(), cause).is_none() && user.kind != Kind::Policy {
+                pending.push((&user.name, cause));
+            }
+        }
+    }
+    found
+}

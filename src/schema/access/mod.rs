@@ -1,0 +1,152 @@
+//! Keeps every role from doing more with a replicated object at the replica than at a source.
+//!
+//! It does not depend on what a migration has tried, or why that failed. It compares the replica as it is
+//! with the sources, in the transaction that makes newer rows visible, and takes three steps:
+//!
+//! 1. It revokes the privileges that a source does not grant.
+//! 2. It closes an object whose owner, policies or definition could show more than a source's: it revokes
+//!    all privileges on it. The next migration grants them again.
+//! 3. If that fails or is not enough, it returns an [`Exposure`], and the rows must wait.
+//!
+//! What only the replica's administrator has granted is not in the ledger, and stays.
+
+mod dependents;
+pub(crate) mod grants;
+mod plan;
+
+pub(crate) use plan::ROW_SECURITY;
+
+use crate::catalog::Catalog;
+use crate::describe::Describer;
+use crate::ledger::Ledger;
+use crate::migrate::attempt;
+use crate::object::{Id, Kind, Object};
+use crate::scope::{Scope, Sources};
+use plan::{Plan, Planner, Restriction};
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use untorn_pg_client::{Failure, Sql};
+
+/// How the replica's access differs from the sources'.
+#[derive(Clone, Default)]
+pub struct Access {
+    /// The names of the objects to examine again, even if they do not change.
+    pub suspects: BTreeSet<String>,
+    /// Why a role lacks access that the sources give it, by object.
+    pub denied: BTreeMap<String, String>,
+    pub exposure: Option<Exposure>,
+}
+
+/// Access that untorn's role cannot take away.
+#[derive(Clone)]
+pub struct Exposure {
+    /// One of the affected objects.
+    pub object: String,
+    /// Whether newer rows must wait.
+    pub shows_rows: bool,
+    /// What an administrator must run.
+    pub sql: Vec<String>,
+}
+
+/// Returns the names of the objects to which access may differ between two states of the replica.
+pub(crate) fn changed_names(before: &Catalog, after: &Catalog) -> BTreeSet<String> {
+    let matters = |(id, _): &(&Id, &Object)| {
+        id.parent.is_empty() || matches!(id.kind, Kind::Policy | Kind::Owner | Kind::Privileges)
+    };
+    let changed = after.differing_from(before).filter(|(oid, unit)| {
+        let old = before.unit(*oid).into_iter().flat_map(|old| &old.objects.0);
+        old.filter(matters).ne(unit.objects.0.iter().filter(matters))
+    });
+    changed.filter_map(|(_, unit)| unit.name.clone()).collect()
+}
+
+fn plan(
+    scope: &Scope,
+    sources: &Sources,
+    catalog: &Catalog,
+    mut ledger: Option<&mut Ledger>,
+) -> Plan {
+    let mut schemas = scope.of_sources(sources).sources;
+    let mut replica = catalog.select(|_, unit| scope.includes(unit));
+    if let Some(ledger) = &mut ledger {
+        replica = ledger.respell(replica, &[]);
+        schemas = ledger.without_conflicts(&schemas, &replica, &sources.published);
+        ledger.adopt_existing(&schemas, &replica);
+    }
+    let planner = Planner {
+        sources: &schemas,
+        replica: &replica,
+        catalog,
+        ledger: ledger.as_deref(),
+        roles: &sources.roles,
+        units: OnceCell::new(),
+    };
+    planner.plan()
+}
+
+/// Restricts access in the open transaction. The describer must be up to date. `may_reopen` is whether
+/// an exclusive lock may be taken to give access back.
+pub(crate) async fn restrict(
+    sql: &mut Sql,
+    describer: &mut Describer,
+    sources: &Sources,
+    scope: Scope,
+    may_reopen: bool,
+) -> Result<Access, Failure> {
+    let mut catalog = Arc::clone(describer.catalog());
+    let mut scope = scope.with(sources.suspects.clone(), sources, &catalog);
+    // Usually nothing differs, and finding that takes no statement.
+    if plan(&scope, sources, &catalog, None).is_empty() {
+        return Ok(summarize(Plan::default(), sources));
+    }
+    let mut attempted = BTreeSet::new();
+    loop {
+        let mut ledger = Ledger::load_scope(sql, (sources, &scope), &catalog).await?;
+        let plan = plan(&scope, sources, &catalog, Some(&mut ledger));
+        let wider = scope.clone().with(plan.suspects.clone(), sources, &catalog);
+        if wider != scope {
+            scope = wider;
+            continue;
+        }
+        let restrictions = plan.restrictions.iter().map(|restriction| restriction.attempts.clone());
+        let reopenings =
+            plan.reopenings.iter().filter(|_| may_reopen).map(|statement| vec![statement.clone()]);
+        // One restriction can call for another, as when a view gets untorn's role as its owner.
+        let steps: Vec<_> =
+            restrictions.chain(reopenings).filter(|step| attempted.insert(step.clone())).collect();
+        if steps.is_empty() {
+            if !attempted.is_empty() {
+                ledger.save(sql).await?;
+            }
+            return Ok(summarize(plan, sources));
+        }
+        for step in steps {
+            for statements in step {
+                if attempt(sql, &statements).await?.is_ok() {
+                    break;
+                }
+            }
+        }
+        catalog = describer.describe(sql).await?;
+    }
+}
+
+/// The plan's restrictions have been tried, so they are what remains open.
+fn summarize(Plan { restrictions, mut suspects, denied, .. }: Plan, sources: &Sources) -> Access {
+    suspects.extend(restrictions.iter().map(|restriction| restriction.object.name.clone()));
+    let worst = restrictions.iter().min_by_key(|restriction| !restriction.hides_rows);
+    let exposure = worst.map(|Restriction { object, hides_rows, .. }| {
+        let statements = restrictions
+            .iter()
+            .filter_map(|restriction| Some(format!("{};", restriction.attempts.first()?)));
+        let sql = sources.roles.revocations.iter().cloned().chain(statements).collect();
+        Exposure { object: object.to_string(), shows_rows: *hides_rows, sql }
+    });
+    let login = sources.roles.has_excess_login.then(|| Exposure {
+        object: "the database".to_owned(),
+        shows_rows: false,
+        sql: sources.roles.revocations.clone(),
+    });
+    Access { suspects, denied, exposure: exposure.or(login) }
+}

@@ -1,0 +1,407 @@
+//! Finds what a role can do at the replica but not at a source, and how to prevent it. It is pure.
+
+use super::dependents;
+use super::grants::{common, covers_view, grants_any, includes};
+use crate::catalog::Catalog;
+use crate::ledger::Ledger;
+use crate::merge::SourceSchemas;
+use crate::object::{Id, Kind, Object, Schema};
+use crate::roles::{PUBLIC, RoleState, named_roles};
+use crate::steps::create_sql;
+use crate::tokens::{split_name, tokens};
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The policy that hides all rows of a closed table from the roles that need no privilege.
+const DENY_ALL: &str = "\"untorn_deny_all\"";
+pub(crate) const ROW_SECURITY: &str = "ROW LEVEL SECURITY";
+const FORCED: &str = "FORCE ROW LEVEL SECURITY";
+
+/// A statement that takes access away.
+#[derive(PartialEq)]
+pub(super) struct Restriction {
+    pub(super) object: Id,
+    /// Alternatives, beginning with the one that takes the least. There is none if only a change of the
+    /// roles would help.
+    pub(super) attempts: Vec<String>,
+    /// Whether somebody could read too many rows without it.
+    pub(super) hides_rows: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Plan {
+    pub(super) restrictions: Vec<Restriction>,
+    /// The statements that remove the policy of tables that are no longer closed.
+    pub(super) reopenings: Vec<String>,
+    /// The objects that are closed, or that cause another one to be.
+    pub(super) suspects: BTreeSet<String>,
+    /// Why a role lacks access that the sources give it, by object.
+    pub(super) denied: BTreeMap<String, String>,
+}
+
+impl Plan {
+    pub(super) fn is_empty(&self) -> bool {
+        self.restrictions.is_empty() && self.reopenings.is_empty() && self.suspects.is_empty()
+    }
+}
+
+pub(super) struct Planner<'a> {
+    pub(super) sources: &'a SourceSchemas,
+    /// The same part of `catalog` as `sources` is of theirs.
+    pub(super) replica: &'a Schema,
+    pub(super) catalog: &'a Catalog,
+    /// Without it, everything counts as followed.
+    pub(super) ledger: Option<&'a Ledger>,
+    pub(super) roles: &'a RoleState,
+    /// An index of `catalog` on the names of its units.
+    pub(super) units: OnceCell<BTreeMap<&'a str, &'a Schema>>,
+}
+
+fn has_property(schema: &Schema, table: &str, property: &str) -> bool {
+    schema.has(&Id::new(table, Kind::Property, property))
+}
+
+/// Whether a view or a function uses tables with the privileges of its owner.
+fn acts_as_owner(id: &Id, object: &Object) -> bool {
+    let mut header = tokens(&object.definition).take_while(|token| *token != "AS");
+    match id.kind {
+        Kind::Function => header.any(|token| token == "DEFINER"),
+        Kind::View => {
+            let value = header.skip_while(|token| *token != "security_invoker").nth(2);
+            !matches!(value, Some("true" | "on" | "yes" | "1"))
+        }
+        kind => kind == Kind::MaterializedView,
+    }
+}
+
+/// Whether a privilege on the object can lead to rows.
+fn shows_rows(id: &Id, object: &Object) -> bool {
+    matches!(id.kind, Kind::Table | Kind::Schema) || acts_as_owner(id, object)
+}
+
+impl<'a> Planner<'a> {
+    pub(super) fn plan(&self) -> Plan {
+        // An extension often has the name of its schema.
+        let followed = self
+            .replica
+            .children("")
+            .filter(|(id, _)| id.kind != Kind::Extension && self.follows(id));
+        let followed: Vec<(&Id, &Object)> = followed.collect();
+        let mut causes = BTreeMap::new();
+        let mut outdated = Vec::new();
+        for (id, object) in &followed {
+            if let Some(cause) = self.cause(id, object) {
+                causes.insert(&*id.name, cause);
+                if id.kind != Kind::Table {
+                    outdated.push(&*id.name);
+                }
+            }
+        }
+        // Without the ledger, the plan only has to say whether there may be anything to do.
+        if self.ledger.is_some() {
+            for (user, used) in dependents::of(self.catalog, &outdated) {
+                causes
+                    .entry(user)
+                    .or_insert_with(|| format!("it uses {used}, which differs from a source's"));
+            }
+        }
+        let mut plan = Plan {
+            suspects: causes.keys().map(|name| (*name).to_owned()).collect(),
+            ..Plan::default()
+        };
+        for (id, object) in followed {
+            let cause = causes
+                .get(&*id.name)
+                .filter(|_| shows_rows(id, object) || self.is_made_invoker(id, object));
+            self.restrict(&mut plan, (id, object), cause);
+        }
+        plan
+    }
+
+    fn follows(&self, id: &Id) -> bool {
+        self.ledger.map_or(id.kind.is_followed(), |ledger| ledger.follows(id, self.sources))
+    }
+
+    /// Returns the servers that have an object.
+    fn holders(&self, id: &Id) -> impl Iterator<Item = (&'a String, &'a Schema, &'a Object)> {
+        self.sources
+            .iter()
+            .filter_map(move |(server, schema)| Some((server, &**schema, schema.0.get(id)?)))
+    }
+
+    /// Whether untorn's role stands for a source's owner.
+    fn is_unrestricted(&self, source: &Schema, owner: &str) -> bool {
+        source.role_is(owner, "superuser") || self.roles.untorns.contains(owner)
+    }
+
+    fn has_other_owner(&self, known: &Object, source: &Schema, wanted: &Object) -> bool {
+        wanted.owner != known.owner && !self.is_unrestricted(source, &wanted.owner)
+    }
+
+    /// Whether a view or a function has the privileges of its user only at the replica.
+    fn is_made_invoker(&self, id: &Id, known: &Object) -> bool {
+        !acts_as_owner(id, known)
+            && self.holders(id).any(|(_, _, wanted)| acts_as_owner(id, wanted))
+    }
+
+    /// Returns why an object may show more than a source's does.
+    fn cause(&self, id: &Id, object: &Object) -> Option<String> {
+        if !matches!(id.kind, Kind::Table | Kind::View | Kind::MaterializedView | Kind::Function) {
+            return None;
+        }
+        if self.holders(id).next().is_none() {
+            return Some("the sources have dropped or renamed it".to_owned());
+        }
+        self.holders(id).find_map(|(server, source, wanted)| {
+            let has_rules = self.replica.of_kind(&id.name, Kind::Rule).next().is_some();
+            if self.has_other_owner(object, source, wanted)
+                && (has_rules || acts_as_owner(id, object))
+            {
+                Some(format!("it does not belong to {}, as at {server}", wanted.owner))
+            } else if id.kind == Kind::Table {
+                self.row_security_cause(&id.name, server, source)
+            } else if object.is_like(wanted) {
+                None
+            } else {
+                Some(format!("its definition differs from that at {server}"))
+            }
+        })
+    }
+
+    fn row_security_cause(&self, table: &str, server: &str, source: &Schema) -> Option<String> {
+        if !has_property(source, table, ROW_SECURITY) {
+            return None;
+        }
+        for property in [ROW_SECURITY, FORCED] {
+            if has_property(source, table, property) && !has_property(self.replica, table, property)
+            {
+                return Some(format!("it lacks the row security that it has at {server}"));
+            }
+        }
+        let differs =
+            |id: &Id| Some(format!("its policy {} differs from that at {server}", id.name));
+        let role_in = |roles: &BTreeSet<String>, id, policy| {
+            named_roles(id, policy).find(|role| roles.contains(*role))
+        };
+        for (id, policy) in
+            source.of_kind(table, Kind::Policy).filter(|(_, policy)| policy.is_restrictive())
+        {
+            if !self.replica.has_like(id, policy) {
+                return differs(id);
+            }
+            if let Some(group) = role_in(&self.roles.lacking, id, policy) {
+                return Some(format!(
+                    "its policy {} restricts {group}, which lacks a member",
+                    id.name
+                ));
+            }
+        }
+        for (id, policy) in
+            self.replica.of_kind(table, Kind::Policy).filter(|(id, _)| self.follows(id))
+        {
+            if !policy.is_restrictive() && !source.has_like(id, policy) {
+                return differs(id);
+            }
+            let tests_members =
+                self.roles.has_excess() && policy.definition.contains("\"pg_has_role\"");
+            if tests_members || role_in(&self.roles.excess, id, policy).is_some() {
+                return Some(format!(
+                    "its policy {} applies to a member that a source has removed",
+                    id.name
+                ));
+            }
+        }
+        None
+    }
+
+    /// `cause` is why the object is closed, if it is.
+    fn restrict(&self, plan: &mut Plan, (id, object): (&Id, &Object), cause: Option<&String>) {
+        let name = &id.name;
+        let mut add = |attempts: Vec<String>| {
+            plan.restrictions.push(Restriction {
+                object: id.clone(),
+                attempts,
+                hides_rows: shows_rows(id, object),
+            });
+        };
+        let refusal = |grant: &Id, privileges: &Object| {
+            if self.roles.excess.contains(grant.grantee()) {
+                return Some(format!("{} has a member that a source has removed", grant.grantee()));
+            }
+            cause
+                .filter(|_| !self.gains_nothing((id, object), grant.grantee(), privileges))
+                .cloned()
+        };
+        for (grant, known) in self.replica.of_kind(name, Kind::Privileges) {
+            if !self.follows(grant)
+                || !grants_any(known)
+                || self.replica.role_is(grant.grantee(), "superuser")
+            {
+                continue;
+            }
+            if refusal(grant, known).is_some() {
+                add(vec![known.removal.clone()]);
+            } else if let Some(attempts) = self.narrowing(id, (grant, known)) {
+                add(attempts);
+            }
+        }
+        let granted =
+            self.holders(id).flat_map(|(_, source, _)| source.of_kind(name, Kind::Privileges));
+        let mut denial = granted
+            .filter(|(_, wanted)| grants_any(wanted))
+            .find_map(|(grant, wanted)| refusal(grant, wanted));
+        if let Some(statement) = self.dispossession(id, object) {
+            add(vec![statement]);
+        }
+        if self.is_beyond_privileges(id, object) {
+            add(Vec::new());
+        }
+        let deny_all = self.replica.0.get(&Id::new(name, Kind::Policy, DENY_ALL));
+        match cause.and_then(|_| self.sealing(id, object)) {
+            Some(statements) => {
+                denial = cause.cloned();
+                if !statements.is_empty() {
+                    add(vec![statements.join("; ")]);
+                }
+            }
+            None => {
+                if let Some(policy) = deny_all {
+                    plan.reopenings.push(policy.removal.clone());
+                    plan.suspects.insert(name.clone());
+                }
+            }
+        }
+        if let Some(denial) = denial.or_else(|| self.missing_owner(id, object)) {
+            plan.suspects.insert(name.clone());
+            plan.denied.insert(name.clone(), denial);
+        }
+    }
+
+    /// Returns how to revoke those of a role's privileges that a source does not grant.
+    fn narrowing(&self, id: &Id, (grant, known): (&Id, &Object)) -> Option<Vec<String>> {
+        let wanted: Option<Vec<&Object>> =
+            self.holders(id).map(|(_, source, _)| source.0.get(grant)).collect();
+        let Some(mut all) = wanted else { return Some(vec![known.removal.clone()]) };
+        if all.iter().all(|wanted| includes(wanted, known)) {
+            return None;
+        }
+        // New privileges are left to the migration, because they may rely on a new policy or view.
+        all.insert(0, known);
+        let kept = create_sql(self.replica, grant, &common(&all)?, self.replica);
+        Some(vec![format!("{}; {kept}", known.removal), known.removal.clone()])
+    }
+
+    /// Returns the statement that takes an object from a role that does not own it at a source.
+    fn dispossession(&self, id: &Id, object: &Object) -> Option<String> {
+        let ownership = &Id::new(&id.name, Kind::Owner, "OWNER");
+        let known = self.replica.0.get(ownership)?;
+        let owner = &object.owner;
+        let is_sources = self.replica.role_is(owner, "inherited")
+            || self.sources.values().any(|source| source.has(&Id::new("", Kind::Role, owner)));
+        let is_wrong = self.follows(ownership)
+            && is_sources
+            && !self.replica.role_is(owner, "superuser")
+            && self.holders(id).any(|(_, _, wanted)| {
+                wanted.owner != *owner && !self.roles.untorns.contains(&wanted.owner)
+            });
+        is_wrong.then(|| known.give_to_sql(&self.roles.writer))
+    }
+
+    /// Returns a cause if all sources give a table to one role, which the replica does not.
+    fn missing_owner(&self, id: &Id, object: &Object) -> Option<String> {
+        let (server, source, Object { owner, .. }) = self.holders(id).next()?;
+        let is_missing = id.kind == Kind::Table
+            && object.owner == self.roles.writer
+            && object.owner != *owner
+            && !self.is_unrestricted(source, owner)
+            && self.holders(id).all(|(_, _, wanted)| wanted.owner == *owner);
+        is_missing.then(|| format!("it does not belong to {owner}, as at {server}"))
+    }
+
+    /// Whether a role has kept something with which it reads a table whatever the privileges and policies say.
+    fn is_beyond_privileges(&self, id: &Id, object: &Object) -> bool {
+        id.kind == Kind::Table
+            && (self.roles.has_excess_of_all_data()
+                || self.roles.excess.contains(&object.owner)
+                || self.roles.has_excess_bypass
+                    && self
+                        .holders(id)
+                        .any(|(_, source, _)| has_property(source, &id.name, ROW_SECURITY)))
+    }
+
+    /// Returns what is left to do if revoking its privileges does not close an object. Unlike REVOKE, these
+    /// statements need an exclusive lock.
+    fn sealing(&self, id: &Id, object: &Object) -> Option<Vec<String>> {
+        let name = &id.name;
+        if self.is_made_invoker(id, object) {
+            return Some(Vec::new());
+        }
+        // The administrator's grantees stay, and must not get the privileges of untorn's role.
+        let lends_privileges = object.owner == self.roles.writer
+            && self
+                .holders(id)
+                .any(|(_, source, wanted)| self.has_other_owner(object, source, wanted))
+            && self.replica.of_kind(name, Kind::Privileges).any(|(grant, _)| !self.follows(grant));
+        if id.kind == Kind::Function {
+            return lends_privileges
+                .then(|| vec![format!("ALTER ROUTINE {name} SECURITY INVOKER")]);
+        }
+        if id.kind == Kind::View {
+            let may_hide_rows = |(table, unit): (&str, &Schema)| {
+                !unit.has(&Id::table(table)) || has_property(unit, table, ROW_SECURITY)
+            };
+            let is_needed = lends_privileges
+                || self.roles.has_unchecked_readers
+                    && self.relations_of(id, object).any(may_hide_rows);
+            return is_needed
+                .then(|| vec![format!("ALTER VIEW {name} SET (security_invoker = true)")]);
+        }
+        let is_set =
+            |property| self.holders(id).any(|(_, source, _)| has_property(source, name, property));
+        let binds_owner = is_set(FORCED) && object.owner != self.roles.writer;
+        if !is_set(ROW_SECURITY) || !(binds_owner || self.roles.has_unchecked_readers) {
+            return None;
+        }
+        let mut statements = Vec::new();
+        for (property, clause) in [(ROW_SECURITY, "ENABLE ROW LEVEL SECURITY"), (FORCED, FORCED)] {
+            if is_set(property) && !has_property(self.replica, name, property) {
+                statements.push(format!("ALTER TABLE {name} {clause}"));
+            }
+        }
+        if !self.replica.has(&Id::new(name, Kind::Policy, DENY_ALL)) {
+            statements
+                .push(format!("CREATE POLICY {DENY_ALL} ON {name} AS RESTRICTIVE USING (false)"));
+        }
+        Some(statements)
+    }
+
+    /// Returns the tables and views that a view reads.
+    fn relations_of(&self, id: &Id, view: &Object) -> impl Iterator<Item = (&'a str, &'a Schema)> {
+        let units = self.units.get_or_init(|| {
+            self.catalog
+                .units()
+                .filter_map(|(_, unit)| Some((unit.name.as_deref()?, &unit.objects)))
+                .collect()
+        });
+        tokens(&view.definition)
+            .filter(|token| *token != id.name)
+            .filter_map(|token| units.get_key_value(token))
+            .filter(|(name, unit)| !unit.has(&Id::new("", Kind::Type, name)))
+            .map(|(name, unit)| (*name, *unit))
+    }
+
+    /// Whether a role may use all that a view reads, so that the view's definition hides nothing from it.
+    fn gains_nothing(&self, (id, view): (&Id, &Object), role: &str, privileges: &Object) -> bool {
+        let schema = |name| split_name(name).map(|(schema, _)| schema);
+        id.kind == Kind::View
+            && self.relations_of(id, view).all(|(table, unit)| {
+                let mut grants = unit.of_kind(table, Kind::Privileges);
+                // The role may lack USAGE on another schema.
+                schema(table) == schema(&id.name)
+                    && !has_property(unit, table, ROW_SECURITY)
+                    && grants.any(|(grant, known)| {
+                        [role, PUBLIC].contains(&grant.grantee()) && covers_view(known, privileges)
+                    })
+            })
+    }
+}

@@ -1,0 +1,128 @@
+//! The part of a schema that untorn's role may not create, and that `untorn init` creates as an administrator.
+
+use super::Blueprint;
+use crate::ledger::Ledger;
+use crate::merge::variants;
+use crate::object::{Id, Kind, Object, Schema};
+use crate::steps::create_sql;
+use std::collections::BTreeMap;
+use untorn_pg_client::{Failure, Sql};
+
+/// A change that only an administrator can make.
+pub(super) struct Task {
+    pub(super) id: Id,
+    pub(super) statements: String,
+    /// Whether the statements may contain a password, as the options of a foreign server may.
+    pub(super) is_secret: bool,
+}
+
+impl Task {
+    fn new(id: &Id, statements: String) -> Self {
+        Self { id: id.clone(), statements, is_secret: false }
+    }
+}
+
+/// The definitions of the sources' objects that a catalog only names, by those names.
+#[derive(Default)]
+pub struct OtherDefinitions(BTreeMap<String, String>);
+
+impl OtherDefinitions {
+    /// Adds those of a source. The session must be in no transaction.
+    pub async fn read(&mut self, sql: &mut Sql) -> Result<(), Failure> {
+        sql.text("BEGIN; SET LOCAL search_path = ''; SET LOCAL quote_all_identifiers = on").await?;
+        for row in sql.query(include_str!("others.sql"), &[]).await? {
+            self.0.entry(row.try_get("name")?).or_insert(row.try_get("definition")?);
+        }
+        sql.text("COMMIT").await.map(drop)
+    }
+}
+
+impl Blueprint<'_> {
+    /// Returns the changes of owner after which untorn's role can alter the objects that exist already.
+    /// Once replication has started, the owners are the administrator's decision, except that no superuser
+    /// keeps the objects of a source's ordinary role.
+    pub(super) fn handovers(&self, replica: &Schema, is_started: bool) -> Vec<Task> {
+        let roles = &self.sources.roles;
+        let mut tasks = Vec::new();
+        for (id, known) in replica.0.iter().filter(|(id, _)| id.kind == Kind::Owner) {
+            // Such a sequence changes its owner with its table.
+            let is_linked = replica.has(&Id::new(&id.parent, Kind::Property, "OWNED BY"));
+            if is_linked || replica.role_is(&known.owner, "inherited") {
+                continue;
+            }
+            let mut sources = self.schemas.values();
+            let owner = if is_started {
+                let wanted = sources.find_map(|schema| schema.0.get(id));
+                roles
+                    .stand_ins
+                    .get(&known.owner)
+                    .filter(|stand_in| wanted.is_some_and(|wanted| wanted.owner == **stand_in))
+            } else {
+                sources.any(|schema| schema.has_named(&id.parent)).then_some(&roles.writer)
+            };
+            tasks.extend(owner.map(|owner| Task::new(id, known.give_to_sql(owner))));
+        }
+        // A new owner needs a privilege on the object's schema.
+        tasks.sort_by_key(|task| !replica.has(&Id::new("", Kind::Schema, &task.id.parent)));
+        tasks
+    }
+
+    /// Returns the changes that untorn's role never makes, or has failed to make.
+    pub(super) fn administrator_tasks(
+        &self,
+        replica: &Schema,
+        ledger: &Ledger,
+        is_started: bool,
+    ) -> Vec<Task> {
+        let all = variants(&self.schemas);
+        let mut tasks = Vec::new();
+        for (&id, variants) in &all {
+            let Some(&(server, object)) = variants.first() else { continue };
+            if variants.iter().any(|(_, object)| replica.satisfies(id, object)) {
+                continue;
+            }
+            let has_failed = ledger.entries.get(id).is_some_and(|entry| entry.failure.is_some());
+            match id.kind {
+                Kind::Other => tasks.extend(self.other_task(id, object)),
+                Kind::DefaultPrivileges => {
+                    tasks.push(Task::new(id, format!("{}; {}", object.removal, object.definition)));
+                }
+                // Later, such a definition could be newer than the rows.
+                kind if kind.precedes_tables() && has_failed && !is_started && !replica.has(id) => {
+                    tasks.extend(self.creation_task(&self.schemas[server], (id, object), replica));
+                }
+                _ => {}
+            }
+        }
+        for (id, known) in replica.of_kind("", Kind::DefaultPrivileges) {
+            if ledger.follows(id, &self.schemas) && !all.contains_key(id) {
+                tasks.push(Task::new(id, known.removal.clone()));
+            }
+        }
+        tasks
+    }
+
+    fn other_task(&self, id: &Id, object: &Object) -> Option<Task> {
+        if object.has_part("privilege") {
+            return Some(Task::new(id, object.definition.clone()));
+        }
+        let statements = self.others.0.get(&id.name)?.clone();
+        Some(Task { id: id.clone(), statements, is_secret: true })
+    }
+
+    /// The object changes its owner in the same transaction, so it never has the administrator's privileges.
+    fn creation_task(
+        &self,
+        source: &Schema,
+        (id, object): (&Id, &Object),
+        replica: &Schema,
+    ) -> Option<Task> {
+        let create = create_sql(source, id, object, replica);
+        if id.kind == Kind::Cast {
+            return Some(Task::new(id, create));
+        }
+        let (_, ownership) = source.of_kind(&id.name, Kind::Owner).next()?;
+        let handover = ownership.give_to_sql(&self.sources.roles.writer);
+        Some(Task::new(id, format!("{create}\n; {handover}")))
+    }
+}

@@ -1,0 +1,117 @@
+//! Gives a child's columns and constraints the origin that they have at the source. An inherited one is
+//! dropped together with its parent's, and a local one is kept.
+//!
+//! No statement sets that, so a scaffold acts as another parent for a moment. Nothing can make a local
+//! column or check an inherited one, so such a difference is only listed.
+
+use crate::object::{Id, Kind, Object, Schema};
+use crate::steps::{column_sql, create_sql};
+use crate::tokens::unquote;
+use std::collections::{BTreeMap, BTreeSet};
+use untorn_pg_client::quote;
+
+const SCAFFOLD: &str = "untorn.scaffold";
+
+/// Whether a table has anything only because a parent has it.
+pub(crate) fn inherits_anything(schema: &Schema, table: &str) -> bool {
+    let details = schema.of_kind(table, Kind::Detail);
+    details.filter_map(|(id, _)| id.subject()).any(|subject| schema.only_inherits(&subject))
+}
+
+/// Returns the statements that create a child, if anything of it is to be inherited.
+pub(crate) fn create_child(goal: &Schema, table: &str, replica: &Schema) -> Option<String> {
+    if !inherits_anything(goal, table) {
+        return None;
+    }
+    let columns = goal.columns(table);
+    let parents = goal.parents(table);
+    let inherited = Vec::from_iter(parents.iter().flat_map(|parent| goal.columns(parent)));
+    let mut own = columns.clone();
+    own.retain(|(column, _)| !goal.only_inherits(column));
+    let create_table = |columns: Vec<(&Id, &Object)>, parents: &str| {
+        let mut elements: Vec<String> = columns.into_iter().map(column_sql).collect();
+        if replica.names_not_null() {
+            elements.extend(local_not_nulls(goal, table));
+        }
+        format!("CREATE TABLE {table} ({}) INHERITS ({parents})", elements.join(", "))
+    };
+    let mut seen = BTreeSet::new();
+    let names = inherited.iter().chain(&columns).map(|(column, _)| &column.name);
+    if names.filter(|name| seen.insert(*name)).eq(columns.iter().map(|(column, _)| &column.name)) {
+        return Some(create_table(own, &parents.join(", ")));
+    }
+    // A parent has got a column since the child's creation, which would now precede the child's own.
+    own.retain(|(column, _)| inherited.iter().any(|(other, _)| other.name == column.name));
+    let mut statements = vec![create_scaffold(goal, table, replica), create_table(own, SCAFFOLD)];
+    let ancestors = goal.lineage(table).into_iter().skip(1);
+    let checks = ancestors.flat_map(|ancestor| replica.of_kind(ancestor, Kind::Check));
+    for (name, check) in BTreeMap::from_iter(checks.map(|(id, check)| (&id.name, check))) {
+        statements.push(create_sql(goal, &Id::new(SCAFFOLD, Kind::Check, name), check, replica));
+    }
+    statements.extend(parents.iter().map(|parent| format!("ALTER TABLE {table} INHERIT {parent}")));
+    statements.push(remove_scaffold(table));
+    Some(statements.join("; "))
+}
+
+/// Returns the NOT NULL constraints that a child has both of its own and from a parent. They cannot be
+/// renamed later.
+fn local_not_nulls(goal: &Schema, table: &str) -> Vec<String> {
+    let mut constraints = Vec::new();
+    for (column, _) in goal.columns(table) {
+        let restriction = Id::not_null(table, &column.name);
+        if goal.has(&restriction.local_copy())
+            && let Some(name) = not_null_name(goal, &restriction)
+        {
+            constraints.push(format!("CONSTRAINT {name} NOT NULL {}", column.name));
+        }
+    }
+    constraints
+}
+
+/// It has all of a child's columns, and they are NOT NULL where a parent requires that.
+fn create_scaffold(goal: &Schema, table: &str, replica: &Schema) -> String {
+    let ancestors = &goal.lineage(table)[1..];
+    let mut columns = Vec::new();
+    for (id, column) in goal.columns(table) {
+        let mut definition = column_sql((id, column));
+        if ancestors.iter().any(|ancestor| replica.has(&Id::not_null(ancestor, &id.name)))
+            && let Some(name) = not_null_name(goal, &Id::not_null(table, &id.name))
+        {
+            definition += &format!(" CONSTRAINT {name} NOT NULL");
+        }
+        columns.push(definition);
+    }
+    format!("CREATE TABLE {SCAFFOLD} ({})", columns.join(", "))
+}
+
+fn remove_scaffold(table: &str) -> String {
+    format!("ALTER TABLE {table} NO INHERIT {SCAFFOLD}; DROP TABLE {SCAFFOLD}")
+}
+
+/// Returns the statements after which an inherited column or constraint is also local. They read no rows.
+pub(crate) fn make_local(id: &Id, replica: &Schema) -> Option<String> {
+    let known = replica.0.get(id)?;
+    match id.kind {
+        // The server merges it with the inherited one.
+        Kind::Check | Kind::Restriction => Some(create_sql(replica, id, known, replica)),
+        Kind::Column => Some(format!(
+            "CREATE TABLE {SCAFFOLD} ({}); ALTER TABLE {} INHERIT {SCAFFOLD}; \
+             ALTER TABLE ONLY {SCAFFOLD} DROP {}; {}",
+            column_sql((id, known)),
+            id.parent,
+            id.name,
+            remove_scaffold(&id.parent)
+        )),
+        _ => None,
+    }
+}
+
+/// Returns the name that a column's NOT NULL constraint has, or would get from a server that names them.
+pub(crate) fn not_null_name(schema: &Schema, restriction: &Id) -> Option<String> {
+    if let Some(named) = schema.0.get(&restriction.naming()) {
+        return named.parts.first().cloned();
+    }
+    let table = schema.0.get(&Id::table(&restriction.parent))?.relation_name();
+    let column = restriction.name.strip_prefix("NOT NULL of ")?;
+    Some(quote(&format!("{}_{}_not_null", unquote(table), unquote(column))))
+}

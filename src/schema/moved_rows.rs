@@ -1,0 +1,55 @@
+//! Finds the changes that show or hide rows or values without writing them.
+//!
+//! Their transaction may have written the same data elsewhere. Readers would count it twice, or miss it, if the
+//! replica applied those rows without the change.
+
+use crate::catalog::Catalog;
+use crate::goal::{Situation, Stage};
+use crate::ledger::Ledger;
+use crate::merge::merge;
+use crate::object::{Id, Kind};
+use crate::scope::{Extent, Scope, Sources};
+use std::collections::BTreeSet;
+use untorn_pg_client::{Failure, Sql};
+
+/// What the replica has yet to do.
+#[derive(Clone, Copy, Default)]
+pub struct MovedRows {
+    /// Whether it must drop a table. Deleting its rows has the same effect, and needs no lock.
+    pub drops_table: bool,
+    /// Whether it must drop a column, or change which table a partition or a child belongs to.
+    pub alters_table: bool,
+}
+
+/// Compares the replica's catalog with the sources'. A change that has failed before does not count.
+pub async fn moved_rows(
+    sql: &mut Sql,
+    catalog: &Catalog,
+    (sources, extent): (&Sources, Extent<'_>),
+) -> Result<MovedRows, Failure> {
+    let scope = Scope::new(extent, sources, catalog, &Stage::CaughtUp);
+    let bound = scope.of_sources(sources);
+    let ledger = &Ledger::load_scope(sql, (sources, &scope), catalog).await?;
+    let replica = &catalog.select(|_, unit| scope.includes(unit));
+    let published = &sources.published;
+    let followed = &ledger.without_conflicts(&bound.sources, replica, published);
+    let merged = &merge(followed, replica);
+    let lost = &BTreeSet::new();
+    let situation = Situation { sources: followed, merged, replica, ledger, published, lost };
+
+    let is_possible =
+        |id: &&Id| ledger.entries.get(*id).is_none_or(|entry| entry.failure.is_none());
+    let mut moved = MovedRows::default();
+    for id in replica.0.keys().filter(is_possible).filter(|id| situation.is_obsolete(id)) {
+        match id.kind {
+            Kind::Table => moved.drops_table = true,
+            Kind::Column | Kind::Parent => {
+                moved.alters_table |= merged.wanted.has_named(&id.parent)
+            }
+            _ => {}
+        }
+    }
+    let mut links = merged.wanted.0.keys().filter(|id| id.kind == Kind::Parent).filter(is_possible);
+    moved.alters_table |= links.any(|id| !replica.has(id) && replica.has_named(&id.parent));
+    Ok(moved)
+}

@@ -1,0 +1,60 @@
+//! Keeps defaults out of the rows that were written before their table got a column.
+//!
+//! Such a row is inserted without that column, and must have NULL in it. But a copy's table gets its
+//! definition before its rows, and the source may have set a default since. That default therefore
+//! waits until the replica has caught up.
+
+use crate::goal::{CopiedTable, Goal, Situation};
+use crate::object::{Id, Kind, Object};
+
+/// Unlike `DROP DEFAULT`, this also overrides the default of a domain.
+const SET_NULL: &str = "SET DEFAULT NULL";
+
+impl Situation<'_> {
+    /// `is_new` says that the copy may be an empty one, whose rows have yet to arrive with any columns.
+    pub(crate) fn withhold_defaults(
+        &self,
+        goal: &mut Goal,
+        table: &str,
+        copy: &CopiedTable,
+        is_new: bool,
+    ) {
+        let columns = goal.schema.of_kind(table, Kind::Column);
+        let columns: Vec<(Id, String)> =
+            columns.map(|(id, column)| (id.clone(), column.definition.clone())).collect();
+        for (column, column_type) in columns {
+            let is_lacked = copy.versions.iter().any(|names| !names.contains_key(&column.name));
+            if !is_lacked && !is_new {
+                continue;
+            }
+            let name = format!("DEFAULT of {}", column.name);
+            for holder in self.merged.wanted.lineage(table) {
+                let default = Id::new(holder, Kind::Default, &name);
+                if !self.replica.has(&default) {
+                    goal.schema.0.remove(&default);
+                }
+            }
+            let default = Id::new(table, Kind::Default, &name);
+            // A default that the replica already has is older than the rows, unless it was another column's.
+            if self.replica.has(&column) && !self.ledger.is_superseded(&column, self.sources) {
+                let known = self.replica.0.get(&default);
+                if let Some(null) = known.filter(|known| known.definition.contains(SET_NULL)) {
+                    goal.schema.put((&default, null));
+                }
+                continue;
+            }
+            let of_domain = Id::new(&column_type, Kind::Default, "DEFAULT");
+            if !is_lacked && !self.replica.has(&default) && !goal.schema.has(&of_domain) {
+                continue;
+            }
+            let alter = format!("ALTER TABLE {table} ALTER {}", column.name);
+            let null = Object {
+                definition: format!("{alter} {SET_NULL}"),
+                removal: format!("{alter} DROP DEFAULT"),
+                ..Object::default()
+            };
+            goal.schema.put((&default, &null));
+            goal.provisional.insert(default);
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Orders steps so that an object is created after those that its definition names.
+//!
+//! Definitions name every object with its schema, so they contain the dependencies that `pg_depend` has,
+//! under names that hold for all servers. A dependency that this misses costs only another pass.
+
+use crate::object::{Id, Object};
+use crate::tokens::tokens;
+use std::collections::BTreeMap;
+
+/// Keeps the given order, except that an object moves before the first one that needs it.
+pub(crate) fn by_dependencies<'a>(objects: Vec<(&'a Id, &'a Object)>) -> Vec<(&'a Id, &'a Object)> {
+    // The overloads of a function share a name.
+    let mut named: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+    for (index, (id, _)) in objects
+        .iter()
+        .enumerate()
+        .filter(|(_, (id, _))| id.parent.is_empty() && id.kind.is_numerous())
+    {
+        if let Some(name) = tokens(&id.name).find(|token| token.starts_with('"')) {
+            named.entry(name).or_default().push(index);
+        }
+    }
+    let needs = |index: usize| {
+        let names = tokens(&objects[index].1.definition);
+        names.filter_map(|name| named.get(name)).flatten().copied()
+    };
+    let mut is_seen = vec![false; objects.len()];
+    let mut ordered = Vec::with_capacity(objects.len());
+    // A chain of views may be too long for recursion.
+    let mut path = Vec::new();
+    for first in 0..objects.len() {
+        if !std::mem::replace(&mut is_seen[first], true) {
+            path.push((first, needs(first)));
+        }
+        while let Some((index, remaining)) = path.last_mut() {
+            if let Some(next) = remaining.find(|next| !is_seen[*next]) {
+                is_seen[next] = true;
+                path.push((next, needs(next)));
+            } else {
+                ordered.push(objects[*index]);
+                path.pop();
+            }
+        }
+    }
+    ordered
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::object::Kind;
+
+    #[test]
+    fn an_object_follows_those_that_it_names_and_a_cycle_loses_none() {
+        let objects = [
+            (Kind::Function, r#""s"."f"()"#, r#"RETURNS "s"."b""#),
+            (Kind::View, r#""s"."a""#, r#"SELECT "s"."f"(), '"s"."d"'"#),
+            (Kind::View, r#""s"."b""#, r#"TABLE "s"."c""#),
+            (Kind::View, r#""s"."c""#, r#"TABLE "s"."b""#),
+            (Kind::View, r#""s"."d""#, "SELECT"),
+        ]
+        .map(|(kind, name, text)| {
+            (Id::new("", kind, name), Object { definition: text.into(), ..Object::default() })
+        });
+        let ordered = by_dependencies(objects.iter().map(|(id, object)| (id, object)).collect());
+        assert_eq!(String::from_iter(ordered.iter().map(|(id, _)| &id.name[5..6])), "cbfad");
+    }
+}

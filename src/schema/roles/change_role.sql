@@ -1,0 +1,58 @@
+DECLARE
+    -- The sources' roles that existed before `untorn init`. Those that untorn has created have a comment.
+    adopted constant text[] := :adopted;
+    here constant oid := (SELECT oid FROM pg_database WHERE datname = current_database());
+    mark constant text := 'created by untorn for database ' || here;
+    target constant regrole := to_regrole(role_name);
+    container constant regrole := to_regrole(group_name);
+    is_created constant boolean := shobj_description(target, 'pg_authid') = mark;
+    is_followed constant boolean := is_created OR role_name = ANY (adopted);
+    grantee constant text := CASE role_name WHEN 'PUBLIC' THEN role_name ELSE target::text END;
+    has_options constant boolean := current_setting('server_version_num')::int >= 160000;
+    reach record;
+    granted_by regrole;
+BEGIN
+    -- What the group of a membership gives access to, or else the role itself.
+    WITH RECURSIVE reached (id) AS (
+        SELECT coalesce(container, target)::oid UNION SELECT roleid FROM reached JOIN pg_auth_members ON member = id)
+    SELECT bool_or(rolsuper) AS has_superuser, bool_or(rolcreaterole OR rolcreatedb OR rolreplication) AS has_powers,
+        bool_and((shobj_description(id, 'pg_authid') = mark OR '"' || replace(rolname, '"', '""') || '"' = ANY (adopted)) IS TRUE) AS is_followed,
+        bool_or(used.elsewhere) IS TRUE AS has_other_database,
+        bool_or(used.as_owner AND NOT pg_has_role(session_user, id, 'MEMBER')) IS TRUE AS has_untrusted_owner
+    INTO reach
+    FROM reached, LATERAL (SELECT * FROM pg_roles WHERE oid = id OFFSET 0) r, LATERAL (
+        SELECT bool_or(dbid <> here AND (classid, objid) <> ('pg_database'::regclass, here)), bool_or(deptype = 'o')
+        FROM pg_shdepend WHERE refclassid = 'pg_authid'::regclass AND refobjid = id AND classid <> 'pg_auth_members'::regclass
+        ) used (elsewhere, as_owner);
+
+    IF change = 'CREATE' THEN
+        EXECUTE format('CREATE ROLE %1$I NOLOGIN; COMMENT ON ROLE %1$I IS %2$L', (parse_ident(role_name))[1], mark);
+    ELSIF change = 'GRANT CONNECT' THEN
+        EXECUTE format('GRANT CONNECT ON DATABASE %I TO %s', current_database(), grantee);
+    ELSIF change = 'REVOKE CONNECT' THEN
+        EXECUTE format('REVOKE CONNECT ON DATABASE %I FROM %s CASCADE', current_database(), grantee);
+    ELSIF change = 'REVOKE'
+        AND (is_followed OR reach.is_followed OR NOT (reach.has_superuser OR reach.has_powers OR reach.has_other_database))
+    THEN
+        FOR granted_by IN SELECT grantor FROM pg_auth_members WHERE roleid = container AND member = target LOOP
+            EXECUTE format('REVOKE %s FROM %s %s CASCADE', container, target,
+                CASE WHEN has_options THEN 'GRANTED BY ' || granted_by END);
+        END LOOP;
+    -- A new member must gain nothing outside this database, and untorn must not come to trust another owner.
+    ELSIF change = 'GRANT' AND reach.is_followed AND NOT (reach.has_superuser OR reach.has_powers OR reach.has_other_database)
+        AND NOT (reach.has_untrusted_owner AND pg_has_role(session_user, target, 'MEMBER'))
+    THEN
+        EXECUTE format('GRANT %s TO %s %s', container, target,
+            CASE WHEN has_options THEN format('WITH INHERIT %s, SET %s', inherits::text, sets::text) END);
+    ELSIF container IS NOT NULL OR reach.has_superuser THEN
+        RAISE insufficient_privilege;
+    ELSIF change = 'DROP' AND is_created THEN
+        EXECUTE format('DROP ROLE %s', target);
+    ELSIF change IN ('LOGIN', 'NOLOGIN', 'INHERIT', 'NOINHERIT', 'NOBYPASSRLS')
+        AND (is_created OR NOT reach.has_other_database AND (is_followed OR NOT reach.has_powers))
+    THEN
+        EXECUTE format('ALTER ROLE %s %s', target, change);
+    ELSE
+        RAISE insufficient_privilege;
+    END IF;
+END

@@ -1,0 +1,84 @@
+//! `untorn.role_ledger`: what the replica's roles have because a source's have it. Anything else was
+//! granted by the replica's administrator, and is never revoked.
+
+use super::Fact;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use untorn_pg_client::{Failure, Sql};
+
+const EXISTS: &str = "SELECT pg_catalog.to_regclass('untorn.role_ledger')";
+const CREATE: &str =
+    "CREATE TABLE untorn.role_ledger (fact text PRIMARY KEY, revoked_at timestamptz)";
+
+const LOAD: &str = "SELECT fact, revoked_at > pg_catalog.now() - interval '1 hour' AS is_recent FROM untorn.role_ledger";
+
+const SAVE: &str = "
+    WITH facts (fact, revoked_at) AS (
+        SELECT pg_catalog.unnest($1::text[]), NULL UNION ALL SELECT pg_catalog.unnest($2::text[]), pg_catalog.now()),
+    removed AS (DELETE FROM untorn.role_ledger WHERE fact NOT IN (SELECT fact FROM facts))
+    INSERT INTO untorn.role_ledger AS known TABLE facts
+    ON CONFLICT (fact) DO UPDATE SET revoked_at = excluded.revoked_at
+    WHERE (known.revoked_at IS NULL) <> (excluded.revoked_at IS NULL)";
+
+#[derive(Clone, PartialEq, Default)]
+pub(super) struct RoleLedger {
+    pub(super) followed: BTreeSet<Fact>,
+    /// The logins and CONNECT privileges that untorn has revoked. It grants no others, because the
+    /// administrator decides who may connect to the replica.
+    pub(super) revoked: BTreeSet<Fact>,
+    /// Those of them that it has revoked within the last hour.
+    pub(super) recent: BTreeSet<Fact>,
+    /// The roles that `untorn init` has created, and that the daemon has not seen at a source yet. They may be
+    /// those of a shard that it learns of only at its next start.
+    pub(super) expected: BTreeSet<String>,
+}
+
+/// The JSON in one row.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Entry {
+    Fact(Fact),
+    Expected { expected: String },
+}
+
+impl RoleLedger {
+    pub(super) async fn load(sql: &mut Sql) -> Result<Self, Failure> {
+        let mut ledger = Self::default();
+        if sql.text(EXISTS).await?.is_none() {
+            return Ok(ledger);
+        }
+        for row in sql.query(LOAD, &[]).await? {
+            let fact =
+                match serde_json::from_str(row.try_get("fact")?).map_err(Failure::connection)? {
+                    Entry::Fact(fact) => fact,
+                    Entry::Expected { expected } => {
+                        ledger.expected.insert(expected);
+                        continue;
+                    }
+                };
+            let Some(is_recent) = row.try_get("is_recent")? else {
+                ledger.followed.insert(fact);
+                continue;
+            };
+            if is_recent {
+                ledger.recent.insert(fact.clone());
+            }
+            ledger.revoked.insert(fact);
+        }
+        Ok(ledger)
+    }
+
+    pub(super) async fn save(&self, sql: &mut Sql) -> Result<(), Failure> {
+        if sql.text(EXISTS).await?.is_none() {
+            sql.text(CREATE).await?;
+        }
+        let expected = self.expected.iter().cloned().map(|expected| Entry::Expected { expected });
+        let current = texts(self.followed.iter().cloned().map(Entry::Fact).chain(expected))?;
+        let revoked = texts(self.revoked.iter().cloned().map(Entry::Fact))?;
+        sql.query(SAVE, &[&current, &revoked]).await.map(drop)
+    }
+}
+
+fn texts(entries: impl Iterator<Item = Entry>) -> Result<Vec<String>, Failure> {
+    entries.map(|entry| serde_json::to_string(&entry).map_err(Failure::connection)).collect()
+}

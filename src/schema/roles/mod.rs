@@ -1,0 +1,251 @@
+//! Makes the replica's roles follow those of its sources.
+//!
+//! Roles belong to a whole server, and changing one fires no event trigger. So they are polled, and
+//! changed in transactions of their own, however far the rows are behind.
+//!
+//! `plan` is pure: it compares the servers' [`Roles`], and returns `change`s. `follow` makes those. What
+//! remains is in the [`RoleState`], by which `crate::access` denies what a role must not have.
+
+mod change;
+mod follow;
+mod ledger;
+mod locale;
+mod plan;
+mod settings;
+mod setup;
+mod stand_ins;
+
+pub(crate) use change::Change;
+pub(crate) use follow::compare;
+pub use follow::{follow, undo_lock_out};
+pub use locale::Locale;
+pub use plan::RoleState;
+pub use settings::SettingValues;
+pub use setup::{Setup, SetupStep};
+pub(crate) use stand_ins::named_roles;
+
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, LazyLock};
+use untorn_pg_client::{Failure, Sql, literal};
+
+static READ: LazyLock<String> =
+    LazyLock::new(|| include_str!("read.sql").replace(":settings", settings::QUERY));
+/// A query for a fingerprint of the roles.
+pub const VERSION: &str = include_str!("version.sql");
+
+/// The grantee that stands for all roles. Every other name in this module is quoted.
+pub(crate) const PUBLIC: &str = "PUBLIC";
+
+/// Their members need no privilege on a table, but row security applies to them.
+const ALL_DATA: [&str; 2] = ["\"pg_read_all_data\"", "\"pg_write_all_data\""];
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Class {
+    Superuser,
+    Predefined,
+    /// A reader that `untorn init` has created, or the owner of the schema `untorn`.
+    Untorns,
+    /// An ordinary role that untorn has created for a source's.
+    Created,
+    Ordinary,
+}
+
+/// Something that a role has, in the order in which it is granted.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Fact {
+    NoInherit(String),
+    BypassRls(String),
+    Member {
+        group: String,
+        member: String,
+        inherit: bool,
+        set: bool,
+    },
+    Connect(String),
+    Login(String),
+    /// It is the database's if the role is [`PUBLIC`]. A value may be a secret, so only its digest is kept.
+    Setting {
+        role: String,
+        name: String,
+        digest: String,
+    },
+    OwnsDatabase(String),
+}
+
+impl Fact {
+    fn role(&self) -> &String {
+        match self {
+            Self::NoInherit(role)
+            | Self::BypassRls(role)
+            | Self::Connect(role)
+            | Self::Login(role)
+            | Self::OwnsDatabase(role)
+            | Self::Setting { role, .. } => role,
+            Self::Member { member, .. } => member,
+        }
+    }
+
+    fn group(&self) -> Option<&String> {
+        match self {
+            Self::Member { group, .. } => Some(group),
+            _ => None,
+        }
+    }
+
+    /// Whether only `untorn init` changes it. The daemon's role could use it to become another role.
+    fn is_left_to_init(&self) -> bool {
+        matches!(self, Self::Setting { .. } | Self::OwnsDatabase(_))
+    }
+
+    /// Whether revoking it locks the role out.
+    fn admits(&self) -> bool {
+        matches!(self, Self::Connect(_) | Self::Login(_))
+    }
+}
+
+/// One server's roles, as one of its databases sees them.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+pub struct Roles {
+    /// Equal for the databases of one server.
+    cluster: String,
+    database: String,
+    /// The comment on the roles that untorn creates.
+    mark: String,
+    /// Whether each membership has its own INHERIT and SET options.
+    has_options: bool,
+    /// The body of `untorn.change_role`, if that is installed.
+    function: Option<String>,
+    roles: BTreeMap<String, Class>,
+    /// At a replica: the members of untorn's role, and a hosted service's own roles.
+    administrators: BTreeSet<String>,
+    locale: Locale,
+    /// The names of those settings that need no privilege.
+    user_settings: BTreeSet<String>,
+    facts: BTreeSet<Fact>,
+}
+
+impl Roles {
+    pub async fn read(sql: &mut Sql) -> Result<Self, Failure> {
+        serde_json::from_str(&sql.text(&READ).await?.unwrap_or_default())
+            .map_err(Failure::connection)
+    }
+
+    /// Whether there is any role that privileges or policies could keep from a row.
+    #[must_use]
+    pub fn has_ordinary(&self) -> bool {
+        self.ordinary().next().is_some()
+    }
+
+    #[must_use]
+    pub fn locale(&self) -> &Locale {
+        &self.locale
+    }
+
+    /// Returns the fact that gives a role's setting its value, if it has one.
+    fn setting(&self, role: &str, name: &str) -> Option<&Fact> {
+        let first = Fact::Setting { role: role.into(), name: name.into(), digest: String::new() };
+        self.facts.range(first..).next().filter(
+            |fact| matches!(fact, Fact::Setting { role: r, name: n, .. } if r == role && n == name),
+        )
+    }
+
+    fn has(&self, role: &str) -> bool {
+        self.roles.contains_key(role)
+    }
+
+    fn is(&self, role: &str, class: Class) -> bool {
+        self.roles.get(role) == Some(&class)
+    }
+
+    fn is_ordinary(&self, role: &str) -> bool {
+        self.is(role, Class::Ordinary) || self.is(role, Class::Created)
+    }
+
+    fn ordinary(&self) -> impl Iterator<Item = &String> {
+        self.roles.keys().filter(|role| self.is_ordinary(role))
+    }
+
+    /// Returns each membership's group and member.
+    fn memberships(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.facts.iter().filter_map(|fact| Some((fact.group()?, fact.role())))
+    }
+
+    /// Returns these roles with their direct and indirect members.
+    fn with_members(&self, roles: BTreeSet<String>) -> BTreeSet<String> {
+        reachable(roles, self.memberships())
+    }
+
+    /// Returns these roles with their direct and indirect groups.
+    fn with_groups(&self, roles: BTreeSet<String>) -> BTreeSet<String> {
+        reachable(roles, self.memberships().map(|(group, member)| (member, group)))
+    }
+
+    /// Returns the roles that can log in, or whose privileges such a role can use.
+    fn usable(&self, except: &str) -> BTreeSet<String> {
+        let logins = self
+            .ordinary()
+            .filter(|role| *role != except && self.facts.contains(&Fact::Login((*role).clone())));
+        self.with_groups(logins.cloned().collect())
+    }
+
+    /// Returns the superusers, and the roles that can become one.
+    fn superusers(&self) -> BTreeSet<String> {
+        let superusers = self.roles.keys().filter(|role| self.is(role, Class::Superuser));
+        self.with_members(superusers.cloned().collect())
+    }
+
+    /// Returns the roles of a replica that untorn's role must never join.
+    fn privileged(&self) -> BTreeSet<String> {
+        let mut privileged = self.with_members(self.administrators.clone());
+        privileged.extend(self.superusers());
+        privileged
+    }
+}
+
+fn reachable<'a>(
+    mut found: BTreeSet<String>,
+    edges: impl Iterator<Item = (&'a String, &'a String)>,
+) -> BTreeSet<String> {
+    let mut successors: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
+    for (from, to) in edges {
+        successors.entry(from).or_default().push(to);
+    }
+    let mut pending: Vec<String> = found.iter().cloned().collect();
+    while let Some(role) = pending.pop() {
+        for &next in successors.get(&role).into_iter().flatten() {
+            if found.insert(next.clone()) {
+                pending.push(next.clone());
+            }
+        }
+    }
+    found
+}
+
+/// The last result of a query that returns a server's roles only if they have changed.
+#[derive(Default)]
+pub(crate) struct PolledRoles {
+    digest: String,
+    pub(crate) roles: Option<Arc<Roles>>,
+}
+
+impl PolledRoles {
+    /// The query returns one row, which is for [`Self::update`].
+    pub(crate) fn query(&self) -> String {
+        format!(
+            "SELECT digest, CASE WHEN digest <> {} THEN ({}) END FROM ({VERSION}) v (digest)",
+            literal(&self.digest),
+            *READ
+        )
+    }
+
+    pub(crate) fn update(&mut self, row: &[Option<String>]) -> Result<(), Failure> {
+        if let [Some(digest), Some(json)] = row {
+            self.roles = Some(Arc::new(serde_json::from_str(json).map_err(Failure::connection)?));
+            self.digest.clone_from(digest);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,143 @@
+//! A source's ordinary role is never mapped to a superuser or an administrator of the same name. On hosted services,
+//! `postgres` is such a role. A stand-in without a login gets its objects, privileges and policies.
+
+use super::{Fact, RoleState, Roles};
+use crate::object::{Id, Kind, Object, Schema};
+use crate::tokens::{tokens, unquote};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use untorn_pg_client::quote;
+
+/// The replica's name for each role that has another one there.
+pub(crate) type StandIns = BTreeMap<String, String>;
+
+const NAME_BYTES_MAX: usize = 63;
+
+pub(super) fn choose(sources: &[Arc<Roles>], replica: &Roles) -> StandIns {
+    let privileged = replica.privileged();
+    let mut stand_ins = StandIns::new();
+    for source in sources {
+        for role in
+            privileged.difference(&source.superusers()).filter(|role| source.is_ordinary(role))
+        {
+            let name = format!("untorn_as_{}", unquote(role));
+            stand_ins
+                .insert(role.clone(), quote(&name[..name.floor_char_boundary(NAME_BYTES_MAX)]));
+        }
+    }
+    stand_ins
+}
+
+/// Returns a source's roles under the replica's names.
+pub(super) fn rename(source: &Roles, stand_ins: &StandIns) -> Roles {
+    let name = |role: &String| stand_ins.get(role).unwrap_or(role).clone();
+    let fact = |fact: &Fact| match fact {
+        Fact::NoInherit(role) => Fact::NoInherit(name(role)),
+        Fact::BypassRls(role) => Fact::BypassRls(name(role)),
+        Fact::Connect(role) => Fact::Connect(name(role)),
+        Fact::Login(role) => Fact::Login(name(role)),
+        Fact::OwnsDatabase(role) => Fact::OwnsDatabase(name(role)),
+        Fact::Setting { role, name: setting, digest } => {
+            Fact::Setting { role: name(role), name: setting.clone(), digest: digest.clone() }
+        }
+        Fact::Member { group, member, inherit, set } => {
+            Fact::Member { group: name(group), member: name(member), inherit: *inherit, set: *set }
+        }
+    };
+    Roles {
+        roles: source.roles.iter().map(|(role, class)| (name(role), *class)).collect(),
+        facts: source.facts.iter().map(fact).collect(),
+        ..source.clone()
+    }
+}
+
+/// Splits the statements of an owner, a privilege or a policy into tokens, and says which are roles.
+fn with_roles(sql: &str) -> impl Iterator<Item = (&str, bool)> {
+    let mut depth = 0;
+    let mut is_in_list = false;
+    tokens(sql).map(move |token| {
+        match token {
+            "(" => depth += 1,
+            ")" => depth -= 1,
+            "TO" | "FROM" | "for" | "ROLE" => is_in_list = true,
+            " " | "," => {}
+            _ => is_in_list &= token.starts_with('"'),
+        }
+        (token, is_in_list && depth == 0 && token.starts_with('"'))
+    })
+}
+
+fn names_roles(id: &Id) -> bool {
+    matches!(id.kind, Kind::Owner | Kind::Privileges | Kind::DefaultPrivileges | Kind::Policy)
+}
+
+/// Returns the roles without which an object cannot be created.
+pub(crate) fn named_roles<'a>(
+    id: &Id,
+    object: &'a Object,
+) -> impl Iterator<Item = &'a str> + use<'a> {
+    let sql = if names_roles(id) { &*object.definition } else { "" };
+    with_roles(sql).filter(|(_, is_role)| *is_role).map(|(role, _)| role)
+}
+
+impl RoleState {
+    /// Returns a source's objects with the replica's roles.
+    pub(crate) fn translate(&self, mut schema: Schema) -> Schema {
+        // The replica's description omits what untorn's role owns or may do, because that is the default.
+        schema.0.retain(|id, object| match id.kind {
+            Kind::Owner => object.owner != self.writer,
+            Kind::DefaultPrivileges => named_roles(id, object)
+                .all(|role| role != self.writer && !self.untorns.contains(role)),
+            Kind::Privileges => id.grantee() != self.writer,
+            _ => true,
+        });
+        if self.stand_ins.is_empty() {
+            return schema;
+        }
+        let rename = |sql: &str| -> String {
+            with_roles(sql)
+                .map(|(token, is_role)| if is_role { self.at_replica(token) } else { token })
+                .collect()
+        };
+        let translate = |(mut id, mut object): (Id, Object)| {
+            object.owner = self.at_replica(&object.owner).to_owned();
+            match id.kind {
+                Kind::Role => id.name = self.at_replica(&id.name).to_owned(),
+                Kind::Privileges | Kind::DefaultPrivileges => id.name = rename(&id.name),
+                _ => {}
+            }
+            if names_roles(&id) {
+                object.definition = rename(&object.definition);
+                object.removal = rename(&object.removal);
+                object.maintain = object.maintain.as_deref().map(rename);
+            }
+            (id, object)
+        };
+        Schema(schema.0.into_iter().map(translate).collect())
+    }
+
+    pub(super) fn at_replica<'a>(&'a self, role: &'a str) -> &'a str {
+        self.stand_ins.get(role).map_or(role, String::as_str)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::with_roles;
+
+    #[test]
+    fn a_role_is_told_from_other_objects_of_its_name() {
+        for marked in [
+            r#"CREATE POLICY "r" ON "r"."r" AS PERMISSIVE FOR ALL TO #, # USING (EXISTS (SELECT ' TO "r"' FROM "r"))"#,
+            r#"REVOKE ALL ON SCHEMA "r" FROM # CASCADE; GRANT SELECT ("r") ON TABLE "r"."r" TO # WITH GRANT OPTION"#,
+            r#"for # on the sequence of "r""#,
+            r#"ALTER DEFAULT PRIVILEGES FOR ROLE # IN SCHEMA "r" GRANT SELECT ON TABLES TO #"#,
+        ] {
+            let sql = marked.replace('#', "\"r\"");
+            let found: String = with_roles(&sql)
+                .map(|(token, is_role)| if is_role { "#" } else { token })
+                .collect();
+            assert_eq!(found, marked);
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Which of the sources' schemas the replica follows. It is pure.
+
+use crate::object::{Id, Kind, Schema};
+use crate::tokens::{pieces, unquote};
+use std::collections::BTreeSet;
+
+/// Lists of unquoted names, in which one `*` matches any text.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Selection {
+    /// If it is empty, all schemas are included.
+    pub include: Vec<String>,
+    pub exclude: Vec<String>,
+}
+
+fn matches_any(patterns: &[String], name: &str) -> bool {
+    patterns.iter().any(|pattern| match pattern.split_once('*') {
+        Some((before, after)) => {
+            name.strip_prefix(before).is_some_and(|rest| rest.ends_with(after))
+        }
+        None => pattern == name,
+    })
+}
+
+/// Returns the quoted name of the schema that an object is in, or that it is.
+fn namespace(id: &Id) -> Option<&str> {
+    if matches!(id.kind, Kind::Role | Kind::Extension) {
+        return None;
+    }
+    let pieces: Vec<&str> = pieces(id.top_name()).collect();
+    if let [schema] = pieces[..] {
+        return Some(schema);
+    }
+    let found = (0..pieces.len()).find(|&index| {
+        pieces[index].starts_with('"')
+            && (pieces.get(index + 1) == Some(&".") || pieces[..index].ends_with(&["SCHEMA", " "]))
+    });
+    found.map(|index| pieces[index])
+}
+
+impl Selection {
+    /// Whether the schema of this unquoted name is followed.
+    #[must_use]
+    pub fn has(&self, schema: &str) -> bool {
+        (self.include.is_empty() || matches_any(&self.include, schema))
+            && !matches_any(&self.exclude, schema)
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.include.is_empty() && self.exclude.is_empty()
+    }
+
+    pub(crate) fn covers(&self, id: &Id) -> bool {
+        namespace(id).is_none_or(|schema| self.has(&unquote(schema)))
+    }
+
+    /// Removes the objects that are not followed. Any table may need an extension, so that and its schema
+    /// stay, unless the schema is excluded.
+    pub(crate) fn apply(&self, mut schema: Schema) -> Schema {
+        if self.is_complete() {
+            return schema;
+        }
+        let mut needed = BTreeSet::new();
+        let mut omitted = BTreeSet::new();
+        for (id, extension) in schema.of_kind("", Kind::Extension) {
+            if matches_any(&self.exclude, &unquote(extension.namespace())) {
+                omitted.insert(format!("EXTENSION {}", id.name));
+            } else {
+                needed.insert(extension.namespace().to_owned());
+            }
+        }
+        schema.0.retain(|id, _| match id.kind {
+            Kind::Extension => !omitted.contains(&format!("EXTENSION {}", id.name)),
+            _ => {
+                !omitted.contains(&id.parent) && (self.covers(id) || needed.contains(id.top_name()))
+            }
+        });
+        schema
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::object::Object;
+
+    #[test]
+    fn objects_are_selected_by_their_schemas() {
+        let objects = [
+            ("", Kind::Role, r#""other""#, true),
+            ("", Kind::Schema, r#""shop.1""#, true),
+            ("", Kind::Schema, r#""other""#, false),
+            (r#""other""#, Kind::Owner, "OWNER", false),
+            (r#""shop.1"."t""#, Kind::Column, r#""other""#, true),
+            ("", Kind::Table, r#""shop_old"."t""#, false),
+            ("", Kind::Function, r#""shop"."f"("tools"."citext")"#, true),
+            ("", Kind::Function, r#""tools"."f"()"#, false),
+            ("", Kind::Operator, r#"OPERATOR "other".+(integer,integer)"#, false),
+            ("", Kind::DefaultPrivileges, r#"for "shop" IN SCHEMA "other": GRANT"#, false),
+            ("", Kind::DefaultPrivileges, r#"for "other": GRANT"#, true),
+            ("", Kind::Schema, r#""tools""#, true),
+            ("", Kind::Extension, r#""tools""#, true),
+            ("", Kind::Extension, r#""shop_old""#, false),
+            (r#"EXTENSION "shop_old""#, Kind::Version, "VERSION", false),
+        ];
+        let described = objects.map(|(parent, kind, name, _)| {
+            (Id::new(parent, kind, name), Object { parts: vec![name.into()], ..Object::default() })
+        });
+        let selection = Selection { include: vec!["shop*".into()], exclude: vec!["*_old".into()] };
+        let selected = selection.apply(Schema(described.into()));
+        for (parent, kind, name, is_kept) in objects {
+            assert_eq!(selected.has(&Id::new(parent, kind, name)), is_kept, "{parent} {name}");
+        }
+    }
+}

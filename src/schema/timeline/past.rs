@@ -1,0 +1,82 @@
+//! The part of a timeline that outlasts its stream and its process.
+//!
+//! A stream resumes after its checkpoint, and a server that has taken over may send other transactions
+//! from there. So the schema after each transaction is kept until a later one is durably reported.
+
+use crate::catalog::Catalog;
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// How many schemas are kept of transactions that the stream may repeat.
+const MILESTONES_MAX: usize = 256;
+
+/// The schema from one transaction until the next.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Milestone<C> {
+    /// The end of that transaction in the WAL.
+    pub(super) end: u64,
+    /// `None` if it is unknown.
+    pub(super) catalog: Option<C>,
+    /// A note fits this schema if it was begun at or after this position, and has seen these transactions.
+    pub(super) read_at: u64,
+    pub(super) recent: Vec<u32>,
+}
+
+/// `C` is a catalog, or a reference to a stored one.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Past<C = Arc<Catalog>> {
+    /// Oldest first. The schema before the first is unknown.
+    milestones: VecDeque<Milestone<C>>,
+    /// The WAL position of the newest reading that a migration may have used.
+    pub(super) used_at: u64,
+}
+
+impl<C> Past<C> {
+    pub fn catalogs(&self) -> impl Iterator<Item = &C> {
+        self.milestones.iter().filter_map(|milestone| milestone.catalog.as_ref())
+    }
+
+    /// Replaces each catalog. A schema without a replacement becomes unknown.
+    pub fn map<D>(&self, mut replace: impl FnMut(&C) -> Option<D>) -> Past<D> {
+        let convert = |Milestone { end, catalog, read_at, recent }: &Milestone<C>| Milestone {
+            end: *end,
+            catalog: catalog.as_ref().and_then(&mut replace),
+            read_at: *read_at,
+            recent: recent.clone(),
+        };
+        Past { milestones: self.milestones.iter().map(convert).collect(), used_at: self.used_at }
+    }
+
+    pub(super) fn last(&self) -> Option<&Milestone<C>> {
+        self.milestones.back()
+    }
+
+    /// Adds a milestone, or replaces the one of the same transaction.
+    pub(super) fn push(&mut self, milestone: Milestone<C>) {
+        self.milestones.pop_back_if(|last| last.end == milestone.end);
+        if milestone.catalog.is_none() && self.last().is_none_or(|last| last.catalog.is_none()) {
+            return;
+        }
+        if self.milestones.len() == MILESTONES_MAX {
+            self.milestones.pop_front();
+        }
+        self.milestones.push_back(milestone);
+    }
+
+    /// Forgets the schemas before the one at this WAL position.
+    pub(super) fn forget_before(&mut self, position: u64) {
+        let reached = self.milestones.partition_point(|milestone| milestone.end <= position);
+        self.milestones.drain(..reached.saturating_sub(1));
+    }
+
+    /// Keeps only the schema at this WAL position.
+    pub(super) fn rewind(&mut self, position: u64) {
+        self.milestones.retain(|milestone| milestone.end <= position);
+        self.forget_before(position);
+    }
+
+    pub(super) fn forget_schemas(&mut self) {
+        self.milestones.clear();
+    }
+}

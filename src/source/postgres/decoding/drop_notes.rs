@@ -1,0 +1,60 @@
+//! Keeps the notes about dropped columns until the transaction leader has received them.
+
+use std::collections::{BTreeMap, HashMap};
+use untorn_core::coordinator::{DropNote, PassedDrops};
+
+/// How many columns are kept of one transaction. Any role can write notes, and a missing one costs only
+/// a copy.
+const COLUMNS_MAX: usize = 100_000;
+
+#[derive(Default)]
+pub(crate) struct DropNotes {
+    /// By XID, and then by table and attribute number. Two notes show that a column has several.
+    open: HashMap<u32, BTreeMap<(u32, i16), Vec<DropNote>>>,
+    /// Those of committed or prepared transactions.
+    pub(crate) ended: Vec<DropNote>,
+    /// Every transaction with notes that ends at or before this position has arrived, and no later one.
+    through: u64,
+}
+
+impl DropNotes {
+    /// For a connection that continues after this position in the WAL.
+    pub(crate) fn after(through: u64) -> Self {
+        Self { through, ..Self::default() }
+    }
+
+    pub(super) fn add(&mut self, xid: u32, note: DropNote) {
+        let columns = self.open.entry(xid).or_default();
+        let column = (note.relation, note.number);
+        if columns.len() < COLUMNS_MAX || columns.contains_key(&column) {
+            let notes = columns.entry(column).or_default();
+            notes.truncate(1);
+            notes.push(note);
+        }
+    }
+
+    pub(super) fn end(&mut self, xid: u32, end: u64) {
+        if self.open.is_empty() {
+            return;
+        }
+        let notes = self.open.remove(&xid).into_iter().flat_map(BTreeMap::into_values).flatten();
+        self.ended.extend(notes.map(|note| DropNote { end, ..note }));
+        self.through = self.through.max(end);
+    }
+
+    pub(super) fn abort(&mut self, xid: u32) {
+        self.open.remove(&xid);
+    }
+
+    /// Returns the notes that precede a transaction's next changes to a table.
+    pub(crate) fn passed(&self, xid: u32, relation: u32) -> PassedDrops {
+        let own = self
+            .open
+            .get(&xid)
+            .into_iter()
+            .flat_map(|columns| columns.range((relation, 0)..=(relation, i16::MAX)));
+        let ended = self.ended.iter().filter(|note| note.relation == relation);
+        let unreported = own.map(|((_, number), _)| *number).chain(ended.map(|note| note.number));
+        PassedDrops { through: self.through, unreported: unreported.collect() }
+    }
+}

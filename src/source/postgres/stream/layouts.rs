@@ -1,0 +1,222 @@
+//! Resolves the layout of a table that a RELATION message describes.
+//!
+//! The message lacks the types' names and often the key. They come from the table's entry in the last report if
+//! notes show that it is current, and otherwise from the catalog.
+
+use super::decoded::PostgresStream;
+use super::schema_changes::read_signer;
+use crate::postgres::decoding::ddl_watch::Phase;
+use crate::postgres::error::SourceFailure;
+use crate::postgres::tables::entry::Entry;
+use crate::postgres::tables::relation::Relation;
+use futures::future::try_join;
+use std::collections::HashMap;
+use std::sync::Arc;
+use untorn_api::source::SourceError;
+use untorn_core::record::split_table_name;
+
+/// A RELATION message with what it lacks.
+#[derive(Clone)]
+pub(super) struct LoadedRelation {
+    relation: Relation,
+    /// The OID in the stream's messages, which is a shard's with Citus.
+    id: u32,
+    /// The OID by which the transaction log knows the table.
+    logged_id: Option<u32>,
+    types: Types,
+    /// Whether the last report had it with these columns.
+    is_known: bool,
+}
+
+#[derive(Clone)]
+struct Types {
+    /// The names of the columns' user-defined types, by OID.
+    names: HashMap<u32, String>,
+    /// See [`Relation::has_alterable_identity`].
+    identify_rows: bool,
+}
+
+impl Types {
+    fn of(relation: &Relation, entry: Option<&Entry>) -> Self {
+        let Some(entry) = entry else {
+            return Self { names: HashMap::new(), identify_rows: false };
+        };
+        let is_alterable =
+            |id| entry.columns.iter().any(|column| column.type_id == id && column.is_alterable);
+        Self {
+            names: entry.type_names(),
+            identify_rows: relation.identity_types().any(is_alterable),
+        }
+    }
+}
+
+impl PostgresStream {
+    /// Resolves the layout of the pending relation. May be canceled and repeated.
+    pub(super) async fn resolve_layout(&mut self) -> Result<(), SourceError> {
+        if self.state.loaded.is_none() {
+            // The session may be unusable after an error.
+            self.state.loaded = self.load_relation().await.inspect_err(|_| self.sql = None)?;
+        }
+        if let Some(LoadedRelation { relation, id, logged_id, types, is_known }) =
+            self.state.loaded.clone()
+        {
+            // Otherwise readers would see a new table before its first rows.
+            if !is_known && self.is_changing_schema() {
+                self.catalog.schema_changing().await?;
+            }
+            if !is_known {
+                self.state.waited_in = Some(self.state.ddl.current.xid);
+            }
+            let layout = relation.register(&types.names, self.catalog.as_ref(), logged_id).await?;
+            self.reports.new_tables.note_streamed(id, &layout.schema.name);
+            match types.identify_rows {
+                true => self.state.identified_by_types.insert(id),
+                false => self.state.identified_by_types.remove(&id),
+            };
+            self.assembler.relation(id, Arc::new(layout));
+        }
+        self.state.loaded = None;
+        self.state.relation = None;
+        Ok(())
+    }
+
+    /// Whether the last report has the table with these columns, and no column has been dropped since.
+    fn is_known(&self, relation: &Relation) -> bool {
+        self.reports.new_tables.is_listed(relation)
+            && self.reports.columns.is_published(relation)
+            && relation.passed_drops.unreported.is_empty()
+    }
+
+    /// Returns `None` if the pending relation is not replicated. If canceled, it restarts but keeps its
+    /// session. Otherwise a server whose latency exceeds the caller's timeout would be reconnected to forever.
+    async fn load_relation(&mut self) -> Result<Option<LoadedRelation>, SourceError> {
+        let Some(mut relation) = self.state.relation.as_deref().and_then(Relation::from_message)
+        else {
+            return Ok(None);
+        };
+        let id = relation.id;
+        relation.passed_drops = self.state.ddl.drops.passed(self.state.ddl.current.xid, id);
+        self.follow_notes(
+            !self.is_known(&relation) || self.reports.columns.has_other_key(&relation),
+        )
+        .await?;
+        self.state.set_columns(id, &relation, Vec::new());
+        let xid = self.state.ddl.current.xid;
+        // No reader will see these rows, and the leader would wait for a copy of their table.
+        if self.state.schema.includes(xid) && self.reports.timeline().is_dropped_by(xid, id) {
+            self.assembler.exclude(id);
+            return Ok(None);
+        }
+        let logged_id = self.citus.relation(&mut relation, &self.assembler);
+        if logged_id.is_none() || self.rules.name_of(&relation.namespace, &relation.name).is_none()
+        {
+            // A replicated table misses the rows that were written while it had an excluded name.
+            let listed = self.reports.new_tables.listed_name(id);
+            let listed = listed.as_deref().and_then(split_table_name);
+            let is_replicated =
+                listed.is_some_and(|(schema, table)| self.rules.name_of(&schema, table).is_some());
+            if logged_id.is_some() && is_replicated {
+                self.state.ddl.unreliable.insert(id.into());
+            }
+            self.assembler.exclude(id);
+            return Ok(None);
+        }
+        let is_listed = self.reports.new_tables.is_listed(&relation);
+        let is_known = self.is_known(&relation);
+        if let Some((relation, types)) = self.complete_from_report(&relation) {
+            let is_known = self.is_known(&relation);
+            return Ok(Some(LoadedRelation { relation, id, logged_id, types, is_known }));
+        }
+        let types = self.complete_from_catalog(id, &mut relation, is_known).await?;
+        if logged_id == Some(id) && !is_listed && !relation.is_committed {
+            self.reports.new_tables.note_described(&relation);
+            self.state.ddl.add_unlisted(relation.clone());
+        }
+        Ok(Some(LoadedRelation { relation, id, logged_id, types, is_known }))
+    }
+
+    /// Returns `None` unless the last report is as good as a query now.
+    fn complete_from_report(&mut self, message: &Relation) -> Option<(Relation, Types)> {
+        let tables = Arc::clone(self.reports.timeline().reported()?);
+        let entry = tables.get(message.id).map(|table| &table.entry);
+        let mut relation = message.clone();
+        let ignored = relation.complete_from(entry);
+        if !relation.has_only_types_of(entry) {
+            return None;
+        }
+        let ddl = &self.state.ddl;
+        if ddl.is_committing() && self.state.schema.includes(ddl.current.xid) {
+            relation.is_committed = true;
+            relation.is_reported = true;
+        } else {
+            // The stream does not show such a key. The note that drops it is missed if a connection ends between
+            // its PREPARE and its COMMIT.
+            let has_hidden_key =
+                relation.replident == b'f' && relation.columns.iter().any(|column| column.key);
+            let is_same =
+                self.is_known(&relation) && !self.reports.columns.has_other_key(&relation);
+            if !is_same || has_hidden_key || ddl.current_notes().is_some() {
+                return None;
+            }
+        }
+        self.state.set_columns(relation.id, &relation, ignored);
+        self.reports.columns.note_streamed(&relation);
+        let types = Types::of(&relation, entry);
+        Some((relation, types))
+    }
+
+    async fn complete_from_catalog(
+        &mut self,
+        id: u32,
+        relation: &mut Relation,
+        is_known: bool,
+    ) -> Result<Types, SourceError> {
+        let Self {
+            target,
+            publication,
+            sql,
+            sessions,
+            state,
+            reports,
+            positions,
+            may_send_generated,
+            ..
+        } = self;
+        let session = match sql {
+            Some(session) => session,
+            None => sql.insert(sessions.open().await?),
+        };
+        let transaction = state.ddl.current;
+        let loaded = async {
+            if !is_known || reports.columns.has_other_key(relation) {
+                if positions.visibility.wait(session, transaction).await? {
+                    // Any other transaction may have ended with a rollback.
+                    relation.is_committed = transaction.phase == Phase::Committed;
+                } else {
+                    relation.uncommitted_types.clone_from(&state.types);
+                    state.ddl.add_altered();
+                }
+            }
+            // A reading from after the transaction is as good as a query now.
+            let is_confirmed = positions.visibility.is_reported(transaction.xid)
+                && reports.columns.confirms(relation);
+            if !is_known && !is_confirmed && *may_send_generated {
+                let ignored = relation.remove_ignored_columns(session, publication).await?;
+                state.set_columns(id, relation, ignored);
+            }
+            if state.schema.signer.is_none() && state.ddl.current_notes().is_some() {
+                state.schema.signer = Some(read_signer(session, target).await?);
+            }
+            reports.columns.note_streamed(relation);
+            if !is_confirmed {
+                relation.load_key(session, publication).await?;
+            }
+            try_join(relation.has_alterable_identity(session), relation.type_names(session)).await
+        };
+        let (identify_rows, names) =
+            loaded.await.map_err(|failure| failure.to_source_error(&target.label()))?;
+        relation.is_reported =
+            relation.is_committed && positions.visibility.is_reported(transaction.xid);
+        Ok(Types { names, identify_rows })
+    }
+}

@@ -1,0 +1,240 @@
+//! Tells the transaction leader how a stream's transactions change the schema, before it gets their rows.
+//!
+//! Their notes go to the publication's timeline in the order of the commits. If the timeline can use them,
+//! the server is not asked anything. All calls may be canceled and repeated.
+
+use super::decoded::{DecodeState, PostgresStream};
+use crate::limits::READ_AHEAD_BYTES;
+use crate::postgres::decoding::ddl_watch::{NotedTransaction, Phase, SentTransaction};
+use crate::postgres::decoding::read_ahead::ReadAhead;
+use crate::postgres::error::SourceFailure;
+use crate::postgres::tables::note::Note;
+use crate::postgres::tables::timeline::Coverage;
+use untorn_api::source::{SchemaChange, SourceError};
+use untorn_pg_client::triggers::Triggers;
+use untorn_pg_client::triggers::notes::{Notes, Signer};
+use untorn_pg_client::{Failure, Sql, Target};
+
+/// Reads what identifies the triggers' notes. Only a connection failure is an error, because polling
+/// finds a change whose notes are ignored.
+pub async fn read_signer(sql: &mut Sql, target: &Target) -> Result<Signer, Failure> {
+    match async { Triggers::read(sql, target.user()).await?.signer(sql).await }.await {
+        Err(failure) if failure.code.is_empty() || !sql.is_alive() => Err(failure),
+        read => Ok(read.unwrap_or_default()),
+    }
+}
+
+#[derive(Default)]
+pub(super) struct SchemaChanges {
+    /// It is read when the stream is opened or for its first note, and again for notes that do not match it.
+    pub(super) signer: Option<Signer>,
+    /// The committed transactions with genuine notes, until they are announced.
+    pub(super) unannounced: Vec<SchemaChange>,
+    /// Those of them that the catalog may not show yet.
+    invisible: Vec<u32>,
+    /// The search for the rest of the arriving transaction's notes.
+    ahead: Option<ReadAhead>,
+    /// The last transaction that was read ahead, and whether the timeline includes changes of it.
+    read_ahead: Option<(u32, bool)>,
+    /// The last transaction for which the leader has been told that the schema is changing.
+    changing: Option<u32>,
+}
+
+impl SchemaChanges {
+    pub(super) fn new(signer: Option<Signer>) -> Self {
+        Self { signer, ..Self::default() }
+    }
+
+    /// Whether the timeline includes the changes of the arriving transaction, which has this XID.
+    pub(super) fn includes(&self, xid: u32) -> bool {
+        self.read_ahead == Some((xid, true))
+    }
+}
+
+impl PostgresStream {
+    /// Whether the transaction that is arriving has committed, and changes the schema.
+    pub(super) fn is_changing_schema(&self) -> bool {
+        let DecodeState { ddl, schema, .. } = &self.state;
+        let marked = ddl.current_notes().zip(schema.signer.as_ref());
+        ddl.is_committing() && schema.changing == Some(ddl.current.xid)
+            || marked.is_some_and(|(notes, signer)| notes.has_mark(signer))
+    }
+
+    /// Makes the leader's tables those after the transactions that have ended. With `is_needed`, or if the
+    /// arriving transaction has notes, it adds that one's too. Its rows may precede their table's note.
+    pub(super) async fn follow_notes(&mut self, is_needed: bool) -> Result<(), SourceError> {
+        if !self.catalog.follows_schema() {
+            return Ok(());
+        }
+        self.add_ended().await?;
+        let xid = self.state.ddl.current.xid;
+        let is_new = self.state.schema.read_ahead.is_none_or(|(known, _)| known != xid);
+        let is_due =
+            is_needed && self.state.ddl.is_committing() || self.state.ddl.current_notes().is_some();
+        if is_new && is_due && self.reports.timeline().is_current() {
+            let is_included = match self.read_ahead().await {
+                Some((end, notes)) if !notes.is_empty() => {
+                    self.add_transaction(xid, end, &notes).await? == Coverage::Included
+                }
+                Some((end, _)) => self.reports.timeline().includes(xid, end),
+                None => false,
+            };
+            self.state.schema.read_ahead = Some((xid, is_included));
+        }
+        self.state.schema.ahead = None;
+        if self.reports.timeline().has_unreported() {
+            self.catalog.tables_noted().await;
+        }
+        Ok(())
+    }
+
+    /// Returns the end of the arriving transaction and all its notes, unless it is too large for that.
+    async fn read_ahead(&mut self) -> Option<(u64, Notes)> {
+        loop {
+            let state = &mut self.state;
+            let notes = || state.ddl.current_notes().cloned().unwrap_or_default();
+            let ahead = state.schema.ahead.get_or_insert_with(|| ReadAhead::new(notes()));
+            if let Some(found) = ahead.search(&state.frames, self.target.user()) {
+                return Some(found);
+            }
+            if ahead.bytes() > READ_AHEAD_BYTES || state.lost.is_some() {
+                return None;
+            }
+            let group = self.groups.recv().await;
+            self.on_received(group);
+        }
+    }
+
+    /// Adds the transactions that have ended to the timeline.
+    async fn add_ended(&mut self) -> Result<(), SourceError> {
+        while let Some(at) = self.state.ddl.notes.iter().position(|noted| noted.coverage.is_none())
+        {
+            let NotedTransaction { xid, end, notes, .. } = &self.state.ddl.notes[at];
+            let notes = notes.clone();
+            let coverage = self.add_transaction(*xid, *end, &notes).await?;
+            self.state.ddl.notes[at].coverage = Some(coverage);
+        }
+        Ok(())
+    }
+
+    async fn add_transaction(
+        &mut self,
+        xid: u32,
+        end: u64,
+        notes: &Notes,
+    ) -> Result<Coverage, SourceError> {
+        let is_new = {
+            let timeline = self.reports.timeline();
+            timeline.is_current() && !timeline.includes(xid, end)
+        };
+        let signer =
+            self.state.schema.signer.as_ref().filter(|signer| is_new && notes.has_mark(signer));
+        let parse = |json: &bytes::Bytes| Note::parse(json, &self.publication, &self.rules);
+        let definitions = signer.and_then(|signer| notes.definitions(signer));
+        let parsed: Option<Vec<Note>> = definitions.and_then(|all| all.iter().map(parse).collect());
+        if let Some(parsed) = &parsed {
+            // Otherwise readers could see a new table before its first rows.
+            if self.state.schema.changing != Some(xid) {
+                self.catalog.schema_changing().await?;
+                self.state.schema.changing = Some(xid);
+            }
+            self.report_before(parsed).await;
+            if !notes.has_rewrite() {
+                self.reports.timeline().add_new_files(end, parsed, &self.rules);
+                self.report_before(parsed).await;
+            }
+        }
+        Ok(self.reports.timeline().add_transaction(xid, end, parsed.as_deref()))
+    }
+
+    async fn report_before(&mut self, notes: &[Note]) {
+        if self.reports.timeline().changes_unreported(notes) {
+            self.catalog.tables_noted().await;
+        }
+    }
+
+    /// Returns the session for queries, which an idle stream has closed.
+    pub(super) async fn session(&mut self) -> Result<&mut Sql, SourceError> {
+        let session = match self.sql.take() {
+            Some(session) => session,
+            None => self.sessions.open().await?,
+        };
+        Ok(self.sql.insert(session))
+    }
+
+    async fn wait_until_visible(
+        &mut self,
+        transaction: SentTransaction,
+    ) -> Result<(), SourceError> {
+        let positions = self.positions.clone();
+        let waited = positions.visibility.wait(self.session().await?, transaction).await;
+        waited.map(drop).map_err(|failure| failure.to_source_error(&self.target.label()))
+    }
+
+    /// Announces the transactions that have ended.
+    pub(super) async fn announce_ddl(&mut self) -> Result<(), SourceError> {
+        if self.catalog.follows_schema() {
+            self.add_ended().await?;
+            if self.reports.timeline().has_news() {
+                self.catalog.tables_noted().await;
+            }
+        }
+        while let Some(&transaction) = self.state.ddl.ended.last() {
+            self.wait_until_visible(transaction).await?;
+            self.state.ddl.ended.pop();
+        }
+        while let Some(relation) = self.state.ddl.relations.last().cloned() {
+            self.reports.new_tables.note_described(&relation);
+            let id = Some(relation.id);
+            let server = self.target.label();
+            let catalog = self.catalog.clone();
+            relation.layout(self.session().await?, &server, catalog.as_ref(), id).await?;
+            self.state.ddl.relations.pop();
+        }
+        if self.state.ddl.has_altered {
+            self.catalog.refresh().await;
+            self.state.ddl.has_altered = false;
+        }
+        if !self.state.ddl.rewritten.is_empty() {
+            self.catalog.rewritten(&self.state.ddl.rewritten, true).await?;
+            self.state.ddl.rewritten.clear();
+        }
+        self.verify_notes().await?;
+        while !self.state.schema.unannounced.is_empty() {
+            let SchemaChanges { unannounced, invisible, .. } = &self.state.schema;
+            let is_changing = self.is_changing_schema();
+            if self.catalog.schema_changed(unannounced, is_changing, invisible.is_empty()).await? {
+                self.state.schema.unannounced.clear();
+                self.state.schema.invisible.clear();
+            }
+            while let Some(&xid) = self.state.schema.invisible.last() {
+                self.wait_until_visible(SentTransaction { xid, phase: Phase::Committed }).await?;
+                self.state.schema.invisible.pop();
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps those of the ended transactions whose notes are genuine.
+    async fn verify_notes(&mut self) -> Result<(), SourceError> {
+        let signer = self.state.schema.signer.as_ref();
+        let is_foreign =
+            |noted: &&NotedTransaction| signer.is_none_or(|signer| noted.notes.has_foreign(signer));
+        if let Some(xid) = self.state.ddl.notes.iter().rfind(is_foreign).map(|noted| noted.xid) {
+            // That transaction may have replaced the triggers.
+            self.wait_until_visible(SentTransaction { xid, phase: Phase::Committed }).await?;
+            let target = self.target.clone();
+            let read = read_signer(self.session().await?, &target).await;
+            self.state.schema.signer =
+                Some(read.map_err(|failure| failure.to_source_error(&target.label()))?);
+        }
+        let SchemaChanges { signer, unannounced, invisible, .. } = &mut self.state.schema;
+        for NotedTransaction { xid, end, notes, .. } in self.state.ddl.notes.drain(..) {
+            if let Some(signer) = signer.as_ref().filter(|signer| notes.has_mark(signer)) {
+                unannounced.push(SchemaChange { xid, end, definitions: notes.definitions(signer) });
+                invisible.push(xid);
+            }
+        }
+        Ok(())
+    }
+}

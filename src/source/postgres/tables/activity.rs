@@ -1,0 +1,42 @@
+//! How far a server has come, before and after a reading of its publication.
+
+use untorn_core::pg_text::lsn::parse_lsn;
+use untorn_core::record::XidSnapshot;
+use untorn_pg_client::catalog_changes::WAL;
+use untorn_pg_client::{Failure, Sql};
+
+#[derive(Clone)]
+pub struct Activity {
+    /// See [`WAL`].
+    pub fingerprint: String,
+    pub snapshot: XidSnapshot,
+    /// The oldest running transaction, with its epoch. All changes of earlier ones precede `wal_end`.
+    pub xmin: u64,
+    pub wal_end: u64,
+    pub flushed: u64,
+}
+
+impl Activity {
+    /// The query is not prepared, so that it keeps its place in a pipeline.
+    pub async fn read(sql: &Sql) -> Result<Self, Failure> {
+        let query = format!(
+            "{WAL}, pg_catalog.pg_current_snapshot(),
+                pg_catalog.pg_current_wal_insert_lsn(), pg_catalog.pg_current_wal_flush_lsn()"
+        );
+        let parsed = sql.rows(&query).await?.first().and_then(|row| Self::parse(row));
+        parsed.ok_or_else(|| Failure::connection("the server did not report its WAL position"))
+    }
+
+    fn parse(row: &[Option<String>]) -> Option<Self> {
+        let [Some(fingerprint), Some(snapshot), Some(wal_end), Some(flushed)] = row else {
+            return None;
+        };
+        Some(Self {
+            fingerprint: fingerprint.clone(),
+            snapshot: XidSnapshot::parse(snapshot)?,
+            xmin: snapshot.split(':').next()?.parse().ok()?,
+            wal_end: parse_lsn(wal_end)?,
+            flushed: parse_lsn(flushed)?,
+        })
+    }
+}

@@ -1,0 +1,163 @@
+//! Lets the copy of a table continue where it gave way to a user.
+//!
+//! The rows are read in physical order, each with its `ctid`. A new session imports the same snapshot, and
+//! reads those after the last one. That is valid while the table keeps its file. The user may have
+//! migrated the table meanwhile, so it and its columns are found again by OID and attribute number.
+
+use super::relation::PublishedRelation;
+use super::snapshot::Exported;
+use crate::postgres::wal;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio_postgres::types::Type;
+use untorn_pg_client::{Failure, Sql};
+
+/// Leaves the planner only the scans that return rows in physical order. A disabled one would be
+/// costly enough to be compiled.
+const IN_PHYSICAL_ORDER: &str = "SET LOCAL synchronize_seqscans = off; SET LOCAL max_parallel_workers_per_gather = 0;
+    SET LOCAL enable_indexscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_seqscan = on;
+    SET LOCAL enable_tidscan = on; SET LOCAL jit = off";
+
+/// A table's current name and file, if the session may read its rows' locations.
+const TABLE: &str = "
+    SELECT nspname::text, relname::text, pg_catalog.pg_relation_filepath(c.oid) AS file
+    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
+        JOIN pg_catalog.pg_am m ON m.oid = relam AND amname = 'heap'
+    WHERE c.oid = $1 AND relkind = 'r' AND pg_catalog.has_table_privilege(c.oid, 'SELECT')";
+
+const COLUMNS: &str = "SELECT attnum, attname::text, atttypid FROM pg_catalog.pg_attribute
+    WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped";
+
+/// In the binary format, a `ctid` is its length, a block number and an offset.
+const BINARY_LOCATION_BYTES: usize = 10;
+
+/// Why a copy must start again.
+pub(super) type Obstacle = &'static str;
+
+pub(super) struct Bookmark {
+    pub(super) snapshot: Arc<Exported>,
+    file: Option<String>,
+    /// The last row's `ctid`, as COPY has sent it.
+    last: Vec<u8>,
+    /// The attribute numbers of the columns that were dropped since the snapshot.
+    pub(super) dropped: Vec<i16>,
+}
+
+fn lock_sql(table: &PublishedRelation) -> String {
+    format!("{IN_PHYSICAL_ORDER}; LOCK TABLE ONLY {} IN ACCESS SHARE MODE", table.relation.quoted())
+}
+
+impl Bookmark {
+    /// Returns `None` unless the table's rows are in one heap. If that gets another file before the
+    /// session has locked it, the copy merely cannot resume.
+    pub(super) async fn new(
+        snapshot: &Arc<Exported>,
+        sql: &mut Sql,
+        table: &PublishedRelation,
+    ) -> Result<Option<Self>, Failure> {
+        if table.distributed.is_some() || table.relation.columns.is_empty() {
+            return Ok(None);
+        }
+        let Some(found) = sql.query(TABLE, &[&table.relation.id]).await?.pop() else {
+            return Ok(None);
+        };
+        sql.text(IN_PHYSICAL_ORDER).await?;
+        Ok(Some(Self {
+            snapshot: Arc::clone(snapshot),
+            file: found.get("file"),
+            last: Vec::new(),
+            dropped: Vec::new(),
+        }))
+    }
+
+    /// Appends a row to a page without its last field, which is its location.
+    pub(super) fn pass(&mut self, row: &Bytes, is_binary: bool, page: &mut Vec<u8>) -> Option<()> {
+        let location = if is_binary {
+            let (count, fields) = row.split_first_chunk()?;
+            let (fields, location) = fields.split_last_chunk::<BINARY_LOCATION_BYTES>()?;
+            page.extend_from_slice(&u16::from_be_bytes(*count).checked_sub(1)?.to_be_bytes());
+            page.extend_from_slice(fields);
+            &location[..]
+        } else {
+            let line = row.strip_suffix(b"\n")?;
+            let tab = line.iter().rposition(|byte| *byte == b'\t')?;
+            page.extend_from_slice(&line[..tab]);
+            page.push(b'\n');
+            &line[tab + 1..]
+        };
+        location.clone_into(&mut self.last);
+        Some(())
+    }
+
+    /// Returns the `ctid` of the last row that has passed.
+    pub(super) fn last(&self, is_binary: bool) -> Option<String> {
+        match self.last[..] {
+            [] => None,
+            [_, _, _, _, a, b, c, d, e, f] if is_binary => Some(format!(
+                "({},{})",
+                u32::from_be_bytes([a, b, c, d]),
+                u16::from_be_bytes([e, f])
+            )),
+            _ => Some(String::from_utf8_lossy(&self.last).into_owned()),
+        }
+    }
+
+    /// Locks the table in the session `reader`, and updates its names. The session `current` must be in no
+    /// transaction, because the snapshot has the old catalog.
+    pub(super) async fn find_table(
+        &mut self,
+        reader: &mut Sql,
+        current: &mut Sql,
+        table: &mut PublishedRelation,
+    ) -> Result<Result<(), Obstacle>, Failure> {
+        let id = table.relation.id;
+        // This waits for the user by OID, because that transaction may rename the table.
+        reader.text(&format!("SELECT pg_catalog.pg_relation_size({id})")).await?;
+        let Some(found) = current.query(TABLE, &[&id]).await?.pop() else {
+            return Ok(Err("the table was dropped, or may not be read any more"));
+        };
+        table.relation.namespace = found.get("nspname");
+        table.relation.name = found.get("relname");
+        reader.text(&lock_sql(table)).await?;
+        let locked = "SELECT pg_catalog.pg_relation_filepath(pg_catalog.to_regclass($1))";
+        let locked = current.query(locked, &[&table.relation.quoted()]).await?;
+        if locked.first().and_then(|row| row.get(0)) != self.file {
+            return Ok(Err("the table was rewritten"));
+        }
+        let columns = current.query(COLUMNS, &[&id]).await?;
+        let found = self.find_columns(table, &columns);
+        if !self.dropped.is_empty() {
+            // Readers must not miss these values before the replica has dropped the column too.
+            self.snapshot.position.fetch_max(wal::flush(current).await?, Ordering::Relaxed);
+        }
+        Ok(found)
+    }
+
+    fn find_columns(
+        &mut self,
+        table: &mut PublishedRelation,
+        current: &[tokio_postgres::Row],
+    ) -> Result<(), Obstacle> {
+        let is_string = |id| [Type::TEXT.oid(), Type::VARCHAR.oid()].contains(&id);
+        let has_key = table.relation.columns.iter().any(|column| column.key);
+        self.dropped.clear();
+        for column in &mut table.relation.columns {
+            let Some(found) =
+                current.iter().find(|row| row.get::<_, i16>("attnum") == column.number)
+            else {
+                if column.key || !has_key {
+                    return Err("a column that identifies its rows was dropped");
+                }
+                self.dropped.push(column.number);
+                continue;
+            };
+            let type_id = found.get("atttypid");
+            if type_id != column.type_id && !(is_string(type_id) && is_string(column.type_id)) {
+                return Err("a column has another type");
+            }
+            column.name = found.get("attname");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,105 @@
+//! The tables of a publication at one time.
+
+use super::entry::Entry;
+use super::relation::PublishedRelation;
+use super::rules::TableRules;
+use super::type_parts::Names;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use untorn_core::coordinator::PublishedTable;
+use untorn_core::definition::TableDefinition;
+
+/// A published table, which may be an excluded one.
+pub struct Described {
+    pub entry: Entry,
+    pub relation: PublishedRelation,
+    /// For the transaction log, and for the comparison with the replica. `None` if it is excluded.
+    pub replicated: Option<(PublishedTable, TableDefinition)>,
+}
+
+impl Described {
+    /// For an entry from a note, which has neither shards nor values that name objects.
+    pub fn of_noted(entry: Entry, rules: &TableRules) -> Arc<Self> {
+        let relation = entry.to_relation(&Names::default(), None);
+        Arc::new(Self::new(entry, relation, rules))
+    }
+
+    pub fn new(entry: Entry, mut relation: PublishedRelation, rules: &TableRules) -> Self {
+        let mut replicated = None;
+        if let Some(name) = rules.name_of(&entry.namespace, &entry.name) {
+            relation.name = name;
+            let details = Some(Arc::new(entry.details()));
+            let table = PublishedTable { details, ..relation.to_published_table() };
+            replicated = Some((table, entry.definition(&relation, rules)));
+        }
+        Self { entry, relation, replicated }
+    }
+}
+
+#[derive(Default)]
+pub struct Tables {
+    by_oid: BTreeMap<u32, Arc<Described>>,
+    definitions: OnceLock<Arc<[TableDefinition]>>,
+}
+
+impl Tables {
+    pub fn get(&self, oid: u32) -> Option<&Arc<Described>> {
+        self.by_oid.get(&oid)
+    }
+
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Described>> {
+        self.by_oid.values()
+    }
+
+    /// Returns these tables without those of some OIDs, and with others.
+    pub fn replacing(
+        &self,
+        oids: impl IntoIterator<Item = u32>,
+        tables: impl IntoIterator<Item = Arc<Described>>,
+    ) -> Self {
+        let mut by_oid = self.by_oid.clone();
+        for oid in oids {
+            by_oid.remove(&oid);
+        }
+        by_oid.extend(tables.into_iter().map(|table| (table.entry.oid, table)));
+        Self { by_oid, definitions: OnceLock::new() }
+    }
+
+    /// Whether both have the same entry for a table, or neither has one.
+    pub fn agrees_on(&self, other: &Self, oid: u32) -> bool {
+        match (self.get(oid), other.get(oid)) {
+            (Some(own), Some(other)) => Arc::ptr_eq(own, other) || own.entry == other.entry,
+            (own, other) => own.is_none() && other.is_none(),
+        }
+    }
+
+    pub fn has_same_entries(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+            || self.by_oid.len() == other.by_oid.len()
+                && self.by_oid.keys().all(|oid| self.agrees_on(other, *oid))
+    }
+
+    /// Returns the tables that have been described again since `earlier`.
+    pub fn newer_than<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = &'a Arc<Described>> {
+        self.iter().filter(|table| {
+            earlier.get(table.entry.oid).is_none_or(|known| !Arc::ptr_eq(known, table))
+        })
+    }
+
+    /// Returns the replicated tables, sorted by their names at the source.
+    fn replicated(&self) -> impl Iterator<Item = &(PublishedTable, TableDefinition)> {
+        let mut sorted: Vec<&Arc<Described>> = self.iter().collect();
+        sorted.sort_by_key(|table| (&table.entry.namespace, &table.entry.name));
+        sorted.into_iter().filter_map(|table| table.replicated.as_ref())
+    }
+
+    pub fn published(&self) -> Vec<PublishedTable> {
+        self.replicated().map(|(table, _)| table.clone()).collect()
+    }
+
+    /// In the order of [`Self::published`]. It is always the same `Arc`.
+    pub fn definitions(&self) -> Arc<[TableDefinition]> {
+        let collect = || self.replicated().map(|(_, definition)| definition.clone()).collect();
+        Arc::clone(self.definitions.get_or_init(collect))
+    }
+}

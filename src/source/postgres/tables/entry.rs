@@ -1,0 +1,243 @@
+//! A published table as one row of [`untorn_pg_client::published`] describes it, and what follows from
+//! that. It is pure: the entry may come from a query or from a note.
+
+use super::relation::{PublishedRelation, Relation, RelationColumn};
+use super::row_identity::Keys;
+use super::rules::TableRules;
+use super::shards::DistributedTable;
+use super::type_parts::Names;
+use super::types::Types;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use untorn_core::coordinator::{ColumnDetails, GENERATED, KEY, OldValue, Scope, Traces};
+use untorn_core::definition::column_types::ColumnTypes;
+use untorn_core::definition::{ColumnDefinition, Partition, TableDefinition};
+
+/// The indexes of [`Traces::storage`] and [`Traces::trigger`].
+const STORAGE_TRACE: usize = 3;
+const TRIGGER_TRACE: usize = 5;
+
+/// A value that depends on when an entry was read. Entries that differ only in such values are equal.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Incidental<T>(pub T);
+
+impl<T> PartialEq for Incidental<T> {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct Entry {
+    pub oid: u32,
+    pub namespace: String,
+    pub name: String,
+    /// The number of rows, or -1 if the table was never analyzed.
+    estimate: Incidental<f64>,
+    row_filter: Option<String>,
+    pub column_list: Option<String>,
+    /// This and the next four are parts of its [`Scope`].
+    publication: String,
+    since: String,
+    altered: Option<String>,
+    generated: Option<String>,
+    file: Option<String>,
+    traces: [Option<String>; 11],
+    /// All that are not dropped, in the order of their numbers.
+    pub columns: Vec<EntryColumn>,
+    pub keys: Keys,
+    exact_types: ColumnTypes,
+    /// `None` if no column's text can depend on the catalog.
+    pub types: Option<Types>,
+    parent: Option<Parent>,
+    creation: Incidental<Option<Creation>>,
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct EntryColumn {
+    number: i16,
+    pub name: String,
+    pub type_id: u32,
+    modifier: i32,
+    sql_type: String,
+    /// The transaction that last altered it, and whether that is the one which read the entry.
+    writer: u32,
+    is_own: Incidental<bool>,
+    /// The name of its type, or of the base type of its domain.
+    base_name: String,
+    /// See [`RelationColumn::filled`].
+    is_filled: bool,
+    pub is_sent: bool,
+    /// Whether the server sends it only for its own sake: see [`untorn_pg_client::triggers::generated`].
+    pub is_ignored: bool,
+    /// Whether `ALTER TYPE` can change the text of its values.
+    pub is_alterable: bool,
+    /// PostgreSQL keeps a constant default in its catalog, and writes it into no existing row.
+    has_old_value: bool,
+    /// `None` also if it is too long.
+    old_value: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Parent {
+    namespace: String,
+    name: String,
+    bound: String,
+}
+
+/// The beginning of a table whose rows have always had its present form.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Creation {
+    pub xid: i64,
+    /// Whether the transaction that read the entry has created the table.
+    pub is_own: bool,
+    /// The rules of a publication that would have covered it from then on.
+    pub rules: Vec<String>,
+}
+
+impl EntryColumn {
+    pub fn to_relation_column(&self) -> RelationColumn {
+        RelationColumn {
+            number: self.number,
+            filled: self.is_filled,
+            name: self.name.clone(),
+            type_id: self.type_id,
+            modifier: self.modifier,
+            key: false,
+        }
+    }
+}
+
+impl Entry {
+    pub fn estimate(&self) -> Option<u64> {
+        (self.estimate.0 >= 0.0).then_some(self.estimate.0 as u64)
+    }
+
+    pub fn creation(&self) -> Option<&Creation> {
+        if self.types.as_ref().is_some_and(Types::may_postdate_rows) {
+            return None;
+        }
+        self.creation.0.as_ref()
+    }
+
+    pub fn has_file_of(&self, other: &Self) -> bool {
+        self.file == other.file
+    }
+
+    /// Returns this entry with the file of a later one, unless a column has been altered in between. `VACUUM FULL`
+    /// alters only those whose old values it writes into the rows.
+    pub fn with_file_of(&self, later: &Self) -> Option<Self> {
+        let is_explained = |known: &EntryColumn| {
+            let now = later.columns.iter().find(|column| column.number == known.number);
+            now.is_none_or(|now| {
+                now.writer == known.writer
+                    || now.is_own.0
+                    || known.has_old_value && !now.has_old_value
+            })
+        };
+        if self.traces[TRIGGER_TRACE] != later.traces[TRIGGER_TRACE]
+            || !self.columns.iter().all(is_explained)
+        {
+            return None;
+        }
+        let mut entry = Self { file: later.file.clone(), ..self.clone() };
+        entry.traces[STORAGE_TRACE].clone_from(&later.traces[STORAGE_TRACE]);
+        Some(entry)
+    }
+
+    /// Returns the transaction log's names for its columns' types, by OID.
+    pub fn type_names(&self) -> HashMap<u32, String> {
+        self.columns.iter().map(|column| (column.type_id, column.base_name.clone())).collect()
+    }
+
+    /// `names` must have those that its values refer to.
+    pub fn to_relation(
+        &self,
+        names: &Names,
+        distributed: Option<Arc<DistributedTable>>,
+    ) -> PublishedRelation {
+        let sent = self.columns.iter().filter(|column| column.is_sent);
+        let columns = sent.map(EntryColumn::to_relation_column).collect();
+        let mut relation =
+            Relation::new(self.oid, &self.namespace, &self.name, self.keys.replident, columns);
+        relation.set_published_key(&self.keys);
+        PublishedRelation {
+            name: format!("{}.{}", self.namespace, self.name),
+            scope: self.scope(&relation, names, distributed.as_deref()),
+            relation,
+            partitioned: self.keys.is_partitioned,
+            estimate: self.estimate(),
+            filter: self.row_filter.clone(),
+            distributed,
+        }
+    }
+
+    fn scope(
+        &self,
+        relation: &Relation,
+        names: &Names,
+        distributed: Option<&DistributedTable>,
+    ) -> String {
+        let key = relation.columns.iter().filter(|column| column.key);
+        let key: Vec<String> = key.map(|column| column.number.to_string()).collect();
+        let mut parts =
+            self.types.as_ref().map(|types| types.scope_parts(names)).unwrap_or_default();
+        parts.push(format!("{KEY}:{}", key.join(".")));
+        parts.extend(self.generated.iter().map(|numbers| format!("{GENERATED}:{numbers}")));
+        let mut types = parts.join(",");
+        types += &match distributed {
+            Some(table) => format!(",{}", table.distribution),
+            None => Traces::from_values(self.traces.each_ref().map(Option::as_deref)).to_string(),
+        };
+        let columns = self.column_list.iter().map(|numbers| format!("columns {numbers}"));
+        let rows = self.row_filter.iter().map(|filter| format!("rows {filter}"));
+        let scope = Scope {
+            publication: &self.publication,
+            since: &self.since,
+            columns: self.altered.as_deref().unwrap_or_default(),
+            types: &types,
+            file: self.file.as_deref().unwrap_or_default(),
+            sent: &Vec::from_iter(columns.chain(rows)).join(", "),
+        };
+        scope.to_string()
+    }
+
+    /// Returns what a replica needs to add or change each column without a copy, by attribute number.
+    pub fn details(&self) -> BTreeMap<i16, ColumnDetails> {
+        let names = self.type_names();
+        let details = |column: &EntryColumn| {
+            let old_value = match &column.old_value {
+                _ if !column.has_old_value => OldValue::Null,
+                Some(value) => OldValue::Constant {
+                    type_name: column.to_relation_column().to_column(&names).type_name,
+                    value: value.clone(),
+                },
+                None => OldValue::Unknown,
+            };
+            let shape = self.types.as_ref().and_then(|types| types.shape(column.type_id));
+            (column.number, ColumnDetails { sql_type: column.sql_type.clone(), old_value, shape })
+        };
+        self.columns.iter().map(details).collect()
+    }
+
+    /// `table` is the result of [`Self::to_relation`], with its name on the replica.
+    pub fn definition(&self, table: &PublishedRelation, rules: &TableRules) -> TableDefinition {
+        let names = self.type_names();
+        let column = |column: &RelationColumn| ColumnDefinition {
+            column: column.to_column(&names),
+            exact: self.exact_types.get(&column.name).cloned().unwrap_or_default(),
+            create_type: self.types.as_ref().and_then(|types| types.create_sql(column.type_id)),
+        };
+        let partition = self.parent.as_ref().and_then(|Parent { namespace, name, bound }| {
+            Some(Partition { parent: rules.name_of(namespace, name)?, bound: bound.clone() })
+        });
+        TableDefinition {
+            name: table.name.clone(),
+            columns: table.relation.columns.iter().map(column).collect(),
+            partition,
+            unlogged: self.keys.unlogged_partitions(),
+        }
+    }
+}

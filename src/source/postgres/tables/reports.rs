@@ -1,0 +1,67 @@
+//! Turns a publication's timeline into reports for the transaction leader, and tells the stream what the
+//! last one contained.
+
+use super::column_watch::ColumnWatch;
+use super::described::Tables;
+use super::new_tables::NewTables;
+use super::timeline::{Due, Saved, Timeline};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
+use untorn_api::source::publication::{RecordChanges, Report};
+use untorn_core::definition::TableDefinition;
+use untorn_core::record::OpId;
+
+#[derive(Default)]
+pub struct Reports {
+    timeline: Mutex<Timeline>,
+    pub columns: ColumnWatch,
+    pub new_tables: NewTables,
+    /// The tables of the last report.
+    last: Mutex<Option<Arc<Tables>>>,
+    /// What the store will contain after the last result of [`Self::unsaved`].
+    saving: Mutex<Option<Saved>>,
+}
+
+impl Reports {
+    pub fn timeline(&self) -> MutexGuard<'_, Timeline> {
+        self.timeline.lock()
+    }
+
+    pub fn last_definitions(&self) -> Option<Arc<[TableDefinition]>> {
+        let last = self.last.lock().clone()?;
+        Some(last.definitions())
+    }
+
+    pub fn make(&self, Due { tables, created, until, reading }: Due) -> Report {
+        let before = self.last.lock().replace(Arc::clone(&tables)).unwrap_or_default();
+        let rules = reading.as_ref().map(|reading| &*reading.rules);
+        let new = self.new_tables.update(&tables, rules, &created);
+        self.columns
+            .note_published(tables.newer_than(&before).map(|table| &table.relation.relation));
+        self.columns.retain(tables.iter().map(|table| table.entry.oid));
+        let mut published = tables.published();
+        for table in &mut published {
+            table.is_new = new.contains(&table.relation);
+        }
+        Report {
+            tables: published,
+            definitions: Some(tables.definitions()),
+            until: OpId::end_of_term(until),
+            read_at: reading.map(|reading| reading.began_at),
+        }
+    }
+
+    pub fn unsaved(&self) -> Option<RecordChanges> {
+        let timeline = self.timeline();
+        let (changes, saved) = timeline.has_unsaved().then(|| timeline.unsaved())?;
+        *self.saving.lock() = Some(saved);
+        Some(changes)
+    }
+
+    pub fn on_saved(&self) {
+        let saved = self.saving.lock().take();
+        if let Some(saved) = saved {
+            self.timeline().on_saved(saved);
+        }
+    }
+}

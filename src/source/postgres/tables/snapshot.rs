@@ -1,0 +1,222 @@
+//! The snapshot from which tables are copied. One session keeps it, and holds no lock on any table,
+//! so it outlasts the readers that give way to users.
+
+use super::copy::{TableReader, read_error};
+use super::guard::ReadGuard;
+use super::raw_copy;
+use super::relation::{self, PublishedRelation};
+use super::rules::{RenamingCatalog, TableRules};
+use super::writers::Writers;
+use crate::limits::RESUMED_COPY_BYTES_MIN;
+use crate::postgres::error::{SourceFailure, fatal, transient};
+use crate::postgres::server::session::SourceSessions;
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use untorn_api::direct_copy::RawCopy;
+use untorn_api::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
+use untorn_core::record::{OpId, XidSnapshot};
+use untorn_pg_client::{Failure, Sql, Target, literal};
+
+/// What the readers of a snapshot share.
+pub(super) struct Exported {
+    pub(super) target: Target,
+    /// The name by which other sessions import the snapshot while the exporting transaction is
+    /// open.
+    name: String,
+    /// Every transaction whose effects the copied rows contain ends at or before this position.
+    pub(super) position: AtomicU64,
+    pub(super) guard: Arc<ReadGuard>,
+}
+
+impl Exported {
+    /// Opens a session that sees the snapshot.
+    pub(super) async fn import(&self) -> Result<Sql, SourceError> {
+        let mut sql = self.target.session().await?;
+        let begin = format!(
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}; {}",
+            literal(&self.name),
+            self.guard.name.set_sql()
+        );
+        // The exporting session may have given way, and then the next attempt takes a new snapshot.
+        sql.text(&begin)
+            .await
+            .map_err(|failure| transient(&self.target.label(), failure.message))?;
+        Ok(sql)
+    }
+}
+
+pub struct PostgresSnapshot {
+    pub(super) exported: Arc<Exported>,
+    visible_xids: XidSnapshot,
+    rules: Arc<TableRules>,
+    published: Vec<PublishedRelation>,
+    tables: Vec<SnapshotTable>,
+    sizes: HashMap<String, u64>,
+    /// The tables of which only the keys are read.
+    only_keys: HashSet<String>,
+    /// The transactions that it should have waited for. Their tables cannot be read from it.
+    pub(crate) writers: Writers,
+    _exporter: Mutex<Sql>,
+}
+
+impl PostgresSnapshot {
+    /// Exports the snapshot of a session's transaction, for the tables of these OIDs or for all.
+    pub async fn new(
+        target: Target,
+        mut exporter: Sql,
+        guard: Arc<ReadGuard>,
+        publication: &str,
+        rules: Arc<TableRules>,
+        position: u64,
+        oids: Option<&[u32]>,
+    ) -> Result<Self, SourceError> {
+        let label = target.label();
+        let to_error = |failure: Failure| failure.to_source_error(&label);
+        // Otherwise the transaction would keep its locks on the catalog for as long as the copies take.
+        exporter.text("SAVEPOINT described").await.map_err(to_error)?;
+        let mut published =
+            relation::published_among(&exporter, publication, oids).await.map_err(to_error)?;
+        relation::retain_replicated(&mut published, &rules)
+            .map_err(|clash| fatal(&label, clash))?;
+        let sizes = raw_copy::sizes(&mut exporter, &published).await.map_err(to_error)?;
+        exporter.text("ROLLBACK TO described; RELEASE described").await.map_err(to_error)?;
+        let name = exporter
+            .text("SELECT pg_catalog.pg_export_snapshot()")
+            .await
+            .map_err(to_error)?
+            .unwrap_or_default();
+        let visible_xids = current_snapshot(&mut exporter).await.map_err(to_error)?;
+        let tables = published.iter().map(|table| SnapshotTable {
+            published: table.to_published_table(),
+            estimate: table.estimate,
+        });
+        let tables = tables.collect();
+        Ok(Self {
+            sizes,
+            only_keys: HashSet::new(),
+            exported: Arc::new(Exported { target, name, position: position.into(), guard }),
+            writers: Writers::default(),
+            visible_xids,
+            rules,
+            published,
+            tables,
+            _exporter: Mutex::new(exporter),
+        })
+    }
+
+    /// Makes every table read as empty.
+    pub fn omit_rows(&mut self) {
+        self.published.iter_mut().for_each(|table| table.filter = Some("false".into()));
+    }
+}
+
+#[async_trait]
+impl SourceSnapshot for PostgresSnapshot {
+    fn position(&self) -> OpId {
+        OpId::end_of_term(self.exported.position.load(Ordering::Relaxed))
+    }
+
+    fn visible_xids(&self) -> &XidSnapshot {
+        &self.visible_xids
+    }
+
+    fn tables(&self) -> &[SnapshotTable] {
+        &self.tables
+    }
+
+    async fn read(
+        &self,
+        table: &str,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<Box<dyn CopyReader>, SourceError> {
+        let table = self.find(table)?;
+        let catalog = RenamingCatalog { catalog, rules: Arc::clone(&self.rules) };
+        let sql = self.session(table).await?;
+        let mut reader = self.reader(sql, table.clone(), &catalog).await?;
+        reader.start().await?;
+        Ok(Box::new(reader))
+    }
+
+    fn bytes(&self, table: &str) -> u64 {
+        self.sizes.get(table).copied().unwrap_or_default()
+    }
+
+    fn omit_values(&mut self, table: &str) {
+        self.only_keys.insert(table.to_owned());
+    }
+
+    async fn read_raw(
+        &self,
+        table: &str,
+        catalog: Arc<dyn Catalog>,
+        ranges: u64,
+    ) -> Result<Option<RawCopy>, SourceError> {
+        let catalog = RenamingCatalog { catalog, rules: Arc::clone(&self.rules) };
+        self.read_ranges(self.find(table)?, &catalog, ranges).await
+    }
+}
+
+impl PostgresSnapshot {
+    fn find(&self, table: &str) -> Result<&PublishedRelation, SourceError> {
+        let found = self.published.iter().find(|published| published.name == table);
+        let label = self.exported.target.label();
+        let Some(found) = found else {
+            return Err(transient(
+                &label,
+                format!("table {table} is no longer in the publication"),
+            ));
+        };
+        match self.writers.of(found.relation.id) {
+            Some(writers) => {
+                Err(transient(&label, format!("the copy of table {table} waits for {writers}")))
+            }
+            None => Ok(found),
+        }
+    }
+
+    /// Returns a reader that has not started. That of a large table resumes after it has given way.
+    pub(super) async fn reader(
+        &self,
+        sql: Sql,
+        table: PublishedRelation,
+        catalog: &dyn Catalog,
+    ) -> Result<TableReader, SourceError> {
+        let Exported { target, guard, .. } = &*self.exported;
+        let is_large = self.bytes(&table.name) >= RESUMED_COPY_BYTES_MIN;
+        let only_keys = self.only_keys.contains(&table.name);
+        let guard = Some(Arc::clone(guard));
+        let mut reader = TableReader::new(target.clone(), sql, guard, table, catalog).await?;
+        reader.only_keys = only_keys;
+        if is_large {
+            reader.keep_bookmark(&self.exported).await?;
+        }
+        Ok(reader)
+    }
+
+    /// Opens a session that sees the snapshot, to read this table.
+    pub(super) async fn session(&self, published: &PublishedRelation) -> Result<Sql, SourceError> {
+        let target = &self.exported.target;
+        let sql = self.exported.import().await?;
+        if let Some(distributed) = &published.distributed {
+            match distributed.misplaced_row(&sql).await {
+                Ok(None) => {}
+                Ok(Some(cause)) => {
+                    return Err(fatal(&target.label(), cause));
+                }
+                Err(failure) => return Err(read_error(target, published, failure).await),
+            }
+        }
+        Ok(sql)
+    }
+}
+
+/// Returns the transactions that are visible to a session.
+pub async fn current_snapshot(sql: &mut Sql) -> Result<XidSnapshot, Failure> {
+    let snapshot = sql.text("SELECT pg_catalog.pg_current_snapshot()").await?.unwrap_or_default();
+    let invalid =
+        || Failure::connection(format!("the server returned an invalid snapshot: {snapshot:?}"));
+    XidSnapshot::parse(&snapshot).ok_or_else(invalid)
+}

@@ -1,0 +1,108 @@
+//! The form in which a timeline outlives its process: one record for each table, and one for its place.
+//!
+//! They are saved after the transaction leader has acted on the tables, so a crash may leave older ones.
+//! Whoever restores them must therefore compare the tables with the transaction log.
+
+use super::{Known, Place, Timeline};
+use crate::postgres::tables::described::{Described, Tables};
+use crate::postgres::tables::entry::Entry;
+use crate::postgres::tables::rules::TableRules;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use untorn_api::source::publication::RecordChanges;
+use untorn_pg_client::triggers::entries_format;
+
+/// The key of the [`Header`]. The others are the tables' OIDs.
+const HEADER: u64 = u64::MAX;
+
+#[derive(Serialize, Deserialize)]
+struct Header {
+    format: String,
+    place: Place,
+}
+
+/// What the store contains.
+#[derive(Clone, Default)]
+pub struct Saved {
+    /// See [`Timeline::changes`].
+    changes: u64,
+    tables: Arc<Tables>,
+    /// The keys of records that could not be used.
+    others: BTreeSet<u64>,
+}
+
+fn parse(records: &BTreeMap<u64, Bytes>, rules: &TableRules) -> Option<Known> {
+    let Header { format, place } = serde_json::from_slice(records.get(&HEADER)?).ok()?;
+    if format != entries_format() {
+        return None;
+    }
+    let describe = |(_, record): (&u64, &Bytes)| {
+        let entry: Entry = serde_json::from_slice(record).ok()?;
+        Some(Described::of_noted(entry, rules))
+    };
+    let tables: Vec<Arc<Described>> =
+        records.range(..HEADER).map(describe).collect::<Option<_>>()?;
+    Some(Known { tables: Arc::new(Tables::default().replacing([], tables)), place })
+}
+
+fn to_record(value: &impl Serialize) -> Option<Bytes> {
+    serde_json::to_vec(value).ok().map(Bytes::from)
+}
+
+impl Timeline {
+    /// Makes it use notes from now on, and begins with the tables of these records. Returns those, unless the
+    /// records are unusable.
+    pub fn restore(
+        &mut self,
+        records: &BTreeMap<u64, Bytes>,
+        rules: &TableRules,
+    ) -> Option<Arc<Tables>> {
+        self.follows_notes = true;
+        self.forget();
+        self.saved = Saved { others: records.keys().copied().collect(), ..Saved::default() };
+        let known = parse(records, rules)?;
+        let tables = Arc::clone(&known.tables);
+        self.add_unreported(known.place.position);
+        self.known = Some(known);
+        self.saved =
+            Saved { changes: self.changes, tables: Arc::clone(&tables), others: BTreeSet::new() };
+        Some(tables)
+    }
+
+    pub fn has_unsaved(&self) -> bool {
+        self.follows_notes && self.saved.changes != self.changes
+    }
+
+    /// Returns how the records must change, and what to pass to [`Self::on_saved`] afterward. Tables that are
+    /// not current lose only their header, because most of them will be needed again.
+    pub fn unsaved(&self) -> (RecordChanges, Saved) {
+        let Some(Known { tables, place }) = self.current() else {
+            return (vec![(HEADER, None)], Saved { changes: self.changes, ..self.saved.clone() });
+        };
+        let before = &self.saved.tables;
+        let saved = before.iter().map(|table| u64::from(table.entry.oid));
+        let is_gone = |key: &u64| u32::try_from(*key).is_ok_and(|oid| tables.get(oid).is_none());
+        let gone = saved.chain(self.saved.others.iter().copied()).filter(is_gone);
+        let mut changes: RecordChanges = gone.map(|key| (key, None)).collect();
+        for table in tables.newer_than(before) {
+            let is_saved = before.get(table.entry.oid).is_some_and(|known| {
+                known.entry == table.entry && known.relation.scope == table.relation.scope
+            });
+            if !is_saved {
+                changes.push((table.entry.oid.into(), to_record(&table.entry)));
+            }
+        }
+        let header = Header { format: entries_format().to_owned(), place: place.clone() };
+        changes.push((HEADER, to_record(&header)));
+        (
+            changes,
+            Saved { changes: self.changes, tables: Arc::clone(tables), others: BTreeSet::new() },
+        )
+    }
+
+    pub fn on_saved(&mut self, saved: Saved) {
+        self.saved = saved;
+    }
+}

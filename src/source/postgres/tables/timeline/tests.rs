@@ -1,0 +1,185 @@
+use super::*;
+use serde_json::{Value, json};
+
+const TABLE: u32 = 20_000;
+const OTHER: u32 = 20_001;
+
+/// Returns the entry of a table whose columns were last altered by this transaction.
+fn entry(oid: u32, altered: u32) -> Value {
+    json!({
+        "oid": oid, "namespace": "public", "name": format!("t{oid}"), "estimate": -1, "publication": "1",
+        "since": "t.t.t.t", "altered": altered.to_string(), "file": format!("{oid}:{oid}"), "columns": [],
+        "traces": vec![Value::Null; 11], "exact_types": {}, "creation": {"xid": altered, "is_own": true, "rules": []},
+        "keys": {"quoted": "t", "is_partitioned": false, "replident": b'd', "indexes": [], "partitions": []},
+    })
+}
+
+/// In these tests, transaction `n` ends at position `10 * n`, and its statement begins just before.
+fn note_of(began: u32, units: &[u32], existing: &[u32], entries: Vec<Value>) -> Note {
+    let format = untorn_pg_client::triggers::entries_format();
+    let json = json!({
+        "began": format!("0/{:X}", 10 * began - 5), "snapshot": format!("{began}:{began}:"), "units": units,
+        "published": {"format": format, "publication": "p", "entries": entries, "existing": existing},
+    });
+    Note::parse(json.to_string().as_bytes(), "p", &TableRules::default()).unwrap()
+}
+
+fn alters(xid: u32, oid: u32) -> Note {
+    note_of(xid, &[oid], &[oid], vec![entry(oid, xid)])
+}
+
+fn add(timeline: &mut Timeline, xid: u32, note: Note) -> Coverage {
+    timeline.add_transaction(xid, u64::from(10 * xid), Some(&[note]))
+}
+
+/// Adds a reading that has seen the transactions up to `last`.
+fn read(timeline: &mut Timeline, last: u32, tables: &[(u32, u32)]) {
+    let entries = tables.iter().map(|(oid, altered)| entry(*oid, *altered)).collect();
+    timeline.add_reading(Reading {
+        tables: Arc::new(Tables::default().replacing([], note_of(last, &[], &[], entries).tables)),
+        rules: Arc::default(),
+        server: "a".into(),
+        seen: XidSnapshot { xmin: last + 1, xmax: last + 1, running: Vec::new() },
+        wal_end: u64::from(10 * last),
+        flushed: u64::from(10 * last),
+        has_notes: true,
+        began_at: HybridTime::from_micros(last.into()),
+        connection: 0,
+    });
+}
+
+/// Reports what is due, and returns for each table who has altered it last.
+fn report(
+    timeline: &mut Timeline,
+    take: impl FnOnce(&mut Timeline) -> Option<Due>,
+) -> Option<Vec<(u32, u32)>> {
+    let due = take(timeline)?;
+    timeline.on_reported();
+    let tables = due
+        .tables
+        .iter()
+        .map(|table| (table.entry.oid, Scope::parse(&table.relation.scope).columns));
+    Some(tables.map(|(oid, altered)| (oid, altered.parse().unwrap())).collect())
+}
+
+fn started() -> Timeline {
+    let mut timeline = Timeline::default();
+    assert!(timeline.restore(&BTreeMap::new(), &TableRules::default()).is_none());
+    read(&mut timeline, 5, &[(TABLE, 5)]);
+    assert_eq!(
+        report(&mut timeline, |timeline| timeline.take_reading(0, false)),
+        Some(vec![(TABLE, 5)])
+    );
+    timeline
+}
+
+#[test]
+fn a_reading_waits_until_the_stream_has_passed_it() {
+    let mut timeline = started();
+    read(&mut timeline, 7, &[(TABLE, 7)]);
+    assert!(timeline.take_reading(50, false).is_none());
+    for xid in [6, 7, 8] {
+        assert_eq!(add(&mut timeline, xid, alters(xid, TABLE)), Coverage::Included);
+        assert_eq!(report(&mut timeline, Timeline::take_noted), Some(vec![(TABLE, xid)]));
+    }
+    // The stream still lags, and the older reading must not undo the note after it.
+    read(&mut timeline, 9, &[(TABLE, 9)]);
+    assert_eq!(
+        report(&mut timeline, |timeline| timeline.take_reading(80, false)),
+        Some(vec![(TABLE, 8)])
+    );
+    // No note has announced the last change.
+    assert_eq!(
+        report(&mut timeline, |timeline| timeline.take_reading(90, false)),
+        Some(vec![(TABLE, 9)])
+    );
+}
+
+#[test]
+fn a_transaction_without_notes_needs_a_reading_that_has_seen_it() {
+    let mut timeline = started();
+    assert_eq!(timeline.add_transaction(7, 70, None), Coverage::Unknown);
+    read(&mut timeline, 6, &[(TABLE, 5)]);
+    report(&mut timeline, |timeline| timeline.take_reading(50, false)).unwrap();
+    assert!(!timeline.is_current());
+    read(&mut timeline, 9, &[(TABLE, 9)]);
+    report(&mut timeline, |timeline| timeline.take_reading(70, false)).unwrap();
+    assert_eq!(add(&mut timeline, 8, alters(8, TABLE)), Coverage::Included);
+    assert!(timeline.take_noted().is_none(), "the reading is newer than the note");
+}
+
+#[test]
+fn a_note_that_may_be_outdated_or_incomplete_is_not_used() {
+    let mut rewritten = entry(TABLE, 7);
+    rewritten["file"] = json!(format!("{TABLE}:1"));
+    let cases = [
+        ("concurrent", note_of(6, &[TABLE], &[TABLE], vec![entry(TABLE, 7)])),
+        ("older than a reading", note_of(5, &[OTHER], &[OTHER], vec![entry(OTHER, 7)])),
+        ("unpublished", note_of(7, &[TABLE], &[TABLE], Vec::new())),
+        ("rewritten", note_of(7, &[TABLE], &[TABLE], vec![rewritten])),
+    ];
+    for (case, note) in cases {
+        let mut timeline = started();
+        add(&mut timeline, 6, alters(6, TABLE));
+        assert_eq!(add(&mut timeline, 7, note), Coverage::Unknown, "{case}");
+    }
+    let mut timeline = started();
+    add(&mut timeline, 6, alters(6, TABLE));
+    let unrelated = note_of(6, &[OTHER], &[OTHER], vec![entry(OTHER, 7)]);
+    assert_eq!(add(&mut timeline, 7, unrelated), Coverage::Included);
+}
+
+#[test]
+fn notes_create_and_drop_tables() {
+    let mut timeline = started();
+    add(&mut timeline, 6, alters(6, OTHER));
+    assert!(
+        timeline.changes_unreported(&[alters(7, OTHER)])
+            && !timeline.changes_unreported(&[alters(7, TABLE)])
+    );
+    add(&mut timeline, 7, note_of(7, &[TABLE], &[], Vec::new()));
+    let Due { created, until, .. } = timeline.take_noted().unwrap();
+    assert_eq!((created, until), ([OTHER].into(), 70));
+    assert!(timeline.is_dropped(&format!("public.t{TABLE}")));
+}
+
+#[test]
+fn a_table_that_was_filled_before_it_was_published_is_not_new() {
+    let mut timeline = started();
+    let notes = [note_of(6, &[OTHER], &[OTHER], Vec::new()), alters(6, OTHER)];
+    assert_eq!(timeline.add_transaction(6, 60, Some(&notes)), Coverage::Included);
+    assert!(timeline.take_noted().unwrap().created.is_empty());
+}
+
+#[test]
+fn saved_tables_are_restored_unless_they_were_outdated() {
+    let mut records = BTreeMap::new();
+    let mut save = |timeline: &mut Timeline| {
+        assert!(timeline.has_unsaved());
+        let (changes, saved) = timeline.unsaved();
+        let count = changes.len();
+        for (key, record) in changes {
+            match record {
+                Some(record) => records.insert(key, record),
+                None => records.remove(&key),
+            };
+        }
+        timeline.on_saved(saved);
+        let mut restored = Timeline::default();
+        restored.restore(&records, &TableRules::default());
+        (count, restored)
+    };
+    let mut timeline = started();
+    save(&mut timeline);
+    add(&mut timeline, 6, alters(6, OTHER));
+    let (count, mut restored) = save(&mut timeline);
+    assert_eq!(count, 2, "the header, and the table that has changed");
+    assert_eq!(report(&mut restored, Timeline::take_noted), Some(vec![(TABLE, 5), (OTHER, 6)]));
+    assert_eq!(add(&mut restored, 6, alters(6, OTHER)), Coverage::Included);
+    assert!(restored.take_noted().is_none(), "the transaction is repeated");
+    restored.on_opened("b", true);
+    assert!(!restored.is_current());
+
+    timeline.add_transaction(7, 70, None);
+    assert!(!save(&mut timeline).1.is_current());
+}

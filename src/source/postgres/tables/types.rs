@@ -1,0 +1,135 @@
+//! The types of one table whose values' text can depend on the catalog, with all that they consist of.
+//!
+//! Rows store only references to an enum's labels, a composite type's attributes and the objects that
+//! `regclass` and similar types name. So altering one changes the text of all rows, and the server sends
+//! no change.
+
+use super::entry::Incidental;
+use super::type_parts::{FIRST_USER_OID, Names};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use untorn_core::coordinator::{NAMES, NOW, RENAMES, Shape};
+use untorn_pg_client::literal;
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct Types {
+    /// By OID.
+    all: BTreeMap<u32, Type>,
+    /// Whether one of them may have changed since the table's first rows were written.
+    may_postdate_rows: Incidental<bool>,
+    /// See [`RENAMES`].
+    renamed_labels: Incidental<u64>,
+    /// See [`NOW`].
+    running: Incidental<String>,
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Type {
+    /// Its `typtype`.
+    kind: char,
+    is_array: bool,
+    /// This and the name are quoted where necessary.
+    namespace: String,
+    name: String,
+    /// The types that it consists of, in order.
+    parts: Vec<u32>,
+    /// Its parts of [`untorn_core::coordinator::Scope::types`].
+    versions: Vec<String>,
+    extension: Option<String>,
+    /// What follows `AS` in the statement that creates it.
+    definition: Option<String>,
+}
+
+impl Types {
+    pub fn ids(&self) -> impl Iterator<Item = u32> {
+        self.all.keys().copied()
+    }
+
+    pub fn may_postdate_rows(&self) -> bool {
+        self.may_postdate_rows.0
+    }
+
+    /// Returns what the text of their values depends on, for [`untorn_core::coordinator::Scope::types`].
+    pub fn scope_parts(&self, names: &Names) -> Vec<String> {
+        let named: BTreeSet<&String> = self.ids().filter_map(|id| names.of_type(id)).collect();
+        let versions = self.all.values().flat_map(|found| &found.versions);
+        let sorted: BTreeSet<&String> = versions.chain(named.iter().copied()).collect();
+        let mut parts: Vec<String> = sorted.into_iter().cloned().collect();
+        if !named.is_empty() {
+            parts.push(format!("{NAMES}:qualified"));
+        }
+        if !parts.is_empty() {
+            parts.push(format!("{RENAMES}:{}", self.renamed_labels.0));
+            parts.push(format!("{NOW}:{}", self.running.0));
+        }
+        parts
+    }
+
+    /// Returns where the labels of enums occur in a type's values, unless they contain none.
+    pub fn shape(&self, id: u32) -> Option<Shape> {
+        let Type { kind, namespace, name, parts, .. } = self.all.get(&id)?;
+        let inner = || self.shape(*parts.first()?);
+        match kind {
+            'e' => Some(Shape::Enum { id, name: format!("{namespace}.{name}") }),
+            'd' => inner(),
+            'b' => Some(Shape::Array(Box::new(inner()?))),
+            'r' | 'm' => Some(Shape::Range(Box::new(inner()?))),
+            'c' => {
+                let fields: Vec<_> = parts.iter().map(|part| self.shape(*part)).collect();
+                fields.iter().any(Option::is_some).then_some(Shape::Fields(fields))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the statements that create a type, preceded by those for its components. A component
+    /// that already exists is skipped.
+    pub fn create_sql(&self, id: u32) -> Option<String> {
+        let mut depths = BTreeMap::new();
+        self.measure(id, 0, &mut depths);
+        let needed = depths.into_iter().filter_map(|(id, depth)| Some((depth, self.all.get(&id)?)));
+        let mut needed: Vec<(usize, &Type)> = needed.filter(|(_, found)| !found.is_array).collect();
+        needed.sort_by_key(|(depth, _)| std::cmp::Reverse(*depth));
+        let missing = needed.iter().filter(|(_, found)| found.kind != 'd');
+        let missing = missing.map(|(depth, _)| *depth).min();
+        let statements =
+            needed.iter().filter_map(|(depth, found)| found.create_sql(Some(*depth) != missing));
+        statements.reduce(|all, next| format!("{all}\n{next}"))
+    }
+
+    /// Records the greatest depth at which each user-defined type occurs in this one.
+    fn measure(&self, id: u32, depth: usize, depths: &mut BTreeMap<u32, usize>) {
+        let Some(found) = self.all.get(&id) else { return };
+        if id < FIRST_USER_OID || depths.get(&id).is_some_and(|known| *known >= depth) {
+            return;
+        }
+        depths.insert(id, depth);
+        // A multirange is created with its range.
+        if found.kind != 'm' {
+            found.parts.iter().for_each(|part| self.measure(*part, depth + 1, depths));
+        }
+    }
+}
+
+impl Type {
+    fn create_sql(&self, may_exist: bool) -> Option<String> {
+        let Self { namespace, name, .. } = self;
+        let schema = match namespace.as_str() {
+            "public" => String::new(),
+            _ => format!("CREATE SCHEMA IF NOT EXISTS {namespace}; "),
+        };
+        if let Some(extension) = &self.extension {
+            return Some(format!(
+                "{schema}CREATE EXTENSION IF NOT EXISTS {extension} SCHEMA {namespace} CASCADE;"
+            ));
+        }
+        let kind = if self.kind == 'd' { "DOMAIN" } else { "TYPE" };
+        let statement =
+            format!("CREATE {kind} {namespace}.{name} AS {};", self.definition.as_ref()?);
+        if !may_exist {
+            return Some(schema + &statement);
+        }
+        let block = format!("BEGIN {statement} EXCEPTION WHEN duplicate_object THEN NULL; END");
+        Some(format!("{schema}DO {};", literal(&block)))
+    }
+}

@@ -1,0 +1,108 @@
+//! Waits for the transactions that have written to some tables, before a snapshot of those is taken.
+//!
+//! A copy must contain every change that the stream will not apply on top of it. An open transaction may
+//! have such changes: it wrote before its table was published, or it was decided while it was still
+//! prepared here, or its commit is in the WAL but not visible yet. In each case it still has its lock on
+//! the table. No other transaction matters, whereas creating a slot would wait for all on the server.
+
+use crate::limits::WRITERS_POLL;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use untorn_pg_client::{Failure, Sql, literal};
+
+/// The transactions that may have written to the tables $1 or their partitions, or with NULL to any
+/// table. One without an XID has written nothing.
+const WRITERS: &str = "
+    WITH RECURSIVE tree (root, part) AS (
+        SELECT root, root FROM pg_catalog.unnest($1::oid[]) AS root
+        UNION ALL SELECT root, inhrelid FROM tree JOIN pg_catalog.pg_inherits ON inhparent = part
+            JOIN pg_catalog.pg_partitioned_table ON partrelid = part),
+    locks AS MATERIALIZED (SELECT * FROM pg_catalog.pg_locks WHERE granted)
+    SELECT DISTINCT root, x.transactionid::text AS xid, x.pid, gid,
+        EXTRACT(EPOCH FROM pg_catalog.now() - coalesce(prepared, xact_start))::int8 AS seconds
+    FROM locks l JOIN locks x USING (virtualtransaction) LEFT JOIN tree ON part = l.relation
+        LEFT JOIN pg_catalog.pg_prepared_xacts p ON p.transaction = x.transactionid
+        LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = x.pid
+    WHERE l.locktype = 'relation' AND (root IS NOT NULL OR $1 IS NULL)
+        AND l.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database())
+        AND l.mode IN ('RowExclusiveLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+        AND x.locktype = 'transactionid' AND x.mode = 'ExclusiveLock'
+    ORDER BY x.pid, gid";
+
+/// A transaction holds this lock until it is visible.
+const OPEN: &str = "SELECT transactionid::text FROM pg_catalog.pg_locks
+    WHERE transactionid = ANY ($1::text[]::xid[]) AND mode = 'ExclusiveLock' AND granted";
+
+/// How many transactions a message names.
+const NAMED_MAX: usize = 5;
+
+struct Writer {
+    /// `None` stands for any table.
+    table: Option<u32>,
+    xid: String,
+    process: Option<i32>,
+    gid: Option<String>,
+    /// Its age when the wait began, if the role may see that.
+    seconds: Option<i64>,
+}
+
+impl Writer {
+    fn describe(&self) -> String {
+        let age = self.seconds.map(|seconds| format!(", over {seconds} s old")).unwrap_or_default();
+        match (&self.gid, self.process) {
+            (Some(gid), _) => {
+                let name = literal(gid);
+                format!(
+                    "prepared transaction {gid:?}{age} (ROLLBACK PREPARED {name}; -- or COMMIT PREPARED {name};)"
+                )
+            }
+            (None, Some(process)) => format!("the transaction of process {process}{age}"),
+            (None, None) => format!("transaction {}", self.xid),
+        }
+    }
+}
+
+/// Open transactions, each with a table that it has written to.
+#[derive(Default)]
+pub(crate) struct Writers(Vec<Writer>);
+
+impl Writers {
+    /// Waits for the current writers of these tables, or of all. Returns those that outlast the timeout.
+    pub(crate) async fn wait(
+        sql: &mut Sql,
+        tables: Option<&[u32]>,
+        timeout: Duration,
+    ) -> Result<Self, Failure> {
+        let deadline = Instant::now() + timeout;
+        let writer = |row: &tokio_postgres::Row| Writer {
+            table: row.get("root"),
+            xid: row.get("xid"),
+            process: row.get("pid"),
+            seconds: row.get("seconds"),
+            gid: row.try_get("gid").unwrap_or_default(),
+        };
+        let mut writers: Vec<Writer> =
+            sql.query(WRITERS, &[&tables]).await?.iter().map(writer).collect();
+        let (mut pause, longest) = WRITERS_POLL;
+        while !writers.is_empty() && Instant::now() < deadline {
+            sleep(pause).await;
+            pause = longest.min(pause * 2);
+            let xids: Vec<&String> = writers.iter().map(|writer| &writer.xid).collect();
+            let open = sql.query_cached(OPEN, &[&xids]).await?;
+            writers.retain(|writer| open.iter().any(|row| row.get::<_, &str>(0) == writer.xid));
+        }
+        Ok(Self(writers))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Names those of a table, if it has any.
+    pub(super) fn of(&self, table: u32) -> Option<String> {
+        let own = self.0.iter().filter(|writer| writer.table.is_none_or(|oid| oid == table));
+        let mut names: Vec<String> = own.map(Writer::describe).take(NAMED_MAX).collect();
+        names.dedup();
+        (!names.is_empty()).then(|| names.join(", "))
+    }
+}

@@ -1,0 +1,3 @@
+# refused: init.replica: requires init.sources
+init:
+  replica: { name: b, urlSecret: { name: admin-b, key: url } }
