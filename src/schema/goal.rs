@@ -40,6 +40,8 @@ pub enum Stage {
         /// The tables whose rows the transaction replaces entirely, now or later.
         replaced: BTreeSet<String>,
         is_first: bool,
+        /// Whether the sources' schemas are those at the end of the transaction, and not later ones.
+        is_exact: bool,
     },
     /// A transaction needs types or enum labels, which must be committed before it.
     Prerequisites,
@@ -92,13 +94,13 @@ impl Situation<'_> {
         let mut goal = Goal::unchanged(self.replica);
         match stage {
             Stage::CaughtUp => self.catch_up(&mut goal),
-            Stage::Copies { tables, writers, is_first, .. } => {
+            Stage::Copies { tables, writers, is_first, is_exact, .. } => {
                 self.add_prerequisites(&mut goal.schema);
                 for (name, copy) in tables {
                     let writers = writers.get(name);
-                    if self.is_current(name, copy)
-                        && writers.is_none_or(|all| all.is_subset(&copy.streams))
-                    {
+                    let fits = self.is_current(name, copy)
+                        || *is_exact && self.precedes_definition(name, copy);
+                    if fits && writers.is_none_or(|all| all.is_subset(&copy.streams)) {
                         self.redefine(&mut goal.schema, name);
                         goal.disposable.extend(writers.map(|_| name.clone()));
                         goal.misplaced.extend(self.misplaced_columns(name));
@@ -250,6 +252,25 @@ impl Situation<'_> {
                 .map(|(id, column)| (id.name.clone(), column.base_type_name().to_owned()))
                 .collect(),
         )
+    }
+
+    /// Whether a table that the replica lacks has only gained or lost columns since its copy. If it were
+    /// created from the copy's columns, the later ones could end up in another order than the source's.
+    fn precedes_definition(&self, table: &str, copy: &CopiedTable) -> bool {
+        let wanted = &self.merged.wanted;
+        let is_accepted = |(name, type_name): (&String, &String)| match wanted.0.get(&Id::new(
+            table,
+            Kind::Column,
+            name,
+        )) {
+            Some(column) => column.base_type_name() == type_name,
+            None => !wanted.has(&Id::new(table, Kind::Generated, name)),
+        };
+        !self.replica.has_named(table)
+            && wanted.has(&Id::table(table))
+            && !wanted.is_partitioned(table)
+            && !copy.versions.is_empty()
+            && copy.versions.iter().flatten().all(is_accepted)
     }
 
     /// Whether a source's rows are found by this index.

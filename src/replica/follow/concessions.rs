@@ -13,8 +13,10 @@ pub(super) struct Concessions {
     /// The columns that must accept any value, by table.
     text_columns: BTreeMap<String, BTreeSet<String>>,
     /// The tables whose copies have the sources' current columns, but violate a later key or constraint.
-    /// No remedy can relax a definition that is rolled back with its copy.
     older_copies: BTreeSet<String>,
+    /// The statements that detach a table or drop one of its constraints, by table. The transaction that
+    /// ends a hold runs them before it writes to the table, and its migration undoes them.
+    remedies: BTreeMap<String, Vec<String>>,
 }
 
 impl Concessions {
@@ -41,8 +43,22 @@ impl Concessions {
         self.older_copies.insert(table.to_owned())
     }
 
+    pub(super) fn remedies(&self, table: &str) -> Vec<String> {
+        self.remedies.get(table).cloned().unwrap_or_default()
+    }
+
+    /// Returns whether it is new, so that the rows are worth another try.
+    pub(super) fn add_remedy(&mut self, table: &str, sql: &str) -> bool {
+        let remedies = self.remedies.entry(table.to_owned()).or_default();
+        let is_new = remedies.iter().all(|known| known != sql);
+        if is_new {
+            remedies.push(sql.to_owned());
+        }
+        is_new
+    }
+
     /// Returns the tables that have yet to get their definitions.
     pub(super) fn tables(&self) -> impl Iterator<Item = &String> {
-        self.text_columns.keys().chain(&self.older_copies)
+        self.text_columns.keys().chain(&self.older_copies).chain(self.remedies.keys())
     }
 }

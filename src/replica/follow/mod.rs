@@ -1,6 +1,6 @@
 //! `replica.follow_schema`: runs the migrations of [`untorn_schema`] between the rows.
 //!
-//! `rows` changes only what the rows at hand need. Everything else changes with the rows that end a hold
+//! `rows` and `rejections` change only what the rows at hand need. Everything else changes with the rows that end a hold
 //! (`with_rows`), or else once they have caught up with the sources' catalogs (`catch_up`). `alterations`
 //! makes the changes that would otherwise need a copy.
 
@@ -16,6 +16,7 @@ mod labels;
 mod moved_rows;
 mod notes;
 mod readings;
+mod rejections;
 mod roles;
 mod rows;
 mod stored;

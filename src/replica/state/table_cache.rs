@@ -63,16 +63,16 @@ impl<S: Store> PostgresReplica<S> {
             };
             let partition = self.partitions.lock().get(&schema.name).cloned();
             let exact = self.follower.as_ref().map(|follower| follower.column_types(schema));
-            let mut found = session
-                .look_up_table(
-                    schema,
-                    version,
-                    missing,
-                    &Lineage::new(schema, &schemas, &create_types)
-                        .with_partition(partition)
-                        .with_types(exact.unwrap_or_default()),
-                )
-                .await?;
+            let lineage = Lineage::new(schema, &schemas, &create_types)
+                .with_partition(partition)
+                .with_types(exact.unwrap_or_default());
+            let mut found = session.look_up_table(schema, version, missing, &lineage).await?;
+            // The lookup comes first, because it may create the table.
+            if let Some(follower) = &self.follower
+                && Box::pin(follower.relax(session.first(), &schema.name)).await?
+            {
+                found = session.look_up_table(schema, version, missing, &lineage).await?;
+            }
             let mut visible = visible_tables(&self.staging);
             // After the first cut, a table that appears later may have the name that a partitioned
             // table has now.

@@ -4,6 +4,7 @@ mod digits;
 mod from_notes;
 mod keys;
 mod labels;
+mod merged;
 mod moved_rows;
 mod needs_copy;
 mod random;

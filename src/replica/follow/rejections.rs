@@ -1,0 +1,234 @@
+//! Adapts the schema after the server has rejected rows, which were written under other definitions.
+
+use super::{Follower, Schemas};
+use crate::error::{is_data_exception, sql_state};
+use crate::limits::SCHEMA_ADAPTATIONS_MAX;
+use crate::sessions::session::ReplicaSession;
+use crate::state::{PostgresReplica, ServerState};
+use crate::tables::names::quoted;
+use std::collections::BTreeSet;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
+use tracing::info;
+use untorn_api::tablet::TabletError;
+use untorn_core::problem::{Details, Kind, Problem, REBUILD};
+use untorn_core::record::{Column, TableSchema};
+use untorn_pg_client::{Failure, quote};
+use untorn_schema::{PROVISIONAL_PREFIX, Stage};
+use untorn_store::store::Store;
+
+const SIZED_TYPES: [&str; 5] = ["varchar", "bpchar", "numeric", "bit", "varbit"];
+const TIME_TYPES: [&str; 5] = ["time", "timetz", "timestamp", "timestamptz", "interval"];
+
+impl Follower {
+    pub(crate) fn note_rejection(&self, failure: Option<Failure>) {
+        self.state.lock().rejection = failure;
+    }
+
+    /// Replaces the advice to drop a provisional index, which a source's rows would create again.
+    pub(crate) fn advise_on_keys(&self, error: &mut TabletError) {
+        let problem = match error {
+            TabletError::Refused(problem) => problem,
+            TabletError::RefusedWrite(write) => &mut write.problem,
+            _ => return,
+        };
+        let is_key = |failure: &Failure| failure.origin.constraint.starts_with(PROVISIONAL_PREFIX);
+        let state = self.state.lock();
+        let table =
+            state.rejection.as_ref().filter(|failure| is_key(failure)).and_then(Failure::table);
+        let published = table.and_then(|table| state.published.get(&table));
+        if problem.kind == Kind::RowRefused && published.is_some_and(|table| table.keys.len() > 1) {
+            let details =
+                Details { sql: None, commands: Vec::new(), ..problem.clone().into_details() };
+            *problem = Problem::from(details)
+                .with_remedy(
+                    "a row violates a key that another source server has or had; once the table \
+                     has the same primary key on all of them, rebuild the replica",
+                )
+                .with_command(REBUILD.to_owned());
+        }
+    }
+
+    /// Whether the last rejected row was outside the bounds of its partition.
+    fn is_out_of_bounds(&self) -> bool {
+        let state = self.state.lock();
+        let routine = state.rejection.as_ref().map(|failure| &*failure.origin.routine);
+        routine == Some("ExecPartitionCheckEmitError")
+    }
+
+    /// Lets the transaction that ends a hold run a rejection's remedy itself. Returns whether that is new.
+    fn relax_in_next_attempt(&self, server: &ServerState, problem: &Problem) -> bool {
+        let (Some(table), Some(sql)) = (&problem.table, &problem.sql) else { return false };
+        let is_new = server.is_held()
+            && problem.kind == Kind::RowRefused
+            && self.state.lock().concessions.add_remedy(table, sql);
+        if is_new {
+            info!(parent: None, table, sql, "relaxing a table within the transaction of its rows");
+        }
+        is_new
+    }
+
+    /// Runs those remedies before a table is written. Returns whether they have changed anything.
+    pub(crate) async fn relax(
+        &self,
+        session: &mut ReplicaSession,
+        table: &str,
+    ) -> Result<bool, Failure> {
+        let remedies = self.state.lock().concessions.remedies(table);
+        if remedies.is_empty() || !session.is_nested {
+            return Ok(false);
+        }
+        let mut schemas = self.schemas_for(&[]).await;
+        schemas.names = Some(BTreeSet::from([quoted(table)]));
+        let mut has_changed = false;
+        for sql in remedies {
+            has_changed |= self.migrate(session, &schemas, &Stage::Remedy(sql)).await?.has_changed;
+        }
+        Ok(has_changed)
+    }
+}
+
+/// Returns the columns whose types may have caused a rejection: the likely ones, then all possible ones.
+fn suspected_columns(
+    problem: &Problem,
+    failure: Option<&Failure>,
+    versions: &[&TableSchema],
+) -> [BTreeSet<String>; 2] {
+    let is_invalid = failure.is_some_and(is_data_exception);
+    let has_wrong_size = matches!(
+        failure.map(sql_state),
+        Some(
+            SqlState::STRING_DATA_RIGHT_TRUNCATION
+                | SqlState::STRING_DATA_LENGTH_MISMATCH
+                | SqlState::NUMERIC_VALUE_OUT_OF_RANGE
+        )
+    );
+    let is_too_precise = failure.map(sql_state) == Some(SqlState::DATETIME_FIELD_OVERFLOW);
+    let is_from_custom_type = problem.kind == Kind::TypeMissing
+        || matches!(failure.map(|failure| &*failure.origin.routine), Some("enum_in" | "record_in"));
+    let lacks_object = matches!(
+        failure.map(sql_state),
+        Some(
+            SqlState::UNDEFINED_TABLE
+                | SqlState::UNDEFINED_OBJECT
+                | SqlState::UNDEFINED_FUNCTION
+                | SqlState::UNDEFINED_SCHEMA
+        )
+    );
+    let built_in: Vec<Type> = (0..10_000).filter_map(Type::from_oid).collect();
+    let all = || versions.iter().flat_map(|schema| &schema.columns);
+    // The error for a field or a bound does not name its composite or range type.
+    [is_from_custom_type, is_invalid].map(|suspects_custom| {
+        let is_suspected = |Column { name, type_name, .. }: &&Column| {
+            let is_built_in = built_in.iter().any(|known| known.name() == type_name);
+            let element = type_name.trim_start_matches('_');
+            suspects_custom && !is_built_in
+                || lacks_object && is_built_in && element.starts_with("reg")
+                || has_wrong_size && SIZED_TYPES.contains(&element)
+                || is_too_precise && TIME_TYPES.contains(&element)
+                || (problem.kind == Kind::ColumnType || is_invalid)
+                    && all().any(|other| other.name == *name && other.type_name != *type_name)
+        };
+        all().filter(is_suspected).map(|column| column.name.clone()).collect()
+    })
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Runs these stages until one changes something, and returns whether one did.
+    async fn adapt(
+        &self,
+        follower: &Follower,
+        server: &mut ServerState,
+        (schemas, stages): (&Schemas, &[Stage]),
+        problem: &Problem,
+    ) -> Result<bool, TabletError> {
+        for stage in stages {
+            if self.migrate(follower, server, schemas, stage).await?.has_changed {
+                info!(parent: None, cause = problem.message, "adapted the replica's schema to its rows");
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Changes the schema so that rejected rows may fit. Returns whether they are worth another try.
+    pub(crate) async fn migrate_for_rejected(
+        &self,
+        server: &mut ServerState,
+        error: &TabletError,
+    ) -> Result<bool, TabletError> {
+        let Some(follower) = &self.follower else { return Ok(false) };
+        let problem = error.problem(follower.target.name());
+        if !problem.kind.is_table_mismatch()
+            || problem.kind == Kind::TableNotEmpty
+            || server.adaptations >= SCHEMA_ADAPTATIONS_MAX
+        {
+            server.adaptations = 0;
+            return Ok(false);
+        }
+        // Readers would miss the rows of a partition that a separate transaction detaches. This does not count
+        // as an attempt, because it happens once for each partition.
+        if follower.is_out_of_bounds() && follower.relax_in_next_attempt(server, &problem) {
+            return Ok(true);
+        }
+        server.adaptations += 1;
+        if self.adapt_for_alterations(server, &problem).await? {
+            // Each further failure gives up on one table, so they need no limit.
+            server.adaptations = 1;
+            return Ok(true);
+        }
+        // These remedies change no rows.
+        let is_safe =
+            matches!(problem.kind, Kind::RowRefused | Kind::KeyMissing | Kind::TableDefinition);
+        let mut stages = vec![Stage::Rejected];
+        if is_safe {
+            stages.extend(problem.sql.clone().map(Stage::Remedy));
+        }
+        let noted = follower.state.lock().noted.clone();
+        if let Some(noted) = noted
+            && self.adapt(follower, server, (&noted, &stages), &problem).await?
+        {
+            return Ok(true);
+        }
+        let sources = follower.recent_sources().await;
+        if self.adapt(follower, server, (&sources, &stages), &problem).await? {
+            return Ok(true);
+        }
+        if self.copy_for_former_label(server, &problem).await {
+            return Ok(true);
+        }
+        let Some(table) = &problem.table else { return Ok(false) };
+        let schemas = self.staging.known_schemas().await?;
+        // The problem uses the names of the rejected transaction, whose renames were rolled back.
+        let pending = self.pending_alteration(server, table);
+        let is_version = |schema: &&TableSchema| match &pending {
+            Some(alteration) => schema.table == alteration.table,
+            None => schema.name == *table,
+        };
+        let versions: Vec<_> = schemas.iter().filter(is_version).collect();
+        let with_new_names = |columns: BTreeSet<String>| -> BTreeSet<String> {
+            let new_name = |name| pending.as_ref()?.bindings.aliases.get(name);
+            columns.iter().chain(columns.iter().filter_map(new_name)).cloned().collect()
+        };
+        let suspected =
+            suspected_columns(&problem, follower.state.lock().rejection.as_ref(), &versions)
+                .map(with_new_names);
+        let as_text = follower.state.lock().concessions.text_columns(table);
+        let Some(columns) = suspected.into_iter().find(|columns| !columns.is_subset(&as_text))
+        else {
+            // The rejected transaction may itself have created the definition that is in the way.
+            let is_older = is_safe && follower.state.lock().concessions.expect_older_copy(table);
+            return Ok(is_older || follower.relax_in_next_attempt(server, &problem));
+        };
+        let stage = Stage::AsText {
+            table: quoted(versions.first().map_or(table, |schema| &schema.name)),
+            columns: columns.iter().map(|name| quote(name)).collect(),
+        };
+        if self.migrate(follower, server, &sources, &stage).await?.refusal.is_some() {
+            return Ok(false);
+        }
+        info!(parent: None, table, ?columns, "storing columns as text until the schema has caught up");
+        follower.state.lock().concessions.store_as_text(table, columns);
+        Ok(true)
+    }
+}

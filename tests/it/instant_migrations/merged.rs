@@ -1,0 +1,116 @@
+//! A replica that is behind applies many migrations in one transaction, and runs only the definitions
+//! after the last. The rows from between them need not satisfy those.
+
+use crate::follow_schema::{Site, until_followed};
+use untorn_support::schema::definitions;
+
+const MARKS: &str = "CREATE TABLE marks (id serial PRIMARY KEY)";
+
+impl Site {
+    /// Runs each statement as a transaction that the daemon receives alone, while the replica is blocked.
+    async fn migrate_while_behind(&self, statements: &[&str]) {
+        let source = &self.sources[0];
+        let blocker = self.replica.connect().await;
+        blocker.batch_execute("BEGIN; LOCK marks IN SHARE MODE").await.unwrap();
+        source.execute("INSERT INTO marks DEFAULT VALUES").await;
+        self.replica.until_rows("SELECT 1 FROM pg_locks WHERE NOT granted").await;
+        let announced = || self.daemon.log().matches("a transaction changed the schema").count();
+        let session = source.connect().await;
+        for statement in statements {
+            let before = announced();
+            session.batch_execute(statement).await.unwrap();
+            self.daemon.until(statement, || (announced() > before).then_some(())).await;
+        }
+        blocker.batch_execute("COMMIT").await.unwrap();
+    }
+
+    async fn assert_equal(&self, case: &str) {
+        until_followed(&self.daemon).await;
+        self.assert_rows(case).await;
+        let log = self.daemon.log();
+        assert_eq!(definitions(&self.replica), definitions(&self.sources[0]), "{case}\n{log}");
+        assert!(!log.contains("the stream stopped"), "{case}\n{log}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_table_gets_its_columns_in_the_order_of_the_source() {
+    let tables = format!("{MARKS}; CREATE TABLE parent (a int, b int) PARTITION BY LIST (b)");
+    let site = Site::start(1, &tables).await;
+    let before = site.copies();
+    site.migrate_while_behind(&[
+        "CREATE TABLE t (id int PRIMARY KEY, gone int); INSERT INTO t VALUES (1, 1)",
+        "ALTER TABLE t ADD plain int; ALTER TABLE t ALTER plain SET DEFAULT 9",
+        "ALTER TABLE t ADD z int DEFAULT 1",
+        "ALTER TABLE t ADD a text DEFAULT 'x'",
+        "ALTER TABLE t DROP gone",
+        "CREATE TABLE part (LIKE parent); INSERT INTO part VALUES (1, 2)",
+        "ALTER TABLE part DROP a",
+        "ALTER TABLE part ADD a int",
+        "ALTER TABLE parent ATTACH PARTITION part FOR VALUES IN (2)",
+    ])
+    .await;
+    site.assert_equal("new tables").await;
+    site.assert_no_copy(before, "new tables");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_of_a_new_table_may_violate_its_later_bounds_and_checks() {
+    let site = Site::start(1, MARKS).await;
+    // The changes of a row are merged unless a table is created between them.
+    let cases = [
+        [
+            "CREATE TABLE t (n int) PARTITION BY LIST (n); CREATE TABLE t_rest PARTITION OF t DEFAULT;
+             CREATE TABLE t_3 (LIKE t); INSERT INTO t VALUES (1), (2); INSERT INTO t_3 VALUES (3), (4)",
+            "CREATE TABLE t_1 (LIKE t)",
+            "DELETE FROM t WHERE n = 1; ALTER TABLE t ATTACH PARTITION t_1 FOR VALUES IN (1);
+             DELETE FROM t_3 WHERE n = 4; ALTER TABLE t ATTACH PARTITION t_3 FOR VALUES IN (3)",
+        ],
+        [
+            "CREATE TABLE u (n int, m int) PARTITION BY LIST (n);
+             CREATE TABLE u_1 PARTITION OF u FOR VALUES IN (1); INSERT INTO u VALUES (1, -1), (1, NULL)",
+            "CREATE TABLE u_2 PARTITION OF u FOR VALUES IN (2)",
+            "UPDATE u SET m = 1; ALTER TABLE u ADD CHECK (m > 0), ALTER m SET NOT NULL",
+        ],
+    ];
+    for statements in cases {
+        site.migrate_while_behind(&statements).await;
+        site.assert_equal(statements[0]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_is_detached_only_by_the_transaction_of_its_rows() {
+    let tables = "CREATE TABLE t (n int) PARTITION BY RANGE (n); CREATE TABLE t_rest PARTITION OF t DEFAULT;
+        CREATE TABLE t_low PARTITION OF t FOR VALUES FROM (0) TO (10); INSERT INTO t VALUES (1), (99)";
+    let site = Site::start(1, tables).await;
+    // A reader could miss a short state, so this records each transaction that moves a partition.
+    let recorder = "CREATE SCHEMA untorn_test; CREATE TABLE untorn_test.altering (id xid8);
+        CREATE FUNCTION untorn_test.record() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
+            AS 'BEGIN INSERT INTO untorn_test.altering SELECT pg_current_xact_id()
+                WHERE current_query() ~ ''TACH PARTITION''; END';
+        CREATE EVENT TRIGGER untorn_notes_test ON ddl_command_end EXECUTE FUNCTION untorn_test.record();
+        ALTER EVENT TRIGGER untorn_notes_test ENABLE ALWAYS";
+    site.replica.execute(recorder).await;
+    let before = site.copies();
+    for migration in [
+        "ALTER TABLE t DETACH PARTITION t_low; INSERT INTO t_low VALUES (15);
+         ALTER TABLE t ATTACH PARTITION t_low FOR VALUES FROM (0) TO (20)",
+        "INSERT INTO t VALUES (25); CREATE TABLE t_next (LIKE t);
+         WITH moved AS (DELETE FROM t WHERE n = 25 RETURNING n) INSERT INTO t_next TABLE moved;
+         ALTER TABLE t ATTACH PARTITION t_next FOR VALUES FROM (20) TO (30)",
+        "ALTER TABLE t DETACH PARTITION t_low; INSERT INTO t VALUES (2); ALTER TABLE t ADD m int DEFAULT 1",
+    ] {
+        site.sources[0].execute(migration).await;
+        site.assert_equal(migration).await;
+        let transactions = "WITH taken AS (DELETE FROM untorn_test.altering RETURNING id)
+            SELECT count(DISTINCT id) FROM taken";
+        assert_eq!(
+            site.replica.execute(transactions).await,
+            ["1"],
+            "{migration}\n{}",
+            site.daemon.log()
+        );
+        site.assert_no_copy(before, migration);
+    }
+}
