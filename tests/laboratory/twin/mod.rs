@@ -12,7 +12,7 @@ mod states;
 
 use super::variants::Variants;
 use findings::{Check, Findings};
-use play::Mode;
+use play::{Mode, Pace};
 use serde_json::json;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -20,10 +20,11 @@ use untorn_report::{Options, Report};
 use untorn_support::installation::Variant;
 use untorn_support::sql_file::{self, Statement};
 
-const VARIANTS: [(&str, Mode); 3] = [
-    ("init", Mode { variant: Variant::Init, is_backlog: false }),
-    ("backlog", Mode { variant: Variant::Init, is_backlog: true }),
-    ("polling", Mode { variant: Variant::Polling, is_backlog: false }),
+const VARIANTS: [(&str, Mode); 4] = [
+    ("init", Mode { variant: Variant::Init, pace: Pace::Live }),
+    ("backlog", Mode { variant: Variant::Init, pace: Pace::Backlog }),
+    ("polling", Mode { variant: Variant::Polling, pace: Pace::Live }),
+    ("lagging", Mode { variant: Variant::Init, pace: Pace::Lagging }),
 ];
 
 struct Case {

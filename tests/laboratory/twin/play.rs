@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
+use tokio_postgres::Client;
 use untorn_harness::init::Init;
 use untorn_support::daemon::{Daemon, status_at};
 use untorn_support::installation::{Installation, Variant, init_of, run_init};
@@ -30,8 +31,17 @@ const OWNERS: &str = "SELECT DISTINCT rolname FROM pg_shdepend JOIN pg_roles r O
 #[derive(Clone, Copy)]
 pub struct Mode {
     pub variant: Variant,
-    /// Whether the daemon runs only for the comparisons, and finds everything else as a backlog.
-    pub is_backlog: bool,
+    pub pace: Pace,
+}
+
+/// What untorn does between two comparisons.
+#[derive(Clone, Copy)]
+pub enum Pace {
+    Live,
+    /// The daemon is stopped.
+    Backlog,
+    /// The daemon receives the changes, but the replica is blocked. It then applies them all at once.
+    Lagging,
 }
 
 pub async fn play(statements: &[Statement], mode: Mode, trace: bool) -> Findings {
@@ -51,6 +61,7 @@ pub async fn play(statements: &[Statement], mode: Mode, trace: bool) -> Findings
         daemon,
         variant: mode.variant,
         is_running: true,
+        blocker: None,
         source: &source,
         replica: &replica,
         findings: Findings::default(),
@@ -62,8 +73,10 @@ pub async fn play(statements: &[Statement], mode: Mode, trace: bool) -> Findings
     let mut at_twin = Session::open(&twin).await;
     let mut uncompared = 0;
     for statement in statements {
-        if mode.is_backlog {
-            site.stop();
+        match mode.pace {
+            Pace::Live => {}
+            Pace::Backlog => site.stop(),
+            Pace::Lagging => site.block_replica().await,
         }
         let Statement { line, sql, .. } = statement;
         history.begin(*line, statement.may_commit_midway());
@@ -131,6 +144,8 @@ struct Site<'a> {
     daemon: Daemon,
     variant: Variant,
     is_running: bool,
+    /// A session whose lock keeps the replica from advancing.
+    blocker: Option<Client>,
     source: &'a Postgres,
     replica: &'a Postgres,
     findings: Findings,
@@ -147,7 +162,18 @@ impl Site<'_> {
         }
     }
 
+    async fn block_replica(&mut self) {
+        if self.blocker.is_none() {
+            let blocker = self.replica.connect().await;
+            blocker.batch_execute("BEGIN; SELECT FROM untorn.progress FOR SHARE").await.unwrap();
+            self.blocker = Some(blocker);
+        }
+    }
+
     async fn compare(&mut self, line: usize) {
+        if let Some(blocker) = self.blocker.take() {
+            blocker.batch_execute("COMMIT").await.unwrap();
+        }
         // Nobody follows a remedy, so every later wait would time out too.
         if self.findings.count(Check::Operator) > 0 {
             return;
@@ -200,7 +226,9 @@ impl Site<'_> {
     }
 
     async fn compare_schemas(&mut self, line: usize) {
-        let expected = schema::definitions(self.source);
+        let mut expected = schema::definitions(self.source);
+        // No other server can have an object that uses a session's temporary type.
+        expected.retain(|_, sql| !sql.contains(" pg_temp_") && !sql.contains("(pg_temp_"));
         let started_at = Instant::now();
         loop {
             // pg_dump fails if an object is dropped while it runs.
