@@ -45,6 +45,9 @@ pub enum Stage {
     },
     /// A transaction needs types or enum labels, which must be committed before it.
     Prerequisites,
+    /// A transaction is about to alter tables, which must not affect the partitions and children that the
+    /// sources have detached by its end.
+    Detach,
     /// Rows become visible although the replica cannot be migrated now. It only loses access.
     Access,
     /// The replica has rejected rows, perhaps from after a migration.
@@ -151,6 +154,7 @@ impl Situation<'_> {
                 }
             }
 
+            Stage::Detach => goal.schema.0.retain(|id, _| !self.is_detached(id)),
             Stage::Rejected => self.loosen(&mut goal.schema),
             Stage::Access | Stage::Remedy(_) => {}
             Stage::AsText { table, columns } => {
@@ -227,6 +231,19 @@ impl Situation<'_> {
             && !wanted.has(id)
             && !untrusted.has(id)
             && !untrusted.has_named(&id.parent)
+    }
+
+    /// Whether this is the link between two tables that the sources have separated, and whose rows they send
+    /// separately.
+    fn is_detached(&self, id: &Id) -> bool {
+        let wanted = &self.merged.wanted;
+        id.kind == Kind::Parent
+            && self.is_obsolete(id)
+            && wanted.has_named(&id.parent)
+            && wanted.has_named(&id.name)
+            && !self.replica.lineage(&id.name).into_iter().any(|ancestor| {
+                self.replica.is_partitioned(ancestor) && self.published.contains_key(ancestor)
+            })
     }
 
     fn is_outdated(&self, id: &Id, object: &Object) -> bool {

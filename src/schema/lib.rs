@@ -29,6 +29,7 @@ pub mod extensions;
 mod first_build;
 mod goal;
 mod inheritance;
+mod integers;
 mod ledger;
 mod merge;
 mod migrate;

@@ -5,6 +5,7 @@ use crate::catalog::{Catalog, Unit};
 use crate::describe::Describer;
 use crate::differences::{Comparison, compare_scope};
 use crate::goal::{Goal, Published, Situation, Stage};
+use crate::integers::widened_tables;
 use crate::ledger::Ledger;
 use crate::merge::{Merged, SourceSchemas, merge};
 use crate::object::{Id, Kind, Object, Schema};
@@ -37,6 +38,8 @@ pub struct Outcome {
     pub has_changed: bool,
     /// Whether a sequence may be new, or feed other columns than before.
     pub affects_sequences: bool,
+    /// The OIDs of the tables that were rewritten for wider integers, and have kept their values.
+    pub widened: BTreeSet<u32>,
     /// What remains to be done by [`crate::build`], after the commit.
     pub builds: Vec<Build>,
     /// Why nothing was changed, and how to fix that.
@@ -151,11 +154,13 @@ async fn change(
             Ok(builds) => {
                 let has_changed = has_changed(&before, &migration.replica);
                 let affects_sequences = affects_sequences(&before, &migration.replica);
+                let widened = widened_tables(&before, &migration.replica);
                 migration.into_ledger(&builds).save(sql).await?;
                 sql.text(&format!("RELEASE migration; SET LOCAL enable_seqscan = {scans}")).await?;
                 return Ok(Outcome {
                     has_changed,
                     affects_sequences,
+                    widened,
                     builds,
                     ..Outcome::default()
                 });

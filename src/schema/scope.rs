@@ -106,6 +106,7 @@ impl Scope {
             Stage::CaughtUp
             | Stage::Access
             | Stage::Prerequisites
+            | Stage::Detach
             | Stage::Rejected
             | Stage::Remedy(_) => {}
         }

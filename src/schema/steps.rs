@@ -6,6 +6,7 @@
 use crate::extensions::Change;
 use crate::goal::Goal;
 use crate::inheritance::{create_child, inherits_anything, make_local, not_null_name};
+use crate::integers::widen_together;
 use crate::ledger::PROVISIONAL_PREFIX;
 use crate::merge::{is_string, stores};
 use crate::object::{ENUM, Id, Kind, Object, Schema, UNNAMED};
@@ -348,7 +349,10 @@ impl Planner<'_> {
             Kind::Column if is_disposable && !stores(object, known) => {
                 retype(id, known, object).iter().map(|sql| after_delete(sql)).collect()
             }
-            Kind::Column => retype(id, known, object),
+            Kind::Column => {
+                let together = widen_together(self.replica, &self.goal.schema, id);
+                together.into_iter().chain(retype(id, known, object)).collect()
+            }
             // The next pass converts the columns that have the old type.
             Kind::Type => vec![
                 add_labels(name, known, object)

@@ -41,3 +41,13 @@ impl TableDefinition {
 
 /// Begins the name of a replica's key, type or column that exists only until the source's definition arrives.
 pub const PROVISIONAL_PREFIX: &str = "untorn_provisional_";
+
+/// The OIDs of `smallint`, `integer` and `bigint`, which print equal values alike.
+pub(crate) const INTEGER_TYPES: [u32; 3] = [21, 23, 20];
+
+/// Whether the types of these OIDs are integers, and the second is wider.
+#[must_use]
+pub fn widens_integer(before: u32, now: u32) -> bool {
+    let mut wider = INTEGER_TYPES.into_iter().skip_while(|oid| *oid != before).skip(1);
+    wider.any(|oid| oid == now)
+}

@@ -9,7 +9,8 @@
 
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use untorn_core::coordinator::RewriteNote;
 
 /// Followed by a table's OID, it is the note that a statement has rewritten that table.
 /// `rewritten_columns.sql` appends which columns may have changed.
@@ -56,7 +57,7 @@ pub struct Notes {
     bytes: usize,
     /// Whether definitions were discarded, or may belong to a statement that was rolled back.
     is_unreliable: bool,
-    has_rewrite: bool,
+    rewrites: BTreeSet<RewriteNote>,
 }
 
 impl Notes {
@@ -78,13 +79,13 @@ impl Notes {
     }
 
     /// Records a [`REWRITE_NOTE`].
-    pub fn add_rewrite(&mut self) {
-        self.has_rewrite = true;
+    pub fn add_rewrite(&mut self, note: RewriteNote) {
+        self.rewrites.insert(note);
     }
 
     #[must_use]
-    pub fn has_rewrite(&self) -> bool {
-        self.has_rewrite
+    pub fn rewrites(&self) -> &BTreeSet<RewriteNote> {
+        &self.rewrites
     }
 
     pub fn discard_definitions(&mut self) {

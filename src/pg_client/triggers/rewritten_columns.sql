@@ -1,4 +1,5 @@
 -- Lists the columns that may get other values. Without the list, even the rows may be others.
+-- It begins with "cast" if the statement has only cast columns to their new types, without USING.
 DECLARE
     reason int := pg_event_trigger_table_rewrite_reason();
     is_retyped boolean := reason & 4 <> 0;
@@ -21,7 +22,8 @@ BEGIN
     END IF;
     -- Rows are not sent while a table is unlogged.
     IF reason & 1 = 0 THEN
-        SELECT concat(' only', string_agg(' ' || attnum, '')) INTO rewritten_columns FROM pg_attribute
+        SELECT concat(CASE WHEN reason = 4 AND keeps_integers THEN ' cast' ELSE ' only' END,
+            string_agg(' ' || attnum, '')) INTO rewritten_columns FROM pg_attribute
         WHERE attrelid = pg_event_trigger_table_rewrite_oid() AND attnum > 0 AND (attgenerated <> ''
             OR is_retyped AND age(xmin) <= 0 AND NOT (keeps_integers AND atttypid IN (20, 21, 23)));
     END IF;

@@ -116,6 +116,13 @@ impl<S: Store> PostgresReplica<S> {
         if alterations.is_empty() {
             return Ok(());
         }
+        // The first attempt does without this, because it is rarely needed.
+        if is_retry && let Some(follower) = &self.follower {
+            let exact = follower.state.lock().noted.clone();
+            if let Some(exact) = exact {
+                follower.migrate(session.first(), &exact, &Stage::Detach).await?;
+            }
+        }
         let replaced = self.replaced_tables(span);
         let schemas = self.staging.known_schemas().await?;
         let visible = visible_tables(&self.staging);

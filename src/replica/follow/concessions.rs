@@ -5,7 +5,17 @@
 //! extension that only an administrator can create. Such rows fit neither the replica's table nor the
 //! sources' current one, and would stop replication.
 
+use crate::tables::names::quoted;
 use std::collections::{BTreeMap, BTreeSet};
+use untorn_pg_client::quote;
+use untorn_schema::Stage;
+
+pub(super) fn as_text_stage(table: &str, columns: &BTreeSet<String>) -> Stage {
+    Stage::AsText {
+        table: quoted(table),
+        columns: columns.iter().map(|name| quote(name)).collect(),
+    }
+}
 
 /// They last until the rows have caught up with the sources' definitions. All names are unquoted.
 #[derive(Default)]
@@ -14,8 +24,7 @@ pub(super) struct Concessions {
     text_columns: BTreeMap<String, BTreeSet<String>>,
     /// The tables whose copies have the sources' current columns, but violate a later key or constraint.
     older_copies: BTreeSet<String>,
-    /// The statements that detach a table or drop one of its constraints, by table. The transaction that
-    /// ends a hold runs them before it writes to the table, and its migration undoes them.
+    /// The statements that detach a table or drop one of its constraints, by table.
     remedies: BTreeMap<String, Vec<String>>,
 }
 
@@ -43,8 +52,11 @@ impl Concessions {
         self.older_copies.insert(table.to_owned())
     }
 
-    pub(super) fn remedies(&self, table: &str) -> Vec<String> {
-        self.remedies.get(table).cloned().unwrap_or_default()
+    /// Returns the migrations that make a table's concessions.
+    pub(super) fn stages(&self, table: &str) -> Vec<Stage> {
+        let as_text = self.text_columns.get(table).map(|columns| as_text_stage(table, columns));
+        let remedies = self.remedies.get(table).into_iter().flatten().cloned().map(Stage::Remedy);
+        as_text.into_iter().chain(remedies).collect()
     }
 
     /// Returns whether it is new, so that the rows are worth another try.

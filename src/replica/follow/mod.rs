@@ -31,6 +31,7 @@ use crate::limits::{SCHEMA_RETRY_AFTER, SEQUENCES_ADVANCE_EVERY};
 use crate::locks::LockWait;
 use crate::promotion::sequences::{self, Readings};
 use crate::sessions::session::ReplicaSession;
+use crate::tables::layout::forget_layouts_of;
 use crate::tables::names::quoted;
 use builds::Builds;
 use concessions::Concessions;
@@ -116,13 +117,27 @@ pub(crate) struct Schemas {
     catalogs: SourceCatalogs,
     /// The quoted names of the objects to migrate. `None` stands for all that may have changed.
     names: Option<BTreeSet<String>>,
-    /// Whether they came from the streams. Otherwise they may be ahead of the rows.
-    are_noted: bool,
+    origin: Origin,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Origin {
+    /// The notes in the streams, up to the last of the rows at hand.
+    Stream,
+    /// A reading of the catalogs that has seen exactly the migrations among those rows.
+    ExactReading,
+    /// A reading that may be ahead of them.
+    Reading,
 }
 
 impl Schemas {
     fn read(catalogs: SourceCatalogs) -> Self {
-        Self { catalogs, names: None, are_noted: false }
+        Self { catalogs, names: None, origin: Origin::Reading }
+    }
+
+    /// Whether these are the schemas after the last of the rows at hand.
+    fn are_exact(&self) -> bool {
+        self.origin != Origin::Reading
     }
 }
 
@@ -237,7 +252,7 @@ impl Follower {
     async fn migrate(
         &self,
         session: &mut ReplicaSession,
-        Schemas { catalogs, names, are_noted }: &Schemas,
+        Schemas { catalogs, names, origin }: &Schemas,
         stage: &Stage,
     ) -> Result<Outcome, Failure> {
         let (mut sources, baseline) = self.state.lock().inputs(catalogs);
@@ -254,9 +269,10 @@ impl Follower {
             self.guard.lock().record(outcome);
             if outcome.has_changed {
                 session.forget_dropped_columns().await?;
+                forget_layouts_of(&session.sql, &outcome.widened).await?;
             }
         }
-        if !are_noted && outcome.as_ref().is_ok_and(|done| done.has_changed) {
+        if *origin != Origin::Stream && outcome.as_ref().is_ok_and(|done| done.has_changed) {
             self.notes.lock().mark_readings_used();
             self.save_notes().await.map_err(Failure::connection)?;
         }

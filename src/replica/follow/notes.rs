@@ -7,7 +7,7 @@
 //!
 //! `stored` makes all of this durable.
 
-use super::Schemas;
+use super::{Origin, Schemas};
 use crate::limits::NOTED_SCHEMAS_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,7 +46,11 @@ pub(crate) struct Noted {
 
 impl Noted {
     pub(super) fn schemas(&self) -> Schemas {
-        Schemas { catalogs: self.catalogs.clone(), names: self.names.clone(), are_noted: true }
+        Schemas {
+            catalogs: self.catalogs.clone(),
+            names: self.names.clone(),
+            origin: Origin::Stream,
+        }
     }
 }
 

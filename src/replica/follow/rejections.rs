@@ -1,5 +1,6 @@
 //! Adapts the schema after the server has rejected rows, which were written under other definitions.
 
+use super::concessions::as_text_stage;
 use super::{Follower, Schemas};
 use crate::error::{is_data_exception, sql_state};
 use crate::limits::SCHEMA_ADAPTATIONS_MAX;
@@ -13,7 +14,7 @@ use tracing::info;
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::{Details, Kind, Problem, REBUILD};
 use untorn_core::record::{Column, TableSchema};
-use untorn_pg_client::{Failure, quote};
+use untorn_pg_client::Failure;
 use untorn_schema::{PROVISIONAL_PREFIX, Stage};
 use untorn_store::store::Store;
 
@@ -68,21 +69,22 @@ impl Follower {
         is_new
     }
 
-    /// Runs those remedies before a table is written. Returns whether they have changed anything.
+    /// Makes a table's concessions in the transaction that ends a hold, whose migration undoes them before
+    /// a reader can see them. Returns whether that has changed anything.
     pub(crate) async fn relax(
         &self,
         session: &mut ReplicaSession,
         table: &str,
     ) -> Result<bool, Failure> {
-        let remedies = self.state.lock().concessions.remedies(table);
-        if remedies.is_empty() || !session.is_nested {
+        let stages = self.state.lock().concessions.stages(table);
+        if stages.is_empty() || !session.is_nested {
             return Ok(false);
         }
         let mut schemas = self.schemas_for(&[]).await;
         schemas.names = Some(BTreeSet::from([quoted(table)]));
         let mut has_changed = false;
-        for sql in remedies {
-            has_changed |= self.migrate(session, &schemas, &Stage::Remedy(sql)).await?.has_changed;
+        for stage in &stages {
+            has_changed |= self.migrate(session, &schemas, stage).await?.has_changed;
         }
         Ok(has_changed)
     }
@@ -220,12 +222,11 @@ impl<S: Store> PostgresReplica<S> {
             let is_older = is_safe && follower.state.lock().concessions.expect_older_copy(table);
             return Ok(is_older || follower.relax_in_next_attempt(server, &problem));
         };
-        let stage = Stage::AsText {
-            table: quoted(versions.first().map_or(table, |schema| &schema.name)),
-            columns: columns.iter().map(|name| quote(name)).collect(),
-        };
-        if self.migrate(follower, server, &sources, &stage).await?.refusal.is_some() {
-            return Ok(false);
+        if !server.is_held() {
+            let stage = as_text_stage(table, &columns);
+            if self.migrate(follower, server, &sources, &stage).await?.refusal.is_some() {
+                return Ok(false);
+            }
         }
         info!(parent: None, table, ?columns, "storing columns as text until the schema has caught up");
         follower.state.lock().concessions.store_as_text(table, columns);

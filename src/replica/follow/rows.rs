@@ -115,7 +115,7 @@ impl<S: Store> PostgresReplica<S> {
             writers,
             replaced: discarded,
             is_first: matches!(copies, Copies::First(_)),
-            is_exact: sources.are_noted,
+            is_exact: sources.are_exact(),
         };
         if follower.migrate(session.first(), &sources, &stage).await?.has_changed {
             forget_layouts(&session.first().sql, &replaced).await?;

@@ -4,7 +4,7 @@
 
 use super::alterations::Span;
 use super::notes::Noted;
-use super::{Follower, Schemas};
+use super::{Follower, Origin, Schemas};
 use crate::error::ReplicaError;
 use crate::limits::MIGRATION_LOCK_ATTEMPTS;
 use crate::sessions::session::ReplicaSession;
@@ -34,7 +34,7 @@ pub(crate) enum Definitions {
 }
 
 impl Follower {
-    /// Returns the schemas from the streams that belong to the rows at hand, if they change all of
+    /// Returns the schemas that belong to the rows at hand, if they change all of
     /// these tables. Otherwise it reads the catalogs.
     pub(super) async fn schemas_for(&self, tables: &[&String]) -> Schemas {
         let noted = self.state.lock().noted.clone();
@@ -130,10 +130,14 @@ impl<S: Store> PostgresReplica<S> {
         let due = follower.state.lock().due.clone().filter(|due| due.position <= to);
         if let Some(due) = due {
             // If the version is unchanged, none of those rows is newer than it.
-            if follower.read_sources().await.ok() == Some(due.version) {
+            let is_read = follower.read_sources().await.is_ok();
+            let mut state = follower.state.lock();
+            if is_read && state.version == due.version {
+                let catalogs = state.sources.clone();
+                state.noted = Some(Schemas { catalogs, names: None, origin: Origin::ExactReading });
                 return Some(Definitions::Catalog(due, kept));
             }
-            follower.state.lock().due.take_if(|known| known.version == due.version);
+            state.due.take_if(|known| known.version == due.version);
         }
         follower.state.lock().noted = kept.as_ref().map(Noted::schemas);
         kept.map(Definitions::Stream)

@@ -66,13 +66,19 @@ impl<S: Store> PostgresReplica<S> {
             let lineage = Lineage::new(schema, &schemas, &create_types)
                 .with_partition(partition)
                 .with_types(exact.unwrap_or_default());
-            let mut found = session.look_up_table(schema, version, missing, &lineage).await?;
-            // The lookup comes first, because it may create the table.
-            if let Some(follower) = &self.follower
-                && Box::pin(follower.relax(session.first(), &schema.name)).await?
-            {
-                found = session.look_up_table(schema, version, missing, &lineage).await?;
+            let mut result = session.look_up_table(schema, version, missing, &lineage).await;
+            // The lookup comes first, because it may create the table. An error that has aborted the
+            // transaction takes precedence over the one that it causes here.
+            if let Some(follower) = &self.follower {
+                match Box::pin(follower.relax(session.first(), &schema.name)).await {
+                    Ok(true) => {
+                        result = session.look_up_table(schema, version, missing, &lineage).await
+                    }
+                    Ok(false) => {}
+                    Err(failure) => result = result.and(Err(failure.into())),
+                }
             }
+            let mut found = result?;
             let mut visible = visible_tables(&self.staging);
             // After the first cut, a table that appears later may have the name that a partitioned
             // table has now.

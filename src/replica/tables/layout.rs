@@ -3,7 +3,7 @@
 //! are swapped back, or a `USING` expression is applied twice.
 
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::definition::column_types::ColumnTypes;
 use untorn_pg_client::{Failure, Sql};
 
@@ -60,4 +60,13 @@ pub(crate) async fn forget_rewritten_layouts(sql: &Sql, tables: &[&str]) -> Resu
         "DELETE FROM untorn.layouts WHERE name = ANY ($1) AND (layout::jsonb ->> 'file')::oid
         <> pg_catalog.pg_relation_filenode((layout::jsonb ->> 'oid')::oid)";
     sql.query_cached(delete, &[&tables]).await.map(drop)
+}
+
+/// Like [`forget_layouts`], for the tables of these OIDs.
+pub(crate) async fn forget_layouts_of(sql: &Sql, oids: &BTreeSet<u32>) -> Result<(), Failure> {
+    if oids.is_empty() {
+        return Ok(());
+    }
+    let delete = "DELETE FROM untorn.layouts WHERE (layout::jsonb ->> 'oid')::oid = ANY ($1)";
+    sql.query_cached(delete, &[&Vec::from_iter(oids)]).await.map(drop)
 }

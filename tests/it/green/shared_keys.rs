@@ -265,7 +265,7 @@ async fn versions_follow_migrations_that_are_rolled_over_the_servers() {
     site.at_sources("INSERT INTO clients VALUES (2), (3)").await;
     for source in &site.sources {
         let rewrite = "INSERT INTO clients VALUES (4); DELETE FROM clients WHERE id = 2;
-            ALTER TABLE clients ALTER id TYPE bigint, ALTER visits TYPE bigint;
+            ALTER TABLE clients ALTER id TYPE bigint, ALTER visits TYPE numeric;
             UPDATE clients SET visits = 3 WHERE id = 3";
         source.execute(rewrite).await;
         site.assert_versions("clients", "a rewrite").await;

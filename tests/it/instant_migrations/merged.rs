@@ -85,11 +85,11 @@ async fn a_partition_is_detached_only_by_the_transaction_of_its_rows() {
         CREATE TABLE t_low PARTITION OF t FOR VALUES FROM (0) TO (10); INSERT INTO t VALUES (1), (99)";
     let site = Site::start(1, tables).await;
     // A reader could miss a short state, so this records each transaction that moves a partition.
-    let recorder = "CREATE SCHEMA untorn_test; CREATE TABLE untorn_test.altering (id xid8);
-        CREATE FUNCTION untorn_test.record() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
-            AS 'BEGIN INSERT INTO untorn_test.altering SELECT pg_current_xact_id()
+    let recorder = "CREATE SCHEMA untorn_notes_test; CREATE TABLE untorn_notes_test.altering (id xid8);
+        CREATE FUNCTION untorn_notes_test.record() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
+            AS 'BEGIN INSERT INTO untorn_notes_test.altering SELECT pg_current_xact_id()
                 WHERE current_query() ~ ''TACH PARTITION''; END';
-        CREATE EVENT TRIGGER untorn_notes_test ON ddl_command_end EXECUTE FUNCTION untorn_test.record();
+        CREATE EVENT TRIGGER untorn_notes_test ON ddl_command_end EXECUTE FUNCTION untorn_notes_test.record();
         ALTER EVENT TRIGGER untorn_notes_test ENABLE ALWAYS";
     site.replica.execute(recorder).await;
     let before = site.copies();
@@ -103,7 +103,7 @@ async fn a_partition_is_detached_only_by_the_transaction_of_its_rows() {
     ] {
         site.sources[0].execute(migration).await;
         site.assert_equal(migration).await;
-        let transactions = "WITH taken AS (DELETE FROM untorn_test.altering RETURNING id)
+        let transactions = "WITH taken AS (DELETE FROM untorn_notes_test.altering RETURNING id)
             SELECT count(DISTINCT id) FROM taken";
         assert_eq!(
             site.replica.execute(transactions).await,

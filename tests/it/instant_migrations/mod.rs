@@ -2,6 +2,7 @@
 
 mod digits;
 mod from_notes;
+mod integers;
 mod keys;
 mod labels;
 mod merged;

@@ -64,7 +64,10 @@ async fn a_rolled_rewrite_copies_each_row_once() {
     let file = "SELECT relfilenode FROM pg_class WHERE relname = 't'";
     for (migration, rewrites) in [
         ("ALTER TABLE t ADD token uuid DEFAULT gen_random_uuid()", 0),
-        ("ALTER TABLE t ALTER id TYPE bigint; CREATE INDEX ON t USING btree (n)", 1),
+        (
+            "ALTER TABLE t ALTER id TYPE bigint, ADD r float8 DEFAULT random(); CREATE INDEX ON t USING btree (n)",
+            1,
+        ),
         ("ALTER TABLE t ALTER paid TYPE bigint USING paid + id", 1),
         ("ALTER TABLE t ADD seen timestamptz DEFAULT now()", 0),
         // The column is text while the servers differ.
@@ -95,7 +98,7 @@ async fn changes_during_the_copy_are_kept_and_survive_a_kill() {
     let before = site.copies();
     let open = site.sources[0].delay_copies().await;
     let migration = r#"DELETE FROM t WHERE id = 0; UPDATE t SET id = 300 WHERE id = 3;
-        ALTER TABLE "t" ALTER COLUMN "id" TYPE bigint USING "id"::bigint, ALTER n TYPE bigint;
+        ALTER TABLE "t" ALTER COLUMN "id" TYPE bigint USING "id"::bigint, ALTER n TYPE numeric;
         DELETE FROM t WHERE id = 6; INSERT INTO t VALUES (5000000000), (5000000003); INSERT INTO log VALUES (1)"#;
     site.sources[0].execute(migration).await;
     site.until_logged("a table needs a new copy").await;
@@ -189,7 +192,7 @@ async fn keys_that_become_those_of_another_server_are_reported() {
 async fn the_replica_asks_for_all_servers_if_it_lacks_a_key() {
     let site = start(2, 5, &[]).await;
     site.replica.execute("DELETE FROM t WHERE id IN (3, 4)").await;
-    let migration = "DO $$ BEGIN ALTER TABLE t ALTER id TYPE bigint; END $$";
+    let migration = "DO $$ BEGIN ALTER TABLE t ALTER id TYPE bigint, ALTER n TYPE numeric; END $$";
     assert_eq!(site.copies_for(0, migration).await, 3);
     site.assert_logged("the server's copy has other keys than its old rows");
 }
@@ -218,7 +221,7 @@ async fn a_rewrite_may_come_with_other_changes() {
     for (statements, copies) in [
         ("ALTER TABLE t DROP CONSTRAINT t_n_check, ALTER n TYPE int USING n * 10", 1),
         ("ALTER TYPE size ADD VALUE 'l'; COMMIT; ALTER TABLE t ALTER size TYPE size USING 'l'", 1),
-        ("ALTER TABLE t DROP note, ALTER id TYPE bigint", 1),
+        ("ALTER TABLE t DROP note, ALTER id TYPE bigint, ALTER code TYPE numeric", 1),
         ("ALTER TABLE t ADD note text", 0),
     ] {
         assert_eq!(site.copies_for(0, statements).await, copies, "{}", site.daemon.log());

@@ -9,6 +9,7 @@ use crate::coordinator::log::{
     Bindings, ColumnDetails, ColumnHistory, Fill, OldValue, PublishedColumn, PublishedTable, Scope,
     Step,
 };
+use crate::definition::widens_integer;
 use std::collections::BTreeSet;
 
 /// The OIDs of `text` and `varchar`, whose values are stored and printed alike.
@@ -172,7 +173,10 @@ impl ColumnChange<'_> {
             // The text or the equality of these values may change, so they must not be in a key. A row without
             // a key is found by its values in the replica's types, one version of the columns at a time.
             let is_plain_value = scope.key().is_some_and(|key| !key.contains(&column.number));
-            let is_kept = before == now || is_string || is_plain_value && is_coercible(before, now);
+            let is_kept = before == now
+                || is_string
+                || widens_integer(before, now)
+                || is_plain_value && is_coercible(before, now);
             if known.type_id != column.type_id && !is_kept {
                 return Err(format!("column {} has another type", column.name));
             }

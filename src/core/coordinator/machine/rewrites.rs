@@ -31,26 +31,30 @@ pub struct RewriteNote {
     /// The attribute numbers of the existing columns that may have other values. `None` if anything
     /// may have changed, even which rows there are.
     pub columns: Option<BTreeSet<i16>>,
+    /// Whether the statement has only cast columns to their new types. Those types then show whether a
+    /// value has changed.
+    pub is_cast: bool,
 }
 
 impl RewriteNote {
-    /// Parses an OID, which may be followed by ` only` and attribute numbers. If these cannot be read,
-    /// the note says nothing about the columns.
+    /// Parses an OID, which may be followed by ` only` or ` cast`, and attribute numbers. If these cannot
+    /// be read, the note says nothing about the columns.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
         let relation = words.next()?.parse().ok()?;
-        let columns = match words.next() {
-            Some("only") => words.map(|number| number.parse().ok()).collect(),
+        let kind = words.next();
+        let columns = match kind {
+            Some("only" | "cast") => words.map(|number| number.parse().ok()).collect(),
             _ => None,
         };
-        Some(Self { relation, columns })
+        Some(Self { relation, columns, is_cast: kind == Some("cast") })
     }
 }
 
 impl From<u32> for RewriteNote {
     fn from(relation: u32) -> Self {
-        Self { relation, columns: None }
+        Self { relation, columns: None, is_cast: false }
     }
 }
 
@@ -87,7 +91,9 @@ impl Coordinator {
         if !self.copies_per_stream() || state.active_stream(stream).is_err() {
             return self.log.promise(());
         }
-        let relations: BTreeSet<u32> = notes.iter().map(|note| note.relation).collect();
+        // A report shows a cast as a rewrite, unless the source has found that all values are kept.
+        let relevant = notes.iter().filter(|note| !(note.is_cast && rewrite == Rewrite::Reported));
+        let relations: BTreeSet<u32> = relevant.map(|note| note.relation).collect();
         let mut rewritten = Vec::new();
         for copy in state.copies(stream) {
             let is_unnoticed = || {

@@ -17,11 +17,9 @@ use crate::coordinator::log::{
     Step,
 };
 use crate::coordinator::state::TableCopy;
+use crate::definition::INTEGER_TYPES;
 use crate::record::{HybridTime, OpId, SourceTabletId};
 use std::collections::BTreeSet;
-
-/// The OIDs of `bigint`, `smallint` and `integer`, which print equal values alike.
-const INTEGER_TYPES: [u32; 3] = [20, 21, 23];
 
 pub(super) const MAY_HAVE_OTHER_ROWS: &str = "rows may have been added or deleted unseen";
 

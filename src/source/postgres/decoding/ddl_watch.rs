@@ -142,8 +142,8 @@ impl DdlWatch {
         match note {
             NoteKind::Drop(note) => self.drops.add(xid, note),
             NoteKind::Rewrite(note) => {
-                self.open_rewritten.entry(xid).or_default().insert(note);
-                self.open_notes.entry(xid).or_default().add_rewrite();
+                self.open_rewritten.entry(xid).or_default().insert(note.clone());
+                self.open_notes.entry(xid).or_default().add_rewrite(note);
             }
             NoteKind::Other(content) => {
                 let all =

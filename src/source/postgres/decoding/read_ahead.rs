@@ -47,7 +47,7 @@ impl ReadAhead {
                     self.notes
                         .add(content, DEFINITIONS_BYTES_MAX.saturating_sub(self.notes.bytes()));
                 }
-                Some(NoteKind::Rewrite(_)) => self.notes.add_rewrite(),
+                Some(NoteKind::Rewrite(note)) => self.notes.add_rewrite(note),
                 Some(NoteKind::Drop(_)) | None => {}
             }
         }

@@ -139,10 +139,8 @@ impl PostgresStream {
                 self.state.schema.changing = Some(xid);
             }
             self.report_before(parsed).await;
-            if !notes.has_rewrite() {
-                self.reports.timeline().add_new_files(end, parsed, &self.rules);
-                self.report_before(parsed).await;
-            }
+            self.reports.timeline().add_new_files(end, parsed, notes.rewrites(), &self.rules);
+            self.report_before(parsed).await;
         }
         Ok(self.reports.timeline().add_transaction(xid, end, parsed.as_deref()))
     }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use untorn_core::coordinator::{ColumnDetails, GENERATED, KEY, OldValue, Scope, Traces};
 use untorn_core::definition::column_types::ColumnTypes;
-use untorn_core::definition::{ColumnDefinition, Partition, TableDefinition};
+use untorn_core::definition::{ColumnDefinition, Partition, TableDefinition, widens_integer};
 
 /// The indexes of [`Traces::storage`] and [`Traces::trigger`].
 const STORAGE_TRACE: usize = 3;
@@ -126,9 +126,21 @@ impl Entry {
         self.file == other.file
     }
 
-    /// Returns this entry with the file of a later one, unless a column has been altered in between. `VACUUM FULL`
-    /// alters only those whose old values it writes into the rows.
-    pub fn with_file_of(&self, later: &Self) -> Option<Self> {
+    /// Whether a cast of each column to its type in a later entry keeps all values. A new column does not
+    /// qualify, because a rewrite takes the value of its old rows out of the catalog.
+    pub fn casts_exactly_to(&self, later: &Self) -> bool {
+        later.columns.iter().all(|now| {
+            let known = self.columns.iter().find(|column| column.number == now.number);
+            known.is_some_and(|known| {
+                known.type_id == now.type_id && known.modifier == now.modifier
+                    || widens_integer(known.type_id, now.type_id)
+            })
+        })
+    }
+
+    /// Whether only the transaction of a later entry has altered columns since this one, and the trigger has seen
+    /// that. `VACUUM FULL` alters only those whose old values it writes into the rows.
+    pub fn has_notes_until(&self, later: &Self) -> bool {
         let is_explained = |known: &EntryColumn| {
             let now = later.columns.iter().find(|column| column.number == known.number);
             now.is_none_or(|now| {
@@ -137,14 +149,14 @@ impl Entry {
                     || known.has_old_value && !now.has_old_value
             })
         };
-        if self.traces[TRIGGER_TRACE] != later.traces[TRIGGER_TRACE]
-            || !self.columns.iter().all(is_explained)
-        {
-            return None;
-        }
+        self.traces[TRIGGER_TRACE] == later.traces[TRIGGER_TRACE]
+            && self.columns.iter().all(is_explained)
+    }
+
+    pub fn with_file_of(&self, later: &Self) -> Self {
         let mut entry = Self { file: later.file.clone(), ..self.clone() };
         entry.traces[STORAGE_TRACE].clone_from(&later.traces[STORAGE_TRACE]);
-        Some(entry)
+        entry
     }
 
     /// Returns the transaction log's names for its columns' types, by OID.

@@ -21,7 +21,7 @@ use super::rules::TableRules;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use untorn_core::coordinator::Scope;
+use untorn_core::coordinator::{RewriteNote, Scope};
 use untorn_core::record::{HybridTime, XidSnapshot};
 
 /// How many transactions in a row are taken from their notes. Each may cost a report and a migration,
@@ -264,9 +264,18 @@ impl Timeline {
         self.dropped.contains(name)
     }
 
-    /// Gives tables the files that they had got before a transaction, as by `VACUUM FULL` or `TRUNCATE`. Those write no
-    /// note, and a new file together with altered columns would mean a rewrite. The transaction must have rewritten nothing.
-    pub fn add_new_files(&mut self, end: u64, notes: &[Note], rules: &TableRules) {
+    /// Gives tables their new files ahead of a transaction, if those have the same values as the old ones. A new
+    /// file together with altered columns would otherwise cause a copy.
+    ///
+    /// That is so after an earlier `VACUUM FULL` or `TRUNCATE`, which write no note, and if the transaction
+    /// rewrites a table only to widen integers.
+    pub fn add_new_files(
+        &mut self,
+        end: u64,
+        notes: &[Note],
+        rewrites: &BTreeSet<RewriteNote>,
+        rules: &TableRules,
+    ) {
         let Some(known) =
             self.current().filter(|known| notes.iter().all(|note| known.place.accepts(note)))
         else {
@@ -277,11 +286,23 @@ impl Timeline {
             noted.entry(table.entry.oid).or_default().push(&table.entry);
         }
         let moved = noted.values().filter_map(|entries| {
-            let first = entries.first()?;
-            let before = &known.tables.get(first.oid)?.entry;
-            let is_earlier =
-                !before.has_file_of(first) && entries.iter().all(|entry| entry.has_file_of(first));
-            Some(Described::of_noted(is_earlier.then(|| before.with_file_of(first))??, rules))
+            let last = entries.last()?;
+            let before = &known.tables.get(last.oid)?.entry;
+            if before.has_file_of(last) {
+                return None;
+            }
+            let own: Vec<_> = rewrites.iter().filter(|note| note.relation == last.oid).collect();
+            let keeps_values = if own.is_empty() {
+                entries.iter().all(|entry| entry.has_file_of(last))
+            } else {
+                let mut changes = [before].into_iter().chain(entries.iter().copied()).zip(entries);
+                own.iter().all(|note| note.is_cast)
+                    && changes.all(|(old, new)| old.casts_exactly_to(new))
+            };
+            if !keeps_values || !entries.iter().all(|entry| before.has_notes_until(entry)) {
+                return None;
+            }
+            Some(Described::of_noted(before.with_file_of(last), rules))
         });
         let moved: Vec<Arc<Described>> = moved.collect();
         if !moved.is_empty() {

@@ -1,0 +1,45 @@
+//! Wider integer columns. The server rewrites their table, but no value changes.
+
+use crate::object::{Id, Kind, Object, Schema};
+use std::collections::BTreeSet;
+
+const BY_WIDTH: [&str; 3] = ["smallint", "integer", "bigint"];
+
+fn is_wider(before: &Object, after: &Object) -> bool {
+    let mut wider = BY_WIDTH.into_iter().skip_while(|name| *name != before.definition).skip(1);
+    wider.any(|name| name == after.definition)
+}
+
+/// Returns the columns of a table whose types differ, with their old and new definitions.
+fn retyped<'a>(
+    before: &'a Schema,
+    after: &'a Schema,
+    table: &'a str,
+) -> impl Iterator<Item = (&'a Id, &'a Object, &'a Object)> {
+    let columns = after.of_kind(table, Kind::Column);
+    let both = columns.filter_map(|(id, new)| Some((id, before.0.get(id)?, new)));
+    both.filter(|(_, old, new)| old.definition != new.definition)
+}
+
+/// Returns a statement that widens this column and others of its table in one rewrite, if there are others.
+pub(crate) fn widen_together(replica: &Schema, goal: &Schema, column: &Id) -> Option<String> {
+    let retyped = retyped(replica, goal, &column.parent);
+    let widened: Vec<_> = retyped.filter(|(_, old, new)| is_wider(old, new)).collect();
+    if widened.len() < 2 || widened.iter().all(|(id, ..)| *id != column) {
+        return None;
+    }
+    let clauses =
+        widened.iter().map(|(id, _, new)| format!("ALTER {} TYPE {}", id.name, new.definition));
+    Some(format!("ALTER TABLE {} {}", column.parent, Vec::from_iter(clauses).join(", ")))
+}
+
+/// Returns the OIDs of the replica's tables in which a migration has widened integers, and changed no other type.
+pub(crate) fn widened_tables(before: &Schema, after: &Schema) -> BTreeSet<u32> {
+    let is_widened = |(id, _): &(&Id, &Object)| {
+        let mut retyped = retyped(before, after, &id.name).peekable();
+        retyped.peek().is_some()
+            && retyped.all(|(_, old, new)| old.origin == new.origin && is_wider(old, new))
+    };
+    let tables = after.of_kind("", Kind::Table).filter(is_widened);
+    tables.filter_map(|(_, table)| table.origin.parse().ok()).collect()
+}
