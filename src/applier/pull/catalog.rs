@@ -212,16 +212,10 @@ impl Catalog for LeaderCatalog {
         relations: &BTreeSet<RewriteNote>,
         is_committed: bool,
     ) -> Result<(), SourceError> {
-        let StreamContext { reports, source, .. } = &*self.context;
-        // A reading would be ahead of the stream, and show the later casts of a backlog as rewrites.
-        let is_noted = relations.iter().all(|note| note.is_cast)
-            && source.tables().is_some_and(|tables| {
-                let publication = tables.publication();
-                publication.is_current() && !publication.has_noted()
-            });
+        let reports = &self.context.reports;
         let rewrite = if !is_committed {
             Rewrite::Uncommitted
-        } else if is_noted || self.wait_for_report().await {
+        } else if self.wait_for_report().await {
             Rewrite::Reported
         } else {
             Rewrite::Committed

@@ -44,6 +44,14 @@ const DEMOTE_KEY: &str = "
     FROM pg_catalog.pg_constraint k JOIN pg_catalog.pg_attribute ON attrelid = conrelid AND attnum = ANY (conkey)
     WHERE conrelid = $1::text::regclass AND contype = 'p' GROUP BY k.oid, conname HAVING pg_catalog.bool_or(attname = $2)";
 
+/// The statements that drop the foreign keys to a partition's ancestors, which would keep it from being detached.
+const DROP_REFERENCES: &str = "
+    SELECT pg_catalog.format(E'ALTER TABLE %s.%I DROP CONSTRAINT IF EXISTS %I;\\n', relnamespace::regnamespace, relname, conname)
+    FROM pg_catalog.pg_constraint JOIN pg_catalog.pg_class c ON c.oid = conrelid
+    WHERE contype = 'f' AND conparentid = 0
+        AND confrelid IN (SELECT pg_catalog.pg_partition_ancestors(pg_catalog.to_regclass($1)))
+    ORDER BY 1";
+
 /// Adds a remedy to `problem`, derived from the error and the catalog. The session must not be in a
 /// failed transaction.
 pub(crate) async fn advise(
@@ -117,8 +125,10 @@ pub(crate) async fn advise(
             problem.with_remedy("none of its partitions accepts the row").with_sql(fix)
         }
         SqlState::CHECK_VIOLATION if origin.constraint.is_empty() && !info.ancestors.is_empty() => {
-            let fix =
-                format!("ALTER TABLE {} DETACH PARTITION {table};", quoted(&info.ancestors[0]));
+            let parent = quoted(&info.ancestors[0]);
+            let references = sql.query(DROP_REFERENCES, &[&parent]).await?;
+            let mut fix: String = references.iter().map(|row| row.get::<_, &str>(0)).collect();
+            fix += &format!("ALTER TABLE {parent} DETACH PARTITION {table};");
             problem
                 .with_remedy(
                     "at the source, the table has different partition bounds or is not a partition",

@@ -188,7 +188,12 @@ impl TableAlterer {
         }
         let (old_schema, old_name) = parts(from);
         let (new_schema, new_name) = parts(to);
+        // A renamed partition is often detached too, which locks its parent. Readers lock from the top
+        // down, and with any other order they would make every attempt fail.
         let mut statements = Vec::new();
+        for ancestor in ancestors(sql, from, "").await?.iter().skip(1).rev() {
+            statements.push(format!("LOCK ONLY {}", quoted(&ancestor.name)));
+        }
         if let Some(occupant) = sql.query(OCCUPANT, &[&quoted(to)]).await?.first() {
             let written_as: Vec<i64> = occupant.get("tables");
             if self.kept.keys().any(|table| written_as.contains(&i64::from(table.0))) {

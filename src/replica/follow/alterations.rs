@@ -113,15 +113,34 @@ impl<S: Store> PostgresReplica<S> {
         is_retry: bool,
     ) -> Result<(), ReplicaError> {
         let alterations = self.alterations_with_steps(span);
+        let Some(follower) = self.follower.as_ref().filter(|_| is_retry) else {
+            return self.take_steps(session, span, &alterations, is_retry).await;
+        };
+        // The first attempt does without these two migrations, because they are rarely needed.
+        let exact = follower.state.lock().noted.clone();
+        if !alterations.is_empty()
+            && let Some(exact) = &exact
+        {
+            follower.migrate(session.first(), exact, &Stage::Detach).await?;
+        }
+        self.take_steps(session, span, &alterations, is_retry).await?;
+        // The rows may need the wider types of the same migration, or violate constraints that it has dropped.
+        if !alterations.is_empty() || exact.is_some() {
+            let sources = follower.schemas_for(&[]).await;
+            follower.migrate(session.first(), &sources, &Stage::Rejected).await?;
+        }
+        Ok(())
+    }
+
+    async fn take_steps(
+        &self,
+        session: &mut Sessions,
+        span: Span,
+        alterations: &[(LogPosition, Alteration)],
+        is_retry: bool,
+    ) -> Result<(), ReplicaError> {
         if alterations.is_empty() {
             return Ok(());
-        }
-        // The first attempt does without this, because it is rarely needed.
-        if is_retry && let Some(follower) = &self.follower {
-            let exact = follower.state.lock().noted.clone();
-            if let Some(exact) = exact {
-                follower.migrate(session.first(), &exact, &Stage::Detach).await?;
-            }
         }
         let replaced = self.replaced_tables(span);
         let schemas = self.staging.known_schemas().await?;
@@ -138,7 +157,7 @@ impl<S: Store> PostgresReplica<S> {
                 .map_or_else(Describer::of_replica, Follower::describer),
         };
         session.first().forget_statements();
-        let mut failures = alterer.run(session.first(), &alterations).await?;
+        let mut failures = alterer.run(session.first(), alterations).await?;
         self.clear_table_cache();
         failures.retain(|table, _| alterer.kept.contains_key(table));
         if let Some((table, (_, cause))) = failures.first_key_value() {
@@ -155,11 +174,6 @@ impl<S: Store> PostgresReplica<S> {
                 self.copy_instead((*table, *position), &alterer.kept[table], cause);
             }
             return Err(TabletError::Refused(problem.at(session.label())).into());
-        }
-        // The rows may violate constraints that the same migration has dropped.
-        if let Some(follower) = self.follower.as_ref().filter(|_| is_retry) {
-            let sources = follower.schemas_for(&[]).await;
-            follower.migrate(session.first(), &sources, &Stage::Rejected).await?;
         }
         Ok(())
     }
@@ -199,7 +213,7 @@ impl<S: Store> PostgresReplica<S> {
         all.map(|(_, alteration)| alteration).rfind(|one| one.bindings.name == name)
     }
 
-    /// Reacts to a problem with a transaction that alters tables. Returns whether that transaction
+    /// Reacts to a problem with a transaction that changes the schema. Returns whether that transaction
     /// is worth another try, which is otherwise up to the ordinary adaptations.
     pub(super) async fn adapt_for_alterations(
         &self,
@@ -211,7 +225,8 @@ impl<S: Store> PostgresReplica<S> {
         let Some(follower) = self.follower.as_ref().filter(|_| server.progress.started) else {
             return Ok(false);
         };
-        if alterations.is_empty() {
+        let has_migration = server.is_held() && follower.state.lock().noted.is_some();
+        if alterations.is_empty() && !has_migration {
             return Ok(false);
         }
         if server.adaptations == 1 && !self.rejects_renamed_label(span, problem) {

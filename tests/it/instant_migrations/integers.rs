@@ -16,7 +16,7 @@ const MIGRATIONS: [&str; 3] = [
     r#"UPDATE t SET n = 3; ALTER TABLE t ALTER COLUMN "id" TYPE bigint USING "id"::bigint, ALTER n TYPE int;
        UPDATE t SET id = id + 5000000000, n = 70000 WHERE id > 1; DELETE FROM t WHERE id = 1"#,
     "INSERT INTO lines VALUES (3, 'c'); DROP VIEW numbers; ALTER TABLE lines ALTER n TYPE bigint;
-     ALTER TABLE lines RENAME what TO item; CREATE VIEW numbers AS SELECT n FROM lines;
+     CREATE VIEW numbers AS SELECT n FROM lines;
      DELETE FROM lines WHERE n > 1; INSERT INTO lines VALUES (5000000000, 'd')",
     "ALTER TABLE events ALTER n TYPE bigint",
 ];
@@ -38,7 +38,15 @@ async fn no_server_is_copied_and_each_table_is_rewritten_once() {
         site.assert_no_copy(before, migration);
     }
 
-    site.daemon.kill();
+    let times = "SELECT count(DISTINCT pg_xact_commit_timestamp(xmin)) FROM (SELECT xmin FROM lines WHERE what = 'd'
+        UNION ALL SELECT xmin FROM pg_attribute WHERE attrelid = 'lines'::regclass AND attname = 'n') written";
+    assert_eq!(
+        site.replica.execute(times).await,
+        ["1"],
+        "the type arrives with the rows that need it"
+    );
+
+    assert!(site.daemon.terminate().success());
     for migration in MIGRATIONS {
         site.sources[1].execute(migration).await;
     }
@@ -54,9 +62,12 @@ async fn no_server_is_copied_and_each_table_is_rewritten_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn whatever_else_the_rewrite_changes_is_copied() {
     let table = "CREATE TABLE t (id int PRIMARY KEY, a int, b int, c int, d int, e int, f int, price numeric);
-        INSERT INTO t VALUES (1, 1, 1, 1, 1, 16777217, 1, 1.55)";
+        INSERT INTO t VALUES (1, 1, 1, 1, 1, 16777217, 1, 1.55); ALTER TABLE t ADD rate numeric DEFAULT 1.555";
     let site = Site::start(1, table).await;
     for migration in [
+        // In the catalog, this looks like VACUUM FULL.
+        "ALTER TABLE t ALTER rate TYPE numeric(8, 1); ALTER TABLE t ALTER rate TYPE numeric;
+         ALTER TABLE t ALTER rate SET NOT NULL",
         "ALTER TABLE t ALTER a TYPE bigint USING a + 1",
         "ALTER TABLE t ALTER b TYPE bigint, ADD filled int DEFAULT 5",
         "ALTER TABLE t ALTER c TYPE bigint, ALTER price TYPE numeric(5, 1)",

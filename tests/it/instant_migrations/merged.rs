@@ -2,6 +2,9 @@
 //! after the last. The rows from between them need not satisfy those.
 
 use crate::follow_schema::{Site, until_followed};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use untorn_support::daemon::WAIT_TIMEOUT;
 use untorn_support::schema::definitions;
 
 const MARKS: &str = "CREATE TABLE marks (id serial PRIMARY KEY)";
@@ -113,4 +116,28 @@ async fn a_partition_is_detached_only_by_the_transaction_of_its_rows() {
         );
         site.assert_no_copy(before, migration);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_referenced_partition_gets_a_new_name_and_bounds_while_its_parent_is_read() {
+    let tables = "CREATE TABLE t (n int PRIMARY KEY) PARTITION BY RANGE (n);
+        CREATE TABLE t_10 PARTITION OF t FOR VALUES FROM (0) TO (10); INSERT INTO t VALUES (1);
+        CREATE TABLE uses (n int REFERENCES t); INSERT INTO uses VALUES (1)";
+    let site = Site::start(1, tables).await;
+    let migration = "ALTER TABLE uses DROP CONSTRAINT uses_n_fkey; ALTER TABLE t DETACH PARTITION t_10;
+        ALTER TABLE t_10 RENAME TO t_20; INSERT INTO t_20 VALUES (15);
+        ALTER TABLE t ATTACH PARTITION t_20 FOR VALUES FROM (0) TO (20); ALTER TABLE uses ADD FOREIGN KEY (n) REFERENCES t";
+    let reader = site.replica.connect().await;
+    let read = async {
+        loop {
+            let count: i64 = reader.query_one("SELECT count(*) FROM t", &[]).await.unwrap().get(0);
+            if count != 1 {
+                return count;
+            }
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let (count, _) = tokio::join!(timeout(WAIT_TIMEOUT, read), site.sources[0].execute(migration));
+    assert_eq!(count, Ok(2), "{}", site.daemon.log());
+    site.assert_equal(migration).await;
 }

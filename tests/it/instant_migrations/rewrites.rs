@@ -245,7 +245,8 @@ async fn partitions_and_referencing_tables_are_copied_once() {
     // The first server has no rows in this partition.
     site.copies_for(1, "INSERT INTO p VALUES (1, 1, 'y')").await;
     let before = site.daemon.copied_rows();
-    let migration = "ALTER TABLE p ALTER id TYPE bigint; ALTER TABLE child ALTER id TYPE bigint, ALTER parent TYPE bigint";
+    let migration = "ALTER TABLE p ALTER id TYPE bigint, ADD r float8 DEFAULT random();
+        ALTER TABLE child ALTER id TYPE bigint, ALTER parent TYPE bigint, ADD r float8 DEFAULT random()";
     for server in 0..2 {
         site.copies_for(server, migration).await;
     }
@@ -274,7 +275,9 @@ async fn rewrites_under_load_keep_every_row() {
     };
     let before = site.copies();
     let migrate = async {
-        for change in ["ALTER id TYPE bigint", "ALTER n TYPE numeric USING n * 2"] {
+        for change in
+            ["ALTER id TYPE bigint, ALTER code TYPE numeric", "ALTER n TYPE numeric USING n * 2"]
+        {
             for source in &site.sources {
                 let copies = site.copies();
                 source.execute(&format!("ALTER TABLE t {change}")).await;

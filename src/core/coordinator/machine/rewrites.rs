@@ -91,9 +91,7 @@ impl Coordinator {
         if !self.copies_per_stream() || state.active_stream(stream).is_err() {
             return self.log.promise(());
         }
-        // A report shows a cast as a rewrite, unless the source has found that all values are kept.
-        let relevant = notes.iter().filter(|note| !(note.is_cast && rewrite == Rewrite::Reported));
-        let relations: BTreeSet<u32> = relevant.map(|note| note.relation).collect();
+        let relations: BTreeSet<u32> = notes.iter().map(|note| note.relation).collect();
         let mut rewritten = Vec::new();
         for copy in state.copies(stream) {
             let is_unnoticed = || {

@@ -68,8 +68,8 @@ pub(crate) struct DdlWatch {
     open_relations: HashMap<u32, BTreeMap<u32, Relation>>,
     open_truncated: HashMap<u32, Vec<TableId>>,
     open_rewritten: HashMap<u32, BTreeSet<RewriteNote>>,
-    /// The tables that committed transactions have rewritten, according to their notes.
-    pub(crate) rewritten: BTreeSet<RewriteNote>,
+    /// The tables that committed transactions have rewritten, according to their notes, with their XIDs.
+    pub(crate) rewritten: BTreeSet<(u32, RewriteNote)>,
     /// The tables that may get changes which the stream does not carry. That includes those
     /// of prepared transactions, because a later connection would not know their notes at the commit.
     pub(crate) unreliable: BTreeSet<RewriteNote>,
@@ -209,7 +209,7 @@ impl DdlWatch {
             self.ended.push(SentTransaction { xid, phase: Phase::Committed });
         }
         if let Some(relations) = self.open_rewritten.remove(&xid) {
-            self.rewritten.extend(relations);
+            self.rewritten.extend(relations.into_iter().map(|note| (xid, note)));
             self.ended.push(SentTransaction { xid, phase: Phase::Committed });
         }
         if let Some(notes) = self.open_notes.remove(&xid) {

@@ -10,6 +10,7 @@ use crate::postgres::decoding::read_ahead::ReadAhead;
 use crate::postgres::error::SourceFailure;
 use crate::postgres::tables::note::Note;
 use crate::postgres::tables::timeline::Coverage;
+use std::collections::BTreeSet;
 use untorn_api::source::{SchemaChange, SourceError};
 use untorn_pg_client::triggers::Triggers;
 use untorn_pg_client::triggers::notes::{Notes, Signer};
@@ -38,6 +39,8 @@ pub(super) struct SchemaChanges {
     read_ahead: Option<(u32, bool)>,
     /// The last transaction for which the leader has been told that the schema is changing.
     changing: Option<u32>,
+    /// The rewrites that have kept all values, each as a transaction's XID and a table's OID.
+    widened: BTreeSet<(u32, u32)>,
 }
 
 impl SchemaChanges {
@@ -139,7 +142,9 @@ impl PostgresStream {
                 self.state.schema.changing = Some(xid);
             }
             self.report_before(parsed).await;
-            self.reports.timeline().add_new_files(end, parsed, notes.rewrites(), &self.rules);
+            let widened =
+                self.reports.timeline().add_new_files(end, parsed, notes.rewrites(), &self.rules);
+            self.state.schema.widened.extend(widened.into_iter().map(|oid| (xid, oid)));
             self.report_before(parsed).await;
         }
         Ok(self.reports.timeline().add_transaction(xid, end, parsed.as_deref()))
@@ -193,10 +198,7 @@ impl PostgresStream {
             self.catalog.refresh().await;
             self.state.ddl.has_altered = false;
         }
-        if !self.state.ddl.rewritten.is_empty() {
-            self.catalog.rewritten(&self.state.ddl.rewritten, true).await?;
-            self.state.ddl.rewritten.clear();
-        }
+        self.announce_rewrites().await?;
         self.verify_notes().await?;
         while !self.state.schema.unannounced.is_empty() {
             let SchemaChanges { unannounced, invisible, .. } = &self.state.schema;
@@ -209,6 +211,24 @@ impl PostgresStream {
                 self.wait_until_visible(SentTransaction { xid, phase: Phase::Committed }).await?;
                 self.state.schema.invisible.pop();
             }
+        }
+        Ok(())
+    }
+
+    /// Announces the ended transactions' rewrites, except those that need no copy.
+    async fn announce_rewrites(&mut self) -> Result<(), SourceError> {
+        let DecodeState { ddl, schema, .. } = &mut self.state;
+        let mut notes = BTreeSet::new();
+        for (xid, note) in &ddl.rewritten {
+            if !schema.widened.contains(&(*xid, note.relation)) {
+                notes.insert(note.clone());
+            }
+        }
+        if !notes.is_empty() {
+            self.catalog.rewritten(&notes, true).await?;
+        }
+        for (xid, note) in std::mem::take(&mut ddl.rewritten) {
+            schema.widened.remove(&(xid, note.relation));
         }
         Ok(())
     }

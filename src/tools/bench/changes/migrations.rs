@@ -167,6 +167,11 @@ pub(super) async fn run(
         let cost = roll(&site, table, async |source| source.sql.run(&statement).await.map(drop));
         let rows_limit = has_triggers.then_some(Limit::AtMost(args.rows.into()));
         cost.await?.print("rewrite", rows_limit, None, printer)?;
+
+        let statement = format!("ALTER TABLE {table} ALTER n TYPE bigint");
+        let cost = roll(&site, table, async |source| source.sql.run(&statement).await.map(drop));
+        let rows_limit = has_triggers.then_some(Limit::AtMost(0.0));
+        cost.await?.print("wider integer", rows_limit, None, printer)?;
     }
     Ok(())
 }

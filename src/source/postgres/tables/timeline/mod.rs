@@ -268,18 +268,18 @@ impl Timeline {
     /// file together with altered columns would otherwise cause a copy.
     ///
     /// That is so after an earlier `VACUUM FULL` or `TRUNCATE`, which write no note, and if the transaction
-    /// rewrites a table only to widen integers.
+    /// rewrites a table only to widen integers. Returns the OIDs of the tables of the second kind.
     pub fn add_new_files(
         &mut self,
         end: u64,
         notes: &[Note],
         rewrites: &BTreeSet<RewriteNote>,
         rules: &TableRules,
-    ) {
+    ) -> Vec<u32> {
         let Some(known) =
             self.current().filter(|known| notes.iter().all(|note| known.place.accepts(note)))
         else {
-            return;
+            return Vec::new();
         };
         let mut noted: BTreeMap<u32, Vec<&Entry>> = BTreeMap::new();
         for table in notes.iter().flat_map(|note| &note.tables) {
@@ -311,6 +311,8 @@ impl Timeline {
             self.known = Some(Known { tables, place });
             self.add_unreported(end).changed.extend(moved.iter().map(|table| table.entry.oid));
         }
+        let oids = moved.iter().map(|table| table.entry.oid);
+        oids.filter(|oid| rewrites.iter().any(|note| note.relation == *oid)).collect()
     }
 
     /// Adds a committed transaction that may have changed the schema. `notes` is `None` unless every
