@@ -10,6 +10,7 @@ its first line, without revealing its password. Prints one line per case, then `
 
 import base64
 import copy
+import functools
 import json
 import os
 import re
@@ -24,6 +25,9 @@ import helm_python as helm
 import kubernetes_validate
 import yaml
 from cloudcoil.models.prometheus_operator import v1 as operator
+
+# The validator would otherwise parse all of Kubernetes' definitions again for each manifest.
+kubernetes_validate.utils.schema_contents = functools.cache(kubernetes_validate.utils.schema_contents)
 
 HERE = Path(__file__).parent
 # The DNS Service's port, and the port of its pods on OpenShift.
@@ -101,7 +105,7 @@ def manifests(rendered):
     """Every manifest of a rendered chart, with the file that it comes from."""
     for path, text in sorted(rendered.items()):
         if path.endswith((".yaml", ".yml")):
-            for document in yaml.safe_load_all(text):
+            for document in yaml.load_all(text, yaml.CSafeLoader):
                 if document:
                     yield path, document
 
@@ -112,7 +116,7 @@ def valid(path, manifest):
     if manifest["apiVersion"].startswith("monitoring.coreos.com/"):
         OPERATOR[kind].model_validate(manifest, extra="forbid")
         return
-    # Most cases render the same manifests, and each validation takes a tenth of a second.
+    # Most cases render the same manifests.
     if manifest in VALID:
         return
     for version in KUBERNETES:
