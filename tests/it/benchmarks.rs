@@ -48,8 +48,9 @@ fn impact_times_statements_and_waits() {
 #[test]
 fn changes_counts_the_rows_of_a_rewrite() {
     let lines = bench("changes --only rewrite --servers 1 --rows 100");
-    assert_eq!(lines.len(), 2, "{lines:?}");
+    assert_eq!(lines.len(), 4, "{lines:?}");
     assert!(lines[0]["value"] == 100.0 && lines[0]["met"] == true, "{lines:?}");
+    assert!(lines[2]["name"] == "wider integer" && lines[2]["value"] == 0.0, "{lines:?}");
 }
 
 #[test]
