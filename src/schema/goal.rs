@@ -1,6 +1,6 @@
 //! Chooses the schema that the replica may have at each stage of its rows.
 
-use crate::ledger::{Ledger, PROVISIONAL_PREFIX};
+use crate::ledger::{Ledger, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX};
 use crate::merge::{Merged, SourceSchemas, as_text, common_numeric, stores, with_labels_of};
 use crate::object::{ENUM, Id, Kind, Object, Schema};
 use crate::outline::Runner;
@@ -355,13 +355,23 @@ impl Situation<'_> {
     }
 
     /// Returns the columns of a table that must be added again to get the only source's order. That
-    /// source has replaced each of them with another of its name.
+    /// source has replaced each of them with another of its name, or they were added ahead of a column that
+    /// only the copy brings.
     fn misplaced_columns(&self, table: &str) -> Vec<Id> {
         let Some((server, _)) = self.sources.first_key_value().filter(|_| self.sources.len() == 1)
         else {
             return Vec::new();
         };
         let mut columns = self.merged.wanted.columns(table);
+        let from_first_missing = columns.iter().skip_while(|(id, _)| self.replica.has(id));
+        let early: Vec<Id> = from_first_missing
+            .map(|(id, _)| (*id).clone())
+            .filter(|id| self.replica.has(id))
+            .collect();
+        let is_provisional = |id: &Id| {
+            let comment = Id::new(table, Kind::Property, &format!("COMMENT on {}", id.name));
+            self.replica.0.get(&comment).is_some_and(|found| found.has_part(PROVISIONAL_COMMENT))
+        };
         columns.retain(|(id, _)| self.replica.has(id));
         let rank = |id: &Id| self.replica.0.get(id).map(|column| column.rank);
         let in_order =
@@ -379,6 +389,9 @@ impl Situation<'_> {
             .any(|id| id.kind == Kind::Parent && (id.parent == table || id.name == table));
         if has_relatives || !misplaced.iter().all(is_replaced) {
             return Vec::new();
+        }
+        if misplaced.is_empty() && early.iter().all(is_provisional) {
+            return early;
         }
         misplaced.iter().map(|(id, _)| (*id).clone()).collect()
     }

@@ -4,27 +4,37 @@
 use crate::follow_schema::{Site, until_followed};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
+use tokio_postgres::Client;
 use untorn_support::daemon::WAIT_TIMEOUT;
 use untorn_support::schema::definitions;
 
 const MARKS: &str = "CREATE TABLE marks (id serial PRIMARY KEY)";
 
 impl Site {
-    /// Runs each statement as a transaction that the daemon receives alone, while the replica is blocked.
-    async fn migrate_while_behind(&self, statements: &[&str]) {
+    /// Keeps the replica from advancing until the result is dropped.
+    async fn block_replica(&self) -> Client {
         let source = &self.sources[0];
         let blocker = self.replica.connect().await;
         blocker.batch_execute("BEGIN; LOCK marks IN SHARE MODE").await.unwrap();
         source.execute("INSERT INTO marks DEFAULT VALUES").await;
         self.replica.until_rows("SELECT 1 FROM pg_locks WHERE NOT granted").await;
+        blocker
+    }
+
+    /// Runs each statement as a transaction that the daemon receives alone.
+    async fn migrate_each(&self, statements: &[&str]) {
         let announced = || self.daemon.log().matches("a transaction changed the schema").count();
-        let session = source.connect().await;
+        let session = self.sources[0].connect().await;
         for statement in statements {
             let before = announced();
             session.batch_execute(statement).await.unwrap();
             self.daemon.until(statement, || (announced() > before).then_some(())).await;
         }
-        blocker.batch_execute("COMMIT").await.unwrap();
+    }
+
+    async fn migrate_while_behind(&self, statements: &[&str]) {
+        let _blocker = self.block_replica().await;
+        self.migrate_each(statements).await;
     }
 
     async fn assert_equal(&self, case: &str) {
@@ -140,4 +150,19 @@ async fn a_referenced_partition_gets_a_new_name_and_bounds_while_its_parent_is_r
     let (count, _) = tokio::join!(timeout(WAIT_TIMEOUT, read), site.sources[0].execute(migration));
     assert_eq!(count, Ok(2), "{}", site.daemon.log());
     site.assert_equal(migration).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_constant_default_does_not_overtake_a_column_that_needs_a_copy() {
+    let tables =
+        format!("{MARKS}; CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)");
+    let site = Site::start(1, &tables).await;
+    let blocker = site.block_replica().await;
+    let before = site.copies();
+    site.migrate_each(&["ALTER TABLE t ADD r float8 DEFAULT random()"]).await;
+    site.daemon.until("the copy", || (site.copies() > before).then_some(())).await;
+    site.migrate_each(&["ALTER TABLE t ADD n int DEFAULT 1; UPDATE t SET n = 2 WHERE id = 2"])
+        .await;
+    drop(blocker);
+    site.assert_equal("two new columns").await;
 }
