@@ -214,6 +214,15 @@ groups:
             A tablet or the transaction log's disk is slower than the sources. Run `untorn explain`
             on a waiting transaction to see which. If there are many streams, raise memory_budget.
 
+      - alert: UntornNotReadyForFailover
+        # A replica that only serves reports has such gaps on purpose, so this pages nobody.
+        expr: untorn_promotion_gaps{kind="application"} > 0
+        for: 30m
+        labels: { severity: info }
+        annotations:
+          summary: "The application may not work after a failover (gaps: {{ $value }})"
+          description: Run `untorn promote --check` for the gaps, their remedies, and what would be lost.
+
       - alert: UntornCertificateExpiring
         expr: untorn_certificate_expiry_timestamp_seconds - time() < 7 * 86400
         for: 10m

@@ -46,7 +46,7 @@ init:
   insecure: false
   # The name of the publication, and the prefix of the roles and slots.
   prefix: untorn
-  # Further options: [--exclude, audit, --with-logins]
+  # Further options: [--exclude, audit, --way-back]
   args: []
   # The servers' ports, for the network policy.
   ports: [5432]

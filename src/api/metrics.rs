@@ -103,7 +103,7 @@ metrics! {
     SAFE_TIME_HELD = "untorn_safe_time_held_info", Gauge, [STREAM], "1 for the stream holding back safe time, else 0.";
     HOLD = "untorn_hold_seconds", Gauge, [], "How long readers have been held at a consistent point for a copy, else 0.";
     INCOMPLETE = "untorn_incomplete_reads_seconds", Gauge, [], "With replica.hold off: how long reads may have been incomplete, else 0.";
-    PROMOTION_GAPS = "untorn_promotion_gaps", Gauge, [KIND], "What a promotion would lack: waiting `transactions`, incomplete `tables`, unread `servers`.";
+    PROMOTION_GAPS = "untorn_promotion_gaps", Gauge, [KIND], "What a promotion would lack: waiting `transactions`, incomplete `tables`, unread `servers`, and the gaps that would break the `application`.";
     LOG_APPENDS = "untorn_log_appends_total", Counter, [], "Successful transaction log appends.";
     LOG_CONFLICTS = "untorn_log_conflicts_total", Counter, [], "Appends that found another entry at their position.";
     LOG_FENCED = "untorn_log_fenced_total", Counter, [], "Appends rejected because of a higher epoch.";

@@ -1,11 +1,13 @@
 //! Promotion: ending replication for good, so that applications can write to the replica.
 
 pub use crate::proto::admin::{
-    PromoteAction, PromoteResponse as Report, PromotedSequence, PromotedSource,
+    Gap, PromoteAction, PromoteRequest, PromoteResponse as Report, PromotedSequence,
+    PromotedSource, RemainingStep,
 };
 use crate::tablet::Sources;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
+use std::sync::Arc;
 use std::time::Duration;
 use untorn_core::coordinator::Transaction;
 use untorn_core::problem::Problem;
@@ -56,8 +58,24 @@ pub trait Promotable: Send + Sync {
     /// `received` is awaited once the replica has stopped applying transactions.
     async fn promote(
         &self,
-        action: PromoteAction,
-        sequence_margin: Option<u64>,
+        request: PromoteRequest,
         received: BoxFuture<'_, Result<Received, Problem>>,
     ) -> Result<Report, Problem>;
+
+    /// Does for a promoted replica what would have delayed its promotion, and may be repeated. It adds
+    /// what remains to the report.
+    async fn finish(&self, report: &mut Report) -> Result<(), Problem>;
+
+    /// Compares the replica with the last known state of its sources, and adds the gaps to a report.
+    async fn find_gaps(&self, report: &mut Report);
+
+    /// Updates [`Self::known_gaps`] if anything has changed.
+    async fn update_gaps(&self);
+
+    /// `None` if the schema does not follow, or has not been compared yet.
+    fn known_gaps(&self) -> Option<Arc<[Gap]>>;
+
+    /// Refreshes the materialized views that the sources have refreshed. If there are any, it first awaits
+    /// `caught_up`, which must wait until the sources' commits up to then are visible.
+    async fn refresh_views(&self, caught_up: BoxFuture<'_, ()>);
 }

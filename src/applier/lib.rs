@@ -183,6 +183,7 @@ impl Applier {
                 tokio::select! {
                     () = checker.run() => Ok(()),
                     () = inspector.watch_sequences() => Ok(()),
+                    () = inspector.keep_ready() => Ok(()),
                     () = drain_requested(&mut drain) => Ok(()),
                 }
             });

@@ -151,3 +151,10 @@ pub const SCHEMA_FAST_POLL: Duration = Duration::from_secs(5);
 pub const SCHEMA_PENDING_MAX: Duration = Duration::from_secs(20);
 /// The least size of the ranges in which a table is read over several connections.
 pub const COPY_RANGE_BYTES_MIN: u64 = 16 << 20;
+
+/// How often the materialized views and the gaps for a promotion are examined. That costs nothing unless something
+/// has changed.
+pub const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause after looking for gaps, as a multiple of the time that it took.
+pub const GAPS_PAUSE_FACTOR: u32 = 50;

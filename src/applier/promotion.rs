@@ -6,7 +6,8 @@
 
 use crate::Inspector;
 use crate::limits::{
-    CUT_POLL_INTERVAL, PROMOTION_CHECK_TIMEOUT, PROMOTION_PROBE_TIMEOUT, SEQUENCES_READ_EVERY,
+    CUT_POLL_INTERVAL, GAPS_PAUSE_FACTOR, PROMOTION_CHECK_TIMEOUT, PROMOTION_PROBE_TIMEOUT,
+    READINESS_POLL_INTERVAL, SEQUENCES_READ_EVERY,
 };
 use crate::pull::StreamContext;
 use crate::schema_pacer::{awaited_change, end_hold};
@@ -17,7 +18,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 use untorn_api::leader::{LeaderError, StreamState};
-use untorn_api::promotion::{Promotable, PromoteAction, PromotedSource, Received, Report};
+use untorn_api::promotion::{
+    Gap, Promotable, PromoteAction, PromoteRequest, PromotedSource, Received, Report,
+};
 use untorn_api::source::SourceError;
 use untorn_api::tablet::Sources;
 use untorn_core::coordinator::{Coordinator, CopyState, TransactionStatus};
@@ -53,13 +56,94 @@ impl Inspector {
     /// Why the replica cannot be promoted, whatever loss is accepted.
     pub async fn promote(
         &self,
-        action: PromoteAction,
-        sequence_margin: Option<u64>,
+        request: PromoteRequest,
+        differences: impl Future<Output = Vec<String>>,
+        limit: Duration,
+    ) -> Result<Report, Problem> {
+        self.leader_view()?;
+        let replica = self.promotable().ok_or("only a PostgreSQL replica can be promoted")?;
+        let mut report =
+            Box::pin(self.account_for_rows(replica, request, differences, limit)).await?;
+        let is_promoted = !report.promoted_at.is_empty();
+        // The rest comes after the promotion, so that it can neither prevent nor delay one.
+        match request.action() {
+            PromoteAction::UpdateMissing => {}
+            PromoteAction::Check if is_promoted => {}
+            PromoteAction::Check => {
+                if request.is_switchover {
+                    timeout(limit, replica.refresh_views(self.until_caught_up().boxed()))
+                        .await
+                        .map_err(
+                            |_| "timed out refreshing the materialized views; raise --timeout",
+                        )?;
+                }
+                replica.find_gaps(&mut report).await;
+            }
+            _ if request.is_switchover => {}
+            _ => {
+                if is_promoted && let Err(problem) = replica.finish(&mut report).await {
+                    report.warnings.push(format!(
+                        "the promotion is unfinished, so run this command again: {problem}"
+                    ));
+                }
+                replica.find_gaps(&mut report).await;
+            }
+        }
+        Ok(report)
+    }
+
+    /// Returns why an application would not work on the replica, as of a few seconds ago.
+    #[must_use]
+    pub fn promotion_gaps(&self) -> Option<Arc<[Gap]>> {
+        self.promotable()?.known_gaps()
+    }
+
+    /// Waits until everything is visible that the sources have committed so far.
+    async fn until_caught_up(&self) {
+        let now = self.clock.now();
+        self.request_check();
+        loop {
+            let visible = self.table_checks().visible_as_of;
+            if self.streams.iter().all(|context| visible.get(&context.name) >= Some(&now)) {
+                return;
+            }
+            sleep(10 * CUT_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Keeps the materialized views and the list of gaps current. Runs for as long as it is polled.
+    pub(super) async fn keep_ready(&self) {
+        let Some(replica) = self.promotable() else { return std::future::pending().await };
+        let views = async {
+            loop {
+                sleep(READINESS_POLL_INTERVAL).await;
+                replica.refresh_views(self.until_caught_up().boxed()).await;
+            }
+        };
+        let gaps = async {
+            loop {
+                let started_at = Instant::now();
+                replica.update_gaps().await;
+                let pause = GAPS_PAUSE_FACTOR * started_at.elapsed();
+                sleep(pause.clamp(READINESS_POLL_INTERVAL, 10 * READINESS_POLL_INTERVAL)).await;
+            }
+        };
+        tokio::select! {
+            () = views => {}
+            () = gaps => {}
+        }
+    }
+
+    /// Does the part of a promotion that concerns the transactions.
+    async fn account_for_rows(
+        &self,
+        replica: &dyn Promotable,
+        request: PromoteRequest,
         differences: impl Future<Output = Vec<String>>,
         limit: Duration,
     ) -> Result<Report, Problem> {
         let view = self.leader_view()?;
-        let replica = self.promotable().ok_or("only a PostgreSQL replica can be promoted")?;
+        let action = request.action();
         let is_update = action == PromoteAction::UpdateMissing;
         match replica.promotion().await? {
             Some(report) if !is_update => return Ok(report),
@@ -76,7 +160,7 @@ impl Inspector {
         let (mut report, deadline) = (Report::default(), || Instant::now() + limit);
         let read = self.read_to_end(self.streams.iter().collect(), deadline()).await?;
         for context in &read {
-            self.examine(context, replica, &mut report).await?;
+            self.examine(context, replica, request, &mut report).await?;
         }
         let examined_at = self.clock.now();
         read.iter().for_each(|context| context.wake_copier());
@@ -106,11 +190,7 @@ impl Inspector {
         report.risks.extend(differences.await);
         let received = self.query(move |coordinator, _| received(coordinator, &read, report));
         replica
-            .promote(
-                action,
-                sequence_margin,
-                received.map(|received| received.map_err(leader_problem)).boxed(),
-            )
+            .promote(request, received.map(|received| received.map_err(leader_problem)).boxed())
             .await
     }
 
@@ -154,12 +234,17 @@ impl Inspector {
         &self,
         context: &StreamContext,
         replica: &dyn Promotable,
+        request: PromoteRequest,
         report: &mut Report,
     ) -> Result<(), Problem> {
         let (name, Some(wal)) = (&context.name, context.source.wal()) else { return Ok(()) };
-        report
-            .warnings
-            .push(format!("{name} still accepts writes; keep applications away from it"));
+        // A switchover itself keeps the clients away, and its check precedes that.
+        let is_handover = request.is_switchover && request.action() == PromoteAction::WithoutLoss;
+        if !request.is_switchover {
+            report
+                .warnings
+                .push(format!("{name} still accepts writes; keep applications away from it"));
+        }
         let _turn = context.sequence_turn.lock().await;
         let Some((clients, sequences)) =
             probe(wal.other_clients()).await.zip(probe(wal.sequences()).await)
@@ -167,14 +252,16 @@ impl Inspector {
             report.risks.push(format!("the sessions and sequences of {name} could not be read"));
             return Ok(());
         };
-        if !clients.is_empty() {
+        if !clients.is_empty() && (is_handover || !request.is_switchover) {
             report.risks.push(format!(
                 "clients are connected to {name}, and may still write: {}",
                 clients.join(", ")
             ));
         }
-        for what in probe(wal.unpublished()).await.unwrap_or_default() {
-            report.warnings.push(format!("not replicated from {name}: {what}"));
+        if !is_handover {
+            for what in probe(wal.unpublished()).await.unwrap_or_default() {
+                report.warnings.push(format!("not replicated from {name}: {what}"));
+            }
         }
         replica.record_sequences(name, &sequences).await
     }

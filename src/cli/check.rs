@@ -5,9 +5,9 @@ mod log;
 mod ports;
 mod shared_log;
 
-use super::components::tablet_names;
+use super::components::{source_targets, tablet_names};
 use super::data_dir::{self, DataDirOwner};
-use super::{CheckArgs, CommandError, Format};
+use super::{CheckArgs, CommandError, Format, direction};
 use log::LogReadError;
 use serde::Serialize;
 use std::io::Write;
@@ -66,7 +66,18 @@ pub(super) async fn check_briefly(
     let mut findings = CheckFindings::default();
     let (mut servers, mut summary) = (Vec::new(), None);
     match Configuration::load(&args.config.config, &config::process_vars()) {
-        Ok(configuration) => {
+        Ok(mut configuration) => {
+            if let Configuration::Daemon(config) = &mut configuration
+                && config.way_back.is_some()
+                && args.connect
+                && let Err(error) = Box::pin(findings.check_way_back(config, args)).await
+            {
+                findings.errors.push(
+                    "way_back",
+                    error.to_string(),
+                    "see docs/disaster-recovery.md",
+                );
+            }
             // A container for `untorn init` has neither the daemon's ports nor its locks.
             let runs_elsewhere = std::env::var_os("UNTORN_RUNS_ELSEWHERE").is_some();
             if args.daemon.is_none() && !runs_elsewhere {
@@ -148,6 +159,36 @@ pub(super) async fn check_briefly(
 }
 
 impl CheckFindings {
+    /// Tries the logins of the opposite direction, and replaces the configuration with that of the current one.
+    async fn check_way_back(
+        &mut self,
+        config: &mut DaemonConfig,
+        args: &CheckArgs,
+    ) -> Result<(), CommandError> {
+        let reversals = direction::reversals(config).await?;
+        let mut opposite = direction::after(config, reversals + 1)?;
+        if args.daemon.is_some() {
+            opposite = daemon::reachable_from_here(&opposite, &config::process_vars());
+        }
+        for target in [source_targets(&opposite)?, direction::writers(&opposite)?].concat() {
+            if let Err(failure) = target.sql().await {
+                let what = format!(
+                    "{} cannot log in to {}: {}",
+                    target.user(),
+                    target.label(),
+                    failure.message
+                );
+                self.warnings.push(
+                    "way_back",
+                    what,
+                    "a switchover needs that; check pg_hba.conf, or run `untorn init` again",
+                );
+            }
+        }
+        *config = direction::after(config, reversals)?;
+        Ok(())
+    }
+
     /// Checks the data directory, the ports and the transaction log.
     async fn check_local(&mut self, configuration: &Configuration, connect: bool) {
         let data_dir = match configuration {

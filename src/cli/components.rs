@@ -26,7 +26,9 @@ use untorn_pg_client::Target;
 use untorn_replica::servers::Servers;
 use untorn_replica::{self as replica, PostgresReplica};
 use untorn_source::limits::SLOT_LOCK_TIMEOUT;
-use untorn_source::postgres::{GidPattern, GidWatch, LastResponse, PostgresSource, SourceOptions};
+use untorn_source::postgres::{
+    GidPattern, GidWatch, LastResponse, PostgresSource, ReplicaStandby, SourceOptions,
+};
 use untorn_store::embedded::{self, Storage};
 use untorn_store::engine::{TabletOptions, Worker};
 use untorn_store::grpc::GrpcTablet;
@@ -270,6 +272,7 @@ pub(super) fn tablet_options(history_retention: Duration, read_cache: u64) -> Ta
 pub(super) fn replica_servers(replica: &PostgresReplicaConfig) -> Result<Servers, CommandError> {
     let targets = replica.servers.iter().enumerate().map(|(i, server)| {
         let target = Target::parse(&server.name, server.url.expose(), server.password_file.clone());
+        let target = target.map(|target| target.on_timeline(server.timeline.clone()));
         target.map_err(|error| CommandError::Failed(format!("{}[{i}].url: {error}", replica.key)))
     });
     Ok(Servers::new(targets.collect::<Result<_, CommandError>>()?, replica.placement()))
@@ -286,6 +289,7 @@ fn replica_options(replica: &PostgresReplicaConfig) -> replica::ReplicaOptions {
         synchronous_commit: replica.synchronous_commit,
         missing,
         rejects_writes: replica.reject_writes,
+        refreshes_views: replica.refresh_views,
         cancel_readers_after: replica.cancel_readers_after,
         direct_copy_from: replica.direct_copy_from,
     }
@@ -327,6 +331,14 @@ pub(super) fn source_targets(config: &DaemonConfig) -> Result<Vec<Target>, Comma
     targets.collect::<Result<_, _>>().map_err(CommandError::of)
 }
 
+fn replica_standby(config: &DaemonConfig) -> Result<Option<Arc<ReplicaStandby>>, CommandError> {
+    let ReplicaConfig::Postgres(replica) = &config.replica else { return Ok(None) };
+    let server = replica_servers(replica)?.targets().next().cloned();
+    Ok(server
+        .zip(replica.standby.clone())
+        .map(|(server, name)| Arc::new(ReplicaStandby::new(server, name))))
+}
+
 /// `adapt` receives each PostgreSQL server's source, and its index.
 fn sources(
     config: &DaemonConfig,
@@ -336,7 +348,10 @@ fn sources(
     match &config.source {
         SourceConfig::None => Ok(Vec::new()),
         SourceConfig::Postgres(source) => {
-            let shared = |(index, source)| -> Arc<dyn Source> { Arc::new(adapt(index, source)) };
+            let standby = replica_standby(config)?;
+            let shared = |(index, source)| -> Arc<dyn Source> {
+                Arc::new(adapt(index, source).waiting_for(standby.clone()))
+            };
             Ok(postgres(source)?.into_iter().enumerate().map(shared).collect())
         }
         SourceConfig::Cdc(tablets) => {

@@ -19,6 +19,7 @@ mod servers;
 mod shards;
 mod source;
 mod survey;
+mod way_back;
 
 use super::check::check_briefly;
 use super::confirm::ask;
@@ -37,8 +38,11 @@ use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+pub(super) use survey::read_catalog;
 use untorn_core::problem::command;
 use untorn_schema::Selection;
+use way_back::WayBack;
+pub(super) use way_back::reverse_name;
 
 /// `untorn init`.
 #[derive(Args, Debug)]
@@ -68,6 +72,10 @@ pub struct InitArgs {
     /// Let the sources' users log in at the replica, with their passwords if those can be read
     #[arg(long, requires = "to")]
     with_logins: bool,
+    /// Also prepare the opposite direction, for `untorn switchover` and `untorn rejoin`. untorn's writing role then
+    /// exists at the sources too. It implies --with-logins
+    #[arg(long, requires = "to", conflicts_with = "local_log")]
+    way_back: bool,
     /// Use a replica database that has rows in the sources' tables. They must be removed before the first copy
     #[arg(long, requires = "to")]
     take_over: bool,
@@ -115,6 +123,7 @@ struct Setting<'a> {
     schemas: Arc<Selection>,
     /// See [`InitArgs::table_patterns`].
     table_patterns: [Vec<String>; 2],
+    way_back: Option<WayBack>,
 }
 
 impl<'a> Setting<'a> {
@@ -130,7 +139,24 @@ impl<'a> Setting<'a> {
             .map_or_else(|| selection::schemas(&args.include, &args.exclude), Installed::schemas);
         let table_patterns =
             installed.map_or_else(|| args.table_patterns(), Installed::table_patterns);
-        Ok(Self { args, reader, writer, passwords, schemas: Arc::new(schemas), table_patterns })
+        Ok(Self {
+            args,
+            reader,
+            writer,
+            passwords,
+            schemas: Arc::new(schemas),
+            table_patterns,
+            way_back: None,
+        })
+    }
+
+    fn has_logins(&self) -> bool {
+        self.args.with_logins || self.way_back.is_some()
+    }
+
+    /// Whether the configured replica is the primary now.
+    fn is_reversed(&self) -> bool {
+        self.way_back.as_ref().is_some_and(|way_back| way_back.is_reversed)
     }
 }
 
@@ -146,8 +172,9 @@ struct Run<'a> {
 impl<'a> Run<'a> {
     async fn connect(args: &'a InitArgs) -> Result<Self, CommandError> {
         let installed = Installed::read(&args.config)?;
-        let setting = Setting::new(args, installed.as_ref())?;
+        let mut setting = Setting::new(args, installed.as_ref())?;
         let mut servers = Servers::connect(installed.as_ref(), &setting).await?;
+        setting.way_back = WayBack::read(&mut servers, installed.as_ref(), args).await?;
         let mut model = None;
         if servers.replica.is_some() {
             model = Some(Model::read(&mut servers, &setting).await?);
@@ -181,26 +208,27 @@ impl<'a> Run<'a> {
         setting.passwords.write()?;
         // The replica comes first, because no application depends on it yet.
         let is_changed = plan.replica.as_ref().is_some_and(|(_, report)| report.has_changes());
-        let mut replica = match &mut servers.replica {
-            Some(replica) if is_changed => Some(&mut replica.server),
-            _ => None,
-        };
-        if let Some((server, model)) = replica.as_mut().zip(model.as_ref()) {
-            Box::pin(replica::set_up(server, model, setting, Mode::Commit)).await?;
+        if let Some((replica, model)) =
+            servers.replica.as_mut().zip(model.as_ref()).filter(|_| is_changed)
+        {
+            Box::pin(way_back::set_up_replica(&mut replica.server, model, setting, Mode::Commit))
+                .await?;
             if let Some(log) = &plan.log {
-                log.create(server).await?;
+                log.creation.run(&mut replica.server).await?;
             }
         }
         for (server, (_, report)) in servers.sources.iter_mut().zip(&plan.sources) {
             if report.has_changes() {
-                Box::pin(source::set_up(server, setting, Mode::Commit)).await?;
+                Box::pin(way_back::set_up_source(server, model.as_ref(), setting, Mode::Commit))
+                    .await?;
             }
         }
         let mut warnings = Vec::new();
-        if let Some((server, writer)) = replica.zip(servers.writer.as_ref())
+        if (is_changed || setting.is_reversed())
+            && let Some((server, readers, writer)) = servers.following(setting)?
             && !server.holds(replica::IS_PROMOTED).await?
         {
-            warnings = schema::build(server, (&servers.readers, writer), setting).await?;
+            warnings = schema::build(server, (&readers, &writer), setting).await?;
         }
         // It comes last, so that no daemon starts with servers that are not ready.
         files::write_configuration(&setting.args.config, &plan.configuration)?;

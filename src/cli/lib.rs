@@ -15,6 +15,7 @@ mod confirm;
 mod cut;
 mod daemon;
 mod data_dir;
+mod direction;
 mod import;
 mod init;
 mod kubernetes_secret;
@@ -131,8 +132,10 @@ pub enum Command {
     Cut(cut::CutArgs),
     /// End replication for good, so that applications can write to the PostgreSQL replica
     Promote(promote::PromoteArgs),
-    /// Promote the PostgreSQL replica without loss, and prepare replication back to its sources
+    /// Make the PostgreSQL replica the primary without loss, and replicate back to its sources
     Switchover(switchover::SwitchoverArgs),
+    /// After a promotion: save the old primary's lost commits, and make it the replica
+    Rejoin(switchover::RejoinArgs),
     /// Print, verify or move the transaction log
     #[command(subcommand)]
     Log(log::LogTool),

@@ -45,3 +45,11 @@ pub const INIT_WAIT_MAX: Duration = Duration::from_secs(60);
 pub const INIT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long `untorn init` waits for migrations that keep it from reading a schema.
 pub const INIT_READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a server may take to say which side is the primary. On the day of a failover, one of them is gone.
+pub const DIRECTION_READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a daemon checks whether the direction has been reversed, or the replica has failed over.
+pub const DIRECTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long `--lock-out` keeps the application out without a promotion, before it gives up.
+pub const LOCK_OUT_WAIT_MAX: Duration = Duration::from_secs(30);
+/// How long the daemon may take to connect to a former primary that has returned.
+pub const REJOIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);

@@ -56,8 +56,8 @@ struct ConfiguredLog {
 }
 
 impl ConfiguredLog {
-    fn of(file: &Path) -> Result<Self, CommandError> {
-        Self::with_vars(file, &config::process_vars())
+    async fn of(file: &Path) -> Result<Self, CommandError> {
+        Self::new(file, crate::direction::load(file).await?)
     }
 
     /// Loads the destination of a move. Environment variables for `[log]` are ignored, because they
@@ -65,11 +65,16 @@ impl ConfiguredLog {
     fn destination(file: &Path) -> Result<Self, CommandError> {
         let mut vars = config::process_vars();
         vars.retain(|name, _| !name.to_uppercase().starts_with("UNTORN__LOG__"));
-        Self::with_vars(file, &vars)
+        let config = Configuration::load(file, &vars)?.daemon()?;
+        if config.way_back.is_some() {
+            return Err(CommandError::of(
+                "a transaction log cannot be moved into a configuration with [way_back]; add that afterward",
+            ));
+        }
+        Self::new(file, config)
     }
 
-    fn with_vars(file: &Path, vars: &config::Vars) -> Result<Self, CommandError> {
-        let config = Configuration::load(file, vars)?.daemon()?;
+    fn new(file: &Path, config: DaemonConfig) -> Result<Self, CommandError> {
         match &config.leader {
             LeaderConfig::InProcess { log, .. } if *log != EngineConfig::Memory => Ok(Self {
                 location: log.clone(),
@@ -154,13 +159,14 @@ pub(super) async fn log(tool: &LogTool, out: &mut impl Write) -> Result<(), Comm
     match tool {
         LogTool::Copy(args) => Box::pin(copy::copy(args, out)).await,
         LogTool::Dump(ReadLogArgs { config, format }) => {
-            let replay = ConfiguredLog::of(&config.config)?
+            let replay = ConfiguredLog::of(&config.config)
+                .await?
                 .replay(|_, entry, _| print_entry(entry, *format, out))
                 .await?;
             print_summary(&replay, *format, "", out)
         }
         LogTool::Verify(ReadLogArgs { config, format }) => print_summary(
-            &ConfiguredLog::of(&config.config)?.verified().await?,
+            &ConfiguredLog::of(&config.config).await?.verified().await?,
             *format,
             "every invariant holds in ",
             out,

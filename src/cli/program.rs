@@ -93,6 +93,10 @@ fn run(command: Command, revision: &str) -> Result<ExitCode, CommandError> {
             start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into()))?;
             runtime()?.block_on(super::switchover::switchover(&args, &mut out))?;
         }
+        Command::Rejoin(args) => {
+            start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into()))?;
+            runtime()?.block_on(super::switchover::rejoin(&args, &mut out))?;
+        }
         Command::Recopy(args) => runtime()?.block_on(super::recopy(&args, &mut out))?,
         Command::Log(tool) => {
             start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into()))?;

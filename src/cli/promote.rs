@@ -1,12 +1,16 @@
 //! `untorn promote`: ends replication for good, and says what is missing.
 
 use super::{AdminArgs, CommandError, ConfirmArgs, Format, duration};
+use crate::administrator::{Address, Administrator};
 use clap::Args;
 use serde_json::json;
 use std::io::{self, Write};
 use std::time::Duration;
-use untorn_api::promotion::{PromoteAction, PromotedSequence, PromotedSource, Report};
+use untorn_api::promotion::{
+    Gap, PromoteAction, PromoteRequest, PromotedSequence, PromotedSource, RemainingStep, Report,
+};
 use untorn_core::pg_text::lsn::lsn;
+use untorn_replica::{steps, way_back};
 
 /// The number of sequences that the text lists.
 const SEQUENCES_LISTED: usize = 10;
@@ -14,7 +18,7 @@ const SEQUENCES_LISTED: usize = 10;
 /// `untorn promote`.
 #[derive(Args, Debug)]
 pub struct PromoteArgs {
-    /// Only report what a promotion would lose or lack right now
+    /// Only report what a promotion would lose right now, and fail if the application would not work afterward
     #[arg(long, group = "action")]
     check: bool,
     /// Promote although transactions are missing, or may be
@@ -26,6 +30,10 @@ pub struct PromoteArgs {
     /// After a loss: how far to move each sequence past its last known value [default: from its observed rate]
     #[arg(long, value_name = "N", conflicts_with = "update_missing")]
     sequence_margin: Option<u64>,
+    /// The replica's database with an administrator's login, for the steps that untorn's role may not take.
+    /// env:VARIABLE and file:PATH read the URL from there
+    #[arg(long, value_name = "URL", conflicts_with = "update_missing")]
+    administrator: Option<String>,
     #[command(flatten)]
     confirm: ConfirmArgs,
     /// How long to wait for the backlog to be read, and to be applied, such as 30s or 5m
@@ -55,7 +63,17 @@ pub(super) async fn promote(
             .connect_confirmed(&args.confirm, "Promote its replica? Replication ends for good.")
             .await?
     };
-    let report = client.promote_with_margin(action, args.sequence_margin, args.timeout).await?;
+    let request = PromoteRequest {
+        action: action.into(),
+        sequence_margin: args.sequence_margin,
+        ..PromoteRequest::default()
+    };
+    let mut report = client.promote_with(request, args.timeout).await?;
+    // A wrong URL must not prevent the promotion, or hide its report.
+    let finished = match &args.administrator {
+        Some(url) => finish_as_administrator(url, &mut report).await,
+        None => Ok(()),
+    };
     match args.format {
         Format::Text => write_text(&report, out)?,
         Format::Json => writeln!(out, "{}", to_json(&report))?,
@@ -66,6 +84,51 @@ pub(super) async fn promote(
             "the replica was not promoted, because transactions may be lost; remove the causes \
              above, or run `untorn promote --accept-loss`",
         ));
+    }
+    finished.map_err(|error| {
+        CommandError::of(format!("{error}; fix --administrator, and run this command again"))
+    })?;
+    if args.check && !report.gaps.is_empty() {
+        return Err(CommandError::of(
+            "the application may not work on the replica; close the gaps above",
+        ));
+    }
+    Ok(())
+}
+
+/// Takes the remaining steps, and removes the gaps that they close, or will close at a promotion.
+async fn finish_as_administrator(url: &str, report: &mut Report) -> Result<(), CommandError> {
+    let mut server = Administrator::connect(Address::parse(url, "administrator")?).await?;
+    if way_back::progress(&server.target).await?.is_none_or(|(log_id, _)| log_id != report.log_id) {
+        return Err(server.error("this database is not the daemon's replica"));
+    }
+    let failed = steps::run(&mut server.sql, &report.remaining_steps).await;
+    report.remaining_steps = failed.map_err(|failure| server.error(&failure.message))?;
+    report.gaps.retain(|gap| {
+        !gap.has_step || report.remaining_steps.iter().any(|step| step.sql == gap.sql)
+    });
+    Ok(())
+}
+
+pub(super) fn write_gaps(gaps: &[Gap], out: &mut impl Write) -> io::Result<()> {
+    for Gap { description, remedy, sql, .. } in gaps {
+        writeln!(out, "gap: {description}; {remedy}{}", if sql.is_empty() { "" } else { ":" })?;
+        sql.lines().try_for_each(|line| writeln!(out, "    {line}"))?;
+    }
+    Ok(())
+}
+
+pub(super) fn write_steps(
+    server: &str,
+    steps: &[RemainingStep],
+    out: &mut impl Write,
+) -> io::Result<()> {
+    if !steps.is_empty() {
+        writeln!(out, "left to an administrator of {server} (see --administrator):")?;
+    }
+    for RemainingStep { sql, error } in steps {
+        error.lines().try_for_each(|line| writeln!(out, "    -- failed: {line}"))?;
+        writeln!(out, "    {sql}")?;
     }
     Ok(())
 }
@@ -100,7 +163,9 @@ pub(super) fn write_text(report: &Report, out: &mut impl Write) -> io::Result<()
         writeln!(out, "--format json lists all {} sequences", report.sequences.len())?;
     }
     report.risks.iter().try_for_each(|risk| writeln!(out, "risk: {risk}"))?;
-    report.warnings.iter().try_for_each(|warning| writeln!(out, "warning: {warning}"))
+    report.warnings.iter().try_for_each(|warning| writeln!(out, "warning: {warning}"))?;
+    write_gaps(&report.gaps, out)?;
+    write_steps("the replica", &report.remaining_steps, out)
 }
 
 fn to_json(report: &Report) -> serde_json::Value {
@@ -109,6 +174,8 @@ fn to_json(report: &Report) -> serde_json::Value {
         json!({ "name": name, "complete_through": through, "is_read_to_end": is_read_to_end })
     };
     let sequence = |PromotedSequence { name, value, margin }: &PromotedSequence| json!({ "name": name, "value": value, "margin": margin });
+    let gap = |Gap { description, remedy, sql, .. }: &Gap| json!({ "description": description, "remedy": remedy, "sql": (!sql.is_empty()).then_some(sql) });
+    let step = |RemainingStep { sql, error }: &RemainingStep| json!({ "sql": sql, "error": (!error.is_empty()).then_some(error) });
     json!({
         "promoted_at": Some(&report.promoted_at).filter(|at| !at.is_empty()),
         "is_lossless": report.is_lossless(),
@@ -118,5 +185,7 @@ fn to_json(report: &Report) -> serde_json::Value {
         "sequences": Vec::from_iter(report.sequences.iter().map(sequence)),
         "risks": report.risks,
         "warnings": report.warnings,
+        "gaps": Vec::from_iter(report.gaps.iter().map(gap)),
+        "remaining_steps": Vec::from_iter(report.remaining_steps.iter().map(step)),
     })
 }

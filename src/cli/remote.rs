@@ -59,7 +59,7 @@ pub async fn status(args: &WaitArgs, out: &mut (impl Write + Send)) -> Result<()
 /// Polls until every stream is running and earlier commits are visible to readers. Prints what is
 /// missing whenever that changes. It also waits for a stopped stream, which resumes by itself once
 /// an operator has fixed its error.
-async fn until_running(
+pub(super) async fn until_running(
     fetch_status: impl AsyncFn(StatusRequest) -> Result<Status, ClientError>,
     timeout: Option<Duration>,
 ) -> Result<Status, CommandError> {

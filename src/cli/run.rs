@@ -4,11 +4,13 @@
 mod console;
 mod progress;
 mod replicator;
+mod restart;
 
 use super::data_dir::DataDir;
 use super::signals::Signals;
 use super::{CommandError, RunArgs, certificates};
 use replicator::Replicator;
+use restart::Restart;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -45,26 +47,44 @@ pub async fn run(
     spawn: impl Fn(Worker) -> io::Result<()>,
 ) -> Result<(), CommandError> {
     let mut signals = Signals::new()?;
+    let mut restart = Restart::new(&config)?;
+    let current = tokio::select! {
+        current = restart.current_config() => current?,
+        () = signals.terminated() => return Ok(()),
+    };
+    let result = tokio::select! {
+        result = Box::pin(serve(&current, args, signals, spawn)) => result,
+        error = restart.when_outdated(&current) => return Err(error),
+    };
+    result.map_err(|error| restart.after_failure(&current).unwrap_or(error))
+}
+
+async fn serve(
+    config: &DaemonConfig,
+    args: RunArgs,
+    mut signals: Signals,
+    spawn: impl Fn(Worker) -> io::Result<()>,
+) -> Result<(), CommandError> {
     let recorder =
         metrics::install().map_err(|error| CommandError::Failed(format!("metrics: {error}")))?;
     // Bind the ports before opening directories, so that a second daemon with the same
     // configuration fails before it touches anything.
     let mut keys = Keyring::default();
-    let listeners = Listeners::bind(&config, &mut keys).await?;
+    let listeners = Listeners::bind(config, &mut keys).await?;
     #[cfg(feature = "console")]
     let console = console::BoundConsole::bind(config.console.as_ref(), &mut keys).await?;
     let data_dir = DataDir::open(&config.data_dir)?;
     let mut tasks = JoinSet::new();
     tasks.spawn(data_dir.report_space());
-    certificates::watch(&config, &mut keys);
+    certificates::watch(config, &mut keys);
     if let Some(slots) = &args.removed_slots {
         SlotList::restore(&config.data_dir, slots).map_err(CommandError::Failed)?;
     }
     // Only the transaction log's owner knows which slots it created.
     let has_log = matches!(config.leader, LeaderConfig::InProcess { .. });
-    let removed = RemovedServers::open(&config, args.drop_removed_slots && has_log);
+    let removed = RemovedServers::open(config, args.drop_removed_slots && has_log);
     let removed = Arc::new(removed.map_err(|error| CommandError::of(data_dir.explain(&error)))?);
-    let starting = Replicator::start(&config, &removed, &mut keys, &spawn)?;
+    let starting = Replicator::start(config, &removed, &mut keys, &spawn)?;
     let starting = async {
         if let Some(url) = &args.after_tablets {
             kubernetes::wait_for_tablet_servers(url).await;
@@ -119,7 +139,7 @@ pub async fn run(
         listeners.admin,
         inspect,
         health.clone(),
-        installation::of(&config),
+        installation::of(config),
         wait_until_set(stopped),
     );
     let servers =

@@ -9,7 +9,7 @@ use super::{CommandError, Format, SourceDropArgs};
 use serde::Serialize;
 use std::io::Write;
 use untorn_api::access::audit;
-use untorn_daemon::config::{self, Configuration, SourceConfig};
+use untorn_daemon::config::SourceConfig;
 use untorn_source::postgres::DropOutcome;
 
 /// The outcome of dropping one slot.
@@ -30,7 +30,7 @@ pub async fn drop_slots(
     args: &SourceDropArgs,
     out: &mut (impl Write + Send),
 ) -> Result<(), CommandError> {
-    let config = Configuration::load(&args.config.config, &config::process_vars())?.daemon()?;
+    let config = crate::direction::load(&args.config.config).await?;
     let SourceConfig::Postgres(source) = &config.source else {
         return Err(CommandError::Failed(
             "only sources of kind \"postgres\" have replication slots".into(),

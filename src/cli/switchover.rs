@@ -1,48 +1,37 @@
-//! `untorn switchover`: a promotion without loss, after which the sources become the replica.
+//! `untorn switchover` and `untorn rejoin`: the replica becomes the primary, and the primary its replica.
 //!
-//! The opposite direction makes its first cut in this process, from an empty copy, in a temporary
-//! directory. Its transaction log is created from that last. So it exists only if both sides are
-//! proved equal, and after any interruption a rebuild is both required and sufficient.
+//! A reversal has four parts: the `preflight`, the `handover` during which nobody can write, the `demotion` of the old
+//! primary, and the record that makes the daemon change its direction. The servers show how far it has come, so a
+//! command that is repeated continues there. The replica accepts writes only after the old primary has been closed.
 
-mod direction;
+mod administrators;
+mod back_file;
+mod demotion;
+mod first_cut;
+mod flow;
+mod handover;
+mod preflight;
+mod reversal;
 
-use super::components::{components, log_engine, postgres, settings, source_targets};
-use super::limits::{SWITCHOVER_LOCK_TIMEOUT, SWITCHOVER_POLL_INTERVAL};
-use super::program::spawn_worker;
-use super::promote::write_text;
-use super::{AdminArgs, CommandError, ConfirmArgs, duration, staging};
+use super::signals::Signals;
+use super::{AdminArgs, CommandError, ConfirmArgs, duration};
 use clap::Args;
-use direction::Direction;
-use futures::future::try_join_all;
-use std::io::Write;
+use demotion::Demotion;
+use reversal::{Reversal, Stage};
+use std::io::{LineWriter, Write};
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
-use untorn_api::access::{Keyring, audit};
-use untorn_api::leader::StreamState;
-use untorn_api::promotion::{PromoteAction, Report};
-use untorn_api::source::Source;
-use untorn_api::txn_log::Snapshot;
-use untorn_applier::{Applier, Components, ExitReason, Leadership, recover};
-use untorn_core::problem::command;
-use untorn_core::record::LogPosition;
-use untorn_daemon::admin::client::AdminClient;
-use untorn_daemon::config::{self, DaemonConfig, LeaderConfig, Vars};
-use untorn_replica::way_back::{self, Standstill};
-use untorn_txn_log::{EngineConfig, MemoryLog};
+use std::time::Duration;
+use untorn_api::promotion::PromoteAction;
 
-/// `untorn switchover`.
+/// The options of both commands.
 #[derive(Args, Debug)]
-pub struct SwitchoverArgs {
+struct ReversalArgs {
+    /// A database of either side with an administrator's login, for the steps that untorn's role may not take.
+    /// It may be repeated. env:VARIABLE and file:PATH read the URL from there
+    #[arg(long, value_name = "URL")]
+    administrator: Vec<String>,
     #[command(flatten)]
     confirm: ConfirmArgs,
-    /// The configuration of the opposite direction, which has not run yet
-    #[arg(long, value_name = "FILE")]
-    back: PathBuf,
-    /// Only check that configuration and its servers
-    #[arg(long)]
-    check: bool,
     /// How long to wait for the writers to stop, and for the backlog, such as 30s or 5m
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
     timeout: Duration,
@@ -50,227 +39,179 @@ pub struct SwitchoverArgs {
     admin: AdminArgs,
 }
 
+/// `untorn switchover`.
+#[derive(Args, Debug)]
+pub struct SwitchoverArgs {
+    /// The name of the server that is to be the primary. If it is already, nothing is changed [default: the replica]
+    #[arg(long, value_name = "NAME")]
+    to: Option<String>,
+    /// End the application's sessions at the old primary, and keep it out, instead of waiting until it has stopped
+    #[arg(long)]
+    lock_out: bool,
+    /// Only let the application connect again where it is locked out
+    #[arg(long, conflicts_with_all = ["to", "lock_out", "check", "accept_gaps"])]
+    unlock: bool,
+    /// Switch over although the application may not work there
+    #[arg(long)]
+    accept_gaps: bool,
+    /// Only check whether a switchover is possible
+    #[arg(long)]
+    check: bool,
+    /// Without `untorn init --way-back`: the configuration of the opposite direction, which has not run yet
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["to", "lock_out", "unlock", "accept_gaps", "administrator"])]
+    back: Option<PathBuf>,
+    #[command(flatten)]
+    common: ReversalArgs,
+}
+
+/// `untorn rejoin`.
+#[derive(Args, Debug)]
+pub struct RejoinArgs {
+    /// Rejoin although the old primary's last commits cannot be saved, as when its slot is lost
+    #[arg(long)]
+    accept_loss: bool,
+    #[command(flatten)]
+    common: ReversalArgs,
+}
+
+/// Flushes after each write. Whoever reads the output may be waiting to move the application.
+struct Flushing<W>(W);
+
+impl<W: Write> Write for Flushing<W> {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        // A closed pipe must not stop the command while nobody can write.
+        self.0.write_all(bytes).and_then(|()| self.0.flush()).ok();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+fn unfinished(error: CommandError) -> CommandError {
+    CommandError::of(format!("{error}\nrun this command again to finish"))
+}
+
 pub(super) async fn switchover(
     args: &SwitchoverArgs,
     out: &mut impl Write,
 ) -> Result<(), CommandError> {
-    let vars = config::process_vars();
-    // These variables override the running direction's keys.
-    let others: Vars = vars
-        .clone()
-        .into_iter()
-        .filter(|(name, _)| !name.to_uppercase().starts_with("UNTORN__"))
-        .collect();
-    let forward = Box::pin(Direction::load(&args.admin.config.config, &vars)).await?;
-    let back = Box::pin(Direction::load(&args.back, &others)).await?;
-    back.require_opposite_servers(&forward)?;
-    let mut daemon = args.admin.connect().await?;
-    let report = daemon.promote(PromoteAction::Check, args.timeout).await?;
-    if !forward.belongs_to(&report.log_id).await? {
+    if let Some(file) = &args.back {
+        return Box::pin(back_file::switchover(file, args.check, &args.common, out)).await;
+    }
+    let out = &mut LineWriter::new(Flushing(out));
+    let (mut reversal, stage) = Box::pin(Reversal::connect(&args.common)).await?;
+    if args.unlock {
+        return reversal.unlock(stage, out).await;
+    }
+    let [old, new] = reversal.names();
+    let is_to_old = match &args.to {
+        Some(name) => reversal.is_old(name)?,
+        None => false,
+    };
+    match stage {
+        Stage::Replicating if is_to_old => {
+            reversal.let_application_back(out).await?;
+            Ok(writeln!(out, "the primary is already {old}")?)
+        }
+        Stage::Replicating => Box::pin(begin(&mut reversal, args, out)).await,
+        _ if is_to_old || args.check => Err(CommandError::of(format!(
+            "{new} has been promoted, and {old} is not its replica yet; finish with `untorn switchover`, or after a \
+             failover with `untorn rejoin`"
+        ))),
+        Stage::Promoted => Box::pin(resume(&mut reversal, args, out)).await,
+        Stage::Recorded { needs_rebuild } => reversal.finish(needs_rebuild, out).await,
+    }
+}
+
+async fn begin(
+    reversal: &mut Reversal<'_>,
+    args: &SwitchoverArgs,
+    out: &mut impl Write,
+) -> Result<(), CommandError> {
+    let [old, new] = reversal.names();
+    if !args.check {
+        reversal.let_application_back(out).await?;
+    }
+    let plan = Box::pin(reversal.preflight(args.accept_gaps, out)).await?;
+    writeln!(out, "{new} can take over from {old}, and replicate back without a copy")?;
+    if args.check {
+        return Ok(());
+    }
+    args.common.confirm.ask_about(
+        &reversal.before.config,
+        &format!("Make {new} the primary, and {old} its replica?"),
+    )?;
+    let mut signals = Signals::new()?;
+    let paused_at = reversal.promote(args.lock_out, &mut signals, out).await?;
+    let starts = reversal.open(&plan, paused_at, out).await.map_err(unfinished)?;
+    tokio::select! {
+        result = Box::pin(reversal.complete(plan, starts, args.lock_out, out)) => result,
+        () = signals.terminated() => Err(unfinished(CommandError::of("interrupted"))),
+    }
+}
+
+/// Continues after a promotion without loss.
+async fn resume(
+    reversal: &mut Reversal<'_>,
+    args: &SwitchoverArgs,
+    out: &mut impl Write,
+) -> Result<(), CommandError> {
+    let [old, new] = reversal.names();
+    let paused_at = std::time::Instant::now();
+    let report = reversal.ask_daemon(PromoteAction::UpdateMissing).await?;
+    if report.missing_committed + report.missing_prepared > 0 {
         return Err(CommandError::of(format!(
-            "the daemon does not run {}; correct --admin",
-            forward.file
+            "{new} has been promoted, and lacks transactions of {old}, which are in untorn.missing; continue with \
+             `untorn rejoin`"
         )));
     }
-    let log = log_engine(&back.log)?.inspect().await.map_err(CommandError::of)?;
-    match (report.promoted_at.is_empty(), log) {
-        (true, None) => {
-            back.check_way_back(&forward).await?;
-            writeln!(out, "{} can replicate back without a copy", back.file)?;
-            if args.check {
-                return Ok(write_text(&report, out)?);
-            }
-            out.flush()?;
-            args.confirm.ask_about(
-                &forward.config,
-                "Promote its replica, and make its sources the new replica?",
-            )?;
-            Box::pin(reverse(&forward, &back, &mut daemon, args.timeout, out)).await?;
-        }
-        (false, _) if args.check => return Ok(write_text(&report, out)?),
-        // An earlier run has done everything but its last step.
-        (false, Some(log))
-            if back.belongs_to(&log.log_id).await? && !back.is_promoted().await? => {}
-        (_, Some(_)) => {
-            return Err(CommandError::of(format!(
-                "{} has a transaction log; use a new data_dir or log.name in {}",
-                back.log, back.file
-            )));
-        }
-
-        (false, None) => {
-            try_join_all(back.writers.values().map(way_back::forget_promotion)).await?;
-            return Err(needs_rebuild(&back, "rows may have changed since"));
-        }
+    args.common.confirm.ask_about(
+        &reversal.before.config,
+        &format!("{new} has been promoted. Make {old} its replica?"),
+    )?;
+    if args.lock_out {
+        reversal.lock_out().await?;
     }
-    let report = daemon.promote(PromoteAction::UpdateMissing, args.timeout).await?;
-    report.risks.iter().try_for_each(|risk| writeln!(out, "warning: {risk}"))?;
-    drop_slots(&forward, &report).await?;
-    Ok(writeln!(out, "stop the old daemon, and start: {}", command("run --config", &back.file))?)
+    let old_catalogs = reversal.describe_old().await?;
+    let plan = reversal.plan(old_catalogs).await?;
+    let starts = reversal.open(&plan, paused_at, out).await.map_err(unfinished)?;
+    Box::pin(reversal.complete(plan, starts, args.lock_out, out)).await
 }
 
-fn needs_rebuild(back: &Direction, cause: impl std::fmt::Display) -> CommandError {
-    CommandError::of(format!(
-        "the replica is promoted and usable, but the way back needs a rebuild: {cause}\n\
-         review `untorn promote --update-missing`, stop the old daemon, and run `untorn source \
-         drop` for it; then start `{}`, and run `untorn recopy --all` there",
-        command("run --config", &back.file)
-    ))
-}
-
-async fn until_lossless(
-    daemon: &mut AdminClient,
-    timeout: Duration,
-    out: &mut impl Write,
-) -> Result<(), CommandError> {
-    let (started_at, mut printed) = (Instant::now(), Vec::new());
-    loop {
-        out.flush()?;
-        let report = daemon.promote(PromoteAction::Check, timeout).await?;
-        if report.is_lossless() && report.promoted_at.is_empty() {
-            return Ok(());
-        } else if started_at.elapsed() >= timeout || !report.promoted_at.is_empty() {
-            return Err(not_promoted(&report, out));
+pub(super) async fn rejoin(args: &RejoinArgs, out: &mut impl Write) -> Result<(), CommandError> {
+    let out = &mut LineWriter::new(Flushing(out));
+    let (mut reversal, stage) = Box::pin(Reversal::connect(&args.common)).await?;
+    let [old, new] = reversal.names();
+    match stage {
+        Stage::Replicating => {
+            return Ok(writeln!(
+                out,
+                "nothing to do: the primary is {old}, and {new} has not been promoted"
+            )?);
         }
-        let prepared =
-            (report.missing_prepared > 0).then(|| "transactions are prepared".to_owned());
-        for risk in report.risks.into_iter().chain(prepared) {
-            if !printed.contains(&risk) {
-                writeln!(out, "waiting: {risk}")?;
-                printed.push(risk);
-            }
-        }
-        sleep(10 * SWITCHOVER_POLL_INTERVAL).await;
+        Stage::Recorded { needs_rebuild } => return reversal.finish(needs_rebuild, out).await,
+        Stage::Promoted => {}
     }
-}
-
-fn not_promoted(report: &Report, out: &mut impl Write) -> CommandError {
-    match write_text(report, out).and_then(|()| out.flush()) {
-        Ok(()) if !report.promoted_at.is_empty() => {
-            CommandError::of("somebody else has promoted the replica; run this command again")
-        }
-        Ok(()) => CommandError::of("nothing was changed; remove the causes above, and try again"),
-        Err(error) => error.into(),
-    }
-}
-
-async fn reverse(
-    forward: &Direction,
-    back: &Direction,
-    daemon: &mut AdminClient,
-    timeout: Duration,
-    out: &mut impl Write,
-) -> Result<(), CommandError> {
-    let data_dir = &back.config.data_dir;
-    let dir = std::fs::create_dir_all(data_dir).and_then(|()| tempfile::tempdir_in(data_dir));
-    let dir = dir.map_err(|error| CommandError::of(format!("{}: {error}", data_dir.display())))?;
-    let leader = LeaderConfig::InProcess { log: EngineConfig::Memory, listen: None };
-    let temporary =
-        DaemonConfig { data_dir: dir.path().into(), leader, staging: None, ..back.adopting() };
-    let (mut log, settings) = (MemoryLog::default(), settings(&back.config));
-    let sources = postgres(&back.source)?
-        .into_iter()
-        .map(|source| Arc::new(source.without_first_copy()) as _);
-    let components = Components {
-        leadership: Leadership::Local { log: Box::new(log.clone()), settings: settings.clone() },
-        sources: sources.collect(),
-        ..components(&temporary, &mut Keyring::default(), &spawn_worker)?
+    reversal.check_shards().await?;
+    let question =
+        format!("Lock the application out of {old}, and replace its rows with those of {new}?");
+    args.common.confirm.ask_about(&reversal.before.config, &question)?;
+    let demote = async {
+        reversal.lock_out().await?;
+        writeln!(out, "locked the application out of {old}")?;
+        reversal.accept_writes(out).await?;
+        reversal.publish().await?;
+        let catalogs = reversal.read_new_catalogs().await?;
+        let demotion = Demotion {
+            catalogs,
+            starts: None,
+            keeps_lock_out: true,
+            accepts_loss: args.accept_loss,
+        };
+        reversal.demote(demotion, out).await
     };
-
-    until_lossless(daemon, timeout, out).await?;
-    let (stopped_at, servers) =
-        (Instant::now(), back.readers.values().zip(forward.writers.values()));
-    let mut standstills =
-        try_join_all(servers.map(|(reader, writer)| Standstill::begin(&reader.target, writer)))
-            .await?;
-    let report = daemon.promote(PromoteAction::WithoutLoss, timeout).await?;
-    if report.promoted_at.is_empty() || !report.is_lossless() {
-        return Err(not_promoted(&report, out));
-    }
-    let prepared = async {
-        let deadline = Instant::now() + SWITCHOVER_LOCK_TIMEOUT;
-        let locks = standstills.iter_mut().zip(back.readers.values());
-        let locked = try_join_all(locks.map(|(standstill, reader)| {
-            standstill.lock(&reader.publication, &reader.tables, deadline)
-        }))
-        .await;
-        try_join_all(back.writers.values().map(way_back::forget_promotion)).await?;
-        locked?;
-        first_cut(components, deadline).await?;
-        try_join_all(standstills.into_iter().map(Standstill::end)).await?;
-
-        for target in back.writers.values().filter(|_| back.replica.follow_schema) {
-            way_back::adopt_schema(target, &source_targets(&back.config)?).await?;
-        }
-        staging::copy(&temporary, &back.config).await?;
-        let mut replayed = recover(&mut log, "untorn-switchover", settings, None).await?;
-        let (position, state) = replayed.coordinator.snapshot().map_err(CommandError::of)?;
-        let (opened, snapshot) = (replayed.opened, Snapshot { position, state: state.into() });
-        log_engine(&back.log)?
-            .restore(&opened.log_id, opened.epoch, snapshot)
-            .await
-            .map_err(CommandError::of)
-    };
-    Box::pin(prepared).await.map_err(|error| needs_rebuild(back, error))?;
-    write_text(&report, out)?;
-    writeln!(out, "applications can write to the new primary, after {:.2?}", stopped_at.elapsed())?;
-    Ok(out.flush()?)
-}
-
-/// Runs an applier until its first cut is durable.
-async fn first_cut(components: Components, deadline: Instant) -> Result<(), CommandError> {
-    let mut applier = Applier::start(components).await.map_err(CommandError::of)?;
-    let inspector = applier.inspector();
-    while !inspector.is_visible(LogPosition(1)) {
-        // Writers are waiting, so no error is worth a retry.
-        if let Some(failure) = inspector.apply_failures().pop() {
-            return Err(failure.cause.into());
-        }
-        for (_, progress) in inspector.all_progress() {
-            if let StreamState::Stopped { cause } = progress.state {
-                return Err(cause.into());
-            }
-        }
-        if Instant::now() >= deadline {
-            return Err(CommandError::of("timed out creating its slots"));
-        }
-        if let Ok(exit) = tokio::time::timeout(SWITCHOVER_POLL_INTERVAL, applier.wait()).await {
-            return Err(CommandError::of(exit));
-        }
-    }
-    match applier.drain().await {
-        ExitReason::Drained => Ok(()),
-        exit => Err(CommandError::of(exit)),
-    }
-}
-
-/// Drops the old direction's slots, unless they reveal a writer that has returned.
-async fn drop_slots(forward: &Direction, report: &Report) -> Result<(), CommandError> {
-    if report.missing_committed + report.missing_prepared > 0 {
-        return Err(CommandError::of(
-            "the old sources have been written to since the promotion, so their slots are kept; \
-             review untorn.missing, and run `untorn recopy --all` for the way back",
-        ));
-    }
-    for source in postgres(&forward.source)? {
-        let is_read =
-            report.sources.iter().any(|read| read.name == source.name() && read.is_read_to_end);
-        if !is_read && source.describe_slot().await.map_err(CommandError::of)?.is_some() {
-            return Err(CommandError::of(format!(
-                "{} was not read to its end, so its slot is kept; see `untorn status`, and run \
-                 this command again",
-                source.name()
-            )));
-        }
-        let outcome = source.drop_slot(true).await;
-        audit(
-            None,
-            "source drop",
-            &format!("slot {} of {}", source.slot(), source.name()),
-            &outcome,
-        );
-        outcome.map_err(|error| CommandError::of(format!("{error}; run the command again")))?;
-        source.drop_event_triggers().await;
-    }
-    Ok(())
+    let outcome = Box::pin(demote).await.map_err(unfinished)?;
+    reversal.finish(outcome.needs_rebuild, out).await
 }

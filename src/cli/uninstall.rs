@@ -10,6 +10,7 @@ mod replica;
 mod role;
 mod server;
 mod source;
+mod way_back;
 
 use super::CommandError;
 use super::confirm::ask;
@@ -65,6 +66,7 @@ pub(super) async fn uninstall(
         servers.push(Server::connect(address, Side::Replica, &args.prefix).await?);
     }
     let configured = Configured::read(&args.config, &mut servers)?;
+    way_back::add(&mut servers, configured.has_way_back()).await?;
     if !args.dry_run {
         wait_for_daemons(&servers, &configured, args.timeout).await?;
     }
@@ -100,7 +102,9 @@ pub(super) async fn uninstall(
         clean(server, &servers[..index]).await.map_err(|error| {
             CommandError::of(format!("{error}\nrun the command again to finish"))
         })?;
-        writeln!(out, "{}: done", server.target.label())?;
+        if servers[index + 1..].iter().all(|later| later.target.label() != server.target.label()) {
+            writeln!(out, "{}: done", server.target.label())?;
+        }
         out.flush()?;
     }
     if let Some(files) = configured.files() {

@@ -26,6 +26,7 @@ pub struct Target {
     pub(super) connect_timeout: Duration,
     /// Whether text is read as it is stored, without encoding conversion.
     raw: Arc<AtomicBool>,
+    pub(super) timeline: Option<crate::timeline::PinnedTimeline>,
 }
 
 impl Target {
@@ -60,7 +61,14 @@ impl Target {
             password_file,
             connect_timeout,
             raw: Arc::default(),
+            timeline: None,
         })
+    }
+
+    /// Makes its SQL sessions fail after a standby has taken over.
+    #[must_use]
+    pub fn on_timeline(self, timeline: Option<crate::timeline::PinnedTimeline>) -> Self {
+        Self { timeline, ..self }
     }
 
     #[must_use]

@@ -31,6 +31,7 @@ mod service;
 pub mod settings;
 pub mod socket;
 pub mod sql;
+pub mod timeline;
 pub mod tls;
 pub mod triggers;
 

@@ -16,6 +16,9 @@ impl Target {
         let (mut sql, pid) = self.open::<Sql>().await?;
         pool::reject_transaction_pooler(self, &mut sql, pid).await?;
         sql.text(&settings::statement(overrides)).await?;
+        if let Some(timeline) = &self.timeline {
+            timeline.check(&sql).await?;
+        }
         Ok(sql)
     }
 }

@@ -112,3 +112,6 @@ pub fn briefly(statements: &str) -> String {
          {statements}"
     )
 }
+
+/// The `application_name` of the sessions of `untorn switchover`, which are no clients to wait for.
+pub const SWITCHOVER_NAME: &str = "untorn switchover";

@@ -84,6 +84,13 @@ pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem
                 .problem(Kind::ReplicaPrivilege, message)
                 .with_sql(format!("ALTER ROLE {} BYPASSRLS;", quote(role)))
         }
+        SqlState::INSUFFICIENT_PRIVILEGE if origin.routine == "CheckMyDatabase" => {
+            // The message quotes the database's name without escaping it.
+            let database = message.split('"').nth(1).unwrap_or_default();
+            let grant =
+                format!("GRANT CONNECT ON DATABASE {} TO {};", quote(database), quote(role));
+            server.problem(Kind::ReplicaPrivilege, message).with_sql(grant)
+        }
         SqlState::INSUFFICIENT_PRIVILEGE => {
             server.problem(Kind::ReplicaPrivilege, message).with_sql(grants(role))
         }

@@ -120,7 +120,7 @@ mod tables;
 
 pub use checks::check::check;
 pub use limits::DIRECT_COPY_FROM_BYTES;
-pub use promotion::way_back;
+pub use promotion::{side, steps, way_back};
 pub use state::{PostgresReplica, ReplicaOptions};
 pub use tables::find::MissingPolicy;
 pub use tables::types::{Types, types};

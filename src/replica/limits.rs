@@ -83,3 +83,15 @@ pub const SCANS_BEFORE_INDEX: u32 = 3;
 pub const DELETED_TABLE_BYTES_MAX: u64 = 4 << 20;
 /// The copied rows with shared keys that are read back from the server at once, and held in memory.
 pub const SHARED_ROWS_AT_ONCE: usize = 1_000;
+
+/// How long a materialized view whose refresh has failed is left alone, unless a source refreshes it again.
+pub const VIEW_RETRY_AFTER: Duration = Duration::from_secs(60);
+
+/// How many steps of a promotion share a transaction. A server has room for about 6,000 locks by default.
+pub const STEPS_AT_ONCE: usize = 200;
+
+/// How long those steps are repeated while readers' locks are in their way.
+pub const STEPS_WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// How long a former primary's open transactions may keep it from becoming the replica.
+pub const WRITERS_WAIT_MAX: Duration = Duration::from_secs(30);

@@ -77,8 +77,10 @@ impl<S: Store> PostgresReplica<S> {
             keys.map_or_else(String::new, |keys| format!(" WHERE {}", key_condition(&key, keys)));
         let columns = columns.join(", ");
         let (mut per_server, mut lock_session) = (Vec::new(), None);
-        for target in
-            sharding.servers().iter().filter_map(|server| self.servers.targets().nth(*server))
+        for target in sharding
+            .servers_to_read()
+            .iter()
+            .filter_map(|server| self.servers.targets().nth(*server))
         {
             let (label, role) = (target.label(), target.user().to_owned());
             let failed = |failure| tablet_error(&failure, &label, &role);

@@ -32,6 +32,11 @@ impl Unit {
         Self { name, objects }
     }
 
+    /// The kind of the object that the others belong to.
+    pub(crate) fn kind(&self) -> Option<Kind> {
+        self.objects.0.first_key_value().map(|(id, _)| id.kind)
+    }
+
     /// The names under which the ledger has its objects.
     pub(crate) fn top_names(&self) -> impl Iterator<Item = &str> {
         self.objects.0.keys().map(Id::top_name)
@@ -138,6 +143,13 @@ impl Catalog {
     #[must_use]
     pub fn schema(&self) -> Schema {
         self.select(|_, _| true)
+    }
+
+    /// Whether it has the extension of this quoted name.
+    #[must_use]
+    pub fn has_extension(&self, name: &str) -> bool {
+        let id = Id::new("", Kind::Extension, name);
+        self.units.values().any(|unit| unit.name.is_none() && unit.objects.has(&id))
     }
 
     /// Whether it has a table, view, sequence, type or function of this quoted name.

@@ -6,7 +6,7 @@ use crate::roles::{PolledRoles, Roles};
 use crate::tokens::with_quoted_json;
 use serde::Deserialize;
 use serde::de::value::{Error, StrDeserializer};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 use tokio_postgres::Row;
 use untorn_core::pg_text::lsn::parse_lsn;
@@ -160,6 +160,26 @@ impl Reading {
     }
 }
 
+/// The populated materialized views by their quoted names. Each has the XID that has last written its row in
+/// `pg_class`, as every refresh does, also a concurrent one.
+pub type ViewVersions = BTreeMap<String, i64>;
+
+async fn view_versions(sql: &Sql, catalog: &Catalog) -> Result<ViewVersions, Failure> {
+    let views = catalog.units().filter(|(_, unit)| unit.kind() == Some(Kind::MaterializedView));
+    let oids: Vec<u32> = views.map(|(oid, _)| oid).collect();
+    let mut versions = ViewVersions::new();
+    if oids.is_empty() {
+        return Ok(versions);
+    }
+    let query = "SELECT oid, xmin::text::int8 AS version FROM pg_class WHERE oid = ANY ($1) AND relispopulated";
+    for row in sql.query_cached(query, &[&oids]).await? {
+        if let Some(name) = catalog.unit(row.try_get("oid")?).and_then(|unit| unit.name.clone()) {
+            versions.insert(name, row.try_get("version")?);
+        }
+    }
+    Ok(versions)
+}
+
 /// Polls a server's schema in a session of its own.
 pub struct Watch {
     pub target: Target,
@@ -168,6 +188,8 @@ pub struct Watch {
     describer: Describer,
     reading: Option<Reading>,
     roles: PolledRoles,
+    /// `None` until they have been read for the current description.
+    views: Option<Arc<ViewVersions>>,
 }
 
 impl Watch {
@@ -180,6 +202,7 @@ impl Watch {
             describer: Describer::default(),
             reading: None,
             roles: PolledRoles::default(),
+            views: None,
         }
     }
 
@@ -207,6 +230,12 @@ impl Watch {
         self.roles.roles.clone()
     }
 
+    /// Returns a source's materialized views, as of the last [`Self::read`].
+    #[must_use]
+    pub fn views(&self) -> Option<Arc<ViewVersions>> {
+        self.views.clone()
+    }
+
     /// Returns the same `Arc` while the schema is unchanged. An object that is being changed may be
     /// described inconsistently, but never twice in a row.
     pub async fn read(&mut self) -> Result<Arc<Catalog>, Failure> {
@@ -231,7 +260,11 @@ impl Watch {
             let mut place = sql.rows(&format!("{begin}; {}", self.roles.query())).await?;
             self.roles.update(&place.pop().unwrap_or_default())?;
             if let Some(changes) = self.describer.fingerprints.changes(&sql).await? {
+                self.views = None;
                 name.read_catalog(&self.target, self.describer.update(&mut sql, changes)).await?;
+            }
+            if self.views.is_none() && !self.describer.is_replica {
+                self.views = Some(Arc::new(view_versions(&sql, &self.describer.catalog).await?));
             }
             self.reading = place.first().and_then(|row| Reading::new(&self.describer.catalog, row));
             sql.text("COMMIT").await?;

@@ -144,11 +144,16 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank, un
             WHEN 'd' THEN format('CREATE DOMAIN %s AS %s%s', name, format_type(typbasetype, typtypmod),
                 (SELECT ' COLLATE ' || nullif(t.typcollation, b.typcollation)::regcollation
                  FROM pg_type b WHERE b.oid = t.typbasetype))
-            WHEN 'r' THEN (SELECT format('CREATE TYPE %s AS RANGE (subtype = %s, multirange_type_name = %s%s)', name,
-                    rngsubtype::regtype, rngmultitypid::regtype, ', subtype_diff = ' || nullif(rngsubdiff::oid, 0)::regproc)
+            WHEN 'r' THEN (SELECT format('CREATE TYPE %s AS RANGE (subtype = %s, multirange_type_name = %s%s%s%s)', name,
+                    rngsubtype::regtype, rngmultitypid::regtype, ', subtype_diff = ' || nullif(rngsubdiff::oid, 0)::regproc,
+                    (SELECT ', collation = ' || nullif(rngcollation, b.typcollation)::regcollation FROM pg_type b WHERE b.oid = rngsubtype),
+                    (SELECT format(', subtype_opclass = %s.%I', opcnamespace::regnamespace, opcname)
+                     FROM pg_opclass c WHERE c.oid = rngsubopc AND NOT opcdefault))
                 FROM pg_range WHERE rngtypid = t.oid)
             ELSE (SELECT format('CREATE TYPE %s AS (%s)', name,
-                    string_agg(format('%I %s', attname, format_type(atttypid, atttypmod)), ', ' ORDER BY attnum))
+                    string_agg(format('%I %s%s', attname, format_type(atttypid, atttypmod),
+                        (SELECT ' COLLATE ' || nullif(attcollation, b.typcollation)::regcollation FROM pg_type b WHERE b.oid = atttypid)),
+                        ', ' ORDER BY attnum))
                 FROM pg_attribute WHERE attrelid = typrelid AND NOT attisdropped) END,
         format('DROP TYPE %s CASCADE', name),
         ARRAY(SELECT quote_literal(enumlabel) FROM pg_enum WHERE enumtypid = t.oid ORDER BY enumsortorder),
@@ -437,9 +442,16 @@ objects (kind, parent, name, definition, removal, parts, owner, origin, rank, un
         FROM aclexplode(acl) WHERE grantee IN (owner, 'pg_database_owner'::regrole) AND privilege_type <> 'MAINTAIN') g (granted, count, is_grantable)
     WHERE acl IS NOT NULL AND (is_grantable OR count < CASE class
         WHEN 'TYPE' THEN 1 WHEN 'ROUTINE' THEN 1 WHEN 'SCHEMA' THEN 2 WHEN 'SEQUENCE' THEN 3 ELSE 7 END)
+    UNION ALL SELECT 'other', '', format('event trigger %I', evtname),
+        concat(format('CREATE EVENT TRIGGER %I ON %s', evtname, evtevent),
+            ' WHEN TAG IN (' || (SELECT string_agg(quote_literal(tag), ', ') FROM unnest(evttags) AS tag) || ')',
+            ' EXECUTE FUNCTION ', evtfoid::regprocedure, format('; ALTER EVENT TRIGGER %I ', evtname)
+                || CASE evtenabled WHEN 'D' THEN 'DISABLE' WHEN 'A' THEN 'ENABLE ALWAYS' WHEN 'R' THEN 'ENABLE REPLICA' END),
+        format('DROP EVENT TRIGGER IF EXISTS %I', evtname), '{harmless}', 10, oid::text, 0, oid
+    FROM pg_event_trigger
+    WHERE evtname !~ '^untorn_notes_' AND (tableoid, oid) NOT IN (TABLE members) AND (oid = ANY ($2) OR $2 IS NULL)
     UNION ALL SELECT 'other', '', what, '', '', '{harmless}', 10, oid::text, 0, oid FROM (
-        SELECT tableoid, oid, format('event trigger %I', evtname) FROM pg_event_trigger WHERE evtname !~ '^untorn_notes_'
-        UNION ALL SELECT tableoid, oid, format('the default privileges of %s for its own %s', defaclrole::regrole,
+        SELECT tableoid, oid, format('the default privileges of %s for its own %s', defaclrole::regrole,
             ('{TABLES,SEQUENCES,FUNCTIONS,TYPES,SCHEMAS,LARGE OBJECTS}'::text[])[strpos('rSfTnL', defaclobjtype::text)])
         FROM pg_default_acl, acldefault(translate(defaclobjtype::text, 'S', 's')::"char", defaclrole) AS built_in
         WHERE defaclnamespace = 0 AND NOT defaclacl @> built_in[cardinality(built_in)]) o (catalog, oid, what)

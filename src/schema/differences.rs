@@ -160,6 +160,9 @@ fn compare(
                     create,
                     false,
                 ),
+                _ if id.event_trigger().is_some() => {
+                    add(id, format!("{state}, and is left to a promotion"), None, true)
+                }
                 _ if id.kind == Kind::Other => add(
                     id,
                     format!("{state}; create it by hand"),

@@ -2,6 +2,7 @@
 //! belong to a superuser, and so does an extension that `untorn init` has created. `init` therefore
 //! installs a function that changes trusted extensions for untorn's role.
 
+use crate::object::Object;
 use untorn_pg_client::literal;
 
 /// A condition: whether [`install_sql`] has been run.
@@ -54,4 +55,22 @@ impl Change<'_> {
         );
         format!("DO {}", literal(&block))
     }
+}
+
+/// Returns the statement that creates an extension as its owner at the source, because no statement can change
+/// that later. Only a trusted extension has an ordinary owner. The role keeps no privilege that it lacked.
+pub(crate) fn create_as_owner_sql(extension: &Object) -> String {
+    let Object { owner, definition, .. } = extension;
+    let name = literal(owner);
+    let block = format!(
+        "DECLARE
+             lacks boolean := NOT pg_catalog.has_database_privilege({name}::regrole, pg_catalog.current_database(), 'CREATE');
+             privilege text := pg_catalog.format('CREATE ON DATABASE %I', pg_catalog.current_database());
+         BEGIN
+             IF lacks THEN EXECUTE 'GRANT ' || privilege || ' TO ' || {name}; END IF;
+             SET LOCAL ROLE {owner}; {definition}; RESET ROLE;
+             IF lacks THEN EXECUTE 'REVOKE ' || privilege || ' FROM ' || {name}; END IF;
+         END"
+    );
+    format!("DO {}", literal(&block))
 }

@@ -88,13 +88,50 @@ pub fn forbid_own_views_sql(table: &str, column: Option<&str>) -> String {
     format!("DO {}", literal(&block))
 }
 
-/// Records that the replica's objects came from those of the same names at the sources, in the open
-/// transaction.
-pub async fn adopt(sql: &mut Sql, sources: &SourceCatalogs) -> Result<(), Failure> {
+/// How a former primary's schema is related to the new primary's.
+#[derive(Clone, Copy, PartialEq)]
+pub enum History {
+    /// Every migration had arrived.
+    Same,
+    /// Its last migrations may be lost.
+    Diverged,
+}
+
+/// Records that a former primary's objects came from those of the same names at the sources, in the open
+/// transaction. `successor` is a session at its former replica, whose ledger has the opposite view.
+pub async fn adopt(
+    sql: &mut Sql,
+    sources: &SourceCatalogs,
+    successor: &mut Sql,
+    history: History,
+) -> Result<(), Failure> {
     let replica = Describer::of_replica().describe(sql).await?.schema();
     let sources =
         sources.iter().map(|(name, catalog)| (name.clone(), Arc::new(catalog.schema()))).collect();
-    Ledger::of_existing(&sources, &replica).save(sql).await
+    let mut ledger = Ledger::of_existing(&sources, &replica);
+    let opposite = Ledger::load(successor, None).await?;
+    for id in replica.0.keys() {
+        match opposite.entries.get(id) {
+            // The successor never had it, so its absence there is no migration.
+            Some(Entry { failure: Some(_), .. }) => {}
+            Some(Entry { spelling, .. }) => {
+                let entry = ledger.entries.entry(id.clone()).or_default();
+                entry.spelling = spelling.clone().map(|spelling| Spelling {
+                    source: spelling.replica,
+                    replica: spelling.source,
+                });
+            }
+            // A lost column or constraint could reject the successor's rows.
+            None if history == History::Diverged
+                && (id.kind == Kind::Column || id.kind.examines_rows())
+                && ledger.entries.contains_key(&Id::table(&id.parent)) =>
+            {
+                ledger.entries.entry(id.clone()).or_default();
+            }
+            None => {}
+        }
+    }
+    ledger.save(sql).await
 }
 
 /// Returns those of the replica's tables whose OIDs no longer exist at the servers that had them.

@@ -17,7 +17,7 @@
 //!
 //! `timeline`, `scope`, `merge`, `goal` and `steps` are pure. The `ledger` records which of the replica's
 //! objects came from a source. `first_build` takes the same steps for `untorn init`, and an `outline` for a
-//! table that only a stream describes.
+//! table that only a stream describes. [`failover`] covers what differs on purpose between a primary and a replica.
 
 mod access;
 mod builds;
@@ -26,6 +26,7 @@ mod describe;
 mod differences;
 mod displaced;
 pub mod extensions;
+pub mod failover;
 mod first_build;
 mod goal;
 mod inheritance;
@@ -53,12 +54,12 @@ mod tokens;
 pub use access::{Access, Exposure};
 pub use builds::{GiveWay, build};
 pub use catalog::{Catalog, SourceCatalogs, StoredUnit};
-pub use describe::{Describer, Reading, Watch};
+pub use describe::{Describer, Reading, ViewVersions, Watch};
 pub use differences::{Comparison, Difference, compare_changed, differences};
 pub use first_build::{Blueprint, Preview, SourceDescriptions};
 pub use goal::{CopiedTable, Published, PublishedTable, Stage};
 pub use ledger::{
-    PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, adopt, forbid_own_views_sql, vanished_tables,
+    History, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, adopt, forbid_own_views_sql, vanished_tables,
 };
 pub use migrate::{Outcome, migrate};
 pub use moved_rows::{MovedRows, moved_rows};

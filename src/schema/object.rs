@@ -167,6 +167,11 @@ impl Id {
         self.subject().is_some_and(|subject| subject.kind == Kind::Restriction)
     }
 
+    /// For an event trigger: its quoted name.
+    pub(crate) fn event_trigger(&self) -> Option<&str> {
+        if self.kind == Kind::Other { self.name.strip_prefix("event trigger ") } else { None }
+    }
+
     pub(crate) fn is_identity(&self) -> bool {
         self.kind == Kind::Default && self.name.starts_with("IDENTITY")
     }

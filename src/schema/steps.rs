@@ -314,6 +314,9 @@ impl Planner<'_> {
         let is_disposable = self.goal.disposable.contains(parent);
         let after_delete = |sql: &str| format!("{}; {sql}", self.replica.delete_sql(parent));
         let Some(known) = self.replica.0.get(id) else {
+            if id.kind == Kind::Extension && self.replica.role_is(&object.owner, "inherited") {
+                return vec![crate::extensions::create_as_owner_sql(object), create];
+            }
             let emptied = (is_disposable && id.kind == Kind::Key).then(|| after_delete(&create));
             return self.create_exactly(id).into_iter().chain([create]).chain(emptied).collect();
         };

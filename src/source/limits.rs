@@ -152,3 +152,15 @@ pub const READ_AHEAD_BYTES: usize = 16 << 20;
 
 /// For more objects, the publication's queries are planned again. A plan for a few could take quadratic time.
 pub const CACHED_PLAN_OBJECTS_MAX: usize = 100;
+
+/// How long the slot of a switchover waits for any one transaction. The application cannot write meanwhile.
+pub const STARTING_POINT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often the replica's standby is checked while a position waits for it.
+pub const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long a position waits for that standby before the status warns.
+pub const STANDBY_WARNING_AFTER: Duration = Duration::from_secs(5);
+
+/// How long it waits at most. That covers a restart. A standby that is gone must not fill the sources' disks.
+pub const STANDBY_WAIT_MAX: Duration = Duration::from_secs(600);

@@ -4,7 +4,7 @@ use crate::limits::LOG_FAILURE_RETENTION;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use tokio::time::Instant;
 use untorn_api::txn_log::LogError;
 
@@ -19,6 +19,8 @@ pub struct Observed(Arc<State>);
 struct State {
     address: AtomicUsize,
     timeline: AtomicU32,
+    is_pinned: AtomicBool,
+    has_failed_over: AtomicBool,
     /// The last failure of each background task.
     failures: Mutex<BTreeMap<String, (Instant, String)>>,
 }
@@ -42,10 +44,34 @@ impl Observed {
         self.0.address.store(index, Ordering::Relaxed);
     }
 
-    /// Records a PostgreSQL primary's timeline, and returns the highest one seen.
+    /// Records a PostgreSQL primary's timeline, and returns the one to use: the pinned one, or else the highest.
     #[must_use]
-    pub fn highest_timeline(&self, timeline: u32) -> u32 {
+    pub fn usable_timeline(&self, timeline: u32) -> u32 {
+        if self.is_pinned() {
+            let first =
+                self.0.timeline.compare_exchange(0, timeline, Ordering::SeqCst, Ordering::SeqCst);
+            let first = first.err().unwrap_or(timeline);
+            self.0.has_failed_over.fetch_or(timeline > first, Ordering::SeqCst);
+            return first;
+        }
         self.0.timeline.fetch_max(timeline, Ordering::Relaxed).max(timeline)
+    }
+
+    /// Makes the process use only the first timeline that it sees. On a later one, the log and the replica beside
+    /// it may have lost their last commits together, and a new process can continue from what they have.
+    pub fn pin_timeline(&self) {
+        self.0.is_pinned.store(true, Ordering::SeqCst);
+    }
+
+    #[must_use]
+    pub fn is_pinned(&self) -> bool {
+        self.0.is_pinned.load(Ordering::SeqCst)
+    }
+
+    /// Whether a server has had a later timeline than the pinned one.
+    #[must_use]
+    pub fn has_failed_over(&self) -> bool {
+        self.0.has_failed_over.load(Ordering::SeqCst)
     }
 
     /// Records the result of a request that no caller depends on. `task` completes "could not".

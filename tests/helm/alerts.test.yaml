@@ -200,6 +200,23 @@ tests:
               summary: "Streams are waiting for memory: 0% of the budget is available"
               description: *UntornMemoryBudgetExhausted
 
+  - name: a role cannot log in at the replica, and transactions are waiting
+    interval: 1m
+    input_series:
+      - series: untorn_promotion_gaps{kind="application"}
+        values: 2x40
+      - series: untorn_promotion_gaps{kind="transactions"}
+        values: 5x40
+    alert_rule_test:
+      - { eval_time: 29m, alertname: UntornNotReadyForFailover, exp_alerts: [] }
+      - eval_time: 35m
+        alertname: UntornNotReadyForFailover
+        exp_alerts:
+          - exp_labels: { severity: info, kind: application }
+            exp_annotations:
+              summary: "The application may not work after a failover (gaps: 2)"
+              description: Run `untorn promote --check` for the gaps, their remedies, and what would be lost.
+
   - name: one certificate has a day left, another a month
     interval: 1m
     input_series:

@@ -46,6 +46,17 @@ fn impact_times_statements_and_waits() {
 }
 
 #[test]
+#[ignore = "another benchmark: tests/prove long"]
+fn failover_measures_three_pauses() {
+    let lines = bench("failover --tables 2");
+    assert_eq!(
+        lines.iter().filter(|line| line["seconds"].as_f64() > Some(0.0)).count(),
+        3,
+        "{lines:?}"
+    );
+}
+
+#[test]
 fn changes_counts_the_rows_of_a_rewrite() {
     let lines = bench("changes --only rewrite --servers 1 --rows 100");
     assert_eq!(lines.len(), 4, "{lines:?}");

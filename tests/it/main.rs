@@ -122,3 +122,4 @@ mod standby;
 mod switchover;
 mod tls;
 mod uninstall;
+mod way_back;

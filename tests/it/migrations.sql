@@ -1,6 +1,7 @@
 -- One migration for each paragraph. The first is the schema before `untorn init`.
 CREATE ROLE app; CREATE ROLE analyst; CREATE SCHEMA "Sh op" AUTHORIZATION app; GRANT USAGE ON SCHEMA "Sh op" TO analyst;
 CREATE TYPE state AS ENUM ('new', 'paid');
+CREATE TYPE words AS RANGE (subtype = text, collation = "C", subtype_opclass = text_pattern_ops); CREATE TYPE sorted AS (word text COLLATE "C");
 CREATE TABLE orders (id serial PRIMARY KEY, s state NOT NULL DEFAULT 'new', code varchar(8) NOT NULL UNIQUE,
     cents int CHECK (cents > 0), flag boolean, obsolete text NOT NULL DEFAULT 'x');
 CREATE INDEX by_cents ON orders (cents); CREATE VIEW paid AS SELECT id, cents FROM orders WHERE s = 'paid';

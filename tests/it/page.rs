@@ -90,6 +90,7 @@ impl Inspect for FakeDaemon {
             hold: None,
             warnings: Vec::new(),
             log_warnings: Vec::new(),
+            failover: None,
             ready: self.ready,
             role: DaemonRole::Leader,
             epoch: Epoch(3),

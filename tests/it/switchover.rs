@@ -34,7 +34,7 @@ async fn site() -> ([Postgres; 2], [Postgres; 1], Daemon, String) {
     shards[0].execute("INSERT INTO visits VALUES ('home'), ('home'), ('shop')").await;
     let mut forward = Daemon::new(&by_hand(&replica, &shards, "reject_writes = true\n"));
     start(&mut forward).await;
-    let example = PAGE.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
+    let example = PAGE.split("```toml\n").nth(2).unwrap().split("```").next().unwrap();
     let back = example[example.find("[replica]").unwrap()..]
         .replace("postgres://untorn@127.0.0.1:5441/app", &shards[0].url("postgres"))
         .replace("postgres://untorn@127.0.0.1:5442/app", &shards[1].url("postgres"));

@@ -110,6 +110,8 @@ pub enum RecordKind {
     Unit = 3,
     PublishedTable = 4,
     DueSchemas = 5,
+    /// The server's roles, for the day on which it is gone.
+    Roles = 6,
 }
 
 #[async_trait]

@@ -53,9 +53,9 @@ impl ReplicaDatabase {
     /// Lists the changes for a missing database, in which nothing can be rehearsed yet.
     pub(super) fn creation_report(&self, locale: Option<&Locale>, setting: &Setting<'_>) -> Report {
         let role = &setting.writer;
-        let logins = if setting.args.with_logins { " with their logins" } else { "" };
+        let logins = if setting.has_logins() { " with their logins" } else { "" };
         let later = "-- The other statements depend on what this user may do in that database.";
-        Report {
+        let mut report = Report {
             statements: vec![self.create_sql(locale), later.to_owned()],
             changes: vec![
                 "create the database, with the sources' encoding, locale, owner and settings"
@@ -65,7 +65,13 @@ impl ReplicaDatabase {
                 format!("let {role} act as the owners, who can then run code as that role"),
             ],
             ..Report::default()
+        };
+        if setting.way_back.is_some() {
+            report.changes.push(
+                "for the way back: set up a reader, a publication and event triggers".to_owned(),
+            );
         }
+        report
     }
 
     /// Creates the database, and returns the session from which it can be dropped again.
@@ -98,24 +104,20 @@ impl ReplicaDatabase {
     }
 }
 
-/// The database for the transaction log. There, long queries on the replica do not block vacuum.
-pub(super) struct LogDatabase {
+/// What a server lacks of the database for the transaction log. There, long queries on the replica do not block vacuum.
+pub(super) struct LogCreation {
     name: String,
-    url: String,
     statements: Vec<String>,
-    /// The `[log]` section of the configuration.
-    pub(super) section: String,
 }
 
-impl LogDatabase {
+impl LogCreation {
     /// Returns `None` if the user may not create it, or another role owns it.
     pub(super) async fn plan(
-        replica: &mut ReplicaDatabase,
+        server: &mut Administrator,
         setting: &Setting<'_>,
     ) -> Result<Option<Self>, CommandError> {
         let name = format!("{}_log", setting.args.prefix);
         let role = &setting.writer;
-        let server = &mut replica.server;
         let this = format!("FROM pg_database WHERE datname = '{name}'");
         let mut statements = Vec::new();
         match server.text(&format!("SELECT datdba::regrole {this}")).await? {
@@ -128,26 +130,7 @@ impl LogDatabase {
         if !server.holds(&format!("(SELECT datacl IS NOT NULL {this})")).await? {
             statements.push(format!("REVOKE ALL ON DATABASE {name} FROM PUBLIC;"));
         }
-        // Another replica on this server, or one that was dropped, has another OID.
-        let oid = match replica.exists {
-            true => {
-                server
-                    .text("SELECT oid FROM pg_database WHERE datname = current_database()")
-                    .await?
-            }
-            false => None,
-        };
-        let url = replica.address.url_as(role, &name);
-        let section = format!(
-            "\n[log]\nkind = \"postgres\"\nurl = {}\npassword_file = \"{role}.password\"\nname = \"replica_{}\"\n",
-            string(&url),
-            oid.as_deref().unwrap_or("oid")
-        );
-        Ok(Some(Self { name, url, statements, section }))
-    }
-
-    pub(super) fn url(&self) -> &str {
-        &self.url
+        Ok(Some(Self { name, statements }))
     }
 
     pub(super) fn describe(&self, report: &mut Report) {
@@ -157,10 +140,46 @@ impl LogDatabase {
         }
     }
 
-    pub(super) async fn create(&self, server: &mut Administrator) -> Result<(), CommandError> {
+    pub(super) async fn run(&self, server: &mut Administrator) -> Result<(), CommandError> {
         for statement in &self.statements {
             server.text(statement).await?;
         }
         Ok(())
+    }
+}
+
+/// The configured replica's transaction log.
+pub(super) struct LogDatabase {
+    pub(super) creation: LogCreation,
+    pub(super) url: String,
+    /// The `[log]` section of the configuration.
+    pub(super) section: String,
+}
+
+impl LogDatabase {
+    /// See [`LogCreation::plan`].
+    pub(super) async fn plan(
+        replica: &mut ReplicaDatabase,
+        setting: &Setting<'_>,
+    ) -> Result<Option<Self>, CommandError> {
+        let role = &setting.writer;
+        let server = &mut replica.server;
+        let Some(creation) = LogCreation::plan(server, setting).await? else { return Ok(None) };
+        // Another replica on this server, or one that was dropped, has another OID.
+        let oid = match replica.exists {
+            true => {
+                server
+                    .text("SELECT oid FROM pg_database WHERE datname = current_database()")
+                    .await?
+            }
+            false => None,
+        };
+        let url = replica.address.url_as(role, &creation.name);
+        let section = format!(
+            "\n[log]\nkind = \"postgres\"\nurl = {}\npassword_file = \"{role}.password\"\nname = \"replica_{}\"\n",
+            string(&url),
+            oid.as_deref().unwrap_or("oid")
+        );
+        Ok(Some(Self { creation, url, section }))
     }
 }

@@ -3,8 +3,8 @@ SELECT DISTINCT statement
 FROM pg_depend JOIN pg_class c ON (c.tableoid, c.oid) = (classid, objid), LATERAL (
     SELECT format('GRANT USAGE ON SCHEMA %s TO %I;', relnamespace::regnamespace, $1::name)
     WHERE NOT has_schema_privilege($1, relnamespace, 'USAGE')
-    UNION ALL SELECT format('GRANT SELECT, INSERT, UPDATE, DELETE ON %s TO %I;', c.oid::regclass, $1)
-    WHERE relkind IN ('r', 'p') AND NOT has_table_privilege($1, c.oid, 'INSERT')
+    UNION ALL SELECT format('GRANT SELECT, INSERT, UPDATE, DELETE, TRIGGER ON %s TO %I;', c.oid::regclass, $1)
+    WHERE relkind IN ('r', 'p') AND NOT (has_table_privilege($1, c.oid, 'INSERT') AND has_table_privilege($1, c.oid, 'TRIGGER'))
     UNION ALL SELECT format('GRANT SELECT, UPDATE ON %s TO %I;', c.oid::regclass, $1)
     WHERE relkind = 'S' AND NOT has_table_privilege($1, c.oid, 'UPDATE')) s (statement)
 WHERE deptype = 'e' AND relkind IN ('r', 'p', 'S')

@@ -25,6 +25,7 @@ pub(super) struct Additions {
     pub(super) replica: Option<Entry>,
     /// The `[log]` section.
     pub(super) log: Option<String>,
+    pub(super) has_way_back: bool,
     /// The tables of which only one server's rows count, and that server.
     pub(super) shared: Vec<String>,
     pub(super) first_source: String,
@@ -70,6 +71,16 @@ impl Additions {
         )
     }
 
+    fn way_back_text(&self, setting: &Setting<'_>) -> String {
+        match &setting.way_back {
+            Some(way_back) if self.has_way_back => format!(
+                "\n# This file stays as it is after a switchover. `untorn status` shows the direction.\n[way_back]\nname = \"{}\"\n",
+                way_back.name
+            ),
+            _ => String::new(),
+        }
+    }
+
     /// Returns a whole configuration.
     fn new_text(&self, shared: &str, setting: &Setting<'_>) -> String {
         let default_dir = format!("{}-data", setting.args.prefix);
@@ -101,13 +112,15 @@ impl Additions {
         setting: &Setting<'_>,
     ) -> Result<String, CommandError> {
         let Some(installed) = installed else {
-            let text = self.new_text(&self.shared_text(), setting);
+            let text = self.new_text(&self.shared_text(), setting) + &self.way_back_text(setting);
             return validate(&text, setting).map(|()| text);
         };
         if !self.sources.is_empty() {
             validate(&self.new_text("", setting), setting)?;
         }
-        let text = self.sources_text(installed.list_key(), setting) + &self.shared_text();
+        let text = self.sources_text(installed.list_key(), setting)
+            + &self.shared_text()
+            + &self.way_back_text(setting);
         if format!("{}{text}", installed.text).parse::<toml::Table>().is_err() {
             let file = setting.args.config.display();
             return Err(CommandError::of(format!(
@@ -125,6 +138,9 @@ impl Additions {
         } else if !self.sources.is_empty() {
             let names = Vec::from_iter(self.sources.iter().map(|source| &source.name));
             changes.push(format!("add {}; restart untorn afterward", listed(&names)));
+        }
+        if self.has_way_back && !is_new {
+            changes.push("add the way back; restart untorn afterward".to_owned());
         }
         if !self.shared.is_empty() {
             changes.push(format!(
@@ -151,7 +167,10 @@ fn validate(text: &str, setting: &Setting<'_>) -> Result<(), CommandError> {
     }
     let file = dir.path().join("untorn.toml");
     create_file(&file, 0o600, &text)?;
-    Configuration::load(&file, &config::process_vars())?.daemon()?;
+    let mut vars = config::process_vars();
+    // A sharding rule may name servers that this text lacks. The final check reads it.
+    vars.retain(|name, _| !name.to_uppercase().starts_with("UNTORN__WAY_BACK__"));
+    Configuration::load(&file, &vars)?.daemon()?;
     Ok(())
 }
 

@@ -17,6 +17,7 @@ struct Sections {
     source: Section,
     replica: Section,
     log: Entry,
+    way_back: Option<toml::Table>,
 }
 
 #[derive(Deserialize, Default)]
@@ -31,6 +32,7 @@ struct Section {
     include_schemas: Vec<String>,
     exclude_schemas: Vec<String>,
     shared: Vec<SharedRule>,
+    staging: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -96,6 +98,14 @@ impl Installed {
 
     pub(super) fn shared_patterns(&self) -> impl Iterator<Item = &String> {
         self.sections.source.shared.iter().flat_map(|rule| &rule.tables)
+    }
+
+    pub(super) fn has_way_back(&self) -> bool {
+        self.sections.way_back.as_ref().is_some_and(|section| section.contains_key("name"))
+    }
+
+    pub(super) fn stages_in_log(&self) -> bool {
+        self.sections.replica.staging == "log"
     }
 
     pub(super) fn has_log(&self, url: &str) -> bool {

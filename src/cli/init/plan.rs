@@ -4,13 +4,13 @@ use super::Setting;
 use super::databases::LogDatabase;
 use super::files::{Additions, Entry};
 use super::installed::Installed;
-use super::replica::{self, Model};
+use super::replica::Model;
 use super::report::{self, Report};
 use super::script::Mode;
 use super::selection::{self, Choice};
 use super::servers::Servers;
 use super::shards::Shards;
-use super::source;
+use super::way_back::{set_up_replica, set_up_source};
 use crate::CommandError;
 use std::io::{self, Write};
 use untorn_core::problem::Server;
@@ -60,7 +60,7 @@ impl Plan {
         };
         // One after the other, because the databases of one server share its roles.
         for server in &mut servers.sources {
-            let report = Box::pin(source::set_up(server, setting, Mode::Rehearsal)).await?;
+            let report = Box::pin(set_up_source(server, model, setting, Mode::Rehearsal)).await?;
             plan.sources.push((server.target.label(), report));
         }
         if let Some(model) = model {
@@ -81,7 +81,7 @@ impl Plan {
             servers.is_replica_apart() && cfg!(feature = "postgres") && !setting.args.local_log;
         let Some(replica) = &mut servers.replica else { return Ok(()) };
         let mut report = match replica.exists {
-            true => replica::set_up(&mut replica.server, model, setting, Mode::Rehearsal).await?,
+            true => set_up_replica(&mut replica.server, model, setting, Mode::Rehearsal).await?,
             false => replica.creation_report(model.survey.locale(), setting),
         };
         if wants_log {
@@ -94,9 +94,17 @@ impl Plan {
                 ));
             }
         }
-        self.log.take_if(|log| installed.is_some_and(|installed| !installed.has_log(log.url())));
+        self.log.take_if(|log| installed.is_some_and(|installed| !installed.has_log(&log.url)));
         if let Some(log) = &self.log {
-            log.describe(&mut report);
+            log.creation.describe(&mut report);
+        }
+        if setting.way_back.is_some()
+            && !installed.map_or(self.log.is_some(), Installed::stages_in_log)
+        {
+            report.obstacles.push(
+                "a way back needs the transaction log and the staged rows on this server; see docs/transaction-log.md".to_owned(),
+            );
+            return Err(replica.server.error(&report.obstacles.join("\n")));
         }
         self.replica = Some((replica.target.label(), report));
         Ok(())
@@ -138,6 +146,8 @@ impl Plan {
                 url: replica.url_as(&setting.writer),
             }),
             log: self.log.as_ref().map(|log| log.section.clone()),
+            has_way_back: setting.way_back.is_some()
+                && !installed.is_some_and(Installed::has_way_back),
             shared,
             first_source: servers
                 .all_sources
@@ -163,6 +173,13 @@ impl Plan {
             self.warnings.push(format!(
                 "{file} keeps its own selection of tables; to change that, edit source.include, source.exclude, \
                  replica.include_schemas and replica.exclude_schemas there"
+            ));
+        }
+        if setting.way_back.as_ref().is_some_and(|way_back| way_back.has_shards)
+            && !installed.is_some_and(Installed::has_way_back)
+        {
+            self.warnings.push(format!(
+                "before a switchover, state in {file} how the rows are divided among the shards: see [[way_back.sharded]]"
             ));
         }
         let replica = servers.replica.iter().map(|replica| &replica.address);

@@ -3,6 +3,7 @@
 
 use super::report::{counted, listed};
 use super::script::Script;
+use super::source::Publishing;
 use crate::limits::{INIT_RETRY_INTERVAL, INIT_WAIT_MAX};
 use tokio::time::{Instant, sleep};
 use untorn_pg_client::limits::{AUTOVACUUM_LOCK_TIMEOUT, BRIEF_LOCK_TIMEOUT_MS};
@@ -25,6 +26,7 @@ const FOREIGN_TABLES: &str = "
 pub(super) struct Publication {
     name: String,
     is_new: bool,
+    is_dormant: bool,
     /// The SQL that creates or replaces the event triggers.
     triggers: Option<String>,
     /// Why there will be no working event triggers.
@@ -39,7 +41,7 @@ pub(super) struct Publication {
 impl Publication {
     pub(super) async fn plan(
         sql: &mut Sql,
-        name: &str,
+        Publishing { name, is_dormant }: Publishing<'_>,
         role: &str,
         wants_triggers: bool,
     ) -> Result<Self, Failure> {
@@ -47,6 +49,7 @@ impl Publication {
         let mut plan = Self {
             name: name.to_owned(),
             is_new: sql.text(&exists).await?.is_none(),
+            is_dormant,
             triggers: None,
             lacks_triggers: None,
             tables: identity::planned(sql, name).await?,
@@ -54,7 +57,9 @@ impl Publication {
             left_to_owner: None,
         };
         if plan.is_new {
-            plan.definition.push(format!("CREATE PUBLICATION {} FOR ALL TABLES;", quote(name)));
+            let options = if is_dormant { " WITH (publish = '')" } else { "" };
+            plan.definition
+                .push(format!("CREATE PUBLICATION {} FOR ALL TABLES{options};", quote(name)));
         }
         let is_foreign = format!("{exists} AND NOT pg_has_role(pubowner, 'USAGE')");
         match generated::publish_sql(sql, name).await? {
@@ -65,12 +70,16 @@ impl Publication {
             statements => plan.definition.extend(statements),
         }
 
+        if is_dormant {
+            plan.tables.clear();
+        }
         let triggers = Triggers::read(sql, role).await?;
         let is_administrator = format!(
             "SELECT true FROM pg_roles WHERE rolname = current_user AND oid IN ({ADMINISTRATORS})"
         );
         let describe = untorn_schema::describe_query();
-        let is_current = triggers.state == State::Current;
+        let is_current =
+            triggers.state == State::Current || is_dormant && triggers.state == State::Incomplete;
         // Without the privilege to replace them, triggers of another version are still of use.
         let may_install = wants_triggers && sql.text(&is_administrator).await?.is_some();
         if is_current && (!may_install || triggers.format.as_deref() == Some(describe.format())) {
@@ -82,7 +91,12 @@ impl Publication {
         } else if citus_version(sql).await?.is_some() {
             plan.lacks_triggers = Some("Citus would send their functions to its workers");
         } else {
-            plan.triggers = Some(triggers.install_sql(sql, name, describe).await?);
+            let install = triggers.install_sql(sql, name, describe).await?;
+            plan.triggers = Some(if is_dormant {
+                format!("{install}\n{}", triggers.disable_sql())
+            } else {
+                install
+            });
         }
         Ok(plan)
     }
@@ -172,6 +186,9 @@ impl Publication {
     }
 
     pub(super) async fn apply(mut self, sql: &mut Sql) -> Result<(), Failure> {
+        if self.is_dormant {
+            return self.define(sql).await;
+        }
         if self.is_new {
             wait_for_migrations(sql).await?;
         } else {

@@ -10,7 +10,7 @@ use super::survey::Survey;
 use crate::CommandError;
 use crate::administrator::Administrator;
 use untorn_pg_client::{Failure, literal, quote};
-use untorn_replica::locks;
+use untorn_replica::{locks, side};
 use untorn_schema::roles::{Setup, SetupStep};
 use untorn_schema::{Blueprint, Preview, extensions};
 
@@ -35,6 +35,15 @@ enum State {
     Promoted,
 }
 
+/// A database's part as a replica.
+#[derive(Clone, Copy)]
+pub(super) struct Receiving<'a> {
+    /// Whether its schema and roles follow now. Otherwise they are left as they are.
+    pub(super) follows: bool,
+    /// With a way back: its publication for the times when it is the primary.
+    pub(super) publication: Option<&'a str>,
+}
+
 /// What the replica is set up from.
 pub(super) struct Model {
     pub(super) survey: Survey,
@@ -49,7 +58,22 @@ impl Model {
         servers: &mut Servers,
         setting: &Setting<'_>,
     ) -> Result<Self, CommandError> {
-        let survey = Survey::read(&servers.surveyed().await, &setting.reader).await?;
+        if let Some((reader, primary)) =
+            servers.reverse_reader(setting)?.zip(servers.replica.as_mut())
+        {
+            let mut logins = Logins::default();
+            logins.has_first_source = true;
+            logins
+                .read(&mut primary.server.sql)
+                .await
+                .map_err(|failure| primary.server.error(&failure.message))?;
+            return Ok(Self {
+                survey: Survey::read(&[reader], setting).await?,
+                logins,
+                is_way_back: true,
+            });
+        }
+        let survey = Survey::read(&servers.surveyed().await, setting).await?;
         let mut model = Self { survey, logins: Logins::default(), is_way_back: false };
         for (index, target) in servers.all_sources.iter().enumerate() {
             let mut given = servers.sources.iter_mut();
@@ -57,7 +81,7 @@ impl Model {
                 continue;
             };
             model.is_way_back |= source.holds(IS_PROMOTED).await?;
-            if setting.args.with_logins {
+            if setting.has_logins() {
                 let read = model.logins.read(&mut source.sql).await;
                 read.map_err(|failure| source.error(&failure.message))?;
                 model.logins.has_first_source |= index == 0;
@@ -70,7 +94,7 @@ impl Model {
 async fn state(
     server: &mut Administrator,
     role: &str,
-    model: &Model,
+    may_be_source: bool,
 ) -> Result<State, CommandError> {
     match server.text("SELECT nspowner::regrole FROM pg_namespace WHERE nspname = 'untorn'").await? {
         Some(owner) if owner != role => Err(server.error(&format!(
@@ -79,7 +103,7 @@ async fn state(
         Some(_) if server.holds(IS_PROMOTED).await? => Ok(State::Promoted),
         Some(_) => Ok(State::Replica),
         // Changing the owners of a database that is in use is intended only on the way back.
-        None if !model.is_way_back && server.holds(IS_SOURCE).await? => Err(server.error(
+        None if !may_be_source && server.holds(IS_SOURCE).await? => Err(server.error(
             "this database is a source of logical replication, so it cannot become a replica; nothing was \
              changed. Check the order of the URLs. To reverse the direction, use `untorn switchover`",
         )),
@@ -89,25 +113,41 @@ async fn state(
 
 pub(super) async fn set_up(
     server: &mut Administrator,
-    model: &Model,
-    setting: &Setting<'_>,
+    Receiving { follows, publication }: Receiving<'_>,
+    (model, setting): (&Model, &Setting<'_>),
     mode: Mode,
 ) -> Result<Report, CommandError> {
     let role = &setting.writer;
-    let state = state(server, role, model).await?;
+    let state = state(server, role, model.is_way_back || !follows).await?;
+    let mut side_sql = None;
+    if let Some(name) = publication
+        && !server.holds(&side::is_installed_sql(name)).await?
+    {
+        if !follows && state == State::Replica {
+            return Err(server.error(
+                "this database is the replica of another installation, so it can have no way back",
+            ));
+        }
+        side_sql = Some(side::install_sql(role, name, &format!("{name}_reader")));
+    }
     let database = quote(&server.identity.database);
     let in_transaction = async {
         let mut script = Script::begin(&mut server.sql, role).await?;
-        if script.create_role(setting.passwords.of(role)).await? && join_role(&mut script).await? {
-            if state != State::Promoted {
+        if script.create_role(setting, role).await? && join_role(&mut script).await? {
+            if state != State::Promoted || publication.is_some() {
                 grant_privileges(&mut script, &database).await?;
             }
             if script.report.obstacles.is_empty() {
-                create_own_objects(&mut script, state).await?;
+                create_own_objects(&mut script, state, follows).await?;
+                if let Some(statements) = side_sql {
+                    script.require(statements).await?;
+                }
                 script.describe(format!(
                     "set up role {role}, which writes the rows and runs the migrations"
                 ));
-                if state != State::Promoted {
+                if !follows {
+                    Box::pin(prepare_following(&mut script, &model.survey, setting)).await?;
+                } else if state != State::Promoted {
                     Box::pin(imitate_sources(&mut script, (model, setting), state, mode)).await?;
                 }
             }
@@ -172,10 +212,16 @@ async fn grant_privileges(script: &mut Script<'_>, database: &str) -> Result<(),
 
 /// Creates the schema `untorn`, and what the daemon needs to give way to readers, to name them, and to
 /// change extensions.
-async fn create_own_objects(script: &mut Script<'_>, state: State) -> Result<(), Failure> {
+async fn create_own_objects(
+    script: &mut Script<'_>,
+    state: State,
+    follows: bool,
+) -> Result<(), Failure> {
     let role = script.role;
     if state == State::New {
         script.require(format!("CREATE SCHEMA untorn AUTHORIZATION {role};")).await?;
+    }
+    if state == State::New && follows {
         // The administrator may create a table by hand, as for an extension.
         for privileges in [
             "USAGE ON SCHEMAS",
@@ -209,6 +255,32 @@ async fn create_own_objects(script: &mut Script<'_>, state: State) -> Result<(),
     Ok(())
 }
 
+/// Gives untorn's role what it needs to take the database's own objects over after a switchover.
+async fn prepare_following(
+    script: &mut Script<'_>,
+    survey: &Survey,
+    setting: &Setting<'_>,
+) -> Result<(), Failure> {
+    let role = script.role;
+    let roles =
+        Setup::plan(script.sql, &survey.described.roles, &survey.named_roles, role, false).await?;
+    let blueprint = Blueprint::new(script.sql, &survey.described, &setting.schemas, role).await?;
+    let mut owners = blueprint.owners();
+    // A switchover asks for an administrator, who gives the other owners' objects to untorn's role.
+    owners.retain(|owner| roles.may_trust(owner));
+    let count = script.steps(&roles.trust(&owners).map_err(Failure::connection)?).await?;
+    script.describe(format!(
+        "let {role} act as {}, who can then run code as that role",
+        counted(count, "owner")
+    ));
+    grant_extensions(script).await?;
+    if let Some(function) = roles.function_sql() {
+        script.require(function).await?;
+        script.describe(format!("let {role} change the roles, and lock them out"));
+    }
+    Ok(())
+}
+
 /// Gives the database the sources' roles, extensions, settings and owner.
 async fn imitate_sources(
     script: &mut Script<'_>,
@@ -230,7 +302,7 @@ async fn imitate_sources(
     }
     let count = script.steps(&roles.new_roles()).await?;
     script.describe(format!("create {} of the sources", counted(count, "role")));
-    if setting.args.with_logins {
+    if setting.has_logins() {
         let count = logins.carry_over(script, &roles.logins()).await?;
         script.describe(format!("let {} log in as at the sources", counted(count, "role")));
     }
@@ -251,6 +323,11 @@ async fn imitate_sources(
     }
     let count = script.steps(&roles.settings(settings)).await?;
     script.describe(format!("change {} of the database and its roles", counted(count, "setting")));
+    if setting.has_logins() {
+        let count = script.steps(&roles.creators()).await?;
+        script
+            .describe(format!("let {} create schemas, as at the sources", counted(count, "role")));
+    }
     script.steps(&roles.database_owner()).await?;
     script.describe("give the database to the sources' owner");
 
@@ -304,6 +381,10 @@ async fn create_extensions(
         listed(&created)
     ));
 
+    grant_extensions(script).await
+}
+
+async fn grant_extensions(script: &mut Script<'_>) -> Result<(), Failure> {
     let mut grants = Vec::new();
     for row in script.sql.query(include_str!("extension_grants.sql"), &[&script.role]).await? {
         let statement: String = row.try_get("statement")?;

@@ -20,6 +20,16 @@ impl Report {
     pub(super) fn has_changes(&self) -> bool {
         !self.changes.is_empty()
     }
+
+    /// Adds what the same server needs for the opposite direction.
+    pub(super) fn add_way_back(&mut self, opposite: Self) {
+        let marked =
+            |lines: Vec<String>| lines.into_iter().map(|line| format!("for the way back: {line}"));
+        self.statements.extend(opposite.statements);
+        self.changes.extend(marked(opposite.changes));
+        self.warnings.extend(marked(opposite.warnings));
+        self.obstacles.extend(marked(opposite.obstacles));
+    }
 }
 
 /// Returns a count with its noun.

@@ -25,7 +25,7 @@ pub(super) async fn build(
             )]);
         }
     }
-    let survey = Survey::read(readers, &setting.reader).await?;
+    let survey = Survey::read(readers, setting).await?;
     let built = async {
         let mut sql = writer.sql_with(&[("default_transaction_read_only", "off")]).await?;
         // Nobody queues behind its locks yet, so it need not give way.

@@ -3,6 +3,7 @@
 //! What a login may do differs between hosted services and their versions, so it is found by trying. A
 //! rehearsal runs the same statements, and rolls them back.
 
+use super::Setting;
 use super::report::Report;
 use crate::limits::INIT_STEPS_AT_ONCE;
 use untorn_pg_client::{Failure, Sql, literal, quote};
@@ -148,7 +149,12 @@ impl<'a> Script<'a> {
     }
 
     /// Creates untorn's role if it is missing, and lets it connect. Returns whether it exists now.
-    pub(super) async fn create_role(&mut self, password: &str) -> Result<bool, Failure> {
+    /// `file` is the name of its password file, without the extension.
+    pub(super) async fn create_role(
+        &mut self,
+        setting: &Setting<'_>,
+        file: &str,
+    ) -> Result<bool, Failure> {
         let role = self.role;
         if !self.holds("true").await? {
             if let Err(reason) = self.attempt(&format!("CREATE ROLE {role} LOGIN;")).await? {
@@ -157,11 +163,18 @@ impl<'a> Script<'a> {
                 ));
                 return Ok(false);
             }
-            self.set_password(password).await?;
+            self.set_password(setting.passwords.of(file), file).await?;
         }
         let database = self.sql.text("SELECT current_database()").await?.unwrap_or_default();
         let grant = format!("GRANT CONNECT ON DATABASE {} TO {role};", quote(&database));
-        let may_connect = "has_database_privilege(oid, current_database(), 'CONNECT')";
+        let may_connect = match setting.way_back {
+            // A lock-out revokes the privilege from PUBLIC.
+            Some(_) => {
+                "oid IN (SELECT grantee FROM pg_database, aclexplode(datacl)
+                WHERE datname = current_database() AND privilege_type = 'CONNECT')"
+            }
+            None => "has_database_privilege(oid, current_database(), 'CONNECT')",
+        };
         if let Err(reason) = self.ensure(may_connect, std::slice::from_ref(&grant)).await? {
             self.report.obstacles.push(format!("the database's owner must run {grant} ({reason})"));
         }
@@ -169,18 +182,18 @@ impl<'a> Script<'a> {
     }
 
     /// A verifier keeps the password out of the server's log, but a password policy must see it.
-    async fn set_password(&mut self, password: &str) -> Result<(), Failure> {
+    async fn set_password(&mut self, password: &str, file: &str) -> Result<(), Failure> {
         let set = |text: &str| format!("ALTER ROLE {} PASSWORD {text};", self.role);
         let verifier = postgres_protocol::password::scram_sha_256(password.as_bytes());
         let mut attempts = vec![set(&literal(&verifier)), set(&literal(password))];
         if self.service.is_some_and(|service| service.needs_plain_password) {
             attempts.remove(0);
         }
-        let shown = set(&format!("<that in {}.password>", self.role));
+        let shown = set(&format!("<that in {file}.password>"));
         let step = SetupStep { subject: String::new(), attempts, shown };
         if let Err(reason) = self.step(&step).await? {
             self.report.obstacles.push(format!(
-                "the password of {0} is rejected: {reason}; put one that the server accepts in {0}.password",
+                "the password of {0} is rejected: {reason}; put one that the server accepts in {file}.password",
                 self.role
             ));
         }

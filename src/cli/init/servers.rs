@@ -72,6 +72,38 @@ impl Servers {
         join_all(logins).await
     }
 
+    /// Returns the daemon's login for reading the configured replica, if that is the primary now.
+    pub(super) fn reverse_reader(
+        &self,
+        setting: &Setting<'_>,
+    ) -> Result<Option<Target>, CommandError> {
+        let Some((replica, way_back)) = self.replica.as_ref().zip(setting.way_back.as_ref()) else {
+            return Ok(None);
+        };
+        let url = replica.url_as(&format!("{}_reader", way_back.name));
+        // The ledger knows a source by its configured name.
+        let named = self.writer.as_ref().unwrap_or(&replica.target);
+        way_back.is_reversed.then(|| login(named, &url, &setting.reader, setting)).transpose()
+    }
+
+    /// Returns the server whose schema follows now, with the daemon's logins at its sources and there.
+    pub(super) fn following(
+        &mut self,
+        setting: &Setting<'_>,
+    ) -> Result<Option<(&mut Administrator, Vec<Target>, Target)>, CommandError> {
+        let Some(reader) = self.reverse_reader(setting)? else {
+            let replica = self.replica.as_mut().zip(self.writer.clone());
+            return Ok(replica
+                .map(|(replica, writer)| (&mut replica.server, self.readers.clone(), writer)));
+        };
+        let ([server], 1) = (&mut self.sources[..], self.all_sources.len()) else {
+            return Ok(None);
+        };
+        let url = server.address.url_as(&setting.writer, server.target.database());
+        let writer = login(&server.target, &url, &setting.writer, setting)?;
+        Ok(Some((server, vec![reader], writer)))
+    }
+
     fn refuse_duplicates(&self) -> Result<(), CommandError> {
         let replica =
             self.replica.iter().filter(|replica| replica.exists).map(|replica| &replica.server);

@@ -15,19 +15,29 @@ const TABLES_WITH_ROW_SECURITY: &str = "
     SELECT nspname::text AS schema, c.oid::regclass::text AS name
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relrowsecurity AND nspname <> 'untorn' ORDER BY name";
 
+/// A database's part as a source.
+#[derive(Clone, Copy)]
+pub(super) struct Publishing<'a> {
+    /// The name of the publication, and the prefix of its reader.
+    pub(super) name: &'a str,
+    /// Whether it becomes a source only with a switchover.
+    pub(super) is_dormant: bool,
+}
+
 pub(super) async fn set_up(
     server: &mut Administrator,
+    publishing: Publishing<'_>,
     setting: &Setting<'_>,
     mode: Mode,
 ) -> Result<Report, CommandError> {
-    let role = &setting.reader;
+    let role = &format!("{}_reader", publishing.name);
     let in_transaction = async {
         let wants_triggers = !setting.args.no_event_triggers;
         let mut publication =
-            Publication::plan(&mut server.sql, &setting.args.prefix, role, wants_triggers).await?;
+            Publication::plan(&mut server.sql, publishing, role, wants_triggers).await?;
         let mut script = Script::begin(&mut server.sql, role).await?;
         require_logical_decoding(&mut script).await?;
-        if script.create_role(setting.passwords.of(role)).await? {
+        if script.create_role(setting, &setting.reader).await? {
             allow_replication(&mut script).await?;
             allow_plpgsql(&mut script).await?;
             allow_reading(&mut script, &setting.schemas).await?;

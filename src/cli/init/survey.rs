@@ -1,5 +1,6 @@
 //! Reads from the sources what the replica is to get.
 
+use super::Setting;
 use crate::CommandError;
 use crate::administrator::error_at;
 use crate::limits::INIT_READ_TIMEOUT;
@@ -31,8 +32,10 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// `reader` is untorn's role at the sources.
-    pub(super) async fn read(sources: &[Target], reader: &str) -> Result<Self, CommandError> {
+    pub(super) async fn read(
+        sources: &[Target],
+        setting: &Setting<'_>,
+    ) -> Result<Self, CommandError> {
         let mut watches: Vec<Watch> = sources.iter().cloned().map(Watch::new).collect();
         let catalogs = try_join_all(watches.iter_mut().map(read_catalog)).await?;
         let mut survey = Self::default();
@@ -45,7 +48,11 @@ impl Survey {
                 .await
                 .map_err(|failure| error_at(target, &failure.message))?;
         }
-        survey.named_roles.remove(reader);
+        survey.named_roles.remove(&setting.reader);
+        survey.named_roles.remove(&setting.writer);
+        if let Some(way_back) = &setting.way_back {
+            survey.named_roles.remove(&format!("{}_reader", way_back.name));
+        }
         Ok(survey)
     }
 
@@ -72,7 +79,7 @@ pub(super) async fn open(target: &Target) -> Result<Sql, Failure> {
 }
 
 /// A reading gives way to a migration's locks, so it is repeated.
-async fn read_catalog(watch: &mut Watch) -> Result<Arc<Catalog>, CommandError> {
+pub(crate) async fn read_catalog(watch: &mut Watch) -> Result<Arc<Catalog>, CommandError> {
     let started_at = Instant::now();
     loop {
         match watch.read().await {

@@ -28,7 +28,7 @@ pub struct CopyLogArgs {
 
 pub(super) async fn copy(args: &CopyLogArgs, out: &mut impl Write) -> Result<(), CommandError> {
     let (mut from, mut to) =
-        (ConfiguredLog::of(&args.from)?, ConfiguredLog::destination(&args.to)?);
+        (ConfiguredLog::of(&args.from).await?, ConfiguredLog::destination(&args.to)?);
     let (mut replay, destination) = (from.verified().await?, to.location.to_string());
     let moves_rows = from.config.staging.is_some() || to.config.staging.is_some();
     if moves_rows && !staging::exists(&from.config).await.map_err(CommandError::of)? {

@@ -34,7 +34,7 @@ pub async fn retire(args: &SourceRetireArgs, out: &mut impl Write) -> Result<(),
     }
     let deadline = Instant::now() + args.timeout.min(Duration::from_secs(86_400));
     let outcomes = async {
-        let config = config?;
+        let config = crate::direction::current(&config?).await?;
         while let Some(owner) = DataDirOwner::of(&data_dir) {
             if Instant::now() >= deadline {
                 return Err(CommandError::of(format!("untorn is running{owner}; stop it first")));

@@ -145,6 +145,10 @@ impl Configured {
         is_any_given
     }
 
+    pub(super) fn has_way_back(&self) -> bool {
+        self.config.as_ref().is_some_and(|config| config.way_back.is_some())
+    }
+
     /// Describes a daemon that uses the data directory. It may have lost its connections for a moment.
     pub(super) fn daemon(&self) -> Option<String> {
         let owner = DataDirOwner::of(&self.config.as_ref()?.data_dir)?;

@@ -24,23 +24,35 @@ fn drop_schemas(names: &[String]) -> impl Iterator<Item = String> {
     names.iter().map(|name| format!("DROP SCHEMA {} CASCADE;", quote(name)))
 }
 
+/// Returns the database and the name of the transaction log.
+pub(super) async fn location(server: &Server) -> Result<(String, String), Failure> {
+    if let Some(configured) = &server.configured_log {
+        return Ok(configured.clone());
+    }
+    Ok((
+        format!("{}_log", server.prefix),
+        server.sql.shared_text(DEFAULT_NAME).await?.unwrap_or_default(),
+    ))
+}
+
+/// A log that a switchover has created has that one's number in its name.
+fn belongs_to(schema: &str, log: &str) -> bool {
+    let Some(suffix) = schema.strip_prefix(log) else { return false };
+    let suffix = suffix.strip_suffix("_staging").unwrap_or(suffix);
+    suffix.is_empty()
+        || suffix.strip_prefix("_r").is_some_and(|number| number.parse::<u32>().is_ok())
+}
+
 /// Returns the schemas that it drops in the replica's own database.
 pub(super) async fn plan(
     server: &Server,
     role: Option<&mut Role>,
     plan: &mut Plan,
 ) -> Result<Vec<String>, Failure> {
-    let (database, name) = match server.configured_log.clone() {
-        Some(configured) => configured,
-        None => (
-            format!("{}_log", server.prefix),
-            server.sql.shared_text(DEFAULT_NAME).await?.unwrap_or_default(),
-        ),
-    };
-    let names = [format!("{name}_staging"), name];
+    let (database, name) = location(server).await?;
     if database == server.target.database() {
         let mut own = schemas(&server.sql).await?;
-        own.retain(|schema| names.contains(schema));
+        own.retain(|schema| belongs_to(schema, &name));
         plan.add(drop_schemas(&own));
         return Ok(own);
     }
@@ -55,12 +67,12 @@ pub(super) async fn plan(
         Vec::new()
     } else if is_untorns && role.as_ref().is_some_and(|role| !role.is_joined) {
         // Only the owner's members may connect. The plan is made again once the administrator is one.
-        names.to_vec()
+        vec![format!("{name}_staging"), name.clone()]
     } else {
         schemas(&server.open(&database).await?).await?
     };
     let (own, others): (Vec<_>, Vec<_>) =
-        existing.into_iter().partition(|schema| names.contains(schema));
+        existing.into_iter().partition(|schema| belongs_to(schema, &name));
 
     // Another replica has no schemas there until its daemon has run, but it has the role.
     if let Some(role) = role

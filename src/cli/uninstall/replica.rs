@@ -81,6 +81,14 @@ async fn examine_schema(server: &Server, plan: &mut Plan) -> Result<bool, Failur
                 .to_owned(),
         );
     }
+    if tables.contains(&"locked_out")
+        && server.sql.shared_text("TABLE untorn.locked_out").await?.is_some()
+    {
+        plan.notes.push(
+            "the application stays locked out; to end that, run `untorn switchover --unlock` first"
+                .to_owned(),
+        );
+    }
     if tables.contains(&"cron_job") {
         plan.notes.push("the sources' pg_cron jobs in untorn.cron_job are dropped".to_owned());
     }

@@ -20,7 +20,7 @@ pub(super) enum Side {
 
 pub(super) struct Server {
     pub(super) target: Target,
-    address: Address,
+    pub(super) address: Address,
     pub(super) sql: Sql,
     pub(super) side: Side,
     /// Equal for the databases of one server.

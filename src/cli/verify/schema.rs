@@ -4,7 +4,7 @@ use crate::components::source_targets;
 use crate::{CommandError, Format, VerifyArgs};
 use std::io::Write;
 use std::sync::Arc;
-use untorn_daemon::config::{self, Configuration, ReplicaConfig};
+use untorn_daemon::config::ReplicaConfig;
 use untorn_pg_client::{Failure, Target};
 use untorn_schema::{SourceCatalogs, Watch, differences};
 
@@ -14,7 +14,7 @@ pub(super) async fn verify(
     out: &mut (impl Write + Send),
 ) -> Result<bool, CommandError> {
     let file = &args.admin.config.config;
-    let config = Configuration::load(file, &config::process_vars())?.daemon()?;
+    let config = crate::direction::load(file).await?;
     let unsupported = || CommandError::of("--schema needs a replica that is one PostgreSQL server");
     let ReplicaConfig::Postgres(replica) = &config.replica else { return Err(unsupported()) };
     let [server] = &replica.servers[..] else { return Err(unsupported()) };

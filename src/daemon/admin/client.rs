@@ -180,21 +180,20 @@ impl AdminClient {
         action: proto::PromoteAction,
         timeout: Duration,
     ) -> Result<proto::PromoteResponse, ClientError> {
-        self.promote_with_margin(action, None, timeout).await
+        self.promote_with(
+            proto::PromoteRequest { action: action.into(), ..Default::default() },
+            timeout,
+        )
+        .await
     }
 
-    /// Like [`Self::promote`], with the margin for the sequences after a loss.
-    pub async fn promote_with_margin(
+    /// Like [`Self::promote`], with the request's options.
+    pub async fn promote_with(
         &mut self,
-        action: proto::PromoteAction,
-        sequence_margin: Option<u64>,
+        request: proto::PromoteRequest,
         timeout: Duration,
     ) -> Result<proto::PromoteResponse, ClientError> {
-        let request = proto::PromoteRequest {
-            action: action.into(),
-            timeout_ms: millis(timeout),
-            sequence_margin,
-        };
+        let request = proto::PromoteRequest { timeout_ms: millis(timeout), ..request };
         Ok(self.0.promote(request).await.map_err(client_error)?.into_inner())
     }
 

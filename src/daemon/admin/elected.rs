@@ -59,6 +59,7 @@ impl Inspect for ElectedDaemon {
                 epoch: self.view.epoch(),
                 safe_time: None,
                 hold: None,
+                failover: None,
                 safe_time_lag_seconds: 0.0,
                 held_by: None,
                 streams: Vec::new(),

@@ -85,6 +85,10 @@ pub fn set(status: &Status) {
         ("transactions", counts.waiting_to_commit as f64),
         ("tables", tables.filter(|table| table.state != TableState::Running).count() as f64),
         ("servers", unread.count() as f64),
+        (
+            "application",
+            status.failover.as_ref().map_or(WITHDRAWN, |failover| failover.gap_count as f64),
+        ),
     ] {
         gauge!(PROMOTION_GAPS, KIND => kind).set(lag(count));
     }

@@ -388,6 +388,7 @@ impl InspectedApplier {
             transactions: TransactionCounts::default(),
             warnings: self.inspector.source_warnings(),
             log_warnings: Vec::new(),
+            failover: None,
             problems: Vec::new(),
             leadership: None,
             hold: None,
@@ -499,6 +500,11 @@ impl Inspect for InspectedApplier {
             },
             warnings,
             log_warnings: Vec::new(),
+            failover: self
+                .inspector
+                .promotion_gaps()
+                .as_deref()
+                .map(super::status::FailoverStatus::of),
             problems,
             leadership: None,
             hold,

@@ -33,6 +33,8 @@ pub fn of(config: &DaemonConfig) -> Installation {
     Installation {
         config_file: config.file.as_deref().map(resolved).unwrap_or_default(),
         data_dir: resolved(&config.data_dir),
+        has_way_back: config.way_back.is_some(),
+        reversals: config.way_back.as_ref().map_or(0, |way_back| way_back.reversals),
         sources,
         replica,
     }
@@ -64,7 +66,13 @@ pub fn is_same(configured: &Installation, running: &Installation) -> bool {
     let has_slot = configured.sources.iter().any(|source| source.contains(" (slot "));
     let is_distinctive =
         has_slot || !configured.replica.is_empty() || configured.data_dir == running.data_dir;
+    let reads = |one: &Installation, other: &Installation| {
+        let mut addresses = one.sources.iter().filter_map(|source| source.split_once(" (slot "));
+        addresses.any(|(address, _)| other.replica.iter().any(|server| server == address))
+    };
+    let is_reversed = !running.reversals.is_multiple_of(2);
     configured.config_file == running.config_file
+        || is_reversed && reads(configured, running) && reads(running, configured)
         || is_distinctive
             && overlap(&configured.sources, &running.sources)
             && overlap(&configured.replica, &running.replica)
@@ -73,7 +81,7 @@ pub fn is_same(configured: &Installation, running: &Installation) -> bool {
 /// Describes an installation in several indented lines.
 #[must_use]
 pub fn describe(installation: &Installation) -> String {
-    let Installation { config_file, data_dir, sources, replica } = installation;
+    let Installation { config_file, data_dir, sources, replica, .. } = installation;
     if config_file.is_empty() {
         return "  no configuration file, like `untorn demo`".to_owned();
     }
@@ -89,6 +97,8 @@ mod tests {
 
     fn installation(directory: &str, sources: &[&str], replica: &[&str]) -> Installation {
         Installation {
+            reversals: 0,
+            has_way_back: false,
             config_file: format!("{directory}/untorn.toml"),
             data_dir: format!("{directory}/data"),
             sources: sources.iter().map(|source| format!("{source} (slot untorn)")).collect(),

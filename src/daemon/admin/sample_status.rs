@@ -11,6 +11,7 @@ pub fn sample() -> Status {
     Status {
         warnings: vec!["two gids are alike".into()],
         log_warnings: Vec::new(),
+        failover: None,
         problems: Vec::new(),
         leadership: None,
         hold: None,

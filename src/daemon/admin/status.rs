@@ -322,6 +322,24 @@ impl fmt::Display for HoldStatus {
     }
 }
 
+/// Whether an application would work on the replica after a promotion.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FailoverStatus {
+    pub gap_count: u64,
+    /// The descriptions of the first gaps. `untorn promote --check` has all, with their remedies.
+    pub gaps: Vec<String>,
+}
+
+impl FailoverStatus {
+    pub(super) fn of(gaps: &[untorn_api::promotion::Gap]) -> Self {
+        let first = gaps.iter().take(crate::limits::PROBLEMS_PRINTED);
+        Self {
+            gap_count: gaps.len() as u64,
+            gaps: first.map(|gap| gap.description.clone()).collect(),
+        }
+    }
+}
+
 /// A daemon's current status. Its JSON also contains `replication`, which is derived from the other
 /// fields ([`super::replication::Replication::of`]).
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -360,6 +378,9 @@ pub struct Status {
     /// The leader and the standbys, if the transaction log is shared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leadership: Option<Roster>,
+    /// Set once a replica that follows the schema has been compared with its sources.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<FailoverStatus>,
 }
 
 impl CopyStatus {

@@ -181,6 +181,16 @@ impl fmt::Display for Status {
             counts.oldest_waiting_seconds,
             counts.committed_not_applied
         )?;
+        if let Some(failover) = &self.failover {
+            let loss = format!("would lose the last {:.1} s", self.safe_time_lag_seconds);
+            match failover.gap_count {
+                0 => writeln!(f, "a failover {loss}, and the application would work")?,
+                count => writeln!(
+                    f,
+                    "a failover {loss}; gaps for the application: {count} (see untorn promote --check)"
+                )?,
+            }
+        }
         self.hold.iter().try_for_each(|hold| writeln!(f, "\n{hold}"))?;
         self.write_warnings(f)?;
         // Problems come last, so that any SQL to run is next to the prompt.

@@ -52,9 +52,7 @@ pub(super) async fn promote(
             .collect()
     };
     let limit = deadline(request.timeout_ms) - Instant::now();
-    let report = applier(inspect)?
-        .promote(request.action(), request.sequence_margin, differences, limit)
-        .await;
+    let report = applier(inspect)?.promote(request, differences, limit).await;
     report.map_err(|problem| Status::failed_precondition(problem.to_string()))
 }
 

@@ -2,11 +2,11 @@
 
 use super::explain::{Explanation, InvolvedSourceTablet, WaitsFor};
 use super::scan::ScanRow;
-use super::status::HoldStatus;
 use super::status::{
     BadPosition, CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamHealth, StreamStatus,
     TableState, TableStatus, TransactionCounts,
 };
+use super::status::{FailoverStatus, HoldStatus};
 use crate::standby::{Member, Roster};
 use bytes::Bytes;
 use untorn_api::admin_enum_conversions;
@@ -43,6 +43,9 @@ impl From<Status> for proto::StatusResponse {
             warnings: status.warnings,
             log_warnings: status.log_warnings,
             problems: status.problems.into_iter().map(Into::into).collect(),
+            failover: status
+                .failover
+                .map(|FailoverStatus { gap_count, gaps }| proto::Failover { gap_count, gaps }),
             hold: status.hold.map(|HoldStatus { seconds, is_held, awaited }| proto::Hold {
                 seconds,
                 is_held,
@@ -77,6 +80,9 @@ impl TryFrom<proto::StatusResponse> for Status {
             warnings: status.warnings,
             log_warnings: status.log_warnings,
             problems: status.problems.into_iter().map(Into::into).collect(),
+            failover: status
+                .failover
+                .map(|proto::Failover { gap_count, gaps }| FailoverStatus { gap_count, gaps }),
             hold: status.hold.map(|proto::Hold { seconds, is_held, awaited }| HoldStatus {
                 seconds,
                 is_held,

@@ -10,6 +10,7 @@ mod section;
 mod source;
 mod tls;
 mod values;
+mod way_back;
 
 use super::value::Vars;
 use super::{
@@ -113,8 +114,9 @@ impl ConfigBuilder<'_> {
             let message = format!("{metrics} is also the address of admin.listen");
             self.errors.push("metrics.listen", message, "use different ports");
         }
-        DaemonConfig {
+        let mut config = DaemonConfig {
             file: None,
+            way_back: None,
             staging: self.staging(&root.section("replica"), &leader),
             memory_budget: self.memory_budget(root),
             source,
@@ -136,7 +138,9 @@ impl ConfigBuilder<'_> {
             console,
             tracing: self.tracing(&root.section("tracing")),
             data_dir,
-        }
+        };
+        self.way_back(root, &mut config);
+        config
     }
 
     /// How long tablets retain old versions of replicated rows.
@@ -180,7 +184,9 @@ impl ConfigBuilder<'_> {
     }
 
     fn tablet_server(&mut self, root: &Section<'_>) -> TabletServerConfig {
-        for daemon_section in ["source", "replica", "local", "log", "leader", "admin", "console"] {
+        for daemon_section in
+            ["source", "replica", "local", "log", "leader", "admin", "console", "way_back"]
+        {
             if root.get(daemon_section).is_some() {
                 let message = "does not belong in a tablet server's file (one with [tablet])";
                 self.errors.push(

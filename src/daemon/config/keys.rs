@@ -243,6 +243,19 @@ pub const KEYS: &[ConfigKey] = &[
         "Whether a trigger rejects other clients' writes until promotion (postgres)",
     ),
     key(
+        "replica.refresh_views",
+        Flag,
+        "true",
+        "Whether materialized views are refreshed when the sources refresh them (with `follow_schema`)",
+    ),
+    key(
+        "replica.standby",
+        Text,
+        "none",
+        "Slot or `application_name` of an asynchronous standby; the sources retain what it lacks (postgres)",
+    ),
+    key("replica.shared", Names, "none", "Tables that every server has in full (postgres)"),
+    key(
         "replica.cancel_readers_after",
         Text,
         "never",
@@ -351,6 +364,27 @@ pub const KEYS: &[ConfigKey] = &[
         "Memory limit for all uncommitted writes. The default is at most a quarter of \
          `UNTORN_MEMORY_LIMIT` (bytes)",
     ),
+    key(
+        "way_back.name",
+        Text,
+        "none",
+        "Publication and slot of the opposite direction; `untorn init --way-back` sets it",
+    ),
+    key("way_back.standby", Text, "none", "`replica.standby` while the source is the replica"),
+    key(
+        "way_back.sharded[].tables",
+        Names,
+        "required",
+        "Tables whose rows the application divides among the sources",
+    ),
+    key(
+        "way_back.sharded[].servers",
+        Names,
+        "required",
+        "Names of those sources, in the order of the rule",
+    ),
+    key("way_back.sharded[].from_keys", Names, "none", "As in `replica.sharded`"),
+    key("way_back.sharded[].hash", Word, "sha256", "As in `replica.sharded`"),
     key(
         "log.kind",
         Word,

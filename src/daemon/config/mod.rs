@@ -14,10 +14,12 @@ pub mod pgdog;
 mod text;
 mod tree;
 pub mod value;
+mod way_back;
 
 pub use error::{ConfigError, ConfigErrors};
 pub use untorn_api::access::Secret;
 pub use value::Vars;
+pub use way_back::WayBackConfig;
 
 use location::PathResolver;
 use std::fmt;
@@ -69,6 +71,8 @@ pub struct DaemonConfig {
     pub leader: LeaderConfig,
     /// The journal of a PostgreSQL replica's staged rows. With it, `data_dir` is only scratch space.
     pub staging: Option<EngineConfig>,
+    /// Set if `untorn switchover` can reverse the direction.
+    pub way_back: Option<WayBackConfig>,
     /// Where status, explain and scan are served.
     pub admin: Listen,
     /// Where metrics are served.
@@ -284,6 +288,12 @@ pub struct PostgresReplicaConfig {
     pub key: String,
     /// The tables whose rows are distributed across several servers.
     pub sharded: Vec<Sharded>,
+    /// The tables that every server has in full.
+    pub shared: Vec<String>,
+    /// The standby whose flushed WAL limits what is confirmed to the sources.
+    pub standby: Option<String>,
+    /// Whether materialized views are refreshed when the sources refresh them.
+    pub refresh_views: bool,
     /// Whether a commit waits until the server has flushed it to disk.
     pub synchronous_commit: bool,
     /// Whether missing tables are created.
@@ -315,6 +325,8 @@ pub struct PostgresServerConfig {
     pub password_file: Option<PathBuf>,
     /// The tables that this server stores.
     pub tables: ServerTables,
+    /// Set if the daemon's own state could go back in time together with this server.
+    pub timeline: Option<untorn_pg_client::timeline::PinnedTimeline>,
 }
 
 impl PostgresReplicaConfig {
@@ -334,6 +346,7 @@ impl PostgresReplicaConfig {
             key: self.key.clone(),
             servers: servers.collect(),
             sharded: self.sharded.clone(),
+            shared: self.shared.clone(),
         }
     }
 }

@@ -121,6 +121,12 @@ BEGIN
 EXCEPTION WHEN OTHERS THEN
     RAISE WARNING 'untorn could not check the replica identities: %', SQLERRM USING HINT = 'See untorn status.';
 END $$;
+-- A promotion waits until all clients have left, and only an administrator can tell which sessions are none.
+CREATE FUNCTION :schema.backend_type(process integer) RETURNS text LANGUAGE sql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp AS $$
+    SELECT backend_type FROM pg_stat_get_activity(process) WHERE session_user = ':role'
+$$;
+
 -- The tables need their identities for as long as the publication exists. Dropping it removes the rest.
 CREATE FUNCTION :schema.uninstall() RETURNS void LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s' AS $$
@@ -141,7 +147,7 @@ DO $$ BEGIN  -- Undo any default privileges, so that nobody else can create obje
         WHERE nspname = ':schema' AND grantee NOT IN (0, nspowner));
 END $$;
 GRANT USAGE ON SCHEMA :schema TO PUBLIC;
-GRANT EXECUTE ON FUNCTION :schema.uninstall(), :schema.signing_key() TO PUBLIC;
+GRANT EXECUTE ON FUNCTION :schema.uninstall(), :schema.signing_key(), :schema.backend_type TO PUBLIC;
 REVOKE EXECUTE ON FUNCTION :schema.definitions FROM PUBLIC;
 CREATE EVENT TRIGGER :schema_ddl ON ddl_command_end EXECUTE FUNCTION :schema.write_note();
 CREATE EVENT TRIGGER :schema_drop ON sql_drop EXECUTE FUNCTION :schema.write_note();

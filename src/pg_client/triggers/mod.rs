@@ -184,6 +184,14 @@ impl Triggers {
             ))
     }
 
+    /// Returns the statements that turn them off, for a database that is no source yet.
+    #[must_use]
+    pub fn disable_sql(&self) -> String {
+        let schema = self.schema();
+        let names = ["ddl", "drop", "rewrite", "identity_ddl", "identity_drop"];
+        names.map(|name| format!("ALTER EVENT TRIGGER {schema}_{name} DISABLE;")).join("\n")
+    }
+
     /// Stops the notes. The other triggers disappear with the publication.
     pub async fn uninstall(&self, sql: &mut Sql) -> Result<(), Failure> {
         if self.state != State::Missing {

@@ -111,7 +111,10 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
         }
         let copied: Vec<_> = tables
             .iter()
-            .filter(|table| table.is_copied)
+            // The sources' jobs are stored elsewhere, and the replica may have its own.
+            .filter(|table| {
+                table.is_copied && table.definition.name != crate::promotion::jobs::TABLE
+            })
             .map(|table| &*table.definition.name)
             .collect();
         for catalog in catalogs.iter_mut() {

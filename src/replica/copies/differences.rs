@@ -156,8 +156,9 @@ impl<S: Store> PostgresReplica<S> {
                 return Ok(false);
             }
             for (shard, &server) in info.sharding.servers().iter().enumerate() {
-                let rows =
-                    rows.iter().filter(|(key, _)| info.sharding.shard_of_key(&key.0) == shard);
+                let rows = rows
+                    .iter()
+                    .filter(|(key, _)| info.sharding.shards_of_key(&key.0).contains(&shard));
                 let rows: Vec<_> = rows.map(|(_, row)| *row).collect();
                 session.at(server).set_source(&info, stream).await?;
                 session.at(server).copy_rows(&info, COPY, rows.into_iter()).await?;

@@ -111,8 +111,9 @@ impl<S: Store> PostgresReplica<S> {
                 replica.note_writers(&info, &BTreeSet::from([stream])).await?;
                 replica.filled.insert(table);
                 replica.set_source(&info, stream).await?;
-                let shard_rows = version_rows()
-                    .filter(|(versioned, _)| info.sharding.shard_of_key(&versioned.key.0) == shard);
+                let shard_rows = version_rows().filter(|(versioned, _)| {
+                    info.sharding.shards_of_key(&versioned.key.0).contains(&shard)
+                });
                 let copied = if put_mode == PutMode::Replace || has_overlap {
                     let rows = shard_rows.map(|(versioned, row)| (&versioned.key, row));
                     Box::pin(replica.copy_over_other_rows(&info, stream, rows.collect())).await

@@ -47,8 +47,9 @@ impl Builds {
 }
 
 impl Follower {
-    /// Cancels the builds if other work waits for their locks.
+    /// Cancels the builds, or the refresh of a view, if other work waits for their locks.
     pub(crate) fn cancel_blocking_build(&self, work: &LockWait) {
+        self.views.give_way_to(work);
         if self.builds.process.lock().is_some_and(|process| work.waits_for(process)) {
             self.builds.canceled.notify_waiters();
         }

@@ -253,7 +253,9 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
     }
 
     fn warning(&self) -> Option<String> {
-        let state = self.follower.as_ref()?.state.lock();
-        state.warning.clone().or_else(|| state.roles.warning().map(str::to_owned))
+        let follower = self.follower.as_ref()?;
+        let failed_view = follower.views.failures().pop();
+        let state = follower.state.lock();
+        state.warning.clone().or_else(|| state.roles.warning().map(str::to_owned)).or(failed_view)
     }
 }

@@ -10,6 +10,7 @@ mod builds;
 mod catch_up;
 mod concessions;
 mod dropped_parts;
+mod gaps;
 mod guard;
 mod keys;
 mod labels;
@@ -20,10 +21,12 @@ mod rejections;
 mod roles;
 mod rows;
 mod stored;
+mod views;
 mod with_rows;
 
 pub(crate) use alterations::Span;
 pub(crate) use rows::Copies;
+pub(crate) use views::Occasion;
 pub(crate) use with_rows::Definitions;
 
 use crate::error::problem;
@@ -51,7 +54,7 @@ use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Target, quote};
 use untorn_schema::roles::RoleState;
 use untorn_schema::{
-    Baseline, Catalog, Comparison, Describer, Extent, OtherNames, Outcome, Published,
+    Baseline, Catalog, Comparison, Describer, Difference, Extent, OtherNames, Outcome, Published,
     SourceCatalogs, Sources, Stage, Watch, migrate,
 };
 use with_rows::Due;
@@ -68,6 +71,8 @@ pub(crate) struct Follower {
     guard: Mutex<Guard>,
     followed_roles: tokio::sync::Mutex<FollowedRoles>,
     builds: Builds,
+    views: views::Views,
+    gaps: Mutex<gaps::KnownGaps>,
     pub(crate) migration_locks: LockWait,
     build_locks: LockWait,
     pub(crate) sequences_changed: Notify,
@@ -88,6 +93,8 @@ struct State {
     /// The definitions that belong to the transaction which is being applied, or has just failed.
     noted: Option<Schemas>,
     warning: Option<String>,
+    /// What the last comparison has found, apart from the harmless.
+    differences: Option<Arc<[Difference]>>,
     /// Whether the last migration was refused, so that all changes wait for an operator.
     is_refused: bool,
     /// What is wrong with the columns whose values a source does not send, by table and column.
@@ -228,6 +235,8 @@ impl Follower {
             guard: Mutex::default(),
             followed_roles: None.into(),
             builds: Builds::default(),
+            views: views::Views::default(),
+            gaps: Mutex::default(),
             sequences_changed: Notify::new(),
         }
     }
@@ -299,6 +308,7 @@ impl Follower {
         let summary = first.map(|first| {
             format!("schema differences: {count}, such as {first}; see `untorn verify --schema`")
         });
+        state.differences = Some(found.into());
         state.is_refused = refusal.is_some();
         state.warning =
             refusal.map(|cause| format!("the schema is not followed: {cause}")).or(summary);

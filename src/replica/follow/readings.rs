@@ -50,6 +50,7 @@ impl Follower {
         }
         let mut state = self.state.lock();
         state.role_readings.sources = watches.iter().map(Watch::roles).collect();
+        self.views.observe(&watches);
         let mut error = None;
         for (Watch { target, .. }, result) in watches.iter().zip(results) {
             match result.unwrap_or_else(|_| Err(Failure::connection("timed out"))) {

@@ -59,14 +59,21 @@ impl CatalogWatch {
 
 /// Returns the tables on which the role may not create a trigger.
 async fn guard(sql: &mut Sql, tables: Option<Vec<u32>>) -> Result<Vec<String>, Failure> {
-    let mut denied = Vec::new();
     if let Some(switch) = switch_sql(sql, tables.is_some()).await? {
         if !begin_before_promotion(sql).await? {
-            return sql.text("COMMIT").await.map(|_| denied);
+            return sql.text("COMMIT").await.map(|_| Vec::new());
         }
         sql.text(&format!("{switch}; COMMIT")).await?;
     }
-    let Some(tables) = tables else { return Ok(denied) };
+    match tables {
+        Some(tables) => create_triggers(sql, &tables).await,
+        None => Ok(Vec::new()),
+    }
+}
+
+/// Returns the tables on which the role may not create one.
+pub(super) async fn create_triggers(sql: &mut Sql, tables: &[u32]) -> Result<Vec<String>, Failure> {
+    let mut denied = Vec::new();
     for row in sql.query(UNGUARDED, &[&tables]).await? {
         let table: String = row.get(0);
         let create = format!(

@@ -5,21 +5,36 @@
 
 use crate::tables::names::quoted;
 use untorn_pg_client::{Failure, Sql};
+use untorn_schema::roles::Obstacle;
 
 /// The table's name in the transaction log.
 pub(crate) const TABLE: &str = "cron.job";
 
+/// The extension's quoted name.
+pub(crate) const EXTENSION: &str = "\"pg_cron\"";
+
+/// The jobs that would connect to their own server, and not find their role or database there.
+const BROKEN: &str = "
+    SELECT pg_catalog.format('pg_cron job %s needs %s, which the replica lacks', coalesce(jobname::text, jobid::text), needed)
+    FROM untorn.cron_job, LATERAL (
+        SELECT pg_catalog.format('database %I', database) WHERE database NOT IN (SELECT datname FROM pg_catalog.pg_database)
+        UNION ALL SELECT pg_catalog.format('a login for role %I', username)
+        WHERE username NOT IN (SELECT rolname FROM pg_catalog.pg_roles WHERE rolcanlogin)) AS n (needed)
+    WHERE active AND nodename ~ '^(localhost|127[.]0[.]0[.]1|::1|/.*|)$' ORDER BY jobid";
+
 const IS_SUSPENDED: &str =
     "SELECT true FROM pg_catalog.pg_tables WHERE (schemaname, tablename) = ('untorn', 'cron_job')";
 
-/// The scheduler reloads its jobs when a statement trigger fires, which untorn's sessions disable. With
-/// `replica.reject_writes`, the statement fails and the jobs stay loaded until the server restarts.
-const MOVE_OUT: &str = "
-    WITH moved AS (DELETE FROM cron.job RETURNING *) INSERT INTO untorn.cron_job TABLE moved;
-    DO $$ BEGIN
+const MOVE_OUT: &str =
+    "WITH moved AS (DELETE FROM cron.job RETURNING *) INSERT INTO untorn.cron_job TABLE moved";
+
+/// The scheduler reloads its jobs when a statement trigger fires, which untorn's sessions disable. If the table
+/// rejects writes, the statement fails and the jobs stay loaded until the server restarts.
+const RELOAD: &str = "
+    DO $$ DECLARE former text := pg_catalog.current_setting('session_replication_role'); BEGIN
         SET LOCAL session_replication_role = origin;
         DELETE FROM cron.job WHERE false;
-        SET LOCAL session_replication_role = replica;
+        PERFORM pg_catalog.set_config('session_replication_role', former, true);
     EXCEPTION WHEN read_only_sql_transaction OR insufficient_privilege THEN NULL;
     END $$";
 
@@ -50,7 +65,7 @@ pub(crate) async fn suspend(sql: &mut Sql, has_rows: bool) -> Result<(), Failure
         "SELECT true FROM pg_catalog.pg_extension WHERE extname = 'pg_cron' AND NOT EXISTS ({IS_SUSPENDED})"
     );
     if sql.text(&is_needed).await?.is_some() {
-        let fill = if has_rows { MOVE_OUT } else { "" };
+        let fill = if has_rows { format!("{MOVE_OUT}; {RELOAD}") } else { String::new() };
         sql.text(&format!(
             "CREATE TABLE untorn.cron_job (LIKE cron.job INCLUDING INDEXES); {fill}"
         ))
@@ -77,9 +92,21 @@ pub(super) async fn resume(sql: &mut Sql) -> Result<Option<String>, Failure> {
     if sql.text(IS_SUSPENDED).await?.is_none() {
         return Ok(None);
     }
-    let Err(failure) = sql.attempt(MOVE_BACK).await? else { return Ok(None) };
+    let Err(failure) = sql.attempt(&format!("{MOVE_BACK}; {RELOAD}")).await? else {
+        return Ok(None);
+    };
     Ok(Some(format!(
         "the pg_cron jobs do not run ({}); move them from untorn.cron_job to cron.job",
         failure.message
     )))
+}
+
+/// Returns why suspended jobs would fail after a promotion.
+pub(crate) async fn obstacles(sql: &mut Sql) -> Result<Vec<Obstacle>, Failure> {
+    if sql.text(IS_SUSPENDED).await?.is_none() {
+        return Ok(Vec::new());
+    }
+    let remedy = "create that, or change the job with cron.alter_job after the promotion";
+    let descriptions = sql.rows(BROKEN).await?.into_iter().flatten().flatten();
+    Ok(descriptions.map(|description| Obstacle { description, remedy, sql: None }).collect())
 }

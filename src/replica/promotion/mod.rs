@@ -10,11 +10,14 @@ pub(crate) mod jobs;
 mod missing;
 mod next_value;
 pub(crate) mod sequences;
+pub mod side;
 mod statement;
+pub mod steps;
 pub mod way_back;
 
 use crate::dump_roles;
 use crate::error::{ReplicaError, problem};
+use crate::follow::Occasion;
 use crate::sessions::take_over::{
     FORMAT, LOCK_TIMEOUT, OWNER_BACKEND, PROMOTED_FORMAT, create_tables, from_bigint,
 };
@@ -26,21 +29,24 @@ use futures::future::BoxFuture;
 use prost::Message;
 use sequences::{Promotion, Readings};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
-use untorn_api::promotion::{Promotable, PromoteAction, Received, Report, SequenceValue};
+use untorn_api::promotion::{
+    Gap, Promotable, PromoteAction, PromoteRequest, Received, Report, SequenceValue,
+};
 use untorn_api::tablet::TabletLeader;
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Sql, Target};
-use untorn_schema::roles::undo_lock_out;
+use untorn_schema::roles::{lock_out, undo_lock_out};
 use untorn_store::store::Store;
 
-/// What the applications may expect of a server and not find.
+/// What the applications may expect of a server and not find. $2 is whether untorn refreshes the views.
 const WARNINGS: &str = "
     SELECT pg_catalog.format(text, pg_catalog.count(*), pg_catalog.min(c.oid::regclass::text))
     FROM pg_catalog.pg_class c, LATERAL (VALUES
-        (relkind = 'm', 'materialized views need a refresh: %s, such as %s'),
+        (relkind = 'm' AND NOT $2, 'materialized views need a refresh: %s, such as %s'),
         (relkind = 'r' AND relpersistence = 'u', 'unlogged tables may be empty: %s, such as %s'),
         (relkind = 'r' AND NOT relispartition AND pg_catalog.obj_description(c.oid, 'pg_class') = $1,
             'tables that untorn created lack defaults, constraints and indexes: %s, such as %s')
@@ -133,12 +139,22 @@ pub(crate) async fn begin_before_promotion(sql: &mut Sql) -> Result<bool, Failur
     Ok(sql.text(&lock).await?.is_some())
 }
 
-/// Removes what only a replica needs, in the open transaction. Returns warnings about what is left.
-async fn hand_over(sql: &mut Sql) -> Result<Vec<String>, Failure> {
+/// Lets the application connect and write, and its jobs run, in the open transaction. Returns warnings.
+async fn open_for_writes(sql: &mut Sql) -> Result<Vec<String>, Failure> {
     if let Some(switch) = guard::switch_sql(sql, false).await? {
         sql.text(&switch).await?;
     }
     let mut warnings = Vec::from_iter(jobs::resume(sql).await?);
+    warnings.extend(lock_out::lift(sql).await?);
+    Ok(warnings)
+}
+
+/// Removes what only a replica needs, in the open transaction. Returns warnings about what is left.
+async fn hand_over(sql: &mut Sql, request: PromoteRequest) -> Result<Vec<String>, Failure> {
+    let mut warnings = Vec::new();
+    if !request.is_switchover {
+        warnings = open_for_writes(sql).await?;
+    }
     warnings.extend(undo_lock_out(sql).await?);
     warnings.extend(dump_roles::update(sql).await?);
     warnings.extend(row_index::drop_all(sql).await?);
@@ -190,12 +206,69 @@ impl<S: Store> Promotable for PostgresReplica<S> {
         Session::open(first).await?.stored_report().await
     }
 
+    async fn finish(&self, report: &mut Report) -> Result<(), Problem> {
+        for target in self.servers.targets() {
+            let mut session = Session::open(target).await?;
+            // An interrupted switchover has left it closed.
+            session.text("BEGIN").await?;
+            let warnings = open_for_writes(&mut session.sql).await;
+            report.warnings.extend(session.check(warnings)?);
+            session.text("COMMIT").await?;
+            let Some(follower) = &self.follower else { continue };
+            match follower.promotion_steps(&mut session.sql).await {
+                Ok(steps) => {
+                    let remaining = steps::run_ordinary(&mut session.sql, &steps).await;
+                    report.remaining_steps = session.check(remaining)?;
+                }
+                Err(Failure { message, .. }) => {
+                    report.warnings.push(format!(
+                        "owners and triggers may not be as at the sources: {message}"
+                    ));
+                }
+            }
+            let occasion =
+                if self.options.refreshes_views { Occasion::Promotion } else { Occasion::FirstUse };
+            report.warnings.extend(follower.finish_views(occasion).await);
+        }
+        Ok(())
+    }
+
+    async fn find_gaps(&self, report: &mut Report) {
+        match &self.follower {
+            Some(follower) => follower.find_gaps(&self.staging, report).await,
+            None => report
+                .warnings
+                .push("the schema and the roles do not follow, and were not compared".to_owned()),
+        }
+    }
+
+    async fn update_gaps(&self) {
+        if let Some(follower) = &self.follower
+            && let Err(failure) = follower.update_gaps(&self.staging).await
+        {
+            // `untorn promote --check` reports a lasting cause.
+            tracing::debug!(cause = failure.message, "could not look for gaps");
+        }
+    }
+
+    fn known_gaps(&self) -> Option<Arc<[Gap]>> {
+        self.follower.as_ref()?.known_gaps()
+    }
+
+    async fn refresh_views(&self, caught_up: BoxFuture<'_, ()>) {
+        if let Some(follower) = &self.follower
+            && self.options.refreshes_views
+        {
+            follower.follow_views(caught_up).await;
+        }
+    }
+
     async fn promote(
         &self,
-        action: PromoteAction,
-        sequence_margin: Option<u64>,
+        request: PromoteRequest,
         received: BoxFuture<'_, Result<Received, Problem>>,
     ) -> Result<Report, Problem> {
+        let action = request.action();
         let mut server = self.server.lock().await;
         let (mut sessions, progress) = self.lock_servers().await?;
         let first = &mut sessions[0];
@@ -231,11 +304,12 @@ impl<S: Store> Promotable for PostgresReplica<S> {
                 (source.complete_through, source.is_read_to_end) = (applied.unwrap_or(0), false);
             }
         }
+        let refreshes_views = self.follower.is_some() && self.options.refreshes_views;
         if action != PromoteAction::UpdateMissing
             && !prepare(
                 &mut sessions,
-                action,
-                sequence_margin,
+                request,
+                refreshes_views,
                 &self.sequence_readings,
                 &mut report,
             )
@@ -253,7 +327,7 @@ impl<S: Store> Promotable for PostgresReplica<S> {
         let hidden = dump_roles::hide_values(&mut first.sql, has_unknown_table).await;
         first.check(hidden)?;
         for session in &mut sessions {
-            let warnings = hand_over(&mut session.sql).await;
+            let warnings = hand_over(&mut session.sql, request).await;
             report.warnings.extend(session.check(warnings)?);
         }
         let first = &mut sessions[0];
@@ -268,6 +342,12 @@ impl<S: Store> Promotable for PostgresReplica<S> {
         );
         for session in sessions.iter_mut().rev() {
             session.text(&fence).await?;
+        }
+        // Its transaction would delay the slot of the way back.
+        if let Some(follower) = &self.follower
+            && request.is_switchover
+        {
+            follower.cancel_refresh();
         }
         Ok(report)
     }
@@ -322,16 +402,23 @@ impl<S: Store> PostgresReplica<S> {
 /// Completes the report. If the promotion goes ahead, moves the sequences and returns true.
 async fn prepare(
     sessions: &mut [Session<'_>],
-    action: PromoteAction,
-    margin: Option<u64>,
+    request: PromoteRequest,
+    refreshes_views: bool,
     readings: &Readings,
     report: &mut Report,
 ) -> Result<bool, Problem> {
-    let (mut plans, is_shard) = (Vec::new(), sessions.len() > 1);
+    let action = request.action();
+    let is_shard = sessions.len() > 1;
+    let is_urgent = request.is_switchover && action != PromoteAction::Check;
+    let mut plans = Vec::new();
     for session in &mut *sessions {
-        let warnings = session.sql.query(WARNINGS, &[&CREATED_COMMENT]).await;
-        report.warnings.extend(session.check(warnings)?.iter().map(|row| row.get::<_, String>(0)));
-        let promotion = Promotion { report, margin, is_shard };
+        if !is_urgent {
+            let warnings = session.sql.query(WARNINGS, &[&CREATED_COMMENT, &refreshes_views]).await;
+            report
+                .warnings
+                .extend(session.check(warnings)?.iter().map(|row| row.get::<_, String>(0)));
+        }
+        let promotion = Promotion { report, margin: request.sequence_margin, is_shard, is_urgent };
         let plan = sequences::plan(&mut session.sql, session.target, readings, promotion).await;
         plans.push(session.check(plan)?);
     }

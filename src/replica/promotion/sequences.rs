@@ -139,6 +139,8 @@ pub(super) struct Promotion<'a> {
     pub(super) margin: Option<u64>,
     /// Whether the server is one of several.
     pub(super) is_shard: bool,
+    /// Whether an application is waiting, and an earlier check has given the warnings.
+    pub(super) is_urgent: bool,
 }
 
 /// Returns the value of a sequence's columns that it would have returned last.
@@ -226,7 +228,7 @@ pub(super) async fn plan(
     sql: &mut Sql,
     target: &Target,
     readings: &Readings,
-    Promotion { report, margin, is_shard }: Promotion<'_>,
+    Promotion { report, margin, is_shard, is_urgent }: Promotion<'_>,
 ) -> Result<Vec<Planned>, ReplicaError> {
     let mut plan = Vec::new();
     let mut unknown = Vec::new();
@@ -238,13 +240,14 @@ pub(super) async fn plan(
         // A shard, or a table that only the replica has, may have taken values that no source knows.
         let may_go_back = is_known && !is_shard && !row.get::<_, bool>("is_shared");
         let mut sequence = Sequence { may_go_back, is_shard, ..sequence_of(&row) };
+        let needs_stored = !is_exact || is_shard || !sequence.has_all_used_values();
         // In a cycle, a higher value may be an older one.
-        let stored = if sequence.cycles && is_known {
+        let stored = if sequence.cycles && is_known || is_urgent && !needs_stored {
             Vec::new()
         } else {
             last_in_tables(sql, &row, &sequence).await?
         };
-        if !is_exact || is_shard || !sequence.has_all_used_values() {
+        if needs_stored {
             sequence.used.extend(&stored);
         }
         let margin = match margin {

@@ -13,8 +13,10 @@ use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::LogPosition;
 use untorn_core::record::TableSchema;
+use untorn_pg_client::settings::ACT_AS_REPLICA;
 use untorn_pg_client::{Target, literal, quote};
-use untorn_schema::{SourceCatalogs, Watch};
+use untorn_schema::failover::triggers_that_fire_twice;
+use untorn_schema::{History, SourceCatalogs, Watch};
 
 /// Returns a text that is equal for all addresses and users of a database.
 pub async fn database_id(target: &Target) -> Result<String, Problem> {
@@ -73,13 +75,23 @@ pub async fn require_all_rows(target: &Target, publication: &str) -> Result<(), 
 
 /// Checks that the existing rows are where the configuration would put them. Of a sharded table it
 /// reads the first rows in storage, and the lowest and highest key.
-pub async fn check_placement(servers: &Servers, tables: &[TableSchema]) -> Result<(), Problem> {
+///
+/// `is_exempt` takes the index of a server and the name of a table.
+pub async fn check_placement(
+    servers: &Servers,
+    tables: &[TableSchema],
+    is_exempt: impl Fn(usize, &str) -> bool,
+) -> Result<(), Problem> {
     for (index, target) in servers.targets().enumerate() {
         let mut session = Session::open(target).await?;
         for table in tables {
             let (name, sharding) = (quoted(&table.name), session.check(servers.sharding(table))?);
             let exists = format!("SELECT pg_catalog.to_regclass({})", literal(&name));
-            if sharding.servers() == [index] || session.text(&exists).await?.is_none() {
+            if sharding.servers() == [index]
+                || sharding.is_everywhere()
+                || is_exempt(index, &table.name)
+                || session.text(&exists).await?.is_none()
+            {
                 continue;
             }
             let query = match table.columns.iter().find(|column| column.key) {
@@ -112,53 +124,54 @@ pub async fn check_placement(servers: &Servers, tables: &[TableSchema]) -> Resul
     Ok(())
 }
 
+/// Returns the statement that makes a server forget its time as a replica, if its progress meets a condition.
+pub(super) fn forget_sql(condition: &str) -> String {
+    include_str!("forget.sql").replace(":condition", condition)
+}
+
 /// Lets a server that was once promoted become a replica again. `untorn.missing` stays.
 pub async fn forget_promotion(target: &Target) -> Result<(), Problem> {
-    let forget = format!(
-        "DO $$ BEGIN IF pg_catalog.to_regclass('untorn.progress') IS NOT NULL THEN
-             DELETE FROM untorn.progress WHERE format = {PROMOTED_FORMAT};
-             IF FOUND THEN
-                 DROP TABLE IF EXISTS untorn.promotion;
-                 TRUNCATE untorn.writers, untorn.sharded, untorn.relations, untorn.layouts, untorn.key_overlaps,
-                     untorn.displaced_rows, untorn.sequences, untorn.unlogged, untorn.skipped;
-                 IF pg_catalog.to_regclass('untorn.shared_keys') IS NOT NULL THEN
-                     TRUNCATE untorn.shared_keys;
-                 END IF;
-             END IF;
-         END IF; END $$");
-    Session::open(target).await?.text(&forget).await.map(drop)
+    let forget = forget_sql(&format!("format = {PROMOTED_FORMAT}"));
+    Session::open(target).await?.text(&format!("{ACT_AS_REPLICA}; {forget}")).await.map(drop)
+}
+
+/// Refuses a server on which a trigger or a rule would repeat what it has done at the source.
+pub async fn require_no_trigger_fires_twice(target: &Target) -> Result<(), Problem> {
+    let catalog = Watch::of_replica(target.clone()).read().await;
+    let steps =
+        triggers_that_fire_twice(&*catalog.map_err(|failure| super::problem_at(target, failure))?);
+    if steps.is_empty() {
+        return Ok(());
+    }
+    let statements: Vec<String> = steps.into_iter().map(|step| step.sql).collect();
+    let problem = target
+        .label()
+        .problem(Kind::Other, "triggers or rules with ENABLE ALWAYS would fire a second time here");
+    Err(problem.with_sql(statements.join("\n")))
 }
 
 /// Refuses a server on which the role could not run the sources' migrations.
 pub async fn require_schema_privileges(target: &Target) -> Result<(), Problem> {
-    let query = "SELECT pg_catalog.string_agg(DISTINCT fix, E'\\n') FROM pg_catalog.pg_roles me, LATERAL (
-            SELECT pg_catalog.format('ALTER ROLE %I BYPASSRLS;', me.rolname) WHERE NOT me.rolbypassrls
-            UNION SELECT pg_catalog.format('GRANT CREATE ON DATABASE %I TO %I;', current_database(), me.rolname)
-            WHERE NOT pg_catalog.has_database_privilege(current_database(), 'CREATE')
-            UNION SELECT CASE WHEN o.rolsuper THEN pg_catalog.format('ALTER TABLE %s OWNER TO %I;', c.oid::regclass, me.rolname)
-                ELSE pg_catalog.format('GRANT %I TO %I;', o.rolname, me.rolname) END
-            FROM pg_catalog.pg_class c JOIN pg_catalog.pg_roles o ON o.oid = relowner
-            WHERE c.oid >= 16384 AND relkind IN ('r', 'p') AND pg_catalog.has_table_privilege(c.oid, 'INSERT')
-                AND NOT pg_catalog.pg_has_role(relowner, 'USAGE')
-        ) AS fixes (fix) WHERE me.rolname = current_user";
+    let query = include_str!("schema_privileges.sql");
     let Some(fixes) = Session::open(target).await?.text(query).await? else { return Ok(()) };
     let message = "the role lacks privileges that replica.follow_schema needs";
     Err(target.label().problem(Kind::ReplicaPrivilege, message).with_sql(fixes))
 }
 
-/// Makes the server's objects follow those of the same names on the sources.
-pub async fn adopt_schema(target: &Target, sources: &[Target]) -> Result<(), Problem> {
-    let mut schemas = SourceCatalogs::new();
-    for source in sources {
-        let schema = Watch::new(source.clone()).read().await;
-        schemas.insert(
-            source.name().to_owned(),
-            schema.map_err(|failure| super::problem_at(source, failure))?,
-        );
-    }
+/// Makes a former primary's objects follow those of the same names in these catalogs. `successor` is its former
+/// replica.
+pub async fn adopt_schema(
+    target: &Target,
+    catalogs: &SourceCatalogs,
+    successor: &Target,
+    history: History,
+) -> Result<(), Problem> {
+    let mut successor = Session::open(successor).await?;
     let mut session = Session::open(target).await?;
-    session.text("BEGIN; SET LOCAL search_path = ''").await?;
-    let adopted = untorn_schema::adopt(&mut session.sql, &schemas).await;
+
+    session.text(&format!("{ACT_AS_REPLICA}; BEGIN; SET LOCAL search_path = ''")).await?;
+    let adopted =
+        untorn_schema::adopt(&mut session.sql, catalogs, &mut successor.sql, history).await;
     session.check(adopted)?;
     session.text("COMMIT").await.map(drop)
 }

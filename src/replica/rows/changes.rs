@@ -412,23 +412,24 @@ fn table_changes(
     let mut shards: Vec<ChangesBuilder<'_>> =
         info.sharding.servers().iter().map(|_| ChangesBuilder::new(cache, id, info)).collect();
     for (content, bytes) in &table.removed {
-        if selection.select_next()
-            && let Some(builder) = shards.get_mut(info.sharding.shard_of_key(content))
-        {
-            builder.remove(&decode_row(bytes)?)?;
+        if selection.select_next() {
+            for builder in &mut shards[info.sharding.shards_of_key(content)] {
+                builder.remove(&decode_row(bytes)?)?;
+            }
         }
     }
     for KeyChange { key, effect, origin } in keys {
         if !selection.select_next() {
             continue;
         }
-        let Some(builder) = shards.get_mut(info.sharding.shard_of_key(key)) else { continue };
-        match effect {
-            RowEffect::Put(bytes) => builder.put(&decode_row(bytes)?, origin)?,
-            RowEffect::Merged(row) => builder.put(row, origin)?,
-            RowEffect::Patch(row) => builder.patch(row, origin)?,
-            RowEffect::Moved { row, from } => builder.move_here(row, from, origin)?,
-            RowEffect::Delete => builder.delete(key, origin)?,
+        for builder in &mut shards[info.sharding.shards_of_key(key)] {
+            match effect {
+                RowEffect::Put(bytes) => builder.put(&decode_row(bytes)?, origin)?,
+                RowEffect::Merged(row) => builder.put(row, origin)?,
+                RowEffect::Patch(row) => builder.patch(row, origin)?,
+                RowEffect::Moved { row, from } => builder.move_here(row, from, origin)?,
+                RowEffect::Delete => builder.delete(key, origin)?,
+            }
         }
     }
     let at_server = |(&server, builder): (&usize, ChangesBuilder<'_>)| {

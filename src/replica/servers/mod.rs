@@ -39,6 +39,8 @@ pub struct Placement {
     pub servers: Vec<(String, ServerTables)>,
     /// The tables that are sharded over several servers.
     pub sharded: Vec<Sharded>,
+    /// The tables that every server has in full. Each part of a name may have one `*`.
+    pub shared: Vec<String>,
 }
 
 /// A table that cannot be placed.
@@ -52,11 +54,27 @@ pub struct PlacementError {
     pub remedy: String,
 }
 
+fn matches(pattern: &str, table: &str) -> bool {
+    let part_matches = |pattern: &str, name: &str| match pattern.split_once('*') {
+        Some((before, after)) => {
+            name.strip_prefix(before).is_some_and(|rest| rest.ends_with(after))
+        }
+        None => pattern == name,
+    };
+    let parts = split_table_name(pattern).zip(split_table_name(table));
+    parts.is_some_and(|(pattern, table)| {
+        part_matches(&pattern.0, &table.0) && part_matches(pattern.1, table.1)
+    })
+}
+
 impl Placement {
-    /// Returns where a table's rows belong: on the servers that list the table, otherwise on those
+    /// Returns where a table's rows belong: everywhere if it is shared, otherwise on the servers that list it, otherwise on those
     /// that list its schema, otherwise on the server for all remaining tables.
     pub fn sharding_of(&self, schema: &TableSchema) -> Result<Sharding, PlacementError> {
         let table = &schema.name;
+        if self.servers.len() > 1 && self.shared.iter().any(|pattern| matches(pattern, table)) {
+            return Ok(Sharding::everywhere(self.servers.len()));
+        }
         let wildcard = split_table_name(table).map(|(schema, _)| table_name(&schema, "*"));
         for name in std::iter::once(table).chain(&wildcard) {
             let lists_table = |(_, tables): &(String, ServerTables)| match tables {
@@ -165,6 +183,7 @@ mod tests {
         let servers: Vec<(String, ServerTables)> =
             servers.map(|(name, tables)| (name.to_owned(), tables)).into();
         let mut placement = Placement {
+            shared: Vec::new(),
             key: "replica.servers".into(),
             servers,
             sharded: vec![sharded(&["public.s", "sales.*"], &[]), sharded(&["x.y"], &["m"])],

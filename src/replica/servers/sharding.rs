@@ -38,6 +38,8 @@ pub struct Sharding {
 enum ShardRule {
     /// The table is on one server.
     Unsharded,
+    /// Every server has all rows.
+    Everywhere,
     Hash,
     PartitionHash(HashedType),
     /// Integer ranges: the lower bound of each server but the first.
@@ -57,6 +59,37 @@ impl Sharding {
     #[must_use]
     pub fn unsharded(server: usize) -> Self {
         Self { servers: vec![server], by: ShardRule::Unsharded, rule: None }
+    }
+
+    /// Places all rows on each of this many servers.
+    #[must_use]
+    pub fn everywhere(count: usize) -> Self {
+        Self {
+            servers: (0..count).collect(),
+            by: ShardRule::Everywhere,
+            rule: Some("as a whole to every server".to_owned()),
+        }
+    }
+
+    /// The indexes of the servers that together have each row once.
+    #[must_use]
+    pub fn servers_to_read(&self) -> &[usize] {
+        if self.is_everywhere() { &self.servers[..1] } else { &self.servers }
+    }
+
+    #[must_use]
+    pub fn is_everywhere(&self) -> bool {
+        matches!(self.by, ShardRule::Everywhere)
+    }
+
+    /// Returns the indexes in [`Self::servers`] that get the row with this encoded key.
+    #[must_use]
+    pub fn shards_of_key(&self, key: &[u8]) -> std::ops::Range<usize> {
+        if self.is_everywhere() {
+            return 0..self.servers.len();
+        }
+        let shard = self.shard_of_key(key);
+        shard..shard + 1
     }
 
     /// Shards rows over several servers, each given by index and name: by range, with the lower
@@ -107,7 +140,10 @@ impl Sharding {
         let is_ascending = match &by {
             ShardRule::IntegerRanges(from) => from.is_sorted_by(|a, b| a < b),
             ShardRule::TextRanges(from) => from.is_sorted_by(|a, b| a < b),
-            ShardRule::Unsharded | ShardRule::Hash | ShardRule::PartitionHash(_) => true,
+            ShardRule::Unsharded
+            | ShardRule::Everywhere
+            | ShardRule::Hash
+            | ShardRule::PartitionHash(_) => true,
         };
         if !is_ascending {
             let message = format!(
@@ -167,7 +203,7 @@ impl Sharding {
     #[must_use]
     pub fn shard_of_value(&self, text: &[u8]) -> usize {
         match &self.by {
-            ShardRule::Unsharded => 0,
+            ShardRule::Unsharded | ShardRule::Everywhere => 0,
             ShardRule::PartitionHash(hashed) => {
                 (hashed.hash(text) % self.servers.len() as u64) as usize
             }

@@ -58,6 +58,8 @@ pub struct ReplicaOptions {
     pub missing: MissingPolicy,
     /// Whether other clients are kept from writing to the tables until a promotion.
     pub rejects_writes: bool,
+    /// Whether materialized views are refreshed when the sources refresh them.
+    pub refreshes_views: bool,
     /// The size in bytes from which a table is copied directly.
     pub direct_copy_from: u64,
     /// How long readers may block replication before they are canceled.
@@ -70,6 +72,7 @@ impl Default for ReplicaOptions {
             synchronous_commit: true,
             missing: MissingPolicy::default(),
             rejects_writes: false,
+            refreshes_views: true,
             direct_copy_from: DIRECT_COPY_FROM_BYTES,
             cancel_readers_after: None,
         }

@@ -10,6 +10,7 @@ pub use administrator::OtherDefinitions;
 use crate::catalog::{Catalog, SourceCatalogs};
 use crate::describe::Describer;
 use crate::differences::{Difference, compare_changed};
+use crate::extensions::create_as_owner_sql;
 use crate::goal::Stage;
 use crate::ledger::Ledger;
 use crate::merge::{SourceSchemas, merge, variants};
@@ -112,17 +113,22 @@ impl<'a> Blueprint<'a> {
             let mut extensions = Vec::from_iter(schema.of_kind("", Kind::Extension));
             extensions.sort_by_key(|(_, extension)| extension.rank);
             for (id, extension) in extensions {
-                let mut create = format!("{};", extension.definition);
                 let namespace = extension.namespace();
+                let mut prelude = String::new();
                 if schema.has(&Id::new("", Kind::Schema, namespace)) {
                     let role = quote(self.role);
-                    create = format!(
-                        "CREATE SCHEMA IF NOT EXISTS {namespace} AUTHORIZATION {role}; {create}"
-                    );
+                    prelude =
+                        format!("CREATE SCHEMA IF NOT EXISTS {namespace} AUTHORIZATION {role}; ");
+                }
+                let mut step =
+                    SetupStep::new(id.to_string(), format!("{prelude}{};", extension.definition));
+                if !schema.role_is(&extension.owner, "superuser") {
+                    step.attempts
+                        .insert(0, format!("{prelude}{};", create_as_owner_sql(extension)));
                 }
                 let name = unquote(&id.name);
                 if found.iter().all(|(known, _)| *known != name) {
-                    found.push((name, SetupStep::new(id.to_string(), create)));
+                    found.push((name, step));
                 }
             }
         }

@@ -1,9 +1,9 @@
 //! A database's encoding and locale, which only its creation determines.
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use untorn_pg_client::literal;
 
-#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Locale {
     encoding: String,
     collate: String,

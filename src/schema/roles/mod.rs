@@ -6,15 +6,18 @@
 //! `plan` is pure: it compares the servers' [`Roles`], and returns `change`s. `follow` makes those. What
 //! remains is in the [`RoleState`], by which `crate::access` denies what a role must not have.
 
+mod admission;
 mod change;
 mod follow;
 mod ledger;
 mod locale;
+pub mod lock_out;
 mod plan;
 mod settings;
 mod setup;
 mod stand_ins;
 
+pub use admission::{Obstacle, obstacles};
 pub(crate) use change::Change;
 pub(crate) use follow::compare;
 pub use follow::{follow, undo_lock_out};
@@ -40,7 +43,7 @@ pub(crate) const PUBLIC: &str = "PUBLIC";
 /// Their members need no privilege on a table, but row security applies to them.
 const ALL_DATA: [&str; 2] = ["\"pg_read_all_data\"", "\"pg_write_all_data\""];
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Class {
     Superuser,
@@ -107,7 +110,7 @@ impl Fact {
 }
 
 /// One server's roles, as one of its databases sees them.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Roles {
     /// Equal for the databases of one server.
     cluster: String,
@@ -124,6 +127,8 @@ pub struct Roles {
     locale: Locale,
     /// The names of those settings that need no privilege.
     user_settings: BTreeSet<String>,
+    /// The grantees of CREATE on the database.
+    creators: BTreeSet<String>,
     facts: BTreeSet<Fact>,
 }
 

@@ -90,11 +90,11 @@ impl RoleState {
 
 pub(super) struct Planner {
     /// Under the replica's names.
-    sources: Vec<Roles>,
+    pub(super) sources: Vec<Roles>,
     pub(super) replica: Roles,
     pub(super) ledger: RoleLedger,
     pub(super) writer: String,
-    stand_ins: StandIns,
+    pub(super) stand_ins: StandIns,
     /// The roles that the replica needs, whether or not it has them.
     pub(super) named: BTreeSet<String>,
     /// Whether this is the first set-up, which also gives roles their CONNECT privileges.

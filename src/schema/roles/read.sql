@@ -44,6 +44,9 @@ SELECT pg_catalog.jsonb_build_object(
     'user_settings', ARRAY(
         SELECT name FROM settings LEFT JOIN pg_catalog.pg_settings USING (name)
         WHERE coalesce(context = 'user', pg_catalog.strpos(name, '.') > 0)),
+    'creators', ARRAY(
+        SELECT coalesce(name, 'PUBLIC') FROM pg_catalog.aclexplode(acl) LEFT JOIN roles r ON r.oid = grantee
+        WHERE privilege_type = 'CREATE'),
     'facts', ARRAY(
         SELECT pg_catalog.jsonb_build_object('member', m) FROM memberships m WHERE m.inherit OR m.set
         UNION SELECT pg_catalog.jsonb_build_object(fact, name)

@@ -191,6 +191,22 @@ impl Setup {
         steps
     }
 
+    /// Returns the steps that let roles create schemas and extensions, as at the sources.
+    #[must_use]
+    pub fn creators(&self) -> Vec<SetupStep> {
+        let step = |role: String| {
+            let statement = self.planner.replica.allow_creating_sql(&role);
+            SetupStep::new(format!("CREATE on the database for {role}"), statement)
+        };
+        self.planner.missing_creators().into_iter().map(step).collect()
+    }
+
+    /// Whether untorn's role may become a member of this one.
+    #[must_use]
+    pub fn may_trust(&self, role: &str) -> bool {
+        self.planner.replica.has(role) && !self.planner.replica.privileged().contains(role)
+    }
+
     /// Returns the steps that give the database its owner. They must come last, because the administrator
     /// may be its owner until then.
     #[must_use]

@@ -83,12 +83,21 @@ pub(crate) fn named_roles<'a>(
 impl RoleState {
     /// Returns a source's objects with the replica's roles.
     pub(crate) fn translate(&self, mut schema: Schema) -> Schema {
+        // At a promoted replica, untorn's role there owns what a superuser did.
+        if self.untorns.iter().any(|role| *role != self.writer) {
+            for object in
+                schema.0.values_mut().filter(|object| self.untorns.contains(&object.owner))
+            {
+                object.owner.clone_from(&self.writer);
+            }
+        }
         // The replica's description omits what untorn's role owns or may do, because that is the default.
         schema.0.retain(|id, object| match id.kind {
             Kind::Owner => object.owner != self.writer,
             Kind::DefaultPrivileges => named_roles(id, object)
                 .all(|role| role != self.writer && !self.untorns.contains(role)),
             Kind::Privileges => id.grantee() != self.writer,
+            Kind::Other if object.has_part("privilege") => !id.name.ends_with(&self.writer),
             _ => true,
         });
         if self.stand_ins.is_empty() {

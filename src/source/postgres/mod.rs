@@ -9,6 +9,7 @@
 //! | `stream` | reads the slot and confirms positions to the server |
 //! | `check` | the checks of `untorn check --connect` |
 
+mod adopted;
 mod check;
 mod continuation;
 pub mod decoding;
@@ -17,6 +18,7 @@ mod error;
 mod lag;
 mod ownership;
 mod publication;
+mod replica_standby;
 mod retention;
 mod rows;
 mod sequences;
@@ -26,10 +28,12 @@ mod stream;
 mod tables;
 mod wal;
 
+pub use adopted::StartingPoint;
 pub use check::{CitusMember, ServerClock, SourceCheck};
 pub use decoding::gid::GidPattern;
 pub use decoding::gid_watch::GidWatch;
 pub use ownership::{LoggedSlot, SlotOwner};
+pub use replica_standby::ReplicaStandby;
 pub use retention::DropOutcome;
 pub use server::last_response::LastResponse;
 pub use server::managed::{ManagedService, how_to_set};

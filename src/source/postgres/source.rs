@@ -6,6 +6,7 @@ use super::decoding::commit_watch::CommitWatch;
 use super::decoding::gid::GidPattern;
 use super::decoding::gid_watch::GidWatch;
 use super::lag::FlushHistory;
+use super::replica_standby::ReplicaStandby;
 use super::server::failover::ServerIdentity;
 use super::server::last_response::LastResponse;
 use super::server::slot::{self, GrowingTimeout, SlotReadOptions};
@@ -112,7 +113,7 @@ pub struct PostgresSource {
     /// The tables of the last reading that may be reported.
     pub(super) last_read: Mutex<Option<Arc<Tables>>>,
     flushes: Mutex<FlushHistory>,
-    omits_first_copy: bool,
+    replica_standby: Option<Arc<ReplicaStandby>>,
     pub(super) guards: ReadGuards,
 }
 
@@ -143,15 +144,15 @@ impl PostgresSource {
             reports: Arc::default(),
             last_read: Mutex::default(),
             flushes: Mutex::default(),
-            omits_first_copy: false,
+            replica_standby: None,
             guards: ReadGuards::default(),
         })
     }
 
-    /// Makes the copy that belongs to a new slot empty, for a replica that has its rows already.
+    /// Makes the slot retain what this standby of the replica lacks.
     #[must_use]
-    pub fn without_first_copy(self) -> Self {
-        Self { omits_first_copy: true, ..self }
+    pub fn waiting_for(self, replica_standby: Option<Arc<ReplicaStandby>>) -> Self {
+        Self { replica_standby, ..self }
     }
 
     /// Records the server's responses for a source that is [relying on](Self::relying_on) them.
@@ -355,10 +356,7 @@ impl Source for PostgresSource {
         .await?;
         self.follow(ServerIdentity::parse(&created.identity));
         let (start, session) = (created.start, created.snapshot);
-        let mut snapshot = self.wrap_snapshot(session, start, None).await?;
-        if self.omits_first_copy {
-            snapshot.omit_rows();
-        }
+        let snapshot = self.wrap_snapshot(session, start, None).await?;
         Ok(NewSlot {
             start: OpId::end_of_term(start),
             identity: created.identity,
@@ -449,7 +447,10 @@ impl Source for PostgresSource {
             self.check_history(&mut session, &read_options, logged, confirmed..resumed_at).await?;
         }
         session.watch_after(resumed_at).await.map_err(|failure| self.source_error(&failure))?;
-        let positions = Arc::new(Positions::default());
+        let positions = Arc::new(match self.replica_standby {
+            Some(_) => Positions::withholding(),
+            None => Positions::default(),
+        });
         positions.set_reached(resumed_at);
         let (sender, groups) = mpsc::channel(FRAME_GROUPS);
         let mut connection = Connection {
@@ -478,10 +479,19 @@ impl Source for PostgresSource {
         self.reports.timeline().on_opened(&identity.to_string(), has_notes);
         self.follow(identity);
         *self.positions() = positions.clone();
-        let task: ConnectionTask = match copy {
+        let mut task: ConnectionTask = match copy {
             Some(copy) => Box::pin(connection.catch_up_and_run(copy)),
             None => Box::pin(connection.run()),
         };
+        if let Some(standby) = self.replica_standby.clone() {
+            let positions = Arc::clone(&positions);
+            task = Box::pin(async move {
+                tokio::select! {
+                    () = task => {}
+                    never = standby.release(&positions) => match never {},
+                }
+            });
+        }
         let connection_id = rand::rngs::SmallRng::from_os_rng().next_u64();
         let stream = PostgresStream {
             target: self.target.clone(),
@@ -567,6 +577,7 @@ impl Probe for PostgresSource {
         let mut warnings = self.publication_watch.hazards.lock().warnings(&self.target);
         warnings.extend(self.guards.warnings());
         warnings.extend(self.options.gid_watch.warning());
+        warnings.extend(self.replica_standby.as_ref().and_then(|standby| standby.warning()));
         warnings
     }
 

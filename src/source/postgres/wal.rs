@@ -11,6 +11,8 @@ use untorn_api::source::SourceError;
 use untorn_api::source::wal::{Wal, WalPoint};
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
 use untorn_pg_client::lock_guard::NAME_PREFIX;
+use untorn_pg_client::settings::SWITCHOVER_NAME;
+use untorn_pg_client::triggers::{ADMINISTRATORS, PREFIX};
 use untorn_pg_client::{Failure, Sql, quote};
 
 /// Writes an empty message, which its commit flushes. An unresponsive standby must not block it.
@@ -53,13 +55,7 @@ impl Wal for PostgresSource {
     }
 
     async fn other_clients(&self) -> Result<Vec<String>, SourceError> {
-        let query = "SELECT DISTINCT usename::text FROM pg_catalog.pg_stat_activity
-            WHERE datname = pg_catalog.current_database() AND usename IS NOT NULL
-                AND NOT (usename = session_user AND (pg_catalog.starts_with(application_name, $1)
-                    OR application_name = pg_catalog.current_setting('application_name')))
-                AND pid NOT IN (SELECT pid FROM pg_catalog.pg_stat_replication) ORDER BY 1";
-        let rows = self.query_followed(async |sql| sql.query(query, &[&NAME_PREFIX]).await).await?;
-        Ok(rows.iter().map(|row| row.get(0)).collect())
+        self.query_followed(async |sql| other_clients(sql, self.target.user()).await).await
     }
 
     async fn check_archiving(&self) -> Result<(), SourceError> {
@@ -122,6 +118,23 @@ impl Wal for PostgresSource {
             sleep(ARCHIVE_POLL_INTERVAL).await;
         }
     }
+}
+
+async fn other_clients(sql: &mut Sql, role: &str) -> Result<Vec<String>, Failure> {
+    let schema = format!("{PREFIX}{role}");
+    // Somebody else's function could run code in this session.
+    let is_installed = format!(
+        "SELECT FROM pg_catalog.pg_proc JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace
+         WHERE proname = 'backend_type' AND nspname = $1 AND nspowner IN ({ADMINISTRATORS})"
+    );
+    let backend_type = if sql.query_cached(&is_installed, &[&schema]).await?.is_empty() {
+        "backend_type".to_owned()
+    } else {
+        format!("{}.backend_type(pid)", quote(&schema))
+    };
+    let query = include_str!("clients.sql").replace(":backend_type", &backend_type);
+    let rows = sql.query_cached(&query, &[&NAME_PREFIX, &SWITCHOVER_NAME]).await?;
+    Ok(rows.iter().map(|row| row.try_get("role")).collect::<Result<_, _>>()?)
 }
 
 async fn write_point(sql: &mut Sql) -> Result<WalPoint, Failure> {

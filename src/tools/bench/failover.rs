@@ -1,17 +1,18 @@
-//! Measures how long an application cannot write: in a switchover, and when the new primary then dies.
+//! Measures at a client how long it cannot write: in a switchover, in the one back, and when the primary then dies.
 
 use super::CommonArgs;
-use super::daemon::{Daemon, config_file, program, write};
+use super::daemon::{Daemon, Installation, config_file, program};
 use super::server::{BenchServer, PUBLISHER_SETTINGS};
 use super::wait::until_true;
 use clap::Args;
+use std::cell::Cell;
 use std::io::{self, Write};
-use std::path::PathBuf;
-use std::process::Stdio;
-use std::time::Instant;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, Command};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+use tokio_postgres::NoTls;
 use untorn_daemon::admin::Format;
+use untorn_harness::process;
 
 /// `untorn bench failover`.
 #[derive(Args, Debug)]
@@ -19,96 +20,134 @@ pub struct FailoverArgs {
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
     pub pg_bin: PathBuf,
+    /// Number of tables, each with a sequence
+    #[arg(long, value_name = "N", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
+    pub tables: u32,
     /// Working directory and output format.
     #[command(flatten)]
     pub output: CommonArgs,
 }
 
-const SCHEMA: &str =
-    "CREATE TABLE orders (id bigserial PRIMARY KEY); CREATE PUBLICATION untorn FOR TABLE orders";
-const ORDER: &str = "INSERT INTO orders DEFAULT VALUES";
+const NAME: &str = "failover";
+const ORDER: &str = "INSERT INTO t1 DEFAULT VALUES";
+/// The pause between a client's transactions, and between its attempts to connect.
+const THINK_TIME: Duration = Duration::from_millis(20);
 
-fn spawn(admin: &str, arguments: &[&str]) -> io::Result<Child> {
-    let mut command = Command::from(program()?);
-    command
-        .args(arguments)
-        .args(["--admin", admin])
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
+/// A client that writes to whichever server lets it.
+struct Application {
+    urls: [String; 2],
+    commits: Cell<u64>,
+    longest_pause: Cell<Duration>,
 }
 
-async fn finish(child: Child) -> io::Result<()> {
-    let output = child.wait_with_output().await?;
-    output
-        .status
-        .success()
-        .then_some(())
-        .ok_or_else(|| io::Error::other(String::from_utf8_lossy(&output.stderr)))
+impl Application {
+    async fn write(&self) {
+        let mut written_at = Instant::now();
+        for url in self.urls.iter().cycle() {
+            if let Ok((client, connection)) = tokio_postgres::connect(url, NoTls).await {
+                tokio::spawn(connection);
+                while client.batch_execute(ORDER).await.is_ok() {
+                    self.commits.set(self.commits.get() + 1);
+                    self.longest_pause.set(self.longest_pause.get().max(written_at.elapsed()));
+                    written_at = Instant::now();
+                    sleep(THINK_TIME).await;
+                }
+            }
+            sleep(THINK_TIME).await;
+        }
+    }
+
+    async fn next_commit(&self) -> io::Result<()> {
+        let before = self.commits.get();
+        let wait = async {
+            while self.commits.get() == before {
+                sleep(THINK_TIME).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), wait)
+            .await
+            .map_err(|_| io::Error::other("the client cannot write"))
+    }
+
+    /// Returns the longest time between two commits around an event.
+    async fn pause_during(
+        &self,
+        event: impl Future<Output = io::Result<()>>,
+    ) -> io::Result<Duration> {
+        let measure = async {
+            self.next_commit().await?;
+            self.longest_pause.take();
+            event.await?;
+            self.next_commit().await
+        };
+        tokio::select! {
+            () = self.write() => {}
+            result = measure => result?,
+        }
+        Ok(self.longest_pause.get())
+    }
 }
 
-async fn untorn(admin: &str, arguments: &[&str]) -> io::Result<()> {
-    finish(spawn(admin, arguments)?).await
+async fn untorn(dir: &Path, arguments: &[&str]) -> io::Result<()> {
+    let mut command = program()?;
+    command.args(arguments).arg("--config").arg(config_file(NAME, dir));
+    tokio::task::spawn_blocking(move || process::run(&mut command)).await?.map(drop)
+}
+
+async fn create_tables(server: &BenchServer, count: u32) -> io::Result<()> {
+    let sql = server.connect("postgres").await?;
+    sql.run("CREATE ROLE app LOGIN; ALTER DATABASE postgres OWNER TO app; SET ROLE app; SET synchronous_commit = off").await?;
+    for number in 1..=count {
+        sql.run(&format!("CREATE TABLE t{number} (id bigserial PRIMARY KEY); INSERT INTO t{number} DEFAULT VALUES")).await?;
+    }
+    Ok(())
+}
+
+async fn commit_delay(primary: &BenchServer, replica: &BenchServer) -> io::Result<Duration> {
+    let reader = replica.connect(NAME).await?;
+    primary.connect("postgres").await?.run(ORDER).await?;
+    let written_at = Instant::now();
+    until_true(&reader, "SELECT count(*) = 2 FROM t1").await?;
+    Ok(written_at.elapsed())
 }
 
 /// # Errors
-/// Fails if a server or a command fails, or if an order is lost.
+/// Fails if a server or a command fails, or if a switchover loses a commit.
 pub async fn failover(args: &FailoverArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
-    let scratch = args.output.scratch_dir("failover");
+    let scratch = args.output.scratch_dir(NAME);
     let dir = &scratch.path;
-    let start = async |name: &str| {
-        let server = BenchServer::start(&args.pg_bin, &dir.join(name), &PUBLISHER_SETTINGS).await?;
-        server.connect("postgres").await?.run(SCHEMA).await.map(|_| server)
-    };
-    let (old, new) = (start("old").await?, start("new").await?);
-    // `untorn init` does not prepare a way back, so both directions are configured by hand.
-    let configure = |name, from: &BenchServer, to: &BenchServer| {
-        let replica = format!(
-            "'postgres'\n[[replica.servers]]\nname = 'replica'\nurl = {:?}",
-            to.url("postgres")
-        );
-        write(name, &[from.url("postgres")], &replica, dir)
-    };
-    let admin = configure("forward", &old, &new)?;
-    let forward = Daemon::start("forward", dir)?;
-    untorn(&admin, &["status", "--wait"]).await?;
-    let back_admin = configure("back", &new, &old)?;
+    let settings = [&PUBLISHER_SETTINGS[..], &["max_locks_per_transaction=1024"]].concat();
+    let primary = [BenchServer::start(&args.pg_bin, &dir.join("primary"), &settings).await?];
+    let replica = BenchServer::start(&args.pg_bin, &dir.join("replica"), &settings).await?;
+    create_tables(&primary[0], args.tables).await?;
+    Installation { options: &["--way-back"], ..Installation::new(NAME, &primary, &replica) }
+        .install(dir)
+        .await?;
+    let _daemon = Daemon::start(NAME, dir)?;
+    untorn(dir, &["status", "--wait"]).await?;
+    let baseline = commit_delay(&primary[0], &replica).await?;
 
-    let (writer, next_writer) = (old.connect("postgres").await?, new.connect("postgres").await?);
-    writer.run(ORDER).await?;
-    let written_at = Instant::now();
-    until_true(&next_writer, "SELECT EXISTS (TABLE orders)").await?;
-    let baseline = written_at.elapsed().as_secs_f64();
-
-    let [config, back] =
-        ["forward", "back"].map(|name| config_file(name, dir).display().to_string());
-    let mut command = spawn(&admin, &["switchover", "--config", &config, "--back", &back])?;
-    let mut lines = BufReader::new(command.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?).lines();
-    let mut until_printed = async |start| {
-        while lines.next_line().await?.is_some_and(|line| !line.starts_with(start)) {}
-        io::Result::Ok(())
+    let urls = [(primary[0].port, "postgres"), (replica.port, NAME)]
+        .map(|(port, database)| format!("postgres://app@127.0.0.1:{port}/{database}"));
+    let application = Application { urls, commits: Cell::new(2), longest_pause: Cell::default() };
+    let mut pauses = Vec::new();
+    for name in ["switchover", "switchback"] {
+        pauses.push((
+            name,
+            application.pause_during(untorn(dir, &["switchover", "--lock-out"])).await?,
+        ));
+    }
+    let has_all = format!("SELECT count(*) >= {} FROM t1", application.commits.get());
+    until_true(&replica.connect(NAME).await?, &has_all).await?;
+    let disaster = async {
+        drop(primary);
+        untorn(dir, &["promote", "--accept-loss"]).await
     };
-    until_printed("waiting").await?;
-    writer.run(ORDER).await?;
-    drop(writer);
-    let written_at = Instant::now();
-    until_printed("applications can write").await?;
-    let switchover = next_writer.run(ORDER).await.map(|_| written_at.elapsed());
-    let switchover = finish(command).await.and(switchover)?;
-    drop(forward);
+    pauses.push(("promotion", application.pause_during(disaster).await?));
 
-    let (_back, writer) = (Daemon::start("back", dir)?, old.connect("postgres").await?);
-    untorn(&back_admin, &["status", "--wait"]).await?;
-    until_true(&writer, "SELECT count(*) = 3 FROM orders").await?;
-    drop(new);
-    let died_at = Instant::now();
-    untorn(&back_admin, &["promote", "--accept-loss"]).await?;
-    writer.run(ORDER).await?;
-    for (name, seconds) in [("switchover", switchover), ("promotion", died_at.elapsed())]
-        .map(|(name, time)| (name, time.as_secs_f64()))
-    {
-        let times = seconds / baseline;
+    for (name, pause) in pauses {
+        let seconds = pause.as_secs_f64();
+        let times = seconds / baseline.as_secs_f64();
         match args.output.format {
             Format::Json => writeln!(
                 out,

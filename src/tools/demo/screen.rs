@@ -314,6 +314,7 @@ mod tests {
             hold: None,
             warnings: Vec::new(),
             log_warnings: Vec::new(),
+            failover: None,
             ready: true,
             role: DaemonRole::Leader,
             epoch: Epoch(1),

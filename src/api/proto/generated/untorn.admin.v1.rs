@@ -14,6 +14,12 @@ pub struct Installation {
     /// The addresses of the replica's servers. Empty for embedded tablets.
     #[prost(string, repeated, tag = "4")]
     pub replica: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How often a prepared way back has reversed the direction. The lists above are the current ones.
+    #[prost(uint32, tag = "5")]
+    pub reversals: u32,
+    /// Whether the configuration has `\[way_back\]`.
+    #[prost(bool, tag = "6")]
+    pub has_way_back: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromoteRequest {
@@ -26,6 +32,10 @@ pub struct PromoteRequest {
     /// from its observed rate.
     #[prost(uint64, optional, tag = "3")]
     pub sequence_margin: ::core::option::Option<u64>,
+    /// Set by `untorn switchover`, which finishes the database itself. The promoted replica then keeps
+    /// rejecting writes, until that command or another promotion opens it.
+    #[prost(bool, tag = "4")]
+    pub is_switchover: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PromoteResponse {
@@ -50,6 +60,33 @@ pub struct PromoteResponse {
     /// The transaction log that the replica belongs to.
     #[prost(string, tag = "8")]
     pub log_id: ::prost::alloc::string::String,
+    /// Why an application would not work on the replica. They never prevent a promotion.
+    #[prost(message, repeated, tag = "9")]
+    pub gaps: ::prost::alloc::vec::Vec<Gap>,
+    /// What untorn's role may not do, or has failed to do, to finish the promoted database.
+    #[prost(message, repeated, tag = "10")]
+    pub remaining_steps: ::prost::alloc::vec::Vec<RemainingStep>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Gap {
+    #[prost(string, tag = "1")]
+    pub description: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub remedy: ::prost::alloc::string::String,
+    /// What to run at the replica, if a statement closes the gap.
+    #[prost(string, tag = "3")]
+    pub sql: ::prost::alloc::string::String,
+    /// Whether the remaining steps close it.
+    #[prost(bool, tag = "4")]
+    pub has_step: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemainingStep {
+    #[prost(string, tag = "1")]
+    pub sql: ::prost::alloc::string::String,
+    /// Why its last attempt has failed. Empty if there was none.
+    #[prost(string, tag = "2")]
+    pub error: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromotedSource {
@@ -202,6 +239,18 @@ pub struct StatusResponse {
     /// Set while the replica is inconsistent without a copy that is not visible yet.
     #[prost(message, optional, tag = "13")]
     pub hold: ::core::option::Option<Hold>,
+    /// Set once a replica that follows the schema has been compared with its sources.
+    #[prost(message, optional, tag = "14")]
+    pub failover: ::core::option::Option<Failover>,
+}
+/// Whether an application would work on the replica after a promotion.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Failover {
+    #[prost(uint64, tag = "1")]
+    pub gap_count: u64,
+    /// The descriptions of the first gaps.
+    #[prost(string, repeated, tag = "2")]
+    pub gaps: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Hold {

@@ -116,6 +116,7 @@ impl ConfigBuilder<'_> {
             && let mut journal = log.clone()
             && let ServerConfig::Postgres(server) = &mut journal.server
         {
+            log.observed.pin_timeline();
             server.schema += "_staging";
             // PostgreSQL would truncate it, perhaps to the log's own name.
             if server.schema.len() > 63 {

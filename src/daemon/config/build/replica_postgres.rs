@@ -34,6 +34,9 @@ impl ConfigBuilder<'_> {
             servers: Vec::new(),
             key: key.clone(),
             sharded: Vec::new(),
+            shared: section.names("shared").unwrap_or_default(),
+            standby: section.text("standby").map(str::to_owned),
+            refresh_views: section.get("refresh_views").and_then(Value::as_bool).unwrap_or(true),
             synchronous_commit: section
                 .get("synchronous_commit")
                 .and_then(Value::as_bool)
@@ -75,6 +78,15 @@ impl ConfigBuilder<'_> {
                     "remove it",
                 );
             }
+        }
+        let is_staged_in_log = section.text("staging") == Some("log");
+        if config.standby.is_some() && (!is_staged_in_log || tablets.len() > 1) {
+            let message = "requires one replica server, which also has the transaction log and the staged rows";
+            self.errors.push(
+                "replica.standby",
+                message,
+                "set replica.staging = \"log\", or remove it",
+            );
         }
         let mut listed: BTreeMap<String, String> = BTreeMap::new();
         for tablet in tablets {
@@ -123,10 +135,13 @@ impl ConfigBuilder<'_> {
                 url: Secret::new(url),
                 password_file,
                 tables,
+                timeline: is_staged_in_log.then(Default::default),
             });
         }
+        self.place_tables(&config.shared, "replica.shared", "replica.shared", &mut listed);
+        let servers: Vec<&str> = config.servers.iter().map(|server| server.name.as_str()).collect();
         for entry in shards {
-            let sharded = self.sharded(&entry, &config.servers, &mut listed);
+            let sharded = self.sharded(&entry, &servers, "replica", &mut listed);
             config.sharded.push(sharded);
         }
         config
@@ -155,10 +170,12 @@ impl ConfigBuilder<'_> {
     }
 
     /// Builds one entry for tables whose rows are distributed across several servers.
-    fn sharded(
+    /// `side` is the section that lists the servers.
+    pub(super) fn sharded(
         &mut self,
         entry: &Section<'_>,
-        servers: &[PostgresServerConfig],
+        servers: &[&str],
+        side: &str,
         listed: &mut BTreeMap<String, String>,
     ) -> Sharded {
         let tables =
@@ -167,17 +184,17 @@ impl ConfigBuilder<'_> {
         let names = self.required_names(
             entry,
             "servers",
-            "list the servers that store them, by their names in [[replica.servers]]",
+            &format!("list the servers that store them, by their names in [[{side}.servers]]"),
         );
         let key = entry.key("servers");
         let mut indexes = Vec::new();
         for name in &names {
-            match servers.iter().position(|server| server.name == *name) {
+            match servers.iter().position(|server| server == name) {
                 None => {
                     self.errors.push(
                         &key,
-                        format!("{name:?} is not a replica server"),
-                        "use names from [[replica.servers]]",
+                        format!("{name:?} is not a {side} server"),
+                        format!("use names from [[{side}.servers]]"),
                     );
                 }
                 Some(index) if indexes.contains(&index) => {

@@ -25,6 +25,8 @@ use untorn_pg_client::{Failure, Target};
 pub struct Positions {
     /// The position that may be confirmed to the server.
     confirmable: AtomicU64,
+    /// Set if positions also wait for the replica's standby: the highest one that only waits for that.
+    durable: Option<AtomicU64>,
     /// The position that has been confirmed to the server.
     confirmed: AtomicU64,
     /// Everything that the server sent up to this position is durable on the replica and in the
@@ -48,6 +50,19 @@ pub struct Positions {
 }
 
 impl Positions {
+    /// Returns positions that are confirmed only after [`Self::release`].
+    #[must_use]
+    pub fn withholding() -> Self {
+        Self { durable: Some(AtomicU64::new(0)), ..Self::default() }
+    }
+
+    /// Returns the highest position that waits for [`Self::release`].
+    #[must_use]
+    pub fn withheld(&self) -> Option<u64> {
+        let durable = self.durable.as_ref()?.load(Ordering::Relaxed);
+        (durable > self.confirmable.load(Ordering::Relaxed)).then_some(durable)
+    }
+
     /// Pings the server for its position until the stream has reached `position`.
     pub fn request(&self, position: u64) {
         self.requested.fetch_max(position, Ordering::Relaxed);
@@ -107,8 +122,16 @@ impl Positions {
         self.confirmed.load(Ordering::Relaxed)
     }
 
-    /// Allows `position` to be confirmed to the server.
+    /// Records that the server need not send anything up to `position` again.
     pub fn confirm(&self, position: u64) {
+        match &self.durable {
+            Some(durable) => _ = durable.fetch_max(position, Ordering::Relaxed),
+            None => self.release(position),
+        }
+    }
+
+    /// Allows `position` to be confirmed to the server.
+    pub fn release(&self, position: u64) {
         if self.confirmable.fetch_max(position, Ordering::Relaxed) < position {
             self.changed.notify_one();
         }

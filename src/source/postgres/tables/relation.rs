@@ -433,7 +433,7 @@ pub async fn published(
 }
 
 /// Like [`published`], but only those of these OIDs, if there are any.
-pub(super) async fn published_among(
+pub(in crate::postgres) async fn published_among(
     sql: &Sql,
     publication: &str,
     oids: Option<&[u32]>,

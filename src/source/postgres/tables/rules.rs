@@ -139,7 +139,7 @@ pub struct TableRules {
 
 /// untorn's bookkeeping tables in a replica's `untorn` schema. They describe that replica's
 /// progress, and would be wrong on another replica.
-const INTERNAL_TABLES: [&str; 18] = [
+const INTERNAL_TABLES: [&str; 21] = [
     "progress",
     "layouts",
     "key_overlaps",
@@ -158,6 +158,9 @@ const INTERNAL_TABLES: [&str; 18] = [
     "missing_sources",
     "dump_roles",
     "cron_job",
+    "direction",
+    "locked_out",
+    "refreshed_views",
 ];
 
 /// Whether a table exists only while pg_repack rebuilds another, whose OID is in its name.
@@ -170,8 +173,8 @@ impl TableRules {
     /// Returns a table's name on the replica as `schema.table`, or `None` if it is not replicated.
     #[must_use]
     pub fn name_of(&self, schema: &str, table: &str) -> Option<String> {
-        if schema == "untorn" && INTERNAL_TABLES.contains(&table) || is_repack_table(schema, table)
-        {
+        let is_internal = INTERNAL_TABLES.contains(&table) || table.starts_with("missing_");
+        if schema == "untorn" && is_internal || is_repack_table(schema, table) {
             return None;
         }
         let matches_any =

@@ -106,11 +106,6 @@ impl PostgresSnapshot {
             _exporter: Mutex::new(exporter),
         })
     }
-
-    /// Makes every table read as empty.
-    pub fn omit_rows(&mut self) {
-        self.published.iter_mut().for_each(|table| table.filter = Some("false".into()));
-    }
 }
 
 #[async_trait]

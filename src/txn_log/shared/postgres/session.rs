@@ -61,22 +61,29 @@ impl Connector for Hosts {
                 (_, error) => error,
             })?;
         // On a standby or a former primary, the log would appear to have gone backward.
-        if self.targets.len() > 1 {
-            let timeline = sql.text(TIMELINE).await.map_err(classify)?.unwrap_or_default();
-            let timeline = u32::from_str_radix(&timeline, 16).map_err(unavailable)?;
-            let highest = self.observed.highest_timeline(timeline);
-            if timeline < highest {
-                return Err(unavailable(format!(
-                    "the server is a former primary, on timeline {timeline} instead of {highest}; \
-                     make it a standby, or restart untorn if the cluster was replaced"
-                ))
-                .into());
-            }
-        } else if sql.text("SELECT 1 WHERE pg_is_in_recovery()").await.map_err(classify)?.is_some()
+        if self.targets.len() == 1
+            && sql.text("SELECT 1 WHERE pg_is_in_recovery()").await.map_err(classify)?.is_some()
         {
             let message =
                 "the server is a standby; specify the primary, or all servers, in log.url";
             return Err(unavailable(message).into());
+        }
+        if self.targets.len() > 1 || self.observed.is_pinned() {
+            let timeline = sql.text(TIMELINE).await.map_err(classify)?.unwrap_or_default();
+            let timeline = u32::from_str_radix(&timeline, 16).map_err(unavailable)?;
+            let usable = self.observed.usable_timeline(timeline);
+            if timeline < usable {
+                return Err(unavailable(format!(
+                    "the server is a former primary, on timeline {timeline} instead of {usable}; \
+                     make it a standby, or restart untorn if the cluster was replaced"
+                ))
+                .into());
+            }
+            if timeline > usable {
+                return Err(
+                    unavailable("a standby has taken over, and may lack the last commits").into()
+                );
+            }
         }
         Ok(LogSession { sql, prepared: BTreeMap::new() })
     }

@@ -1,28 +1,22 @@
 //! One direction of replication, and whether another is its exact opposite.
 
 use crate::CommandError;
-use crate::components::{postgres, replica_servers, settings, source_targets};
+use crate::components::{replica_servers, settings, source_targets};
 use crate::data_dir::DataDirOwner;
+use crate::switchover::flow::Flow;
 use futures::future::try_join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use untorn_core::coordinator::Coordinator;
 use untorn_core::record::TableSchema;
 use untorn_daemon::admin::connect::check_servers;
-use untorn_daemon::config::{
-    Configuration, DaemonConfig, LeaderConfig, PostgresReplicaConfig, PostgresSourceConfig,
-    ReplicaConfig, SourceConfig, Vars,
-};
+use untorn_daemon::config::{Configuration, Vars};
 use untorn_pg_client::Target;
 use untorn_replica::way_back;
-use untorn_txn_log::EngineConfig;
 
 pub(super) struct Direction {
     pub(super) file: String,
-    pub(super) config: DaemonConfig,
-    pub(super) source: PostgresSourceConfig,
-    pub(super) replica: PostgresReplicaConfig,
-    pub(super) log: EngineConfig,
+    pub(super) flow: Box<Flow>,
     /// The source servers and the replica's servers, by [`way_back::database_id`].
     pub(super) readers: BTreeMap<String, Publisher>,
     pub(super) writers: BTreeMap<String, Target>,
@@ -39,51 +33,23 @@ impl Direction {
         let (config, file) = (Configuration::load(file, vars), file.display().to_string());
         let config =
             config.and_then(Configuration::daemon).inspect_err(|_| eprintln!("{file}:"))?;
-        let (
-            SourceConfig::Postgres(source),
-            ReplicaConfig::Postgres(replica),
-            LeaderConfig::InProcess { log, .. },
-        ) = (config.source.clone(), config.replica.clone(), config.leader.clone())
-        else {
-            return Err(CommandError::of(format!("{file}: source and replica must be PostgreSQL")));
-        };
-        if replica.source_column
-            || source.tablets.iter().any(|server| !server.tables.rename.is_empty())
-        {
-            return Err(CommandError::of(format!(
-                "{file}: with `rename` or replica.source_column, the two sides differ; use \
-                 `untorn promote` instead"
-            )));
+        if config.way_back.is_some() {
+            return Err(CommandError::of(format!("{file} has [way_back], so omit --back")));
         }
+        let flow = Flow::new(config)?;
+        flow.require_all_rows().await?;
         let (mut readers, mut writers) = (BTreeMap::new(), BTreeMap::new());
-        for ((server, target), connected) in
-            source.tablets.iter().zip(source_targets(&config)?).zip(postgres(&source)?)
+        for ((server, target), tables) in
+            flow.source.tablets.iter().zip(source_targets(&flow.config)?).zip(flow.tables().await?)
         {
-            way_back::require_all_rows(&target, &server.publication).await?;
-            let tables = connected.check().await.map_err(CommandError::of)?.tables;
             let id = way_back::database_id(&target).await?;
             readers
                 .insert(id, Publisher { target, publication: server.publication.clone(), tables });
         }
-        for target in replica_servers(&replica)?.targets() {
+        for target in replica_servers(&flow.replica)?.targets() {
             writers.insert(way_back::database_id(target).await?, target.clone());
         }
-        Ok(Self { file, config, source, replica, log, readers, writers })
-    }
-
-    /// Returns the configuration for a first cut that changes neither rows nor definitions.
-    pub(super) fn adopting(&self) -> DaemonConfig {
-        let replica = PostgresReplicaConfig {
-            adopts_rows: true,
-            follow_schema: false,
-            create_tables: false,
-            add_columns: false,
-            reject_writes: false,
-            direct_copy_from: untorn_replica::DIRECT_COPY_FROM_BYTES,
-            synchronous_commit: true,
-            ..self.replica.clone()
-        };
-        DaemonConfig { replica: ReplicaConfig::Postgres(replica), ..self.config.clone() }
+        Ok(Self { file, flow, readers, writers })
     }
 
     /// Whether all of the replica's servers belong to this transaction log.
@@ -121,29 +87,25 @@ impl Direction {
     /// Checks that this direction can begin where `forward` ends.
     pub(super) async fn check_way_back(&self, forward: &Self) -> Result<(), CommandError> {
         let refuse = |message: String| Err(CommandError::of(format!("{}: {message}", self.file)));
-        if let Some(owner) = DataDirOwner::of(&self.config.data_dir) {
+        if let Some(owner) = DataDirOwner::of(&self.flow.config.data_dir) {
             return refuse(format!(
                 "its data_dir is in use by untorn{owner}; stop it, or use another"
             ));
         }
-        if self.config.staging.is_none() && self.config.data_dir.join("tablets").exists() {
+        if self.flow.config.staging.is_none() && self.flow.config.data_dir.join("tablets").exists()
+        {
             return refuse("its data_dir has staged rows; empty it, or use another".into());
         }
-        for log in
-            std::iter::once(&self.log).chain(&self.config.staging).filter(|log| log.is_shared())
-        {
-            let hazards = untorn_txn_log::hazards(log).await.map_err(CommandError::of)?;
-            if let Some(hazard) = hazards.iter().find(|hazard| hazard.is_error) {
-                return refuse(format!("{log}: {hazard}"));
-            }
+        if let Err(error) = self.flow.require_usable_log().await {
+            return refuse(error.to_string());
         }
         for target in forward.writers.values() {
             way_back::require_none_skipped(target).await?;
         }
         let empty_log =
-            Coordinator::restore(settings(&self.config), None).map_err(CommandError::of)?;
+            Coordinator::restore(settings(&self.flow.config), None).map_err(CommandError::of)?;
         if let Err(errors) =
-            Box::pin(check_servers(&self.adopting(), Some(&empty_log))).await.faults.or(())
+            Box::pin(check_servers(&self.flow.adopting(), Some(&empty_log))).await.faults.or(())
         {
             return refuse(format!("\n{errors}"));
         }
@@ -155,10 +117,21 @@ impl Direction {
                  the publication or source.exclude"
             ));
         }
-        for target in self.writers.values().filter(|_| self.replica.follow_schema) {
+        for target in self.writers.values().filter(|_| self.flow.replica.follow_schema) {
             way_back::require_schema_privileges(target).await?;
         }
         let tables = Vec::from_iter(self.tables().cloned());
-        Ok(way_back::check_placement(&replica_servers(&self.replica)?, &tables).await?)
+        let servers = replica_servers(&self.flow.replica)?;
+        let mut replicated = Vec::new();
+        for target in servers.targets() {
+            way_back::require_no_trigger_fires_twice(target).await?;
+            let reader = forward.readers.get(&way_back::database_id(target).await?);
+            replicated.push(BTreeSet::from_iter(
+                reader.iter().flat_map(|reader| &reader.tables).map(|table| table.name.clone()),
+            ));
+        }
+        // A shard keeps its own copy of a table that is replicated from another one.
+        let is_exempt = |server: usize, table: &str| !replicated[server].contains(table);
+        Ok(way_back::check_placement(&servers, &tables, is_exempt).await?)
     }
 }

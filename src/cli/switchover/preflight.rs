@@ -1,0 +1,151 @@
+//! Everything that can be checked and computed while the application is still writing.
+
+use super::reversal::Reversal;
+use crate::CommandError;
+use crate::administrator::error_at;
+use crate::components::replica_servers;
+use crate::init::read_catalog;
+use crate::promote::write_gaps;
+use futures::future::try_join_all;
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::sync::Arc;
+use untorn_api::promotion::{Gap, PromoteAction};
+use untorn_core::problem::Kind;
+use untorn_replica::side::Side;
+use untorn_replica::way_back;
+use untorn_schema::failover::{self, Step};
+use untorn_schema::{Catalog, SourceCatalogs};
+use untorn_source::postgres::StartingPoint;
+
+pub(super) struct Plan {
+    /// The old primary's schemas. The rest is valid for as long as they do not change.
+    pub(super) old_catalogs: Vec<Arc<Catalog>>,
+    pub(super) new_catalogs: SourceCatalogs,
+    /// What finishes each server of the new primary.
+    pub(super) steps: Vec<Vec<Step>>,
+}
+
+pub(super) fn borrowed<'a>(
+    catalogs: impl IntoIterator<Item = &'a Arc<Catalog>>,
+) -> Vec<&'a Catalog> {
+    catalogs.into_iter().map(|catalog| &**catalog).collect()
+}
+
+impl Reversal<'_> {
+    pub(super) async fn describe_old(&mut self) -> Result<Vec<Arc<Catalog>>, CommandError> {
+        Ok(try_join_all(self.old.iter_mut().map(Side::describe)).await?)
+    }
+
+    pub(super) async fn read_new_catalogs(&mut self) -> Result<SourceCatalogs, CommandError> {
+        let catalogs = try_join_all(self.watches.iter_mut().map(read_catalog)).await?;
+        Ok(self.watches.iter().map(|watch| watch.target.name().to_owned()).zip(catalogs).collect())
+    }
+
+    /// The replica must have applied the migrations that `old_catalogs` show.
+    pub(super) async fn plan(
+        &mut self,
+        old_catalogs: Vec<Arc<Catalog>>,
+    ) -> Result<Plan, CommandError> {
+        let new_catalogs = self.read_new_catalogs().await?;
+        let mut steps = Vec::new();
+        for side in &mut self.new {
+            let catalog = side.describe().await?;
+            steps.push(failover::promotion_steps(
+                &borrowed(&old_catalogs),
+                &catalog,
+                side.target.user(),
+            ));
+        }
+        Ok(Plan { old_catalogs, new_catalogs, steps })
+    }
+
+    /// Changes nothing, except that outdated materialized views are refreshed.
+    pub(super) async fn preflight(
+        &mut self,
+        accepts_gaps: bool,
+        out: &mut impl Write,
+    ) -> Result<Plan, CommandError> {
+        self.check_way_back().await?;
+        let old_catalogs = self.describe_old().await?;
+        let report = self.ask_daemon(PromoteAction::Check).await?;
+        report.warnings.iter().try_for_each(|warning| writeln!(out, "warning: {warning}"))?;
+        if !report.risks.is_empty() {
+            return Err(CommandError::of(format!(
+                "{}\nnothing was changed; see `untorn status`, and try again",
+                report.risks.join("\n")
+            )));
+        }
+        let plan = self.plan(old_catalogs).await?;
+        for (side, catalog) in self.old.iter().zip(&plan.old_catalogs) {
+            let steps = failover::demotion_steps(
+                catalog,
+                &borrowed(plan.new_catalogs.values()),
+                side.target.user(),
+            );
+            self.administrators.check(side, &steps)?;
+        }
+        let mut gaps = report.gaps;
+        gaps.retain(|gap| !(gap.has_step && self.administrators.has(&self.new[0])));
+        gaps.extend(self.gaps_of_shards(&plan));
+        write_gaps(&gaps, out)?;
+        if !gaps.is_empty() && !accepts_gaps {
+            return Err(CommandError::of(
+                "nothing was changed, because the application may not work there; close the gaps above, or add --accept-gaps",
+            ));
+        }
+        Ok(plan)
+    }
+
+    /// Migrations do not follow to several servers, so the daemon does not compare those.
+    fn gaps_of_shards(&self, plan: &Plan) -> Vec<Gap> {
+        let ([primary], false) = (&plan.old_catalogs[..], self.before.replica.follow_schema) else {
+            return Vec::new();
+        };
+        let gap = |object| Gap {
+            description: format!("{object} is missing or different at a shard"),
+            remedy: "run the migration at the shards too".to_owned(),
+            ..Gap::default()
+        };
+        failover::missing_at_shards(primary, &borrowed(plan.new_catalogs.values()))
+            .into_iter()
+            .map(gap)
+            .collect()
+    }
+
+    async fn check_way_back(&mut self) -> Result<(), CommandError> {
+        self.before.require_all_rows().await?;
+        self.after.require_usable_log().await?;
+        self.after.scratch_dir()?;
+        for (side, server) in self.new.iter_mut().zip(&self.after.source.tablets) {
+            way_back::require_none_skipped(&side.target).await?;
+            side.identity_steps(&server.publication).await?;
+        }
+        for source in &self.after.sources {
+            StartingPoint::rehearse(source).await.map_err(CommandError::of)?;
+        }
+        self.check_shards().await
+    }
+
+    /// Checks that the old primary's shards can be a replica, and that the rule describes their rows.
+    pub(super) async fn check_shards(&mut self) -> Result<(), CommandError> {
+        if self.old.len() == 1 {
+            return Ok(());
+        }
+        for side in &mut self.old {
+            if side.text("SHOW max_prepared_transactions").await?.as_deref() == Some("0") {
+                let message = "a replica on several servers uses two-phase commit; raise max_prepared_transactions, and restart the server";
+                return Err(error_at(&side.target, message));
+            }
+        }
+        let tables = self.before.tables().await?.into_iter().flatten();
+        let tables: BTreeMap<_, _> = tables.map(|table| (table.name.clone(), table)).collect();
+        let servers = replica_servers(&self.after.replica)?;
+        match way_back::check_placement(&servers, &Vec::from_iter(tables.into_values()), |_, _| false).await {
+            Err(problem) if problem.kind == Kind::TableDefinition => Err(problem
+                .with_remedy("state the application's rule in [[way_back.sharded]], or list the table in [[source.shared]]")
+                .into()),
+            result => Ok(result?),
+        }
+    }
+}

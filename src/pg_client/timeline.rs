@@ -1,0 +1,55 @@
+//! Notices that a standby has taken a server's place.
+//!
+//! An asynchronous standby may lack the last commits. A process that keeps its state on that server then knows
+//! more than is stored, and must write nothing until it has read that state again.
+
+use crate::failover::TIMELINE;
+use crate::{Failure, Sql};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+/// The timeline of the first session at a server. Clones share it. It is not part of a configuration's
+/// value, so all are equal.
+#[derive(Clone, Debug, Default)]
+pub struct PinnedTimeline(Arc<Timelines>);
+
+#[derive(Debug, Default)]
+struct Timelines {
+    first: std::sync::OnceLock<u32>,
+    highest: AtomicU32,
+}
+
+impl PartialEq for PinnedTimeline {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for PinnedTimeline {}
+
+impl PinnedTimeline {
+    /// Rejects a new session unless it is on the timeline of the first one.
+    pub async fn check(&self, sql: &Sql) -> Result<(), Failure> {
+        let query = format!("{TIMELINE} WHERE NOT pg_catalog.pg_is_in_recovery()");
+        let Some(text) = sql.shared_text(&query).await? else {
+            // Its session would outlast a promotion.
+            return match self.0.first.get() {
+                Some(_) => Err(Failure::connection("the server is a standby")),
+                None => Ok(()),
+            };
+        };
+        let timeline = u32::from_str_radix(&text, 16).map_err(Failure::connection)?;
+        let first = *self.0.first.get_or_init(|| timeline);
+        self.0.highest.fetch_max(timeline, Ordering::SeqCst);
+        if timeline == first {
+            return Ok(());
+        }
+        Err(Failure::connection(format!("the server is on timeline {timeline} instead of {first}")))
+    }
+
+    /// Whether a session has been rejected because of a later timeline.
+    #[must_use]
+    pub fn has_failed_over(&self) -> bool {
+        self.0.first.get().is_some_and(|first| self.0.highest.load(Ordering::SeqCst) > *first)
+    }
+}

@@ -1,0 +1,209 @@
+//! Answers whether an application would work on the replica, from the last known state of the sources. It asks
+//! no source anything, because one may be gone.
+
+use super::Follower;
+use super::roles::RoleReadings;
+use crate::promotion::jobs;
+use std::sync::Arc;
+use untorn_api::promotion::{Gap, Report};
+use untorn_api::tablet::schema::RecordKind;
+use untorn_pg_client::{Failure, Sql};
+use untorn_schema::failover::{self, Step};
+use untorn_schema::roles::lock_out::LockOut;
+use untorn_schema::roles::{Obstacle, Roles, obstacles};
+use untorn_schema::{Catalog, Difference, SourceCatalogs, compare_changed};
+use untorn_store::engine::{Engine, RecordChanges};
+use untorn_store::store::Store;
+
+/// The only record of [`RecordKind::Roles`].
+const ROLES_ID: u64 = 0;
+
+#[derive(Default)]
+pub(super) struct KnownGaps {
+    /// The last result, and what it was computed from.
+    last: Option<(Arc<[Gap]>, Inputs)>,
+    /// The sources' roles that this process has stored.
+    stored_roles: Vec<Option<Arc<Roles>>>,
+}
+
+#[derive(PartialEq)]
+struct Inputs {
+    version: u64,
+    replica: Arc<Catalog>,
+    roles: RoleReadings,
+    differences: Arc<[Difference]>,
+    failed_views: Vec<String>,
+}
+
+fn gap(description: String, remedy: &str, sql: Option<String>) -> Gap {
+    Gap { description, remedy: remedy.to_owned(), sql: sql.unwrap_or_default(), has_step: false }
+}
+
+fn of_difference(difference: &Difference) -> Gap {
+    let remedy = match difference.sql {
+        Some(_) => "unless a migration is under way, run this at the replica",
+        None => "wait until a migration has ended on all servers, or see `untorn verify --schema`",
+    };
+    gap(difference.to_string(), remedy, difference.sql.clone())
+}
+
+fn of_obstacle(Obstacle { description, remedy, sql }: Obstacle) -> Gap {
+    gap(description, remedy, sql)
+}
+
+fn of_step(step: Step) -> Option<Gap> {
+    let remedy = "promote with --administrator, or run this afterward";
+    Some(Gap { has_step: true, ..gap(step.consequence?, remedy, Some(step.sql)) })
+}
+
+fn as_list(catalogs: &SourceCatalogs) -> Vec<&Catalog> {
+    catalogs.values().map(|catalog| &**catalog).collect()
+}
+
+impl Follower {
+    fn last_catalogs(&self) -> Result<SourceCatalogs, Failure> {
+        let noted = self.notes.lock().latest();
+        let catalogs = noted.unwrap_or_else(|| self.state.lock().sources.clone());
+        match self.source_targets.iter().find(|source| !catalogs.contains_key(source.name())) {
+            Some(source) => {
+                Err(Failure::connection(format!("the schema of {} is unknown", source.name())))
+            }
+            None => Ok(catalogs),
+        }
+    }
+
+    /// Stores the roles that have been read, and returns them with those that an earlier process has stored.
+    async fn last_roles<S: Store>(&self, staging: &Engine<S>) -> Result<Vec<Arc<Roles>>, Failure> {
+        let read = self.state.lock().role_readings.sources.clone();
+        let is_stored = self.gaps.lock().stored_roles == read;
+        let mut changes = RecordChanges::default();
+        let mut all = Vec::new();
+        for (index, source) in self.source_targets.iter().enumerate() {
+            let name = source.name();
+            if let Some(Some(roles)) = read.get(index) {
+                if !is_stored {
+                    let json = serde_json::to_vec(&**roles).map_err(Failure::connection)?;
+                    changes.set(name, RecordKind::Roles, ROLES_ID, Some(json));
+                }
+                all.push(Arc::clone(roles));
+                continue;
+            }
+            let records =
+                staging.load_records(name, RecordKind::Roles).await.map_err(Failure::connection)?;
+            let stored = records.get(&ROLES_ID).and_then(|json| serde_json::from_slice(json).ok());
+            all.push(Arc::new(
+                stored.ok_or_else(|| {
+                    Failure::connection(format!("the roles of {name} are unknown"))
+                })?,
+            ));
+        }
+        staging.save_records(changes).await.map_err(Failure::connection)?;
+        self.gaps.lock().stored_roles = read;
+        Ok(all)
+    }
+
+    async fn session(&self) -> Result<Sql, Failure> {
+        self.target.sql_with(&[("lock_timeout", "5s")]).await
+    }
+
+    async fn collect_gaps<S: Store>(
+        &self,
+        staging: &Engine<S>,
+        inputs: &Inputs,
+    ) -> Result<Vec<Gap>, Failure> {
+        let writer = self.target.user();
+        let sources = self.last_roles(staging).await?;
+        let roles = inputs
+            .roles
+            .replica
+            .as_ref()
+            .ok_or_else(|| Failure::connection("its roles are unknown"))?;
+        let mut found = obstacles(&sources, roles, &LockOut::default(), writer);
+        if !found.is_empty() {
+            found = obstacles(
+                &sources,
+                roles,
+                &LockOut::read(&mut self.session().await?).await?,
+                writer,
+            );
+        }
+        if inputs.replica.has_extension(jobs::EXTENSION) {
+            found.extend(jobs::obstacles(&mut self.session().await?).await?);
+        }
+        let mut gaps: Vec<Gap> = found.into_iter().map(of_obstacle).collect();
+        gaps.extend(inputs.differences.iter().filter(|found| !found.harmless).map(of_difference));
+        let remedy = "fix the cause; untorn tries again every minute";
+        gaps.extend(inputs.failed_views.iter().map(|failure| gap(failure.clone(), remedy, None)));
+        let steps =
+            failover::essential_steps(&as_list(&self.last_catalogs()?), &inputs.replica, writer);
+        gaps.extend(steps.into_iter().filter_map(of_step));
+        Ok(gaps)
+    }
+
+    pub(crate) fn known_gaps(&self) -> Option<Arc<[Gap]>> {
+        self.gaps.lock().last.as_ref().map(|(gaps, _)| Arc::clone(gaps))
+    }
+
+    /// Uses the comparison that every migration ends with.
+    pub(crate) async fn update_gaps<S: Store>(&self, staging: &Engine<S>) -> Result<(), Failure> {
+        let replica = Arc::clone(self.describer().catalog());
+        let failed_views = self.views.failures();
+        let inputs = {
+            let state = self.state.lock();
+            let Some(differences) = state.differences.clone() else { return Ok(()) };
+            Inputs {
+                version: state.version,
+                replica,
+                roles: state.role_readings.clone(),
+                differences,
+                failed_views,
+            }
+        };
+        let is_current = self.gaps.lock().last.as_ref().is_some_and(|(_, last)| *last == inputs);
+        // Jobs are rows, and so change without a trace in the catalog.
+        if !is_current || inputs.replica.has_extension(jobs::EXTENSION) {
+            let gaps = self.collect_gaps(staging, &inputs).await?;
+            self.gaps.lock().last = Some((gaps.into(), inputs));
+        }
+        Ok(())
+    }
+
+    /// Compares the replica as it is now.
+    pub(crate) async fn find_gaps<S: Store>(&self, staging: &Engine<S>, report: &mut Report) {
+        let compare = async {
+            let mut sql = self.session().await?;
+            let catalogs = self.last_catalogs()?;
+            let (sources, baseline) = self.state.lock().inputs(&catalogs);
+            let mut describer = self.describer();
+            let inputs = (&sources, baseline.as_deref());
+            let comparison =
+                compare_changed(&mut sql, &mut describer, inputs, Some(self.target.user())).await?;
+            report
+                .warnings
+                .extend(failover::extension_warnings(&as_list(&catalogs), describer.catalog()));
+            let roles = Arc::new(Roles::read(&mut sql).await?);
+            let inputs = Inputs {
+                version: 0,
+                replica: Arc::clone(describer.catalog()),
+                roles: RoleReadings { sources: Vec::new(), replica: Some(roles) },
+                differences: comparison.differences.into(),
+                failed_views: self.views.failures(),
+            };
+            self.collect_gaps(staging, &inputs).await
+        };
+        report.gaps = Box::pin(compare).await.unwrap_or_else(|failure| {
+            let description =
+                format!("the replica could not be compared with its sources: {}", failure.message);
+            vec![gap(description, "see `untorn status`", None)]
+        });
+    }
+
+    /// Returns what remains to be done for the promoted replica.
+    pub(crate) async fn promotion_steps(&self, sql: &mut Sql) -> Result<Vec<Step>, Failure> {
+        let catalogs = self.last_catalogs()?;
+        sql.text("BEGIN").await?;
+        let replica = self.describer().describe(sql).await?;
+        sql.text("COMMIT").await?;
+        Ok(failover::promotion_steps(&as_list(&catalogs), &replica, self.target.user()))
+    }
+}

@@ -1,0 +1,278 @@
+//! Refreshes the materialized views that a source has refreshed, in a session of its own.
+//!
+//! No stream carries their rows, so they are computed from the replica's tables. Rows and migrations continue
+//! meanwhile, and one that needs a lock of the refresh cancels it.
+
+use super::Follower;
+use crate::limits::VIEW_RETRY_AFTER;
+use crate::locks::{DETECT_DEADLOCKS_FIRST, LockWait};
+use crate::sessions::take_over::FORMAT;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+use tokio::sync::Notify;
+use tracing::{debug, info, warn};
+use untorn_pg_client::limits::BRIEF_LOCK_TIMEOUT_MS;
+use untorn_pg_client::login::Session;
+use untorn_pg_client::{Failure, Sql};
+use untorn_schema::{Catalog, ViewVersions, Watch};
+
+const CREATE: &str = "CREATE TABLE IF NOT EXISTS untorn.refreshed_views (relation oid PRIMARY KEY, version bigint[] NOT NULL)";
+
+const RECORD: &str = "
+    WITH dropped AS (DELETE FROM untorn.refreshed_views WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_class WHERE oid = relation))
+    INSERT INTO untorn.refreshed_views VALUES ($1, $2) ON CONFLICT (relation) DO UPDATE SET version = excluded.version";
+
+/// A function in a view's query may write. The source has sent those rows already.
+const WRITTEN_TABLE: &str = "
+    SELECT c.oid::regclass FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class c ON c.oid = relation
+    WHERE pid = pg_catalog.pg_backend_pid() AND mode = 'RowExclusiveLock' AND c.oid >= 16384
+        AND relkind IN ('r', 'p', 'f') AND relpersistence <> 't'";
+
+/// Each view's versions at the sources at which it is populated.
+type Wanted = BTreeMap<String, Vec<i64>>;
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Occasion {
+    Replication,
+    /// The replica has been promoted, and its views have been refreshed until then.
+    Promotion,
+    /// It has been promoted, and somebody else refreshes its views.
+    FirstUse,
+}
+
+#[derive(Default)]
+pub(super) struct Views {
+    state: Mutex<State>,
+    /// Held during a round.
+    turn: tokio::sync::Mutex<()>,
+    canceled: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    /// By server name.
+    sources: BTreeMap<String, Arc<ViewVersions>>,
+    /// What the last complete round began with. Another would find nothing to do.
+    done: Option<(Wanted, Arc<Catalog>)>,
+    failures: BTreeMap<String, FailedRefresh>,
+    /// The backend of the current round.
+    process: Option<i32>,
+}
+
+#[derive(Clone)]
+struct FailedRefresh {
+    version: Vec<i64>,
+    at: Instant,
+    message: String,
+}
+
+struct View {
+    oid: u32,
+    name: String,
+    version: Vec<i64>,
+    has_key: bool,
+}
+
+impl Views {
+    pub(super) fn observe(&self, watches: &[Watch]) {
+        let read = watches
+            .iter()
+            .filter_map(|watch| Some((watch.target.name().to_owned(), watch.views()?)));
+        self.state.lock().sources.extend(read);
+    }
+
+    pub(super) fn give_way_to(&self, work: &LockWait) {
+        if self.state.lock().process.is_some_and(|process| work.waits_for(process)) {
+            self.canceled.notify_waiters();
+        }
+    }
+
+    /// Describes the views whose last refresh has failed.
+    pub(super) fn failures(&self) -> Vec<String> {
+        let describe = |(name, failed): (&String, &FailedRefresh)| {
+            format!("materialized view {name} could not be refreshed: {}", failed.message)
+        };
+        self.state.lock().failures.iter().map(describe).collect()
+    }
+}
+
+impl Follower {
+    /// Returns `None` until every source has been read.
+    fn wanted_views(&self) -> Option<Wanted> {
+        let state = self.views.state.lock();
+        let mut wanted = Wanted::new();
+        for (name, version) in state.sources.values().flat_map(|views| views.iter()) {
+            wanted.entry(name.clone()).or_default().push(*version);
+        }
+        (state.sources.len() == self.source_targets.len()).then_some(wanted)
+    }
+
+    pub(crate) fn cancel_refresh(&self) {
+        self.views.canceled.notify_waiters();
+    }
+
+    /// See [`untorn_api::promotion::Promotable::refresh_views`].
+    pub(crate) async fn follow_views(&self, caught_up: impl Future<Output = ()>) {
+        let Some(wanted) = self.wanted_views() else { return };
+        let replica = Arc::clone(self.describer().catalog());
+        {
+            let mut state = self.views.state.lock();
+            state.failures.retain(|name, _| wanted.contains_key(name));
+            let is_done = state
+                .done
+                .as_ref()
+                .is_some_and(|(done, catalog)| *done == wanted && Arc::ptr_eq(catalog, &replica));
+            let is_retry_due =
+                state.failures.values().any(|failed| failed.at.elapsed() >= VIEW_RETRY_AFTER);
+            if wanted.is_empty() || is_done && !is_retry_due {
+                return;
+            }
+        }
+        caught_up.await;
+        let result = tokio::select! {
+            result = self.refresh_round(Some(&wanted), Occasion::Replication) => result,
+            () = self.views.canceled.notified() => Err(Failure::connection("it was canceled")),
+        };
+        match result {
+            Ok(()) => self.views.state.lock().done = Some((wanted, replica)),
+            Err(failure) => {
+                debug!(cause = failure.message, "the refresh of a view will be repeated")
+            }
+        }
+    }
+
+    /// Brings the views of a promoted replica up to date. Returns warnings.
+    pub(crate) async fn finish_views(&self, occasion: Occasion) -> Vec<String> {
+        let wanted = self.wanted_views();
+        if wanted.as_ref().is_some_and(Wanted::is_empty) {
+            return Vec::new();
+        }
+        match self.refresh_round(wanted.as_ref(), occasion).await {
+            Ok(()) => Vec::new(),
+            Err(failure) => vec![format!(
+                "not all materialized views were refreshed ({}); run this command again",
+                failure.message
+            )],
+        }
+    }
+
+    /// Without `wanted`, it populates every view that cannot be read.
+    async fn refresh_round(
+        &self,
+        wanted: Option<&Wanted>,
+        occasion: Occasion,
+    ) -> Result<(), Failure> {
+        let _turn = self.views.turn.lock().await;
+        let lock_timeout = BRIEF_LOCK_TIMEOUT_MS.to_string();
+        // Otherwise a refresh would continue after its session is closed.
+        let settings =
+            [("client_connection_check_interval", "100ms"), ("lock_timeout", &lock_timeout)];
+        let mut sql = self.target.sql_with(&settings).await?;
+        self.views.state.lock().process = Some(sql.backend_pid());
+        let is_replica = format!("SELECT true FROM untorn.progress WHERE format = {FORMAT}");
+        if occasion == Occasion::Replication && sql.text(&is_replica).await?.is_none() {
+            return Ok(());
+        }
+        // A query's result may depend on these, so they have the values that the database's users get.
+        let defaults = "RESET timezone; RESET datestyle; RESET intervalstyle; RESET lc_monetary";
+        sql.text(&format!("{DETECT_DEADLOCKS_FIRST}; {defaults}; {CREATE}")).await?;
+        let mut pending = outdated_views(&mut sql, wanted, occasion).await?;
+        let mut failures = self.views.state.lock().failures.clone();
+        failures.retain(|name, failed| {
+            let is_unchanged =
+                pending.iter().any(|view| view.name == *name && view.version == failed.version);
+            is_unchanged
+                && occasion == Occasion::Replication
+                && failed.at.elapsed() < VIEW_RETRY_AFTER
+        });
+        pending.retain(|view| !failures.contains_key(&view.name));
+        let mut result = Ok(());
+        for (view, failure) in refresh_all(&mut sql, pending).await? {
+            if failure.is_lock_conflict() || failure.is_undefined_table() {
+                result = Err(failure);
+                continue;
+            }
+            warn!(parent: None, view = view.name, cause = failure.message, "could not refresh a materialized view");
+            failures.insert(
+                view.name,
+                FailedRefresh {
+                    version: view.version,
+                    at: Instant::now(),
+                    message: failure.message,
+                },
+            );
+        }
+        self.views.state.lock().failures = failures;
+        result
+    }
+}
+
+/// Returns them in the order in which the sources have refreshed them, because one may read another.
+async fn outdated_views(
+    sql: &mut Sql,
+    wanted: Option<&Wanted>,
+    occasion: Occasion,
+) -> Result<Vec<View>, Failure> {
+    let names = wanted.map(|wanted| Vec::from_iter(wanted.keys()));
+    let mut views = Vec::new();
+    for row in sql.query(include_str!("views.sql"), &[&names]).await? {
+        let name: String = row.try_get("name")?;
+        let known: Option<Vec<i64>> = row.try_get("version")?;
+        let version = wanted.and_then(|wanted| wanted.get(&name));
+        let is_stale =
+            occasion != Occasion::FirstUse && version.is_some() && version != known.as_ref();
+        if is_stale || !row.try_get::<_, bool>("is_populated")? {
+            let version = version.cloned().unwrap_or_default();
+            views.push(View {
+                oid: row.try_get("oid")?,
+                name,
+                version,
+                has_key: row.try_get("has_key")?,
+            });
+        }
+    }
+    views.sort_by(|one, other| one.version.cmp(&other.version));
+    Ok(views)
+}
+
+/// Returns those that have failed. A view fails while it reads one that is not populated yet.
+async fn refresh_all(
+    sql: &mut Sql,
+    mut pending: Vec<View>,
+) -> Result<Vec<(View, Failure)>, Failure> {
+    loop {
+        let count = pending.len();
+        let mut failed = Vec::new();
+        for view in pending {
+            if let Err(failure) = refresh(sql, &view).await {
+                sql.text("ROLLBACK").await?;
+                failed.push((view, failure));
+            }
+        }
+        if failed.is_empty() || failed.len() == count {
+            return Ok(failed);
+        }
+        pending = failed.into_iter().map(|(view, _)| view).collect();
+    }
+}
+
+async fn refresh(
+    sql: &mut Sql,
+    View { oid, name, version, has_key }: &View,
+) -> Result<(), Failure> {
+    sql.text("BEGIN").await?;
+    // A concurrent refresh blocks no reader, but cannot compare the values of every type.
+    let concurrently = format!("REFRESH MATERIALIZED VIEW CONCURRENTLY {name}");
+    if !has_key || sql.attempt(&concurrently).await?.is_err() {
+        sql.text(&format!("REFRESH MATERIALIZED VIEW {name}")).await?;
+    }
+    if let Some(table) = sql.text(WRITTEN_TABLE).await? {
+        return Err(Failure::connection(format!("its query writes to table {table}")));
+    }
+    sql.query(RECORD, &[oid, version]).await?;
+    sql.text("COMMIT").await?;
+    info!(parent: None, view = name, "refreshed a materialized view");
+    Ok(())
+}

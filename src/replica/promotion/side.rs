@@ -1,0 +1,320 @@
+//! One database of an installation with a prepared way back, which can be a primary or a replica.
+//!
+//! Every change may be repeated. untorn's writing role makes them, partly through the functions in `side.sql`.
+
+use super::way_back::forget_sql;
+use super::{guard, jobs, open_for_writes, problem_at, steps};
+use crate::limits::WRITERS_WAIT_MAX;
+use crate::sessions::take_over::{LOCK_TIMEOUT, PROMOTED_FORMAT};
+use crate::tables::names::quoted;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use untorn_api::promotion::RemainingStep;
+use untorn_core::problem::{Kind, Problem};
+use untorn_pg_client::settings::{ACT_AS_REPLICA, SWITCHOVER_NAME};
+use untorn_pg_client::triggers::identity;
+use untorn_pg_client::{Failure, Sql, Target, literal};
+use untorn_schema::failover::Step;
+use untorn_schema::roles::Roles;
+use untorn_schema::roles::lock_out::{self, LockOut};
+use untorn_schema::{Catalog, Describer};
+
+/// Returns a condition: whether [`install_sql`] has been run with this publication.
+#[must_use]
+pub fn is_installed_sql(publication: &str) -> String {
+    format!(
+        "EXISTS (SELECT FROM pg_catalog.pg_proc WHERE proname = 'set_publishing'
+             AND pronamespace = pg_catalog.to_regnamespace('untorn') AND pg_catalog.strpos(prosrc, {}) > 0)",
+        literal(&literal(publication))
+    )
+}
+
+/// Another session's transaction that has written.
+const WRITER: &str = "
+    SELECT 'process ' || pid FROM pg_catalog.pg_stat_activity
+    WHERE datname = pg_catalog.current_database() AND backend_xid IS NOT NULL AND usename <> session_user";
+
+const PREPARED: &str = "
+    SELECT pg_catalog.string_agg(pg_catalog.format('ROLLBACK PREPARED %1$L; -- or COMMIT PREPARED %1$L;', gid), E'\\n')
+    FROM pg_catalog.pg_prepared_xacts WHERE database = pg_catalog.current_database()";
+
+/// Returns what an administrator runs. The publication and the reader are those for this database as a primary.
+/// No name may need quotes.
+#[must_use]
+pub fn install_sql(writer: &str, publication: &str, reader: &str) -> String {
+    include_str!("side.sql")
+        .trim_end()
+        .replace(":writer", writer)
+        .replace(":publication", publication)
+        .replace(":reader", reader)
+        .replace(":application", SWITCHOVER_NAME)
+}
+
+/// The row of `untorn.direction`. Every database has it, and the greatest one counts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Direction {
+    /// After an even number, the rows flow as the configuration says.
+    pub reversals: u32,
+    /// Whether the command that has last reversed it has nothing left to do.
+    pub is_finished: bool,
+    /// Whether the replica's rows may have differed from the primary's then.
+    pub needs_rebuild: bool,
+}
+
+impl Direction {
+    pub const INITIAL: Self = Self { reversals: 0, is_finished: true, needs_rebuild: false };
+
+    pub async fn read(sql: &Sql) -> Result<Self, Failure> {
+        let query = "SELECT reversals, is_finished, needs_rebuild FROM untorn.direction";
+        let rows = sql.query_cached(query, &[]).await.map_err(|mut failure| {
+            if failure.is_undefined_table() {
+                failure.message =
+                    "the way back is not prepared there; run `untorn init` again".to_owned();
+            }
+            failure
+        })?;
+        let Some(row) = rows.first() else { return Ok(Self::INITIAL) };
+        Ok(Self {
+            reversals: row.try_get::<_, i32>("reversals")?.cast_unsigned(),
+            is_finished: row.try_get("is_finished")?,
+            needs_rebuild: row.try_get("needs_rebuild")?,
+        })
+    }
+}
+
+/// A session of untorn's writing role.
+pub struct Side {
+    pub target: Target,
+    sql: Sql,
+    describer: Describer,
+}
+
+impl Side {
+    pub async fn connect(target: Target) -> Result<Self, Problem> {
+        let settings = [
+            ("application_name", SWITCHOVER_NAME),
+            ("search_path", ""),
+            ("lock_timeout", LOCK_TIMEOUT),
+            ("synchronous_commit", "on"),
+            ("default_transaction_read_only", "off"),
+        ];
+        let sql =
+            target.sql_with(&settings).await.map_err(|failure| problem_at(&target, failure))?;
+        let mut side = Self { target, sql, describer: Describer::of_replica() };
+        side.text(ACT_AS_REPLICA).await?;
+        Ok(side)
+    }
+
+    fn check<T>(&self, result: Result<T, Failure>) -> Result<T, Problem> {
+        result.map_err(|failure| self.target.label().problem(Kind::Other, failure.message))
+    }
+
+    /// Returns the first column of the last row.
+    pub async fn text(&mut self, statements: &str) -> Result<Option<String>, Problem> {
+        self.check(self.sql.shared_text(statements).await)
+    }
+
+    /// Ends the open transaction according to the result of its work.
+    async fn end<T>(&mut self, result: Result<T, Failure>) -> Result<T, Problem> {
+        let ended = self.text(if result.is_ok() { "COMMIT" } else { "ROLLBACK" }).await;
+        let value = self.check(result)?;
+        ended.map(|_| value)
+    }
+
+    /// Keeps a second command out for as long as the session lasts. A killed one's session needs a moment to end.
+    pub async fn claim(&mut self) -> Result<(), Problem> {
+        let lock = format!("SELECT pg_advisory_lock(hashtextextended('{SWITCHOVER_NAME}', 0))");
+        match self.sql.text(&lock).await {
+            Err(failure) if failure.is_lock_conflict() => Err(self
+                .target
+                .label()
+                .problem(Kind::Other, "another switchover or rejoin is running")),
+            result => self.check(result).map(drop),
+        }
+    }
+
+    pub async fn direction(&self) -> Result<Direction, Problem> {
+        self.check(Direction::read(&self.sql).await)
+    }
+
+    pub async fn record(
+        &mut self,
+        Direction { reversals, is_finished, needs_rebuild }: Direction,
+    ) -> Result<(), Problem> {
+        let record = format!(
+            "DELETE FROM untorn.direction;
+             INSERT INTO untorn.direction (reversals, is_finished, needs_rebuild) VALUES ({reversals}, {is_finished}, {needs_rebuild})"
+        );
+        self.text(&record).await.map(drop)
+    }
+
+    /// Returns the same `Arc` while the schema is unchanged.
+    pub async fn describe(&mut self) -> Result<Arc<Catalog>, Problem> {
+        self.text("BEGIN ISOLATION LEVEL REPEATABLE READ; SET LOCAL lock_timeout = '300ms'")
+            .await?;
+        let catalog = self.describer.describe(&mut self.sql).await;
+        self.end(catalog).await
+    }
+
+    pub async fn is_promoted(&mut self) -> Result<bool, Problem> {
+        Ok(self.text("SELECT to_regclass('untorn.promotion')").await?.is_some())
+    }
+
+    /// Whether a promotion has ended replication to this server. It waits for one that is under way.
+    pub async fn is_fenced(&mut self) -> Result<bool, Problem> {
+        let format = self.text("SELECT format FROM untorn.progress FOR KEY SHARE").await?;
+        Ok(format == Some(PROMOTED_FORMAT.to_string()))
+    }
+
+    pub async fn rejects_writes(&mut self) -> Result<bool, Problem> {
+        let switch = guard::switch_sql(&mut self.sql, true).await;
+        Ok(self.check(switch)?.is_none())
+    }
+
+    /// See [`lock_out::begin`].
+    pub async fn lock_out(&mut self) -> Result<(), Problem> {
+        self.text("BEGIN").await?;
+        let result = lock_out::begin(&mut self.sql).await;
+        self.end(result).await
+    }
+
+    pub async fn is_locked_out(&mut self) -> Result<bool, Problem> {
+        let lock_out = LockOut::read(&mut self.sql).await;
+        Ok(!self.check(lock_out)?.is_empty())
+    }
+
+    /// Ends all sessions but untorn's own, without waiting for them.
+    pub async fn end_sessions(&mut self) -> Result<(), Problem> {
+        self.text("SELECT untorn.end_sessions()").await.map(drop)
+    }
+
+    /// See [`lock_out::lift`].
+    pub async fn lift_lock_out(&mut self) -> Result<Vec<String>, Problem> {
+        self.text("BEGIN").await?;
+        let result = lock_out::lift(&mut self.sql).await;
+        self.end(result).await
+    }
+
+    /// See [`lock_out::adopt`].
+    pub async fn adopt_lock_out(&mut self, successor: &mut Self) -> Result<(), Problem> {
+        let roles = Roles::read(&mut successor.sql).await;
+        let result = lock_out::adopt(&mut self.sql, &successor.check(roles)?).await;
+        self.check(result)
+    }
+
+    /// See [`steps::run_ordinary`].
+    pub async fn run(&mut self, steps: &[Step]) -> Result<Vec<RemainingStep>, Problem> {
+        let remaining = steps::run_ordinary(&mut self.sql, steps).await;
+        self.check(remaining)
+    }
+
+    /// Returns the steps without which a table would reject updates once it is published.
+    pub async fn identity_steps(&mut self, publication: &str) -> Result<Vec<Step>, Problem> {
+        let has_all = format!(
+            "SELECT true FROM pg_publication WHERE puballtables AND pubname = {}",
+            literal(publication)
+        );
+        let mut steps = Vec::new();
+        // The owner of another publication has chosen its tables.
+        if self.text(&has_all).await?.is_none() {
+            return Ok(steps);
+        }
+        // A publication that is off needs no identities, and one that does not exist stands for all tables.
+        let tables = self.check(identity::planned(&self.sql, "").await)?;
+        for table in tables.into_iter().filter(|table| !table.table.starts_with("untorn.")) {
+            let consequence =
+                format!("table {} would reject updates once it is published", table.table);
+            let Some(fix) = table.fix else {
+                return Err(self
+                    .target
+                    .label()
+                    .problem(Kind::Other, consequence)
+                    .with_remedy("give it a primary key"));
+            };
+            steps.push(Step { consequence: Some(consequence), ..Step::ordinary(fix) });
+        }
+        Ok(steps)
+    }
+
+    pub async fn set_publishing(&mut self, is_on: bool) -> Result<(), Problem> {
+        self.text(&format!("SELECT untorn.set_publishing({is_on})")).await.map(drop)
+    }
+
+    pub async fn set_event_triggers(&mut self, is_on: bool) -> Result<(), Problem> {
+        self.text(&format!("SELECT untorn.set_event_triggers({is_on})")).await.map(drop)
+    }
+
+    /// Lets the application connect and write. Returns warnings.
+    pub async fn open(&mut self) -> Result<Vec<String>, Problem> {
+        self.text("BEGIN").await?;
+        let result = open_for_writes(&mut self.sql).await;
+        self.end(result).await
+    }
+
+    /// Makes the tables reject writes that have the trigger for it, as after an earlier time as the replica.
+    pub async fn close(&mut self) -> Result<(), Problem> {
+        let switch = guard::switch_sql(&mut self.sql, true).await;
+        match self.check(switch)? {
+            Some(switch) => self.text(&switch).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses a former primary with transactions whose outcome only an administrator can decide.
+    pub async fn require_none_prepared(&mut self) -> Result<(), Problem> {
+        let Some(statements) = self.text(PREPARED).await? else { return Ok(()) };
+        let problem = self.target.label().problem(Kind::Other, "transactions are still prepared");
+        Err(problem.with_remedy("end each as its coordinator has decided").with_sql(statements))
+    }
+
+    /// Makes these tables reject writes, and waits for the transactions that have been faster.
+    pub async fn guard(&mut self, tables: &BTreeSet<String>) -> Result<(), Problem> {
+        self.close().await?;
+        let names: Vec<String> = tables
+            .iter()
+            .filter(|table| *table != jobs::TABLE)
+            .map(|table| quoted(table))
+            .collect();
+        let guard = async {
+            let find = "SELECT to_regclass(name)::oid FROM unnest($1::text[]) AS name";
+            let rows = self.sql.query(find, &[&names]).await?;
+            let oids: Vec<u32> = rows.iter().filter_map(|row| row.get(0)).collect();
+            // Each trigger has a transaction of its own, and the next step's commit flushes them all.
+            self.sql.text("SET synchronous_commit = off").await?;
+            let denied = guard::create_triggers(&mut self.sql, &oids).await;
+            self.sql.text("SET synchronous_commit = on").await?;
+            denied
+        };
+        let denied = guard.await;
+        if let Some(table) = self.check(denied)?.first() {
+            let problem = self
+                .target
+                .label()
+                .problem(Kind::Other, format!("untorn's role may not change table {table}"));
+            return Err(problem.with_remedy("run `untorn init` again"));
+        }
+        let deadline = Instant::now() + WRITERS_WAIT_MAX;
+        while let Some(writer) = self.text(WRITER).await? {
+            if Instant::now() >= deadline {
+                return Err(self
+                    .target
+                    .label()
+                    .problem(Kind::Other, format!("{writer} is still writing; end it")));
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        self.require_none_prepared().await
+    }
+
+    /// Forgets an earlier time as the replica. Its next promotion will replace `untorn.missing`, so a list that has
+    /// rows is kept under a name with this number.
+    pub async fn reset(&mut self, number: u32) -> Result<(), Problem> {
+        let keep = format!(
+            "DO $$ BEGIN IF to_regclass('untorn.missing') IS NOT NULL THEN
+                 IF EXISTS (TABLE untorn.missing) THEN ALTER TABLE untorn.missing RENAME TO missing_{number}; END IF;
+             END IF; END $$"
+        );
+        self.text(&format!("{}; {keep}", forget_sql("true"))).await.map(drop)
+    }
+}

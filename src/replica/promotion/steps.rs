@@ -1,0 +1,50 @@
+//! Runs the steps that turn a replica into a primary, or a primary into a replica. A step that fails stops no
+//! other, and is returned with its error.
+
+use crate::limits::{STEPS_AT_ONCE, STEPS_WAIT_MAX};
+use std::time::Instant;
+use untorn_api::promotion::RemainingStep;
+use untorn_pg_client::settings::{ACT_AS_REPLICA, briefly};
+use untorn_pg_client::{Failure, Sql};
+use untorn_schema::failover::Step;
+
+/// Runs those that untorn's role may, and returns what is left to an administrator, in order.
+pub async fn run_ordinary(sql: &mut Sql, steps: &[Step]) -> Result<Vec<RemainingStep>, Failure> {
+    let select = |needs_administrator: bool| -> Vec<RemainingStep> {
+        let selected = steps.iter().filter(|step| step.needs_administrator == needs_administrator);
+        selected.map(|step| RemainingStep { sql: step.sql.clone(), error: String::new() }).collect()
+    };
+    let mut remaining = run(sql, &select(false)).await?;
+    remaining.extend(select(true));
+    Ok(remaining)
+}
+
+/// Returns the steps that have failed. The session must be in no transaction.
+pub async fn run(sql: &mut Sql, steps: &[RemainingStep]) -> Result<Vec<RemainingStep>, Failure> {
+    let mut failed = Vec::new();
+    if steps.is_empty() {
+        return Ok(failed);
+    }
+    // The application's event triggers should not record these. A hosted service's administrator may be unable
+    // to prevent that.
+    sql.text(ACT_AS_REPLICA).await.ok();
+    let deadline = Instant::now() + STEPS_WAIT_MAX;
+    for chunk in steps.chunks(STEPS_AT_ONCE) {
+        let together: Vec<&str> = chunk.iter().map(|step| step.sql.as_str()).collect();
+        if sql.text(&briefly(&together.join("\n"))).await.is_ok() {
+            continue;
+        }
+        for step in chunk {
+            while let Err(failure) = sql.text(&briefly(&step.sql)).await {
+                if failure.code.is_empty() {
+                    return Err(failure);
+                }
+                if !failure.is_lock_conflict() || Instant::now() >= deadline {
+                    failed.push(RemainingStep { sql: step.sql.clone(), error: failure.message });
+                    break;
+                }
+            }
+        }
+    }
+    Ok(failed)
+}

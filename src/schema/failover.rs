@@ -1,0 +1,279 @@
+//! What differs on purpose between a primary and its replica, and the steps that turn one into the other. It is
+//! pure.
+//!
+//! At a replica, untorn's role owns the superusers' objects, no trigger fires for its writes, and it can update
+//! every identity column.
+
+use crate::catalog::{Catalog, Unit};
+use crate::object::{Id, Kind, Object, Schema};
+use std::collections::{BTreeMap, BTreeSet};
+use untorn_pg_client::{literal, quote};
+
+/// A change that may be repeated.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Step {
+    pub sql: String,
+    pub needs_administrator: bool,
+    /// What would fail without it. `None` if that is only a detail.
+    pub consequence: Option<String>,
+}
+
+impl Step {
+    /// Returns a step that untorn's role can usually take.
+    #[must_use]
+    pub fn ordinary(sql: String) -> Self {
+        Self { sql, needs_administrator: false, consequence: None }
+    }
+}
+
+/// A detail that would keep untorn from writing exactly the sources' rows.
+enum Hindrance<'a> {
+    /// `TRIGGER name` or `RULE name`.
+    FiresAlways(&'a str),
+    FiresOnReplica(&'a str),
+    /// An identity column.
+    GeneratedAlways(&'a str),
+}
+
+impl<'a> Hindrance<'a> {
+    fn of(id: &'a Id) -> Option<Self> {
+        if id.kind != Kind::Detail {
+            return None;
+        }
+        match id.name.split_once(" of ")? {
+            ("ENABLE ALWAYS", subject) => Some(Self::FiresAlways(subject)),
+            ("ENABLE REPLICA", subject) => Some(Self::FiresOnReplica(subject)),
+            ("GENERATED ALWAYS", column) => Some(Self::GeneratedAlways(column)),
+            _ => None,
+        }
+    }
+}
+
+/// A sequence that belongs to a column changes its owner with its table.
+fn is_linked(schema: &Schema, owner: &Id) -> bool {
+    schema.has(&Id::new(&owner.parent, Kind::Property, "OWNED BY"))
+}
+
+/// Returns the steps that finish a promoted replica. `writer` is the unquoted name of untorn's role there.
+#[must_use]
+pub fn promotion_steps(sources: &[&Catalog], replica: &Catalog, writer: &str) -> Vec<Step> {
+    steps_among(sources, replica, writer, |_| true)
+}
+
+/// Returns those of them that have a consequence. It skips the tables, and so is much faster.
+#[must_use]
+pub fn essential_steps(sources: &[&Catalog], replica: &Catalog, writer: &str) -> Vec<Step> {
+    let is_relevant = |unit: &Unit| unit.name.is_none() || unit.kind() == Some(Kind::Function);
+    let mut steps = steps_among(sources, replica, writer, is_relevant);
+    steps.retain(|step| step.consequence.is_some());
+    steps
+}
+
+fn steps_among(
+    sources: &[&Catalog],
+    replica: &Catalog,
+    writer: &str,
+    is_relevant: impl Fn(&Unit) -> bool,
+) -> Vec<Step> {
+    let replica = replica.select(|_, unit| is_relevant(unit));
+    let writer = quote(writer);
+    // Details come first, while untorn's role still owns their tables. Event triggers come last, or they
+    // would fire for the other steps.
+    let mut details = BTreeMap::new();
+    let mut owners = BTreeMap::new();
+    let mut event_triggers = BTreeMap::new();
+    // The first source counts, so it is inserted last.
+    for catalog in sources.iter().rev() {
+        for (_, unit) in catalog.units().filter(|(_, unit)| is_relevant(unit)) {
+            for (id, object) in &unit.objects.0 {
+                if id.kind == Kind::Owner && object.owner != writer {
+                    let step = owner_step(&unit.objects, (id, object), &replica);
+                    owners.extend(step.map(|step| (id, step)));
+                } else if id.event_trigger().is_some() && !replica.has_like(id, object) {
+                    let step = Step {
+                        sql: format!("{}; {};", object.removal, object.definition),
+                        needs_administrator: true,
+                        consequence: Some(format!("{id} does not fire at the replica")),
+                    };
+                    event_triggers.insert(id, step);
+                } else {
+                    details.extend(detail_step(id, &replica).map(|step| (id, step)));
+                }
+            }
+        }
+    }
+    details.into_values().chain(owners.into_values()).chain(event_triggers.into_values()).collect()
+}
+
+fn detail_step(id: &Id, replica: &Schema) -> Option<Step> {
+    let table = &id.parent;
+    let action = match Hindrance::of(id)? {
+        _ if replica.has(id) || !replica.has_named(table) => return None,
+        Hindrance::FiresAlways(subject) => format!("ONLY {table} ENABLE ALWAYS {subject}"),
+        Hindrance::FiresOnReplica(subject) => format!("ONLY {table} ENABLE REPLICA {subject}"),
+        // A partition has its parent's identity.
+        Hindrance::GeneratedAlways(column) => {
+            identity(replica, table, column)?;
+            format!("{table} ALTER {column} SET GENERATED ALWAYS")
+        }
+    };
+    Some(Step::ordinary(format!("ALTER TABLE {action};")))
+}
+
+fn identity<'a>(schema: &'a Schema, table: &str, column: &str) -> Option<&'a Object> {
+    schema.0.get(&Id::new(table, Kind::Default, &format!("IDENTITY of {column}")))
+}
+
+fn owner_step(source: &Schema, (id, wanted): (&Id, &Object), replica: &Schema) -> Option<Step> {
+    let is_substitute =
+        |known: &Object| known.owner.starts_with("\"untorn_as_") && known.owner != wanted.owner;
+    if !replica.0.get(id).is_none_or(is_substitute)
+        || !replica.has_parent_of(id)
+        || is_linked(source, id)
+    {
+        return None;
+    }
+    let function = Id::new("", Kind::Function, &id.parent);
+    let mut consequence = None;
+    if let Some(object) = source.0.get(&function) {
+        // A superuser must get no other code than it has at the source.
+        if !replica.has_like(&function, object) {
+            return None;
+        }
+        let mut header = object.definition.lines().take_while(|line| !line.starts_with("AS "));
+        if header.any(|line| line.contains(" SECURITY DEFINER")) {
+            consequence = Some(format!(
+                "{function} runs without the privileges of its owner {}",
+                wanted.owner
+            ));
+        }
+    }
+    // The replica's superuser may have another name.
+    let exists = replica.has(&Id::new("", Kind::Role, &wanted.owner));
+    Some(Step {
+        sql: format!("{};", if exists { &wanted.definition } else { &wanted.removal }),
+        needs_administrator: !replica.role_is(&wanted.owner, "inherited"),
+        consequence,
+    })
+}
+
+/// Names the extensions that their ordinary owner could not update or drop at the replica.
+#[must_use]
+pub fn extension_warnings(sources: &[&Catalog], replica: &Catalog) -> BTreeSet<String> {
+    let replica = replica.select(|_, unit| unit.name.is_none());
+    let mut warnings = BTreeSet::new();
+    for source in sources {
+        let source = source.select(|_, unit| unit.name.is_none());
+        for (id, Object { owner, .. }) in source.of_kind("", Kind::Extension) {
+            let differs = replica.0.get(id).is_some_and(|known| known.owner != *owner);
+            if differs && !source.role_is(owner, "superuser") {
+                warnings.insert(format!(
+                    "{id} does not belong to {owner} at the replica, so updating or dropping it needs an administrator"
+                ));
+            }
+        }
+    }
+    warnings
+}
+
+/// Returns the steps that make a primary the replica of its successors. It must be described as untorn's role
+/// `writer` sees a replica.
+#[must_use]
+pub fn demotion_steps(primary: &Catalog, successors: &[&Catalog], writer: &str) -> Vec<Step> {
+    let objects = successors.iter().flat_map(|catalog| catalog.objects());
+    let followed: BTreeSet<&str> =
+        objects.filter(|(id, _)| id.kind != Kind::Role).map(|(id, _)| id.top_name()).collect();
+    let primary = primary.schema();
+    let writer = quote(writer);
+    let mut steps = Vec::new();
+    for (id, object) in &primary.0 {
+        if let Some(name) = id.event_trigger() {
+            steps.extend(disarm_event_trigger(name, object));
+        } else if followed.contains(&*id.parent) {
+            steps.extend(
+                hand_over(&primary, (id, object), &writer).or_else(|| disarm(&primary, id)),
+            );
+        }
+    }
+    steps
+}
+
+/// Returns the steps that keep triggers and rules from repeating what the sources have sent already.
+#[must_use]
+pub fn triggers_that_fire_twice(primary: &Catalog) -> Vec<Step> {
+    let twice = primary
+        .objects()
+        .filter(|(id, _)| matches!(Hindrance::of(id), Some(Hindrance::FiresAlways(_))));
+    twice.filter_map(|(id, _)| disarm(&Schema::default(), id)).collect()
+}
+
+fn disarm_event_trigger(name: &str, trigger: &Object) -> Option<Step> {
+    let state = match trigger.definition.rsplit_once(" ENABLE ")? {
+        (_, "ALWAYS") => "ENABLE",
+        (_, "REPLICA") => "DISABLE",
+        _ => return None,
+    };
+    Some(Step {
+        sql: format!("ALTER EVENT TRIGGER {name} {state};"),
+        needs_administrator: true,
+        consequence: Some(format!("event trigger {name} would fire for untorn's migrations")),
+    })
+}
+
+fn hand_over(primary: &Schema, (id, known): (&Id, &Object), writer: &str) -> Option<Step> {
+    let owner = &known.owner;
+    if id.kind != Kind::Owner || primary.role_is(owner, "inherited") || is_linked(primary, id) {
+        return None;
+    }
+    let mut sql = known.give_to_sql(writer);
+    if !primary.role_is(owner, "superuser") {
+        // An administrator is a member of untorn's role, so the opposite is impossible.
+        let block = format!(
+            "BEGIN GRANT {owner} TO {writer}; EXCEPTION WHEN invalid_grant_operation THEN {sql}; END"
+        );
+        sql = format!("DO {}", literal(&block));
+    }
+    // untorn's role inherits the privileges that the application has on a schema.
+    let is_schema = primary.has(&Id::new("", Kind::Schema, &id.parent));
+    let consequence =
+        format!("{} belongs to {owner}, so untorn's role cannot change it", id.parent);
+    Some(Step {
+        sql: sql + ";",
+        needs_administrator: true,
+        consequence: (!is_schema).then_some(consequence),
+    })
+}
+
+fn disarm(primary: &Schema, id: &Id) -> Option<Step> {
+    let table = &id.parent;
+    let action = match Hindrance::of(id)? {
+        Hindrance::FiresAlways(subject) => format!("ONLY {table} ENABLE {subject}"),
+        Hindrance::FiresOnReplica(subject) => format!("ONLY {table} DISABLE {subject}"),
+        // Its description is the one that a replica needs.
+        Hindrance::GeneratedAlways(column) => {
+            if !identity(primary, table, column)?.definition.contains(" GENERATED BY DEFAULT ") {
+                return None;
+            }
+            format!("{table} ALTER {column} SET GENERATED BY DEFAULT")
+        }
+    };
+    let consequence = Some(format!("{id} would affect untorn's writes"));
+    Some(Step { consequence, ..Step::ordinary(format!("ALTER TABLE {action};")) })
+}
+
+/// Names what a primary has, and the shards that are its replica lack. Their schemas do not follow.
+#[must_use]
+pub fn missing_at_shards(primary: &Catalog, shards: &[&Catalog]) -> Vec<String> {
+    let shards: Vec<Schema> = shards.iter().map(|shard| shard.schema()).collect();
+    let is_missing = |(id, object): &(&Id, &Object)| {
+        let mut with_parent = shards.iter().filter(|shard| shard.has_parent_of(id));
+        match id.kind {
+            Kind::Role | Kind::Version => false,
+            kind if kind >= Kind::Owner => false,
+            Kind::Column => with_parent.any(|shard| !shard.has_like(id, object)),
+            _ if id.parent.is_empty() => with_parent.all(|shard| !shard.has(id)),
+            _ => with_parent.any(|shard| !shard.has(id)),
+        }
+    };
+    primary.objects().filter(is_missing).map(|(id, _)| id.to_string()).collect()
+}

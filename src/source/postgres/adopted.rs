@@ -1,0 +1,221 @@
+//! Begins replication into a replica that has the source's rows already.
+//!
+//! Only the creation of the slot needs a moment in which nothing is written. The transaction log is created
+//! afterward, from a source that stands still at that slot's start, and whose tables are empty.
+
+use super::PostgresSource;
+use super::server::session::SourceSessions;
+use super::server::slot::{self, GrowingTimeout, SlotWithSnapshot};
+use super::tables::relation::{self, PublishedRelation};
+use super::tables::snapshot::current_snapshot;
+use crate::limits::STARTING_POINT_TIMEOUT;
+use async_trait::async_trait;
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::sync::Mutex;
+use untorn_api::source::{
+    Catalog, ConnectionTask, CopyReader, NewSlot, Probe, Resume, SnapshotTable, Source,
+    SourceError, SourceSnapshot, Stream, StreamEvent,
+};
+use untorn_core::problem::Server;
+use untorn_core::record::{
+    Key, OpId, Row, SourceBatch, SourceTransactionId, TableSchema, XidSnapshot,
+};
+use untorn_pg_client::Sql;
+
+/// A new slot, and the snapshot at its start.
+pub struct StartingPoint {
+    source: Arc<PostgresSource>,
+    slot: SlotWithSnapshot,
+}
+
+impl StartingPoint {
+    /// Finds out whether [`Self::create`] would succeed now, and leaves no slot behind.
+    pub async fn rehearse(source: &PostgresSource) -> Result<(), SourceError> {
+        let mut session = source.target.replication(STARTING_POINT_TIMEOUT).await?;
+        let name = format!("untorn_rehearsal_{}", SmallRng::from_os_rng().next_u64());
+        for command in [
+            format!(
+                "CREATE_REPLICATION_SLOT {name} TEMPORARY LOGICAL pgoutput (SNAPSHOT 'nothing')"
+            ),
+            format!("DROP_REPLICATION_SLOT {name}"),
+        ] {
+            session.command(&command).await.map_err(|mut failure| {
+                if failure.is_lock_conflict() {
+                    failure.message = "a new slot would wait for an open or prepared transaction of this server; end it".to_owned();
+                }
+                source.source_error(&failure)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Replaces an inactive slot of the same name.
+    pub async fn create(source: Arc<PostgresSource>) -> Result<Self, SourceError> {
+        let slot = slot::create(
+            &source.target,
+            &source.options.publication,
+            &source.options.slot,
+            u64::MAX,
+            &GrowingTimeout::new(STARTING_POINT_TIMEOUT),
+            &source.has_unfinished_slot,
+        )
+        .await?;
+        Ok(Self { source, slot })
+    }
+
+    /// Returns the source for the first cut. Tables that are not among `adopted` are copied later.
+    pub async fn into_source(
+        self,
+        adopted: &BTreeSet<String>,
+    ) -> Result<Arc<dyn Source>, SourceError> {
+        let Self { source, slot: SlotWithSnapshot { start, identity, snapshot: mut sql } } = self;
+        let to_error = |failure| source.source_error(&failure);
+        let label = source.target.label();
+        let mut relations = relation::published_among(&sql, &source.options.publication, None)
+            .await
+            .map_err(to_error)?;
+        relation::retain_replicated(&mut relations, &source.options.tables)
+            .map_err(|clash| super::error::fatal(&label, clash))?;
+        relations.retain(|table| adopted.contains(&table.name));
+        relations.sort_by(|one, other| one.name.cmp(&other.name));
+        let start = OpId::end_of_term(start);
+        let describe = |table: &PublishedRelation| SnapshotTable {
+            published: table.to_published_table(),
+            estimate: Some(0),
+        };
+        let snapshot = EmptySnapshot {
+            start,
+            visible_xids: current_snapshot(&mut sql).await.map_err(to_error)?,
+            tables: relations.iter().map(describe).collect(),
+            relations,
+            sql: Mutex::new(sql),
+            label,
+        };
+        let slot =
+            NewSlot { start, identity, snapshot: Some(Box::new(snapshot)), creation_guard: None };
+        Ok(Arc::new(StillSource {
+            name: source.name().to_owned(),
+            start,
+            slot: Mutex::new(Some(slot)),
+        }))
+    }
+}
+
+struct StillSource {
+    name: String,
+    start: OpId,
+    slot: Mutex<Option<NewSlot>>,
+}
+
+#[async_trait]
+impl Probe for StillSource {
+    async fn flushed(&self) -> Result<Option<OpId>, SourceError> {
+        Ok(Some(self.start))
+    }
+
+    async fn not_running(
+        &self,
+        _: Vec<SourceTransactionId>,
+    ) -> Result<(Vec<SourceTransactionId>, OpId), SourceError> {
+        Ok((Vec::new(), OpId::ZERO))
+    }
+}
+
+#[async_trait]
+impl Source for StillSource {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    async fn create_slot(&self) -> Result<NewSlot, SourceError> {
+        let slot = self.slot.lock().await.take();
+        slot.ok_or_else(|| SourceError::Stop("the new slot could not be recorded".into()))
+    }
+
+    async fn open(
+        &self,
+        _: Resume,
+        _: Arc<dyn Catalog>,
+    ) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
+        let batch = SourceBatch { upto: self.start, head: self.start, ..SourceBatch::default() };
+        Ok((Box::new(StillStream(Some(batch))), Box::pin(std::future::ready(()))))
+    }
+}
+
+/// Reports its position once.
+struct StillStream(Option<SourceBatch>);
+
+#[async_trait]
+impl Stream for StillStream {
+    async fn next(&mut self) -> Result<StreamEvent, SourceError> {
+        match self.0.take() {
+            Some(batch) => Ok(StreamEvent::Batch(batch)),
+            None => std::future::pending().await,
+        }
+    }
+
+    fn acknowledge(&mut self, _: OpId) {}
+
+    fn acknowledged(&self) -> OpId {
+        OpId::ZERO
+    }
+}
+
+struct EmptySnapshot {
+    start: OpId,
+    visible_xids: XidSnapshot,
+    tables: Vec<SnapshotTable>,
+    /// Sorted by name.
+    relations: Vec<PublishedRelation>,
+    sql: Mutex<Sql>,
+    label: Server,
+}
+
+#[async_trait]
+impl SourceSnapshot for EmptySnapshot {
+    fn position(&self) -> OpId {
+        self.start
+    }
+
+    fn visible_xids(&self) -> &XidSnapshot {
+        &self.visible_xids
+    }
+
+    fn tables(&self) -> &[SnapshotTable] {
+        &self.tables
+    }
+
+    async fn read(
+        &self,
+        table: &str,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<Box<dyn CopyReader>, SourceError> {
+        let index = self.relations.binary_search_by(|known| known.name.as_str().cmp(table));
+        let index = index
+            .map_err(|_| SourceError::Stop(format!("table {table} is not published").into()))?;
+        let relation = self.relations[index].relation.clone();
+        let layout =
+            relation.layout(&mut *self.sql.lock().await, &self.label, &*catalog, None).await?;
+        Ok(Box::new(EmptyTable(layout.schema.clone())))
+    }
+}
+
+struct EmptyTable(TableSchema);
+
+#[async_trait]
+impl CopyReader for EmptyTable {
+    fn schema(&self) -> &TableSchema {
+        &self.0
+    }
+
+    fn estimate(&self) -> Option<u64> {
+        Some(0)
+    }
+
+    async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {
+        Ok(None)
+    }
+}

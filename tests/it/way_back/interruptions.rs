@@ -1,0 +1,63 @@
+//! Kills the command, and sometimes the daemon, during switchovers beside an application.
+
+use super::Site;
+use super::application::{Application, order};
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+use std::time::Duration;
+use untorn_support::installation::REPLICA_NAME;
+
+/// The lines after which each part of a switchover begins.
+const PARTS: [&str; 3] = ["locked the application out", "applications can write", "rejects writes"];
+
+/// Each kill has a line of the output, a delay after it in milliseconds, and whether the daemon is killed too.
+async fn survive(kills: impl IntoIterator<Item = (&'static str, u64, bool)>) {
+    let mut site = Site::start("").await;
+    let mut application = Application::start([&site.sources[0], &site.replica]);
+    let mut names = ["shard-a", REPLICA_NAME];
+    for (line, delay, kills_daemon) in kills {
+        names.reverse();
+        let switchover = format!("switchover --lock-out --to {}", names[0]);
+        let mut command = site.daemon.program();
+        command.args(switchover.split(' ')).arg("--config").arg(site.daemon.config());
+        tokio::task::block_in_place(|| {
+            let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+            let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+            let is_found = lines.any(|printed| printed.unwrap().contains(line));
+            std::thread::sleep(Duration::from_millis(delay));
+            child.kill().unwrap();
+            child.wait().unwrap();
+            assert!(is_found, "{line}\n{}", site.daemon.log());
+        });
+        if kills_daemon {
+            site.daemon.kill();
+            site.daemon.start();
+        }
+        let orders = [order(&site.sources[0]).await, order(&site.replica).await];
+        assert!(
+            orders.iter().any(Result::is_err),
+            "both sides accept writes {delay} ms after: {line}"
+        );
+        println!("{delay} ms after {line:?}:\n{}", site.run(&switchover, 0, "the primary is"));
+        application.until_it_writes().await;
+        site.daemon.until_green();
+    }
+    let primary = if names[0] == REPLICA_NAME { &site.replica } else { &site.sources[0] };
+    application.assert_accounted_for(primary, "SELECT id FROM orders").await;
+    site.verify();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_switchover_finishes() {
+    survive([(PARTS[0], 0, false), (PARTS[1], 0, true), (PARTS[2], 700, false)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "18 more moments: tests/prove long"]
+async fn a_repeated_switchover_finishes_after_a_kill_at_any_moment() {
+    let moments = PARTS
+        .into_iter()
+        .zip([50, 50, 200])
+        .flat_map(|(line, step)| (1..=6).map(move |n| (line, n * step, n % 3 == 0)));
+    survive(moments).await;
+}

@@ -1,0 +1,65 @@
+//! What `untorn promote --check` finds, and what a promotion finishes.
+
+use super::Site;
+use super::application::{connect, order};
+use serde_json::Value;
+use untorn_support::postgres::execute;
+
+const SCRIPT: &str = "INSERT INTO orders DEFAULT VALUES;
+    CREATE MATERIALIZED VIEW totals AS SELECT count(*) FROM orders;
+    CREATE MATERIALIZED VIEW doubled AS SELECT 2 * count AS count FROM totals;
+    RESET ROLE;
+    CREATE FUNCTION directory() RETURNS text SECURITY DEFINER RETURN current_setting('data_directory');
+    CREATE FUNCTION refuse() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''no drops''; END';
+    CREATE EVENT TRIGGER no_drops ON ddl_command_start WHEN TAG IN ('DROP MATERIALIZED VIEW') EXECUTE FUNCTION refuse()";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_gaps_are_known_without_the_source_and_their_remedies_work() {
+    let mut site = Site::prepare(&[SCRIPT], &[]).await;
+    site.launch();
+    site.replica
+        .until_rows("SELECT true FROM pg_class WHERE relname = 'doubled' AND relispopulated")
+        .await;
+    let refresh = "INSERT INTO orders DEFAULT VALUES; REFRESH MATERIALIZED VIEW totals; REFRESH MATERIALIZED VIEW doubled";
+    site.sources[0].execute(refresh).await;
+    site.replica.until_rows("SELECT count FROM doubled WHERE count = 4").await;
+    site.daemon.until_status("three gaps", |status| status["failover"]["gap_count"] == 3).await;
+    let gauge = "untorn_promotion_gaps{kind=\"application\"} 3";
+    site.daemon.until(gauge, || site.daemon.metrics().contains(gauge).then_some(())).await;
+
+    site.sources[0].kill();
+    site.daemon.kill();
+    site.daemon.start();
+    let check = || site.daemon.config_command(&["promote", "--check", "--format=json"]);
+    let report: Value =
+        site.daemon.until("a report", || serde_json::from_slice(&check().stdout).ok()).await;
+    let gaps = report["gaps"].as_array().unwrap();
+    assert_eq!(gaps.len(), 3, "{report}");
+    for (gap, subject) in gaps.iter().zip(["app", "directory", "no_drops"]) {
+        assert!(gap["description"].as_str().unwrap().contains(subject), "{report}");
+    }
+    site.run("promote --check", 1, "the application may not work");
+
+    site.run("promote --accept-loss", 0, "CREATE EVENT TRIGGER no_drops");
+    site.replica.execute(gaps[0]["sql"].as_str().unwrap()).await;
+    site.run(
+        &format!("promote --administrator {}", site.replica.url("template1")),
+        1,
+        "not the daemon's replica",
+    );
+    let report = site.run(
+        &format!("promote --administrator {}", site.replica.url("postgres")),
+        0,
+        "promoted at",
+    );
+    assert!(!report.contains("gap:") && !report.contains("left to"), "{report}");
+    order(&site.replica).await.unwrap();
+    let client = connect(site.replica.port()).await.unwrap();
+    execute(
+        &client,
+        "SELECT directory(); ALTER TABLE orders ADD note text; REFRESH MATERIALIZED VIEW totals",
+    )
+    .await;
+    let refusal = client.batch_execute("DROP MATERIALIZED VIEW doubled").await.unwrap_err();
+    assert_eq!(refusal.as_db_error().unwrap().message(), "no drops");
+}

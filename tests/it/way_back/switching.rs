@@ -1,0 +1,158 @@
+//! Planned switchovers with one source.
+
+use super::Site;
+use super::application::{connect, order};
+use untorn_support::postgres::{Postgres, execute};
+
+const AUDITED: &str = "CREATE TABLE audit (what text);
+    CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN INSERT INTO public.audit VALUES (NEW.item); RETURN NULL; END';
+    CREATE TRIGGER audit AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION audit();
+    ALTER TABLE orders ENABLE ALWAYS TRIGGER audit;
+    CREATE MATERIALIZED VIEW totals AS SELECT count(*) FROM orders";
+
+/// Slots, active publications and enabled event triggers.
+const ACTIVITY: &str = "SELECT (SELECT count(*) FROM pg_replication_slots), (SELECT count(*) FROM pg_publication WHERE pubinsert),
+    (SELECT count(*) FROM pg_event_trigger WHERE evtenabled <> 'D')";
+
+async fn as_application(server: &Postgres, sql: &str) -> Vec<String> {
+    execute(&connect(server.port()).await.unwrap(), sql).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_application_migrates_on_each_side_and_nothing_is_copied() {
+    let mut site = Site::start(AUDITED).await;
+    assert_eq!(site.replica.execute(ACTIVITY).await, ["0|0|0"]);
+    assert_eq!(order(&site.sources[0]).await, Ok(1));
+    for turn in 1..=3 {
+        site.run(&format!("init {}", site.servers()), 0, "nothing to change");
+        site.run("switchover --lock-out", 0, "done: the primary is");
+        assert_eq!(site.daemon.copied_rows(), 0);
+        if turn == 1 {
+            site.daemon.kill();
+            std::fs::remove_dir_all(site.daemon.data()).unwrap();
+            site.launch();
+        }
+        let mut servers = [&site.sources[0], &site.replica];
+        servers.rotate_left(turn % 2);
+        let [primary, replica] = servers;
+        assert_eq!(primary.execute(ACTIVITY).await, ["1|1|5"]);
+        assert_eq!(replica.execute(ACTIVITY).await, ["0|0|0"]);
+        assert_eq!(order(primary).await, Ok(i64::try_from(turn).unwrap() + 1));
+        let migration = format!(
+            "ALTER TABLE orders ADD c{turn} int DEFAULT 7; CREATE TABLE t{turn} (n int); INSERT INTO t{turn} VALUES (1);
+             UPDATE t{turn} SET n = 2; DROP TABLE IF EXISTS t{}; UPDATE audit SET what = 'seen'; REFRESH MATERIALIZED VIEW totals",
+            turn - 1
+        );
+        as_application(primary, &migration).await;
+        site.verify();
+        assert_eq!(site.daemon.copied_rows(), 0);
+        replica.until_rows(&format!("SELECT count FROM totals WHERE count = {}", turn + 1)).await;
+        let details = "SELECT tgenabled, attidentity FROM pg_trigger JOIN pg_attribute ON (attrelid, attnum) = (tgrelid, 1) WHERE tgname = 'audit'";
+        assert_eq!(primary.execute(details).await, ["A|a"]);
+        assert!(order(replica).await.unwrap_err().contains("permission denied for database"));
+    }
+    site.run("switchover --unlock", 0, "no longer locked out of shard-a");
+    assert_eq!(order(&site.sources[0]).await.unwrap_err(), "table orders is a replica");
+    site.run("switchover --to nowhere", 1, "must name exactly one");
+
+    site.daemon.kill();
+    site.run(&format!("uninstall {}", site.servers()), 0, "done");
+    let remains = "SELECT name FROM (SELECT rolname FROM pg_roles UNION SELECT datname FROM pg_database
+        UNION SELECT nspname FROM pg_namespace UNION SELECT pubname FROM pg_publication
+        UNION SELECT slot_name FROM pg_replication_slots UNION SELECT tgname FROM pg_trigger) n (name) WHERE name ~ 'untorn'";
+    for server in [&site.sources[0], &site.replica] {
+        assert_eq!(server.execute(remains).await, [""; 0]);
+        order(server).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_installation_gets_a_way_back_and_refusals_change_nothing() {
+    let mut site =
+        Site::prepare(&["RESET ROLE; CREATE TABLE rates (id int PRIMARY KEY)"], &[]).await;
+    site.launch();
+    site.run("switchover", 1, "run `untorn init` again with --way-back");
+    site.run(&format!("init {} --way-back", site.servers()), 0, "restart untorn afterward");
+    assert_eq!(order(&site.sources[0]).await, Ok(1));
+    site.verify();
+    site.run("switchover", 1, "restart it");
+    site.daemon.kill();
+    site.launch();
+    let (source, replica) = (&site.sources[0], &site.replica);
+    let swapped = format!("init {} --to {} --yes", replica.url("postgres"), source.url("postgres"));
+    site.run(&swapped, 1, "");
+    site.run("switchover --check", 1, "add --administrator");
+    site.run("rejoin", 0, "nothing to do");
+
+    let switchover = format!(
+        "switchover --administrator {} --administrator {}",
+        source.url("postgres"),
+        replica.url("postgres")
+    );
+    let client = connect(source.port()).await.unwrap();
+    site.run(&format!("{switchover} --timeout 5s"), 1, "clients are connected to shard-a: app");
+    execute(&client, "BEGIN; INSERT INTO orders DEFAULT VALUES; PREPARE TRANSACTION 'open'").await;
+    site.run(
+        &format!("{switchover} --timeout 5s --lock-out"),
+        1,
+        "the application can connect to shard-a again",
+    );
+    as_application(source, "COMMIT PREPARED 'open'").await;
+
+    // An administrator's own lock-out reaches neither the new primary nor, after the return, the old one.
+    source.execute("REVOKE CONNECT ON DATABASE postgres FROM PUBLIC, app").await;
+    site.run(&switchover, 0, "done");
+    assert_eq!(order(replica).await, Ok(3));
+    site.run(&format!("{switchover} --to shard-a"), 0, "done");
+    site.run(&format!("{switchover} --to shard-a"), 0, "the primary is already shard-a");
+    assert_eq!(order(source).await, Ok(4));
+    assert_eq!(order(replica).await.unwrap_err(), "table orders is a replica");
+    assert_eq!(
+        source.execute("SELECT tableowner FROM pg_tables WHERE tablename = 'rates'").await,
+        ["postgres"]
+    );
+    site.verify();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rejoin_rewrites_only_what_differs_after_both_sides_have_migrated() {
+    let mut site = Site::start("INSERT INTO orders (item) SELECT 'pen' FROM generate_series(1, 100); CREATE TABLE old (id int PRIMARY KEY)").await;
+    site.sources[0].kill();
+    site.run("promote --accept-loss", 0, "promoted at");
+    site.run("rejoin", 1, "needs both sides");
+    as_application(
+        &site.replica,
+        "UPDATE orders SET item = 'ink' WHERE id = 1; ALTER TABLE orders RENAME item TO article;
+        DROP TABLE old; CREATE TABLE new AS SELECT 1 AS n",
+    )
+    .await;
+    site.sources[0].start_server().await;
+    let source = &site.sources[0];
+    as_application(
+        source,
+        "DELETE FROM orders WHERE id = 2; CREATE TABLE stranded AS SELECT 1 AS n",
+    )
+    .await;
+    as_application(source, "BEGIN; DELETE FROM orders WHERE id = 3; PREPARE TRANSACTION 'open'")
+        .await;
+    let versions = "SELECT xmin, ctid FROM orders WHERE id > 3 ORDER BY id";
+    let before = source.execute(versions).await;
+    site.run("rejoin", 1, "ROLLBACK PREPARED 'open'");
+    site.run("switchover --unlock", 1, "both sides would accept writes");
+    source.execute("ROLLBACK PREPARED 'open'").await;
+    site.run("rejoin", 0, "transactions saved in untorn.missing");
+    site.verify();
+    assert_eq!(source.execute(versions).await, before);
+    let tables = |list: &str| format!("SELECT table_name FROM untorn.{list} ORDER BY 1");
+    assert_eq!(
+        site.replica.execute(&tables("missing")).await,
+        ["public.orders", "public.stranded"]
+    );
+
+    site.run("switchover", 0, "done: the primary is shard-a");
+    as_application(source, "UPDATE new SET n = 2; INSERT INTO orders (article) VALUES ('pad')")
+        .await;
+    site.verify();
+    assert_eq!(site.replica.execute(&tables("missing_1")).await.len(), 2);
+}
