@@ -163,7 +163,9 @@ impl Inspector {
             self.examine(context, replica, request, &mut report).await?;
         }
         let examined_at = self.clock.now();
-        read.iter().for_each(|context| context.wake_copier());
+        if !request.is_catalog_unchanged {
+            read.iter().for_each(|context| context.wake_copier());
+        }
         // A second reading finds the other branches of what the first one found committed.
         let committed = self
             .query(|coordinator, _| coordinator.undiscovered())
@@ -178,8 +180,10 @@ impl Inspector {
         decided.await.map_err(leader_problem)?;
         if !is_update {
             self.until_applied(action, deadline()).await?;
-            report.risks.extend(self.unchecked_since(&read, examined_at).await);
-            self.until_applied(action, deadline()).await?;
+            if !request.is_catalog_unchanged {
+                report.risks.extend(self.unchecked_since(&read, examined_at).await);
+                self.until_applied(action, deadline()).await?;
+            }
             let failures = self.apply_failures().into_iter().map(|failure| failure.cause);
             report.risks.extend(
                 failures

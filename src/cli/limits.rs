@@ -53,3 +53,5 @@ pub const DIRECTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub const LOCK_OUT_WAIT_MAX: Duration = Duration::from_secs(30);
 /// How long the daemon may take to connect to a former primary that has returned.
 pub const REJOIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a switchover waits for a daemon that is starting. That one may have to outlast its predecessor's lease.
+pub const DAEMON_START_TIMEOUT: Duration = Duration::from_secs(20);

@@ -13,6 +13,9 @@ use untorn_store::engine::Worker;
 use untorn_tools::bench::{self, Bench};
 use untorn_tools::demo;
 
+/// The storage engine warns when a temporary directory is removed before its background work has ended.
+const REVERSAL_LOG_FILTER: &str = "warn,lsm_tree=error";
+
 /// Runs the command given on the command line, and returns the exit code. `revision` is the commit
 /// that the program was built from.
 #[must_use]
@@ -90,11 +93,15 @@ fn run(command: Command, revision: &str) -> Result<ExitCode, CommandError> {
         Command::Cut(args) => runtime()?.block_on(super::cut::cut(&args, &mut out))?,
         Command::Promote(args) => runtime()?.block_on(super::promote::promote(&args, &mut out))?,
         Command::Switchover(args) => {
-            start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into()))?;
+            start_logging(
+                &std::env::var("RUST_LOG").unwrap_or_else(|_| REVERSAL_LOG_FILTER.into()),
+            )?;
             runtime()?.block_on(super::switchover::switchover(&args, &mut out))?;
         }
         Command::Rejoin(args) => {
-            start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into()))?;
+            start_logging(
+                &std::env::var("RUST_LOG").unwrap_or_else(|_| REVERSAL_LOG_FILTER.into()),
+            )?;
             runtime()?.block_on(super::switchover::rejoin(&args, &mut out))?;
         }
         Command::Recopy(args) => runtime()?.block_on(super::recopy(&args, &mut out))?,

@@ -2,6 +2,8 @@
 
 use super::{AdminArgs, CommandError, ConfirmArgs, Format, duration};
 use crate::administrator::{Address, Administrator};
+use crate::limits::DIRECTION_READ_TIMEOUT;
+use crate::switchover::close_sources;
 use clap::Args;
 use serde_json::json;
 use std::io::{self, Write};
@@ -63,12 +65,30 @@ pub(super) async fn promote(
             .connect_confirmed(&args.confirm, "Promote its replica? Replication ends for good.")
             .await?
     };
+    if let Some(url) = &args.administrator
+        && is_promoted(url).await
+        && client.promote(PromoteAction::Check, args.timeout).await?.promoted_at.is_empty()
+    {
+        return Err(CommandError::of(
+            "nothing was changed: the database of --administrator is a primary, and this would promote another one",
+        ));
+    }
+    let running = client.identify().await?.filter(|running| running.has_way_back);
     let request = PromoteRequest {
         action: action.into(),
         sequence_margin: args.sequence_margin,
         ..PromoteRequest::default()
     };
     let mut report = client.promote_with(request, args.timeout).await?;
+    if let Some(running) =
+        running.filter(|_| !(args.check || args.update_missing || report.promoted_at.is_empty()))
+        && let Err(error) =
+            Box::pin(close_sources(&args.admin.config.config, running.reversals, &mut report)).await
+    {
+        report
+            .warnings
+            .push(format!("the application is not locked out of the old primary: {error}"));
+    }
     // A wrong URL must not prevent the promotion, or hide its report.
     let finished = match &args.administrator {
         Some(url) => finish_as_administrator(url, &mut report).await,
@@ -94,6 +114,18 @@ pub(super) async fn promote(
         ));
     }
     Ok(())
+}
+
+/// Whether an administrator's URL leads to a database that has been promoted.
+async fn is_promoted(url: &str) -> bool {
+    let Ok(target) = Address::parse(url, "administrator").and_then(|address| address.target())
+    else {
+        return false;
+    };
+    matches!(
+        tokio::time::timeout(DIRECTION_READ_TIMEOUT, way_back::is_promoted(&target)).await,
+        Ok(Ok(true))
+    )
 }
 
 /// Takes the remaining steps, and removes the gaps that they close, or will close at a promotion.

@@ -4,6 +4,7 @@
 //! primary, and the record that makes the daemon change its direction. The servers show how far it has come, so a
 //! command that is repeated continues there. The replica accepts writes only after the old primary has been closed.
 
+mod access;
 mod administrators;
 mod back_file;
 mod demotion;
@@ -15,6 +16,7 @@ mod reversal;
 
 use super::signals::Signals;
 use super::{AdminArgs, CommandError, ConfirmArgs, duration};
+pub(super) use access::close_sources;
 use clap::Args;
 use demotion::Demotion;
 use reversal::{Reversal, Stage};
@@ -22,6 +24,7 @@ use std::io::{LineWriter, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 use untorn_api::promotion::PromoteAction;
+use untorn_daemon::config::{self, Configuration, DaemonConfig};
 
 /// The options of both commands.
 #[derive(Args, Debug)]
@@ -39,6 +42,20 @@ struct ReversalArgs {
     admin: AdminArgs,
 }
 
+impl ReversalArgs {
+    fn load(&self) -> Result<Box<DaemonConfig>, CommandError> {
+        let file = &self.admin.config.config;
+        let configured = Configuration::load(file, &config::process_vars())?.daemon()?;
+        if configured.way_back.is_none() {
+            return Err(CommandError::of(format!(
+                "{} has no way back; run `untorn init` again with --way-back, and restart the daemon",
+                file.display()
+            )));
+        }
+        Ok(Box::new(configured))
+    }
+}
+
 /// `untorn switchover`.
 #[derive(Args, Debug)]
 pub struct SwitchoverArgs {
@@ -51,6 +68,9 @@ pub struct SwitchoverArgs {
     /// Only let the application connect again where it is locked out
     #[arg(long, conflicts_with_all = ["to", "lock_out", "check", "accept_gaps"])]
     unlock: bool,
+    /// With --unlock, if the replica was lost during a switchover: let the old primary accept writes again
+    #[arg(long, requires = "unlock")]
+    force: bool,
     /// Switch over although the application may not work there
     #[arg(long)]
     accept_gaps: bool,
@@ -101,16 +121,24 @@ pub(super) async fn switchover(
         return Box::pin(back_file::switchover(file, args.check, &args.common, out)).await;
     }
     let out = &mut LineWriter::new(Flushing(out));
-    let (mut reversal, stage) = Box::pin(Reversal::connect(&args.common)).await?;
-    if args.unlock {
-        return reversal.unlock(stage, out).await;
+    if args.force {
+        return Box::pin(access::reopen(&args.common, out)).await;
+    } else if args.unlock {
+        return access::unlock(&args.common, out).await;
     }
+    let (mut reversal, stage) = Box::pin(Reversal::connect(&args.common)).await?;
     let [old, new] = reversal.names();
     let is_to_old = match &args.to {
         Some(name) => reversal.is_old(name)?,
         None => false,
     };
     match stage {
+        Stage::Replicating if reversal.old[0].rejects_writes().await? => {
+            Err(CommandError::of(format!(
+                "{old} is recorded as the primary, but rejects writes, as if its server had lost the promotion; run \
+             `untorn promote --accept-loss` to return to {new}, and then `untorn rejoin`"
+            )))
+        }
         Stage::Replicating if is_to_old => {
             reversal.let_application_back(out).await?;
             Ok(writeln!(out, "the primary is already {old}")?)
@@ -160,20 +188,22 @@ async fn resume(
 ) -> Result<(), CommandError> {
     let [old, new] = reversal.names();
     let paused_at = std::time::Instant::now();
-    let report = reversal.ask_daemon(PromoteAction::UpdateMissing).await?;
-    if report.missing_committed + report.missing_prepared > 0 {
-        return Err(CommandError::of(format!(
-            "{new} has been promoted, and lacks transactions of {old}, which are in untorn.missing; continue with \
-             `untorn rejoin`"
-        )));
-    }
     args.common.confirm.ask_about(
         &reversal.before.config,
         &format!("{new} has been promoted. Make {old} its replica?"),
     )?;
-    if args.lock_out {
-        reversal.lock_out().await?;
+    // While it is locked out, nobody may be able to write, so the daemon is asked only later.
+    if !reversal.old[0].is_locked_out().await? {
+        let report = reversal.ask_daemon(PromoteAction::UpdateMissing).await?;
+        if report.missing_committed + report.missing_prepared > 0 {
+            return Err(CommandError::of(format!(
+                "{new} has been promoted, and lacks transactions of {old}, which are in untorn.missing. \
+                 `untorn rejoin` removes them at {old} too; to keep that as the primary, see \"After an \
+                 interruption\" in docs/disaster-recovery.md"
+            )));
+        }
     }
+    reversal.lock_out().await?;
     let old_catalogs = reversal.describe_old().await?;
     let plan = reversal.plan(old_catalogs).await?;
     let starts = reversal.open(&plan, paused_at, out).await.map_err(unfinished)?;
@@ -201,8 +231,14 @@ pub(super) async fn rejoin(args: &RejoinArgs, out: &mut impl Write) -> Result<()
     let demote = async {
         reversal.lock_out().await?;
         writeln!(out, "locked the application out of {old}")?;
+        let old_catalogs = reversal.describe_old().await?;
+        let mut steps = reversal.plan(old_catalogs).await?.steps;
+        if !reversal.new[0].rejects_writes().await? {
+            // `untorn promote` has taken the others, and migrations may have changed their objects since.
+            steps.iter_mut().for_each(|steps| steps.retain(|step| step.needs_administrator));
+        }
+        reversal.finish_primary(&steps, out).await?;
         reversal.accept_writes(out).await?;
-        reversal.publish().await?;
         let catalogs = reversal.read_new_catalogs().await?;
         let demotion = Demotion {
             catalogs,

@@ -95,3 +95,7 @@ pub const STEPS_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// How long a former primary's open transactions may keep it from becoming the replica.
 pub const WRITERS_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// How long new values of the sources' sequences wait before the replica's are advanced. A promotion that has read
+/// them would otherwise have to wait for that.
+pub const SEQUENCES_ADVANCE_DELAY: Duration = Duration::from_millis(500);

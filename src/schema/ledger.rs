@@ -134,6 +134,25 @@ pub async fn adopt(
     ledger.save(sql).await
 }
 
+/// Returns the quoted names of a former primary's tables whose creation never reached its successor. The session
+/// must be one at the successor.
+pub async fn never_arrived(
+    sql: &mut Sql,
+    former: &crate::Catalog,
+    successor: &crate::Catalog,
+    schemas: &crate::Selection,
+) -> Result<Vec<String>, Failure> {
+    let followed = Ledger::load(sql, None).await?.entries;
+    let successor = successor.schema();
+    let is_lost = |id: &&Id| {
+        id.kind == Kind::Table
+            && schemas.covers(id)
+            && !followed.contains_key(id)
+            && !successor.has(id)
+    };
+    Ok(former.objects().map(|(id, _)| id).filter(is_lost).map(|id| id.name.clone()).collect())
+}
+
 /// Returns those of the replica's tables whose OIDs no longer exist at the servers that had them.
 pub async fn vanished_tables(
     sql: &mut Sql,

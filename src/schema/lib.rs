@@ -59,7 +59,8 @@ pub use differences::{Comparison, Difference, compare_changed, differences};
 pub use first_build::{Blueprint, Preview, SourceDescriptions};
 pub use goal::{CopiedTable, Published, PublishedTable, Stage};
 pub use ledger::{
-    History, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, adopt, forbid_own_views_sql, vanished_tables,
+    History, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, adopt, forbid_own_views_sql, never_arrived,
+    vanished_tables,
 };
 pub use migrate::{Outcome, migrate};
 pub use moved_rows::{MovedRows, moved_rows};

@@ -20,6 +20,7 @@ struct State {
     address: AtomicUsize,
     timeline: AtomicU32,
     is_pinned: AtomicBool,
+    survives_failover: AtomicBool,
     has_failed_over: AtomicBool,
     /// The last failure of each background task.
     failures: Mutex<BTreeMap<String, (Instant, String)>>,
@@ -66,6 +67,16 @@ impl Observed {
     #[must_use]
     pub fn is_pinned(&self) -> bool {
         self.0.is_pinned.load(Ordering::SeqCst)
+    }
+
+    /// Records whether the sources retain what the server's standby lacks, so that it may be asynchronous.
+    pub fn set_survives_failover(&self, survives: bool) {
+        self.0.survives_failover.store(survives, Ordering::SeqCst);
+    }
+
+    #[must_use]
+    pub fn survives_failover(&self) -> bool {
+        self.0.survives_failover.load(Ordering::SeqCst)
     }
 
     /// Whether a server has had a later timeline than the pinned one.

@@ -174,8 +174,7 @@ async fn reverse(
         if back.flow.replica.follow_schema {
             adopt_schema(forward, back).await?;
         }
-        let tables =
-            back.flow.tables().await?.into_iter().flatten().map(|table| table.name).collect();
+        let tables = back.flow.table_names().await?;
         back.flow.adopt_rows(starts, &tables, timeout.max(SWITCHOVER_LOCK_TIMEOUT)).await
     };
     Box::pin(prepared).await.map_err(|error| needs_rebuild(back, error))?;

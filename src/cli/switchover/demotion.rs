@@ -13,6 +13,7 @@ use std::io::Write;
 use std::time::Instant;
 use untorn_api::promotion::PromoteAction;
 use untorn_replica::way_back;
+use untorn_schema::failover::Step;
 use untorn_schema::{History, SourceCatalogs, failover};
 use untorn_source::postgres::StartingPoint;
 
@@ -45,10 +46,7 @@ impl Reversal<'_> {
             if old_catalogs != plan.old_catalogs {
                 plan = self.plan(old_catalogs).await?;
             }
-            for (side, steps) in self.new.iter_mut().zip(&plan.steps) {
-                let remaining = self.administrators.run(side, steps).await?;
-                write_steps(side.target.name(), &remaining, out)?;
-            }
+            self.finish_primary(&plan.steps, out).await?;
             self.demote(
                 Demotion {
                     catalogs: plan.new_catalogs,
@@ -64,8 +62,39 @@ impl Reversal<'_> {
         self.finish(needs_rebuild, out).await?;
         if missing > 0 {
             return Err(CommandError::of(
-                "the switchover is finished, but a client wrote to the old primary after the promotion; review untorn.missing",
+                "the switchover is finished, but the old primary had transactions that never arrived; review untorn.missing",
             ));
+        }
+        Ok(())
+    }
+
+    /// It must precede the demotion, which removes the last trace of what these steps restore.
+    pub(super) async fn finish_primary(
+        &mut self,
+        steps: &[Vec<Step>],
+        out: &mut impl Write,
+    ) -> Result<(), CommandError> {
+        for (side, steps) in self.new.iter_mut().zip(steps) {
+            let remaining = self.administrators.run(side, steps).await?;
+            write_steps(side.target.name(), &remaining, out)?;
+        }
+        // The promotion has created tables of untorn's own since the preflight.
+        let identities = self.identity_steps().await?;
+        self.publish(&identities).await
+    }
+
+    /// The tables of lost migrations would be in the way when those are run again.
+    async fn set_lost_tables_aside(&mut self, out: &mut impl Write) -> Result<(), CommandError> {
+        for side in self.old.iter_mut().filter(|_| self.before.replica.follow_schema) {
+            let catalog = side.describe().await?;
+            for table in self.new[0].never_received(&catalog, &self.before.replica.schemas).await? {
+                let name = side.set_aside(&table).await?;
+                writeln!(
+                    out,
+                    "table {table} never arrived; {} keeps it as {name}",
+                    side.target.name()
+                )?;
+            }
         }
         Ok(())
     }
@@ -77,8 +106,7 @@ impl Reversal<'_> {
         out: &mut impl Write,
     ) -> Result<Outcome, CommandError> {
         let Demotion { catalogs, starts, keeps_lock_out, accepts_loss } = demotion;
-        let tables =
-            self.before.tables().await?.into_iter().flatten().map(|table| table.name).collect();
+        let tables = self.before.table_names().await?;
         if keeps_lock_out {
             self.end_sessions().await?;
         }
@@ -92,6 +120,9 @@ impl Reversal<'_> {
         }
         self.forget_earlier_terms().await?;
         let starts = starts.filter(|_| missing == 0);
+        if starts.is_none() {
+            self.set_lost_tables_aside(out).await?;
+        }
         if self.after.replica.follow_schema {
             let history = if starts.is_some() { History::Same } else { History::Diverged };
             way_back::adopt_schema(&self.old[0].target, &catalogs, &self.new[0].target, history)

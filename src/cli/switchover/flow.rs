@@ -3,6 +3,7 @@
 use crate::CommandError;
 use crate::components::{postgres, source_targets};
 use futures::future::try_join_all;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_core::record::TableSchema;
 use untorn_daemon::config::{
@@ -65,6 +66,10 @@ impl Flow {
     pub(super) async fn tables(&self) -> Result<Vec<Vec<TableSchema>>, CommandError> {
         let checks = try_join_all(self.sources.iter().map(|source| source.check())).await;
         Ok(checks.map_err(CommandError::of)?.into_iter().map(|check| check.tables).collect())
+    }
+
+    pub(super) async fn table_names(&self) -> Result<BTreeSet<String>, CommandError> {
+        Ok(self.tables().await?.into_iter().flatten().map(|table| table.name).collect())
     }
 
     /// Refuses publications under which both sides need not have the same rows.

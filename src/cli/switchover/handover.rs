@@ -1,7 +1,7 @@
 //! The part of a switchover during which the application cannot write. It does only what cannot be done earlier or later.
 
 use super::preflight::Plan;
-use super::reversal::{Reversal, Stage};
+use super::reversal::Reversal;
 use super::unfinished;
 use crate::CommandError;
 use crate::limits::{LOCK_OUT_WAIT_MAX, SWITCHOVER_POLL_INTERVAL};
@@ -28,10 +28,15 @@ pub(super) async fn lift_lock_out(
 }
 
 impl Reversal<'_> {
-    pub(super) async fn lock_out(&mut self) -> Result<(), CommandError> {
+    /// Keeps new sessions out of the old primary.
+    pub(super) async fn revoke_connect(&mut self) -> Result<(), CommandError> {
         // A session must finish what it has begun, even if another server fails.
         let results = join_all(self.old.iter_mut().map(Side::lock_out)).await;
-        results.into_iter().collect::<Result<(), _>>()?;
+        Ok(results.into_iter().collect::<Result<(), _>>()?)
+    }
+
+    pub(super) async fn lock_out(&mut self) -> Result<(), CommandError> {
+        self.revoke_connect().await?;
         self.end_sessions().await
     }
 
@@ -55,24 +60,6 @@ impl Reversal<'_> {
             if lift_lock_out(side, out).await? {
                 writeln!(out, "the application can connect to {} again", side.target.name())?;
             }
-        }
-        Ok(())
-    }
-
-    /// `untorn switchover --unlock`.
-    pub(super) async fn unlock(
-        &mut self,
-        stage: Stage,
-        out: &mut impl Write,
-    ) -> Result<(), CommandError> {
-        if stage == Stage::Promoted {
-            return Err(CommandError::of(
-                "both sides would accept writes; finish with `untorn switchover` or `untorn rejoin` first",
-            ));
-        }
-        for side in self.old.iter_mut().chain(&mut self.new) {
-            let state = if lift_lock_out(side, out).await? { "no longer" } else { "not" };
-            writeln!(out, "the application is {state} locked out of {}", side.target.name())?;
         }
         Ok(())
     }
@@ -129,13 +116,17 @@ impl Reversal<'_> {
             let mut obstacles = self.clients().await?;
             if obstacles.is_empty() {
                 if paused_at.is_none() {
-                    // A client that returns before the tables reject writes would lose its commits. Where this is
-                    // not allowed, the demotion still finds those.
+                    // A client that returns before the tables reject writes would lose its commits.
                     paused_at = Some(Instant::now());
-                    join_all(self.old.iter_mut().map(Side::lock_out)).await;
+                    self.revoke_connect().await?;
                 }
+                self.is_catalog_unchanged &= !self.has_old_catalog_changed().await?;
                 let report = self.ask_daemon(PromoteAction::WithoutLoss).await?;
                 if !report.promoted_at.is_empty() {
+                    report
+                        .warnings
+                        .iter()
+                        .try_for_each(|warning| writeln!(out, "warning: {warning}"))?;
                     return Ok(paused_at.unwrap_or(started_at));
                 }
                 obstacles = report.risks;
@@ -166,11 +157,10 @@ impl Reversal<'_> {
     }
 
     /// Makes the new primary a source, in an order in which no table ever rejects an update.
-    pub(super) async fn publish(&mut self) -> Result<(), CommandError> {
-        for (side, server) in self.new.iter_mut().zip(&self.after.source.tablets) {
+    pub(super) async fn publish(&mut self, identities: &[Vec<Step>]) -> Result<(), CommandError> {
+        for (side, steps) in self.new.iter_mut().zip(identities) {
+            self.administrators.require(side, steps).await?;
             side.set_event_triggers(true).await?;
-            let steps = side.identity_steps(&server.publication).await?;
-            self.administrators.require(side, &steps).await?;
             side.set_publishing(true).await?;
         }
         Ok(())
@@ -186,15 +176,22 @@ impl Reversal<'_> {
         &mut self,
         plan: &Plan,
     ) -> Result<Option<Vec<StartingPoint>>, CommandError> {
-        try_join_all(self.old.iter_mut().map(Side::close)).await?;
         for (side, steps) in self.new.iter_mut().zip(&plan.steps) {
             let essential: Vec<Step> =
                 steps.iter().filter(|step| step.consequence.is_some()).cloned().collect();
             // Those that remain are tried again, and reported, with the others.
             self.administrators.run(side, &essential).await?;
         }
-        self.publish().await?;
-        let starts = self.after.create_slots().await?;
+        let identities = if self.is_catalog_unchanged {
+            plan.identities.clone()
+        } else {
+            self.identity_steps().await?
+        };
+        self.publish(&identities).await?;
+        // Superusers are not locked out. The demotion closes the tables again, and reports an error.
+        let (starts, _) =
+            tokio::join!(self.after.create_slots(), join_all(self.old.iter_mut().map(Side::close)));
+        let starts = starts?;
         let is_closed = try_join_all(self.new.iter_mut().map(Side::rejects_writes)).await?;
         Ok((!is_closed.contains(&false)).then_some(starts))
     }

@@ -2,7 +2,7 @@
 
 use super::reversal::Reversal;
 use crate::CommandError;
-use crate::administrator::error_at;
+use crate::administrator::{error_at, first_names};
 use crate::components::replica_servers;
 use crate::init::read_catalog;
 use crate::promote::write_gaps;
@@ -24,6 +24,8 @@ pub(super) struct Plan {
     pub(super) new_catalogs: SourceCatalogs,
     /// What finishes each server of the new primary.
     pub(super) steps: Vec<Vec<Step>>,
+    /// What each of them needs before it publishes its tables.
+    pub(super) identities: Vec<Vec<Step>>,
 }
 
 pub(super) fn borrowed<'a>(
@@ -42,6 +44,16 @@ impl Reversal<'_> {
         Ok(self.watches.iter().map(|watch| watch.target.name().to_owned()).zip(catalogs).collect())
     }
 
+    pub(super) async fn has_old_catalog_changed(&mut self) -> Result<bool, CommandError> {
+        Ok(try_join_all(self.old.iter_mut().map(Side::has_catalog_changed)).await?.contains(&true))
+    }
+
+    pub(super) async fn identity_steps(&mut self) -> Result<Vec<Vec<Step>>, CommandError> {
+        let servers = self.new.iter_mut().zip(&self.after.source.tablets);
+        Ok(try_join_all(servers.map(|(side, server)| side.identity_steps(&server.publication)))
+            .await?)
+    }
+
     /// The replica must have applied the migrations that `old_catalogs` show.
     pub(super) async fn plan(
         &mut self,
@@ -57,7 +69,7 @@ impl Reversal<'_> {
                 side.target.user(),
             ));
         }
-        Ok(Plan { old_catalogs, new_catalogs, steps })
+        Ok(Plan { old_catalogs, new_catalogs, steps, identities: self.identity_steps().await? })
     }
 
     /// Changes nothing, except that outdated materialized views are refreshed.
@@ -67,6 +79,7 @@ impl Reversal<'_> {
         out: &mut impl Write,
     ) -> Result<Plan, CommandError> {
         self.check_way_back().await?;
+        self.has_old_catalog_changed().await?;
         let old_catalogs = self.describe_old().await?;
         let report = self.ask_daemon(PromoteAction::Check).await?;
         report.warnings.iter().try_for_each(|warning| writeln!(out, "warning: {warning}"))?;
@@ -88,6 +101,10 @@ impl Reversal<'_> {
         let mut gaps = report.gaps;
         gaps.retain(|gap| !(gap.has_step && self.administrators.has(&self.new[0])));
         gaps.extend(self.gaps_of_shards(&plan));
+        // A gap may be a migration that is still under way.
+        self.is_catalog_unchanged = gaps.is_empty();
+        gaps.extend(self.unreplicated_data().await?);
+        self.warn_of_own_objects(&plan, out)?;
         write_gaps(&gaps, out)?;
         if !gaps.is_empty() && !accepts_gaps {
             return Err(CommandError::of(
@@ -95,6 +112,42 @@ impl Reversal<'_> {
             ));
         }
         Ok(plan)
+    }
+
+    async fn unreplicated_data(&mut self) -> Result<Vec<Gap>, CommandError> {
+        let tables = self.before.table_names().await?;
+        let mut gaps = Vec::new();
+        for side in &mut self.old {
+            let names = side.data_outside(&tables).await?;
+            gaps.extend((!names.is_empty()).then(|| Gap {
+                description: format!(
+                    "this data is not replicated, and stays at {}: {}",
+                    side.target.name(),
+                    first_names(&names, 5)
+                ),
+                remedy: "replicate it, or copy it yourself".to_owned(),
+                ..Gap::default()
+            }));
+        }
+        Ok(gaps)
+    }
+
+    fn warn_of_own_objects(&self, plan: &Plan, out: &mut impl Write) -> std::io::Result<()> {
+        let [old, new] = self.names();
+        let others = borrowed(&plan.old_catalogs);
+        let own: Vec<String> = plan
+            .new_catalogs
+            .values()
+            .flat_map(|catalog| failover::missing_at_shards(catalog, &others))
+            .collect();
+        if own.is_empty() {
+            return Ok(());
+        }
+        writeln!(
+            out,
+            "warning: what only {new} has will be replicated to {old} too: {}",
+            first_names(&own, 5)
+        )
     }
 
     /// Migrations do not follow to several servers, so the daemon does not compare those.
@@ -117,9 +170,8 @@ impl Reversal<'_> {
         self.before.require_all_rows().await?;
         self.after.require_usable_log().await?;
         self.after.scratch_dir()?;
-        for (side, server) in self.new.iter_mut().zip(&self.after.source.tablets) {
+        for side in &self.new {
             way_back::require_none_skipped(&side.target).await?;
-            side.identity_steps(&server.publication).await?;
         }
         for source in &self.after.sources {
             StartingPoint::rehearse(source).await.map_err(CommandError::of)?;

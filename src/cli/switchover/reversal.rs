@@ -5,7 +5,7 @@ use super::flow::Flow;
 use super::{ReversalArgs, unfinished};
 use crate::administrator::first_names;
 use crate::components::source_targets;
-use crate::limits::WAIT_POLL_INTERVAL_MIN;
+use crate::limits::{DAEMON_START_TIMEOUT, WAIT_POLL_INTERVAL_MIN};
 use crate::remote::until_running;
 use crate::{CommandError, direction};
 use futures::future::try_join_all;
@@ -15,7 +15,8 @@ use untorn_api::access::audit;
 use untorn_api::promotion::{PromoteAction, PromoteRequest, Report};
 use untorn_api::source::Source;
 use untorn_daemon::admin::client::AdminClient;
-use untorn_daemon::config::{self, Configuration, DaemonConfig};
+use untorn_daemon::admin::status::DaemonRole;
+use untorn_daemon::config::DaemonConfig;
 use untorn_replica::side::{Direction, Side};
 use untorn_replica::way_back;
 use untorn_schema::Watch;
@@ -44,6 +45,8 @@ pub(super) struct Reversal<'a> {
     /// They describe `new` as the daemon will see it.
     pub(super) watches: Vec<Watch>,
     pub(super) administrators: Administrators,
+    /// Whether the preflight has seen the old primary's last migration.
+    pub(super) is_catalog_unchanged: bool,
     daemon: Option<AdminClient>,
 }
 
@@ -51,7 +54,8 @@ async fn connect_replica(config: &DaemonConfig) -> Result<Vec<Side>, CommandErro
     let sides = try_join_all(direction::writers(config)?.into_iter().map(Side::connect)).await;
     sides.map_err(|problem| {
         CommandError::of(format!(
-            "{problem}\nthis command needs both sides; while the primary is lost, use `untorn promote --accept-loss`"
+            "{problem}\nthis command needs both sides. If the primary is lost, use `untorn promote --accept-loss`; if the \
+             replica is lost during a switchover, `untorn switchover --unlock --force`"
         ))
     })
 }
@@ -82,14 +86,7 @@ pub(super) async fn drop_slot(source: &PostgresSource) -> Result<(), CommandErro
 impl<'a> Reversal<'a> {
     /// Returns the unfinished reversal, or else the next one.
     pub(super) async fn connect(args: &'a ReversalArgs) -> Result<(Self, Stage), CommandError> {
-        let file = &args.admin.config.config;
-        let configured = Box::new(Configuration::load(file, &config::process_vars())?.daemon()?);
-        if configured.way_back.is_none() {
-            return Err(CommandError::of(format!(
-                "{} has no way back; run `untorn init` again with --way-back, and restart the daemon",
-                file.display()
-            )));
-        }
+        let configured = args.load()?;
         let mut new = connect_replica(&configured).await?;
         let mut old = connect_replica(&direction::after(&configured, 1)?).await?;
         new[0].claim().await?;
@@ -124,6 +121,7 @@ impl<'a> Reversal<'a> {
                 new,
                 watches,
                 administrators,
+                is_catalog_unchanged: false,
                 daemon: None,
             },
             stage,
@@ -160,6 +158,18 @@ impl<'a> Reversal<'a> {
         Ok(client)
     }
 
+    /// Waits for a daemon that has just been started to become the leader.
+    async fn connect_leader(&self) -> Result<AdminClient, CommandError> {
+        let deadline = Instant::now() + self.args.timeout.min(DAEMON_START_TIMEOUT);
+        let role = async || Some(self.args.admin.connect().await.ok()?.status().await.ok()?.role);
+        while role().await.is_none_or(|role| role == DaemonRole::Standby)
+            && Instant::now() < deadline
+        {
+            tokio::time::sleep(WAIT_POLL_INTERVAL_MIN).await;
+        }
+        self.connect_daemon(self.number - 1).await
+    }
+
     /// Sends a request to the daemon of the old direction.
     pub(super) async fn ask_daemon(
         &mut self,
@@ -168,12 +178,14 @@ impl<'a> Reversal<'a> {
         let is_first = self.daemon.is_none();
         let mut client = match self.daemon.take() {
             Some(client) => client,
-            None => self.connect_daemon(self.number - 1).await?,
+            None => self.connect_leader().await?,
         };
         let request = PromoteRequest {
             action: action.into(),
             is_switchover: true,
-            ..PromoteRequest::default()
+            is_catalog_unchanged: self.is_catalog_unchanged && action == PromoteAction::WithoutLoss,
+            sequence_margin: None,
+            timeout_ms: 0,
         };
         let report = client.promote_with(request, self.args.timeout).await?;
         if is_first

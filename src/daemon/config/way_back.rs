@@ -82,6 +82,7 @@ impl DaemonConfig {
         };
         let observed = Observed::default();
         observed.pin_timeline();
+        observed.set_survives_failover(matches!(&config.replica, ReplicaConfig::Postgres(replica) if replica.standby.is_some()));
         for (engine, suffix) in [(log, ""), (journal, "_staging")] {
             let EngineConfig::Shared(shared) = engine else { return Err(unprepared()) };
             let ServerConfig::Postgres(log) = &mut shared.server else { return Err(unprepared()) };

@@ -30,7 +30,7 @@ pub(crate) use views::Occasion;
 pub(crate) use with_rows::Definitions;
 
 use crate::error::problem;
-use crate::limits::{SCHEMA_RETRY_AFTER, SEQUENCES_ADVANCE_EVERY};
+use crate::limits::{SCHEMA_RETRY_AFTER, SEQUENCES_ADVANCE_DELAY, SEQUENCES_ADVANCE_EVERY};
 use crate::locks::LockWait;
 use crate::promotion::sequences::{self, Readings};
 use crate::sessions::session::ReplicaSession;
@@ -341,6 +341,7 @@ impl Follower {
     async fn keep_sequences_ahead(&self, readings: &Readings) {
         loop {
             self.sequences_changed.notified().await;
+            tokio::time::sleep(SEQUENCES_ADVANCE_DELAY).await;
             if let Err(cause) = sequences::keep_ahead(&self.target, readings).await {
                 // `untorn promote --check` reports a lasting cause.
                 debug!(?cause, "could not advance the sequences");

@@ -145,7 +145,7 @@ async fn open_for_writes(sql: &mut Sql) -> Result<Vec<String>, Failure> {
         sql.text(&switch).await?;
     }
     let mut warnings = Vec::from_iter(jobs::resume(sql).await?);
-    warnings.extend(lock_out::lift(sql).await?);
+    warnings.extend(lock_out::lift(sql, true).await?);
     Ok(warnings)
 }
 

@@ -32,7 +32,8 @@ const RECORD: &str = "
             / greatest(1, least($5::float8, extract(epoch FROM excluded.changed_at - s.changed_at))))";
 
 /// The sequences that a source has too, or that fill a column of a replicated table. The parameters
-/// are those of [`Readings::ages`], and the seconds until the sequences are set again.
+/// are those of [`Readings::ages`], the seconds until the sequences are set again, and whether to skip the search
+/// for their columns, which takes most of the time. All sequences are then returned.
 const SEQUENCES: &str = r#"
     WITH uses (sequence, relation, number) AS (
         SELECT objid, refobjid, refobjsubid FROM pg_catalog.pg_depend
@@ -43,7 +44,8 @@ const SEQUENCES: &str = r#"
     replicated (relation, part) AS (
         SELECT coalesce(a.relid::oid, c.oid), c.oid::regclass FROM pg_catalog.pg_class c
         LEFT JOIN pg_catalog.pg_partition_ancestors(c.oid) a ON true
-        WHERE c.relkind IN ('r', 'p') AND pg_catalog.has_table_privilege(c.oid, 'SELECT') AND (
+        WHERE c.relkind IN ('r', 'p') AND c.oid >= 16384 AND c.relnamespace <> 'untorn'::regnamespace
+            AND pg_catalog.has_table_privilege(c.oid, 'SELECT') AND (
             c.oid IN (SELECT relation FROM untorn.relations)
             OR c.oid IN (SELECT (layout::jsonb ->> 'oid')::oid FROM untorn.layouts))),
     columns AS (
@@ -51,14 +53,16 @@ const SEQUENCES: &str = r#"
             pg_catalog.format('(SELECT %I FROM %s) AS t (value)', attname, part)) AS tables
         FROM uses JOIN replicated USING (relation)
         JOIN pg_catalog.pg_attribute ON attrelid = relation AND attnum = number
-        WHERE atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype) GROUP BY sequence)
+        WHERE NOT $4 AND atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype) GROUP BY sequence)
     SELECT pg_catalog.format('%I.%I', nspname, relname) AS name, seqincrement, seqmin, seqmax, seqcycle,
         seqstart, coalesce(bytes, 8::int2) AS bytes, coalesce(tables, '{}') AS tables, seen.*,
         pg_catalog.has_sequence_privilege(seqrelid, 'UPDATE') AND pg_catalog.has_schema_privilege(n.oid, 'USAGE')
             AND pg_catalog.has_sequence_privilege(seqrelid, 'SELECT, USAGE') AS is_allowed,
         CASE WHEN pg_catalog.has_sequence_privilege(seqrelid, 'SELECT, USAGE')
             THEN pg_catalog.pg_sequence_last_value(seqrelid) END AS current,
-        seqrelid IN (SELECT sequence FROM uses JOIN pg_catalog.pg_sequence ON seqrelid = sequence WHERE CASE
+        EXISTS (SELECT FROM pg_catalog.pg_class WHERE relkind = 'r' AND oid >= 16384
+            AND relnamespace <> 'untorn'::regnamespace AND oid NOT IN (SELECT relation FROM replicated))
+        AND seqrelid IN (SELECT sequence FROM uses JOIN pg_catalog.pg_sequence ON seqrelid = sequence WHERE CASE
             WHEN relation NOT IN (SELECT relation FROM replicated) THEN pg_catalog.pg_relation_size(relation) > 0 END) AS is_shared,
         pg_catalog.quote_ident(nspname) AS schema
     FROM pg_catalog.pg_sequence JOIN pg_catalog.pg_class c ON c.oid = seqrelid
@@ -70,7 +74,7 @@ const SEQUENCES: &str = r#"
                 ($2::float8[])[pg_catalog.array_position($1::text[], source)]))), 0) AS growth
         FROM untorn.sequences s WHERE s.name = pg_catalog.format('"%s"."%s"',
             pg_catalog.replace(nspname, '"', '""'), pg_catalog.replace(relname, '"', '""')) COLLATE "default") AS seen
-    WHERE (sequence IS NOT NULL OR is_known IS NOT NULL) AND nspname NOT IN ('untorn', 'pg_catalog')
+    WHERE ($4 OR sequence IS NOT NULL OR is_known IS NOT NULL) AND nspname NOT IN ('untorn', 'pg_catalog')
     ORDER BY 1"#;
 
 /// When this process last read each source's sequences. The server only records when they changed.
@@ -161,15 +165,33 @@ async fn last_in_tables(
     Ok(found)
 }
 
+async fn query(
+    sql: &mut Sql,
+    readings: &Readings,
+    skips_columns: bool,
+) -> Result<Vec<Row>, Failure> {
+    let (sources, ages) = readings.ages();
+    sql.query(SEQUENCES, &[&sources, &ages, &SEQUENCES_ADVANCE_EVERY.as_secs_f64(), &skips_columns])
+        .await
+}
+
+/// Returns the rows of [`SEQUENCES`] without their columns, if the sources' values alone determine every one.
+async fn read_exact(sql: &mut Sql, readings: &Readings) -> Result<Option<Vec<Row>>, Failure> {
+    let rows = query(sql, readings, true).await?;
+    let is_exact = |row: &Row| {
+        ["is_allowed", "is_known"].iter().all(|flag| row.get::<_, Option<bool>>(flag) == Some(true))
+            && sequence_of(row).has_all_used_values()
+    };
+    Ok(rows.iter().all(is_exact).then_some(rows))
+}
+
 /// Returns the rows of [`SEQUENCES`], if the role may set all of them.
 async fn read(
     sql: &mut Sql,
     target: &Target,
     readings: &Readings,
 ) -> Result<Vec<Row>, ReplicaError> {
-    let (sources, ages) = readings.ages();
-    let mut rows =
-        sql.query(SEQUENCES, &[&sources, &ages, &SEQUENCES_ADVANCE_EVERY.as_secs_f64()]).await?;
+    let mut rows = query(sql, readings, false).await?;
     // Privilege functions return NULL for an object that was dropped after the query's snapshot.
     rows.retain(|row| row.get::<_, Option<bool>>("is_allowed").is_some());
     let role = quote(target.user());
@@ -234,7 +256,16 @@ pub(super) async fn plan(
     let mut unknown = Vec::new();
     let mut short = Vec::new();
     let mut behind = Vec::new();
-    for row in read(sql, target, readings).await? {
+    let rows = if is_urgent
+        && !is_shard
+        && report.is_lossless()
+        && let Some(rows) = read_exact(sql, readings).await?
+    {
+        rows
+    } else {
+        read(sql, target, readings).await?
+    };
+    for row in rows {
         let is_known = row.get::<_, Option<bool>>("is_known") == Some(true);
         let is_exact = is_known && report.is_lossless();
         // A shard, or a table that only the replica has, may have taken values that no source knows.

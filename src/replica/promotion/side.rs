@@ -12,13 +12,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use untorn_api::promotion::RemainingStep;
 use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::table_name;
+use untorn_pg_client::catalog_changes::Fingerprints;
 use untorn_pg_client::settings::{ACT_AS_REPLICA, SWITCHOVER_NAME};
 use untorn_pg_client::triggers::identity;
 use untorn_pg_client::{Failure, Sql, Target, literal};
 use untorn_schema::failover::Step;
 use untorn_schema::roles::Roles;
 use untorn_schema::roles::lock_out::{self, LockOut};
-use untorn_schema::{Catalog, Describer};
+use untorn_schema::{Catalog, Describer, Selection};
 
 /// Returns a condition: whether [`install_sql`] has been run with this publication.
 #[must_use]
@@ -34,6 +36,15 @@ pub fn is_installed_sql(publication: &str) -> String {
 const WRITER: &str = "
     SELECT 'process ' || pid FROM pg_catalog.pg_stat_activity
     WHERE datname = pg_catalog.current_database() AND backend_xid IS NOT NULL AND usename <> session_user";
+
+/// The permanent tables that may have rows, each with the root of its partition tree. An extension decides itself
+/// which of its tables matter.
+const OCCUPIED: &str = "
+    SELECT n.nspname::text AS schema, c.relname::text AS name, rn.nspname::text AS root_schema, r.relname::text AS root
+    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+        JOIN pg_class r ON r.oid = coalesce(pg_partition_root(c.oid), c.oid) JOIN pg_namespace rn ON rn.oid = r.relnamespace
+    WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384 AND n.nspname <> 'untorn'
+        AND c.oid NOT IN (SELECT objid FROM pg_depend WHERE deptype = 'e') AND pg_relation_size(c.oid) > 0";
 
 const PREPARED: &str = "
     SELECT pg_catalog.string_agg(pg_catalog.format('ROLLBACK PREPARED %1$L; -- or COMMIT PREPARED %1$L;', gid), E'\\n')
@@ -88,6 +99,7 @@ pub struct Side {
     pub target: Target,
     sql: Sql,
     describer: Describer,
+    fingerprints: Fingerprints,
 }
 
 impl Side {
@@ -101,7 +113,12 @@ impl Side {
         ];
         let sql =
             target.sql_with(&settings).await.map_err(|failure| problem_at(&target, failure))?;
-        let mut side = Self { target, sql, describer: Describer::of_replica() };
+        let mut side = Self {
+            target,
+            sql,
+            describer: Describer::of_replica(),
+            fingerprints: Fingerprints::default(),
+        };
         side.text(ACT_AS_REPLICA).await?;
         Ok(side)
     }
@@ -157,6 +174,56 @@ impl Side {
         self.end(catalog).await
     }
 
+    /// Whether any object has been changed or rewritten since the last call.
+    pub async fn has_catalog_changed(&mut self) -> Result<bool, Problem> {
+        let Some(changes) = self.check(self.fingerprints.changes(&self.sql).await)? else {
+            return Ok(false);
+        };
+        self.fingerprints = changes.fingerprints;
+        Ok(true)
+    }
+
+    /// Names the data that is in none of these tables.
+    pub async fn data_outside(
+        &mut self,
+        tables: &BTreeSet<String>,
+    ) -> Result<Vec<String>, Problem> {
+        let mut found = Vec::new();
+        for row in self.check(self.sql.query_cached(OCCUPIED, &[]).await)? {
+            let name = table_name(row.get("schema"), row.get("name"));
+            if !tables.contains(&name)
+                && !tables.contains(&table_name(row.get("root_schema"), row.get("root")))
+            {
+                found.push(name);
+            }
+        }
+        found.extend(
+            self.text("SELECT 'large objects' FROM pg_largeobject_metadata LIMIT 1").await?,
+        );
+        Ok(found)
+    }
+
+    /// Moves a table into untorn's schema, where it neither follows nor is replicated. Returns its new name.
+    pub async fn set_aside(&mut self, quoted_name: &str) -> Result<String, Problem> {
+        let oid = self
+            .text(&format!("SELECT {}::regclass::oid", literal(quoted_name)))
+            .await?
+            .unwrap_or_default();
+        self.text(&include_str!("set_aside.sql").replace(":oid", &oid)).await?;
+        Ok(format!("untorn.missing_table_{oid}"))
+    }
+
+    /// See [`untorn_schema::never_arrived`]. This must be the new primary.
+    pub async fn never_received(
+        &mut self,
+        former: &Catalog,
+        schemas: &Selection,
+    ) -> Result<Vec<String>, Problem> {
+        let own = self.describe().await?;
+        let tables = untorn_schema::never_arrived(&mut self.sql, former, &own, schemas).await;
+        self.check(tables)
+    }
+
     pub async fn is_promoted(&mut self) -> Result<bool, Problem> {
         Ok(self.text("SELECT to_regclass('untorn.promotion')").await?.is_some())
     }
@@ -192,7 +259,7 @@ impl Side {
     /// See [`lock_out::lift`].
     pub async fn lift_lock_out(&mut self) -> Result<Vec<String>, Problem> {
         self.text("BEGIN").await?;
-        let result = lock_out::lift(&mut self.sql).await;
+        let result = lock_out::lift(&mut self.sql, false).await;
         self.end(result).await
     }
 
@@ -222,7 +289,7 @@ impl Side {
         }
         // A publication that is off needs no identities, and one that does not exist stands for all tables.
         let tables = self.check(identity::planned(&self.sql, "").await)?;
-        for table in tables.into_iter().filter(|table| !table.table.starts_with("untorn.")) {
+        for table in tables {
             let consequence =
                 format!("table {} would reject updates once it is published", table.table);
             let Some(fix) = table.fix else {

@@ -4,7 +4,7 @@ CREATE TABLE IF NOT EXISTS untorn.direction (
     reversals integer NOT NULL,
     needs_rebuild boolean NOT NULL,
     is_finished boolean NOT NULL);
-CREATE TABLE IF NOT EXISTS untorn.locked_out (fact text PRIMARY KEY);
+CREATE TABLE IF NOT EXISTS untorn.locked_out (fact text PRIMARY KEY, revoked_at timestamptz);
 ALTER TABLE untorn.direction OWNER TO :writer;
 ALTER TABLE untorn.locked_out OWNER TO :writer;
 -- They reveal no more than the catalog does, and pg_dump fails unless it can read them.

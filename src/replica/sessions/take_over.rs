@@ -347,7 +347,7 @@ pub(crate) const OWNER_BACKEND: &str =
     WHERE a.pid = p.backend AND a.backend_start = p.backend_start";
 
 pub(crate) fn promoted(server: &Server) -> Problem {
-    server.problem(Kind::ReplicaPromoted, "the replica was promoted, so replication has ended").with_remedy("run `untorn promote --update-missing` once the sources respond, and then uninstall untorn")
+    server.problem(Kind::ReplicaPromoted, "the replica was promoted, so replication has ended").with_remedy("once the sources respond, run `untorn rejoin`; without a way back, run `untorn promote --update-missing`, and then uninstall untorn")
 }
 
 /// Terminates leftover early sessions. Their writes are applied again from the staged data.

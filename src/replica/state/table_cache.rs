@@ -37,7 +37,10 @@ impl<S: Store> PostgresReplica<S> {
         tables: &[(TableId, u32)],
         missing: MissingPolicy,
     ) -> Result<(), ReplicaError> {
-        let schemas = self.staging.known_schemas().await?;
+        let mut ids: Vec<TableId> = tables.iter().map(|(table, _)| *table).collect();
+        ids.sort_unstable();
+        let schemas =
+            self.staging.schemas_where(move |table| ids.binary_search(&table).is_ok()).await?;
         let create_types = self.create_types.lock().clone();
         let missing = MissingPolicy {
             keeps_rows: self.sources().has_column && !missing.replaces_rows,
@@ -79,20 +82,11 @@ impl<S: Store> PostgresReplica<S> {
                 }
             }
             let mut found = result?;
-            let mut visible = visible_tables(&self.staging);
-            // After the first cut, a table that appears later may have the name that a partitioned
-            // table has now.
-            if missing.follows && !self.copied_bases.lock().is_empty() {
-                let bases = self.copied_bases.lock();
-                visible.retain(|other| {
-                    let mut parts = bases.range((*other, SourceTabletId(0))..);
-                    parts.next().is_some_and(|((table, _), _)| table == other)
-                });
+            if !found.ancestors.is_empty() {
+                found
+                    .check_not_partition_of(self.visible_schemas(missing).await?.iter())
+                    .map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
             }
-            let others = schemas.iter().filter(|other| visible.contains(&other.table));
-            found
-                .check_not_partition_of(others)
-                .map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
             if let Some(bindings) = self.staging.bindings().get(&table) {
                 let value = |column: &Column| Some(bindings.fills.get(&column.name)?.value.clone());
                 found.fills = found.schema.columns.iter().map(value).collect();
@@ -115,6 +109,23 @@ impl<S: Store> PostgresReplica<S> {
             self.cache_table(found);
         }
         Ok(())
+    }
+
+    async fn visible_schemas(
+        &self,
+        missing: MissingPolicy,
+    ) -> Result<Vec<TableSchema>, TabletError> {
+        let mut visible = visible_tables(&self.staging);
+        // After the first cut, a table that appears later may have the name that a partitioned
+        // table has now.
+        if missing.follows && !self.copied_bases.lock().is_empty() {
+            let bases = self.copied_bases.lock();
+            visible.retain(|other| {
+                let mut parts = bases.range((*other, SourceTabletId(0))..);
+                parts.next().is_some_and(|((table, _), _)| table == other)
+            });
+        }
+        self.staging.schemas_where(move |table| visible.contains(&table)).await
     }
 
     /// See [`TableInfo::stream_keys`]. A stream's key is that of its copy, unless the bindings have another.

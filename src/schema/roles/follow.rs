@@ -1,6 +1,7 @@
 //! Changes the replica's roles as far as the daemon's role may.
 
 use super::ledger::RoleLedger;
+use super::lock_out::{self, LockOut};
 use super::plan::Planner;
 use super::{Change, Fact, RoleState, Roles};
 use crate::migrate::is_transient;
@@ -19,7 +20,8 @@ impl Planner {
         writer: &str,
     ) -> Result<Self, Failure> {
         let replica = Roles::read(sql).await?;
-        Ok(Self::new(sources, replica, RoleLedger::load(sql).await?, writer))
+        let lock_out = LockOut::read(sql).await?;
+        Ok(Self { lock_out, ..Self::new(sources, replica, RoleLedger::load(sql).await?, writer) })
     }
 }
 
@@ -84,6 +86,7 @@ pub async fn follow(
     planner.forget_dropped();
     planner.forget_arrived();
     planner.ledger.save(sql).await?;
+    lock_out::follow(sql, &planner).await?;
     Ok(planner.state(&failures))
 }
 

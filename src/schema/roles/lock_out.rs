@@ -3,6 +3,7 @@
 //!
 //! The functions that change something must run in a transaction of untorn's role.
 
+use super::plan::Planner;
 use super::{Change, Fact, PUBLIC, Roles};
 use std::collections::BTreeSet;
 use untorn_pg_client::{Failure, Sql};
@@ -13,15 +14,28 @@ pub struct LockOut(pub(super) BTreeSet<Fact>);
 
 impl LockOut {
     pub async fn read(sql: &mut Sql) -> Result<Self, Failure> {
+        Self::read_where(sql, "true").await
+    }
+
+    async fn read_where(sql: &mut Sql, condition: &str) -> Result<Self, Failure> {
         let mut facts = BTreeSet::new();
         if sql.text("SELECT pg_catalog.to_regclass('untorn.locked_out')").await?.is_some() {
-            for row in sql.query("SELECT fact FROM untorn.locked_out", &[]).await? {
+            for row in sql
+                .query(&format!("SELECT fact FROM untorn.locked_out WHERE {condition}"), &[])
+                .await?
+            {
                 facts.insert(
                     serde_json::from_str(row.try_get("fact")?).map_err(Failure::connection)?,
                 );
             }
         }
         Ok(Self(facts))
+    }
+
+    /// Whether a fact must wait for the end of the lock-out.
+    pub(super) fn withholds(&self, fact: &Fact) -> bool {
+        let is_connect = |fact: &Fact| matches!(fact, Fact::Connect(_));
+        self.0.contains(fact) || is_connect(fact) && self.0.iter().any(is_connect)
     }
 
     #[must_use]
@@ -40,11 +54,29 @@ fn connect_privileges(roles: &Roles) -> Vec<&Fact> {
     roles.facts.iter().filter(is_revoked).collect()
 }
 
+fn texts(facts: &[&Fact]) -> Result<Vec<String>, Failure> {
+    facts.iter().map(|fact| serde_json::to_string(fact).map_err(Failure::connection)).collect()
+}
+
 async fn record(sql: &mut Sql, facts: &[&Fact]) -> Result<(), Failure> {
-    let texts: Result<Vec<String>, _> = facts.iter().map(serde_json::to_string).collect();
-    let insert =
-        "INSERT INTO untorn.locked_out SELECT pg_catalog.unnest($1::text[]) ON CONFLICT DO NOTHING";
-    sql.query(insert, &[&texts.map_err(Failure::connection)?]).await.map(drop)
+    let insert = "INSERT INTO untorn.locked_out SELECT DISTINCT pg_catalog.unnest($1::text[])
+        ON CONFLICT (fact) DO UPDATE SET revoked_at = NULL";
+    sql.query(insert, &[&texts(facts)?]).await.map(drop)
+}
+
+/// Keeps the list in step with what the primary grants and revokes meanwhile.
+pub(super) async fn follow(sql: &mut Sql, planner: &Planner) -> Result<(), Failure> {
+    if planner.lock_out.is_empty() || planner.is_partial {
+        return Ok(());
+    }
+    let lacking =
+        planner.sources.iter().flat_map(|source| source.facts.difference(&planner.replica.facts));
+    let wanted: Vec<&Fact> = lacking
+        .filter(|fact| planner.lock_out.withholds(fact) && planner.is_wanted(fact))
+        .collect();
+    record(sql, &wanted).await?;
+    let revoke = "UPDATE untorn.locked_out SET revoked_at = pg_catalog.now() WHERE revoked_at IS NULL AND fact <> ALL ($1)";
+    sql.query(revoke, &[&texts(&wanted)?]).await.map(drop)
 }
 
 /// Revokes CONNECT from all roles but untorn's own. Superusers do not need it.
@@ -72,13 +104,17 @@ pub async fn adopt(sql: &mut Sql, successor: &Roles) -> Result<(), Failure> {
     record(sql, &Vec::from_iter(lacking.filter(|fact| concerns_application(&roles, fact)))).await
 }
 
-/// Gives everything back, and returns a warning for each change that is refused.
-pub async fn lift(sql: &mut Sql) -> Result<Vec<String>, Failure> {
+/// Gives back what the primary has not revoked since, and returns a warning for each change that is refused. Before a
+/// promotion, its revocations of the last hour count as its own lock-out.
+pub async fn lift(sql: &mut Sql, is_promotion: bool) -> Result<Vec<String>, Failure> {
     let mut warnings = Vec::new();
-    let LockOut(facts) = LockOut::read(sql).await?;
-    if facts.is_empty() {
+    if LockOut::read(sql).await?.is_empty() {
         return Ok(warnings);
     }
+    let is_due = format!(
+        "revoked_at IS NULL OR {is_promotion} AND revoked_at > pg_catalog.now() - interval '1 hour'"
+    );
+    let LockOut(facts) = LockOut::read_where(sql, &is_due).await?;
     let roles = Roles::read(sql).await?;
     for fact in facts.into_iter().filter(|fact| concerns_application(&roles, fact)) {
         let change = Change::Grant(fact);

@@ -3,6 +3,7 @@
 //! A replica's table has the rows of all sources, so a role gets only what all of them give it.
 
 use super::ledger::RoleLedger;
+use super::lock_out::LockOut;
 use super::stand_ins::{self, StandIns};
 use super::{ALL_DATA, Change, Class, Fact, PUBLIC, Roles, reachable};
 use crate::differences::Difference;
@@ -93,6 +94,7 @@ pub(super) struct Planner {
     pub(super) sources: Vec<Roles>,
     pub(super) replica: Roles,
     pub(super) ledger: RoleLedger,
+    pub(super) lock_out: LockOut,
     pub(super) writer: String,
     pub(super) stand_ins: StandIns,
     /// The roles that the replica needs, whether or not it has them.
@@ -115,6 +117,7 @@ impl Planner {
             sources: sources.iter().map(|source| stand_ins::rename(source, &stand_ins)).collect(),
             replica: Roles::default(),
             ledger,
+            lock_out: LockOut::default(),
             writer: quote(writer),
             stand_ins,
             named: BTreeSet::new(),
@@ -293,7 +296,10 @@ impl Planner {
                 }
                 _ => !fact.admits() && self.is_expressible(fact) && !self.is_overridden(fact),
             };
-            if self.is_wanted(fact) && (may_grant || self.ledger.revoked.contains(fact)) {
+            if self.is_wanted(fact)
+                && !self.lock_out.withholds(fact)
+                && (may_grant || self.ledger.revoked.contains(fact))
+            {
                 changes.insert(Change::Grant(fact.clone()));
             }
         }

@@ -1,13 +1,15 @@
 //! Reads the values of a server's sequences.
 //!
-//! They are read as relations. `pg_sequence_last_value` would be faster, but it returns NULL after a
-//! RESTART, and its lock conflicts with that of `ALTER SEQUENCE`.
+//! They are read as relations. `pg_sequence_last_value` is ten times as fast, but it returns NULL after a
+//! RESTART, and its lock conflicts with that of `ALTER SEQUENCE`. So it is tried only while the database has no
+//! clients, as in the pause of a switchover.
 
 use super::PostgresSource;
 use crate::limits::{SEQUENCE_LISTINGS_MAX, SEQUENCES_AT_ONCE, SEQUENCES_PER_UNION};
 use tokio_postgres::error::SqlState;
 use untorn_api::promotion::SequenceValue;
 use untorn_api::source::SourceError;
+use untorn_api::source::wal::Wal;
 use untorn_core::record::table_name;
 use untorn_pg_client::{Failure, Sql, quote};
 
@@ -36,14 +38,17 @@ impl PostgresSource {
         'list: loop {
             let listed = self.query_followed(async |sql| list(sql, after).await).await?;
             listings += 1;
+            let is_deserted =
+                listed.len() > SEQUENCES_AT_ONCE && self.other_clients().await?.is_empty();
             // Discovery uses the same session, and gets its turn between the batches.
             for batch in listed.chunks(SEQUENCES_AT_ONCE) {
-                let read = self.query_followed(async |sql| match read(sql, batch).await {
-                    Err(failure) if is_gone(&failure) && listings < SEQUENCE_LISTINGS_MAX => {
-                        Ok(None)
-                    }
-                    result => result.map(Some),
-                });
+                let read =
+                    self.query_followed(async |sql| match read(sql, batch, is_deserted).await {
+                        Err(failure) if is_gone(&failure) && listings < SEQUENCE_LISTINGS_MAX => {
+                            Ok(None)
+                        }
+                        result => result.map(Some),
+                    });
                 let Some(read) = read.await? else { continue 'list };
                 for (Listed { oid, schema, name, is_readable, .. }, last) in batch.iter().zip(read)
                 {
@@ -78,11 +83,31 @@ async fn list(sql: &mut Sql, after: u32) -> Result<Vec<Listed>, Failure> {
     Ok(listed)
 }
 
+/// Returns the last value of each sequence that is readable and has been used.
+async fn last_values(sql: &mut Sql, batch: &[Listed]) -> Result<Vec<Option<i64>>, Failure> {
+    let oids: Vec<Option<u32>> =
+        batch.iter().map(|listed| listed.is_readable.then_some(listed.oid)).collect();
+    let query =
+        "SELECT ARRAY(SELECT pg_catalog.pg_sequence_last_value(pg_catalog.unnest($1::oid[])))
+        FROM pg_catalog.set_config('lock_timeout', '20ms', true)";
+    match sql.query_cached(query, &[&oids]).await?.first() {
+        Some(row) => Ok(row.try_get(0)?),
+        None => Ok(Vec::new()),
+    }
+}
+
 /// Returns for each sequence the value before its next one, if it is readable.
-async fn read(sql: &mut Sql, batch: &[Listed]) -> Result<Vec<Option<i64>>, Failure> {
-    let mut values = vec![None; batch.len()];
+async fn read(
+    sql: &mut Sql,
+    batch: &[Listed],
+    is_deserted: bool,
+) -> Result<Vec<Option<i64>>, Failure> {
+    // If one has been dropped or is locked, reading it as a relation gives the error that the caller knows.
+    let mut values =
+        if is_deserted { last_values(sql, batch).await.unwrap_or_default() } else { Vec::new() };
+    values.resize(batch.len(), None);
     let select = |(index, Listed { schema, name, is_readable, .. }): (usize, &Listed)| {
-        is_readable.then(|| {
+        (*is_readable && values[index].is_none()).then(|| {
             format!("SELECT {index}, last_value, is_called FROM {}.{}", quote(schema), quote(name))
         })
     };

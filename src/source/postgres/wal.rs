@@ -51,7 +51,12 @@ impl Wal for PostgresSource {
         let rows = self
             .query_followed(async |sql| sql.query(query, &[&self.options.publication]).await)
             .await?;
-        Ok(rows.iter().map(|row| row.get(0)).collect())
+        let mut found: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
+        let rules = &self.options.tables;
+        if !rules.include.is_empty() || !rules.exclude.is_empty() {
+            found.push("the tables that source.include or source.exclude omits".to_owned());
+        }
+        Ok(found)
     }
 
     async fn other_clients(&self) -> Result<Vec<String>, SourceError> {

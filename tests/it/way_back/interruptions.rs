@@ -10,6 +10,20 @@ use untorn_support::installation::REPLICA_NAME;
 /// The lines after which each part of a switchover begins.
 const PARTS: [&str; 3] = ["locked the application out", "applications can write", "rejects writes"];
 
+fn kill_after(site: &Site, switchover: &str, line: &str, delay: u64) {
+    let mut command = site.daemon.program();
+    command.args(switchover.split(' ')).arg("--config").arg(site.daemon.config());
+    tokio::task::block_in_place(|| {
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let is_found = lines.any(|printed| printed.unwrap().contains(line));
+        std::thread::sleep(Duration::from_millis(delay));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(is_found, "{line}\n{}", site.daemon.log());
+    });
+}
+
 /// Each kill has a line of the output, a delay after it in milliseconds, and whether the daemon is killed too.
 async fn survive(kills: impl IntoIterator<Item = (&'static str, u64, bool)>) {
     let mut site = Site::start("").await;
@@ -18,17 +32,7 @@ async fn survive(kills: impl IntoIterator<Item = (&'static str, u64, bool)>) {
     for (line, delay, kills_daemon) in kills {
         names.reverse();
         let switchover = format!("switchover --lock-out --to {}", names[0]);
-        let mut command = site.daemon.program();
-        command.args(switchover.split(' ')).arg("--config").arg(site.daemon.config());
-        tokio::task::block_in_place(|| {
-            let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-            let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-            let is_found = lines.any(|printed| printed.unwrap().contains(line));
-            std::thread::sleep(Duration::from_millis(delay));
-            child.kill().unwrap();
-            child.wait().unwrap();
-            assert!(is_found, "{line}\n{}", site.daemon.log());
-        });
+        kill_after(&site, &switchover, line, delay);
         if kills_daemon {
             site.daemon.kill();
             site.daemon.start();
@@ -60,4 +64,19 @@ async fn a_repeated_switchover_finishes_after_a_kill_at_any_moment() {
         .zip([50, 50, 200])
         .flat_map(|(line, step)| (1..=6).map(move |n| (line, n * step, n % 3 == 0)));
     survive(moments).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_old_primary_can_be_reopened_if_the_new_one_is_lost_before_it_replicates() {
+    let mut site = Site::start("").await;
+    kill_after(&site, "switchover --lock-out", PARTS[2], 0);
+    site.run("switchover --unlock --force", 1, "the replica responds");
+    site.replica.kill();
+    order(&site.sources[0]).await.unwrap_err();
+    site.run("switchover --unlock", 1, "--unlock --force");
+    site.run("switchover --unlock --force", 0, "applications can write to shard-a");
+    assert_eq!(order(&site.sources[0]).await, Ok(1));
+    site.replica.start_server().await;
+    site.run("switchover", 1, "lacks transactions of shard-a");
+    assert_eq!(order(&site.sources[0]).await, Ok(2));
 }

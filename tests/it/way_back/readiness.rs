@@ -40,7 +40,7 @@ async fn the_gaps_are_known_without_the_source_and_their_remedies_work() {
     }
     site.run("promote --check", 1, "the application may not work");
 
-    site.run("promote --accept-loss", 0, "CREATE EVENT TRIGGER no_drops");
+    site.run("promote --accept-loss", 0, "left to an administrator");
     site.replica.execute(gaps[0]["sql"].as_str().unwrap()).await;
     site.run(
         &format!("promote --administrator {}", site.replica.url("template1")),

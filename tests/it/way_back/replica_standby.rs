@@ -60,11 +60,11 @@ async fn a_named_standby_continues_without_a_copy() {
 #[tokio::test(flavor = "multi_thread")]
 async fn without_the_setting_the_daemon_stays_up_and_its_remedy_works() {
     let site = fail_over(false).await;
-    let status = site
-        .daemon
-        .until_status("a remedy", |status| status["problems"].to_string().contains("untorn recopy"))
+    site.daemon
+        .until_status("a remedy", |status| {
+            status.to_string().contains("untorn recopy --server shard-a")
+        })
         .await;
-    assert!(status["problems"].to_string().contains("recopy --server shard-a"), "{status}");
     site.run("recopy --server shard-a", 0, "");
     site.verify();
 }

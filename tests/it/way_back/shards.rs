@@ -21,7 +21,8 @@ async fn the_rule_is_the_only_extra_input_and_shared_tables_reach_every_shard() 
     site.run("switchover --check", 1, "[[way_back.sharded]]");
     site.daemon.reconfigure(&format!("{}\n{RULE}", site.daemon.sections()));
     site.run("switchover --lock-out", 0, "migrations do not follow to several shards");
-    assert_eq!(order(&site.replica).await, Ok(1002));
+    // The replica's sequence has the first shard's range.
+    assert_eq!(order(&site.replica).await, Ok(102));
     site.replica
         .execute("UPDATE orders SET item = 'pad'; INSERT INTO schema_migrations VALUES (2)")
         .await;
@@ -40,7 +41,7 @@ async fn the_rule_is_the_only_extra_input_and_shared_tables_reach_every_shard() 
         shard.execute(migration).await;
     }
     site.run("switchover --lock-out", 0, "done: the primary is shard-a, shard-b");
-    for (shard, id) in site.sources.iter().zip([102, 1003]) {
+    for (shard, id) in site.sources.iter().zip([103, 1002]) {
         assert_eq!(order(shard).await, Ok(id));
         shard.execute("ALTER TABLE orders ADD note text DEFAULT 'none'").await;
     }

@@ -11,6 +11,8 @@ const AUDITED: &str = "CREATE TABLE audit (what text);
     ALTER TABLE orders ENABLE ALWAYS TRIGGER audit;
     CREATE MATERIALIZED VIEW totals AS SELECT count(*) FROM orders";
 
+const STRANDED: &str = "CREATE TABLE stranded (id serial PRIMARY KEY, n int REFERENCES orders); INSERT INTO stranded (n) VALUES (1)";
+
 /// Slots, active publications and enabled event triggers.
 const ACTIVITY: &str = "SELECT (SELECT count(*) FROM pg_replication_slots), (SELECT count(*) FROM pg_publication WHERE pubinsert),
     (SELECT count(*) FROM pg_event_trigger WHERE evtenabled <> 'D')";
@@ -52,7 +54,15 @@ async fn the_application_migrates_on_each_side_and_nothing_is_copied() {
         assert_eq!(primary.execute(details).await, ["A|a"]);
         assert!(order(replica).await.unwrap_err().contains("permission denied for database"));
     }
+    site.replica.execute("REVOKE CONNECT ON DATABASE postgres FROM PUBLIC").await;
+    site.verify();
     site.run("switchover --unlock", 0, "no longer locked out of shard-a");
+    assert_eq!(
+        site.sources[0]
+            .execute("SELECT has_database_privilege('public', 'postgres', 'CONNECT')")
+            .await,
+        ["f"]
+    );
     assert_eq!(order(&site.sources[0]).await.unwrap_err(), "table orders is a replica");
     site.run("switchover --to nowhere", 1, "must name exactly one");
 
@@ -90,6 +100,9 @@ async fn a_running_installation_gets_a_way_back_and_refusals_change_nothing() {
         source.url("postgres"),
         replica.url("postgres")
     );
+    source.execute("SELECT lo_create(1)").await;
+    site.run(&switchover, 1, "stays at shard-a: large objects");
+    source.execute("SELECT lo_unlink(1)").await;
     let client = connect(source.port()).await.unwrap();
     site.run(&format!("{switchover} --timeout 5s"), 1, "clients are connected to shard-a: app");
     execute(&client, "BEGIN; INSERT INTO orders DEFAULT VALUES; PREPARE TRANSACTION 'open'").await;
@@ -117,23 +130,24 @@ async fn a_running_installation_gets_a_way_back_and_refusals_change_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rejoin_rewrites_only_what_differs_after_both_sides_have_migrated() {
-    let mut site = Site::start("INSERT INTO orders (item) SELECT 'pen' FROM generate_series(1, 100); CREATE TABLE old (id int PRIMARY KEY)").await;
+    let mut site = Site::start(
+        "INSERT INTO orders (item) SELECT 'pen' FROM generate_series(1, 2000);
+        CREATE TABLE old (id int PRIMARY KEY); CREATE TABLE notes AS SELECT 'kept' AS body",
+    )
+    .await;
     site.sources[0].kill();
     site.run("promote --accept-loss", 0, "promoted at");
     site.run("rejoin", 1, "needs both sides");
     as_application(
         &site.replica,
-        "UPDATE orders SET item = 'ink' WHERE id = 1; ALTER TABLE orders RENAME item TO article;
+        "UPDATE orders SET item = 'ink' WHERE id = 1; ALTER TABLE orders ADD article text;
+        ALTER TABLE notes RENAME body TO text;
         DROP TABLE old; CREATE TABLE new AS SELECT 1 AS n",
     )
     .await;
     site.sources[0].start_server().await;
     let source = &site.sources[0];
-    as_application(
-        source,
-        "DELETE FROM orders WHERE id = 2; CREATE TABLE stranded AS SELECT 1 AS n",
-    )
-    .await;
+    as_application(source, &format!("DELETE FROM orders WHERE id = 2; {STRANDED}")).await;
     as_application(source, "BEGIN; DELETE FROM orders WHERE id = 3; PREPARE TRANSACTION 'open'")
         .await;
     let versions = "SELECT xmin, ctid FROM orders WHERE id > 3 ORDER BY id";
@@ -141,7 +155,13 @@ async fn a_rejoin_rewrites_only_what_differs_after_both_sides_have_migrated() {
     site.run("rejoin", 1, "ROLLBACK PREPARED 'open'");
     site.run("switchover --unlock", 1, "both sides would accept writes");
     source.execute("ROLLBACK PREPARED 'open'").await;
-    site.run("rejoin", 0, "transactions saved in untorn.missing");
+    site.run("rejoin", 0, "never arrived; shard-a keeps it as untorn.missing_table_");
+    site.run(
+        &format!("promote --administrator {}", site.replica.url("postgres")),
+        1,
+        "this would promote another one",
+    );
+    as_application(&site.replica, STRANDED).await;
     site.verify();
     assert_eq!(source.execute(versions).await, before);
     let tables = |list: &str| format!("SELECT table_name FROM untorn.{list} ORDER BY 1");
@@ -155,4 +175,7 @@ async fn a_rejoin_rewrites_only_what_differs_after_both_sides_have_migrated() {
         .await;
     site.verify();
     assert_eq!(site.replica.execute(&tables("missing_1")).await.len(), 2);
+
+    site.run("promote", 0, "locked the application out of shard-a");
+    assert!(order(source).await.unwrap_err().contains("permission denied for database"));
 }

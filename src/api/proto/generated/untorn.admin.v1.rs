@@ -36,6 +36,10 @@ pub struct PromoteRequest {
     /// rejecting writes, until that command or another promotion opens it.
     #[prost(bool, tag = "4")]
     pub is_switchover: bool,
+    /// Whether the caller has seen that no source's catalog has changed since a check that found no risk. The
+    /// tables are then not compared again.
+    #[prost(bool, tag = "5")]
+    pub is_catalog_unchanged: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PromoteResponse {

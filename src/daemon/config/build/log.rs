@@ -117,6 +117,7 @@ impl ConfigBuilder<'_> {
             && let ServerConfig::Postgres(server) = &mut journal.server
         {
             log.observed.pin_timeline();
+            log.observed.set_survives_failover(replica.text("standby").is_some());
             server.schema += "_staging";
             // PostgreSQL would truncate it, perhaps to the log's own name.
             if server.schema.len() > 63 {

@@ -285,7 +285,8 @@ impl ServerInfo {
             ),
             Some(Slot { confirmed, .. }) if *confirmed > after => lost(format!(
                 "slot {name:?} was confirmed up to {}, but this data directory has changes only \
-                 up to {}. The directory is older than the slot, like a restored backup, and the \
+                 up to {}. The directory is older than the slot, like a restored backup or a replica's \
+                 standby that was behind (see replica.standby), and the \
                  server cannot resend the missing changes",
                 lsn(*confirmed),
                 lsn(after)

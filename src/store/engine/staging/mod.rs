@@ -31,7 +31,7 @@ use std::sync::Arc;
 use untorn_api::tablet::{Result, TabletError};
 use untorn_core::coordinator::{Applied, Decided, ReadPoint, TableSwitch, Work};
 use untorn_core::mvcc::SwitchAt;
-use untorn_core::record::{BranchId, Epoch, LogPosition, SourceTabletId, TableSchema};
+use untorn_core::record::{BranchId, Epoch, LogPosition, SourceTabletId, TableId, TableSchema};
 
 /// The position at which reading resumes within a list of decisions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -224,12 +224,23 @@ impl<S: Store> Engine<S> {
 
     /// Returns every table schema that the tablet has received, under the names of [`Self::bindings`].
     pub async fn known_schemas(&self) -> Result<Vec<TableSchema>> {
+        self.schemas_where(|_| true).await
+    }
+
+    /// Like [`Self::known_schemas`], for some of the tables.
+    pub async fn schemas_where(
+        &self,
+        is_wanted: impl Fn(TableId) -> bool + Send + 'static,
+    ) -> Result<Vec<TableSchema>> {
         let bindings = self.bindings();
         let bind = move |schema: &TableSchema| match bindings.get(&schema.table) {
             Some(bindings) => bindings.bind(schema),
             None => schema.clone(),
         };
-        self.call(ReplyWhen::Now, move |state| Ok(state.schemas.all().map(bind).collect())).await
+        self.call(ReplyWhen::Now, move |state| {
+            Ok(state.schemas.all().filter(|schema| is_wanted(schema.table)).map(bind).collect())
+        })
+        .await
     }
 }
 

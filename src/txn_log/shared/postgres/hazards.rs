@@ -49,10 +49,13 @@ impl PostgresStore {
             ));
         }
         // One host name may lead to whichever server is the primary.
-        if (self.has_several_hosts || column(&settings, 3)?) && column(&settings, 1)? {
+        if (self.has_several_hosts || column(&settings, 3)?)
+            && column(&settings, 1)?
+            && !self.survives_failover
+        {
             found.push(Hazard::warning(
                 "the primary has no synchronous standby, so a failover loses the log",
-                "set synchronous_standby_names",
+                "set synchronous_standby_names, or replica.standby if that server has the replica",
             ));
         }
         if column(&settings, 2)? {

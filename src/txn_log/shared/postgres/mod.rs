@@ -57,6 +57,7 @@ pub(super) struct PostgresStore {
     connection: Connection<Hosts>,
     schema: String,
     has_several_hosts: bool,
+    survives_failover: bool,
     has_tables: bool,
     /// Whether the last write was not confirmed. An attempt of it may then be visible on the
     /// primary before the standby has it.
@@ -71,7 +72,14 @@ impl PostgresStore {
         let has_several_hosts = targets.len() > 1;
         let hosts = Hosts { targets, schema: schema.clone(), observed: config.observed.clone() };
         let connection = Connection::new(hosts, config);
-        Ok(Self { connection, schema, has_several_hosts, has_tables: false, is_in_doubt: false })
+        Ok(Self {
+            connection,
+            schema,
+            has_several_hosts,
+            survives_failover: config.observed.survives_failover(),
+            has_tables: false,
+            is_in_doubt: false,
+        })
     }
 
     async fn query(
