@@ -55,3 +55,5 @@ pub const LOCK_OUT_WAIT_MAX: Duration = Duration::from_secs(30);
 pub const REJOIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a switchover waits for a daemon that is starting. That one may have to outlast its predecessor's lease.
 pub const DAEMON_START_TIMEOUT: Duration = Duration::from_secs(20);
+/// What each table adds to the timeout for creating the transaction log of the way back. It takes several round trips.
+pub const FIRST_CUT_TIME_PER_TABLE: Duration = Duration::from_secs(2);

@@ -162,7 +162,7 @@ async fn begin(
     if !args.check {
         reversal.let_application_back(out).await?;
     }
-    let plan = Box::pin(reversal.preflight(args.accept_gaps, out)).await?;
+    let plan = Box::pin(reversal.preflight(args, out)).await?;
     writeln!(out, "{new} can take over from {old}, and replicate back without a copy")?;
     if args.check {
         return Ok(());

@@ -98,4 +98,8 @@ pub const WRITERS_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// How long new values of the sources' sequences wait before the replica's are advanced. A promotion that has read
 /// them would otherwise have to wait for that.
-pub const SEQUENCES_ADVANCE_DELAY: Duration = Duration::from_millis(500);
+pub const SEQUENCES_ADVANCE_DELAY: Duration = Duration::from_secs(1);
+
+/// How many triggers that reject writes are created in one round trip. `join_all` polls up to 30 futures together, as
+/// a session requires.
+pub const GUARDS_PIPELINED: usize = 25;

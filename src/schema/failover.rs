@@ -229,7 +229,7 @@ fn hand_over(primary: &Schema, (id, known): (&Id, &Object), writer: &str) -> Opt
     if !primary.role_is(owner, "superuser") {
         // An administrator is a member of untorn's role, so the opposite is impossible.
         let block = format!(
-            "BEGIN GRANT {owner} TO {writer}; EXCEPTION WHEN invalid_grant_operation THEN {sql}; END"
+            "BEGIN GRANT {owner} TO {writer}; EXCEPTION WHEN invalid_grant_operation OR insufficient_privilege THEN {sql}; END"
         );
         sql = format!("DO {}", literal(&block));
     }

@@ -23,6 +23,9 @@ const MIGRATIONS: &str = "
 const FOREIGN_TABLES: &str = "
     SELECT oid::regclass::text AS name FROM pg_class WHERE oid = ANY ($1) AND NOT pg_has_role(relowner, 'USAGE') ORDER BY name";
 
+/// Only a publication's owner can turn it on. So one that somebody else must create is always on.
+const DORMANT: &str = " WITH (publish = '')";
+
 pub(super) struct Publication {
     name: String,
     is_new: bool,
@@ -57,7 +60,7 @@ impl Publication {
             left_to_owner: None,
         };
         if plan.is_new {
-            let options = if is_dormant { " WITH (publish = '')" } else { "" };
+            let options = if is_dormant { DORMANT } else { "" };
             plan.definition
                 .push(format!("CREATE PUBLICATION {} FOR ALL TABLES{options};", quote(name)));
         }
@@ -176,7 +179,7 @@ impl Publication {
                 "this user may not publish all tables ({reason}). You can create publication {name} with a list \
                  of tables that have keys, and add each new table to it. Or have a superuser or the service run \
                  these, in this order:\n{}",
-                statements.join("\n")
+                statements.join("\n").replace(DORMANT, "")
             ));
         }
         script.report.statements.extend(self.definition.iter().cloned());

@@ -264,6 +264,8 @@ async fn prepare_following(
     let role = script.role;
     let roles =
         Setup::plan(script.sql, &survey.described.roles, &survey.named_roles, role, false).await?;
+    script.steps(&roles.new_stand_ins()).await?;
+    script.describe("create a role for the administrator's objects");
     let blueprint = Blueprint::new(script.sql, &survey.described, &setting.schemas, role).await?;
     let mut owners = blueprint.owners();
     // A switchover asks for an administrator, who gives the other owners' objects to untorn's role.

@@ -4,7 +4,7 @@ use crate::CommandError;
 use crate::administrator::{Address, Administrator};
 use std::collections::BTreeMap;
 use untorn_api::promotion::RemainingStep;
-use untorn_pg_client::settings::SWITCHOVER_NAME;
+use untorn_pg_client::settings::{SWITCHOVER_NAME, briefly};
 use untorn_replica::side::Side;
 use untorn_replica::{steps, way_back};
 use untorn_schema::failover::Step;
@@ -67,10 +67,23 @@ impl Administrators {
         refuse(side, steps.iter().filter_map(|step| Some((step, *errors.get(&*step.sql)?))))
     }
 
-    /// Fails if [`Self::require`] would for lack of an administrator.
-    pub(super) fn check(&self, side: &Side, steps: &[Step]) -> Result<(), CommandError> {
-        let lacking = steps.iter().filter(|step| step.needs_administrator && !self.has(side));
-        refuse(side, lacking.map(|step| (step, "")))
+    /// Fails if [`Self::require`] would for lack of an administrator, or of that one's privileges.
+    pub(super) async fn check(&mut self, side: &Side, steps: &[Step]) -> Result<(), CommandError> {
+        let mut needed =
+            steps.iter().filter(|step| step.needs_administrator && step.consequence.is_some());
+        let Some(server) = self.0.get_mut(&key(side)) else {
+            return refuse(side, needed.map(|step| (step, "")));
+        };
+        // Each one locks an object of the running application, so the first stands for all.
+        let Some(first) = needed.next() else { return Ok(()) };
+        let result = server.sql.text(&format!("BEGIN; {}", briefly(&first.sql))).await;
+        server.text("ROLLBACK").await?;
+        match result {
+            Err(failure) if !failure.is_lock_conflict() => {
+                refuse(side, [(first, &*failure.message)].into_iter())
+            }
+            _ => Ok(()),
+        }
     }
 }
 

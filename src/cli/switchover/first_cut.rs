@@ -5,7 +5,7 @@
 
 use super::flow::Flow;
 use crate::components::{components, log_engine, settings};
-use crate::limits::SWITCHOVER_POLL_INTERVAL;
+use crate::limits::{FIRST_CUT_TIME_PER_TABLE, WAIT_POLL_INTERVAL_MIN};
 use crate::program::spawn_worker;
 use crate::{CommandError, staging};
 use futures::future::try_join_all;
@@ -59,7 +59,8 @@ impl Flow {
             sources: sources.map_err(CommandError::of)?,
             ..components(&temporary, &mut Keyring::default(), &spawn_worker)?
         };
-        until_first_cut(components, timeout).await?;
+        let for_tables = FIRST_CUT_TIME_PER_TABLE * u32::try_from(tables.len()).unwrap_or(u32::MAX);
+        until_first_cut(components, timeout.saturating_add(for_tables)).await?;
 
         let mut lasting = self.config.clone();
         if lasting.staging.is_some() {
@@ -95,7 +96,7 @@ async fn until_first_cut(components: Components, timeout: Duration) -> Result<()
         if started_at.elapsed() >= timeout {
             return Err(CommandError::of("timed out creating the transaction log"));
         }
-        if let Ok(exit) = tokio::time::timeout(SWITCHOVER_POLL_INTERVAL, applier.wait()).await {
+        if let Ok(exit) = tokio::time::timeout(WAIT_POLL_INTERVAL_MIN, applier.wait()).await {
             return Err(CommandError::of(exit));
         }
     }

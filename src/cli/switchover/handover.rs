@@ -10,7 +10,8 @@ use futures::future::{join_all, try_join_all};
 use std::io::Write;
 use std::time::Instant;
 use untorn_api::promotion::PromoteAction;
-use untorn_api::source::{Probe, Source};
+use untorn_api::source::Source;
+use untorn_api::source::wal::Wal;
 use untorn_replica::side::Side;
 use untorn_schema::failover::Step;
 use untorn_source::postgres::StartingPoint;
@@ -66,8 +67,7 @@ impl Reversal<'_> {
 
     async fn clients(&self) -> Result<Vec<String>, CommandError> {
         let ask = self.before.sources.iter().map(async |source| {
-            let Some(wal) = source.wal() else { return Ok(None) };
-            let roles = wal.other_clients().await.map_err(CommandError::of)?.join(", ");
+            let roles = source.other_clients().await.map_err(CommandError::of)?.join(", ");
             Ok::<_, CommandError>(
                 (!roles.is_empty())
                     .then(|| format!("clients are connected to {}: {roles}", source.name())),
@@ -104,6 +104,8 @@ impl Reversal<'_> {
         signals: &mut Signals,
         out: &mut impl Write,
     ) -> Result<Instant, CommandError> {
+        // This opens its sessions before the pause.
+        self.clients().await?;
         let started_at = Instant::now();
         let mut paused_at = None;
         if locks_out {

@@ -1,5 +1,6 @@
 //! Everything that can be checked and computed while the application is still writing.
 
+use super::SwitchoverArgs;
 use super::reversal::Reversal;
 use crate::CommandError;
 use crate::administrator::{error_at, first_names};
@@ -11,7 +12,9 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
 use untorn_api::promotion::{Gap, PromoteAction};
+use untorn_api::source::wal::Wal;
 use untorn_core::problem::Kind;
+use untorn_pg_client::literal;
 use untorn_replica::side::Side;
 use untorn_replica::way_back;
 use untorn_schema::failover::{self, Step};
@@ -75,7 +78,7 @@ impl Reversal<'_> {
     /// Changes nothing, except that outdated materialized views are refreshed.
     pub(super) async fn preflight(
         &mut self,
-        accepts_gaps: bool,
+        args: &SwitchoverArgs,
         out: &mut impl Write,
     ) -> Result<Plan, CommandError> {
         self.check_way_back().await?;
@@ -96,7 +99,7 @@ impl Reversal<'_> {
                 &borrowed(plan.new_catalogs.values()),
                 side.target.user(),
             );
-            self.administrators.check(side, &steps)?;
+            self.administrators.check(side, &steps).await?;
         }
         let mut gaps = report.gaps;
         gaps.retain(|gap| !(gap.has_step && self.administrators.has(&self.new[0])));
@@ -104,14 +107,39 @@ impl Reversal<'_> {
         // A gap may be a migration that is still under way.
         self.is_catalog_unchanged = gaps.is_empty();
         gaps.extend(self.unreplicated_data().await?);
+        if args.lock_out {
+            gaps.extend(self.privileged_clients().await?);
+        }
         self.warn_of_own_objects(&plan, out)?;
         write_gaps(&gaps, out)?;
-        if !gaps.is_empty() && !accepts_gaps {
+        if !gaps.is_empty() && !args.accept_gaps {
             return Err(CommandError::of(
                 "nothing was changed, because the application may not work there; close the gaps above, or add --accept-gaps",
             ));
         }
         Ok(plan)
+    }
+
+    /// Finds the clients that would connect again after their sessions have been ended.
+    async fn privileged_clients(&mut self) -> Result<Vec<Gap>, CommandError> {
+        let mut gaps = Vec::new();
+        for (side, source) in self.old.iter_mut().zip(&self.before.sources) {
+            for role in source.other_clients().await.map_err(CommandError::of)? {
+                let is_privileged = format!(
+                    "SELECT true WHERE pg_has_role({}, session_user, 'USAGE')",
+                    literal(&role)
+                );
+                gaps.extend(side.text(&is_privileged).await?.map(|_| Gap {
+                    description: format!(
+                        "{role} is connected to {}, and an administrator cannot be locked out",
+                        side.target.name()
+                    ),
+                    remedy: "if that client writes, stop it yourself".to_owned(),
+                    ..Gap::default()
+                }));
+            }
+        }
+        Ok(gaps)
     }
 
     async fn unreplicated_data(&mut self) -> Result<Vec<Gap>, CommandError> {
@@ -170,8 +198,14 @@ impl Reversal<'_> {
         self.before.require_all_rows().await?;
         self.after.require_usable_log().await?;
         self.after.scratch_dir()?;
-        for side in &self.new {
+        for side in &mut self.new {
             way_back::require_none_skipped(&side.target).await?;
+            side.text("BEGIN").await?;
+            let rehearsed = side.set_publishing(true).await;
+            side.text("ROLLBACK").await?;
+            rehearsed.map_err(|problem| {
+                problem.with_remedy("have its owner publish all kinds of changes")
+            })?;
         }
         for source in &self.after.sources {
             StartingPoint::rehearse(source).await.map_err(CommandError::of)?;

@@ -3,7 +3,9 @@
 
 use super::begin_before_promotion;
 use crate::error::sql_state;
+use crate::limits::GUARDS_PIPELINED;
 use crate::tables::catalog_watch::CatalogWatch;
+use futures::future::join_all;
 use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Kind, Problem};
 use untorn_pg_client::{Failure, Sql, literal, quote};
@@ -74,17 +76,24 @@ async fn guard(sql: &mut Sql, tables: Option<Vec<u32>>) -> Result<Vec<String>, F
 /// Returns the tables on which the role may not create one.
 pub(super) async fn create_triggers(sql: &mut Sql, tables: &[u32]) -> Result<Vec<String>, Failure> {
     let mut denied = Vec::new();
-    for row in sql.query(UNGUARDED, &[&tables]).await? {
-        let table: String = row.get(0);
-        let create = format!(
+    let tables: Vec<String> =
+        sql.query(UNGUARDED, &[&tables]).await?.iter().map(|row| row.get(0)).collect();
+    for chunk in tables.chunks(GUARDS_PIPELINED) {
+        let create = |table| {
+            format!(
             "CREATE TRIGGER untorn_guard BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table}
              EXECUTE FUNCTION untorn.guard()"
-        );
-        match sql.text(&create).await {
-            Err(failure) if sql_state(&failure) == SqlState::INSUFFICIENT_PRIVILEGE => {
-                denied.push(table)
+        )
+        };
+        let statements: Vec<String> = chunk.iter().map(create).collect();
+        let results = join_all(statements.iter().map(|statement| sql.shared_text(statement))).await;
+        for (table, result) in chunk.iter().zip(results) {
+            match result {
+                Err(failure) if sql_state(&failure) == SqlState::INSUFFICIENT_PRIVILEGE => {
+                    denied.push(table.clone())
+                }
+                result => drop(result?),
             }
-            result => drop(result?),
         }
     }
     Ok(denied)

@@ -156,7 +156,10 @@ async fn hand_over(sql: &mut Sql, request: PromoteRequest) -> Result<Vec<String>
         warnings = open_for_writes(sql).await?;
     }
     warnings.extend(undo_lock_out(sql).await?);
-    warnings.extend(dump_roles::update(sql).await?);
+    // A switchover updates the missing transactions once the application can write again.
+    if !(request.is_switchover && request.action() == PromoteAction::WithoutLoss) {
+        warnings.extend(dump_roles::update(sql).await?);
+    }
     warnings.extend(row_index::drop_all(sql).await?);
     Ok(warnings)
 }
@@ -410,6 +413,16 @@ async fn prepare(
     let action = request.action();
     let is_shard = sessions.len() > 1;
     let is_urgent = request.is_switchover && action != PromoteAction::Check;
+    if let [session] = sessions
+        && is_urgent
+        && report.is_lossless()
+    {
+        let is_set = sequences::set_exactly(&mut session.sql).await;
+        if session.check(is_set)? {
+            report.promoted_at = session.text("SELECT pg_catalog.now()").await?.unwrap_or_default();
+            return Ok(true);
+        }
+    }
     let mut plans = Vec::new();
     for session in &mut *sessions {
         if !is_urgent {

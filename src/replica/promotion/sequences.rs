@@ -32,8 +32,7 @@ const RECORD: &str = "
             / greatest(1, least($5::float8, extract(epoch FROM excluded.changed_at - s.changed_at))))";
 
 /// The sequences that a source has too, or that fill a column of a replicated table. The parameters
-/// are those of [`Readings::ages`], the seconds until the sequences are set again, and whether to skip the search
-/// for their columns, which takes most of the time. All sequences are then returned.
+/// are those of [`Readings::ages`], and the seconds until the sequences are set again.
 const SEQUENCES: &str = r#"
     WITH uses (sequence, relation, number) AS (
         SELECT objid, refobjid, refobjsubid FROM pg_catalog.pg_depend
@@ -53,16 +52,14 @@ const SEQUENCES: &str = r#"
             pg_catalog.format('(SELECT %I FROM %s) AS t (value)', attname, part)) AS tables
         FROM uses JOIN replicated USING (relation)
         JOIN pg_catalog.pg_attribute ON attrelid = relation AND attnum = number
-        WHERE NOT $4 AND atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype) GROUP BY sequence)
+        WHERE atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype) GROUP BY sequence)
     SELECT pg_catalog.format('%I.%I', nspname, relname) AS name, seqincrement, seqmin, seqmax, seqcycle,
         seqstart, coalesce(bytes, 8::int2) AS bytes, coalesce(tables, '{}') AS tables, seen.*,
         pg_catalog.has_sequence_privilege(seqrelid, 'UPDATE') AND pg_catalog.has_schema_privilege(n.oid, 'USAGE')
             AND pg_catalog.has_sequence_privilege(seqrelid, 'SELECT, USAGE') AS is_allowed,
         CASE WHEN pg_catalog.has_sequence_privilege(seqrelid, 'SELECT, USAGE')
             THEN pg_catalog.pg_sequence_last_value(seqrelid) END AS current,
-        EXISTS (SELECT FROM pg_catalog.pg_class WHERE relkind = 'r' AND oid >= 16384
-            AND relnamespace <> 'untorn'::regnamespace AND oid NOT IN (SELECT relation FROM replicated))
-        AND seqrelid IN (SELECT sequence FROM uses JOIN pg_catalog.pg_sequence ON seqrelid = sequence WHERE CASE
+        seqrelid IN (SELECT sequence FROM uses JOIN pg_catalog.pg_sequence ON seqrelid = sequence WHERE CASE
             WHEN relation NOT IN (SELECT relation FROM replicated) THEN pg_catalog.pg_relation_size(relation) > 0 END) AS is_shared,
         pg_catalog.quote_ident(nspname) AS schema
     FROM pg_catalog.pg_sequence JOIN pg_catalog.pg_class c ON c.oid = seqrelid
@@ -74,7 +71,7 @@ const SEQUENCES: &str = r#"
                 ($2::float8[])[pg_catalog.array_position($1::text[], source)]))), 0) AS growth
         FROM untorn.sequences s WHERE s.name = pg_catalog.format('"%s"."%s"',
             pg_catalog.replace(nspname, '"', '""'), pg_catalog.replace(relname, '"', '""')) COLLATE "default") AS seen
-    WHERE ($4 OR sequence IS NOT NULL OR is_known IS NOT NULL) AND nspname NOT IN ('untorn', 'pg_catalog')
+    WHERE (sequence IS NOT NULL OR is_known IS NOT NULL) AND nspname NOT IN ('untorn', 'pg_catalog')
     ORDER BY 1"#;
 
 /// When this process last read each source's sequences. The server only records when they changed.
@@ -165,33 +162,15 @@ async fn last_in_tables(
     Ok(found)
 }
 
-async fn query(
-    sql: &mut Sql,
-    readings: &Readings,
-    skips_columns: bool,
-) -> Result<Vec<Row>, Failure> {
-    let (sources, ages) = readings.ages();
-    sql.query(SEQUENCES, &[&sources, &ages, &SEQUENCES_ADVANCE_EVERY.as_secs_f64(), &skips_columns])
-        .await
-}
-
-/// Returns the rows of [`SEQUENCES`] without their columns, if the sources' values alone determine every one.
-async fn read_exact(sql: &mut Sql, readings: &Readings) -> Result<Option<Vec<Row>>, Failure> {
-    let rows = query(sql, readings, true).await?;
-    let is_exact = |row: &Row| {
-        ["is_allowed", "is_known"].iter().all(|flag| row.get::<_, Option<bool>>(flag) == Some(true))
-            && sequence_of(row).has_all_used_values()
-    };
-    Ok(rows.iter().all(is_exact).then_some(rows))
-}
-
 /// Returns the rows of [`SEQUENCES`], if the role may set all of them.
 async fn read(
     sql: &mut Sql,
     target: &Target,
     readings: &Readings,
 ) -> Result<Vec<Row>, ReplicaError> {
-    let mut rows = query(sql, readings, false).await?;
+    let (sources, ages) = readings.ages();
+    let mut rows =
+        sql.query(SEQUENCES, &[&sources, &ages, &SEQUENCES_ADVANCE_EVERY.as_secs_f64()]).await?;
     // Privilege functions return NULL for an object that was dropped after the query's snapshot.
     rows.retain(|row| row.get::<_, Option<bool>>("is_allowed").is_some());
     let role = quote(target.user());
@@ -256,16 +235,7 @@ pub(super) async fn plan(
     let mut unknown = Vec::new();
     let mut short = Vec::new();
     let mut behind = Vec::new();
-    let rows = if is_urgent
-        && !is_shard
-        && report.is_lossless()
-        && let Some(rows) = read_exact(sql, readings).await?
-    {
-        rows
-    } else {
-        read(sql, target, readings).await?
-    };
-    for row in rows {
+    for row in read(sql, target, readings).await? {
         let is_known = row.get::<_, Option<bool>>("is_known") == Some(true);
         let is_exact = is_known && report.is_lossless();
         // A shard, or a table that only the replica has, may have taken values that no source knows.
@@ -313,6 +283,17 @@ pub(super) async fn plan(
         );
     }
     Ok(plan)
+}
+
+/// Does the work of [`plan`] and [`set`] in a fifth of their time, if no transaction is missing and the case is simple.
+/// Returns whether it has.
+pub(super) async fn set_exactly(sql: &mut Sql) -> Result<bool, Failure> {
+    // Statistics that are missing would lead to a join that takes quadratic time.
+    let query = format!(
+        "SET LOCAL enable_nestloop = off; {}; SET LOCAL enable_nestloop TO DEFAULT",
+        include_str!("exact_sequences.sql")
+    );
+    Ok(sql.text(&query).await?.is_some())
 }
 
 /// Moves the sequences past the recorded values, so that the server is safe to use even without a

@@ -251,7 +251,7 @@ impl Side {
         Ok(!self.check(lock_out)?.is_empty())
     }
 
-    /// Ends all sessions but untorn's own, without waiting for them.
+    /// Ends all sessions but untorn's own. Some may still be exiting afterward.
     pub async fn end_sessions(&mut self) -> Result<(), Problem> {
         self.text("SELECT untorn.end_sessions()").await.map(drop)
     }

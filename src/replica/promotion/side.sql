@@ -37,10 +37,23 @@ BEGIN
 END $$;
 
 CREATE FUNCTION untorn.end_sessions() RETURNS void
-LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-    SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity JOIN pg_roles r ON r.oid = usesysid
-    WHERE datname = current_database() AND backend_type = 'client backend' AND usename NOT IN (':writer', ':reader')
-        AND application_name <> ':application' AND (NOT rolsuper OR (SELECT rolsuper FROM pg_roles WHERE rolname = current_user))
-$$;
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    -- A transaction that is rolled back leaves a gap in its sequences, so it gets a moment to finish.
+    deadline constant timestamptz := clock_timestamp() + interval '200 ms';
+    is_over boolean;
+BEGIN
+    LOOP
+        is_over := clock_timestamp() > deadline;
+        -- The type and the state of another role's session may be hidden.
+        PERFORM CASE WHEN is_over OR coalesce(state, 'idle') = 'idle' THEN pg_terminate_backend(pid) END
+        FROM pg_stat_activity JOIN pg_roles r ON r.oid = usesysid
+        WHERE datname = current_database() AND usename NOT IN (':writer', ':reader') AND application_name <> ':application'
+            AND coalesce(backend_type = 'client backend', pid NOT IN (SELECT pid FROM pg_stat_replication))
+            AND (NOT rolsuper OR (SELECT rolsuper FROM pg_roles WHERE rolname = current_user));
+        EXIT WHEN is_over OR NOT FOUND;
+        PERFORM pg_sleep(0.001), pg_stat_clear_snapshot();
+    END LOOP;
+END $$;
 REVOKE ALL ON FUNCTION untorn.set_publishing, untorn.set_event_triggers, untorn.end_sessions FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION untorn.set_publishing, untorn.set_event_triggers, untorn.end_sessions TO :writer;

@@ -6,7 +6,7 @@ use super::Session;
 use crate::error::sql_state;
 use crate::limits::PLACEMENT_SAMPLE_ROWS;
 use crate::servers::Servers;
-use crate::sessions::take_over::{PROMOTED_FORMAT, from_bigint};
+use crate::sessions::take_over::{PROMOTED_FORMAT, create_tables, from_bigint};
 use crate::tables::names::quoted;
 use std::time::Instant;
 use tokio_postgres::error::SqlState;
@@ -169,7 +169,10 @@ pub async fn adopt_schema(
     let mut successor = Session::open(successor).await?;
     let mut session = Session::open(target).await?;
 
-    session.text(&format!("{ACT_AS_REPLICA}; BEGIN; SET LOCAL search_path = ''")).await?;
+    session.text(ACT_AS_REPLICA).await?;
+    let created = create_tables(&mut session.sql).await;
+    session.check(created)?;
+    session.text("BEGIN; SET LOCAL search_path = ''").await?;
     let adopted =
         untorn_schema::adopt(&mut session.sql, catalogs, &mut successor.sql, history).await;
     session.check(adopted)?;

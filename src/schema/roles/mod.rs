@@ -129,6 +129,8 @@ pub struct Roles {
     user_settings: BTreeSet<String>,
     /// The grantees of CREATE on the database.
     creators: BTreeSet<String>,
+    /// The roles with REPLICATION.
+    replicators: BTreeSet<String>,
     facts: BTreeSet<Fact>,
 }
 

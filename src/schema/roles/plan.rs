@@ -310,9 +310,13 @@ impl Planner {
         let (obsolete, own): (Vec<_>, Vec<_>) =
             own.partition(|role| self.replica.is(role, Class::Created));
         if closes_database {
-            // The replica's own users have relied on the privilege of PUBLIC.
+            // The replica's own users have relied on the privilege of PUBLIC. Only its administrator can
+            // have given a role REPLICATION, as for the way back, even if a source has one of that name.
+            let replicators =
+                self.replica.replicators.iter().filter(|role| self.replica.is_ordinary(role));
             let users = own
                 .into_iter()
+                .chain(replicators)
                 .filter(|role| self.replica.facts.contains(&Fact::Login((*role).clone())));
             let needed = users.chain([&self.writer]).cloned().map(Fact::Connect);
             changes.extend(

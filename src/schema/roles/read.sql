@@ -44,6 +44,7 @@ SELECT pg_catalog.jsonb_build_object(
     'user_settings', ARRAY(
         SELECT name FROM settings LEFT JOIN pg_catalog.pg_settings USING (name)
         WHERE coalesce(context = 'user', pg_catalog.strpos(name, '.') > 0)),
+    'replicators', ARRAY(SELECT name FROM roles WHERE rolreplication),
     'creators', ARRAY(
         SELECT coalesce(name, 'PUBLIC') FROM pg_catalog.aclexplode(acl) LEFT JOIN roles r ON r.oid = grantee
         WHERE privilege_type = 'CREATE'),

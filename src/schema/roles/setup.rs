@@ -201,10 +201,25 @@ impl Setup {
         self.planner.missing_creators().into_iter().map(step).collect()
     }
 
+    fn is_stand_in(&self, role: &str) -> bool {
+        self.state.stand_ins.values().any(|stand_in| stand_in == role)
+    }
+
+    /// Returns those of [`Self::new_roles`] that stand in for an administrator.
+    #[must_use]
+    pub fn new_stand_ins(&self) -> Vec<SetupStep> {
+        let changes = self
+            .changes()
+            .filter(|change| matches!(change, Change::Create(role) if self.is_stand_in(role)));
+        changes.map(|change| self.step(&change)).collect()
+    }
+
     /// Whether untorn's role may become a member of this one.
     #[must_use]
     pub fn may_trust(&self, role: &str) -> bool {
-        self.planner.replica.has(role) && !self.planner.replica.privileged().contains(role)
+        (self.planner.replica.has(role)
+            || self.planner.named.contains(role) && self.is_stand_in(role))
+            && !self.planner.replica.privileged().contains(role)
     }
 
     /// Returns the steps that give the database its owner. They must come last, because the administrator
@@ -230,7 +245,7 @@ impl Setup {
             let login = Fact::Login(role.clone());
             self.planner.is_wanted(&login)
                 && self.planner.is_changeable(&login)
-                && !self.state.stand_ins.values().any(|stand_in| stand_in == role)
+                && !self.is_stand_in(role)
         };
         let is_own =
             |role: &String| !replica.is(role, Class::Ordinary) && !self.foreign.contains(role);

@@ -2,7 +2,9 @@
 
 use super::Site;
 use super::application::{connect, order};
+use untorn_support::daemon::Daemon;
 use untorn_support::postgres::{Postgres, execute};
+use untorn_support::replica::by_hand;
 
 const AUDITED: &str = "CREATE TABLE audit (what text);
     CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql
@@ -103,6 +105,9 @@ async fn a_running_installation_gets_a_way_back_and_refusals_change_nothing() {
     source.execute("SELECT lo_create(1)").await;
     site.run(&switchover, 1, "stays at shard-a: large objects");
     source.execute("SELECT lo_unlink(1)").await;
+    let superuser = source.connect().await;
+    site.run(&format!("{switchover} --lock-out"), 1, "an administrator cannot be locked out");
+    drop(superuser);
     let client = connect(source.port()).await.unwrap();
     site.run(&format!("{switchover} --timeout 5s"), 1, "clients are connected to shard-a: app");
     execute(&client, "BEGIN; INSERT INTO orders DEFAULT VALUES; PREPARE TRANSACTION 'open'").await;
@@ -178,4 +183,35 @@ async fn a_rejoin_rewrites_only_what_differs_after_both_sides_have_migrated() {
 
     site.run("promote", 0, "locked the application out of shard-a");
     assert!(order(source).await.unwrap_err().contains("permission denied for database"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_file_still_works_after_a_lock_out_by_hand() {
+    let mut site = Site::prepare(&["INSERT INTO orders DEFAULT VALUES"], &["--with-logins"]).await;
+    site.launch();
+    let (source, replica) = (&site.sources[0], &site.replica);
+    replica.execute("CREATE ROLE back LOGIN REPLICATION BYPASSRLS IN ROLE pg_read_all_data; CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    source.execute("CREATE ROLE back LOGIN BYPASSRLS IN ROLE app; GRANT SET ON PARAMETER session_replication_role TO back;
+        GRANT CONNECT ON DATABASE postgres TO untorn_reader; REVOKE CONNECT ON DATABASE postgres FROM PUBLIC").await;
+    replica
+        .until_rows(
+            "SELECT true FROM pg_database, aclexplode(datacl) WHERE grantee = 'back'::regrole",
+        )
+        .await;
+    let sections = by_hand(source, std::slice::from_ref(replica), "follow_schema = true\n");
+    let mut back = Daemon::new(&sections.replace("postgres@", "back@"));
+    site.run(
+        &format!("switchover --back {}", back.config().display()),
+        0,
+        "applications can write",
+    );
+    site.daemon.kill();
+    back.start();
+    as_application(
+        replica,
+        "ALTER TABLE orders ADD note text; INSERT INTO orders (note) VALUES ('new')",
+    )
+    .await;
+    back.until_green();
+    assert_eq!(source.execute("SELECT id FROM orders WHERE note = 'new'").await, ["2"]);
 }
