@@ -33,7 +33,7 @@ use plan::Plan;
 use replica::Model;
 use script::Mode;
 use selection::Choice;
-use servers::Servers;
+use servers::{Following, Servers};
 use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -225,7 +225,7 @@ impl<'a> Run<'a> {
         }
         let mut warnings = Vec::new();
         if (is_changed || setting.is_reversed())
-            && let Some((server, readers, writer)) = servers.following(setting)?
+            && let Some(Following { server, readers, writer }) = servers.following(setting)?
             && !server.holds(replica::IS_PROMOTED).await?
         {
             warnings = schema::build(server, (&readers, &writer), setting).await?;

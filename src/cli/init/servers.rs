@@ -22,6 +22,13 @@ pub(super) struct Servers {
     pub(super) new_sources: Vec<Entry>,
 }
 
+/// The server whose schema follows now, with the daemon's logins at its sources and there.
+pub(super) struct Following<'a> {
+    pub(super) server: &'a mut Administrator,
+    pub(super) readers: Vec<Target>,
+    pub(super) writer: Target,
+}
+
 impl Servers {
     pub(super) async fn connect(
         installed: Option<&Installed>,
@@ -86,22 +93,25 @@ impl Servers {
         way_back.is_reversed.then(|| login(named, &url, &setting.reader, setting)).transpose()
     }
 
-    /// Returns the server whose schema follows now, with the daemon's logins at its sources and there.
+    /// Returns `None` while the replica is embedded, or consists of several shards.
     pub(super) fn following(
         &mut self,
         setting: &Setting<'_>,
-    ) -> Result<Option<(&mut Administrator, Vec<Target>, Target)>, CommandError> {
+    ) -> Result<Option<Following<'_>>, CommandError> {
         let Some(reader) = self.reverse_reader(setting)? else {
             let replica = self.replica.as_mut().zip(self.writer.clone());
-            return Ok(replica
-                .map(|(replica, writer)| (&mut replica.server, self.readers.clone(), writer)));
+            return Ok(replica.map(|(replica, writer)| Following {
+                server: &mut replica.server,
+                readers: self.readers.clone(),
+                writer,
+            }));
         };
         let ([server], 1) = (&mut self.sources[..], self.all_sources.len()) else {
             return Ok(None);
         };
         let url = server.address.url_as(&setting.writer, server.target.database());
         let writer = login(&server.target, &url, &setting.writer, setting)?;
-        Ok(Some((server, vec![reader], writer)))
+        Ok(Some(Following { server, readers: vec![reader], writer }))
     }
 
     fn refuse_duplicates(&self) -> Result<(), CommandError> {

@@ -176,3 +176,46 @@ async fn the_services_own_setting_and_role_are_named() {
     let printed = Trial::new([url], source.url("new")).init(&["--dry-run"], 1, &phrases);
     assert!(!printed.contains("ALTER SYSTEM"), "{printed}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_administrator_who_owns_tables_switches_over_and_back() {
+    let (source, replica) = start_pair().await;
+    let sides = [(&source, "untorn"), (&replica, "untorn_reverse")];
+    for (server, name) in sides {
+        server.execute(&format!(
+            "{ADMINISTRATOR}; GRANT pg_read_all_data TO admin WITH ADMIN OPTION;
+             GRANT SET ON PARAMETER session_replication_role TO admin WITH GRANT OPTION;
+             CREATE ROLE {name}_reader LOGIN REPLICATION; GRANT {name}_reader TO admin WITH ADMIN OPTION"
+        )).await;
+        server.execute("CREATE DATABASE shop OWNER admin").await;
+        in_database(server, "shop", &format!("CREATE PUBLICATION {name} FOR ALL TABLES")).await;
+    }
+    in_database(&source, "shop", "SET ROLE admin; CREATE TABLE notes (id serial PRIMARY KEY)")
+        .await;
+    let urls = [as_administrator(&source), as_administrator(&replica)];
+    let mut trial = Trial::new([urls[0].clone()], urls[1].clone());
+    std::fs::write(trial.config().with_file_name("untorn_reader.password"), "provided").unwrap();
+    trial.init(&["--way-back", "--yes"], 0, &["for the way back"]);
+    trial.start();
+    for (turn, primary, follower) in [("1", &replica, &source), ("2", &source, &replica)] {
+        until_followed(&trial.daemon).await;
+        let output = trial.daemon.config_command(&[
+            "switchover",
+            "--administrator",
+            &urls[0],
+            "--administrator",
+            &urls[1],
+        ]);
+        assert!(output.status.success(), "{}", crate::cdc_source::output_text(&output));
+        trial.init(&["--yes"], 0, &[]);
+        let migration = format!(
+            "SET ROLE admin; ALTER TABLE notes ADD c{turn} int; INSERT INTO notes (c{turn}) VALUES (7)"
+        );
+        in_database(primary, "shop", &migration).await;
+        until_followed(&trial.daemon).await;
+        assert_eq!(
+            in_database(follower, "shop", &format!("SELECT id FROM notes WHERE c{turn} = 7")).await,
+            [turn]
+        );
+    }
+}
