@@ -5,6 +5,7 @@
 //! `UNTORN_PICTURES=1` also draws the dashboards, as they looked during the faults, for the
 //! documentation.
 
+mod failover;
 mod states;
 
 use regex::Regex;
@@ -118,8 +119,11 @@ impl<'a> Panels<'a> {
         let unchanged = self.queries.keys().filter(|title| {
             self.checked_in.get(*title).is_none_or(|situations| situations.len() < 2)
         });
-        let unchanged: Vec<_> =
-            unchanged.filter(|title| !states::PANELS.contains(&title.as_str())).collect();
+        let unchanged: Vec<_> = unchanged
+            .filter(|title| {
+                !states::PANELS.iter().chain(&failover::PANELS).any(|other| other == title)
+            })
+            .collect();
         assert!(unchanged.is_empty(), "this test never changes these panels: {unchanged:?}");
     }
 }

@@ -14,10 +14,11 @@ use untorn_replica::{locks, side};
 use untorn_schema::roles::{Setup, SetupStep};
 use untorn_schema::{Blueprint, Preview, extensions};
 
-/// Whether something reads the database's changes, or `untorn init` has prepared it for that.
+/// Whether something reads the database's changes, or `untorn init` has prepared it for that. A hosted service may
+/// have provided the publication and the reader of the way back beforehand.
 const IS_SOURCE: &str = "EXISTS (
     SELECT FROM pg_replication_slots WHERE database = current_database()
-    UNION SELECT FROM pg_publication JOIN pg_roles ON rolname = pubname || '_reader')";
+    UNION SELECT FROM pg_publication JOIN pg_roles ON rolname = pubname || '_reader' AND pubname !~ '_reverse$')";
 /// Unlike `to_regclass`, it needs no privilege on the schema.
 pub(super) const IS_PROMOTED: &str =
     "EXISTS (SELECT FROM pg_tables WHERE (schemaname, tablename) = ('untorn', 'promotion'))";

@@ -76,7 +76,14 @@ impl Administrators {
         };
         // Each one locks an object of the running application, so the first stands for all.
         let Some(first) = needed.next() else { return Ok(()) };
-        let result = server.sql.text(&format!("BEGIN; {}", briefly(&first.sql))).await;
+        server.text("BEGIN").await?;
+        // The earlier ones hand over the schemas, without which untorn's role can own nothing in them.
+        for step in
+            steps.iter().take_while(|step| *step != first).filter(|step| step.needs_administrator)
+        {
+            server.sql.attempt(&briefly(&step.sql)).await.ok();
+        }
+        let result = server.sql.text(&briefly(&first.sql)).await;
         server.text("ROLLBACK").await?;
         match result {
             Err(failure) if !failure.is_lock_conflict() => {

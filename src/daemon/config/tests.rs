@@ -104,7 +104,7 @@ fn all_errors_are_reported_together() {
     let expected = [
         "data_dir: must be a string, not an integer; put it in quotes",
         "colour: is not a known key; remove it, or use one of: data_dir, memory_budget, source, \
-         replica, local, log, leader, admin, metrics, console, tablet, tracing",
+         replica, local, way_back, log, leader, admin, metrics, console, tablet, tracing",
         "admin.insecure: must be true or false, not a string; write true or false without quotes",
         "metrics.port: is not a known key; remove it, or use one of: listen, tls, access, insecure",
         if cfg!(feature = "console") {
