@@ -36,8 +36,14 @@ pub(super) async fn switchover(
         .into_iter()
         .filter(|(name, _)| !name.to_uppercase().starts_with("UNTORN__"))
         .collect();
-    let forward = Box::pin(Direction::load(&args.admin.config.config, &vars)).await?;
-    let back = Box::pin(Direction::load(file, &others)).await?;
+    let forward = Box::pin(Direction::load(&args.admin.config.config, &vars)).await;
+    let (forward, back) = match (forward, Box::pin(Direction::load(file, &others)).await) {
+        // One cause, such as a revoked privilege, may need a fix for each of them.
+        (Err(CommandError::Failed(first)), Err(second)) => {
+            return Err(CommandError::of(format!("{first}\n{second}")));
+        }
+        (forward, back) => (forward?, back?),
+    };
     back.require_opposite_servers(&forward)?;
     let mut daemon = args.admin.connect().await?;
     let report = daemon.promote(PromoteAction::Check, args.timeout).await?;
