@@ -208,8 +208,9 @@ impl<'a> Run<'a> {
         setting.passwords.write()?;
         // The replica comes first, because no application depends on it yet.
         let is_changed = plan.replica.as_ref().is_some_and(|(_, report)| report.has_changes());
-        if let Some((replica, model)) =
-            servers.replica.as_mut().zip(model.as_ref()).filter(|_| is_changed)
+        if is_changed
+            && let Some(replica) = &mut servers.replica
+            && let Some(model) = model.as_ref()
         {
             Box::pin(way_back::set_up_replica(&mut replica.server, model, setting, Mode::Commit))
                 .await?;

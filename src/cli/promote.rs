@@ -12,6 +12,7 @@ use untorn_api::promotion::{
     Gap, PromoteAction, PromoteRequest, PromotedSequence, PromotedSource, RemainingStep, Report,
 };
 use untorn_core::pg_text::lsn::lsn;
+use untorn_pg_client::Target;
 use untorn_replica::{steps, way_back};
 
 /// The number of sequences that the text lists.
@@ -80,8 +81,9 @@ pub(super) async fn promote(
         ..PromoteRequest::default()
     };
     let mut report = client.promote_with(request, args.timeout).await?;
-    if let Some(running) =
-        running.filter(|_| !(args.check || args.update_missing || report.promoted_at.is_empty()))
+    let has_promoted = !args.check && !args.update_missing && !report.promoted_at.is_empty();
+    if has_promoted
+        && let Some(running) = running
         && let Err(error) =
             Box::pin(close_sources(&args.admin.config.config, running.reversals, &mut report)).await
     {
@@ -116,6 +118,11 @@ pub(super) async fn promote(
     Ok(())
 }
 
+/// Whether a database is the replica of this transaction log, or was until its promotion.
+pub(super) async fn belongs_to_log(target: &Target, log_id: &str) -> Result<bool, CommandError> {
+    Ok(way_back::progress(target).await?.is_some_and(|(found, _)| found == log_id))
+}
+
 /// Whether an administrator's URL leads to a database that has been promoted.
 async fn is_promoted(url: &str) -> bool {
     let Ok(target) = Address::parse(url, "administrator").and_then(|address| address.target())
@@ -131,7 +138,7 @@ async fn is_promoted(url: &str) -> bool {
 /// Takes the remaining steps, and removes the gaps that they close, or will close at a promotion.
 async fn finish_as_administrator(url: &str, report: &mut Report) -> Result<(), CommandError> {
     let mut server = Administrator::connect(Address::parse(url, "administrator")?).await?;
-    if way_back::progress(&server.target).await?.is_none_or(|(log_id, _)| log_id != report.log_id) {
+    if !belongs_to_log(&server.target, &report.log_id).await? {
         return Err(server.error("this database is not the daemon's replica"));
     }
     let failed = steps::run(&mut server.sql, &report.remaining_steps).await;

@@ -4,6 +4,7 @@ use super::ReversalArgs;
 use super::handover::lift_lock_out;
 use super::reversal::{Reversal, Stage};
 use crate::limits::DIRECTION_READ_TIMEOUT;
+use crate::promote::belongs_to_log;
 use crate::{CommandError, direction};
 use std::io::Write;
 use std::path::Path;
@@ -68,10 +69,7 @@ pub(crate) async fn close_sources(
     let configured = Box::new(Configuration::load(file, &config::process_vars())?.daemon()?);
     let replica = direction::writers(&direction::after(&configured, reversals)?)?;
     let Some(replica) = replica.first() else { return Ok(()) };
-    if untorn_replica::way_back::progress(replica)
-        .await?
-        .is_none_or(|(log_id, _)| log_id != report.log_id)
-    {
+    if !belongs_to_log(replica, &report.log_id).await? {
         return Err(CommandError::of(format!("the daemon does not run {}", file.display())));
     }
     for target in direction::writers(&direction::after(&configured, reversals + 1)?)? {

@@ -18,8 +18,11 @@ fn key(side: &Side) -> String {
 
 impl Administrators {
     pub(super) async fn connect(urls: &[String], sides: &[&Side]) -> Result<Self, CommandError> {
+        if urls.is_empty() {
+            return Ok(Self(BTreeMap::new()));
+        }
         let mut keys = BTreeMap::new();
-        for side in sides.iter().filter(|_| !urls.is_empty()) {
+        for side in sides {
             keys.insert(way_back::database_id(&side.target).await?, key(side));
         }
         let mut sessions = BTreeMap::new();

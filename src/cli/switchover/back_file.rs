@@ -117,7 +117,8 @@ async fn until_lossless(
     timeout: Duration,
     out: &mut impl Write,
 ) -> Result<(), CommandError> {
-    let (started_at, mut printed) = (Instant::now(), Vec::new());
+    let started_at = Instant::now();
+    let mut printed = Vec::new();
     loop {
         out.flush()?;
         let report = daemon.promote(PromoteAction::Check, timeout).await?;

@@ -85,7 +85,7 @@ impl Reversal<'_> {
 
     /// The tables of lost migrations would be in the way when those are run again.
     async fn set_lost_tables_aside(&mut self, out: &mut impl Write) -> Result<(), CommandError> {
-        for side in self.old.iter_mut().filter(|_| self.before.replica.follow_schema) {
+        for side in &mut self.old {
             let catalog = side.describe().await?;
             for table in self.new[0].never_received(&catalog, &self.before.replica.schemas).await? {
                 let name = side.set_aside(&table).await?;
@@ -119,8 +119,8 @@ impl Reversal<'_> {
             side.adopt_lock_out(&mut self.new[0]).await?;
         }
         self.forget_earlier_terms().await?;
-        let starts = starts.filter(|_| missing == 0);
-        if starts.is_none() {
+        let starts = if missing == 0 { starts } else { None };
+        if starts.is_none() && self.before.replica.follow_schema {
             self.set_lost_tables_aside(out).await?;
         }
         if self.after.replica.follow_schema {
@@ -142,8 +142,10 @@ impl Reversal<'_> {
             self.forget_earlier_terms().await?;
             needs_rebuild = true;
         }
-        for source in self.after.sources.iter().filter(|_| needs_rebuild) {
-            drop_slot(source).await?;
+        if needs_rebuild {
+            for source in &self.after.sources {
+                drop_slot(source).await?;
+            }
         }
         self.record(false, needs_rebuild).await?;
         Ok(Outcome { needs_rebuild, missing })

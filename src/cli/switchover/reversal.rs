@@ -6,6 +6,7 @@ use super::{ReversalArgs, unfinished};
 use crate::administrator::first_names;
 use crate::components::source_targets;
 use crate::limits::{DAEMON_START_TIMEOUT, WAIT_POLL_INTERVAL_MIN};
+use crate::promote::belongs_to_log;
 use crate::remote::until_running;
 use crate::{CommandError, direction};
 use futures::future::try_join_all;
@@ -18,7 +19,6 @@ use untorn_daemon::admin::client::AdminClient;
 use untorn_daemon::admin::status::DaemonRole;
 use untorn_daemon::config::DaemonConfig;
 use untorn_replica::side::{Direction, Side};
-use untorn_replica::way_back;
 use untorn_schema::Watch;
 use untorn_source::postgres::{DropOutcome, PostgresSource};
 
@@ -188,11 +188,7 @@ impl<'a> Reversal<'a> {
             timeout_ms: 0,
         };
         let report = client.promote_with(request, self.args.timeout).await?;
-        if is_first
-            && way_back::progress(&self.new[0].target)
-                .await?
-                .is_none_or(|(log_id, _)| log_id != report.log_id)
-        {
+        if is_first && !belongs_to_log(&self.new[0].target, &report.log_id).await? {
             return Err(CommandError::of(
                 "the daemon belongs to another installation; fix --admin",
             ));

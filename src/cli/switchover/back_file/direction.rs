@@ -3,6 +3,7 @@
 use crate::CommandError;
 use crate::components::{replica_servers, settings, source_targets};
 use crate::data_dir::DataDirOwner;
+use crate::promote::belongs_to_log;
 use crate::switchover::flow::Flow;
 use futures::future::try_join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,8 +55,8 @@ impl Direction {
 
     /// Whether all of the replica's servers belong to this transaction log.
     pub(super) async fn belongs_to(&self, log_id: &str) -> Result<bool, CommandError> {
-        let found = try_join_all(self.writers.values().map(way_back::progress)).await?;
-        Ok(found.iter().all(|found| found.as_ref().is_some_and(|(id, _)| id == log_id)))
+        let checks = self.writers.values().map(|target| belongs_to_log(target, log_id));
+        Ok(!try_join_all(checks).await?.contains(&false))
     }
 
     pub(super) async fn is_promoted(&self) -> Result<bool, CommandError> {
@@ -117,8 +118,10 @@ impl Direction {
                  the publication or source.exclude"
             ));
         }
-        for target in self.writers.values().filter(|_| self.flow.replica.follow_schema) {
-            way_back::require_schema_privileges(target).await?;
+        if self.flow.replica.follow_schema {
+            for target in self.writers.values() {
+                way_back::require_schema_privileges(target).await?;
+            }
         }
         let tables = Vec::from_iter(self.tables().cloned());
         let servers = replica_servers(&self.flow.replica)?;
