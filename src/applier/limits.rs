@@ -158,3 +158,11 @@ pub const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after looking for gaps, as a multiple of the time that it took.
 pub const GAPS_PAUSE_FACTOR: u32 = 50;
+
+/// The size on disk below which a table is read together with others.
+pub const SMALL_TABLE_BYTES: u64 = 1 << 20;
+
+/// How many small tables are read together, and their total size on disk. The source holds a lock on each meanwhile, and
+/// their rows are kept in memory.
+pub const SMALL_TABLES_AT_ONCE: usize = 128;
+pub const SMALL_TABLES_BYTES_AT_ONCE: u64 = 2 << 20;

@@ -15,7 +15,7 @@ use futures::future::try_join_all;
 use std::sync::Arc;
 use tracing::warn;
 use untorn_api::source::SourceError;
-use untorn_api::tablet::schema::{ReplicaSchema, SchemaFollower};
+use untorn_api::tablet::schema::{Freshness, ReplicaSchema, SchemaFollower};
 use untorn_core::coordinator::{Awaited, Coordinator, SourcePositions, TableCopy};
 use untorn_core::definition::TableDefinition;
 use untorn_core::problem::Problem;
@@ -176,10 +176,13 @@ impl SchemaPacer {
         publications: &Publications,
         clock: &Clock,
     ) {
+        let was_settled = self.pending_since.is_none();
         self.pending_since.get_or_insert_with(|| clock.now());
         let step = async {
             let change = awaited_change(view).await;
-            let (number, is_settled) = follower.version().await?;
+            let freshness =
+                if was_settled && change.is_none() { Freshness::LastPoll } else { Freshness::Now };
+            let (number, is_settled) = follower.version(freshness).await?;
             // Even an unchanged schema may come with a rewritten table.
             if is_settled && change.is_none() {
                 if let count @ 1.. = follower.builds() {

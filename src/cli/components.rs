@@ -164,6 +164,10 @@ pub(super) fn settings(config: &DaemonConfig) -> Settings {
         commit_order: config.commit_order(),
         clock_skew_micros,
         parts_within: config.parts_within,
+        discovery_interval: match &config.source {
+            SourceConfig::Postgres(source) => source.discovery_interval,
+            _ => None,
+        },
         holds: config.hold,
         follows_schema: matches!(&config.replica, ReplicaConfig::Postgres(replica) if replica.follow_schema),
         max_transactions: usize::try_from(config.memory_budget / TRANSACTION_BUDGET_BYTES)
@@ -327,6 +331,7 @@ pub(super) fn source_targets(config: &DaemonConfig) -> Result<Vec<Target>, Comma
     let SourceConfig::Postgres(source) = &config.source else { return Ok(Vec::new()) };
     let targets = source.tablets.iter().map(|server| {
         Target::parse(&server.name, server.url.expose(), server.password_file.clone())
+            .map(|target| target.watched_by(server.watcher.clone()))
     });
     targets.collect::<Result<_, _>>().map_err(CommandError::of)
 }
@@ -380,7 +385,8 @@ pub(super) fn postgres(source: &PostgresSourceConfig) -> Result<Vec<PostgresSour
             gid_watch: gid_watch.clone(),
             slot_lock_timeout: SLOT_LOCK_TIMEOUT,
         };
-        PostgresSource::new(options).map_err(CommandError::Failed)
+        let source = PostgresSource::new(options).map_err(CommandError::Failed)?;
+        Ok(source.watched_by(tablet.watcher.clone()))
     };
     source.tablets.iter().map(build).collect()
 }

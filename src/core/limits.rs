@@ -117,3 +117,6 @@ pub const LOCAL_HORIZON_EVERY: Duration = Duration::from_secs(1);
 pub const LOCAL_IDS_AHEAD: Duration = Duration::from_secs(3);
 /// How long readers wait for a source's new definitions, before they may get its rows without them.
 pub const SCHEMA_HOLD_MAX: Duration = Duration::from_secs(10);
+
+/// The default of `source.discovery_interval` for each server. It bounds the queries to all servers at 500 a second.
+pub const DISCOVERY_INTERVAL_PER_SERVER: Duration = Duration::from_millis(2);

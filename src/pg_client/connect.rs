@@ -2,6 +2,7 @@
 
 use super::parameters::{HostAddress, Parameters};
 use super::tls::Tls;
+use crate::catalog_changes::Watcher;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -27,6 +28,7 @@ pub struct Target {
     /// Whether text is read as it is stored, without encoding conversion.
     raw: Arc<AtomicBool>,
     pub(super) timeline: Option<crate::timeline::PinnedTimeline>,
+    watcher: Watcher,
 }
 
 impl Target {
@@ -62,6 +64,7 @@ impl Target {
             connect_timeout,
             raw: Arc::default(),
             timeline: None,
+            watcher: Watcher::default(),
         })
     }
 
@@ -69,6 +72,17 @@ impl Target {
     #[must_use]
     pub fn on_timeline(self, timeline: Option<crate::timeline::PinnedTimeline>) -> Self {
         Self { timeline, ..self }
+    }
+
+    /// Shares a watcher with another target for the same database and role.
+    #[must_use]
+    pub fn watched_by(self, watcher: Watcher) -> Self {
+        Self { watcher, ..self }
+    }
+
+    #[must_use]
+    pub fn watcher(&self) -> &Watcher {
+        &self.watcher
     }
 
     #[must_use]

@@ -8,8 +8,8 @@ use super::error::Failure;
 use super::failover::IDLE;
 use super::login::{BindingMode, Login, Session};
 use super::socket::Wire;
-use futures::FutureExt;
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
+use futures::{FutureExt, TryFutureExt};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -243,6 +243,62 @@ impl Sql {
             .map(|(statement, parameters)| self.client.execute(statement, parameters));
         let results = drive(&self.connection, join_all(results).map(Ok)).await?;
         Ok(results.into_iter().map(|result| result.map_err(Failure::from)).collect())
+    }
+
+    /// Sends `first`, prepared statements and `last` in one round trip, and returns the first error. An error at
+    /// the server does not keep it from running what follows.
+    pub async fn execute_between(
+        &mut self,
+        first: &str,
+        statements: &[(Statement, Vec<&(dyn ToSql + Sync)>)],
+        last: &str,
+    ) -> Result<(), Failure> {
+        let mut requests = vec![self.client.batch_execute(first).boxed()];
+        for (statement, parameters) in statements {
+            requests.push(self.client.execute(statement, parameters).map_ok(drop).boxed());
+        }
+        requests.push(self.client.batch_execute(last).boxed());
+        let mut queued = Vec::new();
+        for mut request in requests {
+            // The first poll queues a request. If it cannot be encoded, the later ones must not be sent without it.
+            match (&mut request).now_or_never() {
+                Some(result) => result?,
+                None => queued.push(request),
+            }
+        }
+        let responses = async {
+            let mut result = Ok(());
+            for response in queued {
+                result = result.and(response.await);
+            }
+            result
+        };
+        drive(&self.connection, responses).await
+    }
+
+    /// Runs `COPY … TO STDOUT` statements in two round trips, and returns the output of each.
+    ///
+    /// # Errors
+    /// Also if the output exceeds `max_bytes` in total. The session is unusable after any error.
+    pub async fn copy_out_all(
+        &self,
+        statements: &[String],
+        max_bytes: u64,
+    ) -> Result<Vec<Vec<u8>>, Failure> {
+        let total = &AtomicU64::new(0);
+        let copies = statements.iter().map(|statement| async move {
+            let mut rows = std::pin::pin!(self.client.copy_out(statement.as_str()).await?);
+            let mut output = Vec::new();
+            while let Some(row) = futures::TryStreamExt::try_next(&mut rows).await? {
+                let bytes = row.len() as u64;
+                if total.fetch_add(bytes, Ordering::Relaxed) + bytes > max_bytes {
+                    return Err(Failure::connection(format!("the rows exceed {max_bytes} bytes")));
+                }
+                output.extend_from_slice(&row);
+            }
+            Ok(output)
+        });
+        drive(&self.connection, try_join_all(copies).map(Ok)).await?
     }
 
     /// Starts a `COPY … FROM STDIN`.

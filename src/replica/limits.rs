@@ -103,3 +103,7 @@ pub const SEQUENCES_ADVANCE_DELAY: Duration = Duration::from_secs(1);
 /// How many triggers that reject writes are created in one round trip. `join_all` polls up to 30 futures together, as
 /// a session requires.
 pub const GUARDS_PIPELINED: usize = 25;
+
+/// For how long the last poll of a source's publication also serves as a poll of its schema. That one is repeated
+/// every two seconds while the stream is open.
+pub const OBSERVATION_AGE_MAX: Duration = Duration::from_secs(3);

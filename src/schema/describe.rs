@@ -2,18 +2,15 @@
 
 use crate::catalog::Catalog;
 use crate::object::{Id, Kind, LOCKED, Object};
-use crate::roles::{PolledRoles, Roles};
 use crate::tokens::with_quoted_json;
+use futures::future::try_join;
 use serde::Deserialize;
 use serde::de::value::{Error, StrDeserializer};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use tokio_postgres::Row;
-use untorn_core::pg_text::lsn::parse_lsn;
-use untorn_core::record::XidSnapshot;
-use untorn_pg_client::catalog_changes::{Changes, Fingerprints, WAL};
+use untorn_pg_client::catalog_changes::{Changes, Fingerprints, Observation};
 use untorn_pg_client::lock_guard::GuardedName;
-use untorn_pg_client::triggers::notes::ARE_RELIABLE;
 use untorn_pg_client::{Failure, Sql, Target};
 
 const BEGIN: &str = "SAVEPOINT described; SET LOCAL search_path = '';
@@ -22,7 +19,8 @@ const BEGIN: &str = "SAVEPOINT described; SET LOCAL search_path = '';
 // The catalog often has no statistics, and the plans must not depend on them.
 const ALL_UNITS: &str = include_str!("describe.sql");
 const FOR_ALL_UNITS: &str =
-    "SET LOCAL enable_seqscan = on; SET LOCAL enable_nestloop = off; SET LOCAL work_mem = '64MB'";
+    "SET LOCAL enable_seqscan = on; SET LOCAL enable_nestloop = off; SET LOCAL work_mem = '64MB';
+    SET LOCAL plan_cache_mode = force_custom_plan";
 /// Planning this takes ten times as long as running it, so each session keeps one plan.
 pub(crate) static SOME_UNITS: LazyLock<String> =
     LazyLock::new(|| ALL_UNITS.replace(" OR $2 IS NULL", ""));
@@ -57,22 +55,49 @@ impl Describer {
     /// Describes the server, in an open transaction. Returns the same `Arc` while nothing changes.
     pub async fn describe(&mut self, sql: &mut Sql) -> Result<Arc<Catalog>, Failure> {
         if let Some(changes) = self.fingerprints.changes(sql).await? {
-            self.update(sql, changes).await?;
+            self.update(sql, changes, "").await?;
         }
         Ok(Arc::clone(&self.catalog))
     }
 
-    async fn update(&mut self, sql: &mut Sql, changes: Changes) -> Result<(), Failure> {
-        let mut oids = changes.affected(sql).await?;
-        let rows = if let Some(oids) = &mut oids {
-            oids.extend(&self.locked);
-            sql.text(&format!("{BEGIN}; {FOR_SOME_UNITS}")).await?;
-            sql.query_cached(&SOME_UNITS, &[&self.is_replica, oids]).await?
-        } else {
-            sql.text(&format!("{BEGIN}; {FOR_ALL_UNITS}")).await?;
-            sql.query(ALL_UNITS, &[&self.is_replica, &oids]).await?
+    /// Whether the last description is that of the observed catalog.
+    #[must_use]
+    pub fn is_current(&self, observation: &Observation) -> bool {
+        self.fingerprints.changes_until(&observation.fingerprints).is_none()
+    }
+
+    /// Describes what has changed, in the observation's transaction at `target`.
+    pub async fn catch_up(
+        &mut self,
+        sql: &mut Sql,
+        target: &Target,
+        observation: &Observation,
+    ) -> Result<(), Failure> {
+        let Some(changes) = self.fingerprints.changes_until(&observation.fingerprints) else {
+            return Ok(());
         };
-        sql.text("ROLLBACK TO described; RELEASE described").await?;
+        // Describing a view locks its tables until the statement ends. The lock timeout is below the default
+        // `deadlock_timeout`, so this session is canceled before a migration can become a deadlock victim.
+        let name = GuardedName::random();
+        let settings = format!("SET LOCAL lock_timeout = '300ms'; {}", name.set_sql());
+        name.read_catalog(target, self.update(sql, changes, &settings)).await
+    }
+
+    /// `settings` are statements whose effects last until the objects are described.
+    async fn update(&mut self, sql: &Sql, changes: Changes, settings: &str) -> Result<(), Failure> {
+        let mut oids = changes.affected(sql).await?;
+        let (plans, query) = match &mut oids {
+            Some(oids) => {
+                oids.extend(&self.locked);
+                (FOR_SOME_UNITS, &**SOME_UNITS)
+            }
+            None => (FOR_ALL_UNITS, ALL_UNITS),
+        };
+        let begin = format!("{BEGIN}; {plans}; {settings}");
+        let (_, rows) =
+            try_join(sql.shared_text(&begin), sql.query_cached(query, &[&self.is_replica, &oids]))
+                .await?;
+        sql.shared_text("ROLLBACK TO described; RELEASE described").await?;
         // The server's functions return NULL for an object that is dropped meanwhile.
         let object = |row| Described::from_row(row).ok()?.into_object();
         let objects: Vec<_> = rows.iter().map(object).collect::<Option<_>>().ok_or_else(|| {
@@ -133,144 +158,5 @@ impl Described {
         let maintain = if kind == Kind::Privileges { parts.pop() } else { None };
         let object = Object { definition, removal, parts, maintain, owner, origin, rank };
         Some((unit.try_into().ok()?, Id { parent, kind, name }, object))
-    }
-}
-
-/// A source's objects as of one snapshot. The server prints names and definitions from its newest
-/// catalog, so they may include a commit that the snapshot does not see.
-#[derive(Clone)]
-pub struct Reading {
-    pub(crate) catalog: Arc<Catalog>,
-    pub(crate) snapshot: XidSnapshot,
-    /// Every transaction that the snapshot sees ends at or before this position.
-    pub(crate) wal: u64,
-    /// See [`ARE_RELIABLE`].
-    pub(crate) has_notes: bool,
-}
-
-impl Reading {
-    fn new(catalog: &Arc<Catalog>, row: &[Option<String>]) -> Option<Self> {
-        let [Some(snapshot), Some(wal), Some(has_notes)] = row else { return None };
-        Some(Self {
-            catalog: Arc::clone(catalog),
-            snapshot: XidSnapshot::parse(snapshot)?,
-            wal: parse_lsn(wal)?,
-            has_notes: has_notes == "t",
-        })
-    }
-}
-
-/// The populated materialized views by their quoted names. Each has the XID that has last written its row in
-/// `pg_class`, as every refresh does, also a concurrent one.
-pub type ViewVersions = BTreeMap<String, i64>;
-
-async fn view_versions(sql: &Sql, catalog: &Catalog) -> Result<ViewVersions, Failure> {
-    let views = catalog.units().filter(|(_, unit)| unit.kind() == Some(Kind::MaterializedView));
-    let oids: Vec<u32> = views.map(|(oid, _)| oid).collect();
-    let mut versions = ViewVersions::new();
-    if oids.is_empty() {
-        return Ok(versions);
-    }
-    let query = "SELECT oid, xmin::text::int8 AS version FROM pg_class WHERE oid = ANY ($1) AND relispopulated";
-    for row in sql.query_cached(query, &[&oids]).await? {
-        if let Some(name) = catalog.unit(row.try_get("oid")?).and_then(|unit| unit.name.clone()) {
-            versions.insert(name, row.try_get("version")?);
-        }
-    }
-    Ok(versions)
-}
-
-/// Polls a server's schema in a session of its own.
-pub struct Watch {
-    pub target: Target,
-    sql: Option<Sql>,
-    wal: Option<String>,
-    describer: Describer,
-    reading: Option<Reading>,
-    roles: PolledRoles,
-    /// `None` until they have been read for the current description.
-    views: Option<Arc<ViewVersions>>,
-}
-
-impl Watch {
-    #[must_use]
-    pub fn new(target: Target) -> Self {
-        Self {
-            target,
-            sql: None,
-            wal: None,
-            describer: Describer::default(),
-            reading: None,
-            roles: PolledRoles::default(),
-            views: None,
-        }
-    }
-
-    /// See [`Describer::of_replica`].
-    #[must_use]
-    pub fn of_replica(target: Target) -> Self {
-        Self { describer: Describer::of_replica(), ..Self::new(target) }
-    }
-
-    /// Returns the last reading, from which another session can continue.
-    #[must_use]
-    pub fn describer(&self) -> &Describer {
-        &self.describer
-    }
-
-    /// Returns the last result of [`Self::read`] with its place in the WAL, unless this is a replica.
-    #[must_use]
-    pub fn reading(&self) -> Option<&Reading> {
-        self.reading.as_ref()
-    }
-
-    /// Returns the server's roles. [`Self::read`] updates them even if a lock keeps it from the schema.
-    #[must_use]
-    pub fn roles(&self) -> Option<Arc<Roles>> {
-        self.roles.roles.clone()
-    }
-
-    /// Returns a source's materialized views, as of the last [`Self::read`].
-    #[must_use]
-    pub fn views(&self) -> Option<Arc<ViewVersions>> {
-        self.views.clone()
-    }
-
-    /// Returns the same `Arc` while the schema is unchanged. An object that is being changed may be
-    /// described inconsistently, but never twice in a row.
-    pub async fn read(&mut self) -> Result<Arc<Catalog>, Failure> {
-        // The lock timeout is below the default `deadlock_timeout`, so this session is canceled
-        // before a migration can become a deadlock victim.
-        let settings = [("search_path", ""), ("lock_timeout", "300ms")];
-        let mut sql = match self.sql.take().and_then(Sql::if_alive) {
-            Some(sql) => sql,
-            None => self.target.sql_with(&settings).await?,
-        };
-        let Describer { is_replica, fingerprints, .. } = &self.describer;
-        let wal = sql.text(if *is_replica { fingerprints.replica_activity() } else { WAL }).await?;
-        if wal != self.wal {
-            // Describing a view locks its tables until the statement ends.
-            let name = GuardedName::random();
-            let mut begin = format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {}", name.set_sql());
-            if !self.describer.is_replica {
-                begin += &format!(
-                    "; SELECT pg_current_snapshot(), pg_current_wal_insert_lsn(), {ARE_RELIABLE}"
-                );
-            }
-            let mut place = sql.rows(&format!("{begin}; {}", self.roles.query())).await?;
-            self.roles.update(&place.pop().unwrap_or_default())?;
-            if let Some(changes) = self.describer.fingerprints.changes(&sql).await? {
-                self.views = None;
-                name.read_catalog(&self.target, self.describer.update(&mut sql, changes)).await?;
-            }
-            if self.views.is_none() && !self.describer.is_replica {
-                self.views = Some(Arc::new(view_versions(&sql, &self.describer.catalog).await?));
-            }
-            self.reading = place.first().and_then(|row| Reading::new(&self.describer.catalog, row));
-            sql.text("COMMIT").await?;
-            self.wal = wal;
-        }
-        self.sql = Some(sql);
-        Ok(Arc::clone(&self.describer.catalog))
     }
 }

@@ -50,11 +50,12 @@ mod selection;
 mod steps;
 mod timeline;
 mod tokens;
+mod watch;
 
 pub use access::{Access, Exposure};
 pub use builds::{GiveWay, build};
 pub use catalog::{Catalog, SourceCatalogs, StoredUnit};
-pub use describe::{Describer, Reading, ViewVersions, Watch};
+pub use describe::Describer;
 pub use differences::{Comparison, Difference, compare_changed, differences};
 pub use first_build::{Blueprint, Preview, SourceDescriptions};
 pub use goal::{CopiedTable, Published, PublishedTable, Stage};
@@ -73,3 +74,4 @@ pub use scope::{Baseline, Extent, Sources};
 pub use selection::Selection;
 pub use steps::Build;
 pub use timeline::{Effect, Past, Timeline};
+pub use watch::{Reading, ViewVersions, Watch};

@@ -10,9 +10,9 @@ mod past;
 pub use past::Past;
 
 use crate::catalog::{Catalog, Unit};
-use crate::describe::Reading;
 use crate::note::Note;
 use crate::object::{Id, Kind, Object};
+use crate::watch::Reading;
 use past::Milestone;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

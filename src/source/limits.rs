@@ -164,3 +164,6 @@ pub const STANDBY_WARNING_AFTER: Duration = Duration::from_secs(5);
 
 /// How long it waits at most. That covers a restart. A standby that is gone must not fill the sources' disks.
 pub const STANDBY_WAIT_MAX: Duration = Duration::from_secs(600);
+
+/// The text of the small tables that are read together. Compressed values can far exceed their size on disk.
+pub const SMALL_TABLES_TEXT_BYTES_MAX: u64 = 8 << 20;

@@ -68,6 +68,7 @@ mod init;
 mod instant_migrations;
 mod kubernetes;
 mod large_catalog;
+mod round_trips;
 mod local_anomalies;
 mod local_life;
 mod local_service;

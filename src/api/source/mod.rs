@@ -12,6 +12,7 @@ pub mod wal;
 use crate::direct_copy::RawCopy;
 use async_trait::async_trait;
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -262,6 +263,16 @@ pub trait SourceSnapshot: Send + Sync {
         _ranges: u64,
     ) -> Result<Option<RawCopy>, SourceError> {
         Ok(None)
+    }
+
+    /// Reads small tables together, so that their cost in round trips does not depend on their number. The result
+    /// lacks those that must be passed to [`Self::read`], which also explains any error.
+    async fn read_small(
+        &self,
+        _tables: &[&str],
+        _catalog: Arc<dyn Catalog>,
+    ) -> BTreeMap<String, Box<dyn CopyReader>> {
+        BTreeMap::new()
     }
 
     /// Starts reading a table over a dedicated connection.

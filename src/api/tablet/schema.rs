@@ -170,7 +170,7 @@ pub trait SchemaFollower: Send + Sync {
     ) -> Readiness;
 
     /// Returns the version of the sources' schemas, and whether the replica has been migrated to it.
-    async fn version(&self) -> Result<(u64, bool), Problem>;
+    async fn version(&self, freshness: Freshness) -> Result<(u64, bool), Problem>;
 
     /// Whether a known change of the sources' schemas has removed or moved rows or values, so that their
     /// transactions would be torn without it.
@@ -203,4 +203,12 @@ pub trait SchemaFollower: Send + Sync {
 
     /// Summarizes what still differs.
     fn warning(&self) -> Option<String>;
+}
+
+/// The time as of which the sources' schemas are needed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Freshness {
+    Now,
+    /// The last poll of each source's publication. An unchanged source is then asked nothing.
+    LastPoll,
 }

@@ -6,6 +6,7 @@ use futures::future::{BoxFuture, join_all};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 use untorn_core::coordinator::{Coordinator, Fence, Output};
 use untorn_core::record::{LogPosition, OpId, SourceTabletId, SourceTransactionId};
@@ -16,11 +17,13 @@ pub(crate) struct Probes {
     streams: Vec<Arc<StreamContext>>,
     inputs: LeaderHandle,
     running: JoinSet<()>,
+    /// The earliest time for the next discovery round.
+    next_round_at: Instant,
 }
 
 impl Probes {
     pub(crate) fn new(streams: Vec<Arc<StreamContext>>, inputs: LeaderHandle) -> Self {
-        Self { streams, inputs, running: JoinSet::new() }
+        Self { streams, inputs, running: JoinSet::new(), next_round_at: Instant::now() }
     }
 
     /// Starts a probe; its result comes back as a leader input. Streams are matched by name,
@@ -42,7 +45,9 @@ impl Probes {
         };
         let probe: BoxFuture<'static, ()> = match output {
             Output::TakeRound { begun_after, streams: of } => {
-                Box::pin(take_round(streams(&of), inputs, begun_after))
+                let due_at = self.next_round_at.max(Instant::now());
+                self.next_round_at = due_at + coordinator.discovery_interval();
+                Box::pin(take_round(streams(&of), inputs, begun_after, due_at))
             }
             Output::TakeFence { streams: of } => Box::pin(take_fence(streams(&of), inputs)),
             Output::CheckPrepared { stream, transactions } => {
@@ -77,7 +82,20 @@ async fn flushed(streams: &Streams) -> Option<Vec<(SourceTabletId, OpId)>> {
     Some(results?.into_iter().flatten().collect())
 }
 
-async fn take_round(streams: Streams, inputs: LeaderHandle, started_after: LogPosition) {
+async fn take_round(
+    streams: Streams,
+    inputs: LeaderHandle,
+    mut started_after: LogPosition,
+    due_at: Instant,
+) {
+    if Instant::now() < due_at {
+        sleep_until(due_at).await;
+        let Ok(position) = inputs.update(|coordinator, _| coordinator.begin_delayed_round()).await
+        else {
+            return;
+        };
+        started_after = position;
+    }
     let positions = flushed(&streams).await;
     inputs.send(LeaderCommand::Round { started_after, positions }).await;
 }

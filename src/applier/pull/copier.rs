@@ -1,6 +1,6 @@
 //! Copies a stream's tables concurrently with its puller: the initial copies from the slot's
-//! snapshot, and any that the transaction leader requests later. Tables are read in parallel, each
-//! over its own connection. Only a table whose copy was interrupted is restarted.
+//! snapshot, and any that the transaction leader requests later. Small tables are read together,
+//! and the others in parallel. Only a table whose copy was interrupted is restarted.
 
 use super::catalog::LeaderCatalog;
 use super::context::StreamContext;
@@ -10,9 +10,10 @@ use crate::host::{Clock, retry_backoff};
 use crate::limits::{COPY_PAGES_AHEAD, PUBLICATION_POLL_MS, STOPPED_RETRY_MS};
 use crate::tablets::{Tablet, Tablets};
 use ::metrics::counter;
-use futures::future::{BoxFuture, FutureExt, try_join_all};
+use futures::future::{BoxFuture, FutureExt, join_all, try_join_all};
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -261,17 +262,21 @@ impl Copier {
             snapshot,
             opened,
         };
+        let estimates: BTreeMap<&str, Option<u64>> = copy
+            .snapshot
+            .tables()
+            .iter()
+            .map(|table| (&*table.published.name, table.estimate))
+            .collect();
         for table in &tables {
-            let name = copy.names.at_source(table);
-            let found = copy.snapshot.tables().iter().find(|known| known.published.name == name);
-            let estimate = found.and_then(|table| table.estimate);
+            let estimate = estimates.get(copy.names.at_source(table)).copied().flatten();
             let rows = if copy.has_only_keys(table) { Some(0) } else { estimate };
             self.context.copy_progress().begin_table(table, rows);
         }
         self.context.copy_progress().interrupted.clear();
         let is_logged = AtomicBool::new(false);
-        let table = async |table: &String| {
-            copy.table(table).await.inspect_err(|error| {
+        let table = async |table: &String, reader: Option<Box<dyn CopyReader>>| {
+            copy.table(table, reader).await.inspect_err(|error| {
                 self.context.copy_progress().interrupted.push(table.clone());
                 // Log it now, because the other copies may take hours.
                 if !is_logged.swap(true, Ordering::Relaxed) {
@@ -279,8 +284,28 @@ impl Copier {
                 }
             })
         };
-        let copies: Vec<_> = tables.iter().map(|name| table(name).boxed()).collect();
-        let results: Vec<_> = stream::iter(copies).buffer_unordered(parallel).collect().await;
+        let mut results = Vec::new();
+        let mut finished = BTreeSet::new();
+        for batch in copy.batches_of_small(&tables).await {
+            let at_source: Vec<&str> =
+                batch.iter().map(|name| copy.names.at_source(name)).collect();
+            let mut readers = copy.snapshot.read_small(&at_source, copy.catalog()).await;
+            let mut copies = Vec::new();
+            for name in batch {
+                if let Some(reader) = readers.remove(copy.names.at_source(name)) {
+                    finished.insert(name);
+                    copies.push(table(name, Some(reader)).boxed());
+                }
+            }
+            results.extend(join_all(copies).await);
+        }
+        let mut copies = Vec::new();
+        for name in &tables {
+            if !finished.contains(name) {
+                copies.push(table(name, None).boxed());
+            }
+        }
+        results.extend(stream::iter(copies).buffer_unordered(parallel).collect::<Vec<_>>().await);
         let errors: Vec<SessionError> = results.into_iter().filter_map(Result::err).collect();
         let is_fatal = |error: &SessionError| matches!(error, SessionError::Exit(_));
         let first = errors.iter().find(|error| is_fatal(error)).or(errors.first());
@@ -312,9 +337,11 @@ impl SnapshotCopy<'_> {
     }
 
     /// Sends a table's decoded rows to their tablets, and returns their number.
-    async fn copy_rows(&self, table: &str) -> Result<u64, SessionError> {
-        let _connection = self.connections.acquire().await;
-        let mut reader = self.snapshot.read(self.names.at_source(table), self.catalog()).await?;
+    async fn copy_rows(
+        &self,
+        table: &str,
+        mut reader: Box<dyn CopyReader>,
+    ) -> Result<u64, SessionError> {
         let schema = reader.schema().clone();
         for other in reader.other_schemas().to_vec() {
             try_join_all(
@@ -366,12 +393,22 @@ impl SnapshotCopy<'_> {
         }
     }
 
-    async fn table(&self, table: &str) -> Result<(), SessionError> {
+    /// Copies a table and reports it. `reader` has its rows if they have been read already.
+    async fn table(
+        &self,
+        table: &str,
+        reader: Option<Box<dyn CopyReader>>,
+    ) -> Result<(), SessionError> {
         let copy = async {
-            match self.copy_directly(table).await? {
-                Some(rows) => Ok(rows),
-                None => self.copy_rows(table).await,
+            if let Some(reader) = reader {
+                return self.copy_rows(table, reader).await;
             }
+            if let Some(rows) = self.copy_directly(table).await? {
+                return Ok(rows);
+            }
+            let _connection = self.connections.acquire().await;
+            let reader = self.snapshot.read(self.names.at_source(table), self.catalog()).await?;
+            self.copy_rows(table, reader).await
         };
         let copied = tokio::select! {
             biased;

@@ -20,6 +20,7 @@ mod publication;
 mod puller;
 mod retention;
 mod sessions;
+mod small_tables;
 mod source_queries;
 mod stream;
 mod streams;

@@ -99,6 +99,12 @@ pub const KEYS: &[ConfigKey] = &[
          or `citus`, `pgdog`, `xa` (postgres)",
     ),
     key(
+        "source.discovery_interval",
+        Text,
+        "2ms for each server",
+        "Minimum time between two discovery rounds, which a two-phase transaction waits for (postgres)",
+    ),
+    key(
         "source.clock_skew",
         Text,
         "500ms",

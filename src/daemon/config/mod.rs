@@ -216,6 +216,8 @@ pub struct PostgresSourceConfig {
     pub copy_rate: Option<u64>,
     /// How many tables of one server are copied in parallel; at least 1.
     pub copy_parallel: usize,
+    /// The least time between two discovery rounds, unless it depends on the number of servers.
+    pub discovery_interval: Option<Duration>,
     /// The databases, one per stream; at least one.
     pub tablets: Vec<PostgresTabletConfig>,
     /// The configuration key under which they are listed: `source.servers` or `source.tablets`.
@@ -234,6 +236,8 @@ pub struct PostgresTabletConfig {
     pub slot: String,
     /// Which published tables are replicated, and under which names.
     pub tables: Arc<TableRules>,
+    /// Shared by everything in this process that reads the server's catalog.
+    pub watcher: untorn_pg_client::catalog_changes::Watcher,
 }
 
 /// One tablet of a CDC service.

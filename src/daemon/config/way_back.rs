@@ -116,6 +116,7 @@ impl WayBackConfig {
             publication: self.name.clone(),
             slot: self.name.clone(),
             tables: Arc::new(TableRules { shared: Vec::new(), ..TableRules::clone(&model.tables) }),
+            watcher: Default::default(),
         }
     }
 

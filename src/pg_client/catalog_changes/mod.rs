@@ -4,9 +4,14 @@
 //! PostgreSQL writes a new version of a catalog row for every change. An object's fingerprint is a
 //! hash of the versions of its rows, so it also reveals DDL that fires no event trigger.
 
+mod watcher;
+
+pub use watcher::{Observation, Watcher};
+
 use crate::{Failure, Sql};
 use std::cmp::Ordering;
 use std::sync::Arc;
+use tokio_postgres::Row;
 
 /// A fingerprint of the server's write activity: the end of the WAL; the start time, because
 /// another server may reach the same LSN; and the current snapshot, because a commit becomes
@@ -25,6 +30,8 @@ const CATALOG_WRITES: &str = "SELECT pg_catalog.concat_ws(' ', pg_catalog.pg_pos
 
 /// Reading this many fingerprints takes several milliseconds.
 const LARGE_CATALOG_ENTRIES: usize = 2000;
+
+const FINGERPRINTS: &str = include_str!("fingerprints.sql");
 
 /// The query of [`Changes::affected`].
 pub(crate) const AFFECTED: &str = include_str!("affected.sql");
@@ -74,8 +81,23 @@ impl Fingerprints {
     /// and leave no trace in the next fingerprints.
     pub async fn changes(&self, sql: &Sql) -> Result<Option<Changes>, Failure> {
         let known = self.total.unwrap_or(i64::MIN);
-        let rows = sql.query_cached(include_str!("fingerprints.sql"), &[&known]).await?;
+        let rows = sql.query_cached(FINGERPRINTS, &[&known]).await?;
         let row = rows.first().ok_or_else(|| Failure::connection("the catalog is empty"))?;
+        Ok(Self::from_row(row)?.and_then(|newer| self.changes_until(&newer)))
+    }
+
+    /// Returns what differs in a later reading, if anything does.
+    #[must_use]
+    pub fn changes_until(&self, newer: &Self) -> Option<Changes> {
+        if self.total == newer.total {
+            return None;
+        }
+        let changed = self.total.map(|_| different(&self.entries, &newer.entries));
+        Some(Changes { fingerprints: newer.clone(), changed })
+    }
+
+    /// Returns `None` if the server has omitted them, because they are the known ones.
+    fn from_row(row: &Row) -> Result<Option<Self>, Failure> {
         let Some(bytes) = row.try_get::<_, Option<&[u8]>>("entries")? else { return Ok(None) };
         let entry = |&[a, b, c, d, e, f, g, h]: &[u8; 8]| Entry {
             oid: u32::from_be_bytes([a, b, c, d]),
@@ -83,9 +105,7 @@ impl Fingerprints {
         };
         let mut entries: Vec<Entry> = bytes.as_chunks().0.iter().map(entry).collect();
         entries.sort_unstable_by_key(|entry| entry.oid);
-        let changed = self.total.map(|_| different(&self.entries, &entries));
-        let fingerprints = Self { total: Some(row.try_get("total")?), entries: entries.into() };
-        Ok(Some(Changes { fingerprints, changed }))
+        Ok(Some(Self { total: Some(row.try_get("total")?), entries: entries.into() }))
     }
 }
 

@@ -52,6 +52,7 @@ impl<S: Store> PostgresReplica<S> {
             return self.apply_before_first_cut(server, batch).await;
         }
         let ApplyBatch { through, mut work, .. } = batch;
+        self.reset_left_streams(server, &work).await?;
         self.apply_to_copies(server, &work).await?;
         // A direct copy may turn out to be lost, and then what follows it must be queued.
         if server.is_held()

@@ -68,7 +68,7 @@ impl<S: Store> PostgresReplica<S> {
         // committed.
         let time = newest.map_or(safe.time, |newest| newest.max(safe.time)).next();
         self.staging.mark_transferred(ReadPoint { position: to, time }).await?;
-        if let Err(error) = self.first_cut(server, &mut session, to, &source_progress).await {
+        if let Err(error) = self.first_cut(server, &mut session, to, source_progress).await {
             return Err(match self.handle_failure(server, session, &[].into(), error).await {
                 // None of the log entries is the cause, and under load a search for the refused one
                 // would never end.

@@ -7,6 +7,7 @@
 use super::run::{Preparation, PreparedRun};
 use crate::error::{ReplicaError, sql_state};
 use crate::rows::coalesce::KeyWriters;
+use crate::sessions::advance::Advance;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::{Owner, ProgressRow, to_bigint};
 use crate::state::group_size::GroupSize;
@@ -14,7 +15,6 @@ use crate::state::large_transactions::{EarlyWrites, WrittenPrefix};
 use crate::state::table_parts::PartSwitch;
 use crate::state::{PostgresReplica, ServerState, Skip};
 use crate::statements::change::PutMode;
-use futures::future::OptionFuture;
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
 use untorn_api::tablet::TabletError;
@@ -50,7 +50,22 @@ impl<S: Store> PostgresReplica<S> {
         };
         let GroupCommit { owner, from: progress, to, parts, skipped } = commit;
         let source_progress = self.source_progress(work.get(at.decision..end).unwrap_or_default());
-        if !session.begin(&owner, progress, to, &source_progress).await? {
+        let advance = Advance::new(&owner, progress, to, source_progress);
+        let has_only_rows = parts.is_empty() && skipped.is_empty() && put_mode == PutMode::Merge;
+        if has_only_rows
+            && run.next.decision >= end
+            && session.count() == 1
+            && session.first().can_pipeline(&run.changes).await?
+        {
+            let (committed, next_run) = tokio::join!(
+                Box::pin(session.first().commit_pipelined(&advance, &run.changes)),
+                self.prefetch(work, end, next_end)
+            );
+            if committed? {
+                return Ok(AppliedGroup { rows: run.changes.row_count(), next_run });
+            }
+        }
+        if !session.begin(&advance).await? {
             session.roll_back().await?;
             return Err(ReplicaError::ProgressMoved);
         }
@@ -61,20 +76,12 @@ impl<S: Store> PostgresReplica<S> {
             let PreparedRun { changes, next, writers } = run;
             rows += changes.row_count();
             if next.decision >= end {
-                let prefetch = next_end.map(|next_end| {
-                    self.build_run(work, Cursor::at(end), next_end, KeyWriters::default(), None)
-                });
-                let (changed, built) = tokio::join!(
+                let (changed, next_run) = tokio::join!(
                     session.apply_changes(changes, put_mode),
-                    OptionFuture::from(prefetch)
+                    self.prefetch(work, end, next_end)
                 );
                 changed?;
-                break match built {
-                    Some(Ok(Preparation::Ready(run))) => Some(run),
-                    // Its missing table information, or its error, is handled when the next group
-                    // starts.
-                    Some(Ok(Preparation::UnknownTables(_)) | Err(_)) | None => None,
-                };
+                break next_run;
             }
             let retry_writers = writers.clone();
             let (changed, built) = tokio::join!(
@@ -113,6 +120,20 @@ impl<S: Store> PostgresReplica<S> {
             self.large_transactions.clear();
         }
         Ok(AppliedGroup { rows, next_run })
+    }
+
+    /// Prepares the first run of the next group, if there is one.
+    async fn prefetch(
+        &self,
+        work: &Arc<[Decided]>,
+        from: usize,
+        end: Option<usize>,
+    ) -> Option<PreparedRun> {
+        match self.build_run(work, Cursor::at(from), end?, KeyWriters::default(), None).await {
+            Ok(Preparation::Ready(run)) => Some(run),
+            // Its missing table information, or its error, is handled when that group starts.
+            Ok(Preparation::UnknownTables(_)) | Err(_) => None,
+        }
     }
 
     /// Retries a group that failed with a uniqueness conflict, this time deleting its keys first.

@@ -5,18 +5,49 @@
 //! in its stream, and a branch is identified by the end of its commit or PREPARE record. The last
 //! visible branch of each stream therefore gives the position, without querying the source.
 
-use crate::state::PostgresReplica;
+use crate::sessions::take_over::{Owner, to_bigint};
+use crate::state::{PostgresReplica, ServerState};
 use std::collections::BTreeMap;
-use untorn_api::tablet::Sources;
+use untorn_api::tablet::{Sources, TabletError};
 use untorn_core::coordinator::{Decided, Work};
 use untorn_core::pg_text::lsn::lsn;
 use untorn_core::record::SourceTabletId;
+use untorn_pg_client::literal;
 use untorn_store::store::Store;
 
 impl<S: Store> PostgresReplica<S> {
     /// Returns the entries of the progress row's `streams` that these decisions advance, as JSON.
     pub(crate) fn source_progress(&self, work: &[Decided]) -> String {
         source_progress(&self.sources(), work)
+    }
+
+    /// Resets the positions of the streams that leave with these decisions. Positions otherwise only increase, but a
+    /// server that joins under the same name may be at a lower one.
+    pub(super) async fn reset_left_streams(
+        &self,
+        server: &mut ServerState,
+        work: &[Decided],
+    ) -> Result<(), TabletError> {
+        for decided in work {
+            let Work::Left { stream, .. } = &decided.work else { continue };
+            let Some(name) = self.sources().names.get(stream).map(|name| literal(name)) else {
+                continue;
+            };
+            let Owner { log_id, epoch, .. } = server.owner()?;
+            let reset = format!(
+                "SET LOCAL synchronous_commit = on;
+                 UPDATE untorn.progress SET streams = streams || pg_catalog.jsonb_build_object({name}, '0/0')
+                 WHERE streams ? {name} AND log_id = {} AND epoch = {} AND position < {}",
+                literal(&log_id),
+                to_bigint(epoch.0),
+                to_bigint(decided.position.0)
+            );
+            let mut session = self.take_sessions(server).await?;
+            let result = session.run_on_all(&reset).await;
+            result.map_err(|failure| session.tablet_error(&failure))?;
+            server.session = Some(session);
+        }
+        Ok(())
     }
 }
 

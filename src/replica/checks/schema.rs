@@ -63,7 +63,7 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
         }
         let mut has_changed = self.follower.as_ref().is_some_and(Follower::take_generated_changed);
         for catalog in self.catalogs.lock().await.iter_mut() {
-            has_changed |= catalog.refresh().await.map_err(|failure| catalog.problem(&failure))?;
+            has_changed |= catalog.check().await.map_err(|failure| catalog.problem(&failure))?;
         }
         Ok(has_changed)
     }

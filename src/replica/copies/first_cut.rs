@@ -12,6 +12,7 @@ use super::direct::CopyTable;
 use super::transfer::Transfer;
 use crate::error::ReplicaError;
 use crate::follow::Copies;
+use crate::sessions::advance::Advance;
 use crate::sessions::all_servers::Sessions;
 use crate::state::table_parts::visible_tables;
 use crate::state::{PostgresReplica, ServerState};
@@ -31,10 +32,10 @@ impl<S: Store> PostgresReplica<S> {
         server: &mut ServerState,
         session: &mut Sessions,
         to: LogPosition,
-        source_progress: &str,
+        source_progress: String,
     ) -> Result<(), ReplicaError> {
         let (owner, is_rebuild) = (server.owner()?, server.hold.rebuild_at > LogPosition(0));
-        if !session.begin(&owner, server.progress, to, source_progress).await? {
+        if !session.begin(&Advance::new(&owner, server.progress, to, source_progress)).await? {
             session.roll_back().await?;
             return Err(ReplicaError::ProgressMoved);
         }

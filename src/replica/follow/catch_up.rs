@@ -15,7 +15,9 @@ use std::time::Instant;
 use tracing::info;
 use untorn_api::source::SchemaChange;
 use untorn_api::tablet::TabletError;
-use untorn_api::tablet::schema::{DecidedRows, NotedChange, Readiness, RecordKind, SchemaFollower};
+use untorn_api::tablet::schema::{
+    DecidedRows, Freshness, NotedChange, Readiness, RecordKind, SchemaFollower,
+};
 use untorn_core::coordinator::SourcePositions;
 use untorn_core::definition::TableDefinition;
 use untorn_core::problem::Problem;
@@ -112,9 +114,7 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
         if let Some(cause) = follower.reason_to_distrust(server).await {
             self.forget_notes(server, &cause).await?;
         }
-        if let Some(timeline) = follower.notes.lock().timeline(server) {
-            timeline.open();
-        }
+        follower.notes.lock().open(server);
         Ok(())
     }
 
@@ -158,7 +158,7 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
 
     async fn has_moved_rows(&self) -> Result<bool, Problem> {
         let Some(follower) = &self.follower else { return Ok(false) };
-        follower.has_moved_rows().await
+        follower.has_moved_rows(self).await
     }
 
     fn builds(&self) -> usize {
@@ -183,11 +183,11 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
         }
     }
 
-    async fn version(&self) -> Result<(u64, bool), Problem> {
+    async fn version(&self, freshness: Freshness) -> Result<(u64, bool), Problem> {
         let Some(follower) = &self.follower else { return Ok((0, true)) };
         follower.notes.lock().begin_reading();
-        let replica = follower.read_replica().await;
-        let version = follower.read_sources().await;
+        let replica = self.read_replica(follower).await;
+        let version = follower.poll_sources(freshness).await;
         let is_settled =
             replica.as_ref().is_ok_and(|replica| follower.state.lock().is_settled(replica));
         self.guard_after_poll(follower, is_settled).await;
@@ -206,7 +206,7 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
     ) -> Result<(), Problem> {
         let Some(follower) = &self.follower else { return Ok(()) };
         let building = follower.builds.running();
-        let replica = follower.read_replica().await?;
+        let replica = self.read_replica(follower).await?;
         let mut server = self.server.lock().await;
         // No rows are applied now, so if the version is unchanged, none is newer than it.
         if server.is_held() || !follower.is_unchanged(version).await? {

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 use untorn_api::tablet::TabletError;
+use untorn_api::tablet::schema::Freshness;
 use untorn_core::problem::{Kind, Problem};
 use untorn_schema::roles::Roles;
 use untorn_schema::{Access, Outcome, Stage};
@@ -213,7 +214,7 @@ impl<S: Store> PostgresReplica<S> {
         server.session = Some(session);
         if roles.has_ordinary() {
             // A source that is down must not delay the others' rows.
-            follower.read_catalogs().await.ok();
+            follower.read_catalogs(Freshness::Now).await.ok();
             follower.follow_roles().await.map_err(TabletError::Indeterminate)?;
             let is_polled = follower.notes.lock().relies_on_polling();
             follower.guard.lock().is_due |= is_polled;

@@ -63,7 +63,6 @@ pub(crate) struct Follower {
     target: Target,
     source_targets: Vec<Target>,
     sources: tokio::sync::Mutex<Vec<Watch>>,
-    replica: tokio::sync::Mutex<Watch>,
     state: Mutex<State>,
     notes: Mutex<Notes>,
     /// Empty until the notes of the previous process have been loaded.
@@ -108,6 +107,10 @@ struct State {
     other_names: Arc<[OtherNames]>,
     /// The newest description of the replica, which may include uncommitted changes.
     describer: Option<Describer>,
+    /// The last description from the replica's watcher.
+    watched: Arc<Catalog>,
+    /// The value of [`Notes::generation`] at which all sources were last read.
+    read_generation: Option<u64>,
     baseline: Option<Arc<Baseline>>,
     role_readings: RoleReadings,
     roles: Arc<RoleState>,
@@ -224,7 +227,6 @@ impl Follower {
             stored: OnceCell::new(),
             source_targets: sources.clone(),
             sources: sources.into_iter().map(Watch::new).collect::<Vec<_>>().into(),
-            replica: Watch::of_replica(target.clone()).into(),
             state: State {
                 roles: Arc::new(RoleState::new(target.user())),
                 selection,

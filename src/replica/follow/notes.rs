@@ -89,8 +89,9 @@ pub(super) struct Notes {
     read: Vec<Noted>,
     /// Whether no change has been announced since the last such reading began.
     is_reading_current: bool,
-    /// How often a stream has been opened.
+    /// How often a stream has begun to open, and how often that has succeeded.
     pub(super) restarts: u64,
+    openings: u64,
 }
 
 impl Notes {
@@ -106,8 +107,12 @@ impl Notes {
                 server.pending = pending;
             }
         }
-        *self =
-            Self { servers: std::mem::take(&mut self.servers), restarts: self.restarts, ..stored };
+        *self = Self {
+            servers: std::mem::take(&mut self.servers),
+            restarts: self.restarts,
+            openings: self.openings,
+            ..stored
+        };
     }
 
     pub(super) fn timeline(&mut self, server: &str) -> Option<&mut Timeline> {
@@ -128,6 +133,19 @@ impl Notes {
             Pending::Definitions => Some(NotedChange::Definitions),
             Pending::Tables => Some(NotedChange::Tables),
         }
+    }
+
+    /// See [`Timeline::open`].
+    pub(super) fn open(&mut self, server: &str) {
+        self.openings += 1;
+        if let Some(timeline) = self.timeline(server) {
+            timeline.open();
+        }
+    }
+
+    /// Returns a number that changes before and after a stream is opened.
+    pub(super) fn generation(&self) -> u64 {
+        self.restarts + self.openings
     }
 
     /// Forgets a server's schema, and returns whether it was known.

@@ -1,17 +1,26 @@
 //! Reads the catalogs of the sources and of the replica.
 
 use super::Follower;
-use crate::limits::SCHEMA_READ_TIMEOUT;
+use crate::limits::{OBSERVATION_AGE_MAX, SCHEMA_READ_TIMEOUT};
+use crate::state::PostgresReplica;
+use crate::tables::catalog_watch::WatchedSchema;
 use futures::future::join_all;
 use std::sync::Arc;
+use untorn_api::tablet::schema::Freshness;
 use untorn_core::problem::{Kind, Problem};
 use untorn_pg_client::Failure;
 use untorn_schema::{Catalog, Watch, has_reliable_notes};
+use untorn_store::store::Store;
 
 impl Follower {
     /// Returns the version of the sources' schemas. After an error, the others are still updated.
     pub(super) async fn read_sources(&self) -> Result<u64, Problem> {
-        let version = self.read_catalogs().await;
+        self.poll_sources(Freshness::Now).await
+    }
+
+    /// Like [`Self::read_sources`].
+    pub(super) async fn poll_sources(&self, freshness: Freshness) -> Result<u64, Problem> {
+        let version = self.read_catalogs(freshness).await;
         // A new policy or privilege may rely on a new membership.
         let followed = self.follow_roles().await;
         version.and_then(|version| followed.map(|()| version))
@@ -27,18 +36,28 @@ impl Follower {
         }
     }
 
-    pub(super) async fn read_catalogs(&self) -> Result<u64, Problem> {
+    pub(super) async fn read_catalogs(&self, freshness: Freshness) -> Result<u64, Problem> {
         let mut watches = self.sources.lock().await;
         let restarts = self.notes.lock().restarts;
-        let results = join_all(
-            watches.iter_mut().map(|watch| tokio::time::timeout(SCHEMA_READ_TIMEOUT, watch.read())),
-        )
+        let generation = Some(self.notes.lock().generation());
+        // An observation from before a stream was opened may be of another server, or older than its slot.
+        let may_reuse =
+            freshness == Freshness::LastPoll && self.state.lock().read_generation == generation;
+        let results = join_all(watches.iter_mut().map(|watch| {
+            tokio::time::timeout(SCHEMA_READ_TIMEOUT, async move {
+                if may_reuse {
+                    watch.read_unless_observed(OBSERVATION_AGE_MAX).await
+                } else {
+                    watch.read().await
+                }
+            })
+        }))
         .await;
         for (watch, result) in watches.iter().zip(&results) {
             let mut notes = self.notes.lock();
             // A stream that was opened meanwhile may have passed a transaction that this has not seen.
             let is_early = notes.restarts != restarts;
-            if let (Ok(Ok(_)), Some(reading)) = (result, watch.reading())
+            if let (Ok(Ok(_)), Some(reading)) = (result, &watch.reading())
                 && let Some(timeline) = notes.timeline(watch.target.name())
             {
                 if is_early {
@@ -49,6 +68,7 @@ impl Follower {
             }
         }
         let mut state = self.state.lock();
+        state.read_generation = generation;
         state.role_readings.sources = watches.iter().map(Watch::roles).collect();
         self.views.observe(&watches);
         let mut error = None;
@@ -90,21 +110,30 @@ impl Follower {
         }
     }
 
-    pub(super) async fn read_replica(&self) -> Result<Arc<Catalog>, Problem> {
-        let mut watch = self.replica.lock().await;
-        let before = Arc::clone(watch.describer().catalog());
-        let catalog = watch.read().await;
-        self.state.lock().role_readings.replica = watch.roles();
-        let catalog = catalog.map_err(|failure| self.problem(&failure))?;
-        // Only this session reads in one snapshot, so its description replaces the migrations' own.
-        if !Arc::ptr_eq(&before, &catalog) {
-            self.state.lock().describer = Some(watch.describer().clone());
-        }
-        Ok(catalog)
-    }
-
     /// Whether the last reading of any source has an object with this quoted name.
     pub(crate) fn is_at_any_source(&self, name: &str) -> bool {
         self.state.lock().sources.values().any(|catalog| catalog.has_named(name))
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Returns the replica's current schema.
+    pub(super) async fn read_replica(&self, follower: &Follower) -> Result<Arc<Catalog>, Problem> {
+        let mut catalogs = self.catalogs.lock().await;
+        let watch = catalogs.first_mut().ok_or("the replica has no server")?;
+        Box::pin(watch.refresh()).await.map_err(|failure| follower.problem(&failure))?;
+        let WatchedSchema { describer, roles, failure } =
+            watch.schema.as_ref().ok_or("the replica's schema does not follow")?;
+        let mut state = follower.state.lock();
+        state.role_readings.replica.clone_from(&roles.roles);
+        if let Some(failure) = failure {
+            return Err(follower.problem(failure));
+        }
+        // Only the watcher reads in one snapshot, so its description replaces the migrations' own.
+        if !Arc::ptr_eq(&state.watched, describer.catalog()) {
+            state.watched = Arc::clone(describer.catalog());
+            state.describer = Some(describer.clone());
+        }
+        Ok(Arc::clone(describer.catalog()))
     }
 }

@@ -175,6 +175,30 @@ impl ColumnarRows {
         self.origins.iter().any(|origin| origin.is_inserted)
     }
 
+    /// The number of complete rows that the table should not have yet. Without a key, all are new.
+    #[must_use]
+    pub fn count_new(&self) -> usize {
+        if self.info.key.is_empty() {
+            return self.count as usize;
+        }
+        self.origins.iter().filter(|origin| origin.is_inserted).count()
+    }
+
+    #[must_use]
+    pub fn are_new(&self) -> bool {
+        self.count_new() as u64 == self.count
+    }
+
+    /// Returns the updated and the inserted rows, if there are both.
+    #[must_use]
+    pub fn split_old_and_new(&self) -> Option<[Self; 2]> {
+        if self.are_new() || !self.has_inserted() {
+            return None;
+        }
+        let inserted = self.inserted();
+        Some([self.without(&inserted), self.subset(&inserted).with_binary()])
+    }
+
     /// Returns the rows whose entry in `mask` is false.
     #[must_use]
     pub fn without(&self, mask: &[bool]) -> Self {

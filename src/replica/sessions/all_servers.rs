@@ -1,5 +1,6 @@
 //! One owner's sessions, one per server, and their joint commit.
 
+use super::advance::Advance;
 use super::joint_commit::{JointCommitState, JointCommitStep, gid};
 use super::session::ReplicaSession;
 use super::take_over::{Leftovers, Owner, ProgressRow};
@@ -175,16 +176,10 @@ impl Sessions {
     }
 
     /// Starts a transaction on every server; see [`ReplicaSession::begin`].
-    pub async fn begin(
-        &mut self,
-        owner: &Owner,
-        from: ProgressRow,
-        to: LogPosition,
-        source_progress: &str,
-    ) -> Result<bool, Failure> {
+    pub(crate) async fn begin(&mut self, advance: &Advance) -> Result<bool, Failure> {
         for index in 0..self.all.len() {
             self.current = index;
-            if !self.all[index].begin(owner, from, to, source_progress).await? {
+            if !self.all[index].begin(advance).await? {
                 return Ok(false);
             }
         }

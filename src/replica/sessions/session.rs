@@ -1,8 +1,8 @@
 //! The session that writes to the server.
 
+use super::advance::Advance;
 use super::citus::CitusSession;
 use super::joint_commit;
-use super::method_trial::{Trial, WriteMethod};
 use super::take_over::{
     EARLY_APPLICATION_NAME, Leftovers, Owner, ProgressRow, from_bigint, settings, take_over,
     to_bigint,
@@ -31,8 +31,6 @@ pub struct ReplicaSession {
     /// The prefix of the gids of this session's prepared transactions.
     pub(crate) gid_prefix: String,
     statements: HashMap<String, Statement>,
-    /// The results of the fast write methods, by table.
-    pub(crate) trials: HashMap<(TableId, WriteMethod), Trial>,
     /// How often deleting a few rows has scanned a table without a key.
     pub(crate) scans: HashMap<TableId, u32>,
     /// The cached contents of `untorn.writers`. Cleared on rollback.
@@ -110,7 +108,6 @@ impl ReplicaSession {
             role: target.user().to_owned(),
             gid_prefix,
             statements: HashMap::new(),
-            trials: HashMap::new(),
             scans: HashMap::new(),
             writers: None,
             are_overlaps_known: false,
@@ -193,41 +190,25 @@ impl ReplicaSession {
         &self.role
     }
 
-    /// Starts a transaction and advances the progress row from `from` to `to`. Returns `false` if
-    /// the row has another position or owner, in which case nothing may be written.
-    /// `source_progress` has the new positions of the source servers that advance.
-    pub async fn begin(
-        &mut self,
-        owner: &Owner,
-        from: ProgressRow,
-        to: LogPosition,
-        source_progress: &str,
-    ) -> Result<bool, Failure> {
+    /// Starts a transaction and advances the progress row. Returns `false` if the row has another position or
+    /// owner, in which case nothing may be written.
+    pub(crate) async fn begin(&mut self, advance: &Advance) -> Result<bool, Failure> {
         self.filled.clear();
-        let begin = if std::mem::take(&mut self.is_early) {
+        if std::mem::take(&mut self.is_early) {
             self.clear_caches();
-            format!("SET LOCAL lock_timeout = {WRITE_LOCK_TIMEOUT_MS}; ")
-        } else if self.is_nested {
-            String::new()
-        } else {
+            self.sql.text(&format!("SET LOCAL lock_timeout = {WRITE_LOCK_TIMEOUT_MS}")).await?;
+        } else if !self.is_nested {
             self.compared_tables = 0;
-            "BEGIN; ".to_owned()
-        };
-        // Use a single round trip: on a busy machine, another one costs more than planning this
-        // statement again.
-        let advance = format!(
-            "{begin}UPDATE untorn.progress SET position = {}, started = true, streams = streams || {}
-             WHERE log_id = {} AND epoch = {} AND position = {} AND started = {} RETURNING true",
-            to_bigint(to.0),
-            literal(source_progress),
-            literal(&owner.log_id),
-            to_bigint(owner.epoch.0),
-            to_bigint(from.position.0),
-            from.started
-        );
-        let has_advanced = self.sql.text(&advance).await?.is_some();
+            self.sql.text("BEGIN").await?;
+        }
+        let has_advanced = self.execute(Advance::SQL, &advance.parameters()).await? == 1;
         self.set_up_workers().await?;
         Ok(has_advanced)
+    }
+
+    /// Whether no transaction is open, and a plain COMMIT ends the next one.
+    pub(crate) fn may_pipeline(&self) -> bool {
+        !self.is_early && !self.is_nested && self.citus.is_none()
     }
 
     /// See [`CitusSession::on_begin`].
@@ -280,7 +261,7 @@ impl ReplicaSession {
 
     /// A prepared statement fails once the types of its columns have changed.
     pub(crate) fn forget_statements(&mut self) {
-        self.statements.clear();
+        self.statements.retain(|sql, _| sql.contains(Advance::SQL));
     }
 
     /// Clears the cached contents of untorn's own tables, because a rollback or another session may

@@ -16,7 +16,7 @@ use crate::rows::selection::Selection;
 use crate::servers::Servers;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::{Owner, ProgressRow};
-use crate::tables::catalog_watch::CatalogWatch;
+use crate::tables::catalog_watch::{CatalogWatch, WatchedSchema};
 use crate::tables::find::MissingPolicy;
 use crate::tables::info::TableCache;
 use applied::{AppliedDecisions, DurableProgress};
@@ -281,6 +281,9 @@ impl<S: Store> PostgresReplica<S> {
             Follower::new(target.clone(), (sources, selection), self.options.cancel_readers_after)
         });
         self.options.missing.follows = true;
+        if let Some(catalog) = self.catalogs.get_mut().first_mut() {
+            catalog.schema = Some(WatchedSchema::default());
+        }
         self
     }
 

@@ -2,6 +2,7 @@
 
 use super::source_column::Scope;
 use super::sql::{delete, insert, insert_empty, parameters, select, update};
+use super::write_method::COPY_ROWS_MIN;
 use crate::error::{SHARED_TRUNCATE, StatementError};
 use crate::rows::changes::{Changes, ColumnarRows, MovedRow, TableChanges};
 use crate::rows::coalesce::Origin;
@@ -197,7 +198,14 @@ impl ReplicaSession {
             self.claim(info, stream, puts.iter().chain(patches).collect()).await?;
         }
         for rows in puts {
-            self.write_puts(rows, put_mode).await?;
+            if rows.count >= COPY_ROWS_MIN
+                && let Some([old, new]) = rows.split_old_and_new()
+            {
+                self.write_puts(&old, put_mode).await?;
+                self.write_puts(&new, put_mode).await?;
+            } else {
+                self.write_puts(rows, put_mode).await?;
+            }
         }
         for patch in patches {
             let statement = update(patch);

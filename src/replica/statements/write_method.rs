@@ -1,14 +1,12 @@
 //! Faster alternatives to an upsert. If all rows are new, COPY costs the server a third as much. If
-//! all rows exist, an UPDATE looks each one up once instead of twice. The staged records do not say
-//! which rows are new, so each method is tried, with exponential backoff for a table on which it
-//! failed.
+//! all rows exist, an UPDATE looks each one up once instead of twice. The source's INSERT or UPDATE
+//! says which to expect. It can be wrong, as when another server has the key, so each method reports whether it worked.
 
 use super::sql::{parameters, update};
 use crate::error::{StatementError, is_refusal};
 use crate::rows::array::Array;
 use crate::rows::changes::ColumnarRows;
 use crate::rows::{binary, copy_format};
-use crate::sessions::method_trial::{Trial, WriteMethod};
 use crate::sessions::session::ReplicaSession;
 use crate::tables::info::{ColumnInfo, TableInfo};
 use bytes::Bytes;
@@ -16,43 +14,32 @@ use tokio_postgres::types::Type;
 use untorn_pg_client::literal;
 
 /// Fewer rows are not worth the savepoint.
-const ROWS_MIN: u64 = 64;
+pub(super) const COPY_ROWS_MIN: u64 = 64;
+
+/// An UPDATE that was planned while its table was small may scan the table, whereas an upsert never does.
+pub(super) const UPDATE_ROWS_MIN: u64 = 64;
 /// The number of rows per COPY message.
 const ROWS_PER_MESSAGE: u64 = 256;
 /// The maximum number of savepoints in an early transaction; the server caches only 64
 /// subtransactions. Beyond this limit, a failed COPY aborts the transaction.
 const SAVEPOINTS_MAX: u32 = 48;
 impl ReplicaSession {
-    fn trial(&mut self, rows: &ColumnarRows, method: WriteMethod) -> &mut Trial {
-        self.trials.entry((rows.info.schema.table, method)).or_default()
-    }
-
     /// Tries to write the rows with an UPDATE, and returns whether all of them existed. If not, the
     /// existing ones have been updated anyway.
     pub(crate) async fn try_update(&mut self, rows: &ColumnarRows) -> Result<bool, StatementError> {
-        let TableInfo { key, columns, .. } = &*rows.info;
-        // A row that consists only of its key has nothing to update, and a row without a key cannot
-        // be looked up.
-        if key.is_empty()
-            || key.len() == columns.len()
-            || rows.count < ROWS_MIN
-            || !self.trial(rows, WriteMethod::Update).is_due()
-        {
+        if rows.count < UPDATE_ROWS_MIN || !rows.info.has_values() || rows.has_inserted() {
             return Ok(false);
         }
         let found = self.run(&update(rows), &parameters(rows, rows.column_indexes())).await?;
-        self.trial(rows, WriteMethod::Update).record(found == rows.count);
         Ok(found == rows.count)
     }
 
     /// Tries to write the rows with COPY, and returns whether that succeeded. If not, nothing has
     /// changed.
     pub(crate) async fn try_copy(&mut self, rows: &ColumnarRows) -> Result<bool, StatementError> {
-        let trial = self.trial(rows, WriteMethod::Copy);
-        if rows.count < ROWS_MIN || !trial.is_due() {
+        if rows.count < COPY_ROWS_MIN || !rows.are_new() {
             return Ok(false);
         }
-        let has_succeeded = trial.succeeded;
         let names: Vec<&str> =
             rows.info.columns.iter().map(|column| column.name.as_str()).collect();
         let text_copy = format!("COPY {} ({}) FROM STDIN", rows.info.quoted, names.join(", "));
@@ -60,9 +47,6 @@ impl ReplicaSession {
         // An early transaction stays open for a long time, and many savepoints in it slow down
         // every reader on the server.
         let no_savepoint = self.is_early && self.savepoints >= SAVEPOINTS_MAX;
-        if no_savepoint && !has_succeeded {
-            return Ok(false);
-        }
         let values = binary_columns(rows);
         let mut preamble = String::new();
         if !no_savepoint {
@@ -108,7 +92,6 @@ impl ReplicaSession {
         }
         let end = if done.is_ok() { "RELEASE copied" } else { "ROLLBACK TO copied" };
         self.sql.text(end).await.map_err(refused)?;
-        self.trial(rows, WriteMethod::Copy).record(done.is_ok());
         Ok(done.is_ok())
     }
 }

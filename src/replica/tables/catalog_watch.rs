@@ -1,4 +1,5 @@
-//! The tables of one replica server, each of which is read again when its catalog rows change.
+//! Watches one replica server's catalog. A table is read again when its catalog rows change, and so is the
+//! description of a schema that follows.
 
 use super::layout::{Attribute, Layout, StoredLayout};
 use crate::dump_roles;
@@ -6,11 +7,12 @@ use crate::error::problem;
 use std::collections::{BTreeMap, HashSet};
 use untorn_core::problem::Problem;
 use untorn_core::record::table_name;
-use untorn_pg_client::catalog_changes::Fingerprints;
+use untorn_pg_client::catalog_changes::{Fingerprints, Observation};
 use untorn_pg_client::column_types::read_column_types;
 use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, Sql, Target};
-use untorn_schema::roles;
+use untorn_schema::Describer;
+use untorn_schema::roles::PolledRoles;
 
 const TABLES: &str = "
     SELECT c.oid, n.nspname::text, c.relname::text, c.relkind = 'p',
@@ -48,14 +50,31 @@ pub(crate) struct WatchedTable {
     pub(crate) checks: BTreeMap<String, String>,
 }
 
+pub(crate) struct WatchedSchema {
+    pub(crate) describer: Describer,
+    pub(crate) roles: PolledRoles,
+    /// Why the description is outdated. The tables are read without locks, and so are current nevertheless.
+    pub(crate) failure: Option<Failure>,
+}
+
+impl Default for WatchedSchema {
+    fn default() -> Self {
+        Self { describer: Describer::of_replica(), roles: PolledRoles::default(), failure: None }
+    }
+}
+
 pub(crate) struct CatalogWatch {
     pub(crate) target: Target,
     /// A separate session, because the one that applies changes may be busy for hours.
     pub(crate) sql: Option<Sql>,
     wal: Option<String>,
     fingerprints: Fingerprints,
-    /// See [`roles::VERSION`].
+    /// See [`Observation::roles`].
     roles: Option<String>,
+    /// Whether the catalog has changed since the last call of [`Self::check`].
+    has_changed: bool,
+    /// `None` unless the schema follows.
+    pub(crate) schema: Option<WatchedSchema>,
     /// The tables, keyed by their names in the transaction log.
     pub(crate) tables: BTreeMap<String, WatchedTable>,
     /// The layouts that the replicated tables had when they were last compared, from
@@ -67,6 +86,7 @@ pub(crate) struct CatalogWatch {
 
 impl CatalogWatch {
     pub(crate) fn new(target: Target) -> Self {
+        target.watcher().include_roles();
         let (tables, stored_layouts, changed_layouts) = Default::default();
         Self {
             target,
@@ -74,6 +94,8 @@ impl CatalogWatch {
             wal: None,
             fingerprints: Fingerprints::default(),
             roles: None,
+            has_changed: false,
+            schema: None,
             tables,
             stored_layouts,
             changed_layouts,
@@ -102,41 +124,72 @@ impl CatalogWatch {
         Ok(!rows.is_empty())
     }
 
-    /// Reads the tables that have changed, and returns whether the catalog has.
-    pub(crate) async fn refresh(&mut self) -> Result<bool, Failure> {
+    /// Like [`Self::refresh`], and returns whether the catalog has changed since the last call of this method.
+    pub(crate) async fn check(&mut self) -> Result<bool, Failure> {
+        self.refresh().await?;
+        if self.has_changed {
+            self.update_dump_roles().await?;
+        }
+        Ok(std::mem::take(&mut self.has_changed))
+    }
+
+    /// Reads what has changed.
+    pub(crate) async fn refresh(&mut self) -> Result<(), Failure> {
         let mut sql = self.take_session().await?;
-        let wal = sql.text(self.fingerprints.replica_activity()).await?;
+        let mut wal = sql.text(self.fingerprints.replica_activity()).await?;
         if wal == self.wal {
             self.sql = Some(sql);
-            return Ok(false);
+            return Ok(());
         }
-        let begin = format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {}", roles::VERSION);
-        let roles = sql.text(&begin).await?;
-        let changes = self.fingerprints.changes(&sql).await?;
-        let has_changed = changes.is_some() || roles != self.roles;
-        if let Some(changes) = &changes {
-            let mut oids = changes.affected(&sql).await?;
-            // A partitioned table's layout has the file of one of its partitions.
-            let partitioned = self.tables.values().filter(|table| table.is_partitioned);
-            if let Some(oids) = &mut oids {
-                oids.extend(partitioned.map(|table| table.layout.oid));
+        let observation = self.target.watcher().begin(&sql).await?;
+        self.read_changed_tables(&mut sql, &observation).await?;
+        if let Some(WatchedSchema { describer, roles, failure }) = &mut self.schema {
+            roles.update(&mut sql, &observation).await?;
+            *failure = describer.catch_up(&mut sql, &self.target, &observation).await.err();
+            if failure.is_some() {
+                wal = None;
             }
-            self.read(&mut sql, oids).await?;
         }
-        if has_changed {
-            sql.text(&format!("COMMIT; BEGIN; {}", briefly(""))).await?;
-            dump_roles::hide_values(&mut sql, false).await?;
-            // The next change repeats it. A concurrent one is the usual cause of a failure.
-            if let Some(warning) = dump_roles::update(&mut sql).await? {
-                tracing::warn!(parent: None, server = self.target.name(), "{warning}");
-            }
+        sql.text("ROLLBACK").await?;
+        self.sql = Some(sql);
+        self.wal = wal;
+        Ok(())
+    }
+
+    /// Lets the owners of the tables dump the database.
+    async fn update_dump_roles(&mut self) -> Result<(), Failure> {
+        let mut sql = self.take_session().await?;
+        sql.text(&format!("BEGIN; {}", briefly(""))).await?;
+        dump_roles::hide_values(&mut sql, false).await?;
+        // The next change repeats it. A concurrent one is the usual cause of a failure.
+        if let Some(warning) = dump_roles::update(&mut sql).await? {
+            tracing::warn!(parent: None, server = self.target.name(), "{warning}");
         }
         sql.text("COMMIT").await?;
-        if let Some(changes) = changes {
-            self.fingerprints = changes.fingerprints;
+        self.sql = Some(sql);
+        Ok(())
+    }
+
+    async fn read_changed_tables(
+        &mut self,
+        sql: &mut Sql,
+        observation: &Observation,
+    ) -> Result<(), Failure> {
+        self.has_changed |= self.roles != observation.roles;
+        self.roles.clone_from(&observation.roles);
+        let Some(changes) = self.fingerprints.changes_until(&observation.fingerprints) else {
+            return Ok(());
+        };
+        let mut oids = changes.affected(sql).await?;
+        // A partitioned table's layout has the file of one of its partitions.
+        let partitioned = self.tables.values().filter(|table| table.is_partitioned);
+        if let Some(oids) = &mut oids {
+            oids.extend(partitioned.map(|table| table.layout.oid));
         }
-        (self.sql, self.wal, self.roles) = (Some(sql), wal, roles);
-        Ok(has_changed)
+        self.read(sql, oids).await?;
+        self.fingerprints = changes.fingerprints;
+        self.has_changed = true;
+        Ok(())
     }
 
     /// Reads the tables of these OIDs, or all.

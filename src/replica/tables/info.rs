@@ -145,6 +145,12 @@ impl TableInfo {
         self.fills.iter().skip(cells).map_while(Option::as_deref)
     }
 
+    /// Whether it has a key and other columns, so that an UPDATE can find and change a row.
+    #[must_use]
+    pub fn has_values(&self) -> bool {
+        !self.key.is_empty() && self.key.len() < self.columns.len()
+    }
+
     /// Whether a missing row is acceptable.
     #[must_use]
     pub fn may_lack_rows(&self) -> bool {

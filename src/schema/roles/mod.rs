@@ -30,12 +30,11 @@ pub(crate) use stand_ins::named_roles;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
+use untorn_pg_client::catalog_changes::Observation;
 use untorn_pg_client::{Failure, Sql, literal};
 
 static READ: LazyLock<String> =
     LazyLock::new(|| include_str!("read.sql").replace(":settings", settings::QUERY));
-/// A query for a fingerprint of the roles.
-pub const VERSION: &str = include_str!("version.sql");
 
 /// The grantee that stands for all roles. Every other name in this module is quoted.
 pub(crate) const PUBLIC: &str = "PUBLIC";
@@ -233,25 +232,26 @@ fn reachable<'a>(
 
 /// The last result of a query that returns a server's roles only if they have changed.
 #[derive(Default)]
-pub(crate) struct PolledRoles {
-    digest: String,
-    pub(crate) roles: Option<Arc<Roles>>,
+pub struct PolledRoles {
+    fingerprint: Option<String>,
+    pub roles: Option<Arc<Roles>>,
 }
 
 impl PolledRoles {
-    /// The query returns one row, which is for [`Self::update`].
-    pub(crate) fn query(&self) -> String {
-        format!(
-            "SELECT digest, CASE WHEN digest <> {} THEN ({}) END FROM ({VERSION}) v (digest)",
-            literal(&self.digest),
-            *READ
-        )
+    #[must_use]
+    pub fn are_current(&self, observation: &Observation) -> bool {
+        self.fingerprint.is_some() && self.fingerprint == observation.roles
     }
 
-    pub(crate) fn update(&mut self, row: &[Option<String>]) -> Result<(), Failure> {
-        if let [Some(digest), Some(json)] = row {
-            self.roles = Some(Arc::new(serde_json::from_str(json).map_err(Failure::connection)?));
-            self.digest.clone_from(digest);
+    /// Reads the roles if they have changed, in the observation's transaction.
+    pub async fn update(
+        &mut self,
+        sql: &mut Sql,
+        observation: &Observation,
+    ) -> Result<(), Failure> {
+        if !self.are_current(observation) {
+            self.roles = Some(Arc::new(Roles::read(sql).await?));
+            self.fingerprint.clone_from(&observation.roles);
         }
         Ok(())
     }

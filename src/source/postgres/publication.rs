@@ -43,8 +43,8 @@ impl PostgresSource {
             .query_within(self.reading_timeout.current(), is_followed, async |sql| {
                 // A large catalog, a busy server or a distant one needs longer at the next attempt, if this one is cut off.
                 self.reading_timeout.grow();
-                let role = self.target.user();
-                let read = self.publication_watch.read(sql, role, publication, rules, has_news);
+                let read =
+                    self.publication_watch.read(sql, &self.target, publication, rules, has_news);
                 let read = Box::pin(read).await;
                 self.reading_timeout.reset();
                 read

@@ -47,6 +47,7 @@ use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{HybridTime, Key, OpId, SourceTransactionId};
+use untorn_pg_client::catalog_changes::Watcher;
 use untorn_pg_client::{Failure, Sql, Target};
 
 /// One `[[source.tablets]]` of a `postgres` source.
@@ -147,6 +148,12 @@ impl PostgresSource {
             replica_standby: None,
             guards: ReadGuards::default(),
         })
+    }
+
+    /// See [`Target::watched_by`].
+    #[must_use]
+    pub fn watched_by(self, watcher: Watcher) -> Self {
+        Self { target: self.target.watched_by(watcher), ..self }
     }
 
     /// Makes the slot retain what this standby of the replica lacks.

@@ -21,6 +21,7 @@ pub mod embedded;
 pub mod failover;
 pub mod impact;
 pub mod latency;
+mod line;
 #[cfg(feature = "shared-log")]
 pub mod log;
 pub mod markers;

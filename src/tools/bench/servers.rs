@@ -2,10 +2,11 @@
 //! Only one of them runs at a time, and they take turns in going first.
 
 use super::CommonArgs;
-use super::daemon::{Daemon, Installation};
+use super::daemon::{Daemon, Installation, write_sections};
+use super::line::Line;
 use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
 use super::transfers::{TELLERS, start_sources, transfers};
-use super::wait::{TIMEOUT, percentile, until_true};
+use super::wait::{POLL_INTERVAL, TIMEOUT, percentile, until_true};
 use clap::{Args, value_parser};
 use futures::future::try_join_all;
 use std::cell::Cell;
@@ -20,14 +21,17 @@ use untorn_daemon::admin::Format;
 pub struct ServersArgs {
     /// Numbers of source servers; each value is one run
     #[arg(long, value_delimiter = ',', default_values_t = [2, 4, 20])]
-    #[arg(value_parser = value_parser!(u16).range(2..=20))]
+    #[arg(value_parser = value_parser!(u16).range(2..=100))]
     pub servers: Vec<u16>,
     /// Rows to copy from all servers together, about 110 bytes each
     #[arg(long, value_name = "N", default_value_t = 1_000_000)]
     pub rows: u32,
-    /// Two-phase transfers in the backlog
+    /// Two-phase transfers in one backlog, and ordinary transactions in another
     #[arg(long, value_name = "N", default_value_t = 20_000)]
     pub transfers: u64,
+    /// Round-trip time to the sources in milliseconds, such as 80; untorn is then 1 ms from the replica
+    #[arg(long, value_name = "MS", default_value_t = 0)]
+    pub distance: u64,
     /// How often to repeat each measurement
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..))]
     pub turns: u16,
@@ -41,11 +45,17 @@ pub struct ServersArgs {
 
 const TABLES: &str = "CREATE TABLE items (id int8 PRIMARY KEY, n int, body text);
     CREATE TABLE marks (id int8 PRIMARY KEY)";
+const INDEXES: &str = "CREATE INDEX ON items (n)";
+
+/// With `--distance`, the round-trip time between untorn and the replica. Subscriptions run in the replica's server,
+/// so for them it adds to the sources' distance.
+const REPLICA_DISTANCE: Duration = Duration::from_millis(1);
+
 /// Subscriptions get enough workers, and their launcher does not pause between starting them.
 const REPLICA_SETTINGS: [&str; 4] = [
-    "max_logical_replication_workers=70",
-    "max_worker_processes=80",
-    "max_replication_slots=100",
+    "max_logical_replication_workers=310",
+    "max_worker_processes=320",
+    "max_replication_slots=400",
     "wal_retrieve_retry_interval=50ms",
 ];
 const LONE_COMMITS: usize = 100;
@@ -59,6 +69,9 @@ struct Site<'a> {
     sources: Vec<BenchServer>,
     sessions: Vec<BenchSession>,
     replica: BenchServer,
+    /// untorn's ways to all servers, and the subscriptions' ways to the sources.
+    untorn_lines: Vec<Line>,
+    subscription_lines: Vec<Line>,
     dir: &'a Path,
     last_mark: Cell<u64>,
 }
@@ -68,6 +81,15 @@ struct Competitor {
     database: String,
     session: BenchSession,
     daemon: Option<Daemon>,
+    /// The milliseconds that a start without a backlog takes.
+    start: f64,
+}
+
+impl Competitor {
+    /// A backlog may be so small that the variation between two starts hides it.
+    fn without_start(&self, milliseconds: f64) -> f64 {
+        (milliseconds - self.start).max(POLL_INTERVAL.as_secs_f64() * 1e3)
+    }
 }
 
 fn milliseconds_since(start: Instant) -> f64 {
@@ -119,20 +141,38 @@ impl<'a> Site<'a> {
             try_join_all(sources.iter().map(|source| source.connect("postgres"))).await?;
         let each = u64::from(args.rows) / u64::from(servers);
         for (index, session) in (0..).zip(&sessions) {
-            let rows = format!("SELECT {index} * {each}::int8 + n, 0, repeat(md5(n::text), 3)");
+            let rows = format!(
+                "SELECT {index} * {each}::int8 + n, hashint4(n::int) % 100000, repeat(md5(n::text), 3)"
+            );
             session
                 .run(&format!(
-                    "{TABLES}; INSERT INTO items {rows} FROM generate_series(1, {each}) n"
+                    "{TABLES}; INSERT INTO items {rows} FROM generate_series(1, {each}) n; {INDEXES}"
                 ))
                 .await?;
             session.run("VACUUM ANALYZE").await?;
         }
         let mut settings = [&PUBLISHER_SETTINGS[..], &REPLICA_SETTINGS].concat();
         if sessions[0].version().await? >= 180_000 {
-            settings.push("max_active_replication_origins=100");
+            settings.push("max_active_replication_origins=400");
         }
         let replica = BenchServer::start(&args.pg_bin, &dir.join("replica"), &settings).await?;
-        Ok(Self { sources, sessions, replica, dir, last_mark: Cell::new(0) })
+        let distance = Duration::from_millis(args.distance);
+        let replica_distance = REPLICA_DISTANCE.min(distance);
+        let mut untorn_lines = vec![Line::to(&replica, replica_distance).await?];
+        let mut subscription_lines = Vec::new();
+        for source in &sources {
+            untorn_lines.push(Line::to(source, distance).await?);
+            subscription_lines.push(Line::to(source, distance + replica_distance).await?);
+        }
+        Ok(Self {
+            sources,
+            sessions,
+            replica,
+            untorn_lines,
+            subscription_lines,
+            dir,
+            last_mark: Cell::new(0),
+        })
     }
 
     async fn turn(&self, args: &ServersArgs, turn: u16, samples: &mut Samples) -> io::Result<()> {
@@ -144,16 +184,29 @@ impl<'a> Site<'a> {
             let mut competitor = self.prepare(is_untorn, turn).await?;
             let copied = self.catch_up(&mut competitor).await?;
             record("first copy", is_untorn, copied);
-            record(
-                DUMPED,
-                is_untorn,
-                if is_untorn { copied } else { self.dump_and_load(args).await? },
-            );
+            if args.distance == 0 {
+                let dumped = if is_untorn { copied } else { self.dump_and_load(args).await? };
+                record(DUMPED, is_untorn, dumped);
+            }
             let mut delays = self.lone_commits(&competitor).await?;
             record("lone commit, median", is_untorn, percentile(&mut delays, 0.5));
             record("lone commit, 99th percentile", is_untorn, percentile(&mut delays, 0.99));
             self.set_running(&mut competitor, false).await?;
+            competitor.start = self.catch_up(&mut competitor).await?;
+            record("start", is_untorn, competitor.start);
+            self.set_running(&mut competitor, false).await?;
             competitors.push(competitor);
+        }
+        self.write_ordinary(args).await?;
+        for competitor in &mut competitors {
+            let total = self.catch_up(competitor).await?;
+            record("backlog of ordinary transactions", competitor.is_untorn, total);
+            record(
+                "backlog of ordinary transactions, after the start",
+                competitor.is_untorn,
+                competitor.without_start(total),
+            );
+            self.set_running(competitor, false).await?;
         }
         let count = Cell::new(0);
         try_join_all((0..TELLERS).map(|teller| {
@@ -161,10 +214,12 @@ impl<'a> Site<'a> {
         }))
         .await?;
         for mut competitor in competitors {
+            let total = self.catch_up(&mut competitor).await?;
+            record("backlog of transfers", competitor.is_untorn, total);
             record(
-                "backlog of transfers",
+                "backlog of transfers, after the start",
                 competitor.is_untorn,
-                self.catch_up(&mut competitor).await?,
+                competitor.without_start(total),
             );
             self.set_running(&mut competitor, false).await?;
             if hash(&self.sessions).await?
@@ -186,6 +241,28 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
+    /// Commits transactions on all servers. Each inserts a row, and updates an indexed column of another.
+    async fn write_ordinary(&self, args: &ServersArgs) -> io::Result<()> {
+        let servers = self.sessions.len() as u64;
+        let transactions = args.transfers / servers;
+        let rows = (u64::from(args.rows) / servers).max(1);
+        let mut writers = Vec::new();
+        for (index, session) in (0..).zip(&self.sessions) {
+            // The new keys differ between servers and between turns.
+            let first_new = (self.last_mark.get() * servers + index) << 32;
+            let script = format!(
+                "DO $$ BEGIN FOR i IN 1..{transactions} LOOP
+                     SET LOCAL synchronous_commit = off;
+                     INSERT INTO items VALUES ({first_new} + i, i, repeat(md5(i::text), 3));
+                     UPDATE items SET n = n + 1 WHERE id = {index} * {rows}::int8 + 1 + i * 7919::int8 % {rows};
+                     COMMIT;
+                 END LOOP; END $$"
+            );
+            writers.push(async move { session.run(&script).await });
+        }
+        try_join_all(writers).await.map(drop)
+    }
+
     /// Returns the milliseconds that one `pg_dump | psql` per server takes, with the index built afterward.
     async fn dump_and_load(&self, args: &ServersArgs) -> io::Result<f64> {
         let session = self.replica.connect("postgres").await?;
@@ -204,7 +281,7 @@ impl<'a> Site<'a> {
         if let Some(failed) = outputs.iter().find(|output| !output.status.success()) {
             return Err(io::Error::other(String::from_utf8_lossy(&failed.stderr)));
         }
-        session.run("ALTER TABLE items ADD PRIMARY KEY (id)").await?;
+        session.run(&format!("ALTER TABLE items ADD PRIMARY KEY (id); {INDEXES}")).await?;
         let milliseconds = milliseconds_since(started_at);
         session.run("DROP TABLE items, marks").await.map(|_| milliseconds)
     }
@@ -212,15 +289,20 @@ impl<'a> Site<'a> {
     async fn prepare(&self, is_untorn: bool, turn: u16) -> io::Result<Competitor> {
         let database = format!("{}_{turn}", if is_untorn { "untorn" } else { "native" });
         if is_untorn {
-            Installation::new(&database, &self.sources, &self.replica).install(self.dir).await?;
+            let mut sections =
+                Installation::new(&database, &self.sources, &self.replica).init(self.dir).await?;
+            for line in &self.untorn_lines {
+                sections = line.redirect(&sections)?;
+            }
+            write_sections(&database, &sections, self.dir)?;
             let session = self.replica.connect(&database).await?;
-            return Ok(Competitor { is_untorn, database, session, daemon: None });
+            return Ok(Competitor { is_untorn, database, session, daemon: None, start: 0.0 });
         }
         self.replica.connect("postgres").await?.run(&format!("CREATE DATABASE {database}")).await?;
         let session = self.replica.connect(&database).await?;
-        session.run(TABLES).await?;
+        session.run(&format!("{TABLES}; {INDEXES}")).await?;
         session.run("CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL)").await?;
-        let competitor = Competitor { is_untorn, database, session, daemon: None };
+        let competitor = Competitor { is_untorn, database, session, daemon: None, start: 0.0 };
         let create = |name: &str, source: &str| {
             format!(
                 "CREATE SUBSCRIPTION {name} CONNECTION '{source}' PUBLICATION untorn \
@@ -236,11 +318,13 @@ impl<'a> Site<'a> {
         competitor: &Competitor,
         statement: impl Fn(&str, &str) -> String,
     ) -> io::Result<()> {
-        for (index, source) in self.sources.iter().enumerate().filter(|_| !competitor.is_untorn) {
-            competitor
-                .session
-                .run(&statement(&format!("native_{index}"), &source.conninfo("postgres")))
-                .await?;
+        if competitor.is_untorn {
+            return Ok(());
+        }
+        for (index, line) in self.subscription_lines.iter().enumerate() {
+            let source =
+                format!("host=127.0.0.1 port={} user=postgres dbname=postgres", line.port());
+            competitor.session.run(&statement(&format!("native_{index}"), &source)).await?;
         }
         Ok(())
     }

@@ -112,6 +112,8 @@ pub struct Settings {
     pub clock_skew_micros: u64,
     /// How long to wait for the parts of a marked transaction, if configured.
     pub parts_within: Option<Duration>,
+    /// See [`Coordinator::discovery_interval`].
+    pub discovery_interval: Option<Duration>,
     /// `false` only in `untorn demo --without-gate`, where the first Applying record opens the
     /// gate.
     pub gate: bool,
@@ -147,6 +149,7 @@ impl Default for Settings {
             commit_order: CommitOrder::CommonClock,
             clock_skew_micros: 500_000,
             parts_within: None,
+            discovery_interval: None,
             gate: true,
             apply_window: APPLY_WINDOW,
             max_transactions: TRANSACTIONS_HELD,

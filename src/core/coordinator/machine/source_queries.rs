@@ -5,13 +5,17 @@
 use super::marked_parts::PartsTimer;
 use super::pending_log::PendingLog;
 use super::{Coordinator, Output};
+use crate::coordinator::Promise;
 use crate::coordinator::log::{CommitOrder, Fence, Item};
 use crate::coordinator::state::{StartPhase, State, Transaction};
-use crate::limits::{NUDGE_AFTER_MS, ORPHAN_CHECK_AFTER_MS, ORPHAN_CHECK_MAX};
+use crate::limits::{
+    DISCOVERY_INTERVAL_PER_SERVER, NUDGE_AFTER_MS, ORPHAN_CHECK_AFTER_MS, ORPHAN_CHECK_MAX,
+};
 use crate::record::{
     HybridTime, LogPosition, OpId, SourceTabletId, SourceTransactionId, TransactionId,
 };
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 /// The state of the queries to the source servers.
 #[derive(Clone, Debug, Hash, PartialEq, Default)]
@@ -179,6 +183,22 @@ impl Coordinator {
             self.pullers.flush_heads(&mut self.log, now);
             self.settle(now);
         }
+    }
+
+    /// The least time between the beginnings of two rounds. Each asks all servers, so without a pause their
+    /// cost would grow with the number of servers times the number of transactions.
+    #[must_use]
+    pub fn discovery_interval(&self) -> Duration {
+        let servers = u32::try_from(self.state().counted_streams().count()).unwrap_or(u32::MAX);
+        self.settings.discovery_interval.unwrap_or(DISCOVERY_INTERVAL_PER_SERVER * servers)
+    }
+
+    /// Returns a new `begun_after` for a requested round that has asked no server yet. That round then also
+    /// proves the commits that have arrived since the request.
+    pub fn begin_delayed_round(&mut self) -> Promise<LogPosition> {
+        self.log.close_entry();
+        // The round's result follows this position in the log, so it need not be durable first.
+        Promise { after: LogPosition(0), value: self.state().position }
     }
 
     /// Handles the result of `TakeRound`. No positions means that a server did not respond; the

@@ -44,6 +44,7 @@ impl ConfigBuilder<'_> {
                 "shared",
                 "copy_rate",
                 "copy_parallel",
+                "discovery_interval",
             ];
             self.reject_keys(section, &postgres_keys, "source.kind = \"postgres\"");
         }
@@ -69,6 +70,9 @@ impl ConfigBuilder<'_> {
                 clock_skew: self.duration(section, "clock_skew", Duration::from_millis(500)),
                 copy_rate: section.text("copy_rate").map(|_| self.size(section, "copy_rate", 1)),
                 copy_parallel: self.copy_parallel(section),
+                discovery_interval: section
+                    .text("discovery_interval")
+                    .map(|_| self.duration(section, "discovery_interval", Duration::ZERO)),
                 tablets: self.postgres_tablets(section, &tablets),
                 key: entries,
             }),
@@ -162,6 +166,7 @@ impl ConfigBuilder<'_> {
                 publication,
                 slot,
                 tables,
+                watcher: Default::default(),
             }
         };
         tablets.iter().map(&mut read).collect()

@@ -4,8 +4,8 @@
 //! reads those after the last one. That is valid while the table keeps its file. The user may have
 //! migrated the table meanwhile, so it and its columns are found again by OID and attribute number.
 
+use super::exported::Exported;
 use super::relation::PublishedRelation;
-use super::snapshot::Exported;
 use crate::postgres::wal;
 use bytes::Bytes;
 use std::sync::Arc;

@@ -1,17 +1,19 @@
 //! Reads the rows of a published table with COPY.
 
 use super::bookmark::Bookmark;
+use super::copy_decoder::CopyDecoder;
+use super::exported::Exported;
 use super::guard::ReadGuard;
 use super::privileges;
 use super::relation::{PublishedRelation, RelationColumn};
-use super::snapshot::Exported;
 use crate::postgres::decoding::charset::{Charset, ENCODING_REMEDY, is_unencodable};
 use crate::postgres::decoding::long_values::is_too_long;
-use crate::postgres::decoding::tuple::{ROW_VALUE_BYTES_MAX, TableLayout};
+use crate::postgres::decoding::tuple::ROW_VALUE_BYTES_MAX;
 use crate::postgres::error::{SourceFailure, fatal, transient};
 use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
+use futures::future::try_join;
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio_postgres::CopyOutStream;
@@ -22,8 +24,11 @@ use untorn_api::limits::COPY_PAGE_BYTES;
 use untorn_api::source::{Catalog, CopyReader, SourceError};
 use untorn_core::problem::Kind;
 use untorn_core::record::{Key, Row, TableSchema};
-use untorn_pg_client::copy_text::{BINARY_HEADER, BINARY_TRAILER, cells, lines};
+use untorn_pg_client::copy_text::{BINARY_HEADER, BINARY_TRAILER};
 use untorn_pg_client::{Failure, Sql, Target, literal, quote};
+
+/// A policy would silently omit rows. With this setting, the server raises an error instead.
+pub(super) const NO_ROW_SECURITY: &str = "SET row_security = off";
 
 /// If the failure is due to missing privileges, returns an error with the statements that grant
 /// them.
@@ -99,7 +104,7 @@ const PLANNING: &str = "
 /// planned under a `search_path` that suits such functions, and restores the session's own before
 /// it outputs any value.
 async fn copy_source(
-    sql: &mut Sql,
+    sql: &Sql,
     table: &PublishedRelation,
     bookmark: Option<&Bookmark>,
     only_keys: bool,
@@ -108,7 +113,7 @@ async fn copy_source(
     let stored_in = table.stored_in();
     let oids: Vec<u32> = stored_in.iter().map(|(oid, _)| *oid).collect();
     let names: Vec<&str> = table.relation.columns.iter().map(|column| &*column.name).collect();
-    let rows = sql.query(PLANNING, &[&oids, &names]).await?;
+    let rows = sql.query_cached(PLANNING, &[&oids, &names]).await?;
     let Some(row) = rows.first() else { return Ok(format!("({query})")) };
     let (has_generated, own_path, planning_path): (bool, &str, Option<&str>) =
         (row.get(0), row.get(1), row.get(2));
@@ -128,7 +133,7 @@ async fn copy_source(
     let set = |path: &str| {
         format!("SELECT pg_catalog.set_config('search_path', {}, false)", literal(path))
     };
-    sql.text(&set(&format!(
+    sql.shared_text(&set(&format!(
         "{}, {planning_path}",
         if own_path.is_empty() { "pg_catalog" } else { own_path }
     )))
@@ -162,7 +167,7 @@ pub struct TableReader {
     /// `None` if no rows are read.
     guard: Option<Arc<ReadGuard>>,
     table: PublishedRelation,
-    pub(super) layout: TableLayout,
+    pub(super) decoder: CopyDecoder,
     /// `None` after the last row.
     rows: Option<Pin<Box<CopyOutStream>>>,
     /// Set if it resumes after it has given way.
@@ -170,13 +175,8 @@ pub struct TableReader {
     pub(super) is_binary: bool,
     /// Whether the columns outside the key are read as NULL.
     pub(super) only_keys: bool,
-    /// The rows that were received, and those that were decoded.
+    /// The number of rows that have arrived.
     received: u64,
-    decoded: u64,
-    /// The row count of the last page, as an estimate for the next.
-    page_rows: usize,
-    /// Set if text arrives in the database's encoding.
-    pub(super) charset: Option<Charset>,
 }
 
 impl TableReader {
@@ -211,16 +211,17 @@ impl TableReader {
             sql,
             guard,
             table,
-            layout,
+            decoder: CopyDecoder::new(layout, charset),
             rows: None,
             bookmark: None,
             is_binary: false,
             only_keys: false,
             received: 0,
-            decoded: 0,
-            page_rows: 0,
-            charset,
         })
+    }
+
+    pub(super) fn into_session(self) -> Sql {
+        self.sql
     }
 
     pub(super) async fn keep_bookmark(
@@ -243,8 +244,6 @@ impl TableReader {
     }
 
     async fn send_statement(&mut self) -> Result<(), Failure> {
-        // A policy would silently omit rows. With this setting, the server raises an error instead.
-        self.sql.text("SET row_security = off").await?;
         let mut table = self.table.clone();
         if let Some(last) =
             self.bookmark.as_ref().and_then(|bookmark| bookmark.last(self.is_binary))
@@ -252,9 +251,9 @@ impl TableReader {
             let filter = table.filter.as_deref().unwrap_or("true");
             table.filter = Some(format!("({filter}) AND ctid > {}", literal(&last)));
         }
-        let source =
-            copy_source(&mut self.sql, &table, self.bookmark.as_ref(), self.only_keys).await?;
-        let options = match (self.is_binary, &self.charset) {
+        let source = copy_source(&self.sql, &table, self.bookmark.as_ref(), self.only_keys);
+        let (_, source) = try_join(self.sql.shared_text(NO_ROW_SECURITY), source).await?;
+        let options = match (self.is_binary, &self.decoder.charset) {
             (true, _) => " (FORMAT binary)",
             (false, Some(_)) => " (ENCODING 'SQL_ASCII')",
             (false, None) => "",
@@ -420,7 +419,7 @@ impl TableReader {
         let may_be_empty =
             self.table.partitioned || self.table.distributed.is_some() || self.received == 0;
         for (id, name) in self.table.stored_in() {
-            let result = self.sql.query(query, &[&id, &name, &may_be_empty]).await;
+            let result = self.sql.query_cached(query, &[&id, &name, &may_be_empty]).await;
             if result
                 .map_err(|failure| failure.to_source_error(&label))?
                 .first()
@@ -444,39 +443,13 @@ impl CopyReader for TableReader {
     }
 
     fn schema(&self) -> &TableSchema {
-        &self.layout.schema
+        &self.decoder.layout.schema
     }
 
     async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {
         let Some(text) = self.next_page().await? else { return Ok(None) };
-        let label = self.target.label();
         let bytes = text.len();
-        let mut page = Vec::with_capacity(self.page_rows);
-        for line in lines(&mut BytesMut::new(), text) {
-            let line = match &self.charset {
-                Some(charset) => charset.convert_text(line),
-                None => line,
-            };
-            let number = self.decoded;
-            // A table without columns yields empty lines, just like a single empty string.
-            let has_no_columns = self.layout.schema.columns.is_empty();
-            let row = if has_no_columns {
-                Ok(Vec::new())
-            } else {
-                cells(&line, self.layout.schema.columns.len())
-            };
-            let copied = |cells| {
-                self.layout
-                    .copied_row(cells, self.target.name(), number)
-                    .map_err(|unreadable| unreadable.cause.to_string())
-            };
-            let row = row.and_then(copied);
-            let to_error =
-                |e| fatal(&label, format!("could not copy {}: {e}", self.layout.schema.name));
-            page.push(row.map_err(to_error)?);
-            self.decoded += 1;
-        }
-        self.page_rows = page.len();
+        let page = self.decoder.decode(&self.target, text)?;
         Ok((!page.is_empty()).then_some((page, bytes)))
     }
 }

@@ -13,7 +13,7 @@ use super::relation::{self, PublishedRelation};
 use super::rules::TableRules;
 use super::{shards, type_parts};
 use crate::limits::CACHED_PLAN_OBJECTS_MAX;
-use futures::future::{try_join, try_join3, try_join5};
+use futures::future::{try_join, try_join3};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -21,7 +21,7 @@ use untorn_core::coordinator::{NAMES, NOW, Scope};
 use untorn_core::record::XidSnapshot;
 use untorn_pg_client::catalog_changes::{Changes, Fingerprints};
 use untorn_pg_client::triggers::notes::ARE_RELIABLE;
-use untorn_pg_client::{Failure, Sql};
+use untorn_pg_client::{Failure, Sql, Target};
 
 /// What a publication consists of.
 #[derive(Clone)]
@@ -170,7 +170,7 @@ impl PublicationWatch {
     pub async fn read(
         &self,
         sql: &Sql,
-        role: &str,
+        target: &Target,
         publication: &str,
         rules: &TableRules,
         has_news: bool,
@@ -179,29 +179,20 @@ impl PublicationWatch {
         if let Some(found) = last.as_ref().filter(|_| !has_news) {
             let now = Activity::read(sql).await?;
             if now.fingerprint == found.wal {
+                target.watcher().confirm(&found.wal);
                 return Ok(Poll { result: found.result(), seen: now.snapshot.clone(), after: now });
             }
         }
 
-        // Otherwise a migration between two of the queries could look like one that needs a copy,
-        // or hide one that does.
-        let begin = sql.shared_text("BEGIN ISOLATION LEVEL REPEATABLE READ");
+        // Everything is read in the watcher's snapshot. Otherwise a migration between two of the queries could
+        // look like one that needs a copy, or hide one that does.
+        let (observation, placements) =
+            try_join(target.watcher().begin(sql), shards::placement_fingerprint(sql)).await?;
         let known = last.as_ref().map(|found| found.fingerprints.clone()).unwrap_or_default();
-        // The activity comes before the tables, so that the next call detects a concurrent change.
-        let (
-            Activity { fingerprint: wal, snapshot: seen, .. },
-            _,
-            placements,
-            changes,
-            are_notes_reliable,
-        ) = try_join5(
-            Activity::read(sql),
-            begin,
-            shards::placement_fingerprint(sql),
-            known.changes(sql),
-            are_notes_reliable(sql),
-        )
-        .await?;
+        let changes = known.changes_until(&observation.fingerprints);
+        let wal = observation.activity.clone();
+        let seen = observation.snapshot.clone();
+        let are_notes_reliable = observation.has_notes;
         let outdated = match last.as_ref() {
             Some(found) => found.outdated(sql, changes.as_ref(), &placements).await?,
             None => Outdated::Everything,
@@ -223,7 +214,7 @@ impl PublicationWatch {
         let hazards = async {
             match &oids {
                 Some(oids) => known_hazards.update(sql, publication, oids).await,
-                None => Hazards::read(sql, role, publication).await,
+                None => Hazards::read(sql, target.user(), publication).await,
             }
         };
         let (id, entries, hazards) = try_join3(
@@ -263,7 +254,7 @@ impl PublicationWatch {
         let names = parts.filter(|part| part.starts_with(NAMES)).map(str::to_owned).collect();
         let found = last.insert(CachedPublication {
             wal,
-            fingerprints: changes.map_or(known, |changes| changes.fingerprints),
+            fingerprints: observation.fingerprints.clone(),
             placements,
             names,
             open,

@@ -1,10 +1,9 @@
 //! Reads a snapshot's table without decoding its rows.
 
-use super::copy::{TableReader, read_error};
+use super::copy::read_error;
+use super::exported::SnapshotReader;
 use super::relation::PublishedRelation;
 use super::snapshot::PostgresSnapshot;
-use async_trait::async_trait;
-use bytes::Bytes;
 use std::collections::HashMap;
 use tokio_postgres::types::Type;
 use untorn_api::direct_copy::{RawCopy, RawFormat, RawReader};
@@ -108,13 +107,14 @@ impl PostgresSnapshot {
             let range = range_of(table, blocks, index, count);
             let mut reader = self.reader(sql, range, catalog).await?;
             // Changes find a row without a key by its decoded contents.
-            if reader.layout.is_keyless() || reader.charset.is_some() {
+            if reader.decoder.layout.is_keyless() || reader.decoder.charset.is_some() {
+                self.exported.release(reader.into_session()).await;
                 return Ok(None);
             }
             reader.is_binary = format.is_binary;
             reader.start().await?;
-            schema = Some(reader.layout.schema.clone());
-            ranges.push(Box::new(reader));
+            schema = Some(reader.decoder.layout.schema.clone());
+            ranges.push(Box::new(SnapshotReader::new(reader, &self.exported)));
         }
         Ok(schema.map(|schema| RawCopy { schema, format, ranges }))
     }
@@ -143,12 +143,5 @@ impl PostgresSnapshot {
             }
         }
         Ok(blocks)
-    }
-}
-
-#[async_trait]
-impl RawReader for TableReader {
-    async fn next_raw(&mut self) -> Result<Option<Bytes>, SourceError> {
-        self.next_page().await
     }
 }

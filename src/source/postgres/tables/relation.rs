@@ -364,7 +364,7 @@ fn type_name(names: &HashMap<u32, String>, id: u32) -> Option<String> {
 }
 
 /// Returns the transaction log's names for the user-defined ones of these types, by OID.
-async fn type_names(sql: &Sql, types: &[u32]) -> Result<HashMap<u32, String>, Failure> {
+pub(super) async fn type_names(sql: &Sql, types: &[u32]) -> Result<HashMap<u32, String>, Failure> {
     let user_defined: Vec<u32> =
         types.iter().copied().filter(|id| Type::from_oid(*id).is_none()).collect();
     if user_defined.is_empty() {

@@ -2,57 +2,30 @@
 //! so it outlasts the readers that give way to users.
 
 use super::copy::{TableReader, read_error};
+use super::exported::{Exported, SnapshotReader};
 use super::guard::ReadGuard;
-use super::raw_copy;
 use super::relation::{self, PublishedRelation};
 use super::rules::{RenamingCatalog, TableRules};
 use super::writers::Writers;
+use super::{raw_copy, small_tables};
 use crate::limits::RESUMED_COPY_BYTES_MIN;
 use crate::postgres::error::{SourceFailure, fatal, transient};
-use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use untorn_api::direct_copy::RawCopy;
 use untorn_api::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
 use untorn_core::record::{OpId, XidSnapshot};
-use untorn_pg_client::{Failure, Sql, Target, literal};
-
-/// What the readers of a snapshot share.
-pub(super) struct Exported {
-    pub(super) target: Target,
-    /// The name by which other sessions import the snapshot while the exporting transaction is
-    /// open.
-    name: String,
-    /// Every transaction whose effects the copied rows contain ends at or before this position.
-    pub(super) position: AtomicU64,
-    pub(super) guard: Arc<ReadGuard>,
-}
-
-impl Exported {
-    /// Opens a session that sees the snapshot.
-    pub(super) async fn import(&self) -> Result<Sql, SourceError> {
-        let mut sql = self.target.session().await?;
-        let begin = format!(
-            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}; {}",
-            literal(&self.name),
-            self.guard.name.set_sql()
-        );
-        // The exporting session may have given way, and then the next attempt takes a new snapshot.
-        sql.text(&begin)
-            .await
-            .map_err(|failure| transient(&self.target.label(), failure.message))?;
-        Ok(sql)
-    }
-}
+use untorn_pg_client::{Failure, Sql, Target};
 
 pub struct PostgresSnapshot {
     pub(super) exported: Arc<Exported>,
     visible_xids: XidSnapshot,
     rules: Arc<TableRules>,
-    published: Vec<PublishedRelation>,
+    /// By their names on the replica.
+    published: HashMap<String, PublishedRelation>,
     tables: Vec<SnapshotTable>,
     sizes: HashMap<String, u64>,
     /// The tables of which only the keys are read.
@@ -97,11 +70,11 @@ impl PostgresSnapshot {
         Ok(Self {
             sizes,
             only_keys: HashSet::new(),
-            exported: Arc::new(Exported { target, name, position: position.into(), guard }),
+            exported: Arc::new(Exported::new(target, name, position, guard)),
             writers: Writers::default(),
             visible_xids,
             rules,
-            published,
+            published: published.into_iter().map(|table| (table.name.clone(), table)).collect(),
             tables,
             _exporter: Mutex::new(exporter),
         })
@@ -132,7 +105,21 @@ impl SourceSnapshot for PostgresSnapshot {
         let sql = self.session(table).await?;
         let mut reader = self.reader(sql, table.clone(), &catalog).await?;
         reader.start().await?;
-        Ok(Box::new(reader))
+        Ok(Box::new(SnapshotReader::new(reader, &self.exported)))
+    }
+
+    async fn read_small(
+        &self,
+        tables: &[&str],
+        catalog: Arc<dyn Catalog>,
+    ) -> BTreeMap<String, Box<dyn CopyReader>> {
+        let complete = tables.iter().filter(|table| !self.only_keys.contains(**table));
+        let tables = complete.filter_map(|table| self.find(table).ok()).collect();
+        let catalog = RenamingCatalog { catalog, rules: Arc::clone(&self.rules) };
+        small_tables::read(&self.exported, tables, &catalog).await.unwrap_or_else(|error| {
+            tracing::debug!(stream = self.exported.target.name(), %error, "reading small tables one by one");
+            BTreeMap::new()
+        })
     }
 
     fn bytes(&self, table: &str) -> u64 {
@@ -156,7 +143,7 @@ impl SourceSnapshot for PostgresSnapshot {
 
 impl PostgresSnapshot {
     fn find(&self, table: &str) -> Result<&PublishedRelation, SourceError> {
-        let found = self.published.iter().find(|published| published.name == table);
+        let found = self.published.get(table);
         let label = self.exported.target.label();
         let Some(found) = found else {
             return Err(transient(

@@ -2,6 +2,7 @@
 
 use super::{ChangesArgs, NAME};
 use crate::bench::daemon::{Daemon, Installation, program, write_with_metrics};
+use crate::bench::line::Line;
 use crate::bench::process::cpu_seconds;
 use crate::bench::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir};
 use crate::bench::wait::TIMEOUT;
@@ -13,7 +14,6 @@ use tokio::net::TcpStream;
 use untorn_api::metrics::STREAM_COPIED_ROWS;
 use untorn_harness::ports::free_port;
 use untorn_harness::process;
-use untorn_harness::proxy::{Fault, Proxy};
 
 const SETTINGS: [&str; 6] = [
     "fsync=off",
@@ -75,7 +75,7 @@ pub(super) struct Site {
     daemon: Daemon,
     pub sources: Vec<Node>,
     pub replica: Node,
-    _lines: Vec<Proxy>,
+    _lines: Vec<Line>,
     admin: String,
     metrics: String,
     _dir: ScratchDir,
@@ -114,19 +114,10 @@ impl Site {
             Installation { options, ..Installation::new(NAME, &source_servers, &replica.server) };
         let mut sections = installation.init(&dir.path).await?;
         let mut lines = Vec::new();
-        if !distance.is_zero() {
-            for server in &source_servers {
-                let address = format!("127.0.0.1:{}", server.port);
-                let line = Proxy::to(address.clone()).await?;
-                line.set_fault(Fault::Delay(distance / 2));
-                if !sections.contains(&format!("{address}/")) {
-                    return Err(io::Error::other(format!(
-                        "the configuration does not name {address}"
-                    )));
-                }
-                sections = sections.replace(&format!("{address}/"), &format!("{}/", line.address));
-                lines.push(line);
-            }
+        for server in &source_servers {
+            let line = Line::to(server, distance).await?;
+            sections = line.redirect(&sections)?;
+            lines.push(line);
         }
         replica.sql = replica.server.connect(NAME).await?;
         let metrics = format!("127.0.0.1:{}", free_port()?);

@@ -1,0 +1,36 @@
+//! Chooses the tables of a snapshot that are read together, because each would spend its time on round trips.
+
+use super::copier::SnapshotCopy;
+use crate::limits::{SMALL_TABLE_BYTES, SMALL_TABLES_AT_ONCE, SMALL_TABLES_BYTES_AT_ONCE};
+
+impl SnapshotCopy<'_> {
+    pub(super) async fn batches_of_small<'a>(&self, tables: &'a [String]) -> Vec<Vec<&'a String>> {
+        let direct = self.tablets.first().and_then(|only| only.leader.direct_copies());
+        let mut batches = Vec::new();
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
+        for table in tables {
+            let bytes = self.snapshot.bytes(self.names.at_source(table));
+            if bytes >= SMALL_TABLE_BYTES {
+                continue;
+            }
+            if let Some(direct) = direct
+                && direct.accepts(table, bytes).await
+            {
+                continue;
+            }
+            if batch.len() == SMALL_TABLES_AT_ONCE
+                || batch_bytes + bytes > SMALL_TABLES_BYTES_AT_ONCE
+            {
+                batches.push(std::mem::take(&mut batch));
+                batch_bytes = 0;
+            }
+            batch.push(table);
+            batch_bytes += bytes;
+        }
+        if batch.len() > 1 {
+            batches.push(batch);
+        }
+        batches
+    }
+}

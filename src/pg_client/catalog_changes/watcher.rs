@@ -1,0 +1,135 @@
+//! The one place where a process looks for changes in a server's catalog.
+//!
+//! Computing the fingerprints reads every catalog row, which takes about 80 ms with 3,000 tables. So all readers of
+//! a server share one [`Watcher`]. Whoever polls makes an [`Observation`], and the others describe their objects
+//! again only if that differs from what they have.
+
+use super::{FINGERPRINTS, Fingerprints, WAL};
+use crate::triggers::notes::ARE_RELIABLE;
+use crate::{Failure, Sql, literal};
+use futures::future::try_join;
+use parking_lot::Mutex;
+use std::fmt;
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
+use untorn_core::pg_text::lsn::parse_lsn;
+use untorn_core::record::XidSnapshot;
+
+static WITH_ROLES: LazyLock<String> = LazyLock::new(|| query(include_str!("roles.sql")));
+static WITHOUT_ROLES: LazyLock<String> = LazyLock::new(|| query("NULL::text"));
+
+fn query(roles: &str) -> String {
+    format!(
+        include_str!("observe.sql"),
+        activity = WAL,
+        has_notes = ARE_RELIABLE,
+        roles = roles,
+        fingerprints =
+            FINGERPRINTS.replace("$1", "pg_catalog.current_setting('untorn.known_total')::int8"),
+    )
+}
+
+/// A server's catalog in one snapshot.
+pub struct Observation {
+    /// The snapshot was taken after this time.
+    pub began_at: Instant,
+    /// See [`WAL`].
+    pub activity: String,
+    pub snapshot: XidSnapshot,
+    /// Every transaction that the snapshot sees ends at or before this position.
+    pub wal_end: u64,
+    /// See [`ARE_RELIABLE`].
+    pub has_notes: bool,
+    /// A fingerprint of the roles, if the watcher [includes them](Watcher::include_roles).
+    pub roles: Option<String>,
+    pub fingerprints: Fingerprints,
+    /// Identifies the server and the transactions that had ended.
+    commits: String,
+}
+
+/// Clones share their observations. It is not part of a configuration's value, so all are equal.
+#[derive(Clone, Default)]
+pub struct Watcher(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    last: Option<Arc<Observation>>,
+    /// When the last observation was made, or found to be still valid.
+    confirmed_at: Option<Instant>,
+    includes_roles: bool,
+}
+
+impl PartialEq for Watcher {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Watcher {}
+
+impl fmt::Debug for Watcher {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("Watcher")
+    }
+}
+
+impl Watcher {
+    /// Makes later observations cover the roles. That needs more catalogs, which an administrator may have closed.
+    pub fn include_roles(&self) {
+        self.0.lock().includes_roles = true;
+    }
+
+    /// Begins a transaction and observes the catalog in its snapshot, in one round trip. The caller describes
+    /// the changed objects in that transaction, and ends it.
+    pub async fn begin(&self, sql: &Sql) -> Result<Arc<Observation>, Failure> {
+        let began_at = Instant::now();
+        let last = self.0.lock().last.clone();
+        let query = if self.0.lock().includes_roles { &WITH_ROLES } else { &WITHOUT_ROLES };
+        let known = last.as_ref().map(|last| last.fingerprints.clone()).unwrap_or_default();
+        // With parameters instead of settings, the server would plan the query again for its first five executions.
+        let begin = format!(
+            "BEGIN ISOLATION LEVEL REPEATABLE READ;
+             SET LOCAL untorn.known_total = '{}'; SET LOCAL untorn.known_commits = {}",
+            known.total.unwrap_or(i64::MIN),
+            literal(last.as_ref().map_or("", |last| &last.commits)),
+        );
+        let (_, rows) = try_join(sql.shared_text(&begin), sql.query_cached(query, &[])).await?;
+        let invalid =
+            || Failure::connection("the server did not report its snapshot and WAL position");
+        let row = rows.first().ok_or_else(invalid)?;
+        let observation = Arc::new(Observation {
+            began_at,
+            activity: row.try_get("activity")?,
+            snapshot: XidSnapshot::parse(row.try_get("snapshot")?).ok_or_else(invalid)?,
+            wal_end: parse_lsn(row.try_get("wal_end")?).ok_or_else(invalid)?,
+            has_notes: row.try_get("has_notes")?,
+            roles: row.try_get("roles")?,
+            fingerprints: Fingerprints::from_row(row)?.unwrap_or(known),
+            commits: row.try_get("commits")?,
+        });
+        let mut state = self.0.lock();
+        if state.last.as_ref().is_none_or(|last| last.began_at <= began_at) {
+            state.last = Some(Arc::clone(&observation));
+            state.confirmed_at = Some(Instant::now());
+        }
+        Ok(observation)
+    }
+
+    /// Records a current result of [`WAL`].
+    pub fn confirm(&self, activity: &str) {
+        let mut state = self.0.lock();
+        if state.last.as_ref().is_some_and(|last| last.activity == activity) {
+            state.confirmed_at = Some(Instant::now());
+        }
+    }
+
+    /// Returns the last observation, if it was valid within this time.
+    #[must_use]
+    pub fn recent(&self, age: Duration) -> Option<Arc<Observation>> {
+        let state = self.0.lock();
+        if state.confirmed_at?.elapsed() > age {
+            return None;
+        }
+        state.last.clone()
+    }
+}

@@ -1,0 +1,173 @@
+//! Commits an ordinary group in one round trip.
+//!
+//! BEGIN, the progress row, the rows and COMMIT are sent together, so nobody looks at a result before the server
+//! commits. Each statement therefore checks its own row count, and raises an error that aborts the transaction. That
+//! includes the update of the progress row, so a replaced owner's group fails as a whole (rule "fencing").
+//!
+//! The statements assume that an inserted key is new, and that an updated one exists. If the server rejects one, the
+//! group is repeated statement by statement in [`super::change`], which handles every case.
+
+use super::sql::{delete, insert, parameters, update};
+use super::write_method::UPDATE_ROWS_MIN;
+use crate::error::is_refusal;
+use crate::rows::changes::{Changes, ColumnarRows, TableChanges};
+use crate::rows::narrow_columns::check_values;
+use crate::sessions::advance::Advance;
+use crate::sessions::session::ReplicaSession;
+use tokio_postgres::types::ToSql;
+use untorn_pg_client::Failure;
+
+/// If this is canceled, each later statement is a transaction of its own. Without the setting, all of them fail.
+const BEGIN: &str = "BEGIN; SET LOCAL untorn.in_group = on";
+
+const COMMIT: &str = "SET CONSTRAINTS ALL IMMEDIATE; COMMIT";
+
+/// With more new rows in one table, COPY saves more time than its round trips take.
+const INSERTED_ROWS_MAX: usize = 1024;
+
+struct Write<'a> {
+    sql: String,
+    parameters: Vec<&'a (dyn ToSql + Sync)>,
+    /// The least number of rows that it must affect.
+    rows: i64,
+}
+
+impl<'a> Write<'a> {
+    fn new(sql: String, rows: &'a ColumnarRows) -> Self {
+        Self { sql, parameters: parameters(rows, rows.column_indexes()), rows: 0 }
+    }
+
+    fn update(rows: &'a ColumnarRows) -> Self {
+        Self {
+            rows: i64::try_from(rows.count).unwrap_or(i64::MAX),
+            ..Self::new(update(rows), rows)
+        }
+    }
+
+    /// Writes complete rows, which are all new or all old.
+    fn put(rows: &'a ColumnarRows) -> Self {
+        if rows.are_new() {
+            Self::new(insert(rows, false), rows)
+        } else if rows.count >= UPDATE_ROWS_MIN && rows.info.has_values() {
+            Self::update(rows)
+        } else {
+            Self::new(insert(rows, true), rows)
+        }
+    }
+
+    /// Returns the statement with its check, which takes the row count as one more parameter. SQL has no other
+    /// way to raise an error than an invalid cast.
+    fn checked_sql(&self) -> String {
+        format!(
+            "WITH written AS ({} RETURNING 1)
+             SELECT pg_catalog.concat('untorn will repeat this transaction; rows found: ', pg_catalog.count(*))::int
+             FROM written HAVING pg_catalog.count(*) < ${} OR pg_catalog.current_setting('untorn.in_group') <> 'on'",
+            self.sql,
+            self.parameters.len() + 1
+        )
+    }
+}
+
+/// Whether a table's changes need no result from the server.
+fn is_plain(table: &TableChanges) -> bool {
+    let info = &table.info;
+    let is_contested =
+        table.rows().flat_map(|rows| &rows.origins).any(|origin| origin.is_contested);
+    let new_rows: usize = table.puts.iter().map(ColumnarRows::count_new).sum();
+    let has_special_rows = table.truncated
+        || table.overlap.is_some()
+        || is_contested
+        || !table.moved.is_empty()
+        || !table.removes.is_empty();
+    let is_special = info.sources.is_some()
+        || info.is_order_sensitive
+        || info.has_citus
+        || info.may_lack_rows()
+        || table.rows().any(|rows| rows.info.columns.is_empty());
+    !has_special_rows && !is_special && new_rows <= INSERTED_ROWS_MAX && check_values(table).is_ok()
+}
+
+impl ReplicaSession {
+    /// Whether these changes may be passed to [`Self::commit_pipelined`]. The session usually knows that without a query.
+    pub(crate) async fn can_pipeline(&mut self, changes: &Changes) -> Result<bool, Failure> {
+        if !self.may_pipeline()
+            || !changes.row_by_row.is_empty()
+            || !changes.tables.iter().all(is_plain)
+        {
+            return Ok(false);
+        }
+        // A table has several entries while its servers' keys differ, and then all deletes must come first.
+        if changes
+            .tables
+            .windows(2)
+            .any(|pair| pair[0].info.schema.table == pair[1].info.schema.table)
+        {
+            return Ok(false);
+        }
+        for TableChanges { info, streams, deletes, .. } in &changes.tables {
+            let table = info.schema.table;
+            if !self.relations.contains(&table)
+                || self.has_shared_keys(table).await.map_err(|error| error.failure)?
+            {
+                return Ok(false);
+            }
+            for stream in streams {
+                if !self.is_writer(table, *stream).await? {
+                    return Ok(false);
+                }
+            }
+            // A key that the group inserts and deletes may be another server's too.
+            if self.writer_count(table) > 1
+                && deletes.as_ref().is_some_and(ColumnarRows::has_inserted)
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns `false` if the server has rejected the group, in which case nothing has changed.
+    ///
+    /// # Errors
+    /// Any other failure. If it is one of the connection, the outcome is unknown.
+    pub(crate) async fn commit_pipelined(
+        &mut self,
+        advance: &Advance,
+        changes: &Changes,
+    ) -> Result<bool, Failure> {
+        match self.send_pipeline(advance, changes).await {
+            Ok(()) => Ok(true),
+            Err(failure) if is_refusal(&failure) => self.roll_back().await.map(|()| false),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    async fn send_pipeline(&mut self, advance: &Advance, changes: &Changes) -> Result<(), Failure> {
+        let split = |table: &TableChanges| {
+            Vec::from_iter(table.puts.iter().map(ColumnarRows::split_old_and_new))
+        };
+        let mut tables: Vec<_> = changes.tables.iter().map(|table| (table, split(table))).collect();
+        tables.sort_by_key(|(table, _)| table.info.has_check_functions);
+
+        let mut writes =
+            vec![Write { sql: Advance::SQL.to_owned(), parameters: advance.parameters(), rows: 1 }];
+        for (table, splits) in &tables {
+            writes.extend(table.deletes.iter().map(|keys| Write::new(delete(keys), keys)));
+            for (rows, split) in table.puts.iter().zip(splits) {
+                match split {
+                    Some(halves) => writes.extend(halves.iter().map(Write::put)),
+                    None => writes.push(Write::put(rows)),
+                }
+            }
+            writes.extend(table.patches.iter().map(Write::update));
+        }
+
+        let mut statements = Vec::new();
+        for write in &writes {
+            let mut parameters = write.parameters.clone();
+            parameters.push(&write.rows);
+            statements.push((self.prepared(&write.checked_sql()).await?, parameters));
+        }
+        self.sql.execute_between(BEGIN, &statements, COMMIT).await
+    }
+}

@@ -1,0 +1,182 @@
+//! The number of connections and statements does not grow with that of tables or transactions, and what is sent
+//! together still fails together.
+
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+use tokio_postgres::Client;
+use untorn_support::daemon::Daemon;
+use untorn_support::installation::{init_of, run_init};
+use untorn_support::postgres::Postgres;
+
+const STATISTICS: &[&str] = &["shared_preload_libraries=pg_stat_statements"];
+const ITEMS: &str = "CREATE TABLE items (id int PRIMARY KEY, n int UNIQUE)";
+
+struct Site {
+    daemon: Daemon,
+    sources: Vec<Postgres>,
+    replica: Postgres,
+}
+
+impl Site {
+    async fn new(servers: usize, schema: &str) -> Self {
+        let mut sources = Vec::new();
+        for _ in 0..servers {
+            let source = Postgres::start_with(STATISTICS).await;
+            source.execute(schema).await;
+            sources.push(source);
+        }
+        let replica = Postgres::start_replica_with(STATISTICS).await;
+        let daemon = Daemon::new("");
+        assert_eq!(run_init(&daemon, init_of(&daemon, &sources, &replica)).errors, None);
+        Self { daemon, sources, replica }
+    }
+
+    fn start(&mut self) {
+        self.daemon.start();
+        self.daemon.until_green();
+    }
+
+    async fn insert_and_wait(&self, id: u32) {
+        self.sources[0].execute(&format!("INSERT INTO items VALUES ({id}, {id})")).await;
+        self.replica.until_rows(&format!("SELECT id FROM items WHERE id = {id}")).await;
+    }
+
+    fn assert_equal(&self) {
+        self.daemon.until_green();
+        let verified = self.daemon.admin_command(&["verify"]);
+        assert!(verified.status.success(), "{verified:?}");
+    }
+}
+
+/// Counts a server's statements from now on.
+struct Statements(Client);
+
+impl Statements {
+    async fn at(server: &Postgres) -> Self {
+        let session = server.connect_to("template1").await;
+        let reset = "CREATE EXTENSION IF NOT EXISTS pg_stat_statements; SELECT pg_stat_statements_reset()";
+        session.batch_execute(reset).await.unwrap();
+        Self(session)
+    }
+
+    async fn matching(&self, pattern: &str) -> u64 {
+        let query = "SELECT coalesce(sum(calls), 0)::int8 FROM pg_stat_statements WHERE userid <> 10 AND query ~ $1";
+        let calls: i64 = self.0.query_one(query, &[&pattern]).await.unwrap().get(0);
+        calls.try_into().unwrap()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tables_share_the_sessions_that_copy_them() {
+    let mut schema = "CREATE TYPE mood AS ENUM ('ok');
+        CREATE TABLE keyless (mood mood, body text); INSERT INTO keyless VALUES ('ok', E'a\\tb\\n'), (NULL, ''), (NULL, '');
+        CREATE TABLE no_columns (); INSERT INTO no_columns DEFAULT VALUES;
+        CREATE TABLE empty (id int PRIMARY KEY);"
+        .to_owned();
+    for n in 0..20 {
+        schema += &format!("CREATE TABLE small{n} (id int PRIMARY KEY); INSERT INTO small{n} VALUES ({n});");
+    }
+    for n in 0..5 {
+        schema += &format!(
+            "CREATE TABLE large{n} (id int PRIMARY KEY, pad char(500)) WITH (fillfactor = 10);
+             INSERT INTO large{n} SELECT generate_series(1, 150), '';"
+        );
+    }
+    let mut site = Site::new(1, &schema).await;
+    let statements = Statements::at(&site.sources[0]).await;
+    site.start();
+    // Two sessions copy, and they and the slot's owner import the snapshot.
+    assert!((1..=3).contains(&statements.matching("^SET TRANSACTION SNAPSHOT").await));
+    // That begins each batch, each large table, and the table without columns.
+    assert_eq!(statements.matching("^SET row_security").await, 7);
+
+    // This table is small on disk, but its text is more than a batch may keep in memory.
+    let compressed = "INSERT INTO keyless SELECT 'ok', repeat('x', 1000000) FROM generate_series(1, 9)";
+    site.sources[0].execute(compressed).await;
+    site.assert_equal();
+    site.replica.execute("SET session_replication_role = replica; DELETE FROM keyless; DELETE FROM small7").await;
+    let recopied = site.daemon.admin_command(&["recopy", "--all", "--yes"]);
+    assert!(recopied.status.success(), "{recopied:?}");
+    site.replica.until_rows("TABLE small7").await;
+    site.assert_equal();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pipelined_group_commits_or_fails_as_a_whole() {
+    let mut site = Site::new(1, ITEMS).await;
+    site.start();
+    site.insert_and_wait(1).await;
+    let statements = Statements::at(&site.replica).await;
+    for id in 2..7 {
+        site.insert_and_wait(id).await;
+    }
+    assert_eq!(statements.matching("^WITH written AS .INSERT").await, 5);
+
+    // The pipeline expects each updated row to exist, each inserted one to be new, and no unique value to move.
+    let source = &site.sources[0];
+    source.execute("INSERT INTO items SELECT i, i FROM generate_series(10, 99) i").await;
+    site.insert_and_wait(100).await;
+    let damage = "SET session_replication_role = replica; UPDATE items SET id = 101 WHERE id = 50";
+    site.replica.execute(damage).await;
+    for change in [
+        "UPDATE items SET n = -n",
+        "INSERT INTO items VALUES (101, 101)",
+        "UPDATE items SET n = 0 WHERE id = 1; UPDATE items SET n = -1 WHERE id = 2; UPDATE items SET n = -2 WHERE id = 1",
+    ] {
+        source.execute(change).await;
+        site.daemon.until_green();
+    }
+    site.assert_equal();
+
+    // Another owner takes over while the whole group is on its way, COMMIT included.
+    site.insert_and_wait(102).await;
+    let successor = site.replica.connect().await;
+    successor.batch_execute("BEGIN; UPDATE untorn.progress SET epoch = epoch + 1").await.unwrap();
+    source.execute("INSERT INTO items VALUES (103)").await;
+    let waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query ~ 'UPDATE untorn.progress'";
+    site.replica.until_rows(waiting).await;
+    successor.batch_execute("COMMIT").await.unwrap();
+    site.replica.until_rows("SELECT id FROM items WHERE id = 103").await;
+    // The daemon is elected again, and the row arrives in the new owner's transaction.
+    let is_with_progress = "SELECT i.xmin = p.xmin FROM items i, untorn.progress p WHERE id = 103";
+    assert_eq!(site.replica.execute(is_with_progress).await, ["t"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_prepared_transaction_does_not_lower_a_servers_position() {
+    let mut site = Site::new(1, ITEMS).await;
+    site.start();
+    site.sources[0].execute("BEGIN; INSERT INTO items VALUES (1); PREPARE TRANSACTION 'old'").await;
+    site.insert_and_wait(2).await;
+    let position = "SELECT value FROM untorn.progress, jsonb_each_text(streams)";
+    let before = site.replica.execute(position).await;
+    assert_eq!(before.len(), 1);
+    site.sources[0].execute("COMMIT PREPARED 'old'").await;
+    site.replica.until_rows("SELECT id FROM items WHERE id = 1").await;
+    assert_eq!(site.replica.execute(position).await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn busy_servers_are_asked_at_a_bounded_rate() {
+    let mut site = Site::new(2, ITEMS).await;
+    site.daemon.add_keys("source", "discovery_interval = '1s'");
+    site.start();
+    let started_at = Instant::now();
+    let busy = Statements::at(&site.sources[0]).await;
+    let uninvolved = Statements::at(&site.sources[1]).await;
+    let session = site.sources[0].connect().await;
+    for id in 0..100 {
+        let prepare = format!("BEGIN; INSERT INTO items VALUES ({id}); PREPARE TRANSACTION 't{id}'");
+        session.batch_execute(&prepare).await.unwrap();
+        session.batch_execute(&format!("COMMIT PREPARED 't{id}'")).await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+    }
+    site.replica.until_rows("SELECT 1 FROM items HAVING count(*) = 100").await;
+    let rounds = uninvolved.matching("^SELECT pg_catalog.pg_current_wal_flush_lsn..$").await;
+    let scans = busy.matching("hashtidextended").await;
+    let seconds = started_at.elapsed().as_secs();
+    // The lag and the sequences also need a position now and then.
+    assert!((1..=2 * seconds).contains(&rounds), "{rounds} rounds in {seconds} s");
+    // The publication is polled every two seconds, and the schema uses the same scan of the catalog.
+    assert!((1..=seconds / 2 + 3).contains(&scans), "{scans} scans in {seconds} s");
+}
