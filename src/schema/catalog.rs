@@ -118,10 +118,18 @@ impl Catalog {
     }
 
     /// Returns the old and new names of all objects whose units differ between the two.
-    pub(crate) fn changed_names(&self, other: &Self) -> BTreeSet<String> {
+    #[must_use]
+    pub fn changed_names(&self, other: &Self) -> BTreeSet<String> {
         let changed = self.differing_from(other).chain(other.differing_from(self));
         let names: BTreeSet<&str> = changed.flat_map(|(_, unit)| unit.top_names()).collect();
         names.into_iter().map(str::to_owned).collect()
+    }
+
+    /// Whether `other` lacks one of its types or extensions, or describes it differently.
+    #[must_use]
+    pub fn has_other_types_than(&self, other: &Self) -> bool {
+        self.differing_from(other)
+            .any(|(_, unit)| matches!(unit.kind(), Some(Kind::Type | Kind::Extension)))
     }
 
     pub(crate) fn has_roles_of(&self, other: &Self) -> bool {

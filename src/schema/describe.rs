@@ -37,6 +37,8 @@ pub struct Describer {
     /// The units with a definition that could not be read.
     locked: BTreeSet<u32>,
     catalog: Arc<Catalog>,
+    /// Before the first reading: the total of the fingerprints for which `catalog` is valid.
+    offered_total: Option<i64>,
 }
 
 impl Describer {
@@ -60,6 +62,14 @@ impl Describer {
         Ok(Arc::clone(&self.catalog))
     }
 
+    /// Supplies an earlier process's description. It is used if the first reading finds the same fingerprints.
+    pub(crate) fn offer(&mut self, catalog: &Arc<Catalog>, total: i64) {
+        if self.fingerprints.total().is_none() {
+            self.catalog = Arc::clone(catalog);
+            self.offered_total = Some(total);
+        }
+    }
+
     /// Whether the last description is that of the observed catalog.
     #[must_use]
     pub fn is_current(&self, observation: &Observation) -> bool {
@@ -76,6 +86,10 @@ impl Describer {
         let Some(changes) = self.fingerprints.changes_until(&observation.fingerprints) else {
             return Ok(());
         };
+        if self.offered_total.take() == changes.fingerprints.total() {
+            self.fingerprints = changes.fingerprints;
+            return Ok(());
+        }
         // Describing a view locks its tables until the statement ends. The lock timeout is below the default
         // `deadlock_timeout`, so this session is canceled before a migration can become a deadlock victim.
         let name = GuardedName::random();

@@ -126,7 +126,7 @@ impl Timeline {
 
     /// Continues from the last schema of an earlier process. No transaction may have been added.
     pub fn restore(&mut self, past: Past) {
-        if let Some(Milestone { end, catalog, read_at, recent }) = past.last().cloned() {
+        if let Some(Milestone { end, catalog, read_at, recent, .. }) = past.last().cloned() {
             self.end = end;
             self.known = catalog.map(|catalog| Known::new(catalog, read_at, recent));
         }
@@ -302,7 +302,7 @@ impl Timeline {
 
     fn add_milestone(&mut self) {
         let mut milestone =
-            Milestone { end: self.end, catalog: None, read_at: 0, recent: Vec::new() };
+            Milestone { end: self.end, catalog: None, read_at: 0, recent: Vec::new(), total: None };
         if let Some(known) = &self.known
             && !self.is_used_ahead
         {
@@ -310,6 +310,8 @@ impl Timeline {
             // The writers of the units are not kept, so a note must be later than all of them.
             milestone.read_at = known.read_at.max(self.end);
             milestone.recent.clone_from(&known.recent);
+            let equal = self.last_read.as_ref().filter(|read| read.catalog == known.catalog);
+            milestone.total = equal.and_then(|read| read.total);
         }
         self.past.push(milestone);
     }

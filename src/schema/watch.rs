@@ -21,6 +21,8 @@ pub struct Reading {
     pub(crate) wal: u64,
     /// See [`Observation::has_notes`].
     pub(crate) has_notes: bool,
+    /// The total of the catalog's fingerprints.
+    pub(crate) total: Option<i64>,
 }
 
 /// The populated materialized views by their quoted names. Each has the XID that has last written its row in
@@ -78,6 +80,11 @@ impl Watch {
         Self { describer: Describer::of_replica(), ..Self::new(target) }
     }
 
+    /// Supplies an earlier process's description, which is used if the catalog has not changed since.
+    pub fn offer(&mut self, catalog: &Arc<Catalog>, total: i64) {
+        self.describer.offer(catalog, total);
+    }
+
     /// Returns the last description, from which another session can continue.
     #[must_use]
     pub fn describer(&self) -> &Describer {
@@ -93,6 +100,7 @@ impl Watch {
             snapshot: observation.snapshot.clone(),
             wal: observation.wal_end,
             has_notes: observation.has_notes,
+            total: observation.fingerprints.total(),
         })
     }
 

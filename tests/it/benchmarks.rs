@@ -16,7 +16,7 @@ fn bench(arguments: &str) -> Vec<Value> {
 #[test]
 fn servers_compares_with_subscriptions() {
     let lines = bench("servers --servers 2 --rows 100 --transfers 20 --turns 1");
-    assert_eq!(lines.len(), 5, "{lines:?}");
+    assert_eq!(lines.len(), 9, "{lines:?}");
     assert!(lines.iter().all(|line| line["speed"].as_f64() > Some(0.0)), "{lines:?}");
 }
 

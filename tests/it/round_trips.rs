@@ -54,7 +54,8 @@ struct Statements(Client);
 impl Statements {
     async fn at(server: &Postgres) -> Self {
         let session = server.connect_to("template1").await;
-        let reset = "CREATE EXTENSION IF NOT EXISTS pg_stat_statements; SELECT pg_stat_statements_reset()";
+        let reset =
+            "CREATE EXTENSION IF NOT EXISTS pg_stat_statements; SELECT pg_stat_statements_reset()";
         session.batch_execute(reset).await.unwrap();
         Self(session)
     }
@@ -74,7 +75,9 @@ async fn tables_share_the_sessions_that_copy_them() {
         CREATE TABLE empty (id int PRIMARY KEY);"
         .to_owned();
     for n in 0..20 {
-        schema += &format!("CREATE TABLE small{n} (id int PRIMARY KEY); INSERT INTO small{n} VALUES ({n});");
+        schema += &format!(
+            "CREATE TABLE small{n} (id int PRIMARY KEY); INSERT INTO small{n} VALUES ({n});"
+        );
     }
     for n in 0..5 {
         schema += &format!(
@@ -91,10 +94,13 @@ async fn tables_share_the_sessions_that_copy_them() {
     assert_eq!(statements.matching("^SET row_security").await, 7);
 
     // This table is small on disk, but its text is more than a batch may keep in memory.
-    let compressed = "INSERT INTO keyless SELECT 'ok', repeat('x', 1000000) FROM generate_series(1, 9)";
+    let compressed =
+        "INSERT INTO keyless SELECT 'ok', repeat('x', 1000000) FROM generate_series(1, 9)";
     site.sources[0].execute(compressed).await;
     site.assert_equal();
-    site.replica.execute("SET session_replication_role = replica; DELETE FROM keyless; DELETE FROM small7").await;
+    site.replica
+        .execute("SET session_replication_role = replica; DELETE FROM keyless; DELETE FROM small7")
+        .await;
     let recopied = site.daemon.admin_command(&["recopy", "--all", "--yes"]);
     assert!(recopied.status.success(), "{recopied:?}");
     site.replica.until_rows("TABLE small7").await;
@@ -166,7 +172,8 @@ async fn busy_servers_are_asked_at_a_bounded_rate() {
     let uninvolved = Statements::at(&site.sources[1]).await;
     let session = site.sources[0].connect().await;
     for id in 0..100 {
-        let prepare = format!("BEGIN; INSERT INTO items VALUES ({id}); PREPARE TRANSACTION 't{id}'");
+        let prepare =
+            format!("BEGIN; INSERT INTO items VALUES ({id}); PREPARE TRANSACTION 't{id}'");
         session.batch_execute(&prepare).await.unwrap();
         session.batch_execute(&format!("COMMIT PREPARED 't{id}'")).await.unwrap();
         sleep(Duration::from_millis(100)).await;

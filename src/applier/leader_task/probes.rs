@@ -5,7 +5,7 @@ use crate::pull::{StreamContext, probe_source, with_probe_timeout};
 use futures::future::{BoxFuture, join_all};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 use untorn_core::coordinator::{Coordinator, Fence, Output};
@@ -19,11 +19,19 @@ pub(crate) struct Probes {
     running: JoinSet<()>,
     /// The earliest time for the next discovery round.
     next_round_at: Instant,
+    /// The last nudge of each stream. They are requested more often than a distant server can answer.
+    nudges: BTreeMap<SourceTabletId, AbortHandle>,
 }
 
 impl Probes {
     pub(crate) fn new(streams: Vec<Arc<StreamContext>>, inputs: LeaderHandle) -> Self {
-        Self { streams, inputs, running: JoinSet::new(), next_round_at: Instant::now() }
+        Self {
+            streams,
+            inputs,
+            running: JoinSet::new(),
+            next_round_at: Instant::now(),
+            nudges: BTreeMap::new(),
+        }
     }
 
     /// Starts a probe; its result comes back as a leader input. Streams are matched by name,
@@ -53,7 +61,13 @@ impl Probes {
             Output::CheckPrepared { stream, transactions } => {
                 Box::pin(check_prepared(streams(&[stream]), inputs, stream, transactions))
             }
-            Output::Nudge { stream } => Box::pin(nudge(streams(&[stream]), stream)),
+            Output::Nudge { stream } => {
+                if self.nudges.get(&stream).is_none_or(AbortHandle::is_finished) {
+                    self.nudges
+                        .insert(stream, self.running.spawn(nudge(streams(&[stream]), stream)));
+                }
+                return;
+            }
             Output::Apply { .. } | Output::CheckRunning { .. } => return,
         };
         self.running.spawn(probe);

@@ -58,7 +58,8 @@ hashes (entry, hash) AS NOT MATERIALIZED (
     FROM written
     UNION ALL SELECT 0, pg_catalog.hashtext(pg_catalog.concat(oid, rolname, rolsuper,
         pg_catalog.pg_has_role(oid, 'USAGE'), pg_catalog.pg_has_role(oid, 'MEMBER'))) FROM pg_catalog.pg_roles
-    UNION ALL SELECT 0, pg_catalog.hashoid(datdba) FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()),
+    UNION ALL SELECT 0, pg_catalog.hashoid(datdba) FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()
+    UNION ALL SELECT 0, pg_catalog.hashtext(pg_catalog.version())),
 entries (entry, hash) AS MATERIALIZED (SELECT entry, pg_catalog.sum(hash::int4) FROM hashes GROUP BY entry)
 SELECT total, CASE WHEN total <> $1 THEN (
     SELECT pg_catalog.string_agg(pg_catalog.int8send((entry::int8 << 32) | (hash & 4294967295)), '') FROM entries) END AS entries

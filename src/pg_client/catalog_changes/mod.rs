@@ -36,7 +36,8 @@ const FINGERPRINTS: &str = include_str!("fingerprints.sql");
 /// The query of [`Changes::affected`].
 pub(crate) const AFFECTED: &str = include_str!("affected.sql");
 
-/// The entry for the roles, the extensions and the database's owner. Any description may name them.
+/// The entry for the roles, the extensions, the database's owner and the server's version. Any description may
+/// depend on them.
 const GLOBAL: u32 = 0;
 /// The entry for the publications and the event triggers.
 const PUBLICATIONS: u32 = 1;
@@ -84,6 +85,12 @@ impl Fingerprints {
         let rows = sql.query_cached(FINGERPRINTS, &[&known]).await?;
         let row = rows.first().ok_or_else(|| Failure::connection("the catalog is empty"))?;
         Ok(Self::from_row(row)?.and_then(|newer| self.changes_until(&newer)))
+    }
+
+    /// Identifies the whole catalog, also for another process. `None` before the first reading.
+    #[must_use]
+    pub fn total(&self) -> Option<i64> {
+        self.total
     }
 
     /// Returns what differs in a later reading, if anything does.

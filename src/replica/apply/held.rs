@@ -40,10 +40,14 @@ impl<S: Store> PostgresReplica<S> {
         let to = server.hold.consistent_through(server.hold.queued_through);
         if to > server.progress.position {
             let from = server.progress.position;
+            let known = self.known_tables(server);
             let released = self.release(server, to, may_end_hold).await;
             self.clear_table_cache();
             self.refresh_hidden_parts(server);
             released?;
+            if let Some(known) = &known {
+                self.keep_untouched(server, known, (from, to));
+            }
             if let Some(follower) = &self.follower {
                 follower.end_migration(server.progress.position);
             }

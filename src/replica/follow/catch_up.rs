@@ -37,6 +37,7 @@ impl<S: Store> PostgresReplica<S> {
         stage: &Stage,
     ) -> Result<Outcome, TabletError> {
         let Owner { log_id, epoch, .. } = server.owner()?;
+        let known = self.known_tables(server);
         let mut session = self.take_sessions(server).await?;
         let begin = format!(
             "BEGIN; SET LOCAL synchronous_commit = on;
@@ -62,6 +63,10 @@ impl<S: Store> PostgresReplica<S> {
         self.clear_table_cache();
         if result.is_ok() || session.roll_back().await.is_ok() {
             server.session = Some(session);
+        }
+        if let (Some(known), Ok(_), Stage::CaughtUp) = (&known, &result, stage) {
+            let position = server.progress.position;
+            self.keep_untouched(server, known, (position, position));
         }
         result
     }

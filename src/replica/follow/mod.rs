@@ -21,6 +21,7 @@ mod rejections;
 mod roles;
 mod rows;
 mod stored;
+mod untouched;
 mod views;
 mod with_rows;
 

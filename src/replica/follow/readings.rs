@@ -38,6 +38,13 @@ impl Follower {
 
     pub(super) async fn read_catalogs(&self, freshness: Freshness) -> Result<u64, Problem> {
         let mut watches = self.sources.lock().await;
+        for watch in watches.iter_mut() {
+            if let Some(timeline) = self.notes.lock().timeline(watch.target.name())
+                && let Some((catalog, total)) = timeline.past().last_read()
+            {
+                watch.offer(catalog, total);
+            }
+        }
         let restarts = self.notes.lock().restarts;
         let generation = Some(self.notes.lock().generation());
         // An observation from before a stream was opened may be of another server, or older than its slot.

@@ -9,16 +9,17 @@ use super::take_over::{
 };
 use crate::error::{ReplicaError, tablet_error};
 use crate::limits::WRITE_LOCK_TIMEOUT_MS;
+use crate::statements::pipeline;
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement};
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::Server;
-use untorn_core::record::{LogPosition, SourceTabletId, TableId, TableSchema};
+use untorn_core::record::{SourceTabletId, TableId, TableSchema};
 use untorn_pg_client::limits::BRIEF_LOCK_TIMEOUT_MS;
 use untorn_pg_client::settings::DDL_LOCK_TIMEOUT;
-use untorn_pg_client::{Failure, Sql, Target, literal};
+use untorn_pg_client::{Failure, Sql, Target};
 
 /// How often to check whether triggers or rules have changed.
 const TRIGGER_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -63,7 +64,7 @@ pub struct ReplicaSession {
 
 /// The maximum number of cached prepared statements. Patches need one per set of columns. When the
 /// cache is full, it is cleared.
-const STATEMENT_CACHE_MAX: usize = 256;
+const STATEMENT_CACHE_MAX: usize = 1024;
 
 impl ReplicaSession {
     /// Opens a session as this owner: terminates the backends of previous owners and of this
@@ -142,6 +143,11 @@ impl ReplicaSession {
         let hash = self.query(hash_query, &[]).await?.first().map_or(0, |row| row.get(0));
         let before = self.triggers_checked.replace((Instant::now(), hash));
         Ok(before.is_none_or(|(_, before)| before != hash))
+    }
+
+    /// Changes whenever [`Self::have_triggers_changed`] returns `true`.
+    pub(crate) fn triggers_hash(&self) -> Option<i64> {
+        self.triggers_checked.map(|(_, hash)| hash)
     }
 
     /// Opens an early session alongside the owner's, and starts its transaction. Returns `None` if
@@ -259,9 +265,10 @@ impl ReplicaSession {
             .map(|_| ())
     }
 
-    /// A prepared statement fails once the types of its columns have changed.
+    /// A prepared statement fails once the types of its columns have changed. Those of a pipeline state all their
+    /// types, and the server plans them again by itself.
     pub(crate) fn forget_statements(&mut self) {
-        self.statements.retain(|sql, _| sql.contains(Advance::SQL));
+        self.statements.retain(|sql, _| sql == Advance::SQL || sql.starts_with(pipeline::PREFIX));
     }
 
     /// Clears the cached contents of untorn's own tables, because a rollback or another session may

@@ -24,6 +24,10 @@ impl<S: Store> PostgresReplica<S> {
         Arc::make_mut(&mut cache).insert(id, Arc::new(info));
     }
 
+    pub(crate) fn set_table_cache(&self, cache: TableCache) {
+        *self.table_cache.lock() = cache;
+    }
+
     /// Clears the cache, because the servers' tables may have changed.
     pub(crate) fn clear_table_cache(&self) {
         *self.table_cache.lock() = TableCache::default();

@@ -9,7 +9,7 @@
 pub mod change;
 pub mod in_order;
 pub mod key_overlaps;
-mod pipeline;
+pub mod pipeline;
 pub mod remove_rows;
 pub(crate) mod row_index;
 pub mod shared_keys;

@@ -22,6 +22,9 @@ const BEGIN: &str = "BEGIN; SET LOCAL untorn.in_group = on";
 
 const COMMIT: &str = "SET CONSTRAINTS ALL IMMEDIATE; COMMIT";
 
+/// How each statement between them begins.
+pub(crate) const PREFIX: &str = "WITH written AS";
+
 /// With more new rows in one table, COPY saves more time than its round trips take.
 const INSERTED_ROWS_MAX: usize = 1024;
 
@@ -59,7 +62,7 @@ impl<'a> Write<'a> {
     /// way to raise an error than an invalid cast.
     fn checked_sql(&self) -> String {
         format!(
-            "WITH written AS ({} RETURNING 1)
+            "{PREFIX} ({} RETURNING 1)
              SELECT pg_catalog.concat('untorn will repeat this transaction; rows found: ', pg_catalog.count(*))::int
              FROM written HAVING pg_catalog.count(*) < ${} OR pg_catalog.current_setting('untorn.in_group') <> 'on'",
             self.sql,

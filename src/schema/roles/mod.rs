@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 use untorn_pg_client::catalog_changes::Observation;
-use untorn_pg_client::{Failure, Sql, literal};
+use untorn_pg_client::{Failure, Sql};
 
 static READ: LazyLock<String> =
     LazyLock::new(|| include_str!("read.sql").replace(":settings", settings::QUERY));

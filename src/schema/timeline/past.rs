@@ -21,6 +21,9 @@ pub(super) struct Milestone<C> {
     /// A note fits this schema if it was begun at or after this position, and has seen these transactions.
     pub(super) read_at: u64,
     pub(super) recent: Vec<u32>,
+    /// The total of the fingerprints of a reading that showed the same schema.
+    #[serde(default)]
+    pub(super) total: Option<i64>,
 }
 
 /// `C` is a catalog, or a reference to a stored one.
@@ -39,13 +42,21 @@ impl<C> Past<C> {
 
     /// Replaces each catalog. A schema without a replacement becomes unknown.
     pub fn map<D>(&self, mut replace: impl FnMut(&C) -> Option<D>) -> Past<D> {
-        let convert = |Milestone { end, catalog, read_at, recent }: &Milestone<C>| Milestone {
-            end: *end,
-            catalog: catalog.as_ref().and_then(&mut replace),
-            read_at: *read_at,
-            recent: recent.clone(),
-        };
+        let convert =
+            |Milestone { end, catalog, read_at, recent, total }: &Milestone<C>| Milestone {
+                end: *end,
+                catalog: catalog.as_ref().and_then(&mut replace),
+                read_at: *read_at,
+                recent: recent.clone(),
+                total: *total,
+            };
         Past { milestones: self.milestones.iter().map(convert).collect(), used_at: self.used_at }
+    }
+
+    /// Returns the last schema, if a reading has shown it, with the total of that reading's fingerprints.
+    pub fn last_read(&self) -> Option<(&C, i64)> {
+        let last = self.last()?;
+        last.catalog.as_ref().zip(last.total)
     }
 
     pub(super) fn last(&self) -> Option<&Milestone<C>> {

@@ -46,7 +46,7 @@ impl Server {
 
     fn read(&self) -> Reading {
         let (catalog, snapshot) = (catalog(&self.tables), self.snapshot());
-        Reading { catalog, snapshot, wal: self.wal, has_notes: true }
+        Reading { catalog, snapshot, wal: self.wal, has_notes: true, total: None }
     }
 
     fn begin(&mut self, table: u32, is_described: bool) {

@@ -5,7 +5,7 @@ use super::server::inspect;
 use super::source::{PostgresSource, SourceOptions};
 use super::tables::activity::Activity;
 use super::tables::publication_watch::{self, Poll, PublicationError};
-use super::tables::timeline::Reading;
+use super::tables::timeline::{ReadTables, Reading};
 use super::tables::unpublished;
 use super::wal::EMIT_MESSAGE;
 use async_trait::async_trait;
@@ -39,12 +39,19 @@ impl PostgresSource {
             *server.lock() = identity.to_string();
             self.check_followed(identity)
         };
+        let stored = self.reports.timeline().read.clone();
         let Poll { result, seen, after } = self
             .query_within(self.reading_timeout.current(), is_followed, async |sql| {
                 // A large catalog, a busy server or a distant one needs longer at the next attempt, if this one is cut off.
                 self.reading_timeout.grow();
-                let read =
-                    self.publication_watch.read(sql, &self.target, publication, rules, has_news);
+                let read = self.publication_watch.read(
+                    sql,
+                    &self.target,
+                    publication,
+                    rules,
+                    has_news,
+                    stored,
+                );
                 let read = Box::pin(read).await;
                 self.reading_timeout.reset();
                 read
@@ -86,7 +93,9 @@ impl Publication for PostgresSource {
             self.nudge().await.ok();
         }
         let Polled { publication, server, seen, after } = self.poll_publication(has_news).await?;
-        let publication_watch::Publication { tables, rules, has_notes } = publication;
+        let publication_watch::Publication { tables, rules, has_notes, version } = publication;
+        self.reports.timeline().read =
+            has_notes.then(|| ReadTables { version, tables: Arc::clone(&tables) });
         let before = self.last_read.lock().replace(Arc::clone(&tables));
         let is_changed = before.is_some_and(|before| !Arc::ptr_eq(&before, &tables));
         self.server_tracker.observe_xmin(after.xmin, after.wal_end);

@@ -110,30 +110,24 @@ pub fn copy_name(slot: &str) -> String {
 
 /// Reads what a stream needs to know about a server.
 pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<ServerInfo, Failure> {
-    let version = sql
-        .text("SHOW server_version_num")
-        .await?
-        .and_then(|text| text.parse().ok())
-        .unwrap_or_default();
-    let wal_level = sql.text("SHOW wal_level").await?.unwrap_or_default();
-    let service = ManagedService::detect(sql).await?;
-    let is_standby =
-        sql.text("SELECT pg_catalog.pg_is_in_recovery()").await?.as_deref() == Some("t");
-    let flushed = if is_standby {
-        None
-    } else {
-        sql.text("SELECT pg_catalog.pg_current_wal_flush_lsn()").await?
+    let query = format!(
+        "SELECT pg_catalog.current_setting('server_version_num'), pg_catalog.current_setting('wal_level'),
+            CASE WHEN NOT pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_current_wal_flush_lsn() END,
+            (SELECT setting FROM pg_catalog.pg_settings WHERE name = 'wal_sender_timeout'),
+            (SELECT oid FROM pg_catalog.pg_publication WHERE pubname = {})",
+        literal(publication)
+    );
+    let row = sql.rows(&query).await?.pop().unwrap_or_default();
+    let [Some(version), Some(wal_level), flushed, timeout, publication_id] = &row[..] else {
+        return Err(Failure::connection("the server did not report its settings"));
     };
-    let timeout = sql
-        .text("SELECT setting FROM pg_catalog.pg_settings WHERE name = 'wal_sender_timeout'")
-        .await?;
+    let version = version.parse().unwrap_or_default();
+    let service = ManagedService::detect(sql).await?;
     let timeout = timeout
+        .as_ref()
         .and_then(|text| text.parse().ok())
         .filter(|&timeout| timeout > 0)
         .map(Duration::from_millis);
-    let found = sql
-        .query("SELECT FROM pg_catalog.pg_publication WHERE pubname = $1", &[&publication])
-        .await?;
     let waits = "SELECT failover AND pg_catalog.current_setting('synchronized_standby_slots') <> ''
          FROM pg_catalog.pg_replication_slots WHERE slot_name = ";
     let waits_for_standbys = version >= 170_000
@@ -172,10 +166,10 @@ pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<Ser
     Ok(ServerInfo {
         version,
         waits_for_standbys,
-        wal_level,
+        wal_level: wal_level.clone(),
         service,
-        is_standby,
-        has_publication: !found.is_empty(),
+        is_standby: flushed.is_none(),
+        has_publication: publication_id.is_some(),
         flushed: flushed.as_deref().and_then(parse_lsn).unwrap_or_default(),
         feedback_interval: timeout
             .map_or(FEEDBACK_INTERVAL, |timeout| FEEDBACK_INTERVAL.min(timeout / 3)),

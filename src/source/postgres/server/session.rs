@@ -69,8 +69,9 @@ async fn open_replication(
     }
     let lock_timeout = lock_timeout.as_millis().to_string();
     let settings = [&SOURCE_SETTINGS[..], &[("lock_timeout", &lock_timeout)]].concat();
-    session.command(&settings::statement(&settings)).await?;
-    session.command(CAP_SENDER_TIMEOUT).await?;
+    session
+        .command(&format!("{} UNION ALL {CAP_SENDER_TIMEOUT}", settings::statement(&settings)))
+        .await?;
     citus::use_plain_decoder(&mut session).await?;
     Ok(session)
 }

@@ -11,6 +11,7 @@ use super::hazards::Hazards;
 use super::new_tables::{Rules, read_rules};
 use super::relation::{self, PublishedRelation};
 use super::rules::TableRules;
+use super::timeline::ReadTables;
 use super::{shards, type_parts};
 use crate::limits::CACHED_PLAN_OBJECTS_MAX;
 use futures::future::{try_join, try_join3};
@@ -30,6 +31,8 @@ pub struct Publication {
     pub rules: Arc<Rules>,
     /// Whether notes that nobody can forge announce every change of the tables.
     pub has_notes: bool,
+    /// See [`ReadTables::version`].
+    pub version: String,
 }
 
 /// One poll of a publication.
@@ -81,6 +84,7 @@ struct OpenWriters {
 
 struct CachedPublication {
     wal: String,
+    version: String,
     fingerprints: Fingerprints,
     /// Empty unless the server has Citus.
     placements: String,
@@ -109,6 +113,7 @@ impl CachedPublication {
         Ok(Publication {
             tables: Arc::clone(&self.tables),
             rules: Arc::clone(&self.rules),
+            version: self.version.clone(),
             // No note says that a shard has moved, or that an object which a value names was renamed.
             has_notes: self.are_notes_reliable
                 && self.placements.is_empty()
@@ -167,6 +172,7 @@ impl PublicationWatch {
     }
 
     /// Returns the publication, from the cache as far as that is current. `has_news` says that it probably is not.
+    /// Without a cache, the `stored` tables serve if the catalog has not changed since they were read.
     pub async fn read(
         &self,
         sql: &Sql,
@@ -174,6 +180,7 @@ impl PublicationWatch {
         publication: &str,
         rules: &TableRules,
         has_news: bool,
+        stored: Option<ReadTables>,
     ) -> Result<Poll, Failure> {
         let mut last = self.last.lock().await;
         if let Some(found) = last.as_ref().filter(|_| !has_news) {
@@ -193,9 +200,19 @@ impl PublicationWatch {
         let wal = observation.activity.clone();
         let seen = observation.snapshot.clone();
         let are_notes_reliable = observation.has_notes;
-        let outdated = match last.as_ref() {
-            Some(found) => found.outdated(sql, changes.as_ref(), &placements).await?,
-            None => Outdated::Everything,
+        let version =
+            format!("{} {publication}", observation.fingerprints.total().unwrap_or_default());
+        let (outdated, known_tables) = match (last.as_ref(), stored) {
+            (Some(found), _) => (
+                found.outdated(sql, changes.as_ref(), &placements).await?,
+                Arc::clone(&found.tables),
+            ),
+            (None, Some(stored)) if stored.version == version && placements.is_empty() => {
+                // These entries also depend on the transactions that are running.
+                let tables = stored.tables.iter().filter(|table| table.next_xid().is_some());
+                (Outdated::Tables(tables.map(|table| table.entry.oid).collect()), stored.tables)
+            }
+            (None, _) => (Outdated::Everything, Arc::default()),
         };
         let oids = match (outdated, last.as_mut()) {
             (Outdated::Nothing, Some(found)) => {
@@ -213,8 +230,8 @@ impl PublicationWatch {
         let known_hazards = self.hazards.lock().clone();
         let hazards = async {
             match &oids {
-                Some(oids) => known_hazards.update(sql, publication, oids).await,
-                None => Hazards::read(sql, target.user(), publication).await,
+                Some(oids) if last.is_some() => known_hazards.update(sql, publication, oids).await,
+                _ => Hazards::read(sql, target.user(), publication).await,
             }
         };
         let (id, entries, hazards) = try_join3(
@@ -243,8 +260,8 @@ impl PublicationWatch {
         if changes.is_some() || last.as_ref().is_some_and(|found| found.placements != placements) {
             open = open_writers(last.as_ref().and_then(|found| found.open.clone()), &described);
         }
-        let tables = match last.as_ref().zip(oids) {
-            Some((found, oids)) => found.tables.replacing(oids, described),
+        let tables = match oids {
+            Some(oids) => known_tables.replacing(oids, described),
             None => Tables::default().replacing([], described),
         };
         let relations: Vec<&PublishedRelation> =
@@ -254,6 +271,7 @@ impl PublicationWatch {
         let names = parts.filter(|part| part.starts_with(NAMES)).map(str::to_owned).collect();
         let found = last.insert(CachedPublication {
             wal,
+            version,
             fingerprints: observation.fingerprints.clone(),
             placements,
             names,

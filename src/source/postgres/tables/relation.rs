@@ -464,6 +464,9 @@ pub(super) async fn entries(
     publication: &str,
     oids: Option<&[u32]>,
 ) -> Result<Vec<(Entry, PublishedRelation)>, Failure> {
+    if oids.is_some_and(<[u32]>::is_empty) {
+        return Ok(Vec::new());
+    }
     let listed = async {
         match oids {
             Some(oids) => sql.query_cached(&SOME_ENTRIES, &[&publication, &oids]).await,

@@ -55,12 +55,9 @@ impl PostgresSnapshot {
         relation::retain_replicated(&mut published, &rules)
             .map_err(|clash| fatal(&label, clash))?;
         let sizes = raw_copy::sizes(&mut exporter, &published).await.map_err(to_error)?;
-        exporter.text("ROLLBACK TO described; RELEASE described").await.map_err(to_error)?;
-        let name = exporter
-            .text("SELECT pg_catalog.pg_export_snapshot()")
-            .await
-            .map_err(to_error)?
-            .unwrap_or_default();
+        let export =
+            "ROLLBACK TO described; RELEASE described; SELECT pg_catalog.pg_export_snapshot()";
+        let name = exporter.text(export).await.map_err(to_error)?.unwrap_or_default();
         let visible_xids = current_snapshot(&mut exporter).await.map_err(to_error)?;
         let tables = published.iter().map(|table| SnapshotTable {
             published: table.to_published_table(),

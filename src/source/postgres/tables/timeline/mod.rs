@@ -11,7 +11,7 @@ mod records;
 #[cfg(test)]
 mod tests;
 
-pub use records::Saved;
+pub use records::{ReadTables, Saved};
 
 use super::described::{Described, Tables};
 use super::entry::Entry;
@@ -124,6 +124,8 @@ pub struct Timeline {
     /// The replica's names for the tables that notes have dropped.
     dropped: BTreeSet<String>,
     saved: Saved,
+    /// The last reading, perhaps an earlier process's, if its entries say everything about the tables.
+    pub read: Option<ReadTables>,
     /// How often the tables have changed, or have ceased to be current.
     changes: u64,
 }

@@ -21,6 +21,17 @@ const HEADER: u64 = u64::MAX;
 struct Header {
     format: String,
     place: Place,
+    /// See [`ReadTables::version`]. `None` unless a reading has shown the same tables.
+    #[serde(default)]
+    version: Option<String>,
+}
+
+/// The tables that a reading of the catalog has shown.
+#[derive(Clone)]
+pub struct ReadTables {
+    /// Identifies the publication and the state of the catalog.
+    pub version: String,
+    pub tables: Arc<Tables>,
 }
 
 /// What the store contains.
@@ -31,10 +42,11 @@ pub struct Saved {
     tables: Arc<Tables>,
     /// The keys of records that could not be used.
     others: BTreeSet<u64>,
+    version: Option<String>,
 }
 
-fn parse(records: &BTreeMap<u64, Bytes>, rules: &TableRules) -> Option<Known> {
-    let Header { format, place } = serde_json::from_slice(records.get(&HEADER)?).ok()?;
+fn parse(records: &BTreeMap<u64, Bytes>, rules: &TableRules) -> Option<(Known, Option<String>)> {
+    let Header { format, place, version } = serde_json::from_slice(records.get(&HEADER)?).ok()?;
     if format != entries_format() {
         return None;
     }
@@ -44,7 +56,7 @@ fn parse(records: &BTreeMap<u64, Bytes>, rules: &TableRules) -> Option<Known> {
     };
     let tables: Vec<Arc<Described>> =
         records.range(..HEADER).map(describe).collect::<Option<_>>()?;
-    Some(Known { tables: Arc::new(Tables::default().replacing([], tables)), place })
+    Some((Known { tables: Arc::new(Tables::default().replacing([], tables)), place }, version))
 }
 
 fn to_record(value: &impl Serialize) -> Option<Bytes> {
@@ -62,24 +74,40 @@ impl Timeline {
         self.follows_notes = true;
         self.forget();
         self.saved = Saved { others: records.keys().copied().collect(), ..Saved::default() };
-        let known = parse(records, rules)?;
+        let (known, version) = parse(records, rules)?;
         let tables = Arc::clone(&known.tables);
         self.add_unreported(known.place.position);
         self.known = Some(known);
-        self.saved =
-            Saved { changes: self.changes, tables: Arc::clone(&tables), others: BTreeSet::new() };
+        self.read =
+            version.clone().map(|version| ReadTables { version, tables: Arc::clone(&tables) });
+        self.saved = Saved {
+            changes: self.changes,
+            tables: Arc::clone(&tables),
+            others: BTreeSet::new(),
+            version,
+        };
         Some(tables)
     }
 
     pub fn has_unsaved(&self) -> bool {
-        self.follows_notes && self.saved.changes != self.changes
+        self.follows_notes
+            && (self.saved.changes != self.changes || self.saved.version != self.version())
+    }
+
+    /// Returns the version of the catalog that has the current tables, if a reading has shown one.
+    fn version(&self) -> Option<String> {
+        let read = self.read.as_ref()?;
+        self.current()?.tables.has_same_entries(&read.tables).then(|| read.version.clone())
     }
 
     /// Returns how the records must change, and what to pass to [`Self::on_saved`] afterward. Tables that are
     /// not current lose only their header, because most of them will be needed again.
     pub fn unsaved(&self) -> (RecordChanges, Saved) {
         let Some(Known { tables, place }) = self.current() else {
-            return (vec![(HEADER, None)], Saved { changes: self.changes, ..self.saved.clone() });
+            return (
+                vec![(HEADER, None)],
+                Saved { changes: self.changes, version: None, ..self.saved.clone() },
+            );
         };
         let before = &self.saved.tables;
         let saved = before.iter().map(|table| u64::from(table.entry.oid));
@@ -94,11 +122,21 @@ impl Timeline {
                 changes.push((table.entry.oid.into(), to_record(&table.entry)));
             }
         }
-        let header = Header { format: entries_format().to_owned(), place: place.clone() };
+        let version = self.version();
+        let header = Header {
+            format: entries_format().to_owned(),
+            place: place.clone(),
+            version: version.clone(),
+        };
         changes.push((HEADER, to_record(&header)));
         (
             changes,
-            Saved { changes: self.changes, tables: Arc::clone(tables), others: BTreeSet::new() },
+            Saved {
+                changes: self.changes,
+                tables: Arc::clone(tables),
+                others: BTreeSet::new(),
+                version,
+            },
         )
     }
 
