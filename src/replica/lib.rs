@@ -34,8 +34,8 @@
 //!    `limits::REPLICA_RUN_BYTES` within one server transaction, so that memory use stays
 //!    bounded.
 //! 4. **Applied** (`statements`). Deletes, complete rows, and updates of rows whose large values
-//!    were not sent each become one statement over arrays sorted by key. Complete rows are written
-//!    with COPY if all are new, with UPDATE if all exist, and otherwise with an upsert.
+//!    were not sent each become one statement over arrays sorted by key. Many new rows are written
+//!    with COPY, and many old ones with UPDATE. An ordinary group is sent with its COMMIT, in one round trip.
 //!    `session_replication_role = replica` prevents triggers and foreign keys from firing a second
 //!    time. If a unique index rejects a row, the whole group is retried with its keys deleted
 //!    first, because values may have moved between rows. While the server executes one run, the

@@ -57,7 +57,7 @@ impl Describer {
     /// Describes the server, in an open transaction. Returns the same `Arc` while nothing changes.
     pub async fn describe(&mut self, sql: &mut Sql) -> Result<Arc<Catalog>, Failure> {
         if let Some(changes) = self.fingerprints.changes(sql).await? {
-            self.update(sql, changes, "").await?;
+            self.update(sql, changes).await?;
         }
         Ok(Arc::clone(&self.catalog))
     }
@@ -94,11 +94,11 @@ impl Describer {
         // `deadlock_timeout`, so this session is canceled before a migration can become a deadlock victim.
         let name = GuardedName::random();
         let settings = format!("SET LOCAL lock_timeout = '300ms'; {}", name.set_sql());
-        name.read_catalog(target, self.update(sql, changes, &settings)).await
+        let update = try_join(sql.shared_text(&settings), self.update(sql, changes));
+        name.read_catalog(target, update).await.map(drop)
     }
 
-    /// `settings` are statements whose effects last until the objects are described.
-    async fn update(&mut self, sql: &Sql, changes: Changes, settings: &str) -> Result<(), Failure> {
+    async fn update(&mut self, sql: &Sql, changes: Changes) -> Result<(), Failure> {
         let mut oids = changes.affected(sql).await?;
         let (plans, query) = match &mut oids {
             Some(oids) => {
@@ -107,7 +107,7 @@ impl Describer {
             }
             None => (FOR_ALL_UNITS, ALL_UNITS),
         };
-        let begin = format!("{BEGIN}; {plans}; {settings}");
+        let begin = format!("{BEGIN}; {plans}");
         let (_, rows) =
             try_join(sql.shared_text(&begin), sql.query_cached(query, &[&self.is_replica, &oids]))
                 .await?;

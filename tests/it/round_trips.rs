@@ -137,15 +137,47 @@ async fn a_pipelined_group_commits_or_fails_as_a_whole() {
     // Another owner takes over while the whole group is on its way, COMMIT included.
     site.insert_and_wait(102).await;
     let successor = site.replica.connect().await;
-    successor.batch_execute("BEGIN; UPDATE untorn.progress SET epoch = epoch + 1").await.unwrap();
+    successor
+        .batch_execute("BEGIN; UPDATE untorn.progress SET epoch = epoch + 1000000")
+        .await
+        .unwrap();
     source.execute("INSERT INTO items VALUES (103)").await;
     let waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query ~ 'UPDATE untorn.progress'";
-    site.replica.until_rows(waiting).await;
+    let old_owner = site.replica.until_rows(waiting).await.remove(0);
     successor.batch_execute("COMMIT").await.unwrap();
-    site.replica.until_rows("SELECT id FROM items WHERE id = 103").await;
-    // The daemon is elected again, and the row arrives in the new owner's transaction.
-    let is_with_progress = "SELECT i.xmin = p.xmin FROM items i, untorn.progress p WHERE id = 103";
-    assert_eq!(site.replica.execute(is_with_progress).await, ["t"]);
+    let has_ended =
+        format!("SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = {old_owner})");
+    site.replica.until_rows(&has_ended).await;
+    assert_eq!(site.replica.execute("SELECT max(id) FROM items").await, ["102"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unchanged_tables_are_not_described_again() {
+    let mut site = Site::new(1, &format!("{ITEMS}; CREATE TABLE other (id int PRIMARY KEY)")).await;
+    site.start();
+    site.insert_and_wait(1).await;
+    let at_replica = Statements::at(&site.replica).await;
+    site.sources[0].execute("CREATE INDEX by_id ON other (id)").await;
+    site.replica.until_rows("SELECT 1 WHERE to_regclass('by_id') IS NOT NULL").await;
+    site.insert_and_wait(2).await;
+    assert_eq!(at_replica.matching("pg_partition_ancestors").await, 0);
+
+    // The descriptions are stored once the stream has passed a reading.
+    site.daemon.until_green();
+    site.daemon.until_green();
+    assert!(site.daemon.terminate().success());
+    let descriptions = "pg_get_viewdef|^SELECT entry::text";
+    let at_source = Statements::at(&site.sources[0]).await;
+    site.start();
+    assert_eq!(at_source.matching(descriptions).await, 0);
+
+    // No note tells of this change.
+    assert!(site.daemon.terminate().success());
+    let unnoted = "UPDATE pg_class SET relname = 'renamed' WHERE relname = 'by_id'";
+    site.sources[0].execute(unnoted).await;
+    site.start();
+    site.replica.until_rows("SELECT 1 WHERE to_regclass('renamed') IS NOT NULL").await;
+    assert!(at_source.matching(descriptions).await >= 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]

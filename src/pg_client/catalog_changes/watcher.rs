@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
+use tokio_postgres::error::SqlState;
 use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_core::record::XidSnapshot;
 
@@ -93,7 +94,13 @@ impl Watcher {
             known.total.unwrap_or(i64::MIN),
             literal(last.as_ref().map_or("", |last| &last.commits)),
         );
-        let (_, rows) = try_join(sql.shared_text(&begin), sql.query_cached(query, &[])).await?;
+        let result = try_join(sql.shared_text(&begin), sql.query_cached(query, &[])).await;
+        let (_, rows) = result.inspect_err(|failure| {
+            // Whoever needs the roles then reads them, so that the other readers do not fail too.
+            if failure.code == SqlState::INSUFFICIENT_PRIVILEGE.code() {
+                self.0.lock().includes_roles = false;
+            }
+        })?;
         let invalid =
             || Failure::connection("the server did not report its snapshot and WAL position");
         let row = rows.first().ok_or_else(invalid)?;

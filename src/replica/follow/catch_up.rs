@@ -64,7 +64,11 @@ impl<S: Store> PostgresReplica<S> {
         if result.is_ok() || session.roll_back().await.is_ok() {
             server.session = Some(session);
         }
-        if let (Some(known), Ok(_), Stage::CaughtUp) = (&known, &result, stage) {
+        if result.is_err() {
+            follower.state.lock().migrated = Arc::default();
+        } else if let Some(known) = &known
+            && matches!(stage, Stage::CaughtUp)
+        {
             let position = server.progress.position;
             self.keep_untouched(server, known, (position, position));
         }
@@ -163,7 +167,7 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
 
     async fn has_moved_rows(&self) -> Result<bool, Problem> {
         let Some(follower) = &self.follower else { return Ok(false) };
-        follower.has_moved_rows(self).await
+        follower.has_moved_rows().await
     }
 
     fn builds(&self) -> usize {

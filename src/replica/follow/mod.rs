@@ -110,6 +110,8 @@ struct State {
     describer: Option<Describer>,
     /// The last description from the replica's watcher.
     watched: Arc<Catalog>,
+    /// The description with which the last migration ended. It is empty after one that failed.
+    migrated: Arc<Catalog>,
     /// The value of [`Notes::generation`] at which all sources were last read.
     read_generation: Option<u64>,
     baseline: Option<Arc<Baseline>>,
@@ -289,6 +291,8 @@ impl Follower {
             self.save_notes().await.map_err(Failure::connection)?;
         }
         let mut state = self.state.lock();
+        state.migrated =
+            if outcome.is_ok() { Arc::clone(describer.catalog()) } else { Arc::default() };
         state.describer = Some(describer);
         state.are_sequences_changed |= outcome.as_ref().is_ok_and(|done| done.affects_sequences);
         outcome

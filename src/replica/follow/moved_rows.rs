@@ -5,11 +5,9 @@
 
 use super::{Follower, Schemas};
 use crate::sessions::session::ReplicaSession;
-use crate::state::PostgresReplica;
 use untorn_core::problem::Problem;
 use untorn_pg_client::{Failure, Sql};
 use untorn_schema::{Catalog, Extent, MovedRows, moved_rows};
-use untorn_store::store::Store;
 
 impl Follower {
     async fn moved_rows(
@@ -43,16 +41,19 @@ impl Follower {
     }
 
     /// Whether a hold must not end without a migration. It asks no source, because one may be the cause.
-    pub(super) async fn has_moved_rows(
-        &self,
-        replica: &PostgresReplica<impl Store>,
-    ) -> Result<bool, Problem> {
+    pub(super) async fn has_moved_rows(&self) -> Result<bool, Problem> {
         if !self.may_wait_for_migration() {
             return Ok(false);
         }
         let latest = self.notes.lock().latest();
         let schemas = Schemas::read(latest.unwrap_or_else(|| self.state.lock().sources.clone()));
-        let replica = replica.read_replica(self).await?;
+        // The watcher must not read the tables while their check is under way, so this has a session of its own.
+        let describe = async {
+            let mut sql = self.target.sql_with(&[("lock_timeout", "300ms")]).await?;
+            sql.text("BEGIN ISOLATION LEVEL REPEATABLE READ").await?;
+            self.describer().describe(&mut sql).await
+        };
+        let replica = Box::pin(describe).await.map_err(|failure| self.problem(&failure))?;
         let compare = async {
             let mut sql = self.target.sql().await?;
             self.moved_rows(&mut sql, &replica, &schemas).await

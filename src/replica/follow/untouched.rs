@@ -30,10 +30,11 @@ impl<S: Store> PostgresReplica<S> {
         {
             return None;
         }
+        let catalog = Arc::clone(&follower.state.lock().migrated);
         Some(KnownTables {
             sources: self.sources(),
             cache: self.table_cache(),
-            catalog: Arc::clone(follower.describer().catalog()),
+            catalog,
             triggers: server.session.as_mut()?.first().triggers_hash()?,
         })
     }

@@ -3,6 +3,7 @@
 use super::take_over::{Owner, ProgressRow, to_bigint};
 use tokio_postgres::types::ToSql;
 use untorn_core::record::LogPosition;
+use untorn_pg_client::literal;
 
 pub(crate) struct Advance {
     log_id: String,
@@ -16,6 +17,7 @@ pub(crate) struct Advance {
 
 impl Advance {
     /// It matches no row if the server has another owner or position. Nothing may be written then.
+    /// The sources' positions only increase, because an old PREPARE may commit after later transactions.
     pub(crate) const SQL: &str = include_str!("advance.sql");
 
     pub(crate) fn new(owner: &Owner, from: ProgressRow, to: LogPosition, sources: String) -> Self {
@@ -27,6 +29,27 @@ impl Advance {
             to: to_bigint(to.0),
             sources,
         }
+    }
+
+    /// Returns the statement with its values, so that it can share a message with BEGIN.
+    pub(crate) fn to_sql(&self) -> String {
+        let Self { log_id, epoch, has_started, from, to, sources } = self;
+        let values = [
+            to.to_string(),
+            literal(sources),
+            literal(log_id),
+            epoch.to_string(),
+            from.to_string(),
+            has_started.to_string(),
+        ];
+        // Each parameter occurs once, and they are in order.
+        let mut pieces = Self::SQL.split('$');
+        let mut sql = pieces.next().unwrap_or_default().to_owned();
+        for (value, piece) in values.iter().zip(pieces) {
+            sql += value;
+            sql += piece.trim_start_matches(char::is_numeric);
+        }
+        sql
     }
 
     pub(crate) fn parameters(&self) -> Vec<&(dyn ToSql + Sync)> {

@@ -1,5 +1,3 @@
--- Advances the progress row to $1, if it has the owner $3 and $4, and the position $5 and $6.
--- $2 has the sources' new positions. They only increase, because an old PREPARE may commit after later transactions.
 UPDATE untorn.progress SET position = $1, started = true, streams = streams || coalesce((
     SELECT pg_catalog.jsonb_object_agg(name, lsn) FROM pg_catalog.jsonb_each_text($2::text::jsonb) AS new (name, lsn)
     WHERE lsn::pg_lsn > coalesce(streams ->> name, '0/0')::pg_lsn), '{}')

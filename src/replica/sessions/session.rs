@@ -200,14 +200,19 @@ impl ReplicaSession {
     /// owner, in which case nothing may be written.
     pub(crate) async fn begin(&mut self, advance: &Advance) -> Result<bool, Failure> {
         self.filled.clear();
-        if std::mem::take(&mut self.is_early) {
+        let begin = if std::mem::take(&mut self.is_early) {
             self.clear_caches();
-            self.sql.text(&format!("SET LOCAL lock_timeout = {WRITE_LOCK_TIMEOUT_MS}")).await?;
-        } else if !self.is_nested {
+            format!("SET LOCAL lock_timeout = {WRITE_LOCK_TIMEOUT_MS}; ")
+        } else if self.is_nested {
+            String::new()
+        } else {
             self.compared_tables = 0;
-            self.sql.text("BEGIN").await?;
-        }
-        let has_advanced = self.execute(Advance::SQL, &advance.parameters()).await? == 1;
+            "BEGIN; ".to_owned()
+        };
+        // Use a single round trip: on a busy machine, another one costs more than planning this
+        // statement again.
+        let statements = format!("{begin}{} RETURNING true", advance.to_sql());
+        let has_advanced = self.sql.text(&statements).await?.is_some();
         self.set_up_workers().await?;
         Ok(has_advanced)
     }
@@ -268,7 +273,7 @@ impl ReplicaSession {
     /// A prepared statement fails once the types of its columns have changed. Those of a pipeline state all their
     /// types, and the server plans them again by itself.
     pub(crate) fn forget_statements(&mut self) {
-        self.statements.retain(|sql, _| sql == Advance::SQL || sql.starts_with(pipeline::PREFIX));
+        self.statements.retain(|sql, _| sql.starts_with(pipeline::PREFIX));
     }
 
     /// Clears the cached contents of untorn's own tables, because a rollback or another session may

@@ -53,7 +53,7 @@ pub(crate) struct WatchedTable {
 pub(crate) struct WatchedSchema {
     pub(crate) describer: Describer,
     pub(crate) roles: PolledRoles,
-    /// Why the description is outdated. The tables are read without locks, and so are current nevertheless.
+    /// Why the description is outdated.
     pub(crate) failure: Option<Failure>,
 }
 
@@ -73,6 +73,8 @@ pub(crate) struct CatalogWatch {
     roles: Option<String>,
     /// Whether the catalog has changed since the last call of [`Self::check`].
     has_changed: bool,
+    /// Why `tables` is outdated. A lock may keep either them or the schema from being read, and the other is still needed.
+    failure: Option<Failure>,
     /// `None` unless the schema follows.
     pub(crate) schema: Option<WatchedSchema>,
     /// The tables, keyed by their names in the transaction log.
@@ -95,6 +97,7 @@ impl CatalogWatch {
             fingerprints: Fingerprints::default(),
             roles: None,
             has_changed: false,
+            failure: None,
             schema: None,
             tables,
             stored_layouts,
@@ -127,6 +130,9 @@ impl CatalogWatch {
     /// Like [`Self::refresh`], and returns whether the catalog has changed since the last call of this method.
     pub(crate) async fn check(&mut self) -> Result<bool, Failure> {
         self.refresh().await?;
+        if let Some(failure) = self.failure.take() {
+            return Err(failure);
+        }
         if self.has_changed {
             self.update_dump_roles().await?;
         }
@@ -142,7 +148,13 @@ impl CatalogWatch {
             return Ok(());
         }
         let observation = self.target.watcher().begin(&sql).await?;
-        self.read_changed_tables(&mut sql, &observation).await?;
+        sql.text("SAVEPOINT tables").await?;
+        self.failure = self.read_changed_tables(&mut sql, &observation).await.err();
+        // This also releases the locks.
+        sql.text("ROLLBACK TO tables").await?;
+        if self.failure.is_some() {
+            wal = None;
+        }
         if let Some(WatchedSchema { describer, roles, failure }) = &mut self.schema {
             roles.update(&mut sql, &observation).await?;
             *failure = describer.catch_up(&mut sql, &self.target, &observation).await.err();

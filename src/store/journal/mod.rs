@@ -79,9 +79,13 @@ impl<S: Store> Journaled<S> {
         let (store, journal) = (self.store.clone(), self.journal.as_ref().map(Arc::downgrade));
         move || {
             let mut due = Instant::now();
+            let mut searched_at_bytes = 0;
             while let Some(journal) = journal.as_ref().and_then(Weak::upgrade) {
                 let started_at = Instant::now();
-                if started_at >= due {
+                // Only a write can make garbage, and the search reads up to a quarter of the journal's size.
+                let bytes = journal.lock().bytes;
+                if started_at >= due && bytes != searched_at_bytes {
+                    searched_at_bytes = bytes;
                     let is_needed = is_mostly_garbage(&store, &journal);
                     due = Instant::now() + started_at.elapsed() * PAUSE_FACTOR;
                     let result = is_needed.and_then(|is_needed| {
