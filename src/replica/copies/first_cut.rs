@@ -58,8 +58,11 @@ impl<S: Store> PostgresReplica<S> {
             .in_load_order(session, schemas.values().map(|schema| (schema, schema.table)))
             .await?
         {
+            // Only a schema that follows has tables without columns.
             let is_needed = visible.contains(&table)
-                && schemas.get(&table).is_some_and(|schema| !schema.columns.is_empty());
+                && schemas
+                    .get(&table)
+                    .is_some_and(|schema| missing.follows || !schema.columns.is_empty());
             let transfer = Transfer {
                 table,
                 position: to,
