@@ -286,7 +286,12 @@ impl Copier {
         };
         let mut results = Vec::new();
         let mut finished = BTreeSet::new();
-        for batch in copy.batches_of_small(&tables).await {
+        // A batch is read at full speed, and so would exceed a limit on the rate.
+        let batches = match self.options.rate {
+            None => copy.batches_of_small(&tables).await,
+            Some(_) => Vec::new(),
+        };
+        for batch in batches {
             let at_source: Vec<&str> =
                 batch.iter().map(|name| copy.names.at_source(name)).collect();
             let mut readers = copy.snapshot.read_small(&at_source, copy.catalog()).await;

@@ -20,7 +20,16 @@ impl Follower {
 
     /// Like [`Self::read_sources`].
     pub(super) async fn poll_sources(&self, freshness: Freshness) -> Result<u64, Problem> {
-        let version = self.read_catalogs(freshness).await;
+        let known_version = self.state.lock().version;
+        let mut version = self.read_catalogs(freshness).await;
+        // The last polls are seconds apart. A change that has just been made on all servers would seem to be
+        // missing on some, and the replica would lose it.
+        if freshness == Freshness::LastPoll
+            && let Ok(found) = version
+            && (found != known_version || self.has_new_roles().await)
+        {
+            version = self.read_catalogs(Freshness::Now).await;
+        }
         // A new policy or privilege may rely on a new membership.
         let followed = self.follow_roles().await;
         version.and_then(|version| followed.map(|()| version))

@@ -21,6 +21,12 @@ pub(super) struct RoleReadings {
 pub(super) type FollowedRoles = Option<(RoleReadings, Instant)>;
 
 impl Follower {
+    /// Whether the roles of any server have changed since they were last followed.
+    pub(super) async fn has_new_roles(&self) -> bool {
+        let followed = self.followed_roles.lock().await;
+        followed.as_ref().is_none_or(|(last, _)| *last != self.state.lock().role_readings)
+    }
+
     /// Does nothing unless the roles of a server have changed.
     pub(super) async fn follow_roles(&self) -> Result<(), Problem> {
         let mut followed = self.followed_roles.lock().await;

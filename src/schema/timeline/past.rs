@@ -22,7 +22,7 @@ pub(super) struct Milestone<C> {
     pub(super) read_at: u64,
     pub(super) recent: Vec<u32>,
     /// The total of the fingerprints of a reading that showed the same schema.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) total: Option<i64>,
 }
 
