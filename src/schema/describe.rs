@@ -73,7 +73,7 @@ impl Describer {
     /// Whether the last description is that of the observed catalog.
     #[must_use]
     pub fn is_current(&self, observation: &Observation) -> bool {
-        self.fingerprints.changes_until(&observation.fingerprints).is_none()
+        self.fingerprints.total() == observation.fingerprints.total()
     }
 
     /// Describes what has changed, in the observation's transaction at `target`.

@@ -1,4 +1,4 @@
-//! Keeps the description of a source's schema current, as its [`Watcher`] finds changes.
+//! Keeps the description of a source's schema current, as its [watcher](Target::watcher) finds changes.
 
 use crate::catalog::Catalog;
 use crate::describe::Describer;
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use untorn_core::record::XidSnapshot;
-use untorn_pg_client::catalog_changes::{Observation, WAL, Watcher};
+use untorn_pg_client::catalog_changes::{Observation, WAL};
 use untorn_pg_client::{Failure, Sql, Target};
 
 /// A source's objects as of one snapshot. The server prints names and definitions from its newest
@@ -48,7 +48,6 @@ async fn view_versions(sql: &Sql, catalog: &Catalog) -> Result<ViewVersions, Fai
 /// A server's schema, with a session in which it is described. That may wait for a lock, so no stream shares it.
 pub struct Watch {
     pub target: Target,
-    watcher: Watcher,
     sql: Option<Sql>,
     describer: Describer,
     /// The newest observation for which the description is valid, and a time after its snapshot was taken.
@@ -61,11 +60,9 @@ pub struct Watch {
 impl Watch {
     #[must_use]
     pub fn new(target: Target) -> Self {
-        let watcher = target.watcher().clone();
-        watcher.include_roles();
+        target.watcher().include_roles();
         Self {
             target,
-            watcher,
             sql: None,
             describer: Describer::default(),
             observed: None,
@@ -83,12 +80,6 @@ impl Watch {
     /// Supplies an earlier process's description, which is used if the catalog has not changed since.
     pub fn offer(&mut self, catalog: &Arc<Catalog>, total: i64) {
         self.describer.offer(catalog, total);
-    }
-
-    /// Returns the last description, from which another session can continue.
-    #[must_use]
-    pub fn describer(&self) -> &Describer {
-        &self.describer
     }
 
     /// Returns the last result of [`Self::read`] with its place in the WAL.
@@ -118,7 +109,7 @@ impl Watch {
 
     /// Like [`Self::read`], but asks the server nothing if its watcher has found it unchanged within this time.
     pub async fn read_unless_observed(&mut self, age: Duration) -> Result<Arc<Catalog>, Failure> {
-        if let Some(recent) = self.watcher.recent(age)
+        if let Some(recent) = self.target.watcher().recent(age)
             && let Some((_, read_at)) = self.observed
             && self.describer.is_current(&recent)
             && self.roles.are_current(&recent)
@@ -145,14 +136,14 @@ impl Watch {
             Some((last, _)) if sql.text(WAL).await?.as_ref() == Some(&last.activity) => last,
             _ => self.observe(&mut sql).await?,
         };
-        self.watcher.confirm(&observation.activity);
+        self.target.watcher().confirm(&observation.activity);
         self.observed = Some((observation, Instant::now()));
         self.sql = Some(sql);
         Ok(Arc::clone(self.describer.catalog()))
     }
 
     async fn observe(&mut self, sql: &mut Sql) -> Result<Arc<Observation>, Failure> {
-        let observation = self.watcher.begin(sql).await?;
+        let observation = self.target.watcher().begin(sql).await?;
         self.roles.update(sql, &observation).await?;
         if !self.describer.is_current(&observation) {
             self.views = None;

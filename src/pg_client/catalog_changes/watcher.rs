@@ -1,4 +1,4 @@
-//! The one place where a process looks for changes in a server's catalog.
+//! Polls a server's catalog for changes.
 //!
 //! Computing the fingerprints reads every catalog row, which takes about 80 ms with 3,000 tables. So all readers of
 //! a server share one [`Watcher`]. Whoever polls makes an [`Observation`], and the others describe their objects

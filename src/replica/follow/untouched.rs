@@ -50,11 +50,11 @@ impl<S: Store> PostgresReplica<S> {
         if before.triggers != after.triggers || before.sources != after.sources {
             return;
         }
-        let changed = before.catalog.changed_names(&after.catalog);
         // A column's information also depends on its type's definition.
         if before.catalog.has_other_types_than(&after.catalog) {
             return;
         }
+        let changed = before.catalog.changed_names(&after.catalog);
         let switches =
             self.staging.switches().into_iter().filter(|(.., switch)| switch.position > from);
         let mut touched: BTreeSet<TableId> = switches.map(|(table, ..)| table).collect();

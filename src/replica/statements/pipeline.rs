@@ -14,6 +14,7 @@ use crate::rows::changes::{Changes, ColumnarRows, TableChanges};
 use crate::rows::narrow_columns::check_values;
 use crate::sessions::advance::Advance;
 use crate::sessions::session::ReplicaSession;
+use crate::sessions::take_over::to_bigint;
 use tokio_postgres::types::ToSql;
 use untorn_pg_client::Failure;
 
@@ -41,10 +42,7 @@ impl<'a> Write<'a> {
     }
 
     fn update(rows: &'a ColumnarRows) -> Self {
-        Self {
-            rows: i64::try_from(rows.count).unwrap_or(i64::MAX),
-            ..Self::new(update(rows), rows)
-        }
+        Self { rows: to_bigint(rows.count), ..Self::new(update(rows), rows) }
     }
 
     /// Writes complete rows, which are all new or all old.
