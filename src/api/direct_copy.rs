@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use tokio::sync::watch;
+use untorn_core::definition::column_types::ColumnTypes;
 use untorn_core::record::{LogPosition, TableSchema};
 
 #[derive(Clone)]
@@ -13,6 +14,8 @@ pub struct RawFormat {
     /// For each column, a built-in type that preserves its text.
     pub types: Vec<String>,
     pub is_binary: bool,
+    /// The types that the columns have at the source.
+    pub exact_types: ColumnTypes,
 }
 
 /// A table that is being read.

@@ -296,6 +296,8 @@ fn replica_options(replica: &PostgresReplicaConfig) -> replica::ReplicaOptions {
         refreshes_views: replica.refresh_views,
         cancel_readers_after: replica.cancel_readers_after,
         direct_copy_from: replica.direct_copy_from,
+        standby_readers: replica.standby_readers,
+        sessions: replica.apply_sessions,
     }
 }
 

@@ -8,7 +8,7 @@ use super::error::Failure;
 use super::failover::IDLE;
 use super::login::{BindingMode, Login, Session};
 use super::socket::Wire;
-use futures::future::{join_all, try_join_all};
+use futures::future::{join_all, try_join, try_join_all};
 use futures::{FutureExt, TryFutureExt};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -205,6 +205,15 @@ impl Sql {
         drive(&self.connection, self.client.query(&statement, parameters)).await
     }
 
+    /// Like [`Self::query`], in one round trip instead of two, and beside other statements.
+    pub async fn query_typed(
+        &self,
+        sql: &str,
+        parameters: &[(&(dyn ToSql + Sync), Type)],
+    ) -> Result<Vec<Row>, Failure> {
+        drive(&self.connection, self.client.query_typed(sql, parameters)).await
+    }
+
     /// Makes [`Self::query_cached`] plan its statements again.
     pub fn forget_plans(&self) {
         self.statements.lock().clear();
@@ -299,6 +308,29 @@ impl Sql {
             Ok(output)
         });
         drive(&self.connection, try_join_all(copies).map(Ok)).await?
+    }
+
+    /// Runs `begin`, a `COPY … FROM STDIN` and COMMIT in the round trips of the COPY. Returns the number of rows.
+    pub async fn copy_and_commit(
+        &self,
+        begin: &str,
+        copy: &str,
+        data: [bytes::Bytes; 2],
+    ) -> Result<u64, Failure> {
+        use futures::SinkExt;
+        let work = async {
+            let ((), sink) =
+                try_join(self.client.batch_execute(begin), self.client.copy_in(copy)).await?;
+            let mut sink = std::pin::pin!(sink);
+            for mut piece in data {
+                while !piece.is_empty() {
+                    sink.send(piece.split_to(piece.len().min(COPY_MESSAGE_BYTES))).await?;
+                }
+            }
+            let (rows, ()) = try_join(sink.finish(), self.client.batch_execute("COMMIT")).await?;
+            Ok(rows)
+        };
+        drive(&self.connection, work).await
     }
 
     /// Starts a `COPY … FROM STDIN`.

@@ -119,7 +119,7 @@ mod statements;
 mod tables;
 
 pub use checks::check::check;
-pub use limits::DIRECT_COPY_FROM_BYTES;
+pub use limits::{APPLY_SESSIONS, APPLY_SESSIONS_MAX, DIRECT_COPY_FROM_BYTES};
 pub use promotion::{side, steps, way_back};
 pub use state::{PostgresReplica, ReplicaOptions};
 pub use tables::find::MissingPolicy;
@@ -360,6 +360,10 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
 
     fn direct_copies(&self) -> Option<&dyn DirectCopies> {
         Some(self)
+    }
+
+    fn concurrency(&self) -> usize {
+        if self.servers.targets().count() == 1 { self.options.sessions } else { 1 }
     }
 
     fn keeps_versions(&self) -> bool {

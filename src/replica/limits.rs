@@ -107,3 +107,31 @@ pub const GUARDS_PIPELINED: usize = 25;
 /// For how long the last poll of a source's publication also serves as a poll of its schema. That one is repeated
 /// every two seconds while the stream is open.
 pub const OBSERVATION_AGE_MAX: Duration = Duration::from_secs(3);
+
+/// An estimate of the locks that putting one copy in its table's place takes, beyond one for each relation.
+pub const LOCKS_PER_REPLACEMENT: i64 = 10;
+
+/// How often replacing is tried despite lost connections. Its concurrent builds may be what crashes the server.
+pub const REPLACEMENT_ATTEMPTS_MAX: u32 = 3;
+
+/// Indexes of a first copy that are built concurrently. Each build may use `maintenance_work_mem`.
+pub const INDEX_BUILDS_AT_ONCE: usize = 4;
+
+/// The first cut waits for readers about as long as writing the rows again would take, within these bounds.
+pub const READERS_WAIT_BYTES_PER_SECOND: u64 = 100 << 20;
+pub const READERS_WAIT_MIN: Duration = Duration::from_secs(3);
+pub const READERS_WAIT_MAX: Duration = Duration::from_secs(600);
+
+/// The default and the maximum of `replica.apply_sessions`. Each session has up to two runs in memory.
+pub const APPLY_SESSIONS: usize = 4;
+pub const APPLY_SESSIONS_MAX: usize = 8;
+
+/// How often overlapping begins within one batch. The first group may only have had to look up its tables, but each
+/// further attempt would read groups in vain.
+pub const OVERLAP_ATTEMPTS_MAX: u32 = 2;
+
+/// How long groups are applied one by one after overlapping them has failed.
+pub const ASSISTANTS_PAUSE: Duration = Duration::from_secs(5);
+
+/// How long the additional sessions stay open after a backlog.
+pub const ASSISTANTS_IDLE_MAX: Duration = Duration::from_secs(10);

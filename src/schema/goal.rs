@@ -40,6 +40,8 @@ pub enum Stage {
         /// The tables whose rows the transaction replaces entirely, now or later.
         replaced: BTreeSet<String>,
         is_first: bool,
+        /// Whether indexes are dropped, because it is faster to build them afterward.
+        defers_indexes: bool,
         /// Whether the sources' schemas are those at the end of the transaction, and not later ones.
         is_exact: bool,
     },
@@ -97,7 +99,7 @@ impl Situation<'_> {
         let mut goal = Goal::unchanged(self.replica);
         match stage {
             Stage::CaughtUp => self.catch_up(&mut goal),
-            Stage::Copies { tables, writers, is_first, is_exact, .. } => {
+            Stage::Copies { tables, writers, is_first, defers_indexes, is_exact, .. } => {
                 self.add_prerequisites(&mut goal.schema);
                 for (name, copy) in tables {
                     let writers = writers.get(name);
@@ -131,9 +133,8 @@ impl Situation<'_> {
                         is_needed(id, wanted).then(|| as_text(known))
                     });
                 }
-                // It is faster to build indexes afterward.
                 let is_deferred = |id: &Id| id.kind == Kind::Index && self.merged.wanted.has(id);
-                if *is_first
+                if *defers_indexes
                     && self.replica.0.keys().filter(|id| is_deferred(id)).count()
                         <= DEFERRED_INDEXES_MAX
                 {

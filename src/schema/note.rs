@@ -8,8 +8,6 @@ use std::sync::LazyLock;
 use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_core::record::XidSnapshot;
 use untorn_pg_client::triggers::DescribeQuery;
-use untorn_pg_client::triggers::notes::ARE_RELIABLE;
-use untorn_pg_client::{Failure, Target};
 
 static QUERY: LazyLock<DescribeQuery> = LazyLock::new(|| DescribeQuery::new(&SOME_UNITS));
 
@@ -17,12 +15,6 @@ static QUERY: LazyLock<DescribeQuery> = LazyLock::new(|| DescribeQuery::new(&SOM
 #[must_use]
 pub fn describe_query() -> &'static DescribeQuery {
     &QUERY
-}
-
-/// Asks a source for [`ARE_RELIABLE`], which takes much less time than reading its catalog.
-pub async fn has_reliable_notes(source: &Target) -> Result<bool, Failure> {
-    let mut sql = source.sql_with(&[("search_path", "")]).await?;
-    Ok(sql.text(&format!("SELECT {ARE_RELIABLE}")).await?.as_deref() == Some("t"))
 }
 
 /// The units that one statement may have changed.

@@ -117,3 +117,6 @@ pub const JOURNAL_COMPACT_BYTES: usize = 8 << 20;
 pub const JOURNAL_TRIM_BYTES: usize = 32 << 20;
 /// Bytes of a journal that a replay merges in memory.
 pub const JOURNAL_REPLAY_BYTES: usize = 16 << 20;
+
+/// Up to this many bytes of staged records are read on the caller's task, if they are in memory.
+pub const INLINE_READ_BYTES: usize = 8 << 10;

@@ -14,6 +14,13 @@ fn bench(arguments: &str) -> Vec<Value> {
 }
 
 #[test]
+fn sessions_compares_with_a_single_one() {
+    let lines = bench("sessions --sessions 1,2 --transactions 50 --turns 1");
+    assert_eq!(lines[1]["sessions"], 2);
+    assert!(lines[1]["speed"].as_f64().unwrap() > 0.0);
+}
+
+#[test]
 fn servers_compares_with_subscriptions() {
     let lines = bench("servers --servers 2 --rows 100 --transfers 20 --turns 1");
     assert_eq!(lines.len(), 9, "{lines:?}");

@@ -223,6 +223,11 @@ pub trait Stream: Send {
     fn backlog_end(&self) -> OpId {
         OpId::ZERO
     }
+
+    /// Whether the server's event triggers were on when it was opened, and no other role could read their key.
+    fn has_notes(&self) -> bool {
+        false
+    }
 }
 
 /// A published table and its estimated size.

@@ -489,6 +489,11 @@ pub trait TabletLeader: Send + Sync {
         true
     }
 
+    /// How many batches of the usual size it can apply concurrently, if it gets them in one call.
+    fn concurrency(&self) -> usize {
+        1
+    }
+
     /// Whether the tablet serves readers yet. One that stores no versions makes nothing visible
     /// before the first cut.
     fn is_readable(&self) -> bool {

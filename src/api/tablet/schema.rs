@@ -144,7 +144,7 @@ pub trait SchemaFollower: Send + Sync {
     async fn forget_notes(&self, server: &str, cause: &str) -> Result<(), TabletError>;
 
     /// Records that the stream is open, and its server is the expected one.
-    async fn resume_notes(&self, server: &str) -> Result<(), TabletError>;
+    async fn resume_notes(&self, server: &str, are_reliable: bool) -> Result<(), TabletError>;
 
     /// Passes on the definitions of transactions that a stream is about to report. They are decided
     /// at or after `position`. [`Self::save_notes`] must complete before that report.

@@ -69,9 +69,9 @@ impl LeaderCatalog {
     }
 
     /// Call it once the stream is open.
-    pub(crate) async fn resume_notes(&self) -> Result<(), SourceError> {
+    pub(crate) async fn resume_notes(&self, are_reliable: bool) -> Result<(), SourceError> {
         let Some(follower) = self.follower() else { return Ok(()) };
-        follower.resume_notes(&self.context.name).await.map_err(not_stored)
+        follower.resume_notes(&self.context.name, are_reliable).await.map_err(not_stored)
     }
 
     fn follower(&self) -> Option<&dyn SchemaFollower> {

@@ -237,7 +237,7 @@ impl Puller {
         }
         let mut connection_task = JoinSet::new();
         connection_task.spawn(connection.in_current_span());
-        catalog.resume_notes().await?;
+        catalog.resume_notes(stream.has_notes()).await?;
         self.context.update_progress(|progress| progress.backlog_end = stream.backlog_end());
         self.report_state(puller_id(&opened), StreamState::Running).await?;
         // This attempt satisfies any earlier retry request. Left pending, one would end the next

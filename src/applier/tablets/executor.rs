@@ -203,7 +203,11 @@ impl Executor {
         queued: &QueuedDecisions,
         backoff: &mut Backoff,
     ) -> Result<bool, SessionError> {
-        let batch_limit = if self.received < self.search_through { 0 } else { self.batch_limit };
+        let batch_limit = if self.received < self.search_through {
+            0
+        } else {
+            self.batch_limit * self.tablet.leader.concurrency()
+        };
         let mut batch = ApplyBatch {
             one_writer: self.one_writer,
             awaited: self.incomplete_parts(),

@@ -237,6 +237,18 @@ pub const KEYS: &[ConfigKey] = &[
     ),
     key("replica.exclude_schemas", Names, "none", "Schemas to omit even if included (postgres)"),
     key(
+        "replica.apply_sessions",
+        Integer,
+        "4",
+        "Sessions that write a backlog to a single server, at most 8 (postgres)",
+    ),
+    key(
+        "replica.standby_readers",
+        Flag,
+        "true",
+        "Whether anybody reads on a physical standby during the [first copy](postgresql-replica.md#the-first-copy) (postgres)",
+    ),
+    key(
         "replica.direct_copy_from",
         Text,
         "`1MiB`",

@@ -315,6 +315,8 @@ pub struct PostgresReplicaConfig {
     /// How long readers may block replication before they are canceled.
     pub cancel_readers_after: Option<Duration>,
     pub direct_copy_from: u64,
+    pub standby_readers: bool,
+    pub apply_sessions: usize,
     /// Whether the tables have the sources' rows already. No key sets it: only a switchover can know.
     pub adopts_rows: bool,
 }

@@ -59,6 +59,8 @@ impl<S: Store> PostgresReplica<S> {
             return Ok(());
         }
         let mut session = self.take_sessions(server).await?;
+        let reset = Box::pin(self.reset_replacements(&session.first().sql)).await;
+        reset.map_err(|failure| session.tablet_error(&failure))?;
         if self.check_copy_tables(&mut session, LogPosition(0), to).await?.is_none() {
             server.session = Some(session);
             return Ok(());

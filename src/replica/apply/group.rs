@@ -6,6 +6,7 @@
 
 use super::run::{Preparation, PreparedRun};
 use crate::error::{ReplicaError, sql_state};
+use crate::limits::OVERLAP_ATTEMPTS_MAX;
 use crate::rows::coalesce::KeyWriters;
 use crate::sessions::advance::Advance;
 use crate::sessions::all_servers::Sessions;
@@ -123,7 +124,7 @@ impl<S: Store> PostgresReplica<S> {
     }
 
     /// Prepares the first run of the next group, if there is one.
-    async fn prefetch(
+    pub(super) async fn prefetch(
         &self,
         work: &Arc<[Decided]>,
         from: usize,
@@ -167,7 +168,18 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<(), ReplicaError> {
         let mut from = 0;
         let mut prefetch: Option<Prefetch> = None;
+        let mut overlap_attempts = 0;
         loop {
+            if overlap_attempts < OVERLAP_ATTEMPTS_MAX
+                && self.may_overlap(server, session, &batch, from)
+            {
+                overlap_attempts += 1;
+                prefetch = None;
+                from = Box::pin(self.apply_overlapping(server, session, &batch, from)).await?;
+                if from == batch.work.len() {
+                    return Ok(());
+                }
+            }
             let planned = prefetch.take().unwrap_or_else(|| Prefetch {
                 end: batch.group_end(from, batch.parts, server.group_size),
                 first_run: None,

@@ -16,5 +16,6 @@ mod find_refused;
 pub mod group;
 mod held;
 pub mod large_transactions;
+mod overlap;
 pub mod run;
 pub mod source_progress;

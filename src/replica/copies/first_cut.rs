@@ -9,11 +9,13 @@
 //! committed, before any further versions are written to the staging store.
 
 use super::direct::CopyTable;
+use super::replacement::Prepared;
 use super::transfer::Transfer;
 use crate::error::ReplicaError;
 use crate::follow::Copies;
 use crate::sessions::advance::Advance;
 use crate::sessions::all_servers::Sessions;
+use crate::sessions::take_over::Owner;
 use crate::state::table_parts::visible_tables;
 use crate::state::{PostgresReplica, ServerState};
 use crate::statements::change::PutMode;
@@ -23,6 +25,35 @@ use crate::tables::info::newest;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::record::{LogPosition, TableId, TableSchema, table_name};
 use untorn_store::store::Store;
+
+pub(crate) struct FirstCut {
+    owner: Owner,
+    advance: Advance,
+    /// The position of the rebuild that it ends, or 0.
+    from: LogPosition,
+    pub(super) to: LogPosition,
+    pub(super) missing: MissingPolicy,
+}
+
+impl FirstCut {
+    pub(super) fn transfer(&self, table: TableId) -> Transfer {
+        Transfer {
+            table,
+            position: self.to,
+            missing: self.missing,
+            put_mode: PutMode::Merge,
+            may_overlap: false,
+        }
+    }
+
+    pub(super) async fn begin(&self, session: &mut Sessions) -> Result<(), ReplicaError> {
+        if !session.begin(&self.advance).await? {
+            session.roll_back().await?;
+            return Err(ReplicaError::ProgressMoved);
+        }
+        Ok(())
+    }
+}
 
 impl<S: Store> PostgresReplica<S> {
     /// Transfers all rows that are visible in the staging store at `to` to the server, and advances
@@ -34,26 +65,56 @@ impl<S: Store> PostgresReplica<S> {
         to: LogPosition,
         source_progress: String,
     ) -> Result<(), ReplicaError> {
-        let (owner, is_rebuild) = (server.owner()?, server.hold.rebuild_at > LogPosition(0));
-        if !session.begin(&Advance::new(&owner, server.progress, to, source_progress)).await? {
-            session.roll_back().await?;
-            return Err(ReplicaError::ProgressMoved);
+        let owner = server.owner()?;
+        let is_rebuild = server.hold.rebuild_at > LogPosition(0);
+        let cut = FirstCut {
+            advance: Advance::new(&owner, server.progress, to, source_progress),
+            owner,
+            from: server.hold.rebuild_at,
+            to,
+            missing: MissingPolicy {
+                is_full_copy: true,
+                replaces_rows: is_rebuild,
+                ..self.options.missing
+            },
+        };
+        if !is_rebuild && Box::pin(self.publish_replacements(session, &cut)).await? {
+            return Ok(());
         }
-        let (missing, visible) = (
-            MissingPolicy { is_full_copy: true, replaces_rows: is_rebuild, ..self.options.missing },
-            visible_tables(&self.staging),
-        );
-        self.refresh_bindings(to);
-        Box::pin(self.alter_tables(session, (server.hold.rebuild_at, to), false)).await?;
+        cut.begin(session).await?;
+        let visible = visible_tables(&self.staging);
         let copies = if is_rebuild { Copies::Rebuild(&visible) } else { Copies::First(&visible) };
-        Box::pin(self.migrate_for_copies(session, copies)).await?;
-        let schemas: BTreeMap<TableId, TableSchema> = self
-            .staging
-            .known_schemas()
-            .await?
-            .into_iter()
-            .map(|schema| (schema.table, schema))
-            .collect();
+        self.migrate_for_cut(session, &cut, copies).await?;
+        self.write_tables(session, &cut, &[]).await?;
+        self.commit_cut(session, &cut).await
+    }
+
+    pub(super) async fn migrate_for_cut(
+        &self,
+        session: &mut Sessions,
+        cut: &FirstCut,
+        copies: Copies<'_>,
+    ) -> Result<(), ReplicaError> {
+        self.refresh_bindings(cut.to);
+        Box::pin(self.alter_tables(session, (cut.from, cut.to), false)).await?;
+        Box::pin(self.migrate_for_copies(session, copies)).await
+    }
+
+    /// Writes the rows of all tables, except for those that were replaced.
+    pub(super) async fn write_tables(
+        &self,
+        session: &mut Sessions,
+        cut: &FirstCut,
+        replaced: &[Prepared],
+    ) -> Result<(), ReplicaError> {
+        let missing = cut.missing;
+        let visible = visible_tables(&self.staging);
+        let known = self.staging.known_schemas().await?;
+        let mut schemas =
+            BTreeMap::from_iter(known.into_iter().map(|schema| (schema.table, schema)));
+        for one in replaced {
+            schemas.remove(&one.info.schema.table);
+        }
         for table in self
             .in_load_order(session, schemas.values().map(|schema| (schema, schema.table)))
             .await?
@@ -63,14 +124,8 @@ impl<S: Store> PostgresReplica<S> {
                 && schemas
                     .get(&table)
                     .is_some_and(|schema| missing.follows || !schema.columns.is_empty());
-            let transfer = Transfer {
-                table,
-                position: to,
-                missing,
-                put_mode: PutMode::Merge,
-                may_overlap: false,
-            };
-            if is_rebuild && is_needed {
+            let transfer = cut.transfer(table);
+            if missing.replaces_rows && is_needed {
                 let info = self.table_info(session, table, 0, missing).await?;
                 if self.replace_rows(session, &info, &transfer, &[None], &Scope::All).await? {
                     continue;
@@ -88,11 +143,18 @@ impl<S: Store> PostgresReplica<S> {
                 self.look_up_tables(session, &[(table, 0)], missing).await?;
             }
         }
-        CopyTable::close_all(&mut session.first().sql).await?;
+        Ok(CopyTable::close_all(&mut session.first().sql).await?)
+    }
+
+    pub(super) async fn commit_cut(
+        &self,
+        session: &mut Sessions,
+        cut: &FirstCut,
+    ) -> Result<(), ReplicaError> {
         if let Some(follower) = &self.follower {
             Box::pin(follower.guard_rows(session.first())).await?;
         }
-        session.commit(&owner, to).await
+        session.commit(&cut.owner, cut.to).await
     }
 
     /// Records that a table's existing rows count as replicated.

@@ -11,6 +11,7 @@ pub mod direct;
 pub mod first_cut;
 mod kept_keys;
 pub mod missing_rows;
+mod replacement;
 mod shared_keys;
 pub mod swap_in;
 mod transfer;

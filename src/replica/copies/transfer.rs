@@ -218,7 +218,8 @@ impl ReplicaSession {
             return self.sql.text(&statement).await.map(drop).map_err(StatementError::at("INSERT"));
         }
         let names: Vec<&str> = info.columns.iter().map(|column| column.name.as_str()).collect();
-        let statement = format!("COPY {into} ({}) FROM STDIN", names.join(", "));
+        let options = if self.freezes { " (FREEZE)" } else { "" };
+        let statement = format!("COPY {into} ({}) FROM STDIN{options}", names.join(", "));
         let refused = |failure| StatementError { failure, statement: statement.clone() };
         let mut text = Vec::with_capacity(PAGE_BYTES);
         let limit_of = |index| Some((index, SilentLimit::of(info, index)?));

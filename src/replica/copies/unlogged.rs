@@ -18,6 +18,7 @@ impl<S: Store> PostgresReplica<S> {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let mut server = self.server.lock().await;
+            server.assistants.close_if_unused();
             if let Some(mut session) = server.session.take() {
                 is_lost = !session.are_alive();
                 server.session = Some(session).filter(|_| !is_lost);

@@ -118,10 +118,17 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
         follower.save_notes().await
     }
 
-    async fn resume_notes(&self, server: &str) -> Result<(), TabletError> {
+    async fn resume_notes(&self, server: &str, are_reliable: bool) -> Result<(), TabletError> {
         let Some(follower) = &self.follower else { return Ok(()) };
-        if let Some(cause) = follower.reason_to_distrust(server).await {
-            self.forget_notes(server, &cause).await?;
+        // Notes may arrive before the first reading of the catalog, and must not continue the known schema then.
+        let is_known =
+            follower.notes.lock().timeline(server).is_some_and(|timeline| timeline.is_known());
+        if is_known && !are_reliable {
+            self.forget_notes(
+                server,
+                "the event triggers are off, or another role can read their key",
+            )
+            .await?;
         }
         follower.notes.lock().open(server);
         Ok(())

@@ -258,7 +258,12 @@ impl Follower {
         problem(failure, &self.target.label(), self.target.user())
     }
 
-    fn describer(&self) -> Describer {
+    /// Saves the next migration from describing again what has changed outside of one.
+    pub(crate) fn keep_describer(&self, describer: Describer) {
+        self.state.lock().describer = Some(describer);
+    }
+
+    pub(crate) fn describer(&self) -> Describer {
         self.state.lock().describer.clone().unwrap_or_else(Describer::of_replica)
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use untorn_api::tablet::schema::Freshness;
 use untorn_core::problem::{Kind, Problem};
 use untorn_pg_client::Failure;
-use untorn_schema::{Catalog, Watch, has_reliable_notes};
+use untorn_schema::{Catalog, Watch};
 use untorn_store::store::Store;
 
 impl Follower {
@@ -105,25 +105,6 @@ impl Follower {
             }
         }
         error.map_or(Ok(state.version), Err)
-    }
-
-    /// Returns why the notes of a stream that has just been opened must not continue its known schema.
-    /// They would arrive before the first reading of the catalog.
-    pub(super) async fn reason_to_distrust(&self, server: &str) -> Option<String> {
-        let source = self.source_targets.iter().find(|source| source.name() == server)?;
-        if !self.notes.lock().timeline(server)?.is_known() {
-            return None;
-        }
-        let result = tokio::time::timeout(SCHEMA_READ_TIMEOUT, has_reliable_notes(source)).await;
-        match result.unwrap_or_else(|_| Err(Failure::connection("timed out"))) {
-            Ok(true) => None,
-            Ok(false) => {
-                Some("the event triggers are off, or another role can read their key".into())
-            }
-            Err(failure) => {
-                Some(format!("could not check the event triggers: {}", failure.message))
-            }
-        }
     }
 
     /// Whether the last reading of any source has an object with this quoted name.

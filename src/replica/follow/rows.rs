@@ -18,6 +18,8 @@ use untorn_store::store::Store;
 /// The copies that a transaction is about to write.
 pub(crate) enum Copies<'a> {
     First(&'a BTreeSet<TableId>),
+    /// The first copies, of which the large ones have their indexes already.
+    Replacements(&'a BTreeSet<TableId>),
     Rebuild(&'a BTreeSet<TableId>),
     Parts(&'a BTreeMap<TableId, Vec<Option<SourceTabletId>>>),
 }
@@ -74,7 +76,7 @@ impl<S: Store> PostgresReplica<S> {
                 .map(|stream| stream.0)
                 .collect();
             let streams: Option<BTreeSet<u32>> = match copies {
-                Copies::First(all) | Copies::Rebuild(all) => {
+                Copies::First(all) | Copies::Replacements(all) | Copies::Rebuild(all) => {
                     all.contains(&table).then(BTreeSet::new)
                 }
                 Copies::Parts(parts) => parts
@@ -114,7 +116,8 @@ impl<S: Store> PostgresReplica<S> {
             tables,
             writers,
             replaced: discarded,
-            is_first: matches!(copies, Copies::First(_)),
+            is_first: matches!(copies, Copies::First(_) | Copies::Replacements(_)),
+            defers_indexes: matches!(copies, Copies::First(_)),
             is_exact: sources.are_exact(),
         };
         if follower.migrate(session.first(), &sources, &stage).await?.has_changed {

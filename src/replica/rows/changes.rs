@@ -121,7 +121,7 @@ impl ColumnarRows {
     }
 
     /// Adds the binary format of the columns. Call it after all rows have been pushed.
-    fn with_binary(mut self) -> Self {
+    pub(super) fn with_binary(mut self) -> Self {
         let types = self.column_indexes().map(|index| {
             self.info.columns.get(index).and_then(|column| binary::type_of(&column.type_name))
         });

@@ -6,6 +6,7 @@
 
 pub mod advance;
 pub mod all_servers;
+pub mod assistants;
 pub mod citus;
 pub mod joint_commit;
 pub mod positions;

@@ -4,8 +4,8 @@ use super::advance::Advance;
 use super::citus::CitusSession;
 use super::joint_commit;
 use super::take_over::{
-    EARLY_APPLICATION_NAME, Leftovers, Owner, ProgressRow, from_bigint, settings, take_over,
-    to_bigint,
+    ASSISTANT_APPLICATION_NAME, EARLY_APPLICATION_NAME, Leftovers, Owner, ProgressRow, from_bigint,
+    settings, take_over, to_bigint,
 };
 use crate::error::{ReplicaError, tablet_error};
 use crate::limits::WRITE_LOCK_TIMEOUT_MS;
@@ -47,6 +47,8 @@ pub struct ReplicaSession {
     pub(crate) is_early: bool,
     /// Whether a transaction stays open across groups, which end at the savepoint `done`.
     pub(crate) is_nested: bool,
+    /// Whether copied rows are written with COPY FREEZE, so that older snapshots see them too.
+    pub(crate) freezes: bool,
     /// The number of tables that the open transaction has compared with their copies.
     pub(crate) compared_tables: usize,
     /// The tables that have received copied rows in this group, and so must not be emptied.
@@ -116,6 +118,7 @@ impl ReplicaSession {
             has_shared_new_keys: false,
             is_early: false,
             is_nested: false,
+            freezes: false,
             compared_tables: 0,
             filled: BTreeSet::new(),
             savepoints: 0,
@@ -166,6 +169,13 @@ impl ReplicaSession {
         // Each statement sees what was committed before it.
         session.sql.text("BEGIN ISOLATION LEVEL READ COMMITTED").await?;
         Ok(is_owned.then_some(session))
+    }
+
+    /// Opens one of the [assistants](super::assistants).
+    pub(super) async fn open_assistant(target: &Target, durable: bool) -> Result<Self, Failure> {
+        let mut sql = target.sql_with(&[("application_name", ASSISTANT_APPLICATION_NAME)]).await?;
+        sql.text(&settings(&WRITE_LOCK_TIMEOUT_MS.to_string(), durable)).await?;
+        Ok(Self::new(sql, target, String::new()))
     }
 
     /// Must be called outside of a transaction.

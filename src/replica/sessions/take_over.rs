@@ -96,6 +96,9 @@ pub const PROMOTED_FORMAT: i32 = 2;
 pub(crate) const LOCK_TIMEOUT: &str = "5s";
 /// The `application_name` of early sessions, by which a new owner finds and terminates them.
 pub(crate) const EARLY_APPLICATION_NAME: &str = "untorn early";
+
+/// The same for assistants.
+pub(crate) const ASSISTANT_APPLICATION_NAME: &str = "untorn assistant";
 /// How long to wait for a previous owner's backend to exit.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -153,7 +156,7 @@ pub(crate) async fn take_over(
         );
         return Err(TabletError::Indeterminate(text.into()).into());
     }
-    sql.query(TERMINATE_EARLY, &[&EARLY_APPLICATION_NAME]).await?;
+    sql.query(TERMINATE_EARLY, &[&EARLY_APPLICATION_NAME, &ASSISTANT_APPLICATION_NAME]).await?;
 
     if let Some((leftovers, gid_prefix)) = leftovers {
         resolve_prepared(sql, leftovers, gid_prefix, owner.epoch).await?;
@@ -350,10 +353,10 @@ pub(crate) fn promoted(server: &Server) -> Problem {
     server.problem(Kind::ReplicaPromoted, "the replica was promoted, so replication has ended").with_remedy("once the sources respond, run `untorn rejoin`; without a way back, run `untorn promote --update-missing`, and then uninstall untorn")
 }
 
-/// Terminates leftover early sessions. Their writes are applied again from the staged data.
+/// Terminates leftover early sessions and assistants. Their writes are applied again from the staged data.
 const TERMINATE_EARLY: &str =
     "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
-     WHERE application_name = $1 AND datname = current_database() AND usename = current_user
+     WHERE application_name IN ($1, $2) AND datname = current_database() AND usename = current_user
        AND pid <> pg_catalog.pg_backend_pid()";
 
 /// Terminates a previous owner's backend, so that none of its work is still in flight. Returns

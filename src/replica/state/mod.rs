@@ -9,12 +9,13 @@ pub mod table_parts;
 
 use crate::copies::direct::Loader;
 use crate::follow::Follower;
-use crate::limits::DIRECT_COPY_FROM_BYTES;
+use crate::limits::{APPLY_SESSIONS, APPLY_SESSIONS_MAX, DIRECT_COPY_FROM_BYTES};
 use crate::locks::LockWait;
 use crate::promotion::sequences::Readings;
 use crate::rows::selection::Selection;
 use crate::servers::Servers;
 use crate::sessions::all_servers::Sessions;
+use crate::sessions::assistants::Assistants;
 use crate::sessions::take_over::{Owner, ProgressRow};
 use crate::tables::catalog_watch::{CatalogWatch, WatchedSchema};
 use crate::tables::find::MissingPolicy;
@@ -44,7 +45,7 @@ use untorn_store::store::Store;
 
 /// The number of decisions whose staged records are deleted during one call. It is more than one
 /// call delivers, so that a backlog shrinks.
-pub(crate) const CLEANUP_BATCH_DECISIONS: usize = 2 * APPLY_BATCH_DECISIONS;
+pub(crate) const CLEANUP_BATCH_DECISIONS: usize = 2 * APPLY_SESSIONS_MAX * APPLY_BATCH_DECISIONS;
 
 /// A pending deletion of staged records that are durable on the server.
 type Cleanup = BoxFuture<'static, Result<Applied, TabletError>>;
@@ -62,6 +63,10 @@ pub struct ReplicaOptions {
     pub refreshes_views: bool,
     /// The size in bytes from which a table is copied directly.
     pub direct_copy_from: u64,
+    /// How many sessions may write a backlog.
+    pub sessions: usize,
+    /// Whether anybody may read on a physical standby of the server.
+    pub standby_readers: bool,
     /// How long readers may block replication before they are canceled.
     pub cancel_readers_after: Option<Duration>,
 }
@@ -74,6 +79,8 @@ impl Default for ReplicaOptions {
             rejects_writes: false,
             refreshes_views: true,
             direct_copy_from: DIRECT_COPY_FROM_BYTES,
+            sessions: APPLY_SESSIONS,
+            standby_readers: true,
             cancel_readers_after: None,
         }
     }
@@ -121,6 +128,7 @@ pub struct ServerState {
     pub(crate) owner: Option<Owner>,
     /// `None` until the first session is opened, and after a session is lost.
     pub(crate) session: Option<Sessions>,
+    pub(crate) assistants: Assistants,
     pub(crate) progress: ProgressRow,
     pub(crate) group_size: GroupSize,
     /// The log position up to which decisions have been received and applied: on the server or,
@@ -358,7 +366,8 @@ impl<S: Store> PostgresReplica<S> {
             server.hold = self.staging.record_reset().await?;
         }
         let (mut session, progress) = opened?;
-        // Opening the sessions has terminated any early session.
+        // Opening the sessions has terminated any early session, and the assistants.
+        server.assistants.close();
         self.large_transactions.clear();
         // The server may have lost commits that created tables.
         self.clear_table_cache();

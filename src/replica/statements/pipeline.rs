@@ -8,13 +8,14 @@
 //! group is repeated statement by statement in [`super::change`], which handles every case.
 
 use super::sql::{delete, insert, parameters, update};
-use super::write_method::UPDATE_ROWS_MIN;
+use super::write_method::{COPY_ROWS_MIN, UPDATE_ROWS_MIN};
 use crate::error::is_refusal;
 use crate::rows::changes::{Changes, ColumnarRows, TableChanges};
 use crate::rows::narrow_columns::check_values;
 use crate::sessions::advance::Advance;
 use crate::sessions::session::ReplicaSession;
 use crate::sessions::take_over::to_bigint;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use untorn_pg_client::Failure;
 
@@ -69,12 +70,16 @@ impl<'a> Write<'a> {
     }
 }
 
+fn has_many_new_rows(table: &TableChanges) -> bool {
+    table.puts.iter().map(ColumnarRows::count_new).sum::<usize>() > INSERTED_ROWS_MAX
+}
+
 /// Whether a table's changes need no result from the server.
 fn is_plain(table: &TableChanges) -> bool {
     let info = &table.info;
     let is_contested =
         table.rows().flat_map(|rows| &rows.origins).any(|origin| origin.is_contested);
-    let new_rows: usize = table.puts.iter().map(ColumnarRows::count_new).sum();
+
     let has_special_rows = table.truncated
         || table.overlap.is_some()
         || is_contested
@@ -85,12 +90,17 @@ fn is_plain(table: &TableChanges) -> bool {
         || info.has_citus
         || info.may_lack_rows()
         || table.rows().any(|rows| rows.info.columns.is_empty());
-    !has_special_rows && !is_special && new_rows <= INSERTED_ROWS_MAX && check_values(table).is_ok()
+    !has_special_rows && !is_special && check_values(table).is_ok()
 }
 
 impl ReplicaSession {
     /// Whether these changes may be passed to [`Self::commit_pipelined`]. The session usually knows that without a query.
     pub(crate) async fn can_pipeline(&mut self, changes: &Changes) -> Result<bool, Failure> {
+        Ok(!changes.tables.iter().any(has_many_new_rows) && self.needs_no_results(changes).await?)
+    }
+
+    /// Whether these changes can be written without looking at the result of any statement.
+    pub(crate) async fn needs_no_results(&mut self, changes: &Changes) -> Result<bool, Failure> {
         if !self.may_pipeline()
             || !changes.row_by_row.is_empty()
             || !changes.tables.iter().all(is_plain)
@@ -136,22 +146,68 @@ impl ReplicaSession {
         advance: &Advance,
         changes: &Changes,
     ) -> Result<bool, Failure> {
-        match self.send_pipeline(advance, changes).await {
+        match self.send_pipeline(BEGIN, Some(advance), &changes.tables).await {
             Ok(()) => Ok(true),
             Err(failure) if is_refusal(&failure) => self.roll_back().await.map(|()| false),
             Err(failure) => Err(failure),
         }
     }
 
-    async fn send_pipeline(&mut self, advance: &Advance, changes: &Changes) -> Result<(), Failure> {
+    /// Begins a transaction with a part of a group that [needs no results](Self::needs_no_results).
+    pub(crate) async fn begin_with(
+        &mut self,
+        mut tables: Vec<TableChanges>,
+    ) -> Result<(), Failure> {
+        let mut copied = Vec::new();
+        // The copied rows come last, and a CHECK function may need them.
+        let may_copy = !tables.iter().any(|table| table.info.has_check_functions);
+        for table in tables.iter_mut().filter(|table| may_copy && has_many_new_rows(table)) {
+            for rows in std::mem::take(&mut table.puts) {
+                for rows in rows.split_old_and_new().map_or_else(|| vec![rows], Vec::from) {
+                    let is_copied = rows.are_new() && rows.count >= COPY_ROWS_MIN;
+                    if is_copied { copied.push(rows) } else { table.puts.push(rows) }
+                }
+            }
+        }
+        self.send_pipeline(BEGIN, None, &tables).await?;
+        for rows in &copied {
+            if !self.try_copy(rows).await.map_err(|error| error.failure)? {
+                return Err(Failure::new(
+                    SqlState::DATA_EXCEPTION.code(),
+                    "the server rejected a new row",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Commits the transaction of [`Self::begin_with`], with the rest of its group.
+    pub(crate) async fn commit_with(
+        &mut self,
+        advance: &Advance,
+        tables: &[TableChanges],
+    ) -> Result<(), Failure> {
+        self.send_pipeline("", Some(advance), tables).await
+    }
+
+    /// Commits only with an `advance`.
+    async fn send_pipeline(
+        &mut self,
+        begin: &str,
+        advance: Option<&Advance>,
+        tables: &[TableChanges],
+    ) -> Result<(), Failure> {
         let split = |table: &TableChanges| {
             Vec::from_iter(table.puts.iter().map(ColumnarRows::split_old_and_new))
         };
-        let mut tables: Vec<_> = changes.tables.iter().map(|table| (table, split(table))).collect();
+        let mut tables: Vec<_> = tables.iter().map(|table| (table, split(table))).collect();
         tables.sort_by_key(|(table, _)| table.info.has_check_functions);
 
-        let mut writes =
-            vec![Write { sql: Advance::SQL.to_owned(), parameters: advance.parameters(), rows: 1 }];
+        let mut writes = Vec::from_iter(advance.map(|advance| Write {
+            sql: Advance::SQL.to_owned(),
+            parameters: advance.parameters(),
+            rows: 1,
+        }));
         for (table, splits) in &tables {
             writes.extend(table.deletes.iter().map(|keys| Write::new(delete(keys), keys)));
             for (rows, split) in table.puts.iter().zip(splits) {
@@ -169,6 +225,8 @@ impl ReplicaSession {
             parameters.push(&write.rows);
             statements.push((self.prepared(&write.checked_sql()).await?, parameters));
         }
-        self.sql.execute_between(BEGIN, &statements, COMMIT).await
+        self.sql
+            .execute_between(begin, &statements, if advance.is_some() { COMMIT } else { "" })
+            .await
     }
 }

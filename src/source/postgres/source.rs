@@ -29,6 +29,7 @@ use crate::limits::WRITERS_TIMEOUT;
 use crate::postgres::error::{SourceFailure, transient};
 use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
+use futures::future::{join, try_join};
 use parking_lot::Mutex;
 use rand::{RngCore, SeedableRng};
 use std::path::PathBuf;
@@ -403,29 +404,38 @@ impl Source for PostgresSource {
         let SourceOptions { publication, slot, gids, slot_lock_timeout, .. } = &self.options;
         let label = self.target.label();
         self.set_expected_identity(&resume.identity);
-        let mut sql = self.target.session().await?;
-        let server = inspect::inspect(&mut sql, publication, slot)
-            .await
-            .map_err(|failure| self.source_error(&failure))?;
-        server.check_usable(&label, publication)?;
-        let mut session = self.target.replication(*slot_lock_timeout).await?;
-        let identity = ServerIdentity::identify(&mut session)
-            .await
-            .map_err(|failure| self.source_error(&failure))?;
+        let to_error = |failure| self.source_error(&failure);
+        // Each session takes many round trips, so they are opened concurrently.
+        let inspected = async {
+            let mut sql = self.target.session().await?;
+            let server = inspect::inspect(&mut sql, publication, slot).await.map_err(to_error)?;
+            server.check_usable(&label, publication)?;
+            Ok::<_, SourceError>((sql, server))
+        };
+        let identified = async {
+            let mut session = self.target.replication(*slot_lock_timeout).await?;
+            let identity = ServerIdentity::identify(&mut session).await.map_err(to_error)?;
+            Ok::<_, SourceError>((session, identity))
+        };
+        let (inspected, identified) = join(Box::pin(inspected), Box::pin(identified)).await;
+        let (mut sql, server) = inspected?;
+        let (mut session, identity) = identified?;
         let Continuation { encoded_identity, start } =
             self.check_continuation(&mut sql, &mut session, &server, &identity, &resume).await?;
         let resumes_at = start.unwrap_or(resume.after);
         // Checked after the server's identity, because a changed server explains a missing slot or
         // a lost position.
         server.check_resumable(&label, slot, resumes_at.term)?;
-        let to_error = |failure| self.source_error(&failure);
-        self.reports.new_tables.restart(&sql, publication).await.map_err(to_error)?;
+        let has_notes = async { Ok(catalog.follows_schema() && are_notes_reliable(&sql).await?) };
+        let ((), has_notes) =
+            try_join(self.reports.new_tables.restart(&sql, publication), has_notes)
+                .await
+                .map_err(to_error)?;
         // The stream then needs no query for its notes, even if the server is lost after it has sent them.
         let mut signer = None;
-        let mut has_notes = false;
+
         if catalog.follows_schema() {
             signer = Some(read_signer(&mut sql, &self.target).await.map_err(to_error)?);
-            has_notes = are_notes_reliable(&sql).await.map_err(to_error)?;
         }
         let catalog = self.renaming_catalog(catalog);
         let citus = self.open_citus(&mut sql, catalog.as_ref()).await?;
@@ -529,6 +539,7 @@ impl Source for PostgresSource {
             identity: encoded_identity,
             start,
             backlog_end: OpId::end_of_term(server.flushed),
+            has_notes,
             may_send_generated: server.version >= 180_000,
         };
         Ok((Box::new(stream), task))

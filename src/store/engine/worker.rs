@@ -222,6 +222,14 @@ impl<S: Store> Queue<S> {
         self.run_side_job(&self.reads, read).await
     }
 
+    /// Runs a read that does not block on the caller's thread.
+    pub(super) fn run_here<T>(
+        &self,
+        read: impl FnOnce() -> Result<T, TabletError>,
+    ) -> Result<T, TabletError> {
+        self.poison.check().and_then(|()| read()).inspect_err(|error| self.poison.record(error))
+    }
+
     pub(super) async fn scan<T: Send + 'static>(
         &self,
         tablet: usize,

@@ -31,6 +31,7 @@ pub mod report;
 pub mod scale;
 pub mod server;
 pub mod servers;
+pub mod sessions;
 pub mod tablet;
 pub mod takeover;
 pub mod torn;
@@ -55,6 +56,8 @@ pub enum Bench {
     /// Time the first copy of several servers, a lone commit, and a backlog of two-phase transfers,
     /// with native subscriptions and with untorn
     Servers(servers::ServersArgs),
+    /// Time a backlog that is already staged, with one session at the replica and with several
+    Sessions(sessions::SessionsArgs),
     /// Replicate the same transfers between two servers with and without markers
     Markers(markers::MarkersArgs),
     /// Count what migrations cost at a PostgreSQL replica, and what untorn runs at an idle source,

@@ -366,6 +366,10 @@ impl<'a> Site<'a> {
         until_true(&competitor.session, &visible).await?;
         let copied = "SELECT count(*) = 0 FROM pg_subscription_rel WHERE srsubstate IN ('i', 'd')";
         until_true(&competitor.session, copied).await?;
+        // untorn may build the secondary index after the rows have become visible.
+        let indexed =
+            "SELECT count(*) = 2 FROM pg_index WHERE indrelid = 'items'::regclass AND indisvalid";
+        until_true(&competitor.session, indexed).await?;
         Ok(milliseconds_since(started_at))
     }
 

@@ -59,6 +59,11 @@ async fn until_copied(site: &Site, count: usize) {
     site.daemon.until("the copies", are_copied).await;
 }
 
+/// A replacement would survive a crash. None is used if the replica seems to have a standby.
+async fn use_copy_tables(site: &Site) {
+    site.at_replica("SELECT pg_create_physical_replication_slot('standby')").await;
+}
+
 async fn open_gate(site: &Site) {
     site.at_sources("GRANT SELECT ON gate TO reader").await;
     site.daemon.admin_command(&["retry"]);
@@ -95,6 +100,7 @@ async fn changes_are_merged_and_a_kill_repeats_no_finished_table() {
 async fn copies_that_a_crash_discards_are_repeated() {
     let mut site = site("").await;
     let second = site.sources.split_off(1);
+    use_copy_tables(&site).await;
     site.start();
     until_copied(&site, 1).await;
     site.crash_replica().await;
@@ -150,6 +156,7 @@ async fn a_large_table_is_read_in_ranges() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_attempt_wins_over_older_staged_changes() {
     let mut site = site("").await;
+    use_copy_tables(&site).await;
     site.configure();
     let lock = site.replica().connect().await;
     lock.batch_execute("BEGIN; LOCK docs IN SHARE MODE").await.unwrap();

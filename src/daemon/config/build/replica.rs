@@ -24,6 +24,8 @@ impl ConfigBuilder<'_> {
                 "shared",
                 "cancel_readers_after",
                 "direct_copy_from",
+                "standby_readers",
+                "apply_sessions",
                 "staging",
                 "follow_schema",
                 "include_schemas",

@@ -52,6 +52,13 @@ impl ConfigBuilder<'_> {
                 exclude: section.names("exclude_schemas").unwrap_or_default(),
             }),
             reject_writes: is_set("reject_writes"),
+            apply_sessions: self.count(
+                section,
+                "apply_sessions",
+                untorn_replica::APPLY_SESSIONS,
+                untorn_replica::APPLY_SESSIONS_MAX,
+            ),
+            standby_readers: section.get("standby_readers").is_none() || is_set("standby_readers"),
             direct_copy_from: self.size(
                 section,
                 "direct_copy_from",

@@ -69,7 +69,12 @@ impl ConfigBuilder<'_> {
                 gid_pattern: self.gid_pattern(section),
                 clock_skew: self.duration(section, "clock_skew", Duration::from_millis(500)),
                 copy_rate: section.text("copy_rate").map(|_| self.size(section, "copy_rate", 1)),
-                copy_parallel: self.copy_parallel(section),
+                copy_parallel: self.count(
+                    section,
+                    "copy_parallel",
+                    COPY_PARALLEL,
+                    COPY_PARALLEL_MAX,
+                ),
                 discovery_interval: section
                     .text("discovery_interval")
                     .map(|_| self.duration(section, "discovery_interval", Duration::ZERO)),
@@ -79,25 +84,6 @@ impl ConfigBuilder<'_> {
             _ => SourceConfig::None,
         }
         .none_without_tablets()
-    }
-
-    fn copy_parallel(&mut self, section: &Section<'_>) -> usize {
-        let requested = section
-            .get("copy_parallel")
-            .and_then(Value::as_integer)
-            .unwrap_or(COPY_PARALLEL as i64);
-        usize::try_from(requested)
-            .ok()
-            .filter(|parallel| (1..=COPY_PARALLEL_MAX).contains(parallel))
-            .unwrap_or_else(|| {
-                let message = format!("{requested} is not between 1 and {COPY_PARALLEL_MAX}");
-                self.errors.push(
-                    &section.key("copy_parallel"),
-                    message,
-                    "use a number in that range",
-                );
-                COPY_PARALLEL
-            })
     }
 
     fn cdc_tablet(&mut self, entries: &str, tablet: &Section<'_>) -> CdcTabletConfig {

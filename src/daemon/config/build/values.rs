@@ -11,6 +11,26 @@ use untorn_api::access::ClientFiles;
 pub(super) const LOOPBACK_ONLY: &str = "is a non-loopback address without TLS and credentials";
 
 impl ConfigBuilder<'_> {
+    /// Reads a number from 1 to `max`.
+    pub(super) fn count(
+        &mut self,
+        section: &Section<'_>,
+        key: &str,
+        default: usize,
+        max: usize,
+    ) -> usize {
+        let requested =
+            section.get(key).and_then(|value| value.as_integer()).unwrap_or(default as i64);
+        usize::try_from(requested)
+            .ok()
+            .filter(|parallel| (1..=max).contains(parallel))
+            .unwrap_or_else(|| {
+                let message = format!("{requested} is not between 1 and {max}");
+                self.errors.push(&section.key(key), message, "use a number in that range");
+                default
+            })
+    }
+
     /// Returns the key that the file uses for an array with two names
     /// ([`crate::config::keys::ARRAY_ALIASES`]), and its entries.
     pub(super) fn entries<'s>(

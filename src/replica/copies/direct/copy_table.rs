@@ -1,6 +1,6 @@
 //! The statements that read a copy table, in the transaction that makes it visible.
 
-use super::table_name;
+use super::{keyless, table_name};
 use crate::error::ReplicaError;
 use crate::rows::narrow_columns::SilentLimit;
 use crate::sessions::session::ReplicaSession;
@@ -21,9 +21,14 @@ const CHANGED_KEYS: &str = "
     CREATE UNLOGGED TABLE IF NOT EXISTS untorn.changed_keys (key bytea, at tid);
     CREATE INDEX IF NOT EXISTS changed_keys_key ON untorn.changed_keys USING hash (key);
     TRUNCATE untorn.changed_keys";
+/// The rows that are read back.
+const LISTED_ROWS: &str = "
+    CREATE UNLOGGED TABLE IF NOT EXISTS untorn.listed_rows (number int8 PRIMARY KEY, at text, size int8);
+    TRUNCATE untorn.listed_rows";
+
 const TYPES: &str = "
     SELECT 'pg_catalog.' || pg_catalog.quote_ident(typname) FROM pg_catalog.pg_attribute
-    JOIN pg_catalog.pg_type t ON t.oid = atttypid WHERE attrelid = $1::text::regclass AND attnum > 0 ORDER BY attnum";
+    JOIN pg_catalog.pg_type t ON t.oid = atttypid WHERE attrelid = $1::text::regclass AND attnum > 0 AND attname <> 'ctid' ORDER BY attnum";
 /// The rows that one statement looks up.
 const LOOKUP_ROWS: usize = 4096;
 
@@ -43,10 +48,10 @@ pub(crate) struct CopyTable {
     pub(crate) info: Arc<TableInfo>,
     name: String,
     types: Vec<String>,
-    has_changed_keys: bool,
+    pub(crate) has_changed_keys: bool,
     are_keys_located: bool,
-    /// The locations and sizes that the cursor has returned, if it is open.
-    unread: Option<VecDeque<(String, usize)>>,
+    /// The locations and sizes that have been fetched, and the number of the last, once the rows are listed.
+    unread: Option<(VecDeque<(String, usize)>, usize)>,
 }
 
 /// Runs a statement that reads whole tables, which have no statistics.
@@ -91,12 +96,18 @@ impl CopyTable {
         let name = table_name(id);
         let types = sql.query(TYPES, &[&name]).await?.iter().map(|row| row.get(0)).collect();
         let mut keys = staging.changed_keys(id, position, None).await?;
-        let has_changed_keys = !keys.is_empty();
-        if has_changed_keys {
-            sql.text(CHANGED_KEYS).await?;
-        }
+        let mut has_changed_keys = false;
         while !keys.is_empty() {
-            sql.query(ADD_CHANGED_KEYS, &[&keys]).await?;
+            let mut changed = Vec::from_iter(keys.iter().map(Vec::as_slice));
+            if info.key.is_empty() {
+                changed = changed.into_iter().filter_map(placeholder::removed_content).collect();
+            }
+            if !changed.is_empty() {
+                if !std::mem::replace(&mut has_changed_keys, true) {
+                    sql.text(CHANGED_KEYS).await?;
+                }
+                sql.query(ADD_CHANGED_KEYS, &[&changed]).await?;
+            }
             keys = staging.changed_keys(id, position, keys.pop()).await?;
         }
         Ok(Self { id, info, name, types, has_changed_keys, are_keys_located: false, unread: None })
@@ -104,24 +115,47 @@ impl CopyTable {
 
     /// Must precede the commit. Otherwise a backup could lock what the next merge truncates.
     pub(crate) async fn close_all(sql: &mut Sql) -> Result<(), Failure> {
-        if sql.text("SELECT pg_catalog.to_regclass('untorn.changed_keys')").await?.is_some() {
-            sql.text("DROP TABLE untorn.changed_keys").await?;
+        let exists = "SELECT coalesce(pg_catalog.to_regclass('untorn.changed_keys'), pg_catalog.to_regclass('untorn.listed_rows'))";
+        if sql.text(exists).await?.is_some() {
+            sql.text("DROP TABLE IF EXISTS untorn.changed_keys, untorn.listed_rows").await?;
         }
         Ok(())
     }
 
-    /// A column as the stream would send it. Two types' casts differ from their output functions.
-    fn text(&self, index: usize) -> String {
-        match self.types.get(index).map(String::as_str) {
-            Some("pg_catalog.bool" | "pg_catalog.bpchar") => {
-                format!("(CASE WHEN c{index} IS NOT NULL THEN pg_catalog.concat(c{index}) END)")
-            }
-            _ => format!("c{index}::text"),
+    /// Returns whether the copy of a table without a key has every row that its stream has removed since.
+    pub(super) async fn locate_removed(
+        &self,
+        sql: &mut Sql,
+        stream: &str,
+    ) -> Result<bool, Failure> {
+        if !self.info.key.is_empty() || !self.has_changed_keys {
+            return Ok(true);
         }
+        let count = "SELECT pg_catalog.count(*) FROM untorn.changed_keys";
+        let removed = sql.text(count).await?;
+        let values = self.each_column(", ", |index| {
+            format!("pg_catalog.textsend({}) AS v{index}", self.text(index))
+        });
+        let columns = &self.info.schema.columns[..self.types.len()];
+        scan(sql, &keyless::locate_sql(&self.name, &values, stream, columns)).await?;
+        Ok(sql.text(count).await? == removed)
+    }
+
+    /// Makes it read the rows of a query with the same columns.
+    pub(crate) fn reading(self, query: &str) -> Self {
+        Self { name: format!("({query})"), ..self }
+    }
+
+    /// A column as the stream would send it. A cast to text may differ from the type's output function.
+    fn text(&self, index: usize) -> String {
+        format!("(CASE pg_catalog.num_nulls(c{index}) WHEN 0 THEN pg_catalog.concat(c{index}) END)")
     }
 
     /// A row's key in the encoding of [`Key`].
     fn key(&self) -> String {
+        if self.info.key.is_empty() {
+            return keyless::LOCATION.to_owned();
+        }
         let column =
             |&index| format!("pg_catalog.textsend({}) || '\\x0001'::bytea", self.text(index));
         self.info.key.iter().map(column).collect::<Vec<_>>().join(" || ")
@@ -232,19 +266,22 @@ impl CopyTable {
             if matches!(wanted, Rows::Existing) {
                 rows += &format!(" AND {}", self.has_existing_key());
             }
-            scan(sql, &format!("DECLARE copied NO SCROLL CURSOR FOR {rows}")).await?;
-        }
-        let unread = self.unread.get_or_insert_default();
-        if unread.is_empty() {
-            unread.extend(
-                sql.query(&format!("FETCH {LOOKUP_ROWS} FROM copied"), &[])
-                    .await?
-                    .iter()
-                    .map(location),
+            // COPY FREEZE does not run while a cursor is open.
+            let list = format!(
+                "{LISTED_ROWS}; INSERT INTO untorn.listed_rows SELECT row_number() OVER (), * FROM ({rows}) AS r"
             );
+            scan(sql, &list).await?;
+        }
+        let (unread, fetched) = self.unread.get_or_insert_default();
+        if unread.is_empty() {
+            let next = format!(
+                "SELECT at, size FROM untorn.listed_rows WHERE number > {fetched} ORDER BY number LIMIT {LOOKUP_ROWS}"
+            );
+            unread.extend(sql.query(&next, &[]).await?.iter().map(location));
+            *fetched += unread.len();
         }
         if unread.is_empty() {
-            return sql.text("CLOSE copied").await.map(|_| None);
+            return Ok(None);
         }
         let count = page_len(unread.iter().map(|(_, size)| *size));
         let locations = unread.drain(..count).map(|(at, _)| at).collect();
@@ -267,7 +304,7 @@ impl CopyTable {
         let cells =
             self.each_column(", ", |index| format!("pg_catalog.textsend({})", self.text(index)));
         let query = format!(
-            "SELECT {}, {cells} FROM {} WHERE ctid = ANY ($1::text[]::tid[])",
+            "SELECT {}, {cells} FROM {} t WHERE ctid = ANY ($1::text[]::tid[])",
             self.key(),
             self.name
         );

@@ -1,15 +1,16 @@
 //! Creates, fills and drops copy tables.
 
-use super::{parse_table_name, table_name};
+use super::{RELATIONS, parse_table_name, table_name};
+use crate::copies::replacement::load::{Load, Loads};
 use crate::error::{ReplicaError, is_transient, sql_state};
-use crate::limits::{COPY_SESSIONS_MAX, COPY_TABLES_PER_DOUBLING};
+use crate::limits::{COPY_SESSIONS_MAX, COPY_TABLES_PER_DOUBLING, REPLACEMENT_ATTEMPTS_MAX};
 use crate::sessions::take_over::{LOCK_TIMEOUT, PROMOTED_FORMAT, settings, to_bigint};
 use crate::state::PostgresReplica;
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio_postgres::error::SqlState;
@@ -21,8 +22,6 @@ use untorn_pg_client::{Failure, Sql, Target, quote};
 use untorn_store::engine::{CopyId, placeholder};
 use untorn_store::store::Store;
 
-const UNLOGGED_TABLES: &str = "SELECT relname::text FROM pg_catalog.pg_class
-    WHERE relnamespace = pg_catalog.to_regnamespace('untorn') AND relpersistence = 'u' AND relkind = 'r'";
 /// Whether this owner may create copy tables, and the format of the progress row. Citus may take any table under its management.
 const OWNERSHIP: &str = "SELECT log_id = $1 AND epoch = $2
     AND NOT EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus'), format FROM untorn.progress";
@@ -37,6 +36,13 @@ pub(crate) struct Loader {
     /// The tables whose rows the server has rejected. Staging them leads to a better error, or none.
     rejected: Mutex<BTreeSet<String>>,
     may_have_tables: AtomicBool,
+    loads: Loads,
+    /// The copies that count as lost although they exist.
+    discarded: Mutex<Vec<CopyId>>,
+    /// The tables whose replacements have rejected rows, and that therefore get copy tables.
+    unreplaced: Mutex<BTreeSet<String>>,
+    /// How often the first cut has tried to use the replacements. Each attempt builds their indexes again.
+    attempts: AtomicU32,
 }
 
 /// Dropping it closes the session, which may be in the middle of a statement.
@@ -47,14 +53,45 @@ struct Lease<'a> {
 
 impl Loader {
     pub(crate) fn new(target: Target) -> Self {
-        let (idle, rejected) = Default::default();
         Self {
             target,
             permits: Semaphore::new(COPY_SESSIONS_MAX),
-            idle,
-            rejected,
+            idle: Mutex::default(),
+            rejected: Mutex::default(),
             may_have_tables: true.into(),
+            loads: Loads::default(),
+            discarded: Mutex::default(),
+            unreplaced: Mutex::default(),
+            attempts: 0.into(),
         }
+    }
+
+    /// Has a copy repeated. The second time, its table is staged.
+    pub(super) fn discard(&self, copy: CopyId, table: &str) {
+        let mut discarded = self.discarded.lock();
+        if discarded
+            .iter()
+            .any(|earlier| (earlier.table, earlier.stream) == (copy.table, copy.stream))
+        {
+            self.rejected.lock().insert(table.to_owned());
+        }
+        discarded.push(copy);
+    }
+
+    pub(super) fn is_discarded(&self, copy: CopyId) -> bool {
+        self.discarded.lock().contains(&copy)
+    }
+
+    pub(crate) fn give_up_replacing(&self) {
+        self.attempts.store(REPLACEMENT_ATTEMPTS_MAX, Relaxed);
+    }
+
+    pub(crate) fn count_attempt_to_replace(&self) {
+        self.attempts.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn has_given_up_replacing(&self) -> bool {
+        self.attempts.load(Relaxed) >= REPLACEMENT_ATTEMPTS_MAX
     }
 
     async fn lease(&self) -> Result<Lease<'_>, Failure> {
@@ -63,7 +100,8 @@ impl Loader {
         if let Some(sql) = idle.and_then(Sql::if_alive) {
             return Ok(Lease { sql, _permit });
         }
-        let mut sql = self.target.sql().await?;
+        // Otherwise an index build would continue after untorn is killed.
+        let mut sql = self.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
         sql.text(&settings(LOCK_TIMEOUT, false)).await?;
         Ok(Lease { sql, _permit })
     }
@@ -74,12 +112,12 @@ impl Loader {
         }
     }
 
-    async fn run(&self, statement: &str) -> Result<Option<String>, Failure> {
+    pub(crate) async fn run(&self, statement: &str) -> Result<Option<String>, Failure> {
         let mut lease = self.lease().await?;
         lease.sql.text(statement).await.inspect(|_| self.release(lease))
     }
 
-    fn keep_sessions(&self) -> Arc<IdleSessions> {
+    pub(crate) fn keep_sessions(&self) -> Arc<IdleSessions> {
         let mut weak = self.idle.lock();
         let idle = weak.upgrade().unwrap_or_default();
         *weak = Arc::downgrade(&idle);
@@ -102,23 +140,33 @@ impl<S: Store> PostgresReplica<S> {
     async fn drop_copy_tables(&self, loader: &Loader) -> Result<(usize, bool), ReplicaError> {
         let mut lease = loader.lease().await?;
         // Listed first, so that a newer owner's tables are not among them.
-        let rows = lease.sql.query(UNLOGGED_TABLES, &[]).await?;
-        let copies: Vec<_> = rows.iter().filter_map(|row| parse_table_name(row.get(0))).collect();
-        let mut remaining = copies.len();
-        let Some(bound) = self.staging.binding().await? else { return Ok((remaining, false)) };
-        let found = lease.sql.query(OWNERSHIP, &[&bound.log_id, &to_bigint(bound.owner.0)]).await?;
+        let rows = lease.sql.query_cached(RELATIONS, &[]).await?;
+        let Some(bound) = self.staging.binding().await? else { return Ok((rows.len(), false)) };
+        let found =
+            lease.sql.query_cached(OWNERSHIP, &[&bound.log_id, &to_bigint(bound.owner.0)]).await?;
         let (is_owned, format) = found.first().map_or((false, 0), |row| (row.get(0), row.get(1)));
         let through = *self.durable_copies.borrow();
-        for copy in copies {
-            if format == PROMOTED_FORMAT
-                || is_owned && !self.staging.needs_copy(copy, through).await?
-            {
-                // A backup may have locked it.
-                let drop =
-                    format!("SET LOCAL lock_timeout = '50ms'; DROP TABLE {}", table_name(copy));
-                remaining -= usize::from(lease.sql.text(&drop).await.is_ok());
+        if !is_owned && format != PROMOTED_FORMAT {
+            return Ok((rows.len(), false));
+        }
+        let mut kept = Vec::new();
+        let mut remaining = 0;
+        for row in &rows {
+            let Some(copy) = parse_table_name(row.get("name")) else { continue };
+            let is_view: bool = row.get("is_view");
+            let is_needed =
+                format != PROMOTED_FORMAT && self.staging.needs_copy(copy, through).await?;
+            // A backup may have locked it.
+            let class = if is_view { "VIEW" } else { "TABLE" };
+            let drop =
+                format!("SET LOCAL lock_timeout = '50ms'; DROP {class} {}", table_name(copy));
+            if is_needed || lease.sql.text(&drop).await.is_err() {
+                kept.extend(is_view.then_some(copy));
+                remaining += usize::from(!is_view);
             }
         }
+        let names = Vec::from_iter(rows.iter().map(|row| row.get("name")));
+        remaining += loader.loads.drop_unused(&lease.sql, &names, &kept).await;
         loader.release(lease);
         Ok((remaining, is_owned))
     }
@@ -151,8 +199,8 @@ impl<S: Store> DirectCopies for PostgresReplica<S> {
         let loader = self.loader.as_ref().ok_or_else(several)?;
         // From now on, the copy table counts as needed.
         self.staging.copy_rows(copy.clone()).await?;
-        let name =
-            table_name(CopyId { table: copy.schema.table, stream: copy.stream, base: copy.base });
+        let id = CopyId { table: copy.schema.table, stream: copy.stream, base: copy.base };
+        let name = table_name(id);
         let column =
             |(index, name): (usize, &String)| format!("c{index} pg_catalog.{}", quote(name));
         let columns = format.types.iter().enumerate().map(column).collect::<Vec<_>>().join(", ");
@@ -161,7 +209,8 @@ impl<S: Store> DirectCopies for PostgresReplica<S> {
             "CREATE UNLOGGED TABLE {name} ({columns}) USING heap WITH (autovacuum_enabled = off);
              ALTER TABLE {name} ENABLE ROW LEVEL SECURITY"
         );
-        let writer = Writer {
+        let mut writer = Writer {
+            load: None,
             staging: &self.staging,
             loader,
             _idle: loader.keep_sessions(),
@@ -169,9 +218,31 @@ impl<S: Store> DirectCopies for PostgresReplica<S> {
             name,
             is_binary: format.is_binary,
         };
-        let created = loader.run(&create).await;
+        let schema = &writer.copy.schema;
+        let may_replace =
+            !loader.has_given_up_replacing() && !loader.unreplaced.lock().contains(&schema.name);
+        let created = async {
+            let mut lease = loader.lease().await?;
+            let mut load = None;
+            if may_replace {
+                load = Box::pin(self.begin_load(
+                    &lease.sql,
+                    &loader.loads,
+                    id,
+                    schema,
+                    &format.exact_types,
+                ))
+                .await?;
+            }
+            if load.is_none() {
+                lease.sql.text(&create).await?;
+            }
+            loader.release(lease);
+            Ok(load)
+        };
+        let created = created.await;
         loader.may_have_tables.store(true, Relaxed);
-        created.map_err(|failure| writer.error(&failure))?;
+        writer.load = created.map_err(|failure| writer.error(&failure))?;
         Ok(Box::new(writer))
     }
 
@@ -186,19 +257,36 @@ struct Writer<'a> {
     _idle: Arc<IdleSessions>,
     copy: CopyBatch,
     name: String,
+    /// Set if the rows go to a replacement. `name` is then that of their view.
+    load: Option<Load>,
     is_binary: bool,
 }
 
 impl Writer<'_> {
+    async fn check_complete(&self, rows: u64) -> Result<bool, Failure> {
+        let mut lease = self.loader.lease().await?;
+        let is_complete = match &self.load {
+            Some(load) => load.finish(&lease.sql).await?,
+            None => {
+                lease.sql.text(&format!("SELECT pg_catalog.count(*) FROM {}", self.name)).await?
+                    == Some(rows.to_string())
+            }
+        };
+        self.loader.release(lease);
+        Ok(is_complete)
+    }
+
     fn error(&self, failure: &Failure) -> TabletError {
-        let (Loader { target, rejected, .. }, table) = (self.loader, &self.copy.schema.name);
+        let Loader { target, rejected, unreplaced, .. } = self.loader;
+        let table = &self.copy.schema.name;
         let is_lasting = match sql_state(failure) {
             SqlState::DISK_FULL | SqlState::TOO_MANY_CONNECTIONS => true,
             SqlState::UNDEFINED_TABLE => false,
             _ => !is_transient(failure),
         };
         if is_lasting {
-            rejected.lock().insert(table.clone());
+            let avoided = if self.load.is_some() { unreplaced } else { rejected };
+            avoided.lock().insert(table.clone());
         }
         let cause = format!("could not load {table}: {}", failure.message);
         TabletError::Indeterminate(target.label().problem(Kind::ReplicaUnavailable, cause))
@@ -210,25 +298,26 @@ impl RawWriter for Writer<'_> {
     /// Each call is a transaction, so any session can serve it, and none stays open for long.
     async fn write(&self, rows: Bytes) -> Result<u64> {
         let write = async {
-            let mut lease = self.loader.lease().await?;
-            let format = if self.is_binary { "binary" } else { "text" };
-            let mut copy = lease
+            let lease = self.loader.lease().await?;
+            let (begin, destination) = match &self.load {
+                Some(load) => (format!("BEGIN; {}", load.begin_page()), load.destination()),
+                None => ("BEGIN".to_owned(), self.name.clone()),
+            };
+            let (format, header) =
+                if self.is_binary { ("binary", BINARY_HEADER) } else { ("text", &[][..]) };
+            let copy = format!("COPY {destination} FROM STDIN (FORMAT {format})");
+            let written = lease
                 .sql
-                .copy_in(&format!("COPY {} FROM STDIN (FORMAT {format})", self.name))
+                .copy_and_commit(&begin, &copy, [Bytes::from_static(header), rows])
                 .await?;
-            if self.is_binary {
-                lease.sql.send_copy_data(&mut copy, Bytes::from_static(BINARY_HEADER)).await?;
-            }
-            lease.sql.send_copy_data(&mut copy, rows).await?;
-            lease.sql.finish_copy(&mut copy).await.inspect(|_| self.loader.release(lease))
+            self.loader.release(lease);
+            Ok(written)
         };
         write.await.map_err(|failure| self.error(&failure))
     }
 
     async fn finish(&self, rows: u64) -> Result {
-        let count =
-            self.loader.run(&format!("SELECT pg_catalog.count(*) FROM {}", self.name)).await;
-        if count.map_err(|failure| self.error(&failure))? != Some(rows.to_string()) {
+        if !self.check_complete(rows).await.map_err(|failure| self.error(&failure))? {
             return Err(
                 self.error(&Failure::connection("the server lost rows in a crash or failover"))
             );

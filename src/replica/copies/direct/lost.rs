@@ -54,7 +54,8 @@ impl<S: Store> PostgresReplica<S> {
         let mut needed = self.unaltered_tables((from, to));
         for (copy, position) in self.staging.direct_copies_of(switches).await? {
             let found = has_rows(&mut session.first().sql, &table_name(copy)).await;
-            if !found.map_err(|failure| session.tablet_error(&failure))? {
+            let is_discarded = self.loader.as_ref().is_some_and(|loader| loader.is_discarded(copy));
+            if !found.map_err(|failure| session.tablet_error(&failure))? || is_discarded {
                 omitted.insert((copy.table, position));
                 // The parts of a table that become visible together are omitted together.
                 let is_needed = last.iter().any(|((table, ..), switch)| {

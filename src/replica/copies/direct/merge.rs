@@ -13,7 +13,8 @@ use crate::state::PostgresReplica;
 use crate::statements::change::PutMode;
 use crate::tables::info::TableInfo;
 use std::collections::BTreeSet;
-use untorn_api::tablet::{ReadRequest, Result};
+use untorn_api::tablet::{ReadRequest, Result, TabletError};
+use untorn_core::problem::Kind;
 use untorn_core::record::SourceTabletId;
 use untorn_pg_client::{Failure, Sql};
 use untorn_store::engine::{CopyId, placeholder};
@@ -23,7 +24,7 @@ use untorn_store::store::Store;
 pub(crate) struct Part {
     pub(crate) stream: Option<SourceTabletId>,
     /// Its direct copy, and the schema version of that.
-    direct: Option<(CopyId, u32)>,
+    pub(crate) direct: Option<(CopyId, u32)>,
 }
 
 /// Drops indexes, unless the table is in use. Returns the statements that build them again, which is
@@ -74,9 +75,24 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<Option<CopyTable>, ReplicaError> {
         let Some((id, version)) = part.direct else { return Ok(None) };
         let info = self.table_info(session, id.table, version, transfer.missing).await?;
-        CopyTable::open(&mut session.first().sql, &self.staging, (id, transfer.position), info)
-            .await
-            .map(Some)
+        let sql = &mut session.first().sql;
+        let copy = CopyTable::open(sql, &self.staging, (id, transfer.position), info).await?;
+        let server = self.sources().names.get(&id.stream).cloned().unwrap_or_default();
+        if !copy.locate_removed(sql, &server).await?
+            && let Some(loader) = &self.loader
+        {
+            // A migration may have changed the hashes of its rows.
+            loader.discard(id, &copy.info.schema.name);
+            let message = format!(
+                "the copy of table {} lacks a row that {server} has since changed, and is repeated",
+                copy.info.quoted
+            );
+            return Err(TabletError::Indeterminate(
+                session.label().problem(Kind::ReplicaUnavailable, message),
+            )
+            .into());
+        }
+        Ok(Some(copy))
     }
 
     /// Writes a table's copied rows: those of one stream, or of all into an empty table.
@@ -95,7 +111,7 @@ impl<S: Store> PostgresReplica<S> {
             session.first().ensure_empty(&info).await?;
         }
         // Rules act on INSERT, but not on COPY.
-        let may_move = !info.is_order_sensitive;
+        let may_move = !info.is_order_sensitive && !session.first().freezes;
         let has_readers = only.is_some() || transfer.missing.replaces_rows;
         let unread = (!has_readers).then_some(&*info);
         if transfer.put_mode == PutMode::Merge

@@ -5,8 +5,11 @@
 //!
 //! A copy table outlives this process, but not a crash or failover of the server. If it is `lost`,
 //! readers stay where they are until the table has been copied again.
+//!
+//! The first copy avoids writing the rows a second time; see [`super::replacement`].
 
 mod copy_table;
+pub(super) mod keyless;
 mod load;
 mod lost;
 mod merge;
@@ -17,11 +20,15 @@ pub(crate) use load::Loader;
 use untorn_core::record::{HybridTime, SourceTabletId, TableId};
 use untorn_store::engine::CopyId;
 
-fn table_name(CopyId { table, stream, base }: CopyId) -> String {
+/// The copy tables, and the relations of [replacements](super::replacement).
+pub(super) const RELATIONS: &str = "SELECT oid, relname::text AS name, relkind = 'v' AS is_view FROM pg_catalog.pg_class
+    WHERE relnamespace = pg_catalog.to_regnamespace('untorn') AND relkind IN ('r', 'v') AND relname ~ '^copy_'";
+
+pub(super) fn table_name(CopyId { table, stream, base }: CopyId) -> String {
     format!("untorn.copy_{}_{}_{}", table.0, stream.0, base.to_u64())
 }
 
-fn parse_table_name(name: &str) -> Option<CopyId> {
+pub(super) fn parse_table_name(name: &str) -> Option<CopyId> {
     let mut numbers = name.strip_prefix("copy_")?.splitn(3, '_');
     Some(CopyId {
         table: TableId(numbers.next()?.parse().ok()?),

@@ -3,7 +3,9 @@
 use super::managed::{self, ManagedService};
 use crate::limits::{BLOCK_BYTES_MIN, FEEDBACK_INTERVAL};
 use crate::postgres::error::transient;
+use futures::future::join3;
 use std::time::Duration;
+use tokio_postgres::types::Type;
 use untorn_api::source::SourceError;
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
 use untorn_core::problem::{Kind, Problem, Server};
@@ -117,52 +119,38 @@ pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<Ser
             (SELECT oid FROM pg_catalog.pg_publication WHERE pubname = {})",
         literal(publication)
     );
-    let row = sql.rows(&query).await?.pop().unwrap_or_default();
+    let of_slot = include_str!("inspect_slot.sql").replace(":copy", &copy_name("$1"));
+    let (settings, service, slots) = join3(
+        sql.rows(&query),
+        ManagedService::detect(sql),
+        sql.query_typed(&of_slot, &[(&slot, Type::NAME)]),
+    )
+    .await;
+    let row = settings?.pop().unwrap_or_default();
     let [Some(version), Some(wal_level), flushed, timeout, publication_id] = &row[..] else {
         return Err(Failure::connection("the server did not report its settings"));
     };
     let version = version.parse().unwrap_or_default();
-    let service = ManagedService::detect(sql).await?;
+    let service = service?;
     let timeout = timeout
         .as_ref()
         .and_then(|text| text.parse().ok())
         .filter(|&timeout| timeout > 0)
         .map(Duration::from_millis);
-    let waits = "SELECT failover AND pg_catalog.current_setting('synchronized_standby_slots') <> ''
-         FROM pg_catalog.pg_replication_slots WHERE slot_name = ";
-    let waits_for_standbys = version >= 170_000
-        && sql.text(&format!("{waits}{}", literal(slot))).await?.as_deref() == Some("t");
-    let slot = if version < VERSION_MIN {
-        None
-    } else {
-        let rows = sql
-            .query(
-                &format!(
-                    "SELECT COALESCE(plugin::text, ''), COALESCE(active_pid, (SELECT active_pid
-                            FROM pg_catalog.pg_replication_slots WHERE slot_name = {})),
-                        COALESCE(wal_status, ''), two_phase, COALESCE(database::text, ''), COALESCE(confirmed_flush_lsn::text, ''),
-                        COALESCE(pg_catalog.to_jsonb(s) ->> 'invalidation_reason', ''),
-                        COALESCE(pg_catalog.to_jsonb(s) ->> 'conflicting' = 'true', false),
-                        EXISTS (SELECT FROM pg_catalog.pg_stat_replication_slots r
-                                WHERE r.slot_name = s.slot_name::text AND r.total_txns > 0)
-                     FROM pg_catalog.pg_replication_slots s WHERE slot_name = $1",
-                    copy_name("$1")
-                ),
-                &[&slot],
-            )
-            .await?;
-        rows.first().map(|row| Slot {
-            plugin: row.get(0),
-            active_pid: row.get(1),
-            wal_status: row.get(2),
-            two_phase: row.get(3),
-            database: row.get(4),
-            confirmed: parse_lsn(row.get(5)).unwrap_or_default(),
-            invalidation_reason: row.get(6),
-            conflicting: row.get(7),
-            was_read: row.get(8),
-        })
-    };
+    // An older server lacks some of the columns.
+    let found = if version < VERSION_MIN { None } else { slots?.pop() };
+    let waits_for_standbys = found.as_ref().is_some_and(|row| row.get("waits_for_standbys"));
+    let slot = found.map(|row| Slot {
+        plugin: row.get("plugin"),
+        active_pid: row.get("active_pid"),
+        wal_status: row.get("wal_status"),
+        two_phase: row.get("two_phase"),
+        database: row.get("database"),
+        confirmed: parse_lsn(row.get("confirmed")).unwrap_or_default(),
+        invalidation_reason: row.get("invalidation_reason"),
+        conflicting: row.get("conflicting"),
+        was_read: row.get("was_read"),
+    });
     Ok(ServerInfo {
         version,
         waits_for_standbys,

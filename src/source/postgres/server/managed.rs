@@ -1,6 +1,7 @@
 //! Managed services. Their servers have no superuser and no `ALTER SYSTEM`, and are configured
 //! elsewhere.
 
+use tokio_postgres::types::Type;
 use untorn_pg_client::{Failure, Sql};
 
 /// A managed service that can be detected from the catalog.
@@ -76,14 +77,14 @@ const fn service(
 
 impl ManagedService {
     /// Detects the service that hosts the server. Returns `None` for a self-hosted server.
-    pub async fn detect(sql: &mut Sql) -> Result<Option<&'static Self>, Failure> {
+    pub async fn detect(sql: &Sql) -> Result<Option<&'static Self>, Failure> {
         let roles: Vec<&str> = SERVICES.iter().map(|service| service.role).collect();
         let rows = sql
-            .query(
-                // A replica also has the roles of a hosted source.
+            .query_typed(
+// A replica also has the roles of a hosted source.
                 "SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolname = ANY ($1)
                     AND pg_catalog.starts_with(pg_catalog.shobj_description(oid, 'pg_authid'), 'created by untorn') IS NOT TRUE",
-                &[&roles],
+                &[(&roles, Type::TEXT_ARRAY)],
             )
             .await?;
         let found: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();

@@ -4,6 +4,7 @@
 use super::inspect::copy_name;
 use super::slot::creation_lock_name;
 use std::time::Duration;
+use tokio_postgres::types::Type;
 use untorn_api::source::SlotSession;
 use untorn_pg_client::{Failure, Sql};
 
@@ -24,7 +25,9 @@ pub async fn find(sql: &mut Sql, slot: &str) -> Result<Vec<SlotSession>, Failure
                            AND (classid::int8 << 32 | objid::int8) = pg_catalog.hashtextextended($2, 0))",
         copy_name("$1")
     );
-    let rows = sql.query(&query, &[&slot, &creation_lock_name(slot)]).await?;
+    let rows = sql
+        .query_typed(&query, &[(&slot, Type::TEXT), (&creation_lock_name(slot), Type::TEXT)])
+        .await?;
     Ok(rows.iter().filter_map(|row| row.get::<_, Option<String>>(0).map(SlotSession)).collect())
 }
 

@@ -65,6 +65,7 @@ pub struct PostgresStream {
     pub start: Option<OpId>,
     /// Where the server's WAL ended when the connection was opened.
     pub backlog_end: OpId,
+    pub(crate) has_notes: bool,
     /// Whether the server can publish generated columns.
     pub may_send_generated: bool,
 }
@@ -454,6 +455,10 @@ impl Stream for PostgresStream {
 
     fn start(&self) -> Option<OpId> {
         self.start
+    }
+
+    fn has_notes(&self) -> bool {
+        self.has_notes
     }
 
     fn backlog_end(&self) -> OpId {

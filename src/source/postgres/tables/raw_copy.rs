@@ -8,6 +8,8 @@ use std::collections::HashMap;
 use tokio_postgres::types::Type;
 use untorn_api::direct_copy::{RawCopy, RawFormat, RawReader};
 use untorn_api::source::{Catalog, SourceError};
+use untorn_core::definition::column_types::ColumnTypes;
+use untorn_pg_client::column_types::read_column_types;
 use untorn_pg_client::{Failure, Sql};
 
 /// Types whose binary and text forms mean the same in every database and supported version.
@@ -64,11 +66,12 @@ pub(super) async fn sizes(
     Ok(tables.iter().map(|table| table.name.clone()).zip(sizes).collect())
 }
 
-fn format_of(table: &PublishedRelation) -> RawFormat {
+fn format_of(table: &PublishedRelation, exact_types: ColumnTypes) -> RawFormat {
     let portable = |id| PORTABLE_TYPES.into_iter().find(|known| known.oid() == id);
     let types: Vec<_> =
         table.relation.columns.iter().map(|column| portable(column.type_id)).collect();
     RawFormat {
+        exact_types,
         is_binary: types.iter().all(Option::is_some),
         types: types
             .into_iter()
@@ -101,13 +104,17 @@ impl PostgresSnapshot {
             Ok(blocks) => blocks,
             Err(failure) => return Err(read_error(&self.exported.target, table, failure).await),
         };
-        let (format, count) = (format_of(table), sessions.len() as i64);
+        let exact_types = match read_column_types(&sessions[0], &[table.relation.id]).await {
+            Ok(mut found) => found.remove(&table.relation.id).unwrap_or_default(),
+            Err(failure) => return Err(read_error(&self.exported.target, table, failure).await),
+        };
+        let format = format_of(table, exact_types);
+        let count = sessions.len() as i64;
         let (mut schema, mut ranges) = (None, Vec::<Box<dyn RawReader>>::new());
         for (index, sql) in (0..).zip(sessions) {
             let range = range_of(table, blocks, index, count);
             let mut reader = self.reader(sql, range, catalog).await?;
-            // Changes find a row without a key by its decoded contents.
-            if reader.decoder.layout.is_keyless() || reader.decoder.charset.is_some() {
+            if format.types.is_empty() || reader.decoder.charset.is_some() {
                 self.exported.release(reader.into_session()).await;
                 return Ok(None);
             }

@@ -17,6 +17,7 @@
 use crate::engine::parts::copies::TablePart;
 use crate::engine::parts::keyspace::{damaged, version_key};
 use crate::engine::parts::lookup::Lookup;
+use crate::engine::parts::placeholder;
 use crate::engine::parts::step::{ApplyContext, Step};
 use crate::engine::state::TabletState;
 use crate::format::{PendingRemoval, StoredVersion, StoredWrite, decode, encode};
@@ -46,11 +47,18 @@ impl<S: Store> TabletState<S> {
             return Ok(None);
         }
         let lookup = Lookup::new(&self.shared, &self.copies, &self.schemas);
-        if copying.is_none_or(|copying| copying.complete)
-            && let Some(found) =
+        if copying.is_none_or(|copying| copying.complete) {
+            if let Some(found) =
                 self.removals.find_live_row(&lookup, (table, stream), content, applying.time)?
-        {
-            return Ok(Some(found));
+            {
+                return Ok(Some(found));
+            }
+            if lookup.placeholder(applying.time, (table, stream))?.is_some() {
+                let key =
+                    placeholder::removal_key(content, applying.time, applying.pending_removals);
+                applying.pending_removals += 1;
+                return Ok(Some(key));
+            }
         }
         if planted(Bug::RemovalNotDeferred) {
             return Ok(None);
@@ -116,8 +124,16 @@ impl<S: Store> TabletState<S> {
             // If the copy's snapshot includes the removal, the row is not among the copied rows.
             if !self.lookup().is_in_copy(part, (time, xid)) {
                 let lookup = Lookup::new(&self.shared, &self.copies, &self.schemas);
-                let Some(key) = self.removals.find_live_row(&lookup, part, content, time)? else {
-                    continue;
+                let key = match self.removals.find_live_row(&lookup, part, content, time)? {
+                    Some(key) => key,
+                    None if lookup.placeholder(time, part)?.is_some() => {
+                        let nth = pending_key
+                            .as_ref()
+                            .last_chunk()
+                            .ok_or_else(|| damaged("pending removal"))?;
+                        placeholder::removal_key(content, time, u32::from_be_bytes(*nth))
+                    }
+                    None => continue,
                 };
                 let version = StoredVersion { position, row: None, xid };
                 step.batch.put(

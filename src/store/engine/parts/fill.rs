@@ -84,6 +84,18 @@ impl<S: Store> Lookup<'_, S> {
         part: TablePart,
         key: &[u8],
     ) -> Result<Option<EarlierRow>> {
+        let Some(found) = self.placeholder(time, part)? else { return Ok(None) };
+        let mut row = decode_row(&found.row)?;
+        placeholder::refer_to(&mut row, key);
+        Ok(Some(EarlierRow { row: encode_row(&row)?, ..found }))
+    }
+
+    /// Returns the placeholder of a part's newest copy, if that is a direct one.
+    pub(crate) fn placeholder(
+        &self,
+        time: HybridTime,
+        part: TablePart,
+    ) -> Result<Option<EarlierRow>> {
         if !self.copies.is_staging() {
             return Ok(None);
         }
@@ -91,10 +103,7 @@ impl<S: Store> Lookup<'_, S> {
             self.newest_write(LookupView::Copy, time, None, part, &placeholder::key(part.1).0)?;
         let is_newest =
             |found: &EarlierRow| self.copies.base(part).is_none_or(|base| base == found.time);
-        let Some(found) = found.filter(is_newest) else { return Ok(None) };
-        let mut row = decode_row(&found.row)?;
-        placeholder::refer_to(&mut row, key);
-        Ok(Some(EarlierRow { row: encode_row(&row)?, ..found }))
+        Ok(found.filter(is_newest))
     }
 
     /// Returns a write's row with its unchanged cells filled, or `None` if the row to fill from may

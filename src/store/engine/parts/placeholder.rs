@@ -3,8 +3,11 @@
 //! It is the copy's only row here, so switches, truncations and cleanup treat it as they would treat
 //! them. A cell that a write leaves unchanged is filled from it with a reference: a zero byte, which
 //! PostgreSQL's text never has, then the column's index, and the key of the copied row.
+//!
+//! In a table without a key, a delete that finds no staged row must be that of a copied one. It is stored under a
+//! [`removal_key`], and the replica finds a row with that content.
 
-use untorn_core::record::{Cell, Key, Row, SourceTabletId, TableSchema};
+use untorn_core::record::{Cell, HybridTime, Key, Row, SourceTabletId, TableSchema};
 
 #[must_use]
 pub fn key(stream: SourceTabletId) -> Key {
@@ -29,4 +32,19 @@ pub fn reference(cell: &Cell) -> Option<(&[u8], usize)> {
     let Cell::Text(text) = cell else { return None };
     let (index, key) = text.strip_prefix(&[0])?.split_first_chunk()?;
     Some((key, u16::from_be_bytes(*index).into()))
+}
+
+/// Follows the content in a [`removal_key`], and sorts after the origin of every row.
+pub(crate) const REMOVAL: &[u8] = b"~";
+
+/// Returns the key of a transaction's nth removal of a copied row.
+pub(crate) fn removal_key(content: &[u8], time: HybridTime, nth: u32) -> Vec<u8> {
+    [content, REMOVAL, format!("{:016x}/{nth:08x}", time.to_u64()).as_bytes(), &[0, 1]].concat()
+}
+
+/// Returns the content of the copied row that the delete of this key removes, if any.
+#[must_use]
+pub fn removed_content(key: &[u8]) -> Option<&[u8]> {
+    let content = Key::routing_part(key);
+    key[content.len()..].starts_with(REMOVAL).then_some(content)
 }

@@ -3,6 +3,7 @@
 use super::copies::{TablePart, parse_part};
 use super::keyspace::scan;
 use super::lookup::Lookup;
+use super::placeholder;
 use crate::keys::{self, KeyKind};
 use crate::limits::REMOVAL_HINTS_MAX;
 use crate::store::{Space, Store, StoreBatch};
@@ -64,7 +65,8 @@ impl Removals {
         content: &[u8],
         at: HybridTime,
     ) -> Result<Option<Vec<u8>>> {
-        let (first, below) = keys::content_versions(part.0, content);
+        let (first, _) = keys::content_versions(part.0, content);
+        let below = [&first, placeholder::REMOVAL].concat();
         let hint = (part.0, content.to_vec());
         let last = self.last.get(&hint).map(|last| keys::past_row(part.0, last));
         let mut found = None;

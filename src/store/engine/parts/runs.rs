@@ -135,6 +135,12 @@ impl Runs {
         self.find(branch).is_some()
     }
 
+    /// Returns the size of a branch that has only one record, if that is in memory.
+    pub(crate) fn size_in_memory(&self, branch: BranchId) -> Option<usize> {
+        let (_, run, index) = self.find(branch)?;
+        (run.records.is_some() && !self.is_continued(branch)).then(|| run.record(index).len())
+    }
+
     /// Whether a run that starts with this branch would overlap no other run.
     pub(crate) fn can_start_at(&self, branch: BranchId) -> bool {
         self.runs.range(branch..).next().is_none_or(|(id, _)| id.stream != branch.stream)

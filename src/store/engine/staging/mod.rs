@@ -24,7 +24,7 @@ use crate::format::{
     AppliedThrough, Chunk, ProvisionalRecord, StoredOp, StoredWrite, decode, encode,
 };
 use crate::keys::{self, KeyKind};
-use crate::limits::APPLY_BYTES;
+use crate::limits::{APPLY_BYTES, INLINE_READ_BYTES};
 use crate::store::{Read, Space, Store};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -137,18 +137,18 @@ impl<S: Store> Engine<S> {
         visit: impl FnOnce(&mut [StagedWrites<'_>]) -> Result<T> + Send + 'static,
     ) -> Result<(T, Cursor)> {
         let shared = Arc::clone(&self.shared);
-        self.queue
-            .read(move || {
-                let held_through = held::state(&shared.store)?.queued_through;
-                let (items, next) = match work.get(from.decision) {
-                    Some(first) if first.position <= held_through => {
-                        held::read_items(&shared, &work, from, end, max_bytes)?
-                    }
-                    _ => read_items(&shared, &work, from, end, max_bytes)?,
-                };
-                Ok((visit(&mut decode_items(&items)?)?, next))
-            })
-            .await
+        let is_small = is_small(&shared, work.get(from.decision..end).unwrap_or_default());
+        let read = move || {
+            let held_through = held::state(&shared.store)?.queued_through;
+            let (items, next) = match work.get(from.decision) {
+                Some(first) if first.position <= held_through => {
+                    held::read_items(&shared, &work, from, end, max_bytes)?
+                }
+                _ => read_items(&shared, &work, from, end, max_bytes)?,
+            };
+            Ok((visit(&mut decode_items(&items)?)?, next))
+        };
+        if is_small { self.queue.run_here(read) } else { self.queue.read(read).await }
     }
 
     /// Deletes the records of decisions that the server has durably applied. The server has applied
@@ -242,6 +242,20 @@ impl<S: Store> Engine<S> {
         })
         .await
     }
+}
+
+/// Whether reading these decisions' writes takes less time than waking another thread.
+fn is_small<S: Store>(shared: &Shared<S>, work: &[Decided]) -> bool {
+    let runs = shared.runs();
+    let mut total = 0;
+    for &branch in work.iter().flat_map(|decided| decided.work.branches()) {
+        let Some(bytes) = runs.size_in_memory(branch) else { return false };
+        total += bytes;
+        if total > INLINE_READ_BYTES {
+            return false;
+        }
+    }
+    true
 }
 
 type StagedItems<T> = (Vec<StagedItem<T>>, Cursor);

@@ -1,0 +1,191 @@
+//! Applies consecutive groups of a backlog in several sessions.
+//!
+//! PostgreSQL cannot commit two sessions atomically, so each group stays one transaction, and they commit in order.
+//! Each session at once writes the rows that no earlier open group has. When its predecessor has committed, it writes
+//! the others, advances the progress row and commits. A reader thus sees the same states as with one session.
+//!
+//! Only ordinary groups overlap. After an error, the later ones are rolled back, and the caller continues one by one.
+
+use super::group::DecisionBatch;
+use crate::error::{ReplicaError, is_refusal};
+use crate::rows::changes::Changes;
+use crate::rows::independent::{Divided, WrittenKeys};
+use crate::sessions::advance::Advance;
+use crate::sessions::all_servers::Sessions;
+use crate::sessions::session::ReplicaSession;
+use crate::sessions::take_over::ProgressRow;
+use crate::state::group_size::GroupSize;
+use crate::state::{PostgresReplica, ServerState};
+use futures::future::join_all;
+use std::ops::Range;
+use tokio::sync::oneshot;
+use untorn_core::record::LogPosition;
+use untorn_pg_client::Failure;
+use untorn_store::store::Store;
+
+/// A group whose changes are all in memory.
+struct ReadGroup {
+    decisions: Range<usize>,
+    to: LogPosition,
+    changes: Changes,
+}
+
+/// Returns whether the group has committed. It has not if its predecessor has failed.
+async fn write_in_turn(
+    session: &mut ReplicaSession,
+    advance: Advance,
+    rows: Divided,
+    predecessor: Option<oneshot::Receiver<()>>,
+    successor: oneshot::Sender<()>,
+) -> Result<bool, Failure> {
+    let write = async {
+        session.begin_with(rows.independent).await?;
+        if let Some(committed) = predecessor
+            && committed.await.is_err()
+        {
+            return Ok(false);
+        }
+        session.commit_with(&advance, &rows.dependent).await?;
+        successor.send(()).ok();
+        Ok(true)
+    };
+    let result = write.await;
+    if !matches!(result, Ok(true)) {
+        session.roll_back().await?;
+    }
+    result
+}
+
+impl<S: Store> PostgresReplica<S> {
+    pub(super) fn may_overlap(
+        &self,
+        server: &ServerState,
+        session: &mut Sessions,
+        batch: &DecisionBatch<'_>,
+        from: usize,
+    ) -> bool {
+        self.options.sessions > 1
+            && server.group_size.end(batch.work, from) < batch.work.len()
+            && batch.parts.is_empty()
+            && server.skipped.is_empty()
+            && session.count() == 1
+            && session.first().may_pipeline()
+            && !server.assistants.are_paused()
+            && self.large_transactions.find_early(batch.work).is_none()
+    }
+
+    /// Applies groups for as long as they can overlap. Returns the index of the first decision that remains.
+    pub(super) async fn apply_overlapping(
+        &self,
+        server: &mut ServerState,
+        session: &mut Sessions,
+        batch: &DecisionBatch<'_>,
+        mut from: usize,
+    ) -> Result<usize, ReplicaError> {
+        if session.have_triggers_changed().await? {
+            self.clear_table_cache();
+        }
+        let mut groups = self.read_groups(batch, from, server.group_size).await;
+        while let Some(end) = groups.last().map(|last| last.decisions.end) {
+            let next = self.read_groups(batch, end, server.group_size);
+            let (reached, next) =
+                tokio::join!(self.commit_groups(server, session, batch, groups), next);
+            from = reached?.unwrap_or(from);
+            groups = if from == end && !server.assistants.are_paused() { next } else { Vec::new() };
+        }
+        Ok(from)
+    }
+
+    /// Reads one group for each session, and stops before one that is too large or has an unknown table.
+    async fn read_groups(
+        &self,
+        batch: &DecisionBatch<'_>,
+        mut from: usize,
+        size: GroupSize,
+    ) -> Vec<ReadGroup> {
+        let work = batch.work;
+        let mut groups = Vec::new();
+        while from < work.len() && groups.len() < self.options.sessions {
+            let end = size.end(work, from);
+            let Some(run) =
+                self.prefetch(work, from, Some(end)).await.filter(|run| run.next.decision >= end)
+            else {
+                break;
+            };
+            let to = if end == work.len() { batch.through } else { work[end - 1].position };
+            groups.push(ReadGroup { decisions: from..end, to, changes: run.changes });
+            from = end;
+        }
+        groups
+    }
+
+    /// Returns the end of the last group that has committed.
+    async fn commit_groups(
+        &self,
+        server: &mut ServerState,
+        session: &mut Sessions,
+        batch: &DecisionBatch<'_>,
+        mut groups: Vec<ReadGroup>,
+    ) -> Result<Option<usize>, ReplicaError> {
+        let mut ordinary = 0;
+        while ordinary < groups.len()
+            && session.first().needs_no_results(&groups[ordinary].changes).await?
+        {
+            ordinary += 1;
+        }
+        groups.truncate(ordinary);
+        let Some(target) = self.servers.targets().next().filter(|_| ordinary > 0) else {
+            return Ok(None);
+        };
+        let mut assistants =
+            server.assistants.take(ordinary - 1, target, self.options.synchronous_commit).await;
+
+        let owner = server.owner()?;
+        let mut progress = server.progress;
+        let mut keys = WrittenKeys::default();
+        let mut predecessor = None;
+        let mut writes = Vec::new();
+        let mut sent = Vec::new();
+        for (writer, group) in [session.first()].into_iter().chain(&mut assistants).zip(groups) {
+            let ReadGroup { decisions, to, changes } = group;
+            let advance = Advance::new(
+                &owner,
+                progress,
+                to,
+                self.source_progress(&batch.work[decisions.clone()]),
+            );
+            progress = ProgressRow { started: true, position: to };
+            sent.push((decisions, progress, changes.row_count()));
+            let (successor, committed) = oneshot::channel();
+            writes.push(write_in_turn(
+                writer,
+                advance,
+                keys.divide(changes.tables),
+                predecessor.replace(committed),
+                successor,
+            ));
+        }
+
+        let mut reached = None;
+        for (result, (decisions, progress, rows)) in join_all(writes).await.into_iter().zip(sent) {
+            if !matches!(result, Ok(true)) {
+                server.assistants.pause();
+                return match result {
+                    Err(failure) if is_refusal(&failure) || failure.is_lock_conflict() => {
+                        Ok(reached)
+                    }
+                    Err(failure) if reached.is_none() => Err(failure.into()),
+                    // Only the progress row can tell whether the assistant has committed (rule "known outcome").
+                    _ => Err(ReplicaError::ProgressMoved),
+                };
+            }
+            server.progress = progress;
+            server.needs_sync = !self.options.synchronous_commit;
+            server.group_size.learn(decisions.len(), rows);
+            reached = Some(decisions.end);
+            self.note_applied(server, &batch.work[decisions]);
+        }
+        server.assistants.give_back(assistants);
+        Ok(reached)
+    }
+}

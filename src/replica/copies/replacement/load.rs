@@ -1,0 +1,195 @@
+//! Creates, fills and drops replacements.
+
+use super::obstacles::{check_empty, check_server, check_table, obstacle};
+use super::{Replacement, TAG, as_copy_table, tag};
+use crate::copies::direct::table_name;
+use crate::state::PostgresReplica;
+use crate::tables::names::quoted;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use tokio::sync::Mutex;
+use tracing::info;
+use untorn_core::definition::column_types::{ColumnType, ColumnTypes};
+use untorn_core::record::{LogPosition, TableSchema};
+use untorn_pg_client::column_types::read_column_types;
+use untorn_pg_client::{Failure, Sql, literal, quote};
+use untorn_store::engine::CopyId;
+use untorn_store::store::Store;
+
+/// The names of a table's columns that are not generated.
+pub(super) const WRITTEN_COLUMNS: &str = "SELECT attrelid, attname::text FROM pg_catalog.pg_attribute
+    WHERE attrelid = pg_catalog.to_regclass($1) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
+
+/// The replacements to which this process has written. Each [`Load`] has a clone of the value.
+#[derive(Default)]
+pub(crate) struct Loads(Mutex<BTreeMap<Replacement, Arc<()>>>);
+
+impl Loads {
+    /// Drops the replacements among these relations that have neither one of the `needed` copies nor a running one.
+    /// Returns how many remain.
+    pub(crate) async fn drop_unused(
+        &self,
+        sql: &Sql,
+        relations: &[&str],
+        needed: &[CopyId],
+    ) -> usize {
+        let mut running = self.0.lock().await;
+        running.retain(|_, loads| Arc::strong_count(loads) > 1);
+        let mut remaining = 0;
+        for replacement in relations.iter().filter_map(|name| Replacement::parse(name, "rows")) {
+            let is_used = running.contains_key(&replacement)
+                || needed.iter().any(|copy| copy.table == replacement.0);
+            // This fails if a copy has just finished, because its view depends on the table.
+            let drop = format!("SET LOCAL lock_timeout = '50ms'; {}", replacement.drop_sql());
+            if is_used || sql.shared_text(&drop).await.is_err() {
+                remaining += 1;
+            }
+        }
+        remaining
+    }
+}
+
+/// One copy that is being written to a replacement.
+pub(crate) struct Load {
+    copy: CopyId,
+    columns: Vec<String>,
+    pages: AtomicU64,
+    _running: Arc<()>,
+}
+
+impl Load {
+    /// Returns the table and its columns, for COPY.
+    pub(crate) fn destination(&self) -> String {
+        format!("{} ({})", Replacement(self.copy.table).rows(), self.columns.join(", "))
+    }
+
+    /// Counts a page, and returns the statements that precede it in its transaction.
+    pub(crate) fn begin_page(&self) -> String {
+        self.pages.fetch_add(1, Relaxed);
+        let tag = tag(self.copy);
+        let pages = Replacement(self.copy.table).pages();
+        format!("SET LOCAL untorn.copy = {tag}; INSERT INTO {pages} VALUES ({tag})")
+    }
+
+    /// Creates the copy's view, and returns `false` instead if pages are missing. The view follows its rows in the
+    /// WAL, so no crash or failover leaves it with only some of them.
+    pub(crate) async fn finish(&self, sql: &Sql) -> Result<bool, Failure> {
+        let replacement = Replacement(self.copy.table);
+        let count = format!(
+            "BEGIN; SET LOCAL synchronous_commit = local; SELECT pg_catalog.count(*) FROM {} WHERE {TAG} = {}",
+            replacement.pages(),
+            tag(self.copy)
+        );
+        if sql.shared_text(&count).await? != Some(self.pages.load(Relaxed).to_string()) {
+            sql.shared_text("ROLLBACK").await?;
+            return Ok(false);
+        }
+        let name = table_name(self.copy);
+        let query = as_copy_table(&replacement.rows(), &self.columns, self.copy);
+        sql.shared_text(&format!("CREATE VIEW {name} WITH (security_invoker) AS {query}; COMMIT"))
+            .await?;
+        Ok(true)
+    }
+}
+
+pub(super) fn has_enum(column: &ColumnType) -> bool {
+    column.scalars.iter().any(|scalar| scalar.name == "enum")
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Returns `None` if the copy needs a copy table of its own. `types` are those at its source.
+    pub(crate) async fn begin_load(
+        &self,
+        sql: &Sql,
+        loads: &Loads,
+        copy: CopyId,
+        schema: &TableSchema,
+        types: &ColumnTypes,
+    ) -> Result<Option<Load>, Failure> {
+        let hold = self.staging.hold_state().await.map_err(Failure::connection)?;
+        let is_first =
+            hold.rebuild_at == LogPosition(0) && *self.visible.borrow() == LogPosition(0);
+        if !is_first || self.follower.is_none() || self.sources().has_column {
+            return Ok(None);
+        }
+        let replacement = Replacement(copy.table);
+        let mut running = loads.0.lock().await;
+        sql.shared_text("BEGIN; SET LOCAL search_path = ''; SET LOCAL enable_seqscan = on").await?;
+        if let Err(failure) = self.open_replacement(sql, replacement, schema, types).await {
+            sql.shared_text("ROLLBACK").await?;
+            info!(parent: None, table = schema.name, cause = failure.message, "the first copy of a table is written twice");
+            return Ok(None);
+        }
+        sql.shared_text("COMMIT").await?;
+        Ok(Some(Load {
+            copy,
+            columns: schema.columns.iter().map(|column| quote(&column.name)).collect(),
+            pages: AtomicU64::new(0),
+            _running: Arc::clone(running.entry(replacement).or_default()),
+        }))
+    }
+
+    async fn open_replacement(
+        &self,
+        sql: &Sql,
+        replacement: Replacement,
+        schema: &TableSchema,
+        types: &ColumnTypes,
+    ) -> Result<(), Failure> {
+        if types.values().any(has_enum) && self.will_rename_labels() {
+            return Err(obstacle("an enum label was renamed"));
+        }
+        // Types such as `regclass` store OIDs, and the first cut changes some.
+        if types
+            .values()
+            .flat_map(|column| &column.scalars)
+            .any(|scalar| scalar.name.starts_with("reg"))
+        {
+            return Err(obstacle("a column refers to the catalog"));
+        }
+        if sql
+            .shared_text(&format!("SELECT to_regclass('{}')", replacement.pages()))
+            .await?
+            .is_none()
+        {
+            check_server(sql, self.options.standby_readers).await?;
+            create(sql, replacement, &quoted(&schema.name)).await?;
+        }
+        // The table has its definition from `untorn init`, and a type that is outdated could round values.
+        let written = sql.query_cached(WRITTEN_COLUMNS, &[&replacement.rows()]).await?;
+        let oid = written.first().map_or(0, |row| row.get("attrelid"));
+        let own = read_column_types(sql, &[oid]).await?.remove(&oid).unwrap_or_default();
+        let is_same =
+            |name: &String| types.get(name).is_some_and(|sent| own.get(name) == Some(sent));
+        if written.len() != schema.columns.len() + 1
+            || !schema.columns.iter().all(|column| is_same(&column.name))
+        {
+            return Err(obstacle("its columns differ from those that the source sends"));
+        }
+        Ok(())
+    }
+}
+
+async fn create(sql: &Sql, replacement: Replacement, table: &str) -> Result<(), Failure> {
+    check_empty(sql, &[table.to_owned()]).await?;
+    check_table(sql, table).await?;
+    let options = format!(
+        "SELECT string_agg(', ' || option, '') FROM pg_class, unnest(reloptions) AS option
+         WHERE oid = {}::regclass AND option ~ '^(fillfactor|toast_tuple_target)=[0-9]+$'",
+        literal(table)
+    );
+    let options = sql.shared_text(&options).await?.unwrap_or_default();
+    let rows = replacement.rows();
+    // Row security keeps out the members of `pg_read_all_data`.
+    let create = format!(
+        "CREATE TABLE {rows} (
+             LIKE {table} INCLUDING GENERATED INCLUDING STORAGE INCLUDING COMPRESSION,
+             {TAG} int DEFAULT nullif(current_setting('untorn.copy', true), '')::int
+         ) USING heap WITH (autovacuum_enabled = off{options});
+         ALTER TABLE {rows} ENABLE ROW LEVEL SECURITY;
+         CREATE TABLE {} ({TAG} int) WITH (autovacuum_enabled = off)",
+        replacement.pages()
+    );
+    sql.shared_text(&create).await.map(drop)
+}

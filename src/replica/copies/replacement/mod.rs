@@ -1,0 +1,87 @@
+//! A first copy that is written only once.
+//!
+//! A large table is loaded into its **replacement**: a logged table in untorn's schema with the same columns, which
+//! later takes the empty table's place. Its rows are thus committed long before the first cut, and a reader with an
+//! older snapshot would see them as soon as the table has its name. So such a reader must see the whole cut:
+//!
+//! 1. [`load`]: all sources write to the replacement, in any number of sessions. A view presents each finished
+//!    copy as a [copy table](super::direct).
+//! 2. [`prepare`]: the staged changes are applied to it, and its indexes are built in parallel.
+//! 3. [`publish`]: once no snapshot is older than those changes, one transaction puts the replacements in place. It
+//!    writes the other tables with `COPY FREEZE`, whose rows every snapshot sees. It locks all of these tables, so no
+//!    open transaction has found one of them empty.
+//!
+//! If anything is in the way ([`obstacles`]), step 2 is undone, and the views serve as ordinary copy tables.
+
+pub(super) mod load;
+mod obstacles;
+mod prepare;
+mod publish;
+
+pub(super) use prepare::Prepared;
+
+use untorn_core::record::TableId;
+use untorn_store::engine::CopyId;
+
+/// A replacement's last column, which says which copy has loaded a row. It is NULL in a staged row.
+const TAG: &str = "untorn_copy";
+
+/// Returns the value of [`TAG`]. If two copies of a table get the same, the later one finds too many pages and fails.
+fn tag(copy: CopyId) -> i32 {
+    let mixed = copy.base.to_u64() ^ u64::from(copy.stream.0).rotate_right(24);
+    (mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as i32
+}
+
+/// The names of the relations that make up a table's replacement.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Replacement(pub(super) TableId);
+
+impl Replacement {
+    fn name(self, suffix: &str) -> String {
+        format!("copy_{}_{suffix}", self.0.0)
+    }
+
+    /// Returns the replacement whose relation with this suffix has the name.
+    fn parse(name: &str, suffix: &str) -> Option<Self> {
+        let (table, found) = name.strip_prefix("copy_")?.split_once('_')?;
+        (found == suffix).then_some(Self(TableId(table.parse().ok()?)))
+    }
+
+    fn rows(self) -> String {
+        format!("untorn.{}", self.name("rows"))
+    }
+
+    /// Has a row for each committed page, so that a copy can be checked without reading all others.
+    fn pages(self) -> String {
+        format!("untorn.{}", self.name("pages"))
+    }
+
+    /// The name of [`Self::pages`] while the replacement is prepared, so that nothing more can be loaded.
+    fn closed(self) -> String {
+        format!("untorn.{}", self.name("closed"))
+    }
+
+    /// The copied rows that preparing has taken out.
+    fn outdated(self) -> String {
+        format!("untorn.{}", self.name("outdated"))
+    }
+
+    fn drop_sql(self) -> String {
+        format!(
+            "DROP TABLE IF EXISTS {}, {}, {}, {}",
+            self.pages(),
+            self.closed(),
+            self.rows(),
+            self.outdated()
+        )
+    }
+}
+
+/// Returns the query that presents one copy's rows as a copy table. The columns are quoted.
+fn as_copy_table(table: &str, columns: &[String], copy: CopyId) -> String {
+    let mut list = "ctid".to_owned();
+    for (index, column) in columns.iter().enumerate() {
+        list += &format!(", {column} AS c{index}");
+    }
+    format!("SELECT {list} FROM {table} WHERE {TAG} = {}", tag(copy))
+}

@@ -1,0 +1,58 @@
+//! Finds what keeps a table from being replaced. An obstacle is an error with its own SQLSTATE.
+
+use crate::limits::LOCKS_PER_REPLACEMENT;
+use crate::state::PostgresReplica;
+use untorn_core::coordinator::Step;
+use untorn_core::record::LogPosition;
+use untorn_pg_client::{Failure, Sql};
+use untorn_store::store::Store;
+
+pub(super) fn obstacle(cause: impl Into<String>) -> Failure {
+    Failure::new("UN200", cause.into())
+}
+
+pub(super) async fn check_server(sql: &Sql, standby_readers: bool) -> Result<(), Failure> {
+    let rows = sql
+        .query_cached(
+            include_str!("server_obstacles.sql"),
+            &[&LOCKS_PER_REPLACEMENT, &standby_readers],
+        )
+        .await?;
+    match rows.first() {
+        Some(row) => Err(obstacle(row.try_get::<_, &str>("cause")?)),
+        None => Ok(()),
+    }
+}
+
+/// Checks that dropping a quoted table loses nothing. Returns the statements that lock the views on it.
+pub(super) async fn check_table(sql: &Sql, table: &str) -> Result<Vec<String>, Failure> {
+    let mut locks = Vec::new();
+    for row in sql.query_cached(include_str!("dependents.sql"), &[&table]).await? {
+        if !row.try_get::<_, bool>("is_described")? {
+            let name: &str = row.try_get("name")?;
+            return Err(obstacle(format!("untorn could not create {name} again")));
+        }
+        locks.extend(row.try_get::<_, Option<String>>("lock")?);
+    }
+    Ok(locks)
+}
+
+pub(super) async fn check_empty(sql: &Sql, tables: &[String]) -> Result<(), Failure> {
+    let mut queries = String::new();
+    for table in tables {
+        queries += &format!("SELECT tableoid::regclass FROM ONLY {table} LIMIT 1;");
+    }
+    match sql.shared_text(&queries).await? {
+        Some(table) => Err(obstacle(format!("table {table} is not empty"))),
+        None => Ok(()),
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Whether the first cut will rename an enum label. A value that is loaded before then could get another meaning.
+    pub(super) fn will_rename_labels(&self) -> bool {
+        let alterations = self.staging.alterations(LogPosition(0), LogPosition(u64::MAX));
+        let mut steps = alterations.iter().flat_map(|(_, alteration)| &alteration.steps);
+        steps.any(|step| matches!(step, Step::RenameLabel { .. }))
+    }
+}

@@ -1,0 +1,273 @@
+//! Brings a replacement to the position of the first cut, in a way that can be undone.
+
+use super::load::{WRITTEN_COLUMNS, has_enum};
+use super::obstacles::{check_table, obstacle};
+use super::{Replacement, TAG, as_copy_table, tag};
+use crate::copies::direct::keyless::LOCATION;
+use crate::copies::direct::{CopyTable, RELATIONS, parse_table_name, scan, table_name};
+use crate::copies::transfer::Transfer;
+use crate::copies::upsert::encoded_key;
+use crate::error::ReplicaError;
+use crate::sessions::all_servers::Sessions;
+use crate::state::PostgresReplica;
+use crate::statements::sql::key_of;
+use crate::tables::info::TableInfo;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use untorn_core::record::{LogPosition, SourceTabletId};
+use untorn_pg_client::column_types::read_column_types;
+use untorn_pg_client::{Failure, Sql, quote};
+use untorn_store::engine::CopyId;
+use untorn_store::store::Store;
+
+/// A replacement that has its table's rows as of the first cut.
+pub(crate) struct Prepared {
+    pub(crate) info: Arc<TableInfo>,
+    /// The streams whose rows it has.
+    pub(super) writers: BTreeSet<SourceTabletId>,
+    pub(super) create_indexes: Vec<String>,
+    pub(super) lock_views: Vec<String>,
+}
+
+impl Prepared {
+    pub(super) fn replacement(&self) -> Replacement {
+        Replacement(self.info.schema.table)
+    }
+}
+
+/// What the server has of the direct copies.
+#[derive(Default)]
+pub(super) struct Inventory {
+    /// The replacements, each with its OID and size.
+    pub(super) replacements: Vec<(Replacement, u32, u64)>,
+    prepared: Vec<Replacement>,
+    /// The copies that are in a replacement.
+    views: Vec<CopyId>,
+    /// The size of all replacements and copy tables.
+    pub(super) bytes: u64,
+}
+
+impl Inventory {
+    pub(super) async fn read(sql: &Sql) -> Result<Self, Failure> {
+        let query = format!(
+            "SELECT *, coalesce(pg_catalog.pg_table_size(oid), 0) AS bytes FROM ({RELATIONS}) AS r"
+        );
+        let mut found = Self::default();
+        for row in sql.query_cached(&query, &[]).await? {
+            let name: &str = row.try_get("name")?;
+            let bytes = row.try_get::<_, i64>("bytes")?.unsigned_abs();
+            if let Some(replacement) = Replacement::parse(name, "rows") {
+                found.replacements.push((replacement, row.try_get("oid")?, bytes));
+                found.bytes += bytes;
+            } else if let Some(replacement) = Replacement::parse(name, "closed") {
+                found.prepared.push(replacement);
+            } else if let Some(copy) = parse_table_name(name) {
+                found.views.extend(row.try_get::<_, bool>("is_view")?.then_some(copy));
+                found.bytes += bytes;
+            }
+        }
+        Ok(found)
+    }
+
+    pub(super) fn copies_in(&self, replacement: Replacement) -> impl Iterator<Item = CopyId> {
+        self.views.iter().copied().filter(move |copy| copy.table == replacement.0)
+    }
+}
+
+/// Gives a prepared replacement its copied rows again.
+pub(super) async fn undo(sql: &Sql, replacement: Replacement) -> Result<(), Failure> {
+    let rows = replacement.rows();
+    let outdated = replacement.outdated();
+    let columns = sql.query_cached(WRITTEN_COLUMNS, &[&rows]).await?;
+    let columns = Vec::from_iter(columns.iter().map(|row| quote(row.get("attname")))).join(", ");
+    let statements = format!(
+        "ALTER TABLE {} RENAME TO {};
+         {}
+         DELETE FROM {rows} WHERE {TAG} IS NULL;
+         INSERT INTO {rows} ({columns}) SELECT {columns} FROM {outdated};
+         DROP TABLE {outdated}",
+        replacement.closed(),
+        replacement.name("pages"),
+        drop_indexes_sql(&rows)
+    );
+    sql.shared_text(&statements).await.map(drop)
+}
+
+/// The lock waits for the builds of a process that was killed.
+fn drop_indexes_sql(table: &str) -> String {
+    format!(
+        "LOCK {table}; DO $$ DECLARE name regclass; BEGIN
+             FOR name IN SELECT indexrelid FROM pg_catalog.pg_index WHERE indrelid = '{table}'::regclass LOOP
+                 EXECUTE 'DROP INDEX ' || name;
+             END LOOP;
+         END $$;"
+    )
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Undoes an unfinished attempt, so that the views show the copies. Must precede any use of them.
+    pub(crate) async fn reset_replacements(&self, sql: &Sql) -> Result<(), Failure> {
+        if self.loader.is_none() {
+            return Ok(());
+        }
+        let inventory = Inventory::read(sql).await?;
+        for replacement in inventory.prepared {
+            undo(sql, replacement).await?;
+        }
+        if self.will_rename_labels() {
+            for (replacement, oid, _) in inventory.replacements {
+                if read_column_types(sql, &[oid])
+                    .await?
+                    .values()
+                    .flat_map(|types| types.values())
+                    .any(has_enum)
+                {
+                    // Its copies then count as lost, and are repeated.
+                    sql.shared_text(&format!("{} CASCADE", replacement.drop_sql())).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the staged changes to a table's replacement, in the open transaction.
+    pub(super) async fn prepare(
+        &self,
+        session: &mut Sessions,
+        transfer: &Transfer,
+    ) -> Result<Prepared, ReplicaError> {
+        let table = transfer.table;
+        let replacement = Replacement(table);
+        let schemas = self.staging.schemas_where(move |other| other == table).await?;
+        let alterations = self.staging.alterations(LogPosition(0), transfer.position);
+        let is_altered =
+            alterations.iter().any(|(_, one)| one.table == table && !one.steps.is_empty());
+        let ([schema], false) = (&schemas[..], is_altered) else {
+            return Err(
+                obstacle("it was altered during the copy, or differs between the sources").into()
+            );
+        };
+        let info = self.table_info(session, table, schema.version, transfer.missing).await?;
+        let parts = self.parts(transfer, None).await?;
+        let copies = Vec::from_iter(parts.iter().filter_map(|part| Some(part.direct?.0)));
+
+        let sql = &mut session.first().sql;
+        let lock_views = check_table(sql, &info.quoted).await?;
+        let indexes = sql
+            .query_cached(include_str!("indexes.sql"), &[&info.quoted, &replacement.name("rows")])
+            .await?;
+        close(sql, replacement, &copies).await?;
+        if !info.key.is_empty() {
+            self.take_out_changed_rows(sql, &info, &copies, transfer.position).await?;
+        }
+
+        let mut writers = BTreeSet::from_iter(copies.iter().map(|copy| copy.stream));
+        let columns = Vec::from_iter(info.columns.iter().map(|column| column.name.clone()));
+        for part in parts {
+            let copy = self.open_copy_table(session, transfer, &part).await?;
+            let session = session.first();
+            let mut outdated = None;
+            if let Some(copy) = copy {
+                if info.key.is_empty() && copy.has_changed_keys {
+                    take_out(
+                        &mut session.sql,
+                        replacement,
+                        &format!("untorn.changed_keys AS k WHERE k.key = {LOCATION}"),
+                    )
+                    .await?;
+                }
+                // A change that omits a large value finds it among the rows that were taken out.
+                let query = as_copy_table(&replacement.outdated(), &columns, copy.id);
+                outdated = Some(copy.reading(&query));
+            }
+            let mut next = Some(transfer.request(None));
+            while let Some(request) = next {
+                let mut page = self.staging.read_copied(request, part.stream).await?;
+                while !page.rows.is_empty() {
+                    let rows =
+                        CopyTable::take_filled(outdated.as_mut(), &mut session.sql, &mut page.rows)
+                            .await?;
+                    writers.extend(rows.iter().map(|found| found.stream));
+                    let rows = Vec::from_iter(rows.iter().filter_map(|found| found.row.as_ref()));
+                    session.copy_rows(&info, &replacement.rows(), rows.into_iter()).await?;
+                }
+                next = page.more_after.map(|after| transfer.request(Some(after)));
+            }
+        }
+        CopyTable::close_all(&mut session.first().sql).await?;
+        let create_indexes = indexes.iter().map(|row| row.get("statement")).collect();
+        Ok(Prepared { info, writers, create_indexes, lock_views })
+    }
+
+    /// Moves the rows whose keys their streams have written since. One scan serves all copies.
+    async fn take_out_changed_rows(
+        &self,
+        sql: &mut Sql,
+        info: &TableInfo,
+        copies: &[CopyId],
+        position: LogPosition,
+    ) -> Result<(), ReplicaError> {
+        let mut has_keys = false;
+        for &copy in copies {
+            let mut keys = self.staging.changed_keys(copy, position, None).await?;
+            while !keys.is_empty() {
+                if !has_keys {
+                    sql.text("CREATE UNLOGGED TABLE untorn.outdated_keys (tag int, key bytea)")
+                        .await?;
+                    has_keys = true;
+                }
+                let insert =
+                    "INSERT INTO untorn.outdated_keys SELECT $1, pg_catalog.unnest($2::bytea[])";
+                sql.query(insert, &[&tag(copy), &keys]).await?;
+                keys = self.staging.changed_keys(copy, position, keys.pop()).await?;
+            }
+        }
+        if has_keys {
+            let key = encoded_key(key_of(info, "t").into_iter());
+            let join = format!("untorn.outdated_keys AS k WHERE k.tag = t.{TAG} AND k.key = {key}");
+            sql.text("ANALYZE untorn.outdated_keys").await?;
+            take_out(sql, Replacement(info.schema.table), &join).await?;
+            sql.text("DROP TABLE untorn.outdated_keys").await?;
+        }
+        Ok(())
+    }
+}
+
+/// Moves the rows `t` that satisfy a join to the outdated ones.
+async fn take_out(sql: &mut Sql, replacement: Replacement, join: &str) -> Result<(), Failure> {
+    let rows = replacement.rows();
+    let outdated = replacement.outdated();
+    scan(sql, &format!("WITH taken AS (DELETE FROM {rows} AS t USING {join} RETURNING t.*) INSERT INTO {outdated} TABLE taken")).await
+}
+
+/// Ends all loading, and leaves only these copies. Others were interrupted, or their source has truncated the table.
+async fn close(sql: &mut Sql, replacement: Replacement, copies: &[CopyId]) -> Result<(), Failure> {
+    let rows = replacement.rows();
+    let closed = replacement.closed();
+    let outdated = replacement.outdated();
+    let rename =
+        format!("ALTER TABLE {} RENAME TO {}", replacement.pages(), replacement.name("closed"));
+    sql.text(&format!("{rename}; {}", drop_indexes_sql(&rows))).await?;
+
+    let relations = sql.query_cached(RELATIONS, &[]).await?;
+    let views = relations
+        .iter()
+        .filter(|row| row.get("is_view"))
+        .filter_map(|row| parse_table_name(row.get("name")));
+    let loaded = Vec::from_iter(views.filter(|copy| copy.table == replacement.0));
+    if copies.is_empty() || !copies.iter().all(|copy| loaded.contains(copy)) {
+        return Err(obstacle("a source's rows were loaded elsewhere"));
+    }
+    let mut statements = String::new();
+    for &copy in loaded.iter().filter(|copy| !copies.contains(copy)) {
+        statements += &format!("DROP VIEW {};", table_name(copy));
+    }
+    let tags = Vec::from_iter(copies.iter().map(|&copy| tag(copy).to_string())).join(", ");
+    statements += &format!(
+        "DELETE FROM {rows} WHERE {TAG} NOT IN ({tags}) AND EXISTS (SELECT FROM {closed} WHERE {TAG} NOT IN ({tags}));
+         DELETE FROM {closed} WHERE {TAG} NOT IN ({tags});
+         CREATE TABLE {outdated} WITH (autovacuum_enabled = off) AS TABLE {rows} WITH NO DATA;
+         ALTER TABLE {outdated} ENABLE ROW LEVEL SECURITY"
+    );
+    sql.text(&statements).await.map(drop)
+}

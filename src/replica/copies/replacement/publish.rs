@@ -1,0 +1,403 @@
+//! The first cut that puts replacements in the place of their tables.
+
+use super::obstacles::{check_empty, check_server, check_table, obstacle};
+use super::prepare::{Inventory, undo};
+use super::{Prepared, TAG};
+use crate::copies::direct::Loader;
+use crate::copies::first_cut::FirstCut;
+use crate::copies::transfer::Transfer;
+use crate::error::ReplicaError;
+use crate::follow::{Copies, Follower};
+use crate::limits::{
+    INDEX_BUILDS_AT_ONCE, READERS_WAIT_BYTES_PER_SECOND, READERS_WAIT_MAX, READERS_WAIT_MIN,
+};
+use crate::sessions::all_servers::Sessions;
+use crate::state::PostgresReplica;
+use crate::state::table_parts::visible_tables;
+use crate::tables::find::MissingPolicy;
+use crate::tables::layout::forget_layouts;
+use crate::tables::names::{quoted, relation_expr};
+use futures::{FutureExt, StreamExt, stream};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+use tokio_postgres::error::SqlState;
+use tracing::info;
+use untorn_api::tablet::ReadRequest;
+use untorn_core::record::TableId;
+use untorn_pg_client::settings::briefly;
+use untorn_pg_client::{Failure, Sql};
+use untorn_schema::Swap;
+use untorn_store::store::Store;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A session whose snapshot may not see the transaction $1. Autovacuum has no user.
+const OLDER_SNAPSHOT: &str = "SELECT pid FROM pg_catalog.pg_stat_activity
+    WHERE datname = pg_catalog.current_database() AND pid <> pg_catalog.pg_backend_pid() AND usesysid IS NOT NULL
+        AND pg_catalog.age(backend_xmin) >= pg_catalog.age($1::text::xid) LIMIT 1";
+
+/// Those of the tables $1 that exist, after the partitioned tables that they belong to.
+const WITH_ANCESTORS: &str = "SELECT oid::regclass::text AS name FROM pg_catalog.pg_class
+    WHERE oid = ANY (ARRAY(
+        SELECT coalesce(relid, pg_catalog.to_regclass(name))::oid FROM pg_catalog.unnest($1::text[]) AS name
+        LEFT JOIN LATERAL pg_catalog.pg_partition_ancestors(pg_catalog.to_regclass(name)) ON true))
+    ORDER BY relkind, oid";
+
+/// The description of a schema leaves this trigger out.
+const GUARD: &str =
+    "SELECT pg_catalog.pg_get_triggerdef(oid) AS statement FROM pg_catalog.pg_trigger
+    WHERE tgrelid = pg_catalog.to_regclass($1) AND tgname = 'untorn_guard'";
+
+/// A dump that has begun would look for the dropped tables' indexes, and fail.
+const DUMP: &str = "SELECT pid FROM pg_catalog.pg_stat_activity
+    WHERE datname = pg_catalog.current_database() AND application_name = 'pg_dump'";
+
+/// What one transaction makes visible.
+struct Contents {
+    prepared: Vec<Prepared>,
+    /// The names of the other tables that have rows.
+    frozen: BTreeMap<TableId, String>,
+}
+
+impl Contents {
+    fn names(&self) -> Vec<&str> {
+        let replaced = self.prepared.iter().map(|one| &one.info.schema.name);
+        replaced.chain(self.frozen.values()).map(String::as_str).collect()
+    }
+
+    fn quoted_names(&self) -> Vec<String> {
+        self.names().into_iter().map(quoted).collect()
+    }
+}
+
+/// Returns why the ordinary first cut is needed, or the error if that would fail too.
+fn cause_of(error: ReplicaError) -> Result<String, ReplicaError> {
+    match error {
+        ReplicaError::Server(error) if !error.failure.code.is_empty() => Ok(error.failure.message),
+        ReplicaError::Copy(copy) if !copy.failure.code.is_empty() => Ok(copy.failure.message),
+        ReplicaError::Tablet(untorn_api::tablet::TabletError::Refused(problem)) => {
+            Ok(problem.description())
+        }
+        error => Err(error),
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Returns whether it has committed the first cut. Otherwise the views show the copies.
+    pub(crate) async fn publish_replacements(
+        &self,
+        session: &mut Sessions,
+        cut: &FirstCut,
+    ) -> Result<bool, ReplicaError> {
+        let Some((loader, follower)) = self.loader.as_ref().zip(self.follower.as_ref()) else {
+            return Ok(false);
+        };
+        let inventory = Inventory::read(&session.first().sql).await?;
+        if inventory.replacements.is_empty() || loader.has_given_up_replacing() {
+            return Ok(false);
+        }
+        loader.count_attempt_to_replace();
+        let _sessions = loader.keep_sessions();
+        let result = self.prepare_and_publish(session, cut, &inventory, loader, follower).await;
+        self.clear_table_cache();
+        let Err(error) = result else { return Ok(true) };
+        let cause = cause_of(error)?;
+        session.roll_back().await?;
+        info!(parent: None, cause, "the first copy is written twice");
+        let sql = &session.first().sql;
+        self.reset_replacements(sql).await?;
+        loader.give_up_replacing();
+        for &(replacement, ..) in &inventory.replacements {
+            // Otherwise each copy's view would read the rows of all.
+            if inventory.copies_in(replacement).count() > 2 {
+                let name = replacement.name("tags");
+                sql.shared_text(&format!(
+                    "CREATE INDEX IF NOT EXISTS {name} ON {} ({TAG})",
+                    replacement.rows()
+                ))
+                .await?;
+            }
+        }
+        Ok(false)
+    }
+
+    async fn prepare_and_publish(
+        &self,
+        session: &mut Sessions,
+        cut: &FirstCut,
+        inventory: &Inventory,
+        loader: &Loader,
+        follower: &Follower,
+    ) -> Result<(), ReplicaError> {
+        if self.sources().has_column {
+            return Err(obstacle("replica.source_column is set").into());
+        }
+        check_server(&session.first().sql, self.options.standby_readers).await?;
+        let prepared = self.prepare_all(session, cut, inventory).await?;
+        let sql = &mut session.first().sql;
+        let prepared_before =
+            sql.text("SELECT pg_catalog.pg_current_xact_id()::xid").await?.unwrap_or_default();
+        let prepared = build_indexes(loader, sql, prepared).await?;
+
+        let replaced = BTreeSet::from_iter(prepared.iter().map(Prepared::replacement));
+        let sizes = inventory.replacements.iter().filter(|(one, ..)| replaced.contains(one));
+        let bytes: u64 = sizes.map(|(.., bytes)| bytes).sum();
+        // COPY FREEZE needs the other tables' rows to pass through untorn, which is much slower than INSERT.
+        if prepared.is_empty() || bytes < inventory.bytes / 4 * 3 {
+            return Err(obstacle("many of its rows are in tables that cannot be replaced").into());
+        }
+        let contents =
+            Contents { frozen: self.other_tables_with_rows(cut, &prepared).await?, prepared };
+
+        let patience = Duration::from_secs(bytes / READERS_WAIT_BYTES_PER_SECOND);
+        let deadline = Instant::now() + patience.clamp(READERS_WAIT_MIN, READERS_WAIT_MAX);
+        wait_for_snapshots(sql, &prepared_before, deadline).await?;
+        let mut attempt = 0;
+        loop {
+            self.clear_table_cache();
+            let result = Box::pin(self.publish(session, cut, &contents, follower, attempt)).await;
+            session.first().freezes = false;
+            match result {
+                Err(ReplicaError::Server(error))
+                    if error.failure.is_lock_conflict() && Instant::now() < deadline => {}
+                result => return result,
+            }
+            session.roll_back().await?;
+            attempt += 1;
+            tokio::time::sleep(POLL_INTERVAL * attempt.min(100)).await;
+        }
+    }
+
+    async fn prepare_all(
+        &self,
+        session: &mut Sessions,
+        cut: &FirstCut,
+        inventory: &Inventory,
+    ) -> Result<Vec<Prepared>, ReplicaError> {
+        let mut prepared = Vec::new();
+        for &(replacement, ..) in &inventory.replacements {
+            // Nothing that readers see may change yet, so the lookup creates nothing.
+            let transfer =
+                Transfer { missing: MissingPolicy::default(), ..cut.transfer(replacement.0) };
+            session.run_on_all("BEGIN").await?;
+            match Box::pin(self.prepare(session, &transfer)).await {
+                Ok(one) => {
+                    session.run_on_all("COMMIT").await?;
+                    prepared.push(one);
+                }
+                Err(error) => {
+                    let cause = cause_of(error)?;
+                    session.roll_back().await?;
+                    let schema = self
+                        .staging
+                        .schemas_where(move |table| table == replacement.0)
+                        .await?
+                        .pop();
+                    let table = schema.map(|schema| schema.name);
+                    info!(parent: None, table, cause, "the first copy of a table is written twice");
+                }
+            }
+        }
+        Ok(prepared)
+    }
+
+    async fn other_tables_with_rows(
+        &self,
+        cut: &FirstCut,
+        prepared: &[Prepared],
+    ) -> Result<BTreeMap<TableId, String>, ReplicaError> {
+        self.refresh_bindings(cut.to);
+        let mut tables = BTreeMap::new();
+        for schema in self.staging.known_schemas().await? {
+            if prepared.iter().any(|one| one.info.schema.table == schema.table) {
+                continue;
+            }
+            let request = ReadRequest { max_bytes: 1, ..cut.transfer(schema.table).request(None) };
+            let page = self.staging.read_copied(request, None).await?;
+            if !page.rows.is_empty() || page.more_after.is_some() {
+                tables.insert(schema.table, schema.name);
+            }
+        }
+        Ok(tables)
+    }
+
+    async fn publish(
+        &self,
+        session: &mut Sessions,
+        cut: &FirstCut,
+        contents: &Contents,
+        follower: &Follower,
+        attempt: u32,
+    ) -> Result<(), ReplicaError> {
+        cut.begin(session).await?;
+        lock(&session.first().sql, contents, attempt).await?;
+        let visible = visible_tables(&self.staging);
+        self.migrate_for_cut(session, cut, Copies::Replacements(&visible)).await?;
+
+        // A lookup may create or alter a table, which must precede what follows.
+        let mut wanted = Vec::from_iter(contents.frozen.keys().map(|&table| (table, 0)));
+        wanted.extend(contents.prepared.iter().map(|one| (one.info.schema.table, 0)));
+        self.look_up_tables(session, &wanted, cut.missing).await?;
+        for info in self.table_cache().values() {
+            // The rows of these are not only written with COPY, or not to the table of that name.
+            let may_overwrite = !info.key.is_empty() && !info.keeps_versions();
+            if may_overwrite
+                || info.columns.is_empty()
+                || info.partitioned
+                || info.quoted != quoted(&info.schema.name)
+            {
+                return Err(obstacle(format!(
+                    "table {} cannot be written with COPY FREEZE",
+                    info.quoted
+                ))
+                .into());
+            }
+        }
+
+        let replica = session.first();
+        check_server(&replica.sql, self.options.standby_readers).await?;
+        let mut describer = follower.describer();
+        let swap = swap_in(&mut replica.sql, &mut describer, &contents.prepared).await?;
+        truncate(&replica.sql, contents).await?;
+        let files = files_of(&replica.sql, contents).await?;
+        for one in &contents.prepared {
+            replica.relations.remove(&one.info.schema.table);
+            replica.note_writers(&one.info, &one.writers).await?;
+        }
+        replica.freezes = true;
+        self.write_tables(session, cut, &contents.prepared).await?;
+
+        let replica = session.first();
+        Box::pin(swap.finish(&mut replica.sql, &mut describer)).await?;
+        replica.forget_statements();
+        forget_layouts(&replica.sql, &contents.names()).await?;
+        // An older snapshot would find a rewritten table empty.
+        if files_of(&replica.sql, contents).await? != files {
+            return Err(obstacle("a column's type had to change for the rows").into());
+        }
+        replica.sql.text("SELECT pg_catalog.pg_stat_clear_snapshot()").await?;
+        if replica.sql.text(DUMP).await?.is_some() {
+            return Err(
+                Failure::new(SqlState::LOCK_NOT_AVAILABLE.code(), "pg_dump is running").into()
+            );
+        }
+        follower.keep_describer(describer);
+        self.commit_cut(session, cut).await?;
+        // The sequence of an identity column is new.
+        follower.sequences_changed.notify_one();
+        info!(parent: None, tables = contents.prepared.len(), "the loaded tables have replaced the empty ones");
+        Ok(())
+    }
+}
+
+/// Returns the replacements that have all their indexes. A unique index fails if several sources have the same key.
+async fn build_indexes(
+    loader: &Loader,
+    sql: &Sql,
+    mut prepared: Vec<Prepared>,
+) -> Result<Vec<Prepared>, Failure> {
+    let mut builds = Vec::new();
+    for (index, one) in prepared.iter().enumerate() {
+        for statement in &one.create_indexes {
+            builds.push(async move { (index, loader.run(statement).await) }.boxed());
+        }
+    }
+    let results: Vec<_> =
+        stream::iter(builds).buffer_unordered(INDEX_BUILDS_AT_ONCE).collect().await;
+    let failures = BTreeMap::from_iter(
+        results.into_iter().filter_map(|(index, result)| Some((index, result.err()?))),
+    );
+    for (index, failure) in failures.into_iter().rev() {
+        let failed = prepared.remove(index);
+        undo(sql, failed.replacement()).await?;
+        info!(parent: None, table = failed.info.schema.name, cause = failure.message, "the first copy of a table is written twice");
+    }
+    Ok(prepared)
+}
+
+async fn wait_for_snapshots(
+    sql: &Sql,
+    transaction: &str,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    // One reading could miss a snapshot that passes from one session to another.
+    for _ in 0..2 {
+        while let Some(row) = sql.query_cached(OLDER_SNAPSHOT, &[&transaction]).await?.pop() {
+            if Instant::now() >= deadline {
+                return Err(obstacle(format!(
+                    "process {} has an older snapshot",
+                    row.try_get::<_, i32>("pid")?
+                )));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+/// Takes the locks before any work, and views before their tables as a reader does. The order in which
+/// readers lock the tables is unknown, so it changes with each attempt.
+async fn lock(sql: &Sql, contents: &Contents, attempt: u32) -> Result<(), Failure> {
+    let mut tables = sql.query_cached(WITH_ANCESTORS, &[&contents.quoted_names()]).await?;
+    if !tables.is_empty() {
+        let first = attempt as usize % tables.len();
+        tables.rotate_left(first);
+    }
+    let mut statements =
+        Vec::from_iter(contents.prepared.iter().flat_map(|one| one.lock_views.clone()));
+    statements.extend(tables.iter().map(|row| format!("LOCK ONLY {}", row.get::<_, &str>("name"))));
+    sql.shared_text(&briefly(&statements.join(";"))).await.map(drop)
+}
+
+async fn swap_in(
+    sql: &mut Sql,
+    describer: &mut untorn_schema::Describer,
+    prepared: &[Prepared],
+) -> Result<Swap, Failure> {
+    let mut pairs = Vec::new();
+    let mut guards = Vec::<String>::new();
+    for one in prepared {
+        let table = &one.info.quoted;
+        let replacement = one.replacement();
+        let rows = replacement.rows();
+        // The views depend on the column.
+        let statements = format!(
+            "LOCK ONLY {table}; DROP TABLE {}, {};
+             ALTER TABLE {rows} DROP {TAG} CASCADE, DISABLE ROW LEVEL SECURITY, RESET (autovacuum_enabled)",
+            replacement.closed(),
+            replacement.outdated()
+        );
+        sql.text(&statements).await?;
+        check_empty(sql, std::slice::from_ref(table)).await?;
+        check_table(sql, table).await?;
+        guards.extend(
+            sql.query_cached(GUARD, &[table]).await?.iter().map(|row| row.get("statement")),
+        );
+        pairs.push((table.clone(), replacement.name("rows")));
+    }
+    let swap = Box::pin(Swap::begin(sql, describer, &pairs)).await?;
+    sql.text(&guards.join(";")).await?;
+    Ok(swap)
+}
+
+/// COPY FREEZE needs a table that the same transaction has truncated.
+async fn truncate(sql: &Sql, contents: &Contents) -> Result<(), Failure> {
+    let names = Vec::from_iter(contents.frozen.values().map(|name| quoted(name)));
+    let rows = sql.query_cached(include_str!("referencing.sql"), &[&names]).await?;
+    if rows.is_empty() {
+        return Ok(());
+    }
+    let tables = Vec::from_iter(
+        rows.iter().map(|row| relation_expr(row.get("name"), row.get("is_partitioned"))),
+    )
+    .join(", ");
+    sql.shared_text(&format!("LOCK {tables}")).await?;
+    check_empty(sql, &Vec::from_iter(rows.iter().map(|row| row.get("name")))).await?;
+    sql.shared_text(&format!("TRUNCATE {tables}")).await.map(drop)
+}
+
+async fn files_of(sql: &Sql, contents: &Contents) -> Result<Vec<Option<u32>>, Failure> {
+    let query = "SELECT pg_catalog.pg_relation_filenode(name::regclass) AS file FROM pg_catalog.unnest($1::text[]) AS name";
+    let rows = sql.query_cached(query, &[&contents.quoted_names()]).await?;
+    Ok(rows.iter().map(|row| row.get("file")).collect())
+}

@@ -1,0 +1,67 @@
+//! The sessions that write a backlog beside the owner's. Each commits only together with the progress row, and a new
+//! owner terminates them (rule "fencing").
+
+use super::session::ReplicaSession;
+use crate::limits::{ASSISTANTS_IDLE_MAX, ASSISTANTS_PAUSE};
+use futures::future::join_all;
+use std::time::Instant;
+use tracing::debug;
+use untorn_pg_client::Target;
+
+#[derive(Default)]
+pub(crate) struct Assistants {
+    idle: Vec<ReplicaSession>,
+    used_at: Option<Instant>,
+    failed_at: Option<Instant>,
+}
+
+impl Assistants {
+    /// Whether an error has recently shown that groups are better applied one by one.
+    pub(crate) fn are_paused(&self) -> bool {
+        self.failed_at.is_some_and(|time| time.elapsed() < ASSISTANTS_PAUSE)
+    }
+
+    pub(crate) fn pause(&mut self) {
+        self.failed_at = Some(Instant::now());
+    }
+
+    /// Returns at least this many sessions, unless the server refuses some.
+    pub(crate) async fn take(
+        &mut self,
+        count: usize,
+        target: &Target,
+        durable: bool,
+    ) -> Vec<ReplicaSession> {
+        let mut sessions = std::mem::take(&mut self.idle);
+        sessions.retain_mut(|session| session.sql.is_alive());
+        for result in join_all(
+            (sessions.len()..count).map(|_| ReplicaSession::open_assistant(target, durable)),
+        )
+        .await
+        {
+            match result {
+                Ok(session) => sessions.push(session),
+                Err(failure) => {
+                    debug!(cause = failure.message, "could not open another session for a backlog");
+                    self.pause();
+                }
+            }
+        }
+        sessions
+    }
+
+    pub(crate) fn give_back(&mut self, sessions: Vec<ReplicaSession>) {
+        self.idle = sessions;
+        self.used_at = Some(Instant::now());
+    }
+
+    pub(crate) fn close_if_unused(&mut self) {
+        if self.used_at.is_some_and(|time| time.elapsed() >= ASSISTANTS_IDLE_MAX) {
+            self.close();
+        }
+    }
+
+    pub(crate) fn close(&mut self) {
+        self.idle.clear();
+    }
+}

@@ -1,0 +1,241 @@
+//! The first copy is written once, into tables that replace the empty ones.
+
+use super::setup::Setup;
+use super::site::{Site, until_true};
+use crate::follow_schema::until_followed;
+use tokio_postgres::Client;
+use untorn_support::postgres::execute;
+use untorn_support::schema::definitions;
+
+/// Money is in the large table `accounts` and in the small table `cash`. The copy of `gate` decides when they become
+/// visible.
+const TABLES: &str = "
+    CREATE TABLE cash (id int PRIMARY KEY, amount int NOT NULL);
+    CREATE TABLE accounts (id serial PRIMARY KEY, amount numeric(9, 2) NOT NULL, pad char(200));
+    CREATE INDEX ON accounts (amount);
+    CREATE TABLE gate (id int PRIMARY KEY);
+    INSERT INTO cash VALUES (inet_server_port(), 1000);
+    INSERT INTO accounts SELECT inet_server_port() * 10000 + i, 1, i FROM generate_series(1, 4000) i";
+const TRANSFER: &str = "UPDATE accounts SET amount = amount + 1 WHERE id % 10000 <= 10; UPDATE cash SET amount = amount - 10";
+const TOTAL: &str = "SELECT coalesce(sum(amount), 0)::int FROM (SELECT amount FROM accounts UNION ALL SELECT amount FROM cash) t";
+const REPLACED: &str = "the loaded tables have replaced the empty ones";
+const IS_PREPARED: &str =
+    "SELECT EXISTS (SELECT FROM pg_index WHERE indrelid::regclass::text ~ 'copy_.*_rows')";
+
+async fn site(more: &str) -> Site {
+    let setup = Setup {
+        sources: 2,
+        source_role: "reader",
+        replica_keys: "direct_copy_from = '100kB'",
+        ..Setup::default()
+    };
+    let mut site = Site::new(setup).await;
+    site.at_sources(&format!(
+        "{TABLES}; {more}; CREATE ROLE reader LOGIN REPLICATION;
+         GRANT SELECT ON ALL TABLES IN SCHEMA public TO reader; GRANT SELECT ON ALL SEQUENCES IN SCHEMA public TO reader;
+         REVOKE SELECT ON gate FROM reader"
+    ))
+    .await;
+    site.configure();
+    site
+}
+
+fn copies(site: &Site) -> usize {
+    let log = site.daemon.log();
+    log.lines()
+        .filter(|line| line.contains("finished copying") && line.contains("public.accounts"))
+        .count()
+}
+
+/// Starts the daemon, and makes a transfer that the copies lack.
+async fn load(site: &mut Site) {
+    site.start();
+    site.daemon.until("the copies", || (copies(site) >= 2).then_some(())).await;
+    site.at_sources(TRANSFER).await;
+}
+
+async fn open_gate(site: &Site) {
+    site.at_sources("GRANT SELECT ON gate TO reader").await;
+    site.daemon.admin_command(&["retry"]);
+}
+
+async fn snapshot(site: &Site) -> Client {
+    let session = site.replica().connect().await;
+    execute(&session, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await;
+    session
+}
+
+async fn assert_green_with(site: &Site, message: &str) {
+    site.green(message).await;
+    assert!(site.daemon.log().contains(message), "{}", site.daemon.log());
+    until_true(site.replica(), "SELECT count(*) = 0 FROM pg_class WHERE relname ~ '^copy_'").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_loaded_table_takes_the_place_of_the_empty_one_with_all_that_depends_on_it() {
+    let mut site = site(
+        r#"CREATE ROLE app; CREATE TYPE mood AS ENUM ('ok');
+        CREATE FUNCTION twice(int) RETURNS int IMMUTABLE RETURN 2 * $1; ALTER FUNCTION twice OWNER TO app;
+        ALTER TABLE accounts OWNER TO app, ADD till int REFERENCES cash, ADD "Odd ""name""" mood[] DEFAULT '{ok}',
+            ADD double numeric GENERATED ALWAYS AS (amount * 2) STORED, ADD CHECK (amount > 0), ADD UNIQUE (id, till),
+            SET (fillfactor = 80), ALTER pad SET STATISTICS 7, ENABLE ROW LEVEL SECURITY, CLUSTER ON accounts_pkey;
+        ALTER TABLE accounts DISABLE ROW LEVEL SECURITY;
+        UPDATE accounts SET till = inet_server_port();
+        CREATE INDEX ON accounts (twice(till)) WHERE amount > 1;
+        ALTER TABLE cash OWNER TO app, ADD account int REFERENCES accounts;
+        CREATE POLICY rich ON cash USING (account IN (SELECT id FROM accounts));
+        CREATE VIEW inner_view AS SELECT id, pad FROM accounts GROUP BY id; ALTER VIEW inner_view OWNER TO app;
+        CREATE VIEW outer_view AS TABLE inner_view; ALTER VIEW outer_view OWNER TO app;
+        CREATE TRIGGER quiet BEFORE UPDATE ON accounts FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger();
+        COMMENT ON COLUMN accounts.pad IS 'it''s padding';
+        CREATE TABLE events (id int PRIMARY KEY, till int REFERENCES cash, pad char(200)) PARTITION BY HASH (id);
+        CREATE TABLE events0 PARTITION OF events FOR VALUES WITH (MODULUS 2, REMAINDER 0);
+        CREATE TABLE events1 PARTITION OF events FOR VALUES WITH (MODULUS 2, REMAINDER 1);
+        INSERT INTO events SELECT id, till, pad FROM accounts;
+        CREATE TABLE tickets (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, pad char(200));
+        INSERT INTO tickets OVERRIDING SYSTEM VALUE SELECT id, pad FROM accounts;
+        CREATE TABLE seeds (id int PRIMARY KEY); INSERT INTO seeds VALUES (1);
+        CREATE TABLE catalog (id int PRIMARY KEY, pad char(200)); INSERT INTO catalog SELECT generate_series(1, 500), '';
+        CREATE TABLE keyless (n int); INSERT INTO keyless VALUES (1), (1)"#,
+    )
+    .await;
+    site.at_replica("CREATE ROLE analyst; GRANT SELECT (id) ON accounts TO analyst; CREATE INDEX own ON accounts (pad)").await;
+    let before = definitions(site.replica());
+    load(&mut site).await;
+    let loaded = site
+        .replica()
+        .execute("SELECT relfilenode FROM pg_class WHERE relname ~ '^copy_.*_rows$'")
+        .await;
+    open_gate(&site).await;
+    assert_green_with(&site, REPLACED).await;
+    let file = site.replica().execute("SELECT pg_relation_filenode('accounts')").await;
+    assert!(loaded.contains(&file[0]), "{}", site.daemon.log());
+    // Both servers have the keys of `catalog`.
+    assert!(site.daemon.log().contains("tables=4"), "{}", site.daemon.log());
+
+    until_true(site.replica(), "SELECT bool_and(convalidated) FROM pg_constraint").await;
+    let after = definitions(site.replica());
+    for (name, definition) in before.iter().filter(|(name, _)| !name.contains("gate")) {
+        assert_eq!(after.get(name), Some(definition), "{name}");
+    }
+    site.at_sources(&format!("ALTER TABLE accounts ADD flag bool DEFAULT true; {TRANSFER}")).await;
+    site.green("a migration").await;
+    assert_eq!(copies(&site), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_from_before_the_first_cut_sees_all_of_it() {
+    let mut site = site("").await;
+    load(&mut site).await;
+    let oldest = snapshot(&site).await;
+    let older = site.replica().connect().await;
+    let step_in = async {
+        until_true(site.replica(), IS_PREPARED).await;
+        // Until then, its xmin could be that of one of untorn's short transactions.
+        tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+        execute(&older, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await;
+        execute(&oldest, "COMMIT").await;
+    };
+    tokio::join!(open_gate(&site), step_in);
+    assert_green_with(&site, REPLACED).await;
+    assert_eq!(execute(&older, "SELECT started FROM untorn.progress").await, ["f"]);
+    assert_eq!(execute(&older, TOTAL).await, ["10000"]);
+    assert_eq!(execute(&older, "SELECT sum(amount) FROM cash").await, ["1980"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_that_lasts_sees_none_of_it() {
+    let mut site = site("").await;
+    load(&mut site).await;
+    let lasting = snapshot(&site).await;
+    open_gate(&site).await;
+    until_true(site.replica(), &format!("SELECT ({TOTAL}) = 10000")).await;
+    assert_eq!(execute(&lasting, TOTAL).await, ["0"]);
+    drop(lasting);
+    assert_green_with(&site, "has an older snapshot").await;
+    assert_eq!(copies(&site), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_kill_and_a_crash_after_the_changes_were_applied_repeat_no_copy() {
+    let mut site = site("").await;
+    load(&mut site).await;
+    site.at_sources("DELETE FROM accounts WHERE id % 10000 = 4000; UPDATE accounts SET id = -id, amount = 2 WHERE id % 10000 = 3999").await;
+    let _delay = snapshot(&site).await;
+    open_gate(&site).await;
+    until_true(site.replica(), IS_PREPARED).await;
+    site.daemon.kill();
+    site.crash_replica().await;
+    site.at_sources(TRANSFER).await;
+    site.start();
+    let reader = site.replica().connect().await;
+    let sum = format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {TOTAL}; COMMIT");
+    let mut total = execute(&reader, &sum).await;
+    while total == ["0"] {
+        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        total = execute(&reader, &sum).await;
+    }
+    assert_eq!(total, ["10000"]);
+    assert_green_with(&site, REPLACED).await;
+    assert_eq!(copies(&site), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_type_that_has_changed_since_init_rounds_nothing() {
+    let mut site = site("").await;
+    site.at_sources("ALTER TABLE accounts ALTER amount TYPE numeric(11, 4) USING amount + 0.0001")
+        .await;
+    load(&mut site).await;
+    open_gate(&site).await;
+    assert_green_with(&site, "its columns differ").await;
+    until_followed(&site.daemon).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_untorn_cannot_create_again_is_not_dropped() {
+    let mut site = site("").await;
+    load(&mut site).await;
+    site.at_replica(
+        "CREATE SCHEMA own; CREATE TABLE own.notes AS SELECT ROW(1, 2, '')::accounts AS account",
+    )
+    .await;
+    open_gate(&site).await;
+    assert_green_with(&site, "could not create column account of table own.notes").await;
+    assert_eq!(site.replica().execute("SELECT (account).id FROM own.notes").await, ["1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_table_without_a_key_is_not_staged() {
+    let mut site = site(
+        r#"CREATE TABLE visits (n int, "Ü" bool, page text, tags inet[], body json);
+        INSERT INTO visits SELECT i % 700, nullif(i % 2, 1) = 0, repeat('é', 200), '{::1}', '{ }' FROM generate_series(1, 2800) i"#,
+    )
+    .await;
+    // Each removes some of several identical rows, which were copied or have arrived since.
+    let changes = "INSERT INTO visits SELECT * FROM visits ORDER BY n LIMIT 3;
+        DELETE FROM visits WHERE ctid IN (SELECT ctid FROM visits ORDER BY n LIMIT 9);
+        UPDATE visits SET page = '' WHERE ctid = (SELECT ctid FROM visits ORDER BY page DESC, n DESC LIMIT 1);
+        SELECT pg_sleep(0.1)";
+    let copies = |site: &Site| {
+        site.daemon
+            .log()
+            .lines()
+            .filter(|line| line.contains("finished copying") && line.contains("visits"))
+            .count()
+    };
+    site.setup.source_keys = "copy_rate = '700kB'";
+    site.start();
+    while copies(&site) < 2 {
+        site.at_sources(changes).await;
+    }
+    site.at_sources(changes).await;
+    open_gate(&site).await;
+    assert_green_with(&site, "tables=2").await;
+
+    site.run(&["recopy", "--table", "public.visits"]);
+    while copies(&site) < 4 {
+        site.at_sources(changes).await;
+    }
+    site.green("a recopy").await;
+    assert_eq!(copies(&site), 4, "{}", site.daemon.log());
+}
