@@ -9,6 +9,9 @@ pub const REPORT_ORDER_MS: u64 = 2_000;
 /// Bytes of log entries after which a snapshot is due, or the size of the last snapshot if that is
 /// larger. Writing snapshots thus costs at most as much as writing the log.
 pub const SNAPSHOT_AFTER_BYTES: usize = 8 << 20;
+
+/// The same at a clean stop. Replaying this much takes about as long as storing a snapshot.
+pub const SNAPSHOT_AT_STOP_BYTES: usize = 256 << 10;
 /// How long one write to the transaction log may take before `status` reports that streams are
 /// waiting for it: longer than writing a 100 MiB snapshot.
 pub const LOG_STALLED_AFTER: Duration = Duration::from_secs(5);

@@ -135,3 +135,7 @@ pub const ASSISTANTS_PAUSE: Duration = Duration::from_secs(5);
 
 /// How long the additional sessions stay open after a backlog.
 pub const ASSISTANTS_IDLE_MAX: Duration = Duration::from_secs(10);
+
+/// The staged records of fewer applied decisions are left to the next sync, which comes within a second. A lone commit
+/// would otherwise wake the store's writer once more, and cause another entry in the transaction log.
+pub const CLEANUP_DECISIONS_MIN: usize = 16;

@@ -63,11 +63,18 @@ impl Describer {
     }
 
     /// Supplies an earlier process's description. It is used if the first reading finds the same fingerprints.
-    pub(crate) fn offer(&mut self, catalog: &Arc<Catalog>, total: i64) {
+    pub fn offer(&mut self, catalog: &Arc<Catalog>, total: i64) {
         if self.fingerprints.total().is_none() {
             self.catalog = Arc::clone(catalog);
             self.offered_total = Some(total);
         }
+    }
+
+    /// Returns what a later process can [offer](Self::offer), unless a definition could not be read.
+    #[must_use]
+    pub fn complete(&self) -> Option<(Arc<Catalog>, i64)> {
+        let total = self.fingerprints.total().filter(|_| self.locked.is_empty())?;
+        Some((Arc::clone(&self.catalog), total))
     }
 
     /// Whether the last description is that of the observed catalog.

@@ -168,8 +168,10 @@ async fn unchanged_tables_are_not_described_again() {
     assert!(site.daemon.terminate().success());
     let descriptions = "pg_get_viewdef|^SELECT entry::text";
     let at_source = Statements::at(&site.sources[0]).await;
+    let at_replica = Statements::at(&site.replica).await;
     site.start();
     assert_eq!(at_source.matching(descriptions).await, 0);
+    assert_eq!(at_replica.matching(descriptions).await, 0);
 
     // No note tells of this change.
     assert!(site.daemon.terminate().success());

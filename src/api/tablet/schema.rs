@@ -112,6 +112,8 @@ pub enum RecordKind {
     DueSchemas = 5,
     /// The server's roles, for the day on which it is gone.
     Roles = 6,
+    /// The description of the replica's own schema.
+    ReplicaUnit = 7,
 }
 
 #[async_trait]

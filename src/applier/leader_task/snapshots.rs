@@ -1,6 +1,7 @@
 //! Decides when a snapshot of the coordinator is due.
 
 use super::replay::ReplayedLog;
+use crate::limits::SNAPSHOT_AT_STOP_BYTES;
 use untorn_api::txn_log::Snapshot;
 
 /// Tracks when the next snapshot is due, and the one that is being stored.
@@ -37,6 +38,11 @@ impl SnapshotSchedule {
 
     pub(super) fn count_entry(&mut self, bytes: usize) {
         self.appended += bytes + self.entry_overhead;
+    }
+
+    /// Makes a snapshot due sooner, so that the next start has few entries to replay.
+    pub(super) fn before_stop(&mut self) {
+        self.after_bytes = self.after_bytes.min(SNAPSHOT_AT_STOP_BYTES);
     }
 
     pub(super) fn is_due(&self) -> bool {

@@ -82,6 +82,9 @@ impl LeaderTask {
         let mut stopping = false;
         self.publish_read_state();
         loop {
+            if stopping {
+                self.snapshots.before_stop();
+            }
             if let Err(exit) = self.advance().await {
                 return exit;
             }

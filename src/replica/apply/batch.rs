@@ -3,6 +3,7 @@
 
 use super::group::DecisionBatch;
 use crate::error::ReplicaError;
+use crate::limits::CLEANUP_DECISIONS_MIN;
 use crate::sessions::all_servers::Sessions;
 use crate::state::applied::DurableProgress;
 use crate::state::table_parts::{PartSwitch, part_switches};
@@ -101,6 +102,9 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<Result<(), ReplicaError>, TabletError> {
         let mut cleanup = match server.cleanup.take() {
             Some(cleanup) => cleanup,
+            None if server.awaiting_cleanup.len() < CLEANUP_DECISIONS_MIN => {
+                return Ok(Box::pin(self.apply_groups(server, session, batch)).await);
+            }
             None => self.start_cleanup(server)?,
         };
         let (done, cleaned_up) = {

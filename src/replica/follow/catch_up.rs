@@ -201,6 +201,8 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
 
     async fn version(&self, freshness: Freshness) -> Result<(u64, bool), Problem> {
         let Some(follower) = &self.follower else { return Ok((0, true)) };
+        // A failed store ends the process.
+        Box::pin(self.sync_description(follower)).await.ok();
         follower.notes.lock().begin_reading();
         let replica = self.read_replica(follower).await;
         let version = follower.poll_sources(freshness).await;

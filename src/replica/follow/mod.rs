@@ -47,6 +47,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use stored::Stored;
+use stored::description::StoredDescription;
 use tokio::sync::{Notify, OnceCell};
 use tracing::debug;
 use untorn_core::definition::{ColumnDefinition, TableDefinition};
@@ -68,6 +69,7 @@ pub(crate) struct Follower {
     notes: Mutex<Notes>,
     /// Empty until the notes of the previous process have been loaded.
     stored: OnceCell<Mutex<Stored>>,
+    description: tokio::sync::Mutex<Option<StoredDescription>>,
     guard: Mutex<Guard>,
     followed_roles: tokio::sync::Mutex<FollowedRoles>,
     builds: Builds,
@@ -228,6 +230,7 @@ impl Follower {
             build_locks: LockWait::new(vec![target.clone()], cancel_after),
             notes: Notes::new(sources.iter().map(|source| source.name().to_owned())).into(),
             stored: OnceCell::new(),
+            description: None.into(),
             source_targets: sources.clone(),
             sources: sources.into_iter().map(Watch::new).collect::<Vec<_>>().into(),
             state: State {

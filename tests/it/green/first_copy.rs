@@ -16,7 +16,7 @@ const TABLES: &str = "
     CREATE TABLE gate (id int PRIMARY KEY);
     INSERT INTO cash VALUES (inet_server_port(), 1000);
     INSERT INTO accounts SELECT inet_server_port() * 10000 + i, 1, i FROM generate_series(1, 4000) i";
-const TRANSFER: &str = "UPDATE accounts SET amount = amount + 1 WHERE id % 10000 <= 10; UPDATE cash SET amount = amount - 10";
+const TRANSFER: &str = "UPDATE accounts SET amount = amount + 1 WHERE id % 10000 BETWEEN 1 AND 10; UPDATE cash SET amount = amount - 10";
 const TOTAL: &str = "SELECT coalesce(sum(amount), 0)::int FROM (SELECT amount FROM accounts UNION ALL SELECT amount FROM cash) t";
 const REPLACED: &str = "the loaded tables have replaced the empty ones";
 const IS_PREPARED: &str =
@@ -78,8 +78,7 @@ async fn the_loaded_table_takes_the_place_of_the_empty_one_with_all_that_depends
         CREATE FUNCTION twice(int) RETURNS int IMMUTABLE RETURN 2 * $1; ALTER FUNCTION twice OWNER TO app;
         ALTER TABLE accounts OWNER TO app, ADD till int REFERENCES cash, ADD "Odd ""name""" mood[] DEFAULT '{ok}',
             ADD double numeric GENERATED ALWAYS AS (amount * 2) STORED, ADD CHECK (amount > 0), ADD UNIQUE (id, till),
-            SET (fillfactor = 80), ALTER pad SET STATISTICS 7, ENABLE ROW LEVEL SECURITY, CLUSTER ON accounts_pkey;
-        ALTER TABLE accounts DISABLE ROW LEVEL SECURITY;
+            SET (fillfactor = 80), ALTER pad SET STATISTICS 7, CLUSTER ON accounts_pkey;
         UPDATE accounts SET till = inet_server_port();
         CREATE INDEX ON accounts (twice(till)) WHERE amount > 1;
         ALTER TABLE cash OWNER TO app, ADD account int REFERENCES accounts;

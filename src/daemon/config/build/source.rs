@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use toml::Value;
+
 use untorn_api::access::Secret;
 use untorn_core::limits::STREAMS_MAX;
 use untorn_source::postgres::{Pattern, Rename, TableRules};

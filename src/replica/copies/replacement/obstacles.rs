@@ -26,15 +26,13 @@ pub(super) async fn check_server(sql: &Sql, standby_readers: bool) -> Result<(),
 
 /// Checks that dropping a quoted table loses nothing. Returns the statements that lock the views on it.
 pub(super) async fn check_table(sql: &Sql, table: &str) -> Result<Vec<String>, Failure> {
-    let mut locks = Vec::new();
-    for row in sql.query_cached(include_str!("dependents.sql"), &[&table]).await? {
-        if !row.try_get::<_, bool>("is_described")? {
-            let name: &str = row.try_get("name")?;
-            return Err(obstacle(format!("untorn could not create {name} again")));
-        }
-        locks.extend(row.try_get::<_, Option<String>>("lock")?);
+    let rows = sql.query_cached(include_str!("dependents.sql"), &[&table]).await?;
+    // The oldest is the cause, and the others belong to it.
+    if let Some(row) = rows.iter().rfind(|row| !row.get::<_, bool>("is_described")) {
+        let name: &str = row.try_get("name")?;
+        return Err(obstacle(format!("untorn could not create {name} again")));
     }
-    Ok(locks)
+    Ok(rows.iter().filter_map(|row| row.get("lock")).collect())
 }
 
 pub(super) async fn check_empty(sql: &Sql, tables: &[String]) -> Result<(), Failure> {

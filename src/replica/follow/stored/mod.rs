@@ -4,6 +4,7 @@
 //! records are valid only if every owner of the store since has kept them. An outdated copy of the
 //! store is rejected as a whole, because a schema change advances its stream's watermark like a row.
 
+pub(super) mod description;
 mod format;
 mod load;
 #[cfg(test)]

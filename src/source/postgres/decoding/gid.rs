@@ -67,7 +67,9 @@ impl GidPattern {
     #[must_use]
     pub fn transaction<'g>(&self, gid: &'g str) -> Cow<'g, str> {
         let patterns = self.0.as_ref().map_or(&KNOWN[..], std::slice::from_ref);
-        let captures = patterns.iter().find_map(|regex| regex.captures(gid));
+        // `captures` allocates even if nothing matches.
+        let captures =
+            patterns.iter().find(|regex| regex.is_match(gid)).and_then(|regex| regex.captures(gid));
         match captures.and_then(|captures| captures.name("txn")) {
             Some(group) => Cow::Borrowed(group.as_str()),
             None => joint_commit_id(gid).map_or(Cow::Borrowed(gid), Cow::Owned),

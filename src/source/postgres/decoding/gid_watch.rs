@@ -104,26 +104,11 @@ fn is_sqlalchemy_gid(gid: &str) -> bool {
 /// Returns the index of the one run of digits in which two strings differ, if they are otherwise
 /// equal.
 fn differing_number(one: &str, other: &str) -> Option<usize> {
-    let parts = |text: &str| {
-        let mut parts: Vec<String> = vec![String::new()];
-        let mut in_number = false;
-        for character in text.chars() {
-            if character.is_ascii_digit() != in_number {
-                in_number = !in_number;
-                parts.push(String::new());
-            }
-            parts.last_mut().into_iter().for_each(|part| part.push(character));
-        }
-        parts
-    };
-    let (one, other) = (parts(one), parts(other));
-    let differ: Vec<usize> =
-        (0..one.len()).filter(|&index| one.get(index) != other.get(index)).collect();
-    // Every other part is a number.
-    match differ[..] {
-        [index] if one.len() == other.len() && index % 2 == 1 => Some(index),
-        _ => None,
-    }
+    let [mut one, mut other] = [one, other]
+        .map(|text| text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()));
+    let (index, (first, second)) =
+        one.by_ref().zip(&mut other).enumerate().find(|(_, (a, b))| a != b)?;
+    (first[0].is_ascii_digit() && second[0].is_ascii_digit() && one.eq(other)).then_some(index)
 }
 
 #[cfg(test)]

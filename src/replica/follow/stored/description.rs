@@ -1,0 +1,100 @@
+//! Keeps the description of the replica's schema, so that a start need not describe an unchanged one.
+//!
+//! It is used only if the catalog still has the same fingerprints, so it does not matter who has kept it.
+
+use super::format::{ALL, Format, decode, encode};
+use crate::follow::Follower;
+use crate::state::PostgresReplica;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use untorn_api::tablet::TabletError;
+use untorn_api::tablet::schema::RecordKind;
+use untorn_schema::Catalog;
+use untorn_store::engine::RecordChanges;
+use untorn_store::store::Store;
+
+/// The other records have the OIDs of their units.
+const HEADER_ID: u64 = u64::MAX;
+
+#[derive(Serialize, Deserialize)]
+struct Header {
+    format: Format,
+    /// What this role owns is described as having no owner.
+    role: String,
+    total: i64,
+}
+
+/// What the store contains.
+#[derive(Default)]
+pub(in crate::follow) struct StoredDescription {
+    catalog: Arc<Catalog>,
+    total: Option<i64>,
+}
+
+impl StoredDescription {
+    fn decode(records: &BTreeMap<u64, Bytes>, role: &str) -> Option<Self> {
+        let header: Header = decode(records.get(&HEADER_ID)?)?;
+        if header.format != Format::current() || header.role != role {
+            return None;
+        }
+        let mut catalog = Catalog::default();
+        for (&oid, record) in records.range(..HEADER_ID) {
+            catalog.set(oid.try_into().ok()?, Some(decode(record)?));
+        }
+        Some(Self { catalog: Arc::new(catalog), total: Some(header.total) })
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Offers the stored description to the replica's watcher at first, and later stores what that has found.
+    pub(in crate::follow) async fn sync_description(
+        &self,
+        follower: &Follower,
+    ) -> Result<(), TabletError> {
+        let role = follower.target.user();
+        let mut slot = follower.description.lock().await;
+        // A call that is canceled leaves nothing, so the next one loads the records again.
+        let mut stored = match slot.take() {
+            Some(stored) => stored,
+            None => self.load_description(role).await?,
+        };
+        let mut described = None;
+        if let Some(schema) =
+            self.catalogs.lock().await.first_mut().and_then(|watch| watch.schema.as_mut())
+        {
+            if let Some(total) = stored.total {
+                schema.describer.offer(&stored.catalog, total);
+            }
+            described = schema.describer.complete();
+        }
+        if let Some((catalog, total)) = described
+            && stored.total != Some(total)
+        {
+            let mut changes = RecordChanges::default();
+            for (oid, unit) in catalog.changes_since(&stored.catalog) {
+                changes.set(ALL, RecordKind::ReplicaUnit, oid.into(), unit.as_ref().map(encode));
+            }
+            let header = Header { format: Format::current(), role: role.to_owned(), total };
+            changes.set(ALL, RecordKind::ReplicaUnit, HEADER_ID, Some(encode(&header)));
+            self.staging.save_records(changes).await?;
+            stored = StoredDescription { catalog, total: Some(total) };
+        }
+        *slot = Some(stored);
+        Ok(())
+    }
+
+    async fn load_description(&self, role: &str) -> Result<StoredDescription, TabletError> {
+        let records = self.staging.load_records(ALL, RecordKind::ReplicaUnit).await?;
+        if let Some(stored) = StoredDescription::decode(&records, role) {
+            return Ok(stored);
+        }
+        let mut changes = RecordChanges::default();
+        for &id in records.keys() {
+            changes.set(ALL, RecordKind::ReplicaUnit, id, None);
+        }
+        self.staging.save_records(changes).await?;
+        Ok(StoredDescription::default())
+    }
+}
