@@ -39,7 +39,8 @@
 //!    `session_replication_role = replica` prevents triggers and foreign keys from firing a second
 //!    time. If a unique index rejects a row, the whole group is retried with its keys deleted
 //!    first, because values may have moved between rows. While the server executes one run, the
-//!    next run (or the first run of the next group) is prepared. A large transaction is written in
+//!    next run (or the first run of the next group) is prepared. The groups of a backlog
+//!    overlap in several sessions (`apply::overlap`). A large transaction is written in
 //!    a separate session while it is still arriving. If the server's triggers or rules fire on a
 //!    table, each change is executed individually, in the source's order.
 //! 5. **Copies** (`copies`) of tables that are added or recopied while the replica is in use are

@@ -228,6 +228,9 @@ async fn a_large_table_without_a_key_is_not_staged() {
         site.at_sources(changes).await;
     }
     site.at_sources(changes).await;
+    site.daemon.kill();
+    site.at_sources(changes).await;
+    site.start();
     open_gate(&site).await;
     assert_green_with(&site, "tables=2").await;
 
@@ -237,4 +240,18 @@ async fn a_large_table_without_a_key_is_not_staged() {
     }
     site.green("a recopy").await;
     assert_eq!(copies(&site), 4, "{}", site.daemon.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_lacks_a_removed_row_is_repeated() {
+    let mut site = site("CREATE TABLE visits AS SELECT id, pad FROM accounts").await;
+    load(&mut site).await;
+    until_true(site.replica(), "SELECT count(*) = 4 FROM pg_views WHERE viewname ~ '^copy_'").await;
+    let hidden =
+        "SELECT oid::regclass FROM pg_class WHERE relname ~ '^copy_.*_rows$' AND relnatts = 3";
+    let hidden = site.replica().execute(hidden).await.remove(0);
+    site.at_replica(&format!("UPDATE {hidden} SET pad = 'damaged' WHERE id % 10000 = 1")).await;
+    site.at_sources("DELETE FROM visits WHERE id % 10000 = 1").await;
+    open_gate(&site).await;
+    assert_green_with(&site, "lacks a row").await;
 }

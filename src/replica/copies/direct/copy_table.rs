@@ -19,7 +19,7 @@ use untorn_store::store::Store;
 /// The keys whose copied rows are outdated, and those rows' locations once they are needed. One table serves the whole transaction, to save locks.
 const CHANGED_KEYS: &str = "
     CREATE UNLOGGED TABLE IF NOT EXISTS untorn.changed_keys (key bytea, at tid);
-    CREATE INDEX IF NOT EXISTS changed_keys_key ON untorn.changed_keys USING hash (key);
+    DROP INDEX IF EXISTS untorn.changed_keys_key;
     TRUNCATE untorn.changed_keys";
 /// The rows that are read back.
 const LISTED_ROWS: &str = "
@@ -364,7 +364,8 @@ impl CopyTable {
             scan(
                 sql,
                 &format!(
-                    "UPDATE untorn.changed_keys SET at = t.ctid FROM {name} t WHERE key = {key}"
+                    "UPDATE untorn.changed_keys SET at = t.ctid FROM {name} t WHERE key = {key};
+                     CREATE INDEX changed_keys_key ON untorn.changed_keys USING hash (key)"
                 ),
             )
             .await?;

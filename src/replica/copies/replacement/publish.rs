@@ -93,7 +93,11 @@ impl<S: Store> PostgresReplica<S> {
             return Ok(false);
         };
         let inventory = Inventory::read(&session.first().sql).await?;
-        if inventory.replacements.is_empty() || loader.has_given_up_replacing() {
+        if inventory.replacements.is_empty() {
+            return Ok(false);
+        }
+        if loader.has_given_up_replacing() {
+            info!(parent: None, cause = "earlier attempts have failed", "the first copy is written twice");
             return Ok(false);
         }
         loader.count_attempt_to_replace();

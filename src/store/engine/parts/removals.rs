@@ -20,6 +20,9 @@ pub(crate) struct Removals {
     /// The last removed row for each content. The rows before it are mostly deleted, so without
     /// this hint, removing many identical rows one by one would rescan all those already removed.
     last: FxHashMap<(TableId, Vec<u8>), Vec<u8>>,
+    /// The transaction that has last found no row with a content. Any that it inserts later follows the hint. In a direct
+    /// copy, most removals find none, and each would rescan the removed rows.
+    missed: FxHashMap<(TableId, Vec<u8>), HybridTime>,
 }
 
 impl Removals {
@@ -73,12 +76,16 @@ impl Removals {
         if let Some(from) = &last {
             found = lookup.first_live_key(part, from, &below, at)?;
         }
-        if found.is_none() {
+        if found.is_none() && self.missed.get(&hint) != Some(&at) {
             found = lookup.first_live_key(part, &first, &below, at)?;
+            if found.is_none() && last.is_some() {
+                self.missed.insert(hint.clone(), at);
+            }
         }
         if let Some(found) = &found {
             if self.last.len() >= REMOVAL_HINTS_MAX {
                 self.last.clear();
+                self.missed.clear();
             }
             self.last.insert(hint, found.clone());
         }
@@ -107,6 +114,8 @@ impl Removals {
         from: &[u8],
         below: &[u8],
     ) -> Result {
+        // Removed rows may exist again.
+        self.missed.clear();
         for entry in store.scan(Space::Undecided, from, below) {
             batch.delete(Space::Undecided, entry?.0.as_ref().to_vec());
             self.resolve_one(part);
