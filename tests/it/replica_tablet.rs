@@ -410,6 +410,8 @@ async fn a_delete_of_one_stream_hides_no_copied_row_of_another() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_continues_when_the_commit_that_made_it_visible_loses_its_response() {
     let mut rig = TabletRig::with_hidden_copy().await;
+    // Otherwise the announcement would ask for the earlier decisions again, which the rig does not keep.
+    rig.tablet.sync().await.unwrap();
     // The commit waits for a synchronous standby that does not exist. It is durable, but its
     // session is terminated before the client gets a response.
     let settings =

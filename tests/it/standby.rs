@@ -235,7 +235,8 @@ async fn a_log_moves_from_sled_to_etcd_and_under_its_leader_to_postgresql() {
     assert_contains(&output_text(&sled[0].config_command(&["log", "dump"])), "Decision");
     assert!(json_lines(&last[0].config_command(&["log", "dump", "--format", "json"]))[0]["items"][0]["Opened"].is_object());
 
-    last[0].terminate();
+    // A clean stop may take a snapshot, and leave no entry to lose.
+    last[0].kill();
     server
         .execute("DELETE FROM log.entry WHERE position > (SELECT min(position) FROM log.entry)")
         .await;

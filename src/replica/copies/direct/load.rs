@@ -306,10 +306,15 @@ impl RawWriter for Writer<'_> {
             let (format, header) =
                 if self.is_binary { ("binary", BINARY_HEADER) } else { ("text", &[][..]) };
             let copy = format!("COPY {destination} FROM STDIN (FORMAT {format})");
-            let written = lease
-                .sql
-                .copy_and_commit(&begin, &copy, [Bytes::from_static(header), rows])
-                .await?;
+            let data = [Bytes::from_static(header), rows];
+            let mut result = lease.sql.copy_and_commit(&begin, &copy, data.clone()).await;
+            if let (Err(failure), Some(load)) = (&result, &self.load)
+                && sql_state(failure) == SqlState::NOT_NULL_VIOLATION
+            {
+                lease.sql.shared_text(&format!("ROLLBACK; {}", load.allow_nulls())).await?;
+                result = lease.sql.copy_and_commit(&begin, &copy, data).await;
+            }
+            let written = result?;
             self.loader.release(lease);
             Ok(written)
         };

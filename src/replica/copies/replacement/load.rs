@@ -72,6 +72,15 @@ impl Load {
         format!("SET LOCAL untorn.copy = {tag}; INSERT INTO {pages} VALUES ({tag})")
     }
 
+    /// Returns the statement that lets every column be NULL. A source sends that for one that is dropped during the copy.
+    /// The constraints are there until then, because adding them later would scan the table.
+    pub(crate) fn allow_nulls(&self) -> String {
+        let actions = Vec::from_iter(
+            self.columns.iter().map(|column| format!("ALTER {column} DROP NOT NULL")),
+        );
+        format!("ALTER TABLE {} {}", Replacement(self.copy.table).rows(), actions.join(", "))
+    }
+
     /// Creates the copy's view, and returns `false` instead if pages are missing. The view follows its rows in the
     /// WAL, so no crash or failover leaves it with only some of them.
     pub(crate) async fn finish(&self, sql: &Sql) -> Result<bool, Failure> {
