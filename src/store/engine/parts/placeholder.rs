@@ -5,7 +5,7 @@
 //! PostgreSQL's text never has, then the column's index, and the key of the copied row.
 //!
 //! In a table without a key, a delete that finds no staged row must be that of a copied one. It is stored under a
-//! [`removal_key`], and the replica finds a row with that content.
+//! `removal_key`, and the replica finds a row with that content.
 
 use untorn_core::record::{Cell, HybridTime, Key, Row, SourceTabletId, TableSchema};
 
