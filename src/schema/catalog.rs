@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// By server name.
 pub type SourceCatalogs = BTreeMap<String, Arc<Catalog>>;
 
-const ROLES: u32 = 0;
+pub(crate) const ROLES: u32 = 0;
 
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Unit {

@@ -1,6 +1,7 @@
 //! Reads a server's schema from its catalog, and describes again only what has changed.
 
 use crate::catalog::Catalog;
+use crate::focus::Focus;
 use crate::object::{Id, Kind, LOCKED, Object};
 use crate::tokens::with_quoted_json;
 use futures::future::try_join;
@@ -24,6 +25,10 @@ const FOR_ALL_UNITS: &str =
 /// Planning this takes ten times as long as running it, so each session keeps one plan.
 pub(crate) static SOME_UNITS: LazyLock<String> =
     LazyLock::new(|| ALL_UNITS.replace(" OR $2 IS NULL", ""));
+/// The same, with the roles if their unit is among the OIDs.
+static SOME_UNITS_OR_ROLES: LazyLock<String> = LazyLock::new(|| {
+    SOME_UNITS.replace("pg_roles WHERE $2 IS NULL", "pg_roles WHERE 0 = ANY ($2)")
+});
 const FOR_SOME_UNITS: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_nestloop = on;
     SET LOCAL plan_cache_mode = force_generic_plan";
 
@@ -37,6 +42,12 @@ pub struct Describer {
     /// The units with a definition that could not be read.
     locked: BTreeSet<u32>,
     catalog: Arc<Catalog>,
+    /// The description that belongs to the fingerprints. It lacks what was described with a focus since.
+    scanned: Arc<Catalog>,
+    /// The watcher's last description, and the one that it replaced. A unit that differs from the first may have been
+    /// rolled back, and one that differs from the second may have been committed after the watcher's snapshot.
+    earlier: [Arc<Catalog>; 2],
+    focus: Option<Focus>,
     /// Before the first reading: the total of the fingerprints for which `catalog` is valid.
     offered_total: Option<i64>,
 }
@@ -56,16 +67,60 @@ impl Describer {
 
     /// Describes the server, in an open transaction. Returns the same `Arc` while nothing changes.
     pub async fn describe(&mut self, sql: &mut Sql) -> Result<Arc<Catalog>, Failure> {
-        if let Some(changes) = self.fingerprints.changes(sql).await? {
-            self.update(sql, changes).await?;
+        if let Some(focus) = &self.focus
+            && self.locked.is_empty()
+            && let Some(oids) = focus.units(sql, &self.catalog, &self.earlier).await?
+        {
+            let (catalog, locked) = self.read(sql, &self.catalog, Some(oids)).await?;
+            if locked.is_empty() {
+                self.set_catalog(Arc::new(catalog));
+                return Ok(Arc::clone(&self.catalog));
+            }
+        }
+        self.focus = None;
+        match self.fingerprints.changes(sql).await? {
+            Some(changes) => self.update(sql, changes).await?,
+            None => self.set_catalog(Arc::clone(&self.scanned)),
         }
         Ok(Arc::clone(&self.catalog))
+    }
+
+    /// Limits [`Self::describe`] to the relations of these quoted names, until [`Self::end_focus`]. See `focus`.
+    pub fn focus_on(&mut self, names: BTreeSet<String>) {
+        if self.fingerprints.total().is_some() {
+            self.focus = Some(Focus::new(names));
+        }
+    }
+
+    pub(crate) fn end_focus(&mut self) {
+        self.focus = None;
+    }
+
+    /// Must be called when an object has been changed, because a focus could miss that.
+    pub(crate) fn note_change(&mut self, id: &Id) {
+        self.focus.take_if(|focus| !focus.includes(id));
+    }
+
+    /// Continues from the description of the server's watcher, which has only committed changes.
+    pub fn continue_from(&mut self, watcher: &Self) {
+        *self = Self {
+            earlier: [Arc::clone(&watcher.catalog), Arc::clone(&self.catalog)],
+            ..watcher.clone()
+        };
+    }
+
+    /// Keeps the same `Arc` for an equal description.
+    fn set_catalog(&mut self, catalog: Arc<Catalog>) {
+        if catalog != self.catalog {
+            self.catalog = catalog;
+        }
     }
 
     /// Supplies an earlier process's description. It is used if the first reading finds the same fingerprints.
     pub fn offer(&mut self, catalog: &Arc<Catalog>, total: i64) {
         if self.fingerprints.total().is_none() {
             self.catalog = Arc::clone(catalog);
+            self.scanned = Arc::clone(catalog);
             self.offered_total = Some(total);
         }
     }
@@ -74,7 +129,7 @@ impl Describer {
     #[must_use]
     pub fn complete(&self) -> Option<(Arc<Catalog>, i64)> {
         let total = self.fingerprints.total().filter(|_| self.locked.is_empty())?;
-        Some((Arc::clone(&self.catalog), total))
+        Some((Arc::clone(&self.scanned), total))
     }
 
     /// Whether the last description is that of the observed catalog.
@@ -107,11 +162,26 @@ impl Describer {
 
     async fn update(&mut self, sql: &Sql, changes: Changes) -> Result<(), Failure> {
         let mut oids = changes.affected(sql).await?;
-        let (plans, query) = match &mut oids {
-            Some(oids) => {
-                oids.extend(&self.locked);
-                (FOR_SOME_UNITS, &**SOME_UNITS)
-            }
+        if let Some(oids) = &mut oids {
+            oids.extend(&self.locked);
+        }
+        let (catalog, locked) = self.read(sql, &self.scanned, oids).await?;
+        self.set_catalog(Arc::new(catalog));
+        self.scanned = Arc::clone(&self.catalog);
+        self.locked = locked;
+        self.fingerprints = changes.fingerprints;
+        Ok(())
+    }
+
+    /// Returns a description with these units, or all, as they are now, and the units that were locked.
+    async fn read(
+        &self,
+        sql: &Sql,
+        known: &Catalog,
+        oids: Option<Vec<u32>>,
+    ) -> Result<(Catalog, BTreeSet<u32>), Failure> {
+        let (plans, query) = match oids {
+            Some(_) => (FOR_SOME_UNITS, &**SOME_UNITS_OR_ROLES),
             None => (FOR_ALL_UNITS, ALL_UNITS),
         };
         let begin = format!("{BEGIN}; {plans}");
@@ -127,14 +197,10 @@ impl Describer {
             )
         })?;
         let locked = objects.iter().filter(|(_, _, object)| object.definition == LOCKED);
-        self.locked = locked.map(|(unit, ..)| *unit).collect();
-        let mut catalog = Catalog::clone(&self.catalog);
+        let locked = locked.map(|(unit, ..)| *unit).collect();
+        let mut catalog = known.clone();
         catalog.update(oids.as_deref(), objects);
-        if catalog != *self.catalog {
-            self.catalog = Arc::new(catalog);
-        }
-        self.fingerprints = changes.fingerprints;
-        Ok(())
+        Ok((catalog, locked))
     }
 }
 

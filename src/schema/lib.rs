@@ -28,6 +28,7 @@ mod displaced;
 pub mod extensions;
 pub mod failover;
 mod first_build;
+mod focus;
 mod goal;
 mod inheritance;
 mod integers;

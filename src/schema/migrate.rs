@@ -4,6 +4,7 @@ use crate::access::{self, Access};
 use crate::catalog::{Catalog, Unit};
 use crate::describe::Describer;
 use crate::differences::{Comparison, compare_scope};
+use crate::focus::relations_of;
 use crate::goal::{Goal, Published, Situation, Stage};
 use crate::integers::widened_tables;
 use crate::ledger::Ledger;
@@ -63,12 +64,9 @@ pub async fn migrate(
     role: &str,
     stage: &Stage,
 ) -> Result<Outcome, Failure> {
-    let initial = describer.describe(sql).await?;
-    let mut scope = Scope::new(extent, sources, &initial, stage);
-    let mut outcome = match stage {
-        Stage::Access => Outcome::default(),
-        _ => change(sql, describer, (sources, &mut scope), stage).await?,
-    };
+    let migrated = describe_and_change(sql, describer, (sources, extent), stage).await;
+    describer.end_focus();
+    let (initial, scope, mut outcome) = migrated?;
     let changed = access::changed_names(&initial, describer.catalog());
     let guarded = match stage {
         Stage::CaughtUp | Stage::Access => scope.clone(),
@@ -103,6 +101,35 @@ pub async fn migrate(
     Ok(outcome)
 }
 
+/// Returns the replica's former description, the objects that were examined, and the result of the steps.
+async fn describe_and_change(
+    sql: &mut Sql,
+    describer: &mut Describer,
+    (sources, extent): (&Sources, Extent<'_>),
+    stage: &Stage,
+) -> Result<(Arc<Catalog>, Scope, Outcome), Failure> {
+    if let (Extent::Named(_), Stage::CaughtUp | Stage::Copies { .. }) = (extent, stage) {
+        let mut scope = Scope::new(extent, sources, describer.catalog(), stage);
+        if let Some(names) = relations_of(&scope, sources, describer.catalog()) {
+            describer.focus_on(names);
+            let initial = describer.describe(sql).await?;
+            if scope == Scope::new(extent, sources, &initial, stage) {
+                let outcome =
+                    Box::pin(change(sql, describer, (sources, &mut scope), stage)).await?;
+                return Ok((initial, scope, outcome));
+            }
+            describer.end_focus();
+        }
+    }
+    let initial = describer.describe(sql).await?;
+    let mut scope = Scope::new(extent, sources, &initial, stage);
+    let outcome = match stage {
+        Stage::Access => Outcome::default(),
+        _ => Box::pin(change(sql, describer, (sources, &mut scope), stage)).await?,
+    };
+    Ok((initial, scope, outcome))
+}
+
 /// Runs the steps, and widens the scope as they require. The describer is up to date before and after.
 async fn change(
     sql: &mut Sql,
@@ -110,7 +137,7 @@ async fn change(
     (sources, scope): (&Sources, &mut Scope),
     stage: &Stage,
 ) -> Result<Outcome, Failure> {
-    let initial = Arc::clone(describer.catalog());
+    let mut initial = Arc::clone(describer.catalog());
     let scans = sql.text("SHOW enable_seqscan").await?.unwrap_or_default();
     let mut widenings = 0;
     loop {
@@ -141,6 +168,7 @@ async fn change(
             Err(Abort::Server(failure)) => return Err(failure),
             Err(Abort::OutOfScope(names)) => {
                 roll_back(sql, describer).await?;
+                initial = Arc::clone(describer.catalog());
                 widenings += 1;
                 *scope = match widenings > WIDENINGS_MAX {
                     true => Scope::ALL,
@@ -171,6 +199,7 @@ async fn change(
 
 async fn roll_back(sql: &mut Sql, describer: &mut Describer) -> Result<(), Failure> {
     sql.text("ROLLBACK TO migration; RELEASE migration").await?;
+    describer.end_focus();
     describer.describe(sql).await.map(drop)
 }
 
@@ -387,6 +416,8 @@ impl Migration<'_> {
             attempt(self.sql, statement).await?.ok();
         }
         if !statements.is_empty() {
+            // A rename may also create a schema, or concern another kind of object.
+            self.describer.end_focus();
             let renamed = self.describe(&[]).await?;
             self.ledger.note_renames(&self.replica, &renamed);
             self.replica = renamed;
@@ -477,6 +508,9 @@ impl Migration<'_> {
         }
         if done.is_empty() {
             return Ok(false);
+        }
+        for id in &done {
+            self.describer.note_change(id);
         }
         let created: Vec<_> =
             done.iter().filter_map(|id| goal.schema.0.get_key_value(id)).collect();

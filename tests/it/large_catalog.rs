@@ -1,6 +1,6 @@
 //! The work for a schema change depends on what it changes, and not on the rest of the catalog.
 
-use crate::follow_schema::{POLLING, until_followed};
+use crate::follow_schema::{POLLING, Site, until_followed};
 use untorn_harness::init::Init;
 use untorn_support::daemon::Daemon;
 use untorn_support::installation::{init_of, run_init};
@@ -85,4 +85,48 @@ async fn changed_objects_are_described(options: &[&str]) {
         replica.execute("SELECT count(digest) >= 59 FROM untorn.schema_ledger").await,
         ["t"]
     );
+}
+
+/// All rows wait for a migration's transaction, so it must not take longer among more tables.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_transaction_of_a_migration_does_not_scan_the_catalog() {
+    let site =
+        Site::start(1, "CREATE TABLE t (id int PRIMARY KEY, n int); INSERT INTO t VALUES (1)")
+            .await;
+    for setting in ["log_statement = 'all'", "log_line_prefix = '@%v '"] {
+        site.replica.execute(&format!("ALTER SYSTEM SET {setting}")).await;
+    }
+    site.replica.execute("SELECT pg_reload_conf()").await;
+    // The first one after a start compares all objects.
+    site.sources[0].execute("COMMENT ON TABLE t IS 'first'").await;
+    until_followed(&site.daemon).await;
+
+    for (migration, at_replica) in [
+        ("ALTER TABLE t ADD paid boolean DEFAULT false", r#"ADD "paid""#),
+        ("ALTER TABLE t RENAME n TO m", r#"RENAME "n" TO "m""#),
+        (
+            "CREATE TABLE u (id serial PRIMARY KEY, t int REFERENCES t)",
+            r#"CREATE TABLE "public"."u""#,
+        ),
+        ("CREATE INDEX by_t ON u (t)", r#"CREATE INDEX "by_t""#),
+    ] {
+        let before = site.replica.log().len();
+        site.sources[0].execute(migration).await;
+        until_followed(&site.daemon).await;
+        let log = site.replica.log();
+        let entries = || log[before..].split("\n@").filter_map(|entry| entry.split_once(' '));
+        let (transaction, _) =
+            entries().find(|(_, text)| text.contains(at_replica)).expect(at_replica);
+        let scans: Vec<_> =
+            entries().filter(|(_, text)| text.contains("hashtidextended")).collect();
+        assert!(!scans.is_empty(), "the watcher's scans should be recognized");
+        assert!(scans.iter().all(|(id, _)| *id != transaction), "{migration}");
+    }
+    assert_eq!(definitions(&site.replica), definitions(&site.sources[0]));
+
+    // The watcher has had no time to see this view.
+    site.replica.execute("CREATE VIEW own AS SELECT paid FROM t").await;
+    site.sources[0].execute("ALTER TABLE t DROP paid; INSERT INTO u DEFAULT VALUES").await;
+    site.replica.until_rows("TABLE u").await;
+    assert_eq!(site.replica.execute("TABLE own").await, ["f"]);
 }

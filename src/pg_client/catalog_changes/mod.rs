@@ -158,9 +158,18 @@ impl Changes {
             return Ok(None);
         }
         let objects: Vec<u32> = changed.iter().copied().filter(|oid| *oid > ENUMS).collect();
-        let rows = sql.query_cached(AFFECTED, &[&objects, &i32::from(LOOKED_UP_MAX)]).await?;
-        Ok(rows.first().map(|row| row.try_get(0)).transpose()?.flatten())
+        with_dependents(sql, &objects, LOOKED_UP_MAX).await
     }
+}
+
+/// Returns these objects and those that depend on them, or `None` if there are more than about `most` of those.
+pub async fn with_dependents(
+    sql: &Sql,
+    objects: &[u32],
+    most: u16,
+) -> Result<Option<Vec<u32>>, Failure> {
+    let rows = sql.query_cached(AFFECTED, &[&objects, &i32::from(most)]).await?;
+    Ok(rows.first().map(|row| row.try_get(0)).transpose()?.flatten())
 }
 
 #[cfg(test)]

@@ -87,7 +87,7 @@ impl TableAlterer {
             )
         };
         let renaming = match steps.any(is_rename) {
-            true => Some(Renaming::begin(&mut session.sql, self.describer.clone()).await?),
+            true => Some(Renaming::begin(&mut session.sql, self.describer_for(alterations)).await?),
             false => None,
         };
         let mut failures = Failures::new();
@@ -106,6 +106,26 @@ impl TableAlterer {
             session.are_overlaps_known = false;
         }
         Ok(failures)
+    }
+
+    /// Returns a describer that looks only at the altered tables, unless a schema or a type may change too.
+    fn describer_for(&self, alterations: &[(LogPosition, Alteration)]) -> Describer {
+        let mut describer = self.describer.clone();
+        let mut names = BTreeSet::new();
+        for (_, Alteration { steps, bindings, .. }) in alterations {
+            names.insert(quoted(&bindings.name));
+            for step in steps {
+                match step {
+                    Step::RenameTable { from, to, .. } if parts(from).0 == parts(to).0 => {
+                        names.extend([quoted(from), quoted(to)]);
+                    }
+                    Step::RenameTable { .. } | Step::RenameLabel { .. } => return describer,
+                    _ => {}
+                }
+            }
+        }
+        describer.focus_on(names);
+        describer
     }
 
     async fn rename_tables(

@@ -129,7 +129,7 @@ impl<S: Store> PostgresReplica<S> {
         // Only the watcher reads in one snapshot, so its description replaces the migrations' own.
         if !Arc::ptr_eq(&state.watched, describer.catalog()) {
             state.watched = Arc::clone(describer.catalog());
-            state.describer = Some(describer.clone());
+            state.describer.get_or_insert_with(|| describer.clone()).continue_from(describer);
         }
         Ok(Arc::clone(describer.catalog()))
     }

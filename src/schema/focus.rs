@@ -1,0 +1,93 @@
+//! Finds what a migration of a few relations may have changed, without scanning the replica's catalog.
+//!
+//! All rows wait for a migration, and it describes the replica after each round of statements. Comparing the
+//! fingerprints of 3,000 tables takes about 100 ms each time. But a statement on a table, view or sequence can only
+//! change the relation that it names, the objects that it locks, and what depends on those. So only these are
+//! described. Whatever somebody else has changed elsewhere is left to the watcher.
+
+use crate::catalog::{Catalog, ROLES};
+use crate::object::{Id, Kind};
+use crate::scope::{Scope, Sources};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use untorn_pg_client::catalog_changes::with_dependents;
+use untorn_pg_client::{Failure, Sql};
+
+/// If more objects are involved, comparing the fingerprints is faster.
+const OBJECTS_MAX: u16 = 200;
+
+#[derive(Clone)]
+pub(crate) struct Focus {
+    /// Quoted names of tables, views and sequences.
+    names: BTreeSet<String>,
+}
+
+impl Focus {
+    pub(crate) fn new(names: BTreeSet<String>) -> Self {
+        Self { names }
+    }
+
+    pub(crate) fn includes(&self, id: &Id) -> bool {
+        self.names.contains(id.top_name())
+    }
+
+    /// Returns the units to describe, or `None` if there are too many.
+    pub(crate) async fn units(
+        &self,
+        sql: &Sql,
+        known: &Catalog,
+        earlier: &[Arc<Catalog>],
+    ) -> Result<Option<Vec<u32>>, Failure> {
+        let mut units = BTreeSet::from([ROLES]);
+        for other in earlier {
+            units.extend(
+                known.differing_from(other).chain(other.differing_from(known)).map(|(oid, _)| oid),
+            );
+        }
+        if units.len() + self.names.len() > usize::from(OBJECTS_MAX) {
+            return Ok(None);
+        }
+
+        let mut changed = Vec::new();
+        for (oid, unit) in known.units() {
+            if unit.name.as_ref().is_some_and(|name| self.names.contains(name)) {
+                changed.push(oid);
+            }
+        }
+        for row in
+            sql.query_cached(include_str!("focus.sql"), &[&Vec::from_iter(&self.names)]).await?
+        {
+            changed.push(row.try_get("oid")?);
+        }
+        if changed.len() > usize::from(OBJECTS_MAX) {
+            return Ok(None);
+        }
+        let Some(affected) = with_dependents(sql, &changed, OBJECTS_MAX).await? else {
+            return Ok(None);
+        };
+        units.extend(affected);
+        Ok(Some(Vec::from_iter(units)))
+    }
+}
+
+/// Returns the names that a migration looks at, if all of them are those of relations.
+pub(crate) fn relations_of(
+    scope: &Scope,
+    sources: &Sources,
+    replica: &Catalog,
+) -> Option<BTreeSet<String>> {
+    let names = scope.0.as_ref()? | &sources.suspects;
+    let mut found = BTreeSet::new();
+    for catalog in sources.catalogs.values().map(|catalog| &**catalog).chain([replica]) {
+        for (_, unit) in catalog.units() {
+            let Some(name) = unit.name.as_ref().filter(|name| names.contains(*name)) else {
+                continue;
+            };
+            if !matches!(unit.kind(), Some(Kind::Table | Kind::View | Kind::Sequence)) {
+                return None;
+            }
+            found.insert(name);
+        }
+    }
+    (found.len() == names.len()).then_some(names)
+}
