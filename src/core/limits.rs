@@ -71,6 +71,8 @@ pub const TRANSACTIONS_HELD: usize = 1 << 20;
 pub const TRANSACTION_BUDGET_BYTES: u64 = 3 << 10;
 /// A backlog is scanned so seldom that this many transactions are examined per tick, on average.
 pub const BACKLOG_SCANNED_PER_TICK: usize = 1 << 15;
+/// What is added to `source.clock_skew` where only the servers' clocks show how far a backlog has come.
+pub const CLOCKS_ALONE_MARGIN_MICROS: u64 = 2_000_000;
 /// Maximum waiting transactions in one response, oldest first: more than fit on a screen. The
 /// transactions blocked by each one are counted, so above `COUNTED_TRANSACTIONS` only the oldest
 /// is listed.

@@ -19,10 +19,18 @@ pub(super) struct Backpressure {
     limit: usize,
     /// Set while too many transactions are waiting.
     saturation: Option<Saturation>,
-    /// The streams that may pause although they have not passed a round; see `backlog.rs`.
-    pub(super) ahead: Vec<SourceTabletId>,
+    pub(super) scan: Scan,
     /// The ticks since the backlog was last scanned.
     ticks: usize,
+}
+
+/// What the last scan of the backlog has found; see `backlog.rs`.
+#[derive(Clone, Debug, Default, Hash, PartialEq)]
+pub(super) struct Scan {
+    /// The streams that may pause although they have not passed a round.
+    pub(super) ahead: Vec<SourceTabletId>,
+    /// The streams that may still bring the part that the oldest marked transaction lacks.
+    pub(super) may_have_part: Vec<SourceTabletId>,
 }
 
 /// The point at which the limit was exceeded.
@@ -44,7 +52,12 @@ pub(super) struct Laggards<'a> {
 
 impl Backpressure {
     pub(super) fn new(limit: usize) -> Self {
-        Self { limit, saturation: None, ahead: Vec::new(), ticks: 0 }
+        Self { limit, saturation: None, scan: Scan::default(), ticks: 0 }
+    }
+
+    /// Whether the limit is exceeded, or streams are still paused because it was.
+    pub(super) fn is_full(&self, transactions: usize) -> bool {
+        transactions > self.limit || self.saturation.is_some()
     }
 
     /// Counts a tick, and returns whether to scan the backlog now.
@@ -54,7 +67,8 @@ impl Backpressure {
         if is_large && !is_due {
             self.ticks += 1;
         } else {
-            (self.ticks, self.ahead) = (0, Vec::new());
+            self.ticks = 0;
+            self.scan = Scan::default();
         }
         is_due
     }
@@ -68,7 +82,7 @@ impl Backpressure {
         if waiting <= self.limit / 2
             || self
                 .saturation
-                .is_some_and(|saturation| laggards.first(saturation, &self.ahead).is_none())
+                .is_some_and(|saturation| laggards.first(saturation, &self.scan).is_none())
         {
             self.saturation = None;
         } else if waiting > self.limit && self.saturation.is_none() {
@@ -86,23 +100,23 @@ impl Backpressure {
     ) -> Option<&'a str> {
         let saturation = self.saturation?;
         let record = laggards.state.stream(stream)?;
-        if laggards.is_needed(record, saturation, &self.ahead) {
+        if laggards.is_needed(record, saturation, &self.scan) {
             return None;
         }
-        laggards.first(saturation, &self.ahead)
+        laggards.first(saturation, &self.scan)
     }
 }
 
 impl<'a> Laggards<'a> {
     /// Returns what is being waited for: a replica tablet that accepts no decisions, or the first
     /// stream that is needed.
-    fn first(&self, saturation: Saturation, ahead: &[SourceTabletId]) -> Option<&'a str> {
+    fn first(&self, saturation: Saturation, scan: &Scan) -> Option<&'a str> {
         let state = self.state;
         let needed = || {
             state
                 .streams
                 .iter()
-                .find(|record| !record.left && self.is_needed(record, saturation, ahead))
+                .find(|record| !record.left && self.is_needed(record, saturation, scan))
         };
         let tablet = self.delivery.held_back().map(|tablet| state.map.name(tablet));
         let unresponsive =
@@ -117,12 +131,7 @@ impl<'a> Laggards<'a> {
     }
 
     /// Whether a transaction that was known when the limit was exceeded waits for this stream.
-    fn is_needed(
-        &self,
-        record: &StreamRecord,
-        saturation: Saturation,
-        ahead: &[SourceTabletId],
-    ) -> bool {
+    fn is_needed(&self, record: &StreamRecord, saturation: Saturation, scan: &Scan) -> bool {
         let state = self.state;
         if state.commit_order == CommitOrder::CommonClock {
             return !record.has_safe_time || record.safe_time < saturation.time;
@@ -142,7 +151,9 @@ impl<'a> Laggards<'a> {
             || state.discovery.unproved.iter().any(|commit| commit.logged_at <= saturation.at);
         blocks_start
             || are_rounds_running && unproved()
-            || !ahead.contains(&record.stream)
+            || scan.may_have_part.contains(&record.stream)
+                && !self.queries.has_unresponsive_server()
+            || !scan.ahead.contains(&record.stream)
                 && state
                     .discovery
                     .rounds

@@ -5,11 +5,15 @@
 //! first part arrived. Once every stream has passed that round, a part that has not arrived was not
 //! committed in time. The timer restarts while a server does not respond, and in a new leader.
 //!
+//! In a long backlog, that round is at the end, and everything that waits for the part would stay in memory until
+//! there. So once memory is full, a stream also counts as past the deadline if its own commit times are.
+//!
 //! A server's first copy may contain a part whose marker no stream carries. So the copy becomes
 //! visible only once everything is decided up to such a round, taken `parts_within` after the
 //! server's slot was created.
 
 use super::Coordinator;
+use super::backlog::Progress;
 use crate::coordinator::log::{CommitOrder, Fact, Item, Report};
 use crate::coordinator::state::{Joining, MarkerError, State, StreamRecord};
 use crate::limits::PARTS_WITHIN;
@@ -105,6 +109,19 @@ impl PartsTimer {
         self.recent.clear();
     }
 
+    /// Whether a stream has passed a round that began after the deadline of this marked transaction.
+    fn is_past_deadline(&self, number: u64, stream: SourceTabletId, state: &State) -> bool {
+        let Some((observed, positions)) = &self.completed else { return false };
+        number <= observed.marked
+            && positions.iter().any(|(of, at)| *of == stream && state.head(stream) >= Some(*at))
+    }
+
+    /// Makes room for another round, if the completed one is too early for this marked transaction.
+    fn discard_round_before(&mut self, number: u64) {
+        self.completed
+            .take_if(|(observed, _)| observed.marked < number && number <= self.due.marked);
+    }
+
     /// Once every stream has passed the completed round, returns the number up to which marked
     /// transactions have timed out.
     fn take_timed_out(&mut self, state: &State) -> Option<u64> {
@@ -144,6 +161,45 @@ impl Coordinator {
         {
             self.log.add(now, Item::PartsGivenUp { upto });
         }
+    }
+
+    /// Abandons the parts whose deadline every stream has passed. Returns the streams that have not passed the next one.
+    pub(super) fn abandon_parts_in_backlog(
+        &mut self,
+        now: HybridTime,
+        progress: &[Progress],
+    ) -> Vec<SourceTabletId> {
+        let state = self.log.state();
+        // If most transactions are decided, they wait only for the replica.
+        if state.undecided.len() * 2 < state.transactions.len() {
+            return Vec::new();
+        }
+        let within = self.settings.parts_within.unwrap_or(PARTS_WITHIN);
+        let timer = &mut self.queries.parts;
+        let mut overdue = None;
+        let mut behind = Vec::new();
+        for (number, marked) in state.markers.open() {
+            let parts =
+                marked.parts.iter().filter_map(|part| state.transactions.get(part.transaction));
+            let Some(committed_at) =
+                parts.filter_map(|part| Some(part.commit.as_ref()?.time)).max()
+            else {
+                break;
+            };
+            behind.extend(state.counted_streams().filter(|stream| {
+                !progress[stream.0 as usize].is_well_past(committed_at, within, state)
+                    && !timer.is_past_deadline(number, *stream, state)
+            }));
+            if !behind.is_empty() {
+                timer.discard_round_before(number);
+                break;
+            }
+            overdue = Some(number);
+        }
+        if let Some(upto) = overdue {
+            self.log.add(now, Item::PartsGivenUp { upto });
+        }
+        behind
     }
 
     /// Whether a server's first copy may contain a part of a marked transaction whose other parts

@@ -12,7 +12,7 @@ impl Coordinator {
         self.delivery.add_applied(&mut self.log, now);
         self.abandon_overdue_parts(now);
         if self.backpressure.is_scan_due(self.state().transactions.len()) {
-            self.backpressure.ahead = self.discover_in_backlog(now);
+            self.scan_backlog(now);
         }
         self.settle(now);
         self.make_copies_visible(now);

@@ -47,6 +47,11 @@ impl Markers {
         self.open.keys().next().copied()
     }
 
+    /// Returns those that lack a part with their numbers, oldest first.
+    pub(crate) fn open(&self) -> impl Iterator<Item = (u64, &Marked)> {
+        self.open.iter().map(|(number, marked)| (*number, marked))
+    }
+
     pub(crate) fn undecided(&self) -> impl Iterator<Item = &Marked> {
         self.open.values().chain(self.closed.values())
     }
