@@ -67,7 +67,7 @@ pub use ledger::{
 };
 pub use migrate::{Outcome, migrate};
 pub use moved_rows::{MovedRows, moved_rows};
-pub use names::OtherNames;
+pub use names::{LaggingColumn, OtherNames};
 pub use note::describe_query;
 pub use object::Schema;
 pub use outline::{Outline, Runner};

@@ -17,6 +17,18 @@ pub struct OtherNames {
     pub at_servers: BTreeMap<String, String>,
     /// The replica's name for each other name of a column.
     pub columns: BTreeMap<String, String>,
+    pub lagging: Vec<LaggingColumn>,
+}
+
+/// A column that one server still calls by a name which the replica has given to another column.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct LaggingColumn {
+    pub server: String,
+    /// Its attribute number at that server.
+    pub number: i16,
+    pub name: String,
+    /// The replica's name for it.
+    pub column: String,
 }
 
 impl OtherNames {
@@ -34,6 +46,9 @@ pub(crate) struct Bound {
     /// The tables that those are about.
     pub(crate) tables: BTreeSet<String>,
 }
+
+/// For each server, the replica's names for the columns that it calls differently.
+type Aliases<'a> = BTreeMap<String, BTreeMap<&'a str, &'a str>>;
 
 /// Returns the schema of a qualified name.
 fn namespace(table: &str) -> &str {
@@ -113,13 +128,25 @@ pub(crate) fn bind(sources: &SourceSchemas, names: &[OtherNames]) -> Bound {
             *schema = Arc::new(Schema(schema.0.iter().map(|one| relabeling.object(one)).collect()));
         }
     }
-    let mut aliases = BTreeMap::new();
+    let mut all_aliases = Aliases::new();
     for (server, schema) in &mut bound.sources {
-        for OtherNames { table, columns, .. } in names {
+        let aliases = all_aliases.entry(server.clone()).or_default();
+        let mut renamed = BTreeSet::new();
+        for OtherNames { table, columns, lagging, .. } in names {
+            for LaggingColumn { name, column, .. } in
+                rename_lagging(schema, server, table, lagging, &mut renamed)
+            {
+                aliases.insert(&**name, &**column);
+                bound
+                    .differences
+                    .push(format!("column {column} of {table} is called {name} at {server}"));
+                bound.tables.insert(table.clone());
+            }
             for (alias, column) in columns {
                 let has = |name| schema.has(&Id::new(table, Kind::Column, name));
                 if has(alias) && !has(column) {
-                    rename_column(Arc::make_mut(schema), table, alias, column);
+                    let tables = lineage(schema, table);
+                    rename_column(Arc::make_mut(schema), &tables, alias, column);
                     aliases.insert(&**alias, &**column);
                     let difference =
                         format!("column {column} of {table} is called {alias} at {server}");
@@ -129,8 +156,9 @@ pub(crate) fn bind(sources: &SourceSchemas, names: &[OtherNames]) -> Bound {
             }
         }
     }
-    if !aliases.is_empty() {
-        align_definitions(&mut bound.sources, &aliases);
+    all_aliases.retain(|_, aliases| !aliases.is_empty());
+    if !all_aliases.is_empty() {
+        align_definitions(&mut bound.sources, &all_aliases);
     }
     bound
 }
@@ -159,8 +187,43 @@ fn relabeling<'a>(
     relabeling
 }
 
-/// Renames a column of a table and of its ancestors, with the objects that are named after it.
-fn rename_column(schema: &mut Schema, table: &str, from: &str, to: &str) {
+/// Renames those of the columns that a server's schema still has under their old names, and returns them.
+/// `renamed` has the tables for which that is done, because partitions share their ancestors.
+fn rename_lagging<'a>(
+    schema: &mut Arc<Schema>,
+    server: &str,
+    table: &str,
+    lagging: &'a [LaggingColumn],
+    renamed: &mut BTreeSet<String>,
+) -> Vec<&'a LaggingColumn> {
+    let is_shown = |lagging: &&LaggingColumn| {
+        let found = schema.0.get(&Id::new(table, Kind::Column, &lagging.name));
+        lagging.server == server
+            && found.is_some_and(|column| column.rank == i64::from(lagging.number))
+    };
+    let shown: Vec<&LaggingColumn> = lagging.iter().filter(is_shown).collect();
+    if shown.is_empty() {
+        return shown;
+    }
+    let mut tables = lineage(schema, table);
+    tables.retain(|table| renamed.insert(table.clone()));
+    // Two columns may exchange their names, and a name without quotes is always free.
+    for LaggingColumn { name, number, .. } in &shown {
+        rename_column(Arc::make_mut(schema), &tables, name, &format!("#{number}"));
+    }
+    for LaggingColumn { column, number, .. } in &shown {
+        rename_column(Arc::make_mut(schema), &tables, &format!("#{number}"), column);
+    }
+    shown
+}
+
+/// Returns a table and its ancestors.
+fn lineage(schema: &Schema, table: &str) -> Vec<String> {
+    schema.lineage(table).into_iter().map(str::to_owned).collect()
+}
+
+/// Renames a column of these tables, with the objects that are named after it.
+fn rename_column(schema: &mut Schema, tables: &[String], from: &str, to: &str) {
     let new_name = |id: &Id| {
         let prefix = id.name.strip_suffix(from)?;
         let is_named_after = match id.kind {
@@ -170,7 +233,7 @@ fn rename_column(schema: &mut Schema, table: &str, from: &str, to: &str) {
         };
         is_named_after.then(|| format!("{prefix}{to}"))
     };
-    let children = schema.lineage(table).into_iter().flat_map(|table| schema.children(table));
+    let children = tables.iter().flat_map(|table| schema.children(table));
     let children: Vec<Id> = children.map(|(id, _)| id.clone()).collect();
     for id in children {
         let Some(mut object) = schema.0.remove(&id) else { continue };
@@ -186,18 +249,19 @@ fn rename_column(schema: &mut Schema, table: &str, from: &str, to: &str) {
 
 /// Where two servers' definitions differ only in the names of renamed columns, gives both the one
 /// with the new names. Replacing a name in the text could also hit another table's column.
-fn align_definitions(sources: &mut SourceSchemas, aliases: &BTreeMap<&str, &str>) {
-    let is_renamed_in = |old: &Object, new: &Object| {
+fn align_definitions(sources: &mut SourceSchemas, all_aliases: &Aliases<'_>) {
+    let is_renamed_in = |aliases: &BTreeMap<&str, &str>, old: &Object, new: &Object| {
         let pairs = || pieces(&old.definition).zip(pieces(&new.definition));
         old.definition != new.definition
             && pieces(&old.definition).count() == pieces(&new.definition).count()
             && pairs().all(|(old, new)| old == new || aliases.get(old) == Some(&new))
     };
     let all = sources.clone();
-    for schema in sources.values_mut() {
+    for (server, schema) in sources {
+        let Some(aliases) = all_aliases.get(server) else { continue };
         let newer = |(id, old): (&Id, &Object)| {
             let mut variants = all.values().filter_map(|other| other.0.get(id));
-            let new = variants.find(|new| is_renamed_in(old, new))?;
+            let new = variants.find(|new| is_renamed_in(aliases, old, new))?;
             Some((id.clone(), Object { origin: old.origin.clone(), ..new.clone() }))
         };
         let aligned: Vec<(Id, Object)> = schema.0.iter().filter_map(newer).collect();

@@ -43,6 +43,7 @@ pub(crate) enum LeaderCommand {
         reply: Reply<Reported>,
     },
     Table {
+        stream: SourceTabletId,
         name: String,
         columns: Vec<Column>,
         relation_info: Option<(SourceTabletId, RelationInfo)>,

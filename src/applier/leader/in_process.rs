@@ -39,7 +39,8 @@ impl TransactionLeader for LeaderHandle {
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, LeaderError> {
         let (name, relation_info) = (name.to_owned(), relation_info.map(|info| (stream, info)));
-        self.request(|reply| LeaderCommand::Table { name, columns, relation_info, reply }).await
+        self.request(|reply| LeaderCommand::Table { stream, name, columns, relation_info, reply })
+            .await
     }
 
     async fn schema_changed(&self) -> Result<untorn_core::record::LogPosition, LeaderError> {

@@ -554,9 +554,12 @@ impl LeaderTask {
                 self.open_stream(now, &name, request, reply)
             }
             LeaderCommand::Local(command) => self.handle_local(command),
-            LeaderCommand::Table { name, columns, relation_info, reply } => {
+            LeaderCommand::Table { stream, name, mut columns, relation_info, reply } => {
                 if let Some(cause) = self.coordinator.local_schema_conflict(&name) {
                     return drop(reply.send(Err(LeaderError::Refused(cause.into()))));
+                }
+                if relation_info.is_none() {
+                    self.coordinator.translate_copied_columns(stream, &name, &mut columns);
                 }
                 let promise = self.coordinator.handle_table(now, &name, columns, relation_info);
                 if promise.after <= self.coordinator.durable() {

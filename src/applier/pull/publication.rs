@@ -296,7 +296,8 @@ impl Copier {
         let (names, lost) = self.leader.table_names(opened.stream).await?;
         let known = &mut *self.context.reports.names.lock();
         if lost > known.1 {
-            self.context.request_reopen("a renamed table needs a copy under its new name".into());
+            self.context
+                .request_reopen("a table or column has another name at the replica now".into());
         }
         *known = (Arc::new(names), lost);
         Ok(())

@@ -20,7 +20,7 @@ use untorn_core::coordinator::{Alteration, Bindings, Step};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{LogPosition, TableId};
 use untorn_pg_client::quote;
-use untorn_schema::{Describer, OtherNames, Stage};
+use untorn_schema::{Describer, LaggingColumn, OtherNames, Stage};
 use untorn_store::store::Store;
 
 /// The positions after which, and up to which, one transaction applies decisions.
@@ -53,7 +53,20 @@ impl<S: Store> PostgresReplica<S> {
                 Some((sources.names.get(stream)?.clone(), quoted(name)))
             });
             let columns = bindings.aliases.iter().map(|(alias, name)| (quote(alias), quote(name)));
+            let lagging = bindings
+                .lagging
+                .iter()
+                .filter(|lagging| sources.live.contains(&lagging.stream))
+                .filter_map(|lagging| {
+                    Some(LaggingColumn {
+                        server: sources.names.get(&lagging.stream)?.clone(),
+                        number: lagging.number,
+                        name: quote(&lagging.name),
+                        column: quote(bindings.column(&lagging.column)),
+                    })
+                });
             OtherNames {
+                lagging: lagging.collect(),
                 table: quoted(&bindings.name),
                 at_servers: at_servers.collect(),
                 columns: columns.collect(),

@@ -5,6 +5,7 @@ mod from_notes;
 mod integers;
 mod keys;
 mod labels;
+mod lagging_names;
 mod merged;
 mod moved_rows;
 mod needs_copy;

@@ -138,7 +138,7 @@ async fn changes_during_the_copy_are_kept_and_survive_a_kill() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rewrite_that_may_change_keys_copies_all_servers() {
+async fn a_rewrite_that_may_change_keys_reads_only_the_keys_of_other_servers() {
     let site = start(2, 5, &[]).await;
     let changes_keys = "because the statement may have changed the keys";
     let other_rows = "because rows may have been added or deleted unseen";
@@ -171,8 +171,10 @@ async fn a_rewrite_that_may_change_keys_copies_all_servers() {
         ("ALTER TABLE t ALTER id TYPE numeric USING id / 10.0", "because its key has another type"),
     ] {
         let logged = site.daemon.log().len();
-        assert!(site.copies_for(0, statements).await >= 2, "{statements}");
+        assert!(site.copies_for(0, statements).await >= 1, "{statements}");
         let log = site.daemon.log();
+        assert!(log[logged..].contains("finished reading a table's keys"), "{statements}\n{log}");
+        assert!(!log.contains("from all servers"), "{statements}\n{log}");
         assert!(log[logged..].contains(cause), "{statements}\n{log}");
     }
 }
@@ -198,7 +200,7 @@ async fn the_replica_asks_for_all_servers_if_it_lacks_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_without_a_key_or_triggers_is_copied_from_all_servers() {
+async fn without_a_key_or_triggers_the_other_servers_are_read_too() {
     let site = start(2, 5, POLLING).await;
     let migration = "ALTER TABLE t ALTER id TYPE int USING id + 300";
     site.sources[0].execute(migration).await;
@@ -328,4 +330,49 @@ async fn an_altered_table_is_not_locked_while_another_ones_copy_is_written() {
     until_followed(&site.daemon).await;
     site.assert_rows("after a reader").await;
     assert_eq!(site.copies() - before, 2, "{}", site.daemon.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolled_rewrite_of_keys_or_names_copies_each_row_once() {
+    let site = start(3, 10, &[]).await;
+    for source in &site.sources {
+        source.execute("ALTER TABLE t ADD paid int DEFAULT 0, ADD state text DEFAULT 'open'").await;
+    }
+    until_followed(&site.daemon).await;
+    let write =
+        "UPDATE t SET code = id WHERE id % 2 = 0; DELETE FROM t WHERE id = (SELECT min(id) FROM t);
+        INSERT INTO t (id) SELECT max(id) + 3 FROM t";
+    for (migration, rows) in [
+        ("ALTER TABLE t ALTER id TYPE bigint USING id + 300", 30),
+        ("ALTER TABLE t RENAME note TO remark; ALTER TABLE t ADD r float8 DEFAULT random()", 30),
+        ("ALTER TABLE t DROP n; ALTER TABLE t ADD n int; UPDATE t SET n = id WHERE id % 5 = 0", 30),
+        ("ALTER TABLE t ALTER state DROP DEFAULT, ALTER state TYPE int USING length(state)", 30),
+        // The column's first default would not fit its type now.
+        ("ALTER TABLE t DROP state", 0),
+        ("ALTER TABLE t ALTER id TYPE numeric", 30),
+    ] {
+        let before = site.daemon.copied_rows();
+        for source in &site.sources {
+            source.execute(migration).await;
+            for writer in &site.sources {
+                writer.execute(write).await;
+            }
+            site.daemon.until_green();
+        }
+        until_followed(&site.daemon).await;
+        site.assert_rows(migration).await;
+        assert_eq!(site.daemon.copied_rows() - before, rows, "{migration}\n{}", site.daemon.log());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dropped_column_does_not_return_with_its_values_after_a_reading_of_keys() {
+    let site = start(2, 5, &[]).await;
+    for (server, statement) in
+        [(1, "ALTER TABLE t DROP note"), (0, "TRUNCATE t"), (1, "ALTER TABLE t ADD note text")]
+    {
+        site.sources[server].execute(statement).await;
+        site.daemon.until_green();
+    }
+    assert_eq!(site.replica.execute("SELECT count(*), count(note) FROM t").await, ["5|0"]);
 }

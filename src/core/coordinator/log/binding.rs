@@ -37,6 +37,18 @@ pub struct ReusedName {
     pub column: String,
 }
 
+/// A column that one server still calls by a name which the replica has given to another column.
+#[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
+pub struct LaggingName {
+    pub stream: SourceTabletId,
+    /// The table's OID and the column's attribute number at that server.
+    pub relation: u32,
+    pub number: i16,
+    pub name: String,
+    /// The name under which the transaction log has the column.
+    pub column: String,
+}
+
 /// The key with which a stream writes, if that is no longer the one of its copy.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct ChangedKey {
@@ -65,6 +77,8 @@ pub struct Bindings {
     /// Set if a label that its columns use was renamed since its last copy.
     pub labels: Option<Labels>,
     pub key: Option<ChangedKey>,
+    /// These apply before a server's columns are logged, so no stored row depends on them.
+    pub lagging: Vec<LaggingName>,
 }
 
 impl Bindings {
@@ -85,6 +99,37 @@ impl Bindings {
         let mut reused = self.reused.iter();
         let former = reused.find(|former| former.name == name && version <= former.through_version);
         former.map_or_else(|| self.column(name), |former| &former.column)
+    }
+
+    /// Returns the names in the transaction log for the columns of a server's table, or `None` if two of them
+    /// would have the same. That server has then migrated.
+    #[must_use]
+    pub fn logged_names<'a>(
+        &self,
+        stream: SourceTabletId,
+        names: impl Iterator<Item = &'a String>,
+    ) -> Option<Vec<String>> {
+        let mut logged = Vec::new();
+        for name in names {
+            let found = self
+                .lagging
+                .iter()
+                .find(|lagging| lagging.stream == stream && lagging.name == *name);
+            logged.push(found.map_or(name, |lagging| &lagging.column).clone());
+        }
+        (BTreeSet::from_iter(&logged).len() == logged.len()).then_some(logged)
+    }
+
+    /// Gives a server's columns their [`Self::logged_names`], and returns whether that was possible.
+    pub fn rename_lagging(&self, stream: SourceTabletId, columns: &mut [Column]) -> bool {
+        let Some(names) = self.logged_names(stream, columns.iter().map(|column| &column.name))
+        else {
+            return false;
+        };
+        for (column, name) in columns.iter_mut().zip(names) {
+            column.name = name;
+        }
+        true
     }
 
     /// Returns how many of the table's versions cannot describe new rows.
@@ -121,9 +166,18 @@ impl Bindings {
 
     /// Returns a source's definition under the replica's names.
     #[must_use]
-    pub fn bind_definition(&self, definition: &TableDefinition) -> TableDefinition {
+    pub fn bind_definition(
+        &self,
+        stream: SourceTabletId,
+        definition: &TableDefinition,
+    ) -> TableDefinition {
         let mut bound = definition.clone();
         bound.name.clone_from(&self.name);
+        let logged = self
+            .logged_names(stream, definition.columns.iter().map(|defined| &defined.column.name));
+        for (defined, name) in bound.columns.iter_mut().zip(logged.unwrap_or_default()) {
+            defined.column.name = name;
+        }
         for defined in &mut bound.columns {
             defined.column.name = self.column(&defined.column.name).to_owned();
         }

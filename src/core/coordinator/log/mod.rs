@@ -16,7 +16,7 @@ mod traces;
 
 pub use binding::{
     Alteration, BindingItem, Bindings, ChangedKey, ColumnHistory, DropNote, Fill, KeptKeys,
-    ReusedName, Step,
+    LaggingName, ReusedName, Step,
 };
 pub use cdc::{Adoption, CdcItem, Dispute};
 pub use distribution::Distribution;

@@ -286,7 +286,7 @@ impl<'a> Scope<'a> {
     }
 
     /// Whether the same values have different text forms under `newer`.
-    fn is_text_form_changed(&self, newer: &Self) -> bool {
+    pub(crate) fn is_text_form_changed(&self, newer: &Self) -> bool {
         let parts = newer.types.split(',').filter_map(|part| part.split_once(':'));
         let renamed = self
             .part(RENAMES)

@@ -6,15 +6,17 @@
 
 use super::attribution::newly_dropped;
 use super::column_changes::{ColumnChange, Reason};
+use super::lagging_names::EndedNames;
 use super::replacing::was_visible;
 use super::reused_names::FreedNames;
 use super::{Coordinator, Settings};
 use crate::coordinator::Awaited;
 use crate::coordinator::log::{
-    Alteration, BindingItem, Bindings, ColumnHistory, CopyState, Item, PublishedColumn,
-    PublishedTable, Scope, Step,
+    Alteration, BindingItem, Bindings, ColumnHistory, CopyState, Item, LaggingName,
+    PublishedColumn, PublishedTable, Scope, Step,
 };
 use crate::coordinator::state::{State, TableCopy};
+use crate::definition::PROVISIONAL_PREFIX;
 use crate::record::{HybridTime, OpId, SourceTabletId, TableId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,6 +73,8 @@ pub(super) struct Changes {
     pub(super) items: Vec<Item>,
     /// The tables for which readers are held, besides those with steps.
     pub(super) held: Vec<String>,
+    /// The streams that must describe their tables again, so that their rows have the names of a later copy.
+    pub(super) reopened: Vec<SourceTabletId>,
 }
 
 impl Changes {
@@ -151,7 +155,10 @@ impl Coordinator {
     }
 
     pub(super) fn log_changes(&mut self, now: HybridTime, changes: Changes) {
-        let Changes { dropped, alterations, items, held } = changes;
+        let Changes { dropped, alterations, items, held, reopened } = changes;
+        for stream in reopened {
+            *self.lost_bindings.entry(stream).or_default() += 1;
+        }
         held.into_iter().for_each(|table| self.log.hold_for(now, Awaited::Table(table)));
         if alterations.is_empty() {
             items.into_iter().for_each(|item| self.log.add(now, item));
@@ -177,9 +184,11 @@ impl Coordinator {
         stream: SourceTabletId,
         flushed: OpId,
         tables: &[PublishedTable],
+        ended: &EndedNames,
     ) -> Unfollowed {
         self.follow_each(now, tables, |coordinator, table, changes| {
-            coordinator.follow_columns_of(stream, flushed, table, changes)
+            let ended = ended.get(&table.name).map_or(&[][..], Vec::as_slice);
+            coordinator.follow_columns_of(stream, flushed, table, ended, changes)
         })
     }
 
@@ -206,6 +215,7 @@ impl Coordinator {
         stream: SourceTabletId,
         flushed: OpId,
         table: &PublishedTable,
+        ended: &[LaggingName],
         changes: &mut Changes,
     ) -> Result<(), Reason> {
         let state = self.state();
@@ -245,7 +255,7 @@ impl Coordinator {
         {
             return Ok(());
         }
-        self.follow_change((stream, flushed), change, &dropped, rekeyed.is_some(), changes)
+        self.follow_change((stream, flushed), change, &dropped, rekeyed.is_some(), ended, changes)
     }
 
     fn follow_change(
@@ -254,13 +264,16 @@ impl Coordinator {
         change: ColumnChange<'_>,
         dropped: &BTreeSet<i16>,
         has_new_key: bool,
+        ended: &[LaggingName],
         changes: &mut Changes,
     ) -> Result<(), Reason> {
         let state = self.state();
         let name = &*change.table.name;
         let Some((id, logged)) = state.tables.find(name) else { return Ok(()) };
         let mut history = change.history.clone();
-        history.has_new_names |= change.has_new_names();
+        let has_new_names = change.has_new_names() || !ended.is_empty();
+        history.has_new_names |= has_new_names;
+        history.is_numbered |= !ended.is_empty();
         history.dropped.extend(dropped);
         history.has_new_key |= has_new_key;
         let can_number =
@@ -271,13 +284,21 @@ impl Coordinator {
 
         let before = bindings_of(state, name);
         let mut bindings = before.clone();
+        bindings.lagging.retain(|lagging| !ended.contains(lagging));
         // Another server's rows from before its own migration would still use a name as it was.
         let are_others_current = all_parts(state, name).all(|(other, copy)| {
             other == stream || copy.is_complete() && state.pending_history(other, name).is_none()
         });
         let mut freed = FreedNames::default();
         if can_number && are_others_current {
-            freed = FreedNames::free(&change, &mut bindings, logged.last_version(), flushed);
+            let transferable = self.transferable_names(stream, &change, &bindings);
+            freed = FreedNames::free(
+                &change,
+                &transferable,
+                &mut bindings,
+                logged.last_version(),
+                flushed,
+            );
         }
         history.is_numbered |=
             !freed.is_empty() || can_number && history.has_new_names && !history.dropped.is_empty();
@@ -285,9 +306,18 @@ impl Coordinator {
         let mut known = change.known.to_vec();
         freed.rename(&mut known);
         let other_known = &change.other_known.iter().map(|known| freed.name_of(known)).collect();
-        let remaining = ColumnChange { known: &known, other_known, history: &history, ..change };
+        let other_live = &change
+            .other_live
+            .iter()
+            .map(|live| freed.name_of(live))
+            .filter(|live| !live.starts_with(PROVISIONAL_PREFIX))
+            .collect();
+        let remaining =
+            ColumnChange { known: &known, other_known, other_live, history: &history, ..change };
         let (steps, unadded) = remaining.follow(&mut bindings)?;
         let mut steps = [freed.steps.clone(), steps].concat();
+        freed.resolve(&bindings);
+        changes.reopened.extend(self.add_lagging_names(stream, &freed, &mut bindings));
         if has_new_key {
             bindings.key = self.changed_key(stream, change.table, &bindings);
             steps.push(Step::ChangeKey);
@@ -305,7 +335,7 @@ impl Coordinator {
         if bindings != before || !steps.is_empty() {
             changes.alterations.push(Alteration { table: id, steps, bindings });
         }
-        if change.has_new_names() || has_new_key || !dropped.is_empty() {
+        if has_new_names || has_new_key || !dropped.is_empty() {
             if history.is_numbered {
                 changes.held.push(name.to_owned());
             }

@@ -9,7 +9,7 @@ use crate::coordinator::log::{
     Bindings, ColumnDetails, ColumnHistory, Fill, OldValue, PublishedColumn, PublishedTable, Scope,
     Step,
 };
-use crate::definition::widens_integer;
+use crate::definition::{INTEGER_TYPES, widens_integer};
 use std::collections::BTreeSet;
 
 /// The OIDs of `text` and `varchar`, whose values are stored and printed alike.
@@ -26,6 +26,25 @@ const FIRST_USER_OID: u32 = 16384;
 fn is_coercible(before: u32, now: u32) -> bool {
     COERCIBLE_TYPES.contains(&(before, now))
         || STRING_TYPES.contains(&before.min(now)) && before.max(now) >= FIRST_USER_OID
+}
+
+/// Whether no server can change a column's type in this way without its rows being copied.
+pub(super) fn always_needs_copy(
+    table: &PublishedTable,
+    known: &PublishedColumn,
+    newer: &PublishedColumn,
+) -> bool {
+    let before = known.type_id;
+    let now = newer.type_id;
+    if before >= FIRST_USER_OID || before == now {
+        return false;
+    }
+    if now >= FIRST_USER_OID {
+        // Any other type than one with an enum's labels may be a domain over the old one.
+        return table.details_of(newer.number).is_some_and(|details| details.shape.is_some());
+    }
+    let are_both_in = |types: &[u32]| types.contains(&before) && types.contains(&now);
+    !are_both_in(&STRING_TYPES) && !are_both_in(&INTEGER_TYPES) && !is_coercible(before, now)
 }
 
 /// Why the existing rows cannot be kept.

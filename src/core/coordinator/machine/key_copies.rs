@@ -1,6 +1,6 @@
 //! Copies of only the keys of a table whose rows do not record their server.
 //!
-//! When one server drops, replaces or truncates such a table, the other servers' rows stay valid. The replica
+//! When one server drops, replaces, truncates or rewrites such a table, the other servers' rows stay valid. The replica
 //! only has to find them, and deletes the rest ([`Step::KeepKeys`]). So their parts are copied as usual, but
 //! without the values outside the key, and the replica goes on applying their streams' changes.
 //!
@@ -55,6 +55,25 @@ impl Coordinator {
         }
     }
 
+    /// Like [`Self::request_other_keys`], for a part whose copy cannot find its old rows by their keys.
+    pub(super) fn request_keys_for_rewrite(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        table: &str,
+        cause: Cause,
+    ) {
+        if self.alters_in_place() && self.has_complete_others(stream, table) {
+            self.copy_reasons
+                .extend(table, &format!("its old rows must be found, because {cause}"));
+        }
+        if self.alters_in_place() {
+            self.request_other_keys(now, stream, table);
+        } else {
+            self.copy_requests().request_other_parts(now, stream, table);
+        }
+    }
+
     /// Checks that the replica has the rows of all other parts as they are, and can find them by one key.
     fn check_other_keys(&self, stream: SourceTabletId, table: &str) -> Result<(), Cause> {
         let state = self.state();
@@ -62,7 +81,8 @@ impl Coordinator {
         let mut keys = Vec::new();
         for (record, copy) in parts(state, table) {
             let other = record.stream;
-            if other == stream || copy.visible_base.is_none() {
+            // The rows of a part that is being copied are deleted too.
+            if other == stream || copy.visible_base.is_none() || !state.keeps_rows(other, copy) {
                 continue;
             }
             let scope = Scope::parse(state.scope(other, table));
@@ -75,9 +95,7 @@ impl Coordinator {
             if state.incidents.event(other, table).is_some() {
                 return Err("the replica lacks some of its changes");
             }
-            if state.pending_history(other, table).is_some()
-                || !copy.is_complete() && !state.copies_only_keys(other, table)
-            {
+            if state.pending_history(other, table).is_some() {
                 return Err("another server is migrating it");
             }
             keys.push(self.copied_key(other, table));

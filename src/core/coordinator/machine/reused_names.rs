@@ -8,7 +8,7 @@ use super::column_changes::ColumnChange;
 use crate::coordinator::log::{Bindings, PublishedColumn, ReusedName, Step};
 use crate::definition::PROVISIONAL_PREFIX;
 use crate::record::OpId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub(super) struct FreedNames {
@@ -18,10 +18,12 @@ pub(super) struct FreedNames {
 }
 
 impl FreedNames {
-    /// Frees the new names of a change, except those that another server still uses. `version` is the
+    /// Frees the new names of a change, except those that other servers use and that are not `transferable`.
+    /// `version` is the
     /// table's last one, and `flushed` identifies the reading.
     pub(super) fn free(
         change: &ColumnChange<'_>,
+        transferable: &BTreeSet<&str>,
         bindings: &mut Bindings,
         version: u32,
         flushed: OpId,
@@ -35,13 +37,14 @@ impl FreedNames {
         for (from, name) in renamed.chain(added) {
             let meaning = |known| bindings.column(freed.name_of(known));
             let is_same = |known| meaning(known) == bindings.column(name);
-            if change.other_live.contains(name) || from.is_some_and(is_same) {
+            let is_transferable = transferable.contains(name);
+            if change.other_live.contains(name) && !is_transferable || from.is_some_and(is_same) {
                 continue;
             }
             if !bindings.aliases.contains_key(name) {
                 let own = change.known.iter().map(|column| &*column.name);
                 let is_taken = own.chain(change.other_known.iter().copied()).any(is_same);
-                if !is_taken || change.other_live.iter().copied().any(is_same) {
+                if !is_taken || !is_transferable && change.other_live.iter().copied().any(is_same) {
                     continue;
                 }
                 // All partitions of a table must choose the same name.
@@ -62,6 +65,13 @@ impl FreedNames {
             }
         }
         freed
+    }
+
+    /// Replaces the provisional names with those that the change has given to the columns.
+    pub(super) fn resolve(&mut self, bindings: &Bindings) {
+        for column in self.columns.values_mut() {
+            *column = bindings.column(column).to_owned();
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {

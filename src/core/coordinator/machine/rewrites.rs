@@ -109,14 +109,12 @@ impl Coordinator {
         for (table, is_visible) in rewritten {
             if is_visible {
                 self.copy_reasons.note(&table, REWRITTEN);
-                let cause = match rewrite {
-                    Rewrite::Uncommitted => "the transaction had not committed yet",
-                    Rewrite::Committed | Rewrite::Reported => MAY_HAVE_OTHER_ROWS,
-                };
-                self.note_all_servers(stream, &table, cause);
-            }
-            if is_visible && rewrite != Rewrite::Uncommitted {
-                self.log.hold_for(now, Awaited::Table(table.clone()));
+                if rewrite == Rewrite::Uncommitted {
+                    self.note_all_servers(stream, &table, "the transaction had not committed yet");
+                } else {
+                    self.log.hold_for(now, Awaited::Table(table.clone()));
+                    self.request_keys_for_rewrite(now, stream, &table, MAY_HAVE_OTHER_ROWS);
+                }
             }
             self.copy_requests().request_other_parts(now, stream, &table);
             self.copy_requests().request_copy(now, stream, &table, OpId::MAX, OldRows::Keep);

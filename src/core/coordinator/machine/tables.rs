@@ -63,19 +63,16 @@ impl Coordinator {
         now: HybridTime,
         name: &str,
         mut columns: Vec<Column>,
-        relation_info: Option<(SourceTabletId, RelationInfo)>,
+        mut relation_info: Option<(SourceTabletId, RelationInfo)>,
     ) -> Promise<TableSchema> {
         let bound = relation_info
             .as_ref()
             .map(|(stream, info)| self.bound_name(*stream, name, info.relation));
         let name = bound.as_deref().unwrap_or(name);
         self.check_drop_notes(now);
-        if let Some((stream, _)) = &relation_info {
-            self.check_key_copy_columns(now, (*stream, name), &columns);
-        }
-        let is_ambiguous = relation_info.as_ref().is_some_and(|(stream, info)| {
+        let is_ambiguous = relation_info.as_mut().is_some_and(|(stream, info)| {
             self.state().active_stream(*stream).is_ok()
-                && !self.attribute_columns(now, (*stream, name), &mut columns, info)
+                && !self.translate_and_attribute(now, (*stream, name), &mut columns, info)
         });
         let outdated = self.state().bound.get(name).map_or(0, Bindings::outdated_versions);
         let tables = &self.state().tables;
@@ -233,6 +230,9 @@ impl Coordinator {
                 OpId::MAX,
                 OldRows::hidden_if(must_hide),
             );
+        }
+        if is_ambiguous {
+            self.drop_lagging_names(now, stream, name, |_| true);
         }
         let has_fills =
             self.state().bound.get(name).is_some_and(|bindings| !bindings.fills.is_empty());
@@ -401,9 +401,11 @@ impl Coordinator {
             return Ok(self.log.promise(Vec::new()));
         }
         self.check_drop_notes(now);
-        let tables = &*self.follow_tables(now, stream, flushed, tables);
+        let mut tables = self.follow_tables(now, stream, flushed, tables);
+        let ended = self.translate_tables(stream, &mut tables);
+        let tables = &*tables;
         let mut unfollowed = self.follow_labels(now, stream, flushed, tables);
-        unfollowed.extend(self.follow_columns(now, stream, flushed, tables));
+        unfollowed.extend(self.follow_columns(now, stream, flushed, tables, &ended));
         // The stream may have passed this reading already.
         self.check_drop_notes(now);
         let known = self.state().copies(stream);
@@ -449,9 +451,22 @@ impl Coordinator {
         let not_empty: Vec<_> =
             tables.iter().filter(|table| table.is_new).filter(needs_rows).collect();
         for table in tables {
-            let reason = unfollowed.remove(&table.name);
+            let mut reason = unfollowed.remove(&table.name);
+            let ended = ended
+                .get(&table.name)
+                .filter(|ended| self.has_ended_names(stream, &table.name, ended));
+            if ended.is_some() {
+                reason.get_or_insert_with(|| {
+                    "a name that its rows use now means another column".to_owned()
+                });
+            }
             if reason.is_some() || !self.is_logged_as(stream, table) {
                 self.handle_published_table(now, (stream, flushed), table, reason);
+            }
+            if let Some(ended) = ended {
+                self.drop_lagging_names(now, stream, &table.name, |lagging| {
+                    ended.contains(lagging)
+                });
             }
             self.check_bindings(now, &table.name);
         }
@@ -512,8 +527,14 @@ impl Coordinator {
             Some(copy) => copy_requirement(copy, &scope, table, unfollowed),
             None => CopyRequirement::FIRST,
         };
+        // The replica's rows may still have values in the columns that were dropped.
+        let keeps_rows = |copy: &TableCopy| {
+            copy.state != CopyState::Pending || self.copies_only_keys(stream, &table.name)
+        };
+        // An altered type is shared by the other servers' rows.
+        let changes_types = scope.is_text_form_changed(&Scope::parse(&table.scope));
         let described = match known {
-            Some(copy) if !required.needs_copy && copy.state != CopyState::Pending => {
+            Some(copy) if !required.needs_copy && keeps_rows(copy) => {
                 copy.published.succeeded_by(table)
             }
             _ => table.as_logged(),
@@ -528,11 +549,8 @@ impl Coordinator {
         }
         let may_upsert = required.is_outdated && !is_replacement;
         let upsert = may_upsert.then(|| self.plan_upsert(stream, table)).flatten();
-        if let Some(Err(cause)) = upsert {
-            self.note_all_servers(stream, &table.name, cause);
-        }
-        if required.has_other_columns && !self.keeps_bindings(stream, table) {
-            self.unbind_columns(now, &table.name);
+        if required.has_other_columns {
+            self.rebind_for_copy(now, stream, table);
         }
         if required.needs_copy {
             self.forget_labels(now, stream, &table.name);
@@ -540,10 +558,16 @@ impl Coordinator {
         if let Some(Ok(kept)) = upsert {
             self.request_upsert(now, stream, &table.name, after, kept);
         } else if required.needs_copy {
-            if is_replacement {
-                self.request_other_keys(now, stream, &table.name);
-            } else {
-                self.copy_requests().request_other_parts(now, stream, &table.name);
+            match upsert {
+                _ if is_replacement => self.request_other_keys(now, stream, &table.name),
+                Some(Err(cause)) if !changes_types && !required.must_hide => {
+                    self.request_keys_for_rewrite(now, stream, &table.name, cause);
+                }
+                Some(Err(cause)) => {
+                    self.note_all_servers(stream, &table.name, cause);
+                    self.copy_requests().request_other_parts(now, stream, &table.name);
+                }
+                _ => self.copy_requests().request_other_parts(now, stream, &table.name),
             }
             self.copy_requests().request_copy(
                 now,

@@ -6,10 +6,10 @@
 //! the second. Those notes precede the copy's snapshot, so all have arrived when it is ready.
 //!
 //! The part is marked ([`ColumnHistory::upsert`]) until then. In any doubt the mark is removed, and the
-//! other servers' parts are copied too.
+//! old rows are found by the other servers' keys instead (`key_copies`).
 
 use super::Coordinator;
-use super::binding::{OtherColumns, all_parts, bindings_of};
+use super::binding::{all_parts, bindings_of};
 use super::replacing::{ReadyCopy, was_visible};
 use super::rewrites::RewriteNote;
 use crate::coordinator::log::{
@@ -23,15 +23,15 @@ use std::collections::BTreeSet;
 
 pub(super) const MAY_HAVE_OTHER_ROWS: &str = "rows may have been added or deleted unseen";
 
-/// Why the other servers' parts must be copied too.
+/// Why a copy may have other keys than the rows that it replaces.
 type Cause = &'static str;
 
-fn prints_alike(known: &PublishedColumn, newer: &PublishedColumn) -> bool {
+pub(super) fn prints_alike(known: &PublishedColumn, newer: &PublishedColumn) -> bool {
     known.type_id == newer.type_id
         || INTEGER_TYPES.contains(&known.type_id) && INTEGER_TYPES.contains(&newer.type_id)
 }
 
-fn column(table: &PublishedTable, number: i16) -> Option<&PublishedColumn> {
+pub(super) fn column(table: &PublishedTable, number: i16) -> Option<&PublishedColumn> {
     table.columns.iter().find(|column| column.number == number)
 }
 
@@ -45,7 +45,7 @@ impl Coordinator {
         state.column_history(stream, table)?.upsert
     }
 
-    fn has_complete_others(&self, stream: SourceTabletId, table: &str) -> bool {
+    pub(super) fn has_complete_others(&self, stream: SourceTabletId, table: &str) -> bool {
         !self.replacement_rules().copied_with(stream, table).is_empty()
     }
 
@@ -104,39 +104,6 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Whether the other servers' rows and the table's bindings stay valid if only this part is
-    /// copied with its new columns. The log must still have the part's former description.
-    pub(super) fn keeps_bindings(&self, stream: SourceTabletId, table: &PublishedTable) -> bool {
-        let state = self.state();
-        let name = &*table.name;
-        let others = OtherColumns::of(state, stream, name);
-        let Some(known) = state.table_copy(stream, name).map(|copy| &copy.published) else {
-            return false;
-        };
-        let bindings = bindings_of(state, name);
-        let keeps_meaning = |newer: &PublishedColumn| match column(known, newer.number) {
-            // A server that lacks the column needs a default that fits its type.
-            Some(known) => {
-                let has_fill = bindings.fills.contains_key(bindings.column(&newer.name));
-                known.name == newer.name && (!has_fill || prints_alike(known, newer))
-            }
-            None => {
-                let new = &*newer.name;
-                let is_used = others.known.contains(new)
-                    || bindings.aliases.values().any(|target| target == new);
-                let is_same = |known: &PublishedColumn| bindings.column(&known.name) == new;
-                !bindings.aliases.contains_key(new)
-                    && !known.columns.iter().any(is_same)
-                    && (!is_used || others.live.contains(new))
-            }
-        };
-        self.alters_in_place()
-            && !others.known.is_empty()
-            && known.relation == table.relation
-            && !known.columns.is_empty()
-            && table.columns.iter().all(keeps_meaning)
-    }
-
     /// Requests a copy of this part alone.
     pub(super) fn request_upsert(
         &mut self,
@@ -173,9 +140,8 @@ impl Coordinator {
         table: &str,
         cause: Cause,
     ) {
-        self.note_all_servers(stream, table, cause);
         self.mark(now, stream, table, None);
-        self.copy_requests().request_other_parts(now, stream, table);
+        self.request_keys_for_rewrite(now, stream, table, cause);
     }
 
     /// Compares a stream's notes with the keys of the parts that are being copied alone.
@@ -219,7 +185,11 @@ impl Coordinator {
                 Some(KeptKeys::Proved) if self.alters_in_place() => continue,
                 Some(_) => "no event trigger has reported what the rewrite changed",
                 // A part loses its mark when it is hidden.
-                None if has_rows && self.settings.follows_schema => MAY_HAVE_OTHER_ROWS,
+                None if has_rows && self.settings.follows_schema => {
+                    self.note_all_servers(*stream, table, MAY_HAVE_OTHER_ROWS);
+                    self.copy_requests().request_other_parts(now, *stream, table);
+                    continue;
+                }
                 None => continue,
             };
             self.give_up_upsert(now, *stream, table, cause);

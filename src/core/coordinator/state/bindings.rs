@@ -73,6 +73,7 @@ impl BoundTables {
             bindings_of(definition).is_some_and(|bindings| {
                 let mut columns = definition.logged_columns();
                 bindings.name != definition.name
+                    || !bindings.lagging.is_empty()
                     || columns.any(|column| bindings.aliases.contains_key(&column.name))
             })
         };
@@ -80,7 +81,7 @@ impl BoundTables {
             return Arc::clone(definitions);
         }
         let bind = |definition: &TableDefinition| match bindings_of(definition) {
-            Some(bindings) => bindings.bind_definition(definition),
+            Some(bindings) => bindings.bind_definition(stream, definition),
             None => definition.clone(),
         };
         definitions.iter().map(bind).collect()

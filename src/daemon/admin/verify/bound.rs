@@ -6,19 +6,19 @@ use super::window::ComparedServers;
 use async_trait::async_trait;
 use untorn_api::source::{CopyReader, Source, SourceError};
 use untorn_core::coordinator::{Bindings, BoundTables, Coordinator, TableNames};
-use untorn_core::record::{Cell, Key, Row, TableSchema};
+use untorn_core::record::{Cell, Key, Row, SourceTabletId, TableSchema};
 
 impl ComparedServers {
     async fn bindings(
         &self,
         source: &dyn Source,
-    ) -> Result<(BoundTables, TableNames), VerifyError> {
+    ) -> Result<(BoundTables, TableNames, Option<SourceTabletId>), VerifyError> {
         let name = source.name().to_owned();
         let query = move |coordinator: &Coordinator, _| {
             let state = coordinator.state();
             let stream = state.stream_named(&name);
             let names = stream.map(|record| state.bound.names_at(record.stream));
-            (state.bound.clone(), names.unwrap_or_default())
+            (state.bound.clone(), names.unwrap_or_default(), stream.map(|record| record.stream))
         };
         self.inspector.query(query).await.map_err(|error| VerifyError::NotReady(error.to_string()))
     }
@@ -26,7 +26,7 @@ impl ComparedServers {
     /// Returns the replica's names for the tables that a server publishes.
     pub(super) async fn tables_of(&self, source: &dyn Source) -> Result<Vec<String>, VerifyError> {
         let tables = source.published_tables().await?.ok_or(VerifyError::NotReadable)?;
-        let (_, names) = self.bindings(source).await?;
+        let (_, names, _) = self.bindings(source).await?;
         Ok(tables.iter().map(|table| names.in_log(table).to_owned()).collect())
     }
 
@@ -37,14 +37,18 @@ impl ComparedServers {
         table: &str,
         keys: Option<&[Key]>,
     ) -> Result<Option<Box<dyn CopyReader>>, VerifyError> {
-        let (bound, names) = self.bindings(source).await?;
+        let (bound, names, stream) = self.bindings(source).await?;
         let Some(rows) = source.rows(names.at_source(table), keys).await? else { return Ok(None) };
         let Some(bindings) = bound.get(table) else { return Ok(Some(rows)) };
         // These rows use each name in its newest meaning.
         let current = Bindings { reused: Vec::new(), ..bindings.clone() };
-        let missing = current.missing_from(rows.schema());
+        let mut schema = rows.schema().clone();
+        if let Some(stream) = stream {
+            current.rename_lagging(stream, &mut schema.columns);
+        }
+        let missing = current.missing_from(&schema);
         let fills = missing.map(|(_, fill)| Cell::Text(fill.value.clone().into())).collect();
-        Ok(Some(Box::new(BoundRows { schema: current.bind(rows.schema()), fills, rows })))
+        Ok(Some(Box::new(BoundRows { schema: current.bind(&schema), fills, rows })))
     }
 }
 
