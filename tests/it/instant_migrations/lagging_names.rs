@@ -16,7 +16,7 @@ const WRITE: &str = "
     INSERT INTO @ SELECT coalesce((SELECT max(id) FROM @), inet_server_port() * 1000) + i, 1, 2 FROM generate_series(1, 3) i;
     DELETE FROM @ WHERE id = (SELECT min(id) FROM @);";
 const SWAP: &str = "ALTER TABLE @ RENAME x TO spare; ALTER TABLE @ RENAME y TO x; ALTER TABLE @ RENAME spare TO y;";
-const REPLACE: &str = "ALTER TABLE @ RENAME x TO x_old; ALTER TABLE @ ADD x bigint;";
+const REPLACE: &str = "ALTER TABLE @ RENAME x TO x_old; ALTER TABLE @ ADD x numeric;";
 
 fn for_all_tables(statements: &str) -> String {
     NAMES.map(|name| statements.replace('@', name)).concat()
@@ -50,7 +50,7 @@ async fn a_rolled_swap_or_replacement_copies_nothing() {
     let before = site.copies();
     let files = site.files().await;
     let in_two_steps =
-        "ALTER TABLE @ RENAME y TO y_old; COMMIT; ALTER TABLE @ ADD y int DEFAULT 3;";
+        "ALTER TABLE @ RENAME y TO y_old; COMMIT; ALTER TABLE @ ADD y smallint DEFAULT 3;";
     for (migration, columns) in
         [(SWAP, "y, x"), (REPLACE, "y, x_old"), (in_two_steps, "y_old, x_old")]
     {
@@ -120,4 +120,36 @@ async fn a_server_that_was_copied_after_its_swap_does_not_lag() {
     }
     let rows = site.replica.execute("SELECT x, y FROM t UNION ALL SELECT x, y FROM u").await;
     assert_eq!(rows, ["2|1"; 4], "{}", site.daemon.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_name_lags_once_the_servers_agree() {
+    let undo = "ALTER TABLE @ DROP x; ALTER TABLE @ RENAME x_old TO x;";
+    let undo_with_copy = &*format!("{undo} ALTER TABLE @ ALTER id TYPE int USING -id");
+    let finish = "UPDATE @ SET x = x_old; ALTER TABLE @ DROP x_old;";
+    let same_type = "ALTER TABLE @ RENAME x TO x_old; ALTER TABLE @ ADD x int;";
+    let at_once = &*format!("{same_type} {finish}");
+    let cases: [(&str, &[(usize, &str)]); 4] = [
+        ("undone", &[(0, REPLACE), (0, undo)]),
+        ("undone_with_copy", &[(0, REPLACE), (0, undo_with_copy)]),
+        ("cast_instead", &[(0, REPLACE), (1, "ALTER TABLE @ ALTER x TYPE numeric"), (0, finish)]),
+        ("finished_first", &[(0, at_once), (1, same_type), (1, finish)]),
+    ];
+    let create =
+        "CREATE TABLE @ (id int PRIMARY KEY, x int); INSERT INTO @ VALUES (inet_server_port(), 1);";
+    let site = Site::start(2, &cases.map(|(table, _)| create.replace('@', table)).concat()).await;
+    for (table, steps) in cases {
+        for (server, statements) in steps {
+            site.sources[*server].execute(&statements.replace('@', table)).await;
+            site.daemon.until_green();
+        }
+        for source in &site.sources {
+            source
+                .execute(&format!("INSERT INTO {table} VALUES (inet_server_port() * 100, 1)"))
+                .await;
+        }
+        until_followed(&site.daemon).await;
+        let rows = site.replica.execute(&format!("SELECT to_jsonb(t) - 'id' FROM {table} t")).await;
+        assert_eq!(rows, [r#"{"x": 1}"#; 4], "{table}\n{}", site.daemon.log());
+    }
 }

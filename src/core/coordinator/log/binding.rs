@@ -185,7 +185,7 @@ impl Bindings {
     }
 
     pub(crate) fn binds_columns(&self) -> bool {
-        !self.aliases.is_empty() || !self.fills.is_empty()
+        !self.aliases.is_empty() || !self.fills.is_empty() || !self.lagging.is_empty()
     }
 
     /// Gives the replica's column another name, and makes its current one an alias.

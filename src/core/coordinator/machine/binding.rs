@@ -394,7 +394,10 @@ impl Coordinator {
             has_duplicates |= distinct.len() < names.len();
             used.extend(names);
         }
-        if has_duplicates || used.iter().any(|name| !used.contains(bindings.column(name))) {
+        if has_duplicates
+            || used.iter().any(|name| !used.contains(bindings.column(name)))
+            || !self.are_names_still_lagging(table, bindings)
+        {
             return self.unbind_columns(now, table);
         }
         if bindings.fills.keys().all(|name| used.contains(&**name)) {
@@ -412,8 +415,13 @@ impl Coordinator {
         let state = self.state();
         let bindings = state.bound.get(table).filter(|found| found.binds_columns());
         let Some((bindings, (id, _))) = bindings.zip(state.tables.find(table)) else { return };
-        let bindings =
-            Bindings { aliases: BTreeMap::new(), fills: BTreeMap::new(), ..bindings.clone() };
+        let reopened = bindings.lagging.iter().map(|lagging| lagging.stream).collect();
+        let bindings = Bindings {
+            aliases: BTreeMap::new(),
+            fills: BTreeMap::new(),
+            lagging: Vec::new(),
+            ..bindings.clone()
+        };
         let requests = all_parts(state, table)
             .filter(|(stream, copy)| {
                 copy.state != CopyState::Pending || state.copies_only_keys(*stream, table)
@@ -426,6 +434,6 @@ impl Coordinator {
         let items = requests.collect();
         self.copy_reasons.note(table, "a name that its rows use now means another column");
         self.log.hold_for(now, Awaited::Table(table.to_owned()));
-        self.log_changes(now, Changes { items, ..Changes::of_bindings(id, bindings) });
+        self.log_changes(now, Changes { items, reopened, ..Changes::of_bindings(id, bindings) });
     }
 }

@@ -74,6 +74,21 @@ impl Coordinator {
         }
     }
 
+    /// Copies the rows of the other parts whose keys are being read, because a further migration concerns them too.
+    pub(super) fn give_up_other_keys(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        table: &str,
+    ) {
+        let state = self.state();
+        if parts(state, table).any(|(record, _)| {
+            record.stream != stream && state.copies_only_keys(record.stream, table)
+        }) {
+            self.copy_requests().request_kept_parts(now, table);
+        }
+    }
+
     /// Checks that the replica has the rows of all other parts as they are, and can find them by one key.
     fn check_other_keys(&self, stream: SourceTabletId, table: &str) -> Result<(), Cause> {
         let state = self.state();

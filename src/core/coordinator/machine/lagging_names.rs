@@ -57,8 +57,8 @@ impl Coordinator {
             let Some(new) = change.table.columns.iter().find(|new| new.name == *name) else {
                 return false;
             };
-            // Only the types show whether another server has yet to swap two columns, or did so before it was copied.
-            let is_distinct = change.known(new.number).is_none() || new.type_id != old.type_id;
+            // Only the types show whether another server has yet to migrate, or did so before it was copied.
+            let is_distinct = new.type_id != old.type_id;
             let mut other_types = self.other_types(stream, table, name).into_iter().flatten();
             column(change.table, old.number).is_some()
                 && is_distinct
@@ -101,6 +101,29 @@ impl Coordinator {
         // The first server may have undone its migration.
         bindings.lagging.retain(|lagging| lagging.name != lagging.column);
         streams
+    }
+
+    /// Whether each lagging name still means a column of another type at some server that has migrated. Otherwise
+    /// that migration was undone, or the servers have come to agree in another way.
+    pub(super) fn are_names_still_lagging(&self, table: &str, bindings: &Bindings) -> bool {
+        let state = self.state();
+        bindings.lagging.iter().all(|lagging| {
+            let Some((_, own)) =
+                all_parts(state, table).find(|(stream, _)| *stream == lagging.stream)
+            else {
+                return true;
+            };
+            let own_type = column(&own.published, lagging.number).map(|column| column.type_id);
+            all_parts(state, table).any(|(other, copy)| {
+                let lags_too = bindings
+                    .lagging
+                    .iter()
+                    .any(|found| found.stream == other && found.name == lagging.name);
+                !lags_too
+                    && live_columns(state, other, copy)
+                        .any(|live| live.name == lagging.name && Some(live.type_id) != own_type)
+            })
+        })
     }
 
     /// Translates a reading of a server's tables.

@@ -64,6 +64,8 @@ pub(super) struct PartsTimer {
     passed_round: RoundPositions,
     /// Whether a server failed to respond to the last round.
     is_stopped: bool,
+    /// When all servers last responded again. An application may have had to wait until then to commit a part.
+    recovered_at: HybridTime,
 }
 
 impl PartsTimer {
@@ -97,7 +99,9 @@ impl PartsTimer {
     }
 
     pub(super) fn round_completed(&mut self, positions: &[(SourceTabletId, OpId)]) {
-        self.is_stopped = false;
+        if std::mem::take(&mut self.is_stopped) {
+            self.recovered_at = self.last_tick.unwrap_or(HybridTime::MIN);
+        }
         if let Some(requested) = self.requested.take() {
             self.completed.get_or_insert_with(|| (requested, positions.to_vec()));
         }
@@ -113,7 +117,7 @@ impl PartsTimer {
     fn is_past_deadline(&self, number: u64, stream: SourceTabletId, state: &State) -> bool {
         let Some((observed, positions)) = &self.completed else { return false };
         number <= observed.marked
-            && positions.iter().any(|(of, at)| *of == stream && state.head(stream) >= Some(*at))
+            && positions.iter().all(|(of, at)| *of != stream || state.head(stream) >= Some(*at))
     }
 
     /// Makes room for another round, if the completed one is too early for this marked transaction.
@@ -171,7 +175,7 @@ impl Coordinator {
     ) -> Vec<SourceTabletId> {
         let state = self.log.state();
         // If most transactions are decided, they wait only for the replica.
-        if state.undecided.len() * 2 < state.transactions.len() {
+        if state.undecided.len() * 2 < state.transactions.len() || self.queries.parts.is_stopped {
             return Vec::new();
         }
         let within = self.settings.parts_within.unwrap_or(PARTS_WITHIN);
@@ -187,8 +191,11 @@ impl Coordinator {
                 break;
             };
             behind.extend(state.counted_streams().filter(|stream| {
-                !progress[stream.0 as usize].is_well_past(committed_at, within, state)
-                    && !timer.is_past_deadline(number, *stream, state)
+                !progress[stream.0 as usize].is_well_past(
+                    committed_at.max(timer.recovered_at),
+                    within,
+                    state,
+                ) && !timer.is_past_deadline(number, *stream, state)
             }));
             if !behind.is_empty() {
                 timer.discard_round_before(number);

@@ -19,8 +19,7 @@ pub(super) struct FreedNames {
 
 impl FreedNames {
     /// Frees the new names of a change, except those that other servers use and that are not `transferable`.
-    /// `version` is the
-    /// table's last one, and `flushed` identifies the reading.
+    /// `version` is the table's last one, and `flushed` identifies the reading.
     pub(super) fn free(
         change: &ColumnChange<'_>,
         transferable: &BTreeSet<&str>,

@@ -558,6 +558,9 @@ impl Coordinator {
         if let Some(Ok(kept)) = upsert {
             self.request_upsert(now, stream, &table.name, after, kept);
         } else if required.needs_copy {
+            if !is_replacement && (changes_types || required.must_hide) {
+                self.give_up_other_keys(now, stream, &table.name);
+            }
             match upsert {
                 _ if is_replacement => self.request_other_keys(now, stream, &table.name),
                 Some(Err(cause)) if !changes_types && !required.must_hide => {
