@@ -169,3 +169,5 @@ pub const SMALL_TABLE_BYTES: u64 = 1 << 20;
 /// their rows are kept in memory.
 pub const SMALL_TABLES_AT_ONCE: usize = 128;
 pub const SMALL_TABLES_BYTES_AT_ONCE: u64 = 2 << 20;
+/// How long a promotion waits for a CDC service's next SafeTime, which is due every ten seconds.
+pub const PROMOTION_SAFE_TIME_TIMEOUT: Duration = Duration::from_secs(12);

@@ -7,7 +7,7 @@
 use crate::Inspector;
 use crate::limits::{
     CUT_POLL_INTERVAL, GAPS_PAUSE_FACTOR, PROMOTION_CHECK_TIMEOUT, PROMOTION_PROBE_TIMEOUT,
-    READINESS_POLL_INTERVAL, SEQUENCES_READ_EVERY,
+    PROMOTION_SAFE_TIME_TIMEOUT, READINESS_POLL_INTERVAL, SEQUENCES_READ_EVERY,
 };
 use crate::pull::StreamContext;
 use crate::schema_pacer::{awaited_change, end_hold};
@@ -23,7 +23,8 @@ use untorn_api::promotion::{
 };
 use untorn_api::source::SourceError;
 use untorn_api::tablet::Sources;
-use untorn_core::coordinator::{Coordinator, CopyState, TransactionStatus};
+use untorn_core::coordinator::{CommitOrder, Coordinator, CopyState, TransactionStatus};
+use untorn_core::pg_text::timestamp;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{HybridTime, OpId};
 
@@ -158,6 +159,7 @@ impl Inspector {
                 .map_err(leader_problem)?;
         }
         let (mut report, deadline) = (Report::default(), || Instant::now() + limit);
+        self.read_service_to_now(deadline()).await?;
         let read = self.read_to_end(self.streams.iter().collect(), deadline()).await?;
         for context in &read {
             self.examine(context, replica, request, &mut report).await?;
@@ -196,6 +198,30 @@ impl Inspector {
         replica
             .promote(request, received.map(|received| received.map_err(leader_problem)).boxed())
             .await
+    }
+
+    /// A CDC service's log has no known end. Waits until safe time is the current time, or no longer advances.
+    async fn read_service_to_now(&self, deadline: Instant) -> Result<(), Problem> {
+        let now = self.clock.now();
+        let is_read = |context: Arc<StreamContext>| {
+            context.source.wal().is_none() && context.progress().state == StreamState::Running
+        };
+        let mut reached = None;
+        let mut advanced_at = Instant::now();
+        while self.streams.iter().all(is_read)
+            && self.streams.iter().next().is_some()
+            && reached < Some(now)
+            && advanced_at.elapsed() < PROMOTION_SAFE_TIME_TIMEOUT
+        {
+            pause(deadline, "reading the CDC service").await?;
+            let safe = self.query(|coordinator, _| coordinator.safe().map(|safe| safe.time));
+            let safe = safe.await.map_err(leader_problem)?;
+            if safe != reached {
+                reached = safe;
+                advanced_at = Instant::now();
+            }
+        }
+        Ok(())
     }
 
     /// Returns those of the streams that could be read up to the current end of their WAL.
@@ -369,7 +395,21 @@ impl Inspector {
 /// `read` are the servers that were read to the end of their WAL.
 fn received(coordinator: &Coordinator, read: &[String], mut report: Report) -> Received {
     let state = coordinator.state();
-    for record in state.streams.iter().filter(|record| !record.left) {
+    let has_common_clock = state.commit_order == CommitOrder::CommonClock;
+    if has_common_clock {
+        let safe = state.safe.map_or(HybridTime::MIN, |(_, time)| time);
+        report.risks.push(format!(
+            "the CDC service was read up to {}, and cannot say whether anything commits later",
+            timestamp::utc(safe.micros())
+        ));
+        if state.generation.is_copying() {
+            report.risks.push("a copy from the CDC service is unfinished".to_owned());
+        }
+        report
+            .warnings
+            .push("a CDC service sends no sequences; set the replica's yourself".to_owned());
+    }
+    for record in state.streams.iter().filter(|record| !record.left && !has_common_clock) {
         let (name, is_read_to_end) = (record.name.clone(), read.contains(&record.name));
         let head = coordinator.head(&name).filter(|_| record.joining.is_none()).unwrap_or_default();
         if !is_read_to_end {

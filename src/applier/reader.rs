@@ -340,6 +340,17 @@ impl Reader {
         Ok(rows)
     }
 
+    /// Like [`Self::scan`] for a replica that stores no old versions. Also returns the position that it shows.
+    pub async fn scan_current(
+        &self,
+        table: &TableSchema,
+        at: ReadPoint,
+    ) -> Result<(TableScan, LogPosition), TabletError> {
+        let snapshot = self.mapped(0)?.leader.snapshot(table.clone(), at.position, None).await?;
+        let position = snapshot.position();
+        Ok((TableScan { snapshot: Some(snapshot), ..self.scan(table.table, at, false) }, position))
+    }
+
     /// Scans all rows of a table at one read point, tablet by tablet, a page at a time.
     #[must_use]
     pub fn scan(&self, table: TableId, at: ReadPoint, history: bool) -> TableScan {

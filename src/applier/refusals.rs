@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::warn;
 use untorn_api::tablet::SkipEffects;
-use untorn_core::coordinator::{Coordinator, IncidentItem, Promise, SkipResult};
+use untorn_core::coordinator::{Coordinator, Promise, SkipResult};
 use untorn_core::record::{HybridTime, TransactionId};
 
 /// A transaction that an operator skipped.
@@ -188,9 +188,10 @@ impl Inspector {
             let effects =
                 named.leader.skip(write.transaction).await.map_err(|error| error.to_string())?;
             let SkipEffects { tables, dependents } = effects;
-            let skipped =
-                IncidentItem::Skipped { transaction: write.transaction.to_string(), tables };
-            self.update(|coordinator, now| coordinator.handle_incident(now, skipped)).await?;
+            self.update(move |coordinator, now| {
+                coordinator.handle_skipped_at_replica(now, write.transaction, tables)
+            })
+            .await?;
             let names = move |coordinator: &Coordinator, _: HybridTime| Skipped {
                 transaction: transaction_name(coordinator, write.transaction),
                 dependents: dependents

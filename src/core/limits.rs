@@ -71,6 +71,11 @@ pub const TRANSACTIONS_HELD: usize = 1 << 20;
 pub const TRANSACTION_BUDGET_BYTES: u64 = 3 << 10;
 /// A backlog is scanned so seldom that this many transactions are examined per tick, on average.
 pub const BACKLOG_SCANNED_PER_TICK: usize = 1 << 15;
+/// Decisions in one log entry, if they are made in the order of commit times. A replica cannot split an entry, and
+/// overlaps its groups only if there are several.
+pub const TIME_ORDER_DECISIONS: usize = 2_048;
+/// How many safe points are remembered, so that the time of a lagging replica's rows can be looked up.
+pub const SAFE_POINTS_KEPT: usize = 16_384;
 /// What is added to `source.clock_skew` where only the servers' clocks show how far a backlog has come.
 pub const CLOCKS_ALONE_MARGIN_MICROS: u64 = 2_000_000;
 /// Maximum waiting transactions in one response, oldest first: more than fit on a screen. The

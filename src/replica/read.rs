@@ -121,7 +121,11 @@ impl<S: Store> PostgresReplica<S> {
         loop {
             let positions = try_join_all(per_server.iter_mut().map(ServerSnapshot::begin)).await?;
             if positions.windows(2).all(|pair| pair[0] == pair[1]) {
-                let mut snapshots = ServerSnapshots { per_server: per_server.into(), first: None };
+                // The progress row does not record the entries that change no rows.
+                let recorded = positions.first().and_then(|text| text.as_ref()?.parse().ok());
+                let position = position.max(LogPosition(recorded.unwrap_or(0)));
+                let mut snapshots =
+                    ServerSnapshots { per_server: per_server.into(), position, first: None };
                 if lock_session.is_some() {
                     // Citus reads all shards before it sends the first row, so commits need not be
                     // blocked after that.
@@ -150,12 +154,17 @@ impl<S: Store> PostgresReplica<S> {
 /// A consistent snapshot of a table on all servers that store rows of it.
 struct ServerSnapshots {
     per_server: VecDeque<ServerSnapshot>,
+    position: LogPosition,
     /// Rows that were read ahead.
     first: Option<Vec<VersionedRow>>,
 }
 
 #[async_trait]
 impl TabletSnapshot for ServerSnapshots {
+    fn position(&self) -> LogPosition {
+        self.position
+    }
+
     async fn next(&mut self) -> Result<Vec<VersionedRow>, TabletError> {
         if let Some(rows) = self.first.take() {
             return Ok(rows);

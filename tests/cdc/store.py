@@ -76,6 +76,7 @@ class Store:
         self.clock, self.is_paused, self.hanging, self.page_seconds = 0, False, "", 0.0
         self.served_as: dict[tuple[str, int], Any] = {}
         self.readers: set[str] = set()
+        self.schemas = [SCHEMA]
         owner = ["abc"[account % 3] for account in range(ACCOUNTS)]
         self.data = Data({name: Tablet() for name in "abc"}, owner, [[(0, 0, 0, "")] for _ in owner])
         with self.lock:
@@ -219,6 +220,32 @@ class Store:
         self.finish(transfer, carrier)
         return transfer.name
 
+    def define(self, table: str, version: str, *columns: str) -> None:
+        """Announces a table that copies do not have. A column is `name:type`, or `name:type:key`."""
+        parts = [column.split(":") for column in columns]
+        defined = [pb.Column(name=part[0], type_name=part[1], key=len(part) > 2) for part in parts]
+        self.schemas.append(pb.Schema(table=table, version=int(version), columns=defined))
+        for name in self.live():
+            self.append(name, schema=self.schemas[-1])
+
+    def commit(self, *writes: str) -> str:
+        """Writes to the table that was defined last, and returns the transaction's name.
+
+        A write is `tablet/key/values` for a put, `tablet/key` for a delete, or `tablet` for a truncate.
+        """
+        transfer, schema = self.begin([]), self.schemas[-1]
+        for name, *rest in (write.split("/") for write in writes):
+            lists = [text.encode().split(b",") for text in rest]
+            write = pb.Write(transaction=transfer.id(), table=schema.table, key=lists[0] if lists else [])
+            if len(lists) == 2:
+                write.put.CopyFrom(pb.Row(schema_version=schema.version, values=lists[1]))
+            else:
+                (write.delete if lists else write.truncate).SetInParent()
+            transfer.counts[name] = transfer.counts.get(name, 0) + 1
+            self.append(name, write=write)
+        self.finish(transfer)
+        return transfer.name
+
     def hang(self, name: str = "") -> None:
         self.hanging = name
 
@@ -301,7 +328,7 @@ class Server:
                 shared_upto=None if shared is None else position(shared),
                 records=[record for record in served if record is not None],
                 upto=position(after + len(page)),
-                schemas=[SCHEMA] * asked.need_schemas,
+                schemas=store.schemas * asked.need_schemas,
                 sent_at_micros=time.time_ns() // 1000,
             )
 

@@ -1,6 +1,8 @@
 //! CDC services written in Python that undergo splits, failovers and faults during bank transfers.
 //! Every read checks the total.
 
+mod postgres_replica;
+
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -78,6 +80,10 @@ impl World {
     /// Starts the store but not the daemon. The second server is configured only for a store that
     /// does not list its servers.
     fn new(flaws: &str, entries: &str) -> Self {
+        Self::with_sections(flaws, entries, "")
+    }
+
+    fn with_sections(flaws: &str, entries: &str, sections: &str) -> Self {
         let (first, second) = (free_port(), free_port());
         let more = if flaws.contains("released") {
             format!(", 127.0.0.1:{second}")
@@ -91,8 +97,10 @@ impl World {
         };
         let entries: String = entries.split(' ').map(entry).collect();
         let store = Service::start("tests/cdc/store.py", &format!("{first} {second} {flaws}"));
-        let mut world =
-            Self { store, daemon: Daemon::new(&format!("[source]\nkind = \"cdc\"\n{entries}")) };
+        let mut world = Self {
+            store,
+            daemon: Daemon::new(&format!("[source]\nkind = \"cdc\"\n{entries}{sections}")),
+        };
         world.store("resume");
         world
     }
@@ -482,4 +490,18 @@ async fn check_names_the_usual_mistakes() {
         let (passed, output) = world.check();
         assert!(passed == passes && output.contains(expected), "{flaws}, {command}: {output}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn verify_compares_both_sides_as_of_one_time() {
+    let mut world = World::running("", "a").await;
+    assert!(world.untorn("verify").contains("equal"));
+    world.store("pause");
+    world.store("load");
+    let differs = || {
+        Some(world.daemon.admin_command(&["verify"]))
+            .filter(|output| output.status.code() == Some(1))
+    };
+    let printed = output_text(&world.daemon.until("the stamps differ", differs).await);
+    assert!(printed.contains("stamp"), "{printed}");
 }

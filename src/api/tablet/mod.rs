@@ -311,6 +311,9 @@ impl TabletError {
 /// A snapshot of a table, read page by page.
 #[async_trait]
 pub trait TabletSnapshot: Send {
+    /// Returns a position of the transaction log whose rows the snapshot has.
+    fn position(&self) -> LogPosition;
+
     /// Returns the next rows in key order, or none at the end.
     async fn next(&mut self) -> Result<Vec<VersionedRow>, TabletError>;
 }

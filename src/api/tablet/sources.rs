@@ -14,6 +14,8 @@ pub struct Sources {
     pub are_ordered: bool,
     /// Whether the replica's rows record their source server.
     pub has_column: bool,
+    /// Whether the streams are parts of one database, so that the latest write of a key counts, whichever made it.
+    pub has_common_clock: bool,
 }
 
 impl Sources {
@@ -25,6 +27,7 @@ impl Sources {
             live: streams().filter(|record| !record.left).map(|record| record.stream).collect(),
             are_ordered: state.commit_order == CommitOrder::Ordered,
             has_column: state.removals.has_source_column,
+            has_common_clock: state.commit_order == CommitOrder::CommonClock,
         }
     }
 

@@ -19,7 +19,7 @@ use untorn_api::tablet::{Applied, ApplyBatch, RefusedWrite, TabletError};
 use untorn_core::coordinator::{CommitOrder, Coordinator, Decided, Work};
 use untorn_core::flow::Backoff;
 use untorn_core::planted::{Bug, planted};
-use untorn_core::problem::{Kind, Problem, Server};
+use untorn_core::problem::{Details, Kind, Problem, REBUILD, Server};
 use untorn_core::record::{Epoch, LogPosition, OpId, SourceTabletId, TableId, TransactionId};
 
 /// Sends every decision to one replica tablet in log order, one batch at a time, while the next
@@ -256,7 +256,16 @@ impl Executor {
                 }
                 self.await_copy(stream, table, &key).await?;
             }
-            Err(TabletError::RefusedWrite(write)) => {
+            Err(TabletError::RefusedWrite(mut write)) => {
+                if !self.one_writer && write.problem.kind == Kind::SharedTruncate {
+                    let remedy = "make the service send deletes or a Recopy record instead, and copy the source again";
+                    let details = Details {
+                        remedy: Some(remedy.to_owned()),
+                        commands: vec![REBUILD.to_owned()],
+                        ..write.problem.into_details()
+                    };
+                    write.problem = details.into();
+                }
                 let refused = self
                     .refuse(write.position, Some(write.transaction), write.problem.clone())
                     .await;

@@ -67,6 +67,7 @@
 //! With a common clock ([`CommitOrder::CommonClock`]) a transaction is decided when its gate opens,
 //! at the source's commit time, and readers at **safe time** see a prefix of the source's history:
 //! safe time is the smallest SafeTime of all streams, and stays before every undecided commit.
+//! For a replica that keeps no row versions, the decisions themselves follow safe time (`machine/time_order.rs`).
 //!
 //! Without one, [`CommitOrder::Ordered`] decides the largest consistent **cut**. In a stream, a
 //! transaction spans from its PREPARE to its COMMIT PREPARED. Each stream queues these events

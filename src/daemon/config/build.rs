@@ -26,6 +26,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use toml::Table;
 use untorn_core::limits::PARTS_WITHIN;
+use untorn_source::cdc::KeyFormat;
 use untorn_store::limits::{HISTORY_RETENTION, READ_CACHE_BYTES, TABLET_WAL_BYTES};
 
 /// Builds the configuration. `errors` contains the errors from reading the tree, and new ones are
@@ -71,20 +72,23 @@ impl ConfigBuilder<'_> {
     fn daemon(&mut self, root: &Section<'_>) -> DaemonConfig {
         let mut console = self.console(root);
         let data_dir = self.data_dir(root);
-        let source = self.source(&root.section("source"));
+        let mut source = self.source(&root.section("source"));
         if let (Some(console), SourceConfig::Postgres(source)) = (&mut console, &source) {
             console.sources.clone_from(&source.tablets);
         }
         let poll = self.poll(&root.section("source"), &source);
-        let replica = self.replica(&root.section("replica"));
-        if let (SourceConfig::Cdc(_), ReplicaConfig::Postgres(_)) = (&source, &replica) {
-            let message = "a PostgreSQL replica keeps only the latest version of each row, so it \
-                 does not yet support a source with a common clock";
-            self.errors.push(
-                "replica.kind",
-                message,
-                "use \"embedded\" or \"grpc\", or set source.kind = \"postgres\"",
-            );
+        let mut replica = self.replica(&root.section("replica"));
+        if let (SourceConfig::Cdc(tablets), ReplicaConfig::Postgres(replica)) =
+            (&mut source, &mut replica)
+        {
+            let keys =
+                ["source_column", "reject_writes", "standby", "include_schemas", "exclude_schemas"];
+            self.reject_keys(&root.section("replica"), &keys, "source.kind = \"postgres\"");
+            // Schema records have only columns and keys, which the settings for missing ones cover.
+            replica.follow_schema = false;
+            for tablet in tablets {
+                tablet.key_format = KeyFormat::Columns;
+            }
         }
         if let (SourceConfig::Postgres(source), ReplicaConfig::Postgres(replica)) =
             (&source, &replica)

@@ -30,7 +30,7 @@ use std::time::Duration;
 use untorn_api::access::{ClientFiles, Grant, Keyring, ServerFiles};
 use untorn_core::coordinator::CommitOrder;
 use untorn_replica::servers::{Placement, ServerTables, Sharded};
-use untorn_source::cdc::{CdcSource, CdcTablet};
+use untorn_source::cdc::{CdcSource, CdcTablet, KeyFormat};
 use untorn_source::postgres::TableRules;
 use untorn_txn_log::EngineConfig;
 
@@ -243,6 +243,8 @@ pub struct PostgresTabletConfig {
 /// One tablet of a CDC service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CdcTabletConfig {
+    /// What the replica needs.
+    pub key_format: KeyFormat,
     pub name: String,
     /// The tablet's candidate addresses: either all `http://host:port` or all `https://host:port`.
     pub urls: Vec<String>,
@@ -260,13 +262,14 @@ impl CdcTabletConfig {
     /// # Errors
     /// Fails if a certificate cannot be loaded or an address is invalid.
     pub fn sources(entries: &[Self], keys: &mut Keyring) -> Result<Vec<CdcSource>, String> {
-        let loaded = entries.iter().cloned().map(|Self { name, urls, tls, tablet, .. }| {
-            let keys = tls
-                .map(|files| keys.client(files))
-                .transpose()
-                .map_err(|error| error.to_string())?;
-            Ok(CdcTablet { name, urls, keys, tablet })
-        });
+        let loaded =
+            entries.iter().cloned().map(|Self { name, urls, tls, tablet, key_format, .. }| {
+                let keys = tls
+                    .map(|files| keys.client(files))
+                    .transpose()
+                    .map_err(|error| error.to_string())?;
+                Ok(CdcTablet { name, urls, keys, tablet, key_format })
+            });
         CdcSource::all(loaded.collect::<Result<_, String>>()?).map_err(|error| error.to_string())
     }
 }

@@ -308,12 +308,12 @@ fn each_mistake_gives_one_error() {
             "replica.tablets[0].tables: is empty",
         ),
         (
-            "a postgres replica of a source with a common clock",
+            "a source column for a source with a common clock",
             format!(
                 "data_dir='d'\n[source]\nkind='cdc'\n[[source.tablets]]\nname='a'\n\
-                 url='http://127.0.0.1:1'\n[replica]\nkind='postgres'\n{P}"
+                 url='http://127.0.0.1:1'\n[replica]\nkind='postgres'\nsource_column=true\n{P}"
             ),
-            "replica.kind: a PostgreSQL replica keeps only the latest version",
+            "replica.source_column: ",
         ),
         (
             "a postgres replica's key in an embedded one",

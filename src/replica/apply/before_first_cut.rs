@@ -69,7 +69,13 @@ impl<S: Store> PostgresReplica<S> {
         // exits, this code does not run again. It has no visible effect until the server has
         // committed.
         let time = newest.map_or(safe.time, |newest| newest.max(safe.time)).next();
-        self.staging.mark_transferred(ReadPoint { position: to, time }).await?;
+        let sources = self.sources();
+        let uncopied = if sources.has_common_clock {
+            sources.names.keys().copied().collect()
+        } else {
+            Vec::new()
+        };
+        self.staging.mark_transferred(ReadPoint { position: to, time }, uncopied).await?;
         if let Err(error) = self.first_cut(server, &mut session, to, source_progress).await {
             return Err(match self.handle_failure(server, session, &[].into(), error).await {
                 // None of the log entries is the cause, and under load a search for the refused one

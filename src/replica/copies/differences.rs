@@ -120,7 +120,7 @@ impl<S: Store> PostgresReplica<S> {
             }
             let mut next = Some(transfer.request(None));
             while let Some(request) = next {
-                let mut page = self.staging.read_copied(request, part.stream).await?;
+                let mut page = self.read_copied(request, part.stream).await?;
                 while !page.rows.is_empty() {
                     let rows = CopyTable::take_filled(
                         copy.as_mut(),

@@ -139,6 +139,9 @@ impl<S: Store> PostgresReplica<S> {
         {
             parts = self.in_load_order(session, known.into_iter()).await?;
         }
+        if self.sources().has_common_clock {
+            return Box::pin(self.swap_in_tables(session, &parts)).await;
+        }
         // Tables whose rows are all written by this transaction, so that a user could not delete a
         // conflicting one.
         let (mut replaced, mut done) = (BTreeSet::new(), BTreeSet::new());
@@ -165,6 +168,30 @@ impl<S: Store> PostgresReplica<S> {
             hidden.remove(&(part.table, part.stream));
         }
         Ok(CopyTable::close_all(&mut session.first().sql).await?)
+    }
+
+    /// With a common clock, all parts of a table are copied together, and one stream may overwrite another's rows.
+    async fn swap_in_tables(
+        &self,
+        session: &mut Sessions,
+        parts: &[PartSwitch],
+    ) -> Result<(), ReplicaError> {
+        let missing = MissingPolicy { is_full_copy: true, ..self.options.missing };
+        let mut done = BTreeSet::new();
+        for &part in parts {
+            let PartSwitch { table, position, .. } = part;
+            if !done.insert(table) {
+                continue;
+            }
+            let Some(version) = self.version_for(part).await? else { continue };
+            let info = self.table_info(session, table, version, missing).await?;
+            let transfer =
+                Transfer { table, position, missing, put_mode: PutMode::Merge, may_overlap: false };
+            if !self.replace_rows(session, &info, &transfer, &[None], &Scope::All).await? {
+                self.transfer_staged(session, &transfer, None, None).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the schema version that a copy needs: 0, unless that would create a newer key, which

@@ -20,7 +20,7 @@ use futures::future::OptionFuture;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_api::limits::PAGE_BYTES;
-use untorn_api::tablet::{ReadRequest, TabletError, VersionedRow};
+use untorn_api::tablet::{ReadPage, ReadRequest, TabletError, VersionedRow};
 use untorn_core::coordinator::ReadPoint;
 use untorn_core::problem::Kind;
 use untorn_core::record::{Cell, HybridTime, Key, LogPosition, Row, SourceTabletId, TableId};
@@ -52,6 +52,19 @@ impl Transfer {
 }
 
 impl<S: Store> PostgresReplica<S> {
+    /// Reads a page of the staged rows of one stream, or of all.
+    pub(super) async fn read_copied(
+        &self,
+        request: ReadRequest,
+        only: Option<SourceTabletId>,
+    ) -> Result<ReadPage, TabletError> {
+        if self.sources().has_common_clock {
+            self.staging.read_merged(request).await
+        } else {
+            self.staging.read_copied(request, only).await
+        }
+    }
+
     /// Writes the staged rows of one stream, or those of all into an empty table.
     pub(super) async fn transfer_staged(
         &self,
@@ -60,7 +73,7 @@ impl<S: Store> PostgresReplica<S> {
         only: Option<SourceTabletId>,
         mut copy: Option<CopyTable>,
     ) -> Result<(), ReplicaError> {
-        let read = |after| self.staging.read_copied(transfer.request(after), only);
+        let read = |after| self.read_copied(transfer.request(after), only);
         let (mut page, mut must_be_empty) = (read(None).await?, only.is_none());
         loop {
             // The next page is read while the server writes this one.

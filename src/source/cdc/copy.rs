@@ -2,7 +2,7 @@
 
 use super::client::TabletClient;
 use super::error::RecordError;
-use super::tables::{AnnouncedTables, key_of};
+use super::tables::AnnouncedTables;
 use async_trait::async_trait;
 use prost::Message;
 use std::collections::BTreeMap;
@@ -124,7 +124,7 @@ impl SourceSnapshot for CdcSnapshot {
         catalog: Arc<dyn Catalog>,
     ) -> Result<Box<dyn CopyReader>, SourceError> {
         let errors = self.client.errors();
-        let mut tables = AnnouncedTables::new(catalog);
+        let mut tables = AnnouncedTables::new(catalog, self.client.entry.key_format);
         let mut older = Vec::new();
         for schema in self.schemas.get(table).cloned().unwrap_or_default() {
             older.push(
@@ -148,8 +148,8 @@ impl TableRows {
         if !row.unchanged_columns.is_empty() {
             return Err(RecordError::Violation("rows", "a copied row omits columns".to_owned()));
         }
-        let (row, _) = self.tables.get(&self.newest.name)?.row(&keyed.key, row)?;
-        Ok((key_of(&keyed.key), row))
+        let (key, row, _) = self.tables.get(&self.newest.name)?.row(&keyed.key, row)?;
+        Ok((key, row))
     }
 }
 

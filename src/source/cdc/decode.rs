@@ -2,6 +2,7 @@
 
 use super::entry::ServiceNames;
 use super::error::{RecordError, ServiceErrors};
+use super::key_format::KeyFormat;
 use super::tables::{AnnouncedTables, key_of};
 use crate::limits::{CDC_AHEAD_SECONDS_MAX, CDC_RECORD_BYTES_MAX, SOURCE_TRANSACTION_ID_BYTES_MAX};
 use prost::Message;
@@ -39,11 +40,16 @@ impl CdcDecoder {
         Self {
             renamed: streams,
             terms,
-            tables: AnnouncedTables::new(catalog),
+            tables: AnnouncedTables::new(catalog, KeyFormat::AsSent),
             pending_schemas: Vec::new(),
             has_ended: false,
             max_time: HybridTime::MAX,
         }
+    }
+
+    pub(super) fn with_key_format(mut self, key_format: KeyFormat) -> Self {
+        self.tables.key_format = key_format;
+        self
     }
 
     /// Decodes the response to a request for the records after `after`. If any part is invalid, the
@@ -254,13 +260,13 @@ impl CdcDecoder {
             return Err(RecordError::Violation("limits", error));
         }
         let table = self.tables.get(&write.table)?;
-        let op = match write.operation.ok_or(RecordError::Unknown("a write"))? {
+        let (key, op) = match write.operation.ok_or(RecordError::Unknown("a write"))? {
             pb::write::Operation::Put(row) => {
-                let (row, fill_from) = table.row(&write.key, row)?;
-                WriteOp::Put { row, fill_from, is_insert: false }
+                let (key, row, fill_from) = table.row(&write.key, row)?;
+                (key, WriteOp::Put { row, fill_from, is_insert: false })
             }
             pb::write::Operation::Delete(pb::Delete {}) => {
-                table.check_deleted(&write.key).map(|()| WriteOp::Delete)?
+                (table.deleted_key(&write.key)?, WriteOp::Delete)
             }
             pb::write::Operation::Truncate(_) if !write.key.is_empty() => {
                 return Err(Malformed::new("write.key", "must be empty for a truncate").into());
@@ -270,9 +276,9 @@ impl CdcDecoder {
                              deletes or a Recopy record instead";
                 return Err(RecordError::Violation("rows", error.to_owned()));
             }
-            pb::write::Operation::Truncate(pb::Truncate {}) => WriteOp::Truncate,
+            pb::write::Operation::Truncate(pb::Truncate {}) => (key_of(&[]), WriteOp::Truncate),
         };
-        Ok(Write { at, table: table.id, key: key_of(&write.key), op })
+        Ok(Write { at, table: table.id, key, op })
     }
 }
 

@@ -1,5 +1,6 @@
 //! The configuration of a CDC service's tablets.
 
+use super::key_format::KeyFormat;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_api::access::ClientKeys;
@@ -17,6 +18,7 @@ pub struct CdcTablet {
     pub keys: Option<Arc<ClientKeys>>,
     /// The tablet's name at the service.
     pub tablet: String,
+    pub key_format: KeyFormat,
 }
 
 impl CdcTablet {
@@ -28,6 +30,7 @@ impl CdcTablet {
             urls: vec![url.to_owned()],
             keys: None,
             tablet: name.to_owned(),
+            key_format: KeyFormat::AsSent,
         }
     }
 

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | locating a tablet and calling it | `entry`, `client` |
 //! | polling, and the checks that precede a batch | `stream`, `history`, `adoption` |
-//! | records and rows | `decode`, `tables`, `copy` |
+//! | records and rows | `decode`, `tables`, `key_format`, `copy` |
 //! | human-readable errors | `error` |
 
 mod adoption;
@@ -19,12 +19,14 @@ pub mod decode;
 mod entry;
 pub mod error;
 mod history;
+mod key_format;
 mod stream;
 mod tables;
 #[cfg(test)]
 mod tests;
 
 pub use entry::{CdcTablet, ServiceNames};
+pub use key_format::KeyFormat;
 
 use adoption::Adopter;
 use async_trait::async_trait;
@@ -175,7 +177,8 @@ impl Source for CdcSource {
         self.set_expected_identity(&resume.identity);
         let mut terms = resume.terms.clone();
         terms.is_child &= self.root != self.name();
-        let decoder = CdcDecoder::new(client.entry.stream_names(&client.entries), terms, catalog);
+        let decoder = CdcDecoder::new(client.entry.stream_names(&client.entries), terms, catalog)
+            .with_key_format(client.entry.key_format);
         let adopter = Adopter::new(Arc::clone(&client), &self.root, &resume);
         let poll_timer = Arc::clone(&self.poll_timer);
         Ok(Poller { client, poll_timer, decoder, adopter, resume, peek: self.peek }.open())

@@ -1,6 +1,7 @@
 //! A service's tables, and the translation of its rows to the catalog's IDs and versions.
 
 use super::error::RecordError;
+use super::key_format::{KeyFormat, added_column, added_value};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use std::sync::Arc;
@@ -13,12 +14,14 @@ use untorn_core::record::{Column, Key, Row, TableId, TableSchema};
 /// The tables whose Schema records have arrived.
 pub(super) struct AnnouncedTables {
     catalog: Arc<dyn Catalog>,
+    pub(super) key_format: KeyFormat,
     known: FxHashMap<String, KnownTable>,
 }
 
 pub(super) struct KnownTable {
     pub(super) id: TableId,
     name: String,
+    key_format: KeyFormat,
     /// Keyed by the source's schema version.
     versions: FxHashMap<u32, KnownVersion>,
 }
@@ -36,8 +39,8 @@ fn violation(message: String) -> RecordError {
 }
 
 impl AnnouncedTables {
-    pub(super) fn new(catalog: Arc<dyn Catalog>) -> Self {
-        Self { catalog, known: FxHashMap::default() }
+    pub(super) fn new(catalog: Arc<dyn Catalog>, key_format: KeyFormat) -> Self {
+        Self { catalog, key_format, known: FxHashMap::default() }
     }
 
     /// Registers a table's schema. The catalog assigns its ID and version.
@@ -55,7 +58,10 @@ impl AnnouncedTables {
                 "version {version} of table {name:?} was redefined with different columns"
             )));
         }
-        let catalog_columns = columns.iter().cloned().map(Column::from).collect();
+        let mut catalog_columns: Vec<Column> = columns.iter().cloned().map(Column::from).collect();
+        if self.key_format == KeyFormat::Columns && !columns.iter().any(|column| column.key) {
+            catalog_columns.push(added_column());
+        }
         let relation_info = RelationInfo::new(version, Vec::new());
         let registered = self
             .catalog
@@ -72,6 +78,7 @@ impl AnnouncedTables {
         let table = table.or_insert_with(|| KnownTable {
             id: registered.table,
             name,
+            key_format: self.key_format,
             versions: FxHashMap::default(),
         });
         table.versions.insert(version, KnownVersion { version: registered.version, columns, keys });
@@ -86,13 +93,13 @@ impl AnnouncedTables {
 }
 
 impl KnownTable {
-    /// Converts a row to the catalog's schema version. Also returns the old key from which its
-    /// unchanged columns are filled.
+    /// Converts a row to the catalog's schema version. Also returns its key, and the old key from which
+    /// its unchanged columns are filled.
     pub(super) fn row(
         &self,
         key: &[Bytes],
         mut row: pb::Row,
-    ) -> Result<(Row, Option<Key>), RecordError> {
+    ) -> Result<(Key, Row, Option<Key>), RecordError> {
         let (name, version) = (&self.name, row.schema_version);
         let Some(layout) = self.versions.get(&version) else {
             return Err(violation(format!(
@@ -120,16 +127,57 @@ impl KnownTable {
                 key_of(key)
             )));
         }
-        let fill_from = (!old_key.is_empty() && old_key != key).then(|| key_of(&old_key));
-        Ok((Row { schema_version: layout.version, ..row.try_into()? }, fill_from))
+        if self.key_format == KeyFormat::Columns {
+            self.put_key_in_row(layout, key, &mut row)?;
+        }
+        let fill_from = (!old_key.is_empty() && old_key != key).then(|| self.key(layout, &old_key));
+        Ok((
+            self.key(layout, key),
+            Row { schema_version: layout.version, ..row.try_into()? },
+            fill_from,
+        ))
+    }
+
+    /// Makes a row's key columns equal to its key; see [`KeyFormat::Columns`].
+    fn put_key_in_row(
+        &self,
+        layout: &KnownVersion,
+        key: &[Bytes],
+        row: &mut pb::Row,
+    ) -> Result<(), RecordError> {
+        if layout.keys.is_empty() {
+            row.values.push(added_value(key));
+        }
+        for (&index, text) in layout.keys.iter().zip(key) {
+            if row.unchanged_columns.contains(&(index as u32)) {
+                row.unchanged_columns.retain(|unchanged| *unchanged as usize != index);
+                row.values[index] = text.clone();
+            } else if row.values[index] != *text {
+                return Err(violation(format!(
+                    "the key {:?} of table {:?} does not list its columns in the order of the Schema record, \
+                     which a PostgreSQL replica requires",
+                    key_of(key),
+                    self.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn key(&self, layout: &KnownVersion, key: &[Bytes]) -> Key {
+        if self.key_format == KeyFormat::Columns && layout.keys.is_empty() {
+            key_of(&[added_value(key)])
+        } else {
+            key_of(key)
+        }
     }
 
     /// Checks a deleted key against every version, because a delete carries no schema version.
-    pub(super) fn check_deleted(&self, key: &[Bytes]) -> Result<(), RecordError> {
-        if self.versions.values().any(|layout| layout.accepts_key(key)) {
-            Ok(())
-        } else {
-            Err(self.wrong_key(key))
+    pub(super) fn deleted_key(&self, key: &[Bytes]) -> Result<Key, RecordError> {
+        let fitting = self.versions.iter().filter(|(_, layout)| layout.accepts_key(key));
+        match fitting.max_by_key(|(version, _)| **version) {
+            Some((_, layout)) => Ok(self.key(layout, key)),
+            None => Err(self.wrong_key(key)),
         }
     }
 

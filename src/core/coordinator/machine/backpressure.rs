@@ -121,7 +121,8 @@ impl<'a> Laggards<'a> {
         let tablet = self.delivery.held_back().map(|tablet| state.map.name(tablet));
         let unresponsive =
             self.queries.has_unresponsive_server().then_some("an unresponsive source server");
-        let copy = state.generation.is_joining().then_some("the copy");
+        let awaits_table = state.generation.copy.is_some() && !state.undecided.is_empty();
+        let copy = (state.generation.is_joining() || awaits_table).then_some("the copy");
         let overdue = || state.overdue().map(|(_, stream)| state.stream_name(stream));
         tablet
             .or_else(|| needed().map(|record| record.name.as_str()))

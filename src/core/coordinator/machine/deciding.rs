@@ -3,7 +3,7 @@
 use super::groups::{Groups, Readiness};
 use super::pending_log::PendingLog;
 use super::reading::ReadPoints;
-use super::{Coordinator, invariants};
+use super::{Coordinator, invariants, time_order};
 use crate::coordinator::log::{CommitOrder, Item, Outcome};
 use crate::coordinator::state::{Missing, ReadPoint, StartPhase, State, Transaction, Undecided};
 use crate::limits::LOCAL_HORIZON_EVERY;
@@ -39,11 +39,13 @@ impl Coordinator {
     /// Decides every transaction that is ready, advances safe time, and opens the replica to
     /// readers.
     pub(super) fn settle(&mut self, now: HybridTime) {
+        let in_time_order = self.decides_in_time_order();
         let Self { log, groups, read_points, settings, .. } = self;
         Decider {
             log,
             groups,
             read_points,
+            in_time_order,
             has_gate: settings.gate,
             is_without_source: settings.is_without_source,
         }
@@ -57,6 +59,8 @@ struct Decider<'a> {
     log: &'a mut PendingLog,
     groups: &'a mut Groups,
     read_points: &'a mut ReadPoints,
+    /// Whether commits are left to [`time_order`].
+    in_time_order: bool,
     /// See [`super::Settings::gate`].
     has_gate: bool,
     /// See [`super::Settings::is_without_source`].
@@ -67,6 +71,9 @@ impl Decider<'_> {
     fn settle(&mut self, now: HybridTime) {
         while let Some(id) = self.log.agenda().pop().or_else(|| self.next_to_fill()) {
             self.evaluate(now, id);
+        }
+        if self.in_time_order {
+            time_order::decide(self.log, self.read_points, now);
         }
         if let Some(time) = self.safe_time(now)
             && self.log.state().safe.is_none_or(|(_, known)| known < time)
@@ -96,6 +103,9 @@ impl Decider<'_> {
         }
         if must_abort {
             return self.abort(now, id);
+        }
+        if self.in_time_order {
+            return;
         }
         if state.markers.total() > 0 {
             return match self.groups.examine(state, id) {
@@ -162,8 +172,10 @@ impl Decider<'_> {
     /// all earlier ones.
     fn next_to_fill(&self) -> Option<TransactionId> {
         let state = self.log.state();
-        let (_, id) =
-            state.undecided.first().filter(|_| state.commit_order == CommitOrder::CommonClock)?;
+        if state.commit_order != CommitOrder::CommonClock || self.in_time_order {
+            return None;
+        }
+        let (_, id) = state.undecided.first()?;
         let first = state.transactions.get(*id).filter(|first| first.filling_stream().is_some())?;
         state.missing(first).is_none().then_some(*id)
     }

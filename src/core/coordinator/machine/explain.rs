@@ -270,7 +270,7 @@ impl Coordinator {
         }
         let missing = match state.commit_laggard(transaction) {
             Some(stream) => Missing::Commit(Some(stream)),
-            None => self.root_cause(transaction, state.missing(transaction)?, CHAIN_MAX),
+            None => self.root_cause(transaction, self.missing(transaction)?, CHAIN_MAX),
         };
         match missing.stream() {
             Some(stream) if self.pullers.why_stopped(stream).is_some() => {
@@ -296,7 +296,7 @@ impl Coordinator {
         if hops == 0 {
             return missing;
         }
-        match state.missing(blocker).map(|missing| self.root_cause(blocker, missing, hops - 1)) {
+        match self.missing(blocker).map(|missing| self.root_cause(blocker, missing, hops - 1)) {
             Some(
                 Missing::Discovery(Some(blocking))
                 | Missing::Cut(blocking, _)
@@ -456,7 +456,7 @@ impl Coordinator {
         let state = self.state();
         if let Some((_, id)) = state.undecided.first() {
             let transaction = state.transactions.get(*id)?;
-            return self.root_cause(transaction, state.missing(transaction)?, CHAIN_MAX).stream();
+            return self.root_cause(transaction, self.missing(transaction)?, CHAIN_MAX).stream();
         }
         if state.commit_order != CommitOrder::CommonClock {
             return None;

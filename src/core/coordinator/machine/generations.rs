@@ -3,7 +3,7 @@
 
 use super::recopying::RecopiedTables;
 use super::{Coordinator, Subscription};
-use crate::coordinator::log::{CdcItem, CopyState, Item};
+use crate::coordinator::log::{CdcItem, CopyState, HoldItem, Item};
 use crate::coordinator::state::ReadPoint;
 use crate::record::{HybridTime, OpId, SourceTabletId, matches_table};
 use std::collections::BTreeSet;
@@ -11,6 +11,12 @@ use std::collections::BTreeSet;
 impl Coordinator {
     /// Starts a generation: every stream leaves, and joins again under the same name.
     pub(super) fn begin_generation(&mut self, now: HybridTime) {
+        // Before the first safe time, any rows in the replica's tables are somebody else's.
+        self.rejoin_all(now, self.decides_in_time_order() && self.state().safe.is_some());
+    }
+
+    /// With `is_rebuild`, a replica that is read directly keeps its rows until the new copy replaces them.
+    pub(super) fn rejoin_all(&mut self, now: HybridTime, is_rebuild: bool) {
         let first = self.state().streams.len() as u32;
         let joined =
             self.state().live_streams().zip(first..).map(|(record, id)| Item::StreamJoined {
@@ -19,7 +25,13 @@ impl Coordinator {
                 at: HybridTime::MIN,
             });
         let started = Item::Cdc(CdcItem::GenerationBegun { first: SourceTabletId(first) });
-        let items: Vec<_> = [started].into_iter().chain(joined).collect();
+        let mut items: Vec<_> = [started].into_iter().chain(joined).collect();
+        if is_rebuild {
+            if self.state().holds.current().is_none() {
+                items.insert(0, Item::Hold(HoldItem::Began { read_directly: true }));
+            }
+            items.push(Item::Hold(HoldItem::Rebuild));
+        }
         self.log.add_together(now, items);
         self.settle(now);
     }
@@ -80,10 +92,12 @@ impl Coordinator {
                     .all(|s| generation.to_copy(s).is_none() && s.safe_time >= copy.time) =>
             {
                 let time = copy.time.max(safe);
-                self.log.add_together(
-                    now,
-                    [Item::Cdc(CdcItem::CopyShown { time }), Item::SafeTime { time }],
-                );
+                let mut items =
+                    vec![Item::Cdc(CdcItem::CopyShown { time }), Item::SafeTime { time }];
+                if state.holds.current().is_some() {
+                    items.push(Item::Hold(HoldItem::Ended));
+                }
+                self.log.add_together(now, items);
                 self.read_points.establish(ReadPoint { position: self.state().position, time });
             }
             _ => {}
@@ -193,10 +207,17 @@ impl Coordinator {
         tables.extend(self.state().generation.copy.iter().flat_map(|copy| copy.tables.clone()));
         tables.sort_unstable();
         tables.dedup();
-        let started = self
-            .state()
-            .live_streams()
-            .flat_map(|record| tables.iter().map(|table| running(record.stream, table, time)));
+        let state = self.state();
+        let mut streams: BTreeSet<SourceTabletId> =
+            state.live_streams().map(|record| record.stream).collect();
+        if self.decides_in_time_order() {
+            // Only the writes to a running copy are added to it, and a tablet that was split may still have some.
+            let undecided = state.transactions.iter().filter(|found| found.decision.is_none());
+            streams.extend(undecided.flat_map(|found| &found.branches).map(|branch| branch.stream));
+        }
+        let started = streams
+            .iter()
+            .flat_map(|stream| tables.iter().map(|table| running(*stream, table, time)));
         let mut items: Vec<_> = started.collect();
         items.push(Item::Cdc(CdcItem::CopyNamed { time, tables }));
         self.log.add_together(now, items);

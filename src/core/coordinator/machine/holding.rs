@@ -25,6 +25,10 @@ impl Coordinator {
 
     /// Ends the hold once everything that it awaits is visible, or holds have been disabled.
     pub(super) fn end_hold(&mut self, now: HybridTime) {
+        if self.decides_in_time_order() {
+            // That hold ends with its generation's copy.
+            return;
+        }
         self.check_drop_notes(now);
         let (state, hold) = (self.log.state(), self.log.state().holds.current());
         let is_active = hold.is_some() || !state.holds.awaited.is_empty();
@@ -52,6 +56,11 @@ impl Coordinator {
         let Some((_, first)) = streams.first() else {
             return Err("no source server is configured".to_owned());
         };
+        if self.decides_in_time_order() {
+            self.rejoin_all(now, true);
+            let tables = streams.into_iter().map(|(_, name)| (name, "every table".to_owned()));
+            return Ok(self.log.promise(tables.collect()));
+        }
         if self.state().commit_order == CommitOrder::CommonClock {
             return self.handle_recopy(now, Some(first), None);
         }

@@ -1,13 +1,30 @@
 //! Recording and closing incidents (`state/incidents.rs`).
 
 use super::{Coordinator, Promise};
-use crate::coordinator::log::{IncidentItem, Item};
+use crate::coordinator::log::{CdcItem, IncidentItem, Item};
 use crate::problem::{Kind, Problem, Server};
-use crate::record::{HybridTime, SourceTabletId, matches_table};
+use crate::record::{HybridTime, SourceTabletId, TransactionId, matches_table};
 
 impl Coordinator {
     pub fn handle_incident(&mut self, now: HybridTime, item: IncidentItem) -> Promise<()> {
         self.log.add(now, Item::Incident(item));
+        self.log.promise(())
+    }
+
+    /// Records that the replica omits a transaction which it has rejected, and which wrote to these tables.
+    pub fn handle_skipped_at_replica(
+        &mut self,
+        now: HybridTime,
+        id: TransactionId,
+        tables: Vec<String>,
+    ) -> Promise<()> {
+        let item = match self.state().transactions.get(id) {
+            Some(found) if self.decides_in_time_order() => {
+                Item::Cdc(CdcItem::GivenUp { transaction: found.source.clone() })
+            }
+            _ => Item::Incident(IncidentItem::Skipped { transaction: id.to_string(), tables }),
+        };
+        self.log.add(now, item);
         self.log.promise(())
     }
 

@@ -73,6 +73,7 @@ mod source_positions;
 mod source_queries;
 mod tables;
 mod ticking;
+mod time_order;
 mod upserts;
 
 pub use backup_cut::{CutBounds, StreamCut};

@@ -43,6 +43,9 @@ impl Coordinator {
             self.log.add(now, item);
         }
         self.log.wake_all();
+        if self.decides_in_time_order() {
+            self.read_points.keep_recent();
+        }
         if let Some((position, time)) = self.state().safe {
             self.read_points.establish(ReadPoint { position, time });
         }

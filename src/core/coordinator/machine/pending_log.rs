@@ -93,6 +93,11 @@ impl PendingLog {
     /// state between them.
     pub(super) fn add_together(&mut self, now: HybridTime, items: impl IntoIterator<Item = Item>) {
         self.close_entry();
+        self.add_unsplit(now, items);
+    }
+
+    /// Like [`Self::add_together`], but the items may share the open entry.
+    pub(super) fn add_unsplit(&mut self, now: HybridTime, items: impl IntoIterator<Item = Item>) {
         items.into_iter().for_each(|item| self.put(now, item));
         self.close_entry_if_full();
     }

@@ -2,6 +2,7 @@
 
 use super::Coordinator;
 use crate::coordinator::state::ReadPoint;
+use crate::limits::SAFE_POINTS_KEPT;
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, LogPosition, ReplicaTabletId};
 use std::collections::VecDeque;
@@ -12,6 +13,8 @@ pub(super) struct ReadPoints {
     /// Safe points that are not durable yet. `safe` is the last one that is.
     pending: VecDeque<ReadPoint>,
     safe: Option<ReadPoint>,
+    /// The latest durable ones, if [`Self::keep_recent`] was called.
+    recent: Option<VecDeque<ReadPoint>>,
     /// The first safe point that this machine offered.
     first_safe: Option<ReadPoint>,
     /// The first position that readers may read at; `None` until the start phase is complete.
@@ -33,7 +36,17 @@ impl ReadPoints {
             self.safe = Some(point);
             self.first_safe.get_or_insert(point);
             self.pending.pop_front();
+            if let Some(recent) = &mut self.recent {
+                if recent.len() >= SAFE_POINTS_KEPT {
+                    recent.pop_front();
+                }
+                recent.push_back(point);
+            }
         }
+    }
+
+    pub(super) fn keep_recent(&mut self) {
+        self.recent.get_or_insert_default();
     }
 
     /// Opens the replica to readers from this position on, unless it is already open.
@@ -81,6 +94,13 @@ impl Coordinator {
         } else {
             self.read_points.safe
         }
+    }
+
+    /// With a common clock: returns the source's time that a replica without row versions shows at a recent position.
+    #[must_use]
+    pub fn safe_time_at(&self, position: LogPosition) -> Option<HybridTime> {
+        let recent = self.read_points.recent.as_ref()?;
+        recent.iter().rfind(|point| point.position <= position).map(|point| point.time)
     }
 
     /// Returns the newest known safe point that depends only on decisions already delivered to the

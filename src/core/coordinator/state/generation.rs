@@ -78,6 +78,12 @@ impl Generation {
         self.joining.is_some()
     }
 
+    /// Whether all tables, or some, are being copied.
+    #[must_use]
+    pub fn is_copying(&self) -> bool {
+        self.is_joining() || self.copy.is_some()
+    }
+
     /// Returns the bounds of the gap between two generations that contains this time, if any.
     #[must_use]
     pub fn gap_around(&self, time: HybridTime) -> Option<(HybridTime, HybridTime)> {

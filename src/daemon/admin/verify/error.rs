@@ -12,7 +12,7 @@ pub enum VerifyError {
     #[error("no server publishes table {0}")]
     UnknownTable(String),
     /// This kind of source does not support reading rows for verification.
-    #[error("verify supports only PostgreSQL sources, not a CDC service")]
+    #[error("verify needs a CDC service that serves its rows; implement GetRows")]
     NotReadable,
     /// A source server is unreachable or rejected a request.
     #[error("{0}")]

@@ -21,8 +21,11 @@
 //! Rows of tables without a key have no history of their own. They are compared as a multiset, by
 //! how often each row occurs, allowing for the rows inserted and deleted in the meantime
 //! (`keyless`).
+//!
+//! A CDC service needs no settling, because it can be read as of any time (`common_clock`).
 
 mod bound;
+mod common_clock;
 pub mod digest;
 mod error;
 mod events;

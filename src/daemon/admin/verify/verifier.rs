@@ -1,6 +1,7 @@
 //! The verification of one table: first the checksums of ranges, then the keys that differ within
 //! them.
 
+use super::common_clock::ServiceTable;
 use super::digest::{Digest, DigestKey, Side, Sums};
 use super::error::VerifyError;
 use super::events::{Events, ProgressReporter};
@@ -55,6 +56,9 @@ impl Verifier {
     pub async fn tables(&self) -> Result<Vec<String>, VerifyError> {
         let mut tables = BTreeSet::new();
         let servers = self.servers()?;
+        if servers.has_common_clock().await? {
+            return servers.service_tables().await;
+        }
         for source in &servers.sources {
             tables.extend(servers.tables_of(source.as_ref()).await?);
         }
@@ -117,6 +121,10 @@ impl Verifier {
         let mut random = StdRng::from_os_rng();
         let secret = DigestKey(random.next_u64(), random.next_u64());
         let replica = servers.reader.table(&name);
+        if servers.has_common_clock().await? {
+            *result = ServiceTable { servers, name, secret, replica }.compare(events).await?;
+            return Ok(());
+        }
         let mut table = ComparedTable { servers, name, secret, replica, columns: Vec::new() };
         let total = table.describe().await?;
         let checksums = Mutex::new(Checksums {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use untorn_api::access::Secret;
 use untorn_core::limits::STREAMS_MAX;
+use untorn_source::cdc::KeyFormat;
 use untorn_source::postgres::{Pattern, Rename, TableRules};
 
 const PATTERN_REMEDY: &str = "use the form \"public.accounts\" or \"public.*\"";
@@ -93,6 +94,7 @@ impl ConfigBuilder<'_> {
         let name = tablet.text("name").unwrap_or_default().to_owned();
         let (urls, tls) = self.http_urls(tablet);
         CdcTabletConfig {
+            key_format: KeyFormat::AsSent,
             urls,
             tls,
             tablet: tablet.text("tablet").unwrap_or(&name).to_owned(),

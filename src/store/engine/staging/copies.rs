@@ -115,6 +115,12 @@ impl<S: Store> Engine<S> {
             .await
     }
 
+    /// Like [`Self::read_copied`] for all streams, but only the latest write of each key counts.
+    pub async fn read_merged(&self, request: ReadRequest) -> Result<ReadPage> {
+        let shared = Arc::clone(&self.shared);
+        self.queue.read(move || read::page(&shared, &request, None)).await
+    }
+
     /// Deletes a batch of a table's versions that the server has durably: the rows of copies whose
     /// switch is at or before `through`, and the writes on top of them. Starts at `from`, and
     /// returns the key to resume from, or `None` at the end.

@@ -30,8 +30,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_api::tablet::{Result, TabletError};
 use untorn_core::coordinator::{Applied, Decided, ReadPoint, TableSwitch, Work};
-use untorn_core::mvcc::SwitchAt;
-use untorn_core::record::{BranchId, Epoch, LogPosition, SourceTabletId, TableId, TableSchema};
+use untorn_core::record::{
+    BranchId, Epoch, HybridTime, LogPosition, SourceTabletId, TableId, TableSchema,
+};
 
 /// The position at which reading resumes within a list of decisions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -196,15 +197,23 @@ impl<S: Store> Engine<S> {
     /// Records that all visible rows are about to be transferred to the server. Every version here
     /// is older than `from`, and what readers see does not change. The versions can be deleted once
     /// the server has them durably ([`Engine::drop_copied`]), except those of copies in progress.
-    pub async fn mark_transferred(&self, from: ReadPoint) -> Result {
+    /// The `uncopied` streams may have rows in tables that they never copied.
+    pub async fn mark_transferred(&self, from: ReadPoint, uncopied: Vec<SourceTabletId>) -> Result {
         let record = move |state: &mut TabletState<S>| {
             let mut step = Step::default();
             let truncations = state.shared.truncations();
-            let last: BTreeMap<_, _> = truncations
-                .switches()
-                .map(|(table, stream, switch)| ((table, stream), switch))
-                .collect();
-            for (part, SwitchAt { base, .. }) in last {
+            let mut bases = BTreeMap::new();
+            for schema in state.schemas.all() {
+                bases.extend(
+                    uncopied.iter().map(|stream| ((schema.table, *stream), Some(HybridTime::MIN))),
+                );
+            }
+            bases.extend(
+                truncations
+                    .switches()
+                    .map(|(table, stream, switch)| ((table, stream), switch.base)),
+            );
+            for (part, base) in bases {
                 if let Some(base) = base
                     && state.copies.get(part).is_none()
                     && !state.copies.has_early(part)

@@ -1,0 +1,232 @@
+//! A CDC service into PostgreSQL, where a client keeps summing the balances.
+
+use super::{World, cause, output_text};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
+use tokio_postgres::NoTls;
+use untorn_support::pace::throttle;
+use untorn_support::postgres::Postgres;
+
+const ACCOUNTS: &str =
+    "CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL, stamp int8 NOT NULL)";
+
+struct Site {
+    world: World,
+    replica: Postgres,
+    /// It ends only if it has seen a wrong total.
+    auditor: JoinHandle<()>,
+    audits: Arc<AtomicU64>,
+}
+
+async fn audit(url: String, audits: Arc<AtomicU64>) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        let Ok((client, connection)) = tokio_postgres::connect(&url, NoTls).await else { continue };
+        tokio::spawn(connection);
+        let mut started_at = Instant::now();
+        while let Ok(row) = client.query_one("SELECT sum(balance)::int8 FROM accounts", &[]).await {
+            let total: Option<i64> = row.get("sum");
+            if total.is_some() || audits.load(Ordering::Relaxed) > 0 {
+                assert_eq!(total, Some(60_000), "torn read");
+                audits.fetch_add(1, Ordering::Relaxed);
+            }
+            throttle(started_at).await;
+            started_at = Instant::now();
+        }
+    }
+}
+
+impl Site {
+    /// In `sections`, `URL` stands for the replica's.
+    async fn start(flaws: &str, entries: &str, sections: &str) -> Self {
+        let replica = Postgres::start_replica().await;
+        replica.execute(ACCOUNTS).await;
+        let url = replica.url("postgres");
+        let sections = format!(
+            "[replica]\nkind = 'postgres'\nfollow_schema = true\nservers = [{{ name = 'reports', url = 'URL' }}]\n{sections}"
+        );
+        let mut world = World::with_sections(flaws, entries, &sections.replace("URL", &url));
+        let audits = Arc::default();
+        let auditor = tokio::spawn(audit(url, Arc::clone(&audits)));
+        world.daemon.start();
+        let mut site = Self { world, replica, auditor, audits };
+        site.until_equal("at first").await;
+        site
+    }
+
+    async fn until_equal(&mut self, when: &str) {
+        let before = self.audits.load(Ordering::Relaxed);
+        self.world.until_equal(when).await;
+        let has_read = || {
+            (self.audits.load(Ordering::Relaxed) > before || self.auditor.is_finished())
+                .then_some(())
+        };
+        self.world.daemon.until("a sum", has_read).await;
+        assert!(!self.auditor.is_finished(), "{when}\n{}", self.world.daemon.log());
+    }
+
+    async fn until_stopped(&self, says: &str) -> String {
+        let daemon = &self.world.daemon;
+        daemon.until(says, || cause(&daemon.status()?, "stopped", says)).await
+    }
+
+    /// Waits until a table's rows are these, in the text form of composite values.
+    async fn until_table(&self, table: &str, rows: &str) {
+        self.replica
+            .until_rows(&format!("SELECT 1 FROM pg_tables WHERE tablename = '{table}'"))
+            .await;
+        let query = format!(
+            "SELECT 1 FROM {table} t HAVING coalesce(string_agg(t::text, ' ' ORDER BY t), '') = '{rows}'"
+        );
+        self.replica.until_rows(&query).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_sum_is_wrong_through_splits_and_kills() {
+    for (flaws, entries) in [("", "a"), ("released", "a b c")] {
+        let mut site = Site::start(flaws, entries, "").await;
+        for change in ["split a a1,a2", "split a2,b m"] {
+            site.world.store(change);
+            site.until_equal(change).await;
+        }
+        site.world.daemon.kill();
+        site.world.store("split m m1,m2");
+        site.world.daemon.start();
+        site.until_equal("after a restart").await;
+        site.replica.kill();
+        site.replica.start_server().await;
+        site.until_equal("after a crash of the replica").await;
+        site.world.daemon.until_green();
+        let verified = output_text(&site.world.daemon.admin_command(&["verify"]));
+        assert!(
+            verified.contains(if flaws.is_empty() { "equal" } else { "implement GetRows" }),
+            "{verified}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_complete_transaction_waits_for_an_earlier_one_in_a_silent_stream() {
+    let mut site = Site::start("whole-rows", "a", "").await;
+    for change in ["pause", "hang b", "transfer 0 1 b"] {
+        site.world.store(change);
+    }
+    let later = site.world.store("transfer 0 2 a");
+    site.world.until_cause("waiting", "has not responded for").await;
+    let explained = site.world.daemon.explain(&later).pop().unwrap();
+    assert_eq!(explained["status"], "WAITING_TO_COMMIT", "{explained}");
+    assert_eq!(site.world.daemon.status().unwrap()["held_by"], "b");
+    site.world.store("hang");
+    site.world.store("resume");
+    site.until_equal("b has responded").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_replace_the_rows_while_tablets_split() {
+    for flaws in ["", "whole-rows"] {
+        let mut site = Site::start(flaws, "a", "").await;
+        site.world.store("slow_copies 0.3");
+        site.replica.execute("INSERT INTO accounts VALUES (100, 0, 0)").await;
+        let verified = site.world.daemon.admin_command(&["verify"]);
+        assert_eq!(verified.status.code(), Some(1), "{}", output_text(&verified));
+        assert!(output_text(&verified).contains("100"), "{}", output_text(&verified));
+
+        site.world.store("split a a1,a2");
+        site.world.untorn("recopy --table public.accounts");
+        site.world.store("split b,c m");
+        site.replica.until_rows("SELECT 1 FROM accounts HAVING count(*) = 60").await;
+        site.until_equal("one table").await;
+
+        site.world.store("back_up");
+        site.until_equal("after the backup").await;
+        site.world.store("restore");
+        site.until_stopped("has a different history").await;
+        site.world.untorn("recopy --server m");
+        site.world.store("split m m1,m2");
+        site.world.daemon.kill();
+        site.world.daemon.start();
+        site.until_equal("another history").await;
+
+        site.world.store("load announced");
+        site.until_equal("a Recopy record").await;
+        site.world.daemon.until_green();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn schema_records_create_tables_and_columns() {
+    let mut site = Site::start("", "a", "").await;
+    site.world.store("define public.events 1 kind:text");
+    site.world.store("commit a/1/x a/2/x b/3/y");
+    site.until_table("events", "(x,1) (x,2) (y,3)").await;
+    site.world.store("define public.events 2 kind:text n:int4");
+    site.world.store("commit a/1 b/3/z,7");
+    site.until_table("events", "(x,2,) (z,3,7)").await;
+
+    site.world.store("define public.pairs 1 x:int4:key y:int4:key");
+    site.world.store("commit a/1,2/1,2 a/2,1/2,1");
+    site.until_table("pairs", "(1,2) (2,1)").await;
+    // The first row moves to another tablet.
+    site.world.store("commit b/1,2/1,2 a/1,2 a/2,1");
+    site.until_table("pairs", "(1,2)").await;
+
+    site.world.store("commit a b c");
+    let stopped = site.until_stopped("truncated it").await;
+    assert!(stopped.contains("untorn recopy --all"), "{stopped}");
+    site.world.untorn("recopy --all");
+    site.until_table("pairs", "").await;
+    site.until_equal("after the truncate").await;
+
+    site.world.store("commit a/4,3/3,4");
+    site.until_stopped("in the order of the Schema record").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rejected_value_stops_with_its_row_and_a_remedy() {
+    let mut site = Site::start("", "a", "").await;
+    site.world.store("define public.readings 1 id:int4:key n:int4");
+    site.world.store("commit a/1/1,1");
+    site.until_table("readings", "(1,1)").await;
+    let name = site.world.store("commit a/2/2,2 b/4711/4711,many");
+    let stopped = site.until_stopped("invalid input syntax").await;
+    assert!(stopped.contains("4711") && stopped.contains("untorn skip"), "{stopped}");
+    assert_eq!(site.replica.execute("SELECT id FROM readings").await, ["1"]);
+
+    site.world.untorn(&format!("skip {name}"));
+    site.until_equal("after the skip").await;
+    assert!(site.world.untorn("status").contains("was skipped"));
+    site.world.untorn("recopy --server a");
+    site.world.daemon.until_green();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_takes_over_and_the_replica_is_promoted() {
+    let sections = "staging = 'log'\n[log]\nkind = 'postgres'\nurl = 'URL'\n";
+    let mut site = Site::start("", "a", sections).await;
+    let mut standby = untorn_support::daemon::Daemon::new(&site.world.daemon.sections());
+    standby.start();
+    standby.until_status("a standby", |status| status["role"] == "standby").await;
+    site.world.daemon.kill();
+    site.world.daemon = standby;
+    site.until_equal("after the takeover").await;
+
+    let expected = site.world.store("pause");
+    let refused = site.world.daemon.admin_command(&["promote", "--yes"]);
+    assert!(
+        !refused.status.success()
+            && output_text(&refused).contains("the CDC service was read up to"),
+        "{}",
+        output_text(&refused)
+    );
+    site.world.untorn("promote --yes --accept-loss");
+    site.world.store("resume");
+    site.until_stopped("promoted").await;
+    let rows = site
+        .replica
+        .execute("SELECT concat_ws(',', id, balance, stamp) FROM accounts ORDER BY id")
+        .await;
+    assert_eq!(rows.join(" "), expected);
+}
