@@ -4,6 +4,7 @@
 //! it can simply be run again.
 
 mod databases;
+mod distribution;
 mod files;
 mod installed;
 mod logins;
@@ -33,6 +34,7 @@ use plan::Plan;
 use replica::Model;
 use script::Mode;
 use selection::Choice;
+pub(super) use servers::replica_addresses;
 use servers::{Following, Servers};
 use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
@@ -51,9 +53,16 @@ pub struct InitArgs {
     /// env:VARIABLE and file:PATH read a URL from there. A source that the configuration lacks is added
     #[arg(value_name = "SOURCE_URL", required = true)]
     sources: Vec<String>,
-    /// The replica's database, with an administrator's login. It is created if it is missing [default: embedded tablets]
+    /// The replica's database, with an administrator's login. It is created if it is missing.
+    /// With --distribute-by, repeat it for each server [default: embedded tablets]
     #[arg(long, value_name = "REPLICA_URL")]
-    to: Option<String>,
+    to: Vec<String>,
+    /// Spread the tables that have this column over the replica's servers, and write the others to all of them
+    #[arg(long, value_name = "COLUMN", requires = "to")]
+    distribute_by: Option<String>,
+    /// How that column's value selects a server [default: sha256]
+    #[arg(long, value_name = "RULE", requires = "distribute_by", value_parser = ["sha256", "postgres", "modulo"])]
+    hash: Option<String>,
     /// The configuration file to write. The password files and the data directory go beside it
     #[arg(short, long, value_name = "FILE", default_value = "untorn.toml")]
     config: PathBuf,
@@ -131,12 +140,13 @@ impl<'a> Setting<'a> {
         let reader = format!("{}_reader", args.prefix);
         let writer = format!("{}_writer", args.prefix);
         let mut roles = vec![&*reader];
-        if args.to.is_some() {
+        if !args.to.is_empty() {
             roles.push(&writer);
         }
         let passwords = Passwords::load(&args.config, &roles)?;
-        let schemas = installed
+        let mut schemas = installed
             .map_or_else(|| selection::schemas(&args.include, &args.exclude), Installed::schemas);
+        schemas.distribution_column = distribution::column(args, installed)?;
         let table_patterns =
             installed.map_or_else(|| args.table_patterns(), Installed::table_patterns);
         Ok(Self {
@@ -175,8 +185,11 @@ impl<'a> Run<'a> {
         let mut setting = Setting::new(args, installed.as_ref())?;
         let mut servers = Servers::connect(installed.as_ref(), &setting).await?;
         setting.way_back = WayBack::read(&mut servers, installed.as_ref(), args).await?;
+        if setting.is_reversed() && servers.all_sources.len() == 1 {
+            Arc::make_mut(&mut setting.schemas).distribution_column = None;
+        }
         let mut model = None;
-        if servers.replica.is_some() {
+        if !servers.replicas.is_empty() {
             model = Some(Model::read(&mut servers, &setting).await?);
         }
         Ok(Self { setting, installed, servers, model })
@@ -187,19 +200,30 @@ impl<'a> Run<'a> {
         Box::pin(Plan::rehearse(servers, model.as_ref(), installed.as_ref(), setting)).await
     }
 
-    /// Creates the replica's database if it is missing, and returns the plan of a rehearsal in it. If that
-    /// fails, the database is dropped again.
+    /// Creates the replica's missing databases, and returns the plan of a rehearsal in them. If that
+    /// fails, they are dropped again.
     async fn create_database(&mut self) -> Result<Option<Plan>, CommandError> {
-        let Some(replica) = self.servers.replica.as_mut().filter(|replica| !replica.exists) else {
-            return Ok(None);
+        let mut created = Vec::new();
+        let create_and_rehearse = async {
+            let locale = self.model.as_ref().and_then(|model| model.survey.locale());
+            for (index, replica) in self.servers.replicas.iter_mut().enumerate() {
+                if !replica.exists {
+                    created.push((index, replica.create(locale).await?));
+                }
+            }
+            if created.is_empty() {
+                return Ok(None);
+            }
+            let plan = self.rehearse().await?;
+            plan.check().map(|()| Some(plan))
         };
-        let session =
-            replica.create(self.model.as_ref().and_then(|model| model.survey.locale())).await?;
-        let plan = self.rehearse().await.and_then(|plan| plan.check().map(|()| plan));
-        if let (Some(replica), Err(_)) = (&mut self.servers.replica, &plan) {
-            replica.drop_again(session).await?;
+        let plan = Box::pin(create_and_rehearse).await;
+        if plan.is_err() {
+            for (index, session) in created {
+                self.servers.replicas[index].drop_again(session).await?;
+            }
         }
-        plan.map(Some)
+        plan
     }
 
     /// Returns warnings of what the replica lacks.
@@ -207,15 +231,19 @@ impl<'a> Run<'a> {
         let Self { setting, servers, model, .. } = self;
         setting.passwords.write()?;
         // The replica comes first, because no application depends on it yet.
-        let is_changed = plan.replica.as_ref().is_some_and(|(_, report)| report.has_changes());
-        if is_changed
-            && let Some(replica) = &mut servers.replica
-            && let Some(model) = model.as_ref()
-        {
-            Box::pin(way_back::set_up_replica(&mut replica.server, model, setting, Mode::Commit))
+        let is_changed = plan.replicas.iter().any(|(_, report)| report.has_changes());
+        if is_changed && let Some(model) = model.as_ref() {
+            for replica in &mut servers.replicas {
+                Box::pin(way_back::set_up_replica(
+                    &mut replica.server,
+                    model,
+                    setting,
+                    Mode::Commit,
+                ))
                 .await?;
-            if let Some(log) = &plan.log {
-                log.creation.run(&mut replica.server).await?;
+            }
+            if let Some((log, first)) = plan.log.as_ref().zip(servers.replicas.first_mut()) {
+                log.creation.run(&mut first.server).await?;
             }
         }
         for (server, (_, report)) in servers.sources.iter_mut().zip(&plan.sources) {
@@ -225,11 +253,14 @@ impl<'a> Run<'a> {
             }
         }
         let mut warnings = Vec::new();
-        if (is_changed || setting.is_reversed())
-            && let Some(Following { server, readers, writer }) = servers.following(setting)?
-            && !server.holds(replica::IS_PROMOTED).await?
-        {
-            warnings = schema::build(server, (&readers, &writer), setting).await?;
+        if is_changed || setting.is_reversed() {
+            for Following { server, readers, writer } in servers.following(setting)? {
+                if !server.holds(replica::IS_PROMOTED).await? {
+                    let mut own = schema::build(server, (&readers, &writer), setting).await?;
+                    own.retain(|warning| !warnings.contains(warning));
+                    warnings.extend(own);
+                }
+            }
         }
         // It comes last, so that no daemon starts with servers that are not ready.
         files::write_configuration(&setting.args.config, &plan.configuration)?;

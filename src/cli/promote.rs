@@ -34,9 +34,10 @@ pub struct PromoteArgs {
     #[arg(long, value_name = "N", conflicts_with = "update_missing")]
     sequence_margin: Option<u64>,
     /// The replica's database with an administrator's login, for the steps that untorn's role may not take.
+    /// Repeat it for each server of the replica.
     /// env:VARIABLE and file:PATH read the URL from there
     #[arg(long, value_name = "URL", conflicts_with = "update_missing")]
-    administrator: Option<String>,
+    administrator: Vec<String>,
     #[command(flatten)]
     confirm: ConfirmArgs,
     /// How long to wait for the backlog to be read, and to be applied, such as 30s or 5m
@@ -66,7 +67,7 @@ pub(super) async fn promote(
             .connect_confirmed(&args.confirm, "Promote its replica? Replication ends for good.")
             .await?
     };
-    if let Some(url) = &args.administrator
+    if let Some(url) = args.administrator.first()
         && is_promoted(url).await
         && client.promote(PromoteAction::Check, args.timeout).await?.promoted_at.is_empty()
     {
@@ -92,10 +93,7 @@ pub(super) async fn promote(
             .push(format!("the application is not locked out of the old primary: {error}"));
     }
     // A wrong URL must not prevent the promotion, or hide its report.
-    let finished = match &args.administrator {
-        Some(url) => finish_as_administrator(url, &mut report).await,
-        None => Ok(()),
-    };
+    let finished = finish_as_administrator(&args.administrator, &mut report).await;
     match args.format {
         Format::Text => write_text(&report, out)?,
         Format::Json => writeln!(out, "{}", to_json(&report))?,
@@ -136,13 +134,20 @@ async fn is_promoted(url: &str) -> bool {
 }
 
 /// Takes the remaining steps, and removes the gaps that they close, or will close at a promotion.
-async fn finish_as_administrator(url: &str, report: &mut Report) -> Result<(), CommandError> {
-    let mut server = Administrator::connect(Address::parse(url, "administrator")?).await?;
-    if !belongs_to_log(&server.target, &report.log_id).await? {
-        return Err(server.error("this database is not the daemon's replica"));
+async fn finish_as_administrator(urls: &[String], report: &mut Report) -> Result<(), CommandError> {
+    if urls.is_empty() {
+        return Ok(());
     }
-    let failed = steps::run(&mut server.sql, &report.remaining_steps).await;
-    report.remaining_steps = failed.map_err(|failure| server.error(&failure.message))?;
+    let mut remaining = Vec::new();
+    for url in urls {
+        let mut server = Administrator::connect(Address::parse(url, "administrator")?).await?;
+        if !belongs_to_log(&server.target, &report.log_id).await? {
+            return Err(server.error("this database is not the daemon's replica"));
+        }
+        let failed = steps::run(&mut server.sql, &report.remaining_steps).await;
+        remaining.extend(failed.map_err(|failure| server.error(&failure.message))?);
+    }
+    report.remaining_steps = remaining;
     report.gaps.retain(|gap| {
         !gap.has_step || report.remaining_steps.iter().any(|step| step.sql == gap.sql)
     });

@@ -32,9 +32,9 @@ pub struct UninstallArgs {
     /// The source databases, with an administrator's login, and with NAME= as for `untorn init`
     #[arg(value_name = "SOURCE_URL", required_unless_present = "to")]
     sources: Vec<String>,
-    /// The replica's database, with an administrator's login
+    /// The replica's database, with an administrator's login. Repeat it for each server
     #[arg(long, value_name = "REPLICA_URL")]
-    to: Option<String>,
+    to: Vec<String>,
     /// The configuration file, if it still exists. It names the slots and the transaction log
     #[arg(short, long, value_name = "FILE", default_value = "untorn.toml")]
     config: PathBuf,
@@ -61,8 +61,7 @@ pub(super) async fn uninstall(
         let address = Address::parse(url, &format!("source-{number}"))?;
         servers.push(Server::connect(address, Side::Source, &args.prefix).await?);
     }
-    if let Some(url) = &args.to {
-        let address = Address::parse(url, "replica")?;
+    for address in crate::init::replica_addresses(&args.to)? {
         servers.push(Server::connect(address, Side::Replica, &args.prefix).await?);
     }
     let configured = Configured::read(&args.config, &mut servers)?;

@@ -6,6 +6,7 @@ use super::sessions::citus;
 use super::state::PostgresReplica;
 use super::tables::catalog::read_relation_expr;
 use crate::promotion::jobs;
+use crate::tables::at_all_servers::tables_everywhere;
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use futures::future::try_join_all;
@@ -66,7 +67,8 @@ impl<S: Store> PostgresReplica<S> {
                 ));
             }
         };
-        let sharding = self.servers.sharding(&schema)?;
+        // Only the servers know whether a table has been distributed yet.
+        let sharding = self.servers.sharding_as(&schema, true)?;
         let columns: Vec<String> =
             schema.columns.iter().map(|column| quote(&column.name)).collect();
         let key = schema.columns.iter().zip(&columns).filter(|(column, _)| column.key);
@@ -104,6 +106,8 @@ impl<S: Store> PostgresReplica<S> {
             }
             let relation = read_relation_expr(&mut sql, &table).await.map_err(failed)?;
             let select = format!("SELECT {columns} FROM {relation}{filter}{order}");
+            let is_complete = self.servers.distribution().is_some()
+                && tables_everywhere(&mut sql).await.map_err(failed)?.contains(&schema.table);
             let (schema, copy, partial) = (schema.clone(), None, BytesMut::new());
             per_server.push(ServerSnapshot {
                 sql,
@@ -116,6 +120,9 @@ impl<S: Store> PostgresReplica<S> {
                 partial,
                 is_finished: false,
             });
+            if is_complete {
+                break;
+            }
         }
         let deadline = Instant::now() + Duration::from_millis(READ_WAIT_MS);
         loop {

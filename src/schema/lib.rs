@@ -25,6 +25,7 @@ mod catalog;
 mod describe;
 mod differences;
 mod displaced;
+pub mod distribution;
 pub mod extensions;
 pub mod failover;
 mod first_build;

@@ -53,6 +53,27 @@ pub struct Outcome {
     pub access: Option<Access>,
     /// The objects whose access has then yet to be compared.
     pub unguarded: BTreeSet<String>,
+    steps: StepResults,
+}
+
+#[derive(Default)]
+struct StepResults {
+    done: BTreeSet<Id>,
+    /// The server's reasons, unless its rows are in the way.
+    rejected: BTreeMap<Id, String>,
+}
+
+impl Outcome {
+    /// Returns why this server has rejected a change that another one has made.
+    #[must_use]
+    pub fn lags_behind(&self, other: &Self) -> Option<String> {
+        if self.refusal.is_some() && other.has_changed {
+            return self.refusal.clone();
+        }
+        let (id, cause) =
+            self.steps.rejected.iter().find(|(id, _)| other.steps.done.contains(id))?;
+        Some(format!("{id}: {cause}"))
+    }
 }
 
 /// Changes the replica's schema as far as the stage allows, in the open transaction. An object that
@@ -163,6 +184,7 @@ async fn change(
             replica: before.clone(),
             ledger,
             failures: BTreeMap::new(),
+            results: StepResults::default(),
         };
         match migration.run(stage).await {
             Err(Abort::Server(failure)) => return Err(failure),
@@ -183,6 +205,7 @@ async fn change(
                 let has_changed = has_changed(&before, &migration.replica);
                 let affects_sequences = affects_sequences(&before, &migration.replica);
                 let widened = widened_tables(&before, &migration.replica);
+                let steps = std::mem::take(&mut migration.results);
                 migration.into_ledger(&builds).save(sql).await?;
                 sql.text(&format!("RELEASE migration; SET LOCAL enable_seqscan = {scans}")).await?;
                 return Ok(Outcome {
@@ -190,6 +213,7 @@ async fn change(
                     affects_sequences,
                     widened,
                     builds,
+                    steps,
                     ..Outcome::default()
                 });
             }
@@ -268,6 +292,7 @@ struct Migration<'a> {
     lost: BTreeSet<Id>,
     /// The errors of the last pass.
     failures: BTreeMap<Id, String>,
+    results: StepResults,
 }
 
 impl Migration<'_> {
@@ -485,16 +510,28 @@ impl Migration<'_> {
         }
         let mut done = Vec::new();
         for Step { id, attempts } in steps {
-            let mut result = Err("its rows would be lost".to_owned());
+            let mut result =
+                Err(Failure::new(SqlState::DATA_EXCEPTION.code(), "its rows would be lost"));
             for statements in attempts {
-                result = attempt(self.sql, statements).await?;
+                result = try_statements(self.sql, statements).await?;
                 if result.is_ok() {
                     break;
                 }
             }
             match result {
-                Ok(()) => done.push(id.clone()),
-                Err(cause) => _ = self.failures.insert(id.clone(), cause),
+                Ok(()) => {
+                    self.results.rejected.remove(id);
+                    self.results.done.insert(id.clone());
+                    done.push(id.clone());
+                }
+                Err(Failure { code, message, .. }) => {
+                    self.results.done.remove(id);
+                    // These classes are about values and constraints.
+                    if !code.starts_with("22") && !code.starts_with("23") {
+                        self.results.rejected.insert(id.clone(), message.clone());
+                    }
+                    self.failures.insert(id.clone(), message);
+                }
             }
         }
         Ok(done)
@@ -555,6 +592,10 @@ pub(crate) async fn attempt(
     sql: &mut Sql,
     statements: &str,
 ) -> Result<Result<(), String>, Failure> {
+    Ok(try_statements(sql, statements).await?.map_err(|failure| failure.message))
+}
+
+async fn try_statements(sql: &mut Sql, statements: &str) -> Result<Result<(), Failure>, Failure> {
     // A syntax error would prevent a savepoint in the same message.
     sql.text(&briefly("SAVEPOINT step")).await?;
     let result = match sql.text(&format!("{statements}\n; RELEASE step")).await {
@@ -562,9 +603,13 @@ pub(crate) async fn attempt(
         Err(failure) if is_transient(&failure) => return Err(failure),
         Err(failure) => {
             sql.text("ROLLBACK TO step; RELEASE step").await?;
-            Err(failure.message)
+            Err(failure)
         }
     };
-    debug!(statements, error = result.as_ref().err(), "ran DDL at the replica");
+    debug!(
+        statements,
+        error = result.as_ref().err().map(|failure| &failure.message),
+        "ran DDL at the replica"
+    );
     Ok(result)
 }

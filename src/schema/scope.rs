@@ -2,6 +2,7 @@
 //! on any server since the replica was last found to be equal, and those that differed then.
 
 use crate::catalog::{Catalog, SourceCatalogs, Unit};
+use crate::distribution;
 use crate::goal::{Published, Stage};
 use crate::names::{Bound, OtherNames, bind};
 use crate::object::Kind;
@@ -146,7 +147,10 @@ impl Scope {
     /// Returns the sources' objects, under the replica's names.
     pub(crate) fn of_sources(&self, sources: &Sources) -> Bound {
         let select = |(server, catalog): (&String, &Arc<Catalog>)| {
-            let schema = sources.selection.apply(catalog.select(|_, unit| self.includes(unit)));
+            let mut schema = sources.selection.apply(catalog.select(|_, unit| self.includes(unit)));
+            if let Some(column) = &sources.selection.distribution_column {
+                distribution::omit_impossible(&mut schema, catalog, column);
+            }
             (server.clone(), Arc::new(sources.roles.translate(schema)))
         };
         bind(&sources.catalogs.iter().map(select).collect(), &sources.other_names)

@@ -10,6 +10,8 @@ pub struct Selection {
     /// If it is empty, all schemas are included.
     pub include: Vec<String>,
     pub exclude: Vec<String>,
+    /// If the replica's rows are spread by this column, some foreign keys cannot follow.
+    pub distribution_column: Option<String>,
 }
 
 fn matches_any(patterns: &[String], name: &str) -> bool {
@@ -105,7 +107,11 @@ mod tests {
         let described = objects.map(|(parent, kind, name, _)| {
             (Id::new(parent, kind, name), Object { parts: vec![name.into()], ..Object::default() })
         });
-        let selection = Selection { include: vec!["shop*".into()], exclude: vec!["*_old".into()] };
+        let selection = Selection {
+            distribution_column: None,
+            include: vec!["shop*".into()],
+            exclude: vec!["*_old".into()],
+        };
         let selected = selection.apply(Schema(described.into()));
         for (parent, kind, name, is_kept) in objects {
             assert_eq!(selected.has(&Id::new(parent, kind, name)), is_kept, "{parent} {name}");

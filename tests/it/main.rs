@@ -53,6 +53,7 @@ mod definitions_in_stream;
 mod definitions_stored;
 mod demo;
 mod diskless;
+mod distributed;
 mod docs;
 mod every_row;
 mod examples;

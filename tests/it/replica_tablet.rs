@@ -45,6 +45,7 @@ fn open(
     workers.into_iter().for_each(|worker| drop(std::thread::spawn(|| worker.run())));
     let target = Target::parse("reports", &server.url("postgres"), None).unwrap();
     let placement = Placement {
+        distribution: None,
         shared: Vec::new(),
         key: String::new(),
         servers: vec![("reports".to_owned(), ServerTables::Rest)],

@@ -22,7 +22,7 @@ pub(super) struct Entry {
 /// What the configuration lacks.
 pub(super) struct Additions {
     pub(super) sources: Vec<Entry>,
-    pub(super) replica: Option<Entry>,
+    pub(super) replicas: Vec<Entry>,
     /// The `[log]` section.
     pub(super) log: Option<String>,
     pub(super) has_way_back: bool,
@@ -92,14 +92,22 @@ impl Additions {
         text += &list_key("exclude", exclude);
         text += &self.sources_text("servers", setting);
         text += shared;
-        if let Some(replica) = &self.replica {
+        if !self.replicas.is_empty() {
             text += "\n[replica]\nkind = \"postgres\"\nfollow_schema = true\n";
             text += &list_key("include_schemas", &setting.schemas.include);
             text += &list_key("exclude_schemas", &setting.schemas.exclude);
             if self.log.is_some() {
                 text += "staging = \"log\"\n";
             }
-            text += &replica.text("replica.servers", &setting.writer);
+            if let Some(column) = &setting.schemas.distribution_column {
+                text += &format!("distribution_column = {}\n", string(column));
+            }
+            if let Some(hash) = &setting.args.hash {
+                text += &format!("distribution_hash = {}\n", string(hash));
+            }
+            for replica in &self.replicas {
+                text += &replica.text("replica.servers", &setting.writer);
+            }
             text += self.log.as_deref().unwrap_or_default();
         }
         text

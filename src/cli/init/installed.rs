@@ -33,6 +33,7 @@ struct Section {
     exclude_schemas: Vec<String>,
     shared: Vec<SharedRule>,
     staging: String,
+    distribution_column: Option<String>,
 }
 
 #[derive(Deserialize, Default)]
@@ -87,8 +88,22 @@ impl Installed {
     }
 
     pub(super) fn schemas(&self) -> Selection {
-        let Section { include_schemas, exclude_schemas, .. } = &self.sections.replica;
-        Selection { include: include_schemas.clone(), exclude: exclude_schemas.clone() }
+        let Section { include_schemas, exclude_schemas, distribution_column, .. } =
+            &self.sections.replica;
+        Selection {
+            include: include_schemas.clone(),
+            exclude: exclude_schemas.clone(),
+            distribution_column: distribution_column.clone(),
+        }
+    }
+
+    pub(super) fn replica_count(&self) -> usize {
+        self.sections.replica.servers.len() + self.sections.replica.tablets.len()
+    }
+
+    /// Whether the way back has rules for single tables.
+    pub(super) fn has_sharded_way_back(&self) -> bool {
+        self.sections.way_back.as_ref().is_some_and(|section| section.contains_key("sharded"))
     }
 
     /// Returns `source.include` and `source.exclude`.
@@ -190,19 +205,19 @@ impl Installed {
         Ok(entries)
     }
 
-    /// Returns the file's entry for the replica, which cannot be replaced.
+    /// Returns the file's entry for a server of the replica, which cannot be replaced, and its index.
     pub(super) async fn match_replica(
         &self,
         replica: &ReplicaDatabase,
         setting: &Setting<'_>,
-    ) -> Result<Target, CommandError> {
+    ) -> Result<(usize, Target), CommandError> {
         let asked = &replica.target;
         // Until the database exists, the connection is to another one.
         let servers = Vec::from_iter(replica.exists.then_some(&replica.server));
-        for entry in self.targets(&self.sections.replica)? {
+        for (index, entry) in self.targets(&self.sections.replica)?.into_iter().enumerate() {
             if Self::find(&entry, &servers, std::slice::from_ref(asked)).await.is_some() {
                 self.check_role(&entry, &setting.writer)?;
-                return Ok(entry);
+                return Ok((index, entry));
             }
         }
         let file = self.file.display();

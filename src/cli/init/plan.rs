@@ -2,6 +2,7 @@
 
 use super::Setting;
 use super::databases::LogDatabase;
+use super::distribution;
 use super::files::{Additions, Entry};
 use super::installed::Installed;
 use super::replica::Model;
@@ -20,7 +21,9 @@ use untorn_source::postgres::{Pattern, TableRules};
 pub(super) struct Plan {
     /// In the order of [`Servers::sources`].
     pub(super) sources: Vec<(Server, Report)>,
-    pub(super) replica: Option<(Server, Report)>,
+    pub(super) replicas: Vec<(Server, Report)>,
+    /// The lines of [`distribution::describe`].
+    distribution: Vec<String>,
     pub(super) log: Option<LogDatabase>,
     /// What to write or append to the configuration, and the same in words.
     pub(super) configuration: String,
@@ -52,7 +55,8 @@ impl Plan {
     ) -> Result<Self, CommandError> {
         let mut plan = Self {
             sources: Vec::new(),
-            replica: None,
+            replicas: Vec::new(),
+            distribution: Vec::new(),
             log: None,
             configuration: String::new(),
             file_changes: Vec::new(),
@@ -79,10 +83,30 @@ impl Plan {
     ) -> Result<(), CommandError> {
         let wants_log =
             servers.is_replica_apart() && cfg!(feature = "postgres") && !setting.args.local_log;
-        let Some(replica) = &mut servers.replica else { return Ok(()) };
-        let mut report = match replica.exists {
-            true => set_up_replica(&mut replica.server, model, setting, Mode::Rehearsal).await?,
-            false => replica.creation_report(model.survey.locale(), setting),
+        let is_joint = servers.replicas.len() > 1;
+        for replica in &mut servers.replicas {
+            let mut report = if replica.exists {
+                set_up_replica(&mut replica.server, model, setting, Mode::Rehearsal).await?
+            } else {
+                replica.creation_report(model.survey.locale(), setting)
+            };
+            if is_joint
+                && replica
+                    .server
+                    .holds("current_setting('max_prepared_transactions') = '0'")
+                    .await?
+            {
+                report.obstacles.push("several servers commit together by two-phase commit; raise max_prepared_transactions, and restart the server".to_owned());
+            }
+            self.replicas.push((replica.target.label(), report));
+        }
+        if installed.is_none() || setting.args.dry_run {
+            self.distribution = distribution::describe(&model.survey, setting)?;
+        }
+        let Some((replica, (_, report))) =
+            servers.replicas.first_mut().zip(self.replicas.first_mut())
+        else {
+            return Ok(());
         };
         if wants_log {
             self.log = LogDatabase::plan(replica, setting).await?;
@@ -96,7 +120,7 @@ impl Plan {
         }
         self.log.take_if(|log| installed.is_some_and(|installed| !installed.has_log(&log.url)));
         if let Some(log) = &self.log {
-            log.creation.describe(&mut report);
+            log.creation.describe(report);
         }
         if setting.way_back.is_some()
             && !installed.map_or(self.log.is_some(), Installed::stages_in_log)
@@ -106,7 +130,7 @@ impl Plan {
             );
             return Err(replica.server.error(&report.obstacles.join("\n")));
         }
-        self.replica = Some((replica.target.label(), report));
+
         Ok(())
     }
 
@@ -141,10 +165,14 @@ impl Plan {
 
         let additions = Additions {
             sources: servers.new_sources.clone(),
-            replica: servers.replica.as_ref().map(|replica| Entry {
-                name: replica.address.name.clone(),
-                url: replica.url_as(&setting.writer),
-            }),
+            replicas: servers
+                .replicas
+                .iter()
+                .map(|replica| Entry {
+                    name: replica.address.name.clone(),
+                    url: replica.url_as(&setting.writer),
+                })
+                .collect(),
             log: self.log.as_ref().map(|log| log.section.clone()),
             has_way_back: setting.way_back.is_some()
                 && !installed.is_some_and(Installed::has_way_back),
@@ -182,7 +210,7 @@ impl Plan {
                 "before a switchover, state in {file} how the rows are divided among the shards: see [[way_back.sharded]]"
             ));
         }
-        let replica = servers.replica.iter().map(|replica| &replica.address);
+        let replica = servers.replicas.iter().map(|replica| &replica.address);
         let mut addresses = servers.sources.iter().map(|source| &source.address).chain(replica);
         if installed.is_none() && addresses.any(|address| address.has_client_certificate()) {
             self.warnings.push(format!(
@@ -193,7 +221,7 @@ impl Plan {
     }
 
     fn reports(&self) -> Vec<(&Server, &Report)> {
-        self.sources.iter().chain(&self.replica).map(|(server, report)| (server, report)).collect()
+        self.sources.iter().chain(&self.replicas).map(|(server, report)| (server, report)).collect()
     }
 
     pub(super) fn has_changes(&self) -> bool {
@@ -222,6 +250,9 @@ impl Plan {
     /// Prints all statements and warnings, as a script with comments.
     pub(super) fn print_sql(&self, setting: &Setting<'_>, out: &mut impl Write) -> io::Result<()> {
         report::print_sql(&self.reports(), out)?;
+        for line in &self.distribution {
+            writeln!(out, "-- {}", line.replace('\n', "\n-- "))?;
+        }
         if !self.configuration.is_empty() {
             writeln!(out, "-- {}:", setting.args.config.display())?;
             self.configuration.lines().try_for_each(|line| writeln!(out, "--   {line}"))?;
@@ -233,6 +264,7 @@ impl Plan {
 
     pub(super) fn print_summary(&self, out: &mut impl Write) -> io::Result<()> {
         let mut lines = report::summary(&self.reports());
+        lines.extend(self.distribution.iter().cloned());
         lines.extend(self.file_changes.iter().cloned());
         lines.extend(report::first_warnings(&self.warnings(), "untorn init --dry-run"));
         lines.iter().try_for_each(|line| writeln!(out, "{line}"))

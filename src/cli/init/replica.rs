@@ -59,8 +59,9 @@ impl Model {
         servers: &mut Servers,
         setting: &Setting<'_>,
     ) -> Result<Self, CommandError> {
-        if let Some((reader, primary)) =
-            servers.reverse_reader(setting)?.zip(servers.replica.as_mut())
+        let readers = servers.reverse_readers(setting)?;
+        if !readers.is_empty()
+            && let Some(primary) = servers.replicas.first_mut()
         {
             let mut logins = Logins::default();
             logins.has_first_source = true;
@@ -69,7 +70,7 @@ impl Model {
                 .await
                 .map_err(|failure| primary.server.error(&failure.message))?;
             return Ok(Self {
-                survey: Survey::read(&[reader], setting).await?,
+                survey: Survey::read(&readers, setting).await?,
                 logins,
                 is_way_back: true,
             });

@@ -69,7 +69,11 @@ pub(super) fn schemas(include: &[Choice], exclude: &[Choice]) -> Selection {
     included.sort_unstable();
     included.dedup();
     let whole = exclude.iter().filter(|choice| choice.table == "*");
-    Selection { include: included, exclude: whole.map(|choice| choice.schema.clone()).collect() }
+    Selection {
+        distribution_column: None,
+        include: included,
+        exclude: whole.map(|choice| choice.schema.clone()).collect(),
+    }
 }
 
 /// Returns the patterns of the command line that match no schema or table of any source.

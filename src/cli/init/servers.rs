@@ -7,17 +7,18 @@ use super::installed::Installed;
 use crate::CommandError;
 use crate::administrator::{Address, Administrator, error_at, slot_name};
 use futures::future::{join_all, try_join_all};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use untorn_pg_client::{Target, literal};
 
 pub(super) struct Servers {
     pub(super) sources: Vec<Administrator>,
-    pub(super) replica: Option<ReplicaDatabase>,
+    /// In the configuration's order, like `writers`. The first one's server has the transaction log.
+    pub(super) replicas: Vec<ReplicaDatabase>,
     /// Every source in the configuration's order, with an administrator's login where there is one.
     pub(super) all_sources: Vec<Target>,
     /// The same with the daemon's logins.
     pub(super) readers: Vec<Target>,
-    pub(super) writer: Option<Target>,
+    pub(super) writers: Vec<Target>,
     /// The sources that the configuration lacks.
     pub(super) new_sources: Vec<Entry>,
 }
@@ -41,30 +42,35 @@ impl Servers {
             (1..).zip(&args.sources).map(address).collect::<Result<_, _>>()?;
         let mut servers = Self {
             sources: try_join_all(addresses.into_iter().map(Administrator::connect)).await?,
-            replica: None,
+            replicas: try_join_all(
+                replica_addresses(&args.to)?.into_iter().map(ReplicaDatabase::connect),
+            )
+            .await?,
             all_sources: Vec::new(),
             readers: Vec::new(),
-            writer: None,
+            writers: Vec::new(),
             new_sources: Vec::new(),
         };
-        if let Some(url) = &args.to {
-            servers.replica =
-                Some(ReplicaDatabase::connect(Address::parse(url, "replica")?).await?);
-        }
         servers.refuse_duplicates()?;
         servers.require_password_files(setting).await?;
         servers.place_sources(installed, setting).await?;
-        if let Some(replica) = &servers.replica {
-            servers.writer = Some(match installed {
-                Some(installed) => installed.match_replica(replica, setting).await?,
-                None => login(
-                    &replica.target,
-                    &replica.url_as(&setting.writer),
-                    &setting.writer,
-                    setting,
-                )?,
-            });
+        let mut placed = BTreeMap::new();
+        for (given, replica) in servers.replicas.drain(..).enumerate() {
+            let (index, writer) = match installed {
+                Some(installed) => installed.match_replica(&replica, setting).await?,
+                None => (
+                    given,
+                    login(
+                        &replica.target,
+                        &replica.url_as(&setting.writer),
+                        &setting.writer,
+                        setting,
+                    )?,
+                ),
+            };
+            placed.insert(index, (replica, writer));
         }
+        (servers.replicas, servers.writers) = placed.into_values().unzip();
         servers.refuse_foreign_slots(setting).await?;
         Ok(servers)
     }
@@ -79,44 +85,51 @@ impl Servers {
         join_all(logins).await
     }
 
-    /// Returns the daemon's login for reading the configured replica, if that is the primary now.
-    pub(super) fn reverse_reader(
+    /// Returns the daemon's logins for reading the configured replica, if that is the primary now.
+    pub(super) fn reverse_readers(
         &self,
         setting: &Setting<'_>,
-    ) -> Result<Option<Target>, CommandError> {
-        let Some((replica, way_back)) = self.replica.as_ref().zip(setting.way_back.as_ref()) else {
-            return Ok(None);
+    ) -> Result<Vec<Target>, CommandError> {
+        let Some(way_back) = setting.way_back.as_ref().filter(|way_back| way_back.is_reversed)
+        else {
+            return Ok(Vec::new());
         };
-        let url = replica.url_as(&format!("{}_reader", way_back.name));
+        let role = format!("{}_reader", way_back.name);
         // The ledger knows a source by its configured name.
-        let named = self.writer.as_ref().unwrap_or(&replica.target);
-        way_back.is_reversed.then(|| login(named, &url, &setting.reader, setting)).transpose()
+        let named = self.writers.iter().zip(&self.replicas);
+        named
+            .map(|(named, replica)| login(named, &replica.url_as(&role), &setting.reader, setting))
+            .collect()
     }
 
-    /// Returns `None` while the replica is embedded, or consists of several shards.
+    /// Returns none while the replica is embedded, or consists of shards without a distribution column.
     pub(super) fn following(
         &mut self,
         setting: &Setting<'_>,
-    ) -> Result<Option<Following<'_>>, CommandError> {
-        let Some(reader) = self.reverse_reader(setting)? else {
-            let replica = self.replica.as_mut().zip(self.writer.clone());
-            return Ok(replica.map(|(replica, writer)| Following {
-                server: &mut replica.server,
-                readers: self.readers.clone(),
-                writer,
-            }));
-        };
-        let ([server], 1) = (&mut self.sources[..], self.all_sources.len()) else {
-            return Ok(None);
-        };
-        let url = server.address.url_as(&setting.writer, server.target.database());
-        let writer = login(&server.target, &url, &setting.writer, setting)?;
-        Ok(Some(Following { server, readers: vec![reader], writer }))
+    ) -> Result<Vec<Following<'_>>, CommandError> {
+        let readers = self.reverse_readers(setting)?;
+        let mut all = Vec::new();
+        if readers.is_empty() {
+            for (replica, writer) in self.replicas.iter_mut().zip(self.writers.clone()) {
+                all.push(Following {
+                    server: &mut replica.server,
+                    readers: self.readers.clone(),
+                    writer,
+                });
+            }
+        } else if setting.way_back.as_ref().is_some_and(|way_back| !way_back.has_shards) {
+            for server in &mut self.sources {
+                let url = server.address.url_as(&setting.writer, server.target.database());
+                let writer = login(&server.target, &url, &setting.writer, setting)?;
+                all.push(Following { server, readers: readers.clone(), writer });
+            }
+        }
+        Ok(all)
     }
 
     fn refuse_duplicates(&self) -> Result<(), CommandError> {
         let replica =
-            self.replica.iter().filter(|replica| replica.exists).map(|replica| &replica.server);
+            self.replicas.iter().filter(|replica| replica.exists).map(|replica| &replica.server);
         let mut seen = BTreeSet::new();
         match self.sources.iter().chain(replica).find(|server| !seen.insert(&server.identity)) {
             Some(server) => Err(server.error("this database is given twice")),
@@ -126,7 +139,7 @@ impl Servers {
 
     /// A new source's slot may exist only if its replica does too, as when the configuration was lost.
     async fn refuse_foreign_slots(&mut self, setting: &Setting<'_>) -> Result<(), CommandError> {
-        let is_replica_new = match &mut self.replica {
+        let is_replica_new = match self.replicas.first_mut() {
             Some(replica) => {
                 !replica.exists || replica.server.holds("to_regnamespace('untorn') IS NULL").await?
             }
@@ -155,7 +168,7 @@ impl Servers {
     /// A role that exists may be in use, so its password is never replaced.
     async fn require_password_files(&mut self, setting: &Setting<'_>) -> Result<(), CommandError> {
         let readers = self.sources.iter_mut().map(|source| (source, &setting.reader));
-        let writer = self.replica.iter_mut().map(|replica| (&mut replica.server, &setting.writer));
+        let writer = self.replicas.iter_mut().map(|replica| (&mut replica.server, &setting.writer));
         for (server, role) in readers.chain(writer) {
             let file = setting.passwords.file(role);
             if !file.exists()
@@ -208,7 +221,7 @@ impl Servers {
     /// Whether the replica has a server of its own. On a source's, the WAL of a transaction log would keep
     /// the stream busy.
     pub(super) fn is_replica_apart(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| {
+        self.replicas.first().is_some_and(|replica| {
             self.sources
                 .iter()
                 .all(|source| source.identity.cluster != replica.server.identity.cluster)
@@ -225,4 +238,12 @@ fn login(
 ) -> Result<Target, CommandError> {
     Target::parse(server.name(), url, Some(setting.passwords.file(role)))
         .map_err(|error| error_at(server, &error))
+}
+
+/// Parses the values of `--to`.
+pub(crate) fn replica_addresses(urls: &[String]) -> Result<Vec<Address>, CommandError> {
+    let name = |number: usize| {
+        if urls.len() > 1 { format!("replica-{number}") } else { "replica".to_owned() }
+    };
+    (1..).zip(urls).map(|(number, url)| Address::parse(url, &name(number))).collect()
 }

@@ -14,6 +14,7 @@ use super::source::{self, Publishing};
 use super::{InitArgs, Setting};
 use crate::CommandError;
 use crate::administrator::Administrator;
+use std::collections::BTreeSet;
 use untorn_replica::side::{Direction, is_installed_sql};
 
 /// Returns the name of the publication and the slot at the configured replica. The manual of version 0.2.0 suggests
@@ -29,6 +30,7 @@ pub(super) struct WayBack {
     pub(super) is_reversed: bool,
     /// The name of the source whose server gets the transaction log.
     first_source: String,
+    /// Whether the sources are shards that no distribution column describes, so that their schemas cannot follow.
     pub(super) has_shards: bool,
 }
 
@@ -41,9 +43,14 @@ impl WayBack {
     ) -> Result<Option<Self>, CommandError> {
         let name = reverse_name(&args.prefix);
         let is_configured = installed.is_some_and(Installed::has_way_back);
-        let is_apart = servers.is_replica_apart();
+        // The slots of the way back all have the same name.
+        let clusters: BTreeSet<_> =
+            servers.replicas.iter().map(|replica| &replica.server.identity.cluster).collect();
+        let is_apart = servers.is_replica_apart() && clusters.len() == servers.replicas.len();
+        let is_distributed =
+            servers.replicas.len() > 1 && !installed.is_some_and(Installed::has_sharded_way_back);
         let refuse = |reason: &str| Err(CommandError::of(format!("{reason}; nothing was changed")));
-        let Some(replica) = &mut servers.replica else {
+        let Some(replica) = servers.replicas.first_mut() else {
             return if is_configured {
                 refuse("the configuration has a way back, so --to is required")
             } else {
@@ -80,7 +87,7 @@ impl WayBack {
             name,
             is_reversed,
             first_source,
-            has_shards: servers.all_sources.len() > 1,
+            has_shards: servers.all_sources.len() > 1 && !is_distributed,
         }))
     }
 }

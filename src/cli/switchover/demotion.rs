@@ -125,8 +125,10 @@ impl Reversal<'_> {
         }
         if self.after.replica.follow_schema {
             let history = if starts.is_some() { History::Same } else { History::Diverged };
-            way_back::adopt_schema(&self.old[0].target, &catalogs, &self.new[0].target, history)
-                .await?;
+            for side in &self.old {
+                way_back::adopt_schema(&side.target, &catalogs, &self.new[0].target, history)
+                    .await?;
+            }
         } else {
             writeln!(
                 out,

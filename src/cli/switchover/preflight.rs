@@ -102,7 +102,9 @@ impl Reversal<'_> {
             self.administrators.check(side, &steps).await?;
         }
         let mut gaps = report.gaps;
-        gaps.retain(|gap| !(gap.has_step && self.administrators.has(&self.new[0])));
+        gaps.retain(|gap| {
+            !(gap.has_step && self.new.iter().all(|side| self.administrators.has(side)))
+        });
         gaps.extend(self.gaps_of_shards(&plan));
         // A gap may be a migration that is still under way.
         self.is_catalog_unchanged = gaps.is_empty();
@@ -178,9 +180,10 @@ impl Reversal<'_> {
         )
     }
 
-    /// Migrations do not follow to several servers, so the daemon does not compare those.
+    /// Without a distribution column, migrations do not follow to several servers, so the daemon does not compare those.
     fn gaps_of_shards(&self, plan: &Plan) -> Vec<Gap> {
-        let ([primary], false) = (&plan.old_catalogs[..], self.before.replica.follow_schema) else {
+        let ([primary, ..], false) = (&plan.old_catalogs[..], self.before.replica.follow_schema)
+        else {
             return Vec::new();
         };
         let gap = |object| Gap {
@@ -228,7 +231,8 @@ impl Reversal<'_> {
         let tables: BTreeMap<_, _> = tables.map(|table| (table.name.clone(), table)).collect();
         let servers = replica_servers(&self.after.replica)?;
         match way_back::check_placement(&servers, &Vec::from_iter(tables.into_values()), |_, _| false).await {
-            Err(problem) if problem.kind == Kind::TableDefinition => Err(problem
+            Err(problem) if problem.kind == Kind::TableDefinition && self.after.replica.distribution.is_some() => Err(problem.with_remedy("state the application's rule in way_back.distribution_hash, or in [[way_back.sharded]]").into()),
+Err(problem) if problem.kind == Kind::TableDefinition => Err(problem
                 .with_remedy("state the application's rule in [[way_back.sharded]], or list the table in [[source.shared]]")
                 .into()),
             result => Ok(result?),

@@ -15,9 +15,15 @@ pub(super) async fn verify(
 ) -> Result<bool, CommandError> {
     let file = &args.admin.config.config;
     let config = crate::direction::load(file).await?;
-    let unsupported = || CommandError::of("--schema needs a replica that is one PostgreSQL server");
+    let unsupported = || {
+        CommandError::of(
+            "--schema needs a replica that is one PostgreSQL server, or has a distribution column",
+        )
+    };
     let ReplicaConfig::Postgres(replica) = &config.replica else { return Err(unsupported()) };
-    let [server] = &replica.servers[..] else { return Err(unsupported()) };
+    if replica.servers.len() > 1 && replica.distribution.is_none() {
+        return Err(unsupported());
+    }
     let failed = |target: &Target, failure: Failure| {
         CommandError::of(format!(
             "{}: could not read the schema: {}",
@@ -34,16 +40,24 @@ pub(super) async fn verify(
         sources
             .insert(target.name().to_owned(), schema.map_err(|failure| failed(&target, failure))?);
     }
-    let target = Target::parse(&server.name, server.url.expose(), server.password_file.clone())
-        .map_err(CommandError::of)?;
-    let found = differences(
-        &target,
-        (sources, Arc::clone(&replica.schemas)),
-        &roles,
-        replica.follow_schema,
-    )
-    .await;
-    let found = found.map_err(|failure| failed(&target, failure))?;
+    let mut found = Vec::new();
+    for server in &replica.servers {
+        let target = Target::parse(&server.name, server.url.expose(), server.password_file.clone())
+            .map_err(CommandError::of)?;
+        let own = differences(
+            &target,
+            (sources.clone(), Arc::clone(&replica.schemas)),
+            &roles,
+            replica.follow_schema,
+        )
+        .await;
+        for mut difference in own.map_err(|failure| failed(&target, failure))? {
+            if replica.servers.len() > 1 {
+                difference.object = format!("{} at {}", difference.object, server.name);
+            }
+            found.push(difference);
+        }
+    }
     let count = found.iter().filter(|difference| !difference.harmless).count();
     if args.format == Format::Json {
         writeln!(out, "{}", serde_json::json!({ "equal": count == 0, "differences": found }))?;

@@ -101,6 +101,14 @@ impl ConfigBuilder<'_> {
                 "remove it, or the sources' `rename` rules",
             );
         }
+        if let (SourceConfig::Postgres(source), ReplicaConfig::Postgres(replica)) =
+            (&source, &mut replica)
+            && replica.distribution.is_some()
+        {
+            // The application expects these tables in full on each of its servers.
+            let shared = source.tablets.iter().take(1).flat_map(|first| &first.tables.shared);
+            replica.shared.extend(shared.map(|(pattern, _)| pattern.to_string()));
+        }
         let order = self.one_of(
             &root.section("replica"),
             "release",

@@ -272,6 +272,18 @@ pub const KEYS: &[ConfigKey] = &[
         "none",
         "Slot or `application_name` of an asynchronous standby; the sources retain what it lacks (postgres)",
     ),
+    key(
+        "replica.distribution_column",
+        Text,
+        "none",
+        "Tables with this column are spread over all servers, and the others are on each (postgres)",
+    ),
+    key(
+        "replica.distribution_hash",
+        Text,
+        "sha256",
+        "How its value selects a server: `sha256`, `postgres` or `modulo`",
+    ),
     key("replica.shared", Names, "none", "Tables that every server has in full (postgres)"),
     key(
         "replica.cancel_readers_after",
@@ -387,6 +399,12 @@ pub const KEYS: &[ConfigKey] = &[
         Text,
         "none",
         "Publication and slot of the opposite direction; `untorn init --way-back` sets it",
+    ),
+    key(
+        "way_back.distribution_hash",
+        Text,
+        "the replica's",
+        "`replica.distribution_hash` for the rows that the sources have",
     ),
     key("way_back.standby", Text, "none", "`replica.standby` while the source is the replica"),
     key(

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use untorn_api::access::{ClientFiles, Grant, Keyring, ServerFiles};
 use untorn_core::coordinator::CommitOrder;
-use untorn_replica::servers::{Placement, ServerTables, Sharded};
+use untorn_replica::servers::{Distribution, Placement, ServerTables, Sharded};
 use untorn_source::cdc::{CdcSource, CdcTablet, KeyFormat};
 use untorn_source::postgres::TableRules;
 use untorn_txn_log::EngineConfig;
@@ -289,6 +289,8 @@ pub enum ReplicaConfig {
 /// A PostgreSQL database as the replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PostgresReplicaConfig {
+    /// Set only if there are several servers.
+    pub distribution: Option<Distribution>,
     /// The servers; at least one in a valid configuration.
     pub servers: Vec<PostgresServerConfig>,
     /// The configuration key under which they are listed: `replica.servers` or `replica.tablets`.
@@ -356,6 +358,7 @@ impl PostgresReplicaConfig {
             servers: servers.collect(),
             sharded: self.sharded.clone(),
             shared: self.shared.clone(),
+            distribution: self.distribution.clone(),
         }
     }
 }

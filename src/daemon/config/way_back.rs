@@ -10,7 +10,8 @@ use super::{
 use std::sync::Arc;
 use untorn_pg_client::Target;
 use untorn_pg_client::timeline::PinnedTimeline;
-use untorn_replica::servers::{ServerTables, Sharded};
+use untorn_replica::Selection;
+use untorn_replica::servers::{Distribution, ServerTables, Sharded};
 use untorn_source::postgres::TableRules;
 use untorn_txn_log::{EngineConfig, Observed, ServerConfig};
 
@@ -20,6 +21,8 @@ pub struct WayBackConfig {
     pub name: String,
     /// How the rows are divided among the configured sources.
     pub sharded: Vec<Sharded>,
+    /// The same by the replica's distribution column.
+    pub distribution: Option<Distribution>,
     /// `replica.standby` while the configured source is the replica.
     pub standby: Option<String>,
     /// The argument of [`DaemonConfig::after_reversals`], or 0 in the file's own configuration.
@@ -62,17 +65,18 @@ impl DaemonConfig {
         if !reversals.is_multiple_of(2) {
             let reader = source.tablets.first().ok_or_else(unprepared)?;
             let writer = replica.servers.first().ok_or_else(unprepared)?;
-            let primary = way_back.primary(writer, reader);
+            let servers = replica.servers.iter().enumerate();
+            let primary: Vec<_> = servers
+                .map(|(index, server)| way_back.primary(server, index == 0, reader))
+                .collect();
             let shards = way_back.replica(source, replica, writer)?;
             log_server = shards.servers.first().cloned();
-            config.poll = vec![primary.name.clone()];
+            config.poll = primary.iter().map(|server| server.name.clone()).collect();
             if let Some(console) = &mut config.console {
-                console.sources = vec![primary.clone()];
+                console.sources.clone_from(&primary);
             }
-            config.source = SourceConfig::Postgres(PostgresSourceConfig {
-                tablets: vec![primary],
-                ..source.clone()
-            });
+            config.source =
+                SourceConfig::Postgres(PostgresSourceConfig { tablets: primary, ..source.clone() });
             config.replica = ReplicaConfig::Postgres(shards);
         }
         let (LeaderConfig::InProcess { log, .. }, Some(journal)) =
@@ -103,19 +107,22 @@ impl DaemonConfig {
 }
 
 impl WayBackConfig {
-    /// Returns the configured replica as a source. `model` is the first configured one.
+    /// Returns a server of the configured replica as a source. `model` is the first configured one.
     fn primary(
         &self,
         replica: &PostgresServerConfig,
+        is_first: bool,
         model: &PostgresTabletConfig,
     ) -> PostgresTabletConfig {
+        let shared =
+            model.tables.shared.iter().map(|(pattern, _)| (pattern.clone(), is_first)).collect();
         PostgresTabletConfig {
             name: replica.name.clone(),
             url: with_parameter(&replica.url, "user", &format!("{}_reader", self.name)),
             password_file: model.password_file.clone(),
             publication: self.name.clone(),
             slot: self.name.clone(),
-            tables: Arc::new(TableRules { shared: Vec::new(), ..TableRules::clone(&model.tables) }),
+            tables: Arc::new(TableRules { shared, ..TableRules::clone(&model.tables) }),
             watcher: Default::default(),
         }
     }
@@ -142,7 +149,12 @@ impl WayBackConfig {
             sharded: self.sharded.clone(),
             shared: shared.map(|(pattern, _)| pattern.to_string()).collect(),
             standby: self.standby.clone(),
-            follow_schema: source.tablets.len() == 1,
+            follow_schema: source.tablets.len() == 1 || self.distribution.is_some(),
+            distribution: self.distribution.clone(),
+            schemas: Arc::new(Selection {
+                distribution_column: self.distribution.as_ref().map(|rule| rule.column.clone()),
+                ..Selection::clone(&model.schemas)
+            }),
             ..model.clone()
         })
     }

@@ -107,7 +107,7 @@ impl<S: Store> PostgresReplica<S> {
         let shows_copies = parts.iter().any(|part| part.is_visible) && !session.first().is_nested;
         self.swap_in_copies(session, parts, put_mode).await?;
         if shows_copies && let Some(follower) = &self.follower {
-            Box::pin(follower.guard_copies(session.first())).await?;
+            Box::pin(follower.guard_copies(session)).await?;
         }
         for Skip { position, transaction } in skipped {
             let (position, transaction) = (to_bigint(position.0), transaction.to_string());

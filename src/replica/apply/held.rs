@@ -171,12 +171,14 @@ impl<S: Store> PostgresReplica<S> {
             applied.inspect_err(|_| *attempted = batch.attempted(trial.progress.position))?;
             trial.awaiting_cleanup.clear();
         }
-        upserts.finish(session.first()).await?;
+        upserts.finish(session).await?;
         Box::pin(self.delete_dropped_parts(session, span)).await?;
         let dropped = Box::pin(self.dropped_tables(session, span)).await?;
-        Box::pin(self.migrate_with_rows(session.first(), due, may_end_hold)).await?;
+        Box::pin(self.migrate_with_rows(session, due, may_end_hold)).await?;
         Box::pin(self.accept_rewrites(session, span)).await?;
-        Box::pin(dropped.empty_remaining(&mut session.first().sql)).await?;
+        for server in 0..session.count() {
+            Box::pin(dropped.empty_remaining(&mut session.at(server).sql)).await?;
+        }
         self.incomplete.refresh_overlaps(session, &self.sources()).await?;
         session.commit_nested(&trial.owner()?, to).await
     }

@@ -7,6 +7,7 @@ use crate::follow::Follower;
 use crate::rows::digits::Digits;
 use crate::sessions::take_over::{PROMOTED_FORMAT, promoted};
 use crate::statements::source_column::COLUMN;
+use crate::tables::at_all_servers::tables_everywhere;
 use untorn_pg_client::literal;
 
 use crate::state::PostgresReplica;
@@ -83,6 +84,16 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
         for catalog in catalogs.iter_mut() {
             note_layouts(catalog, tables, self.follower.is_some());
         }
+        let mut everywhere = BTreeSet::new();
+        if self.servers.distribution().is_some()
+            && tables.iter().any(|table| table.is_copied)
+            && let Some(first) = catalogs.first_mut()
+        {
+            let mut sql = first.take_session().await.map_err(|failure| first.problem(&failure))?;
+            everywhere =
+                tables_everywhere(&mut sql).await.map_err(|failure| first.problem(&failure))?;
+            first.sql = Some(sql);
+        }
         for table in tables {
             let columns = table.definition.logged_columns().cloned().collect();
             let schema = TableSchema {
@@ -92,6 +103,12 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
                 columns,
             };
             let mut result = SchemaComparison::Same;
+            if table.is_copied
+                && everywhere.contains(&table.id)
+                && self.servers.sharding(&schema).is_ok_and(|wanted| !wanted.is_everywhere())
+            {
+                result = SchemaComparison::NeedsCopy("it has got the distribution column");
+            }
             // A table that is placed on no server is reported by its copy.
             for &server in
                 self.servers.sharding(&schema).iter().flat_map(|sharding| sharding.servers())

@@ -71,7 +71,9 @@ impl<S: Store> PostgresReplica<S> {
             }
         }
         if let Some(Loaded { info: Some(info), has_streams: true, .. }) = &compared {
-            Box::pin(session.first().write_set_aside(info)).await?;
+            for &server in servers {
+                Box::pin(session.at(server).write_set_aside(info)).await?;
+            }
         }
         Ok(compared.is_some())
     }
@@ -88,7 +90,9 @@ impl<S: Store> PostgresReplica<S> {
         let loaded = self.load_copy(session, transfer, streams).await?;
         let Some(Loaded { info: Some(info), has_streams, .. }) = &loaded else { return Ok(None) };
         if *has_streams {
-            session.first().set_aside(info, later_versions(info)).await?;
+            for &server in info.sharding.servers() {
+                session.at(server).set_aside(info, later_versions(info)).await?;
+            }
         }
         run_at_servers(session, info, &statements(info, scope)).await?;
         Ok(loaded)
@@ -104,7 +108,7 @@ impl<S: Store> PostgresReplica<S> {
         let mut loaded = Loaded {
             info: None,
             writers: streams.iter().flatten().copied().collect(),
-            has_streams: session.first().has_shared_keys(transfer.table).await?,
+            has_streams: session.has_shared_keys(transfer.table).await?,
         };
         let mut parts = Vec::new();
         for &only in streams {
@@ -156,9 +160,8 @@ impl<S: Store> PostgresReplica<S> {
                 return Ok(false);
             }
             for (shard, &server) in info.sharding.servers().iter().enumerate() {
-                let rows = rows
-                    .iter()
-                    .filter(|(key, _)| info.sharding.shards_of_key(&key.0).contains(&shard));
+                let rows =
+                    rows.iter().filter(|(key, row)| info.shards_of(key, row).contains(&shard));
                 let rows: Vec<_> = rows.map(|(_, row)| *row).collect();
                 session.at(server).set_source(&info, stream).await?;
                 session.at(server).copy_rows(&info, COPY, rows.into_iter()).await?;
@@ -225,7 +228,8 @@ async fn is_worth_comparing(
     session: &mut Sessions,
     info: &TableInfo,
 ) -> Result<bool, ReplicaError> {
-    if info.columns.is_empty() {
+    // A comparison on each server would miss a key that two sources have put on different ones.
+    if info.columns.is_empty() || info.sharding.is_outside_key() && info.has_several_sources {
         return Ok(false);
     }
     // Citus cannot match rows by `ctid`, and rules are not allowed in a WITH query.

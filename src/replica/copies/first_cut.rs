@@ -152,7 +152,7 @@ impl<S: Store> PostgresReplica<S> {
         cut: &FirstCut,
     ) -> Result<(), ReplicaError> {
         if let Some(follower) = &self.follower {
-            Box::pin(follower.guard_rows(session.first())).await?;
+            Box::pin(follower.guard_rows(session)).await?;
         }
         session.commit(&cut.owner, cut.to).await
     }

@@ -10,10 +10,11 @@
 use super::direct::{CopyTable, scan};
 use super::shared_keys::texts;
 use super::transfer::Transfer;
-use super::upsert::{encoded_key, has_rows};
+use super::upsert::encoded_key;
 use crate::error::ReplicaError;
 use crate::promotion::jobs;
 use crate::rows::versions::Action;
+use crate::servers::sharding::EVERYWHERE;
 use crate::sessions::all_servers::Sessions;
 use crate::state::PostgresReplica;
 use crate::state::table_parts::PartSwitch;
@@ -21,13 +22,13 @@ use crate::statements::change::PutMode;
 use crate::statements::shared_keys::is_version_of;
 use crate::statements::sql::key_of;
 use crate::tables::catalog::read_table;
-use crate::tables::layout::forget_layouts;
 use crate::tables::names::relation_expr;
 use std::collections::BTreeSet;
 use untorn_core::coordinator::{Alteration, Step};
 use untorn_core::mvcc::SwitchAt;
 use untorn_core::record::{LogPosition, SourceTabletId, TableId};
 use untorn_pg_client::quote;
+use untorn_pg_client::{Failure, Sql};
 use untorn_store::engine::placeholder;
 use untorn_store::store::Store;
 
@@ -102,29 +103,30 @@ impl<S: Store> PostgresReplica<S> {
                 }
                 has_loaded = true;
                 let deleted = self.delete_other_rows(session, (table, position), &kept, &key).await;
-                let replica = session.first();
+                let replica = session.current_session();
                 if let Err(cause) =
                     deleted.map_err(|error| self.blame_table(replica, table, error))?
                 {
                     self.copy_instead((table, position), &self.bound_name(table), cause);
                     return Err(self.refusal(replica, table, cause));
                 }
-                for stream in gone {
-                    replica.remove_writer(table, stream).await?;
-                }
-                for stream in kept {
-                    replica.add_writer(table, stream).await?;
+                for server in 0..session.count() {
+                    for stream in &gone {
+                        session.at(server).remove_writer(table, *stream).await?;
+                    }
+                    for stream in &kept {
+                        session.at(server).add_writer(table, *stream).await?;
+                    }
                 }
                 // The copy of a server that has replaced the table may change a column's type.
                 if parts.iter().any(|part| part.table == table) {
-                    forget_layouts(&replica.sql, &[self.bound_name(table)]).await?;
+                    session.forget_layouts(&[self.bound_name(table)]).await?;
                 }
             }
         }
         if has_loaded {
-            let sql = &mut session.first().sql;
-            sql.text("DROP TABLE untorn.kept_keys").await?;
-            CopyTable::close_all(sql).await?;
+            session.run_on_all("DROP TABLE untorn.kept_keys").await?;
+            CopyTable::close_all(&mut session.first().sql).await?;
         }
         Ok(())
     }
@@ -143,10 +145,12 @@ impl<S: Store> PostgresReplica<S> {
         if key.is_empty() {
             return Ok(Err("it has no key"));
         }
-        let sql = &mut session.first().sql;
-        if !sql.query(OVERLAPS, &[&i64::from(table.0)]).await?.is_empty() {
-            return Ok(Err("one server's row has replaced another's"));
+        for server in 0..session.count() {
+            if !session.at(server).sql.query(OVERLAPS, &[&i64::from(table.0)]).await?.is_empty() {
+                return Ok(Err("one server's row has replaced another's"));
+            }
         }
+        let sql = &mut session.first().sql;
         let name = jobs::stored_in(sql, &bindings.name).await?;
         let Some(found) = read_table(sql, &name).await? else {
             return Ok(Err("the table is missing"));
@@ -154,14 +158,14 @@ impl<S: Store> PostgresReplica<S> {
         let relation = relation_expr(&name, found.partitioned);
         let encoded = encoded_key(key.iter().cloned());
 
-        sql.text(PREPARE).await?;
+        session.run_on_all(PREPARE).await?;
         let missing = self.options.missing;
         let transfer =
             Transfer { table, position, missing, put_mode: PutMode::Merge, may_overlap: false };
         for &stream in kept {
             self.load_keys(session, &transfer, stream).await?;
         }
-        if session.first().has_shared_keys(table).await? {
+        if session.has_shared_keys(table).await? {
             let info = self.table_info(session, table, 0, missing).await?;
             if !info.keeps_versions() || key_of(&info, "t") != key {
                 return Ok(Err("the servers have different keys"));
@@ -175,19 +179,34 @@ impl<S: Store> PostgresReplica<S> {
                 // A delete by a stream without a version removes the anonymous one.
                 anonymous = u32::MAX,
             );
-            session.first().write_queried(&info, Action::Delete, &versions).await?;
+            for server in 0..session.count() {
+                session.at(server).write_queried(&info, Action::Delete, &versions).await?;
+            }
         }
-        let sql = &mut session.first().sql;
+
         let delete = format!(
             "DELETE FROM {relation} AS t
              WHERE NOT EXISTS (SELECT FROM untorn.kept_keys AS k WHERE k.key = {encoded})"
         );
-        scan(sql, &delete).await?;
-        let lacking = format!(
-            "SELECT FROM untorn.kept_keys AS k
-             WHERE NOT EXISTS (SELECT FROM {relation} AS t WHERE k.key = {encoded})"
+        let count_found = format!(
+            "SELECT pg_catalog.count(*) FROM untorn.kept_keys AS k WHERE EXISTS (SELECT FROM {relation} AS t WHERE k.key = {encoded})"
         );
-        if has_rows(sql, &lacking).await? {
+        let mut found = 0;
+        for server in 0..session.count() {
+            let sql = &mut session.at(server).sql;
+            scan(sql, &delete).await?;
+            found += count(sql, &count_found).await?;
+        }
+        let is_everywhere = session.first().shard_rule(table).await?.as_deref() == Some(EVERYWHERE);
+        let copies = if is_everywhere { session.count() as i64 } else { 1 };
+        if found
+            < copies
+                * count(
+                    &mut session.first().sql,
+                    "SELECT pg_catalog.count(*) FROM untorn.kept_keys",
+                )
+                .await?
+        {
             return Ok(Err("the table lacks a key that another server has"));
         }
         Ok(Ok(()))
@@ -216,9 +235,19 @@ impl<S: Store> PostgresReplica<S> {
             let page = self.staging.read_copied(request, Some(stream)).await?;
             let rows = page.rows.iter().filter(|row| row.row.is_some() && row.key != placeholder);
             let keys = Vec::from_iter(rows.map(|row| &row.key.0[..]));
-            session.first().sql.query(ADD, &[&id, &keys]).await?;
+            for server in 0..session.count() {
+                session.at(server).sql.query(ADD, &[&id, &keys]).await?;
+            }
             next = page.more_after.map(|after| transfer.request(Some(after)));
         }
         Ok(())
     }
+}
+
+/// Runs a query that returns one number, and may scan its tables.
+async fn count(sql: &mut Sql, query: &str) -> Result<i64, Failure> {
+    scan(sql, &format!("DECLARE counted NO SCROLL CURSOR FOR {query}")).await?;
+    let rows = sql.query("FETCH 1 FROM counted", &[]).await?;
+    sql.text("CLOSE counted").await?;
+    Ok(rows.first().map(|row| row.try_get("count")).transpose()?.unwrap_or(0))
 }

@@ -117,7 +117,9 @@ impl<S: Store> PostgresReplica<S> {
         mut parts: Vec<PartSwitch>,
         put_mode: PutMode,
     ) -> Result<(), ReplicaError> {
-        self.forget_departed_keys(session.first(), &parts).await?;
+        for server in 0..session.count() {
+            self.forget_departed_keys(session.at(server), &parts).await?;
+        }
         parts.retain(|part| part.is_visible);
         Box::pin(self.take_key_copies(session, &mut parts)).await?;
         if parts.is_empty() {

@@ -116,6 +116,8 @@ impl<S: Store> PostgresReplica<S> {
             };
             let info = self.table_info(session, table, version, missing).await?;
             let is_first = std::mem::take(must_be_empty);
+            let shards: Vec<_> =
+                version_rows().map(|(found, row)| info.shards_of(&found.key, row)).collect();
             for (shard, &server) in info.sharding.servers().iter().enumerate() {
                 let replica = session.at(server);
                 if is_first {
@@ -124,9 +126,21 @@ impl<S: Store> PostgresReplica<S> {
                 replica.note_writers(&info, &BTreeSet::from([stream])).await?;
                 replica.filled.insert(table);
                 replica.set_source(&info, stream).await?;
-                let shard_rows = version_rows().filter(|(versioned, _)| {
-                    info.sharding.shards_of_key(&versioned.key.0).contains(&shard)
-                });
+                let mut own = Vec::new();
+                let mut elsewhere = Vec::new();
+                for ((versioned, row), shards) in version_rows().zip(&shards) {
+                    if shards.contains(&shard) {
+                        own.push((versioned, row));
+                    } else if info.sharding.is_outside_key() && info.has_several_sources {
+                        elsewhere.push(&versioned.key);
+                    }
+                }
+                if let Some(keys) =
+                    ColumnarRows::from_keys(&info, elsewhere.into_iter(), Origin::insert_by(stream))
+                {
+                    replica.check_inserted_keys(&keys).await?;
+                }
+                let shard_rows = own.into_iter();
                 let copied = if put_mode == PutMode::Replace || has_overlap {
                     let rows = shard_rows.map(|(versioned, row)| (&versioned.key, row));
                     Box::pin(replica.copy_over_other_rows(&info, stream, rows.collect())).await

@@ -31,7 +31,6 @@ use crate::statements::shared_keys::is_shared;
 use crate::statements::sql::{key_condition, key_of};
 use crate::tables::catalog::read_table;
 use crate::tables::info::TableInfo;
-use crate::tables::layout::forget_layouts;
 use crate::tables::names::relation_expr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -71,9 +70,9 @@ impl Upserts {
     }
 
     /// Must precede the commit.
-    pub(crate) async fn finish(self, session: &mut ReplicaSession) -> Result<(), Failure> {
+    pub(crate) async fn finish(self, session: &mut Sessions) -> Result<(), Failure> {
         if self.has_written_keys {
-            session.sql.text(&format!("DROP TABLE {WRITTEN}")).await?;
+            session.run_on_all(&format!("DROP TABLE {WRITTEN}")).await?;
         }
         Ok(())
     }
@@ -158,7 +157,7 @@ impl<S: Store> PostgresReplica<S> {
         let tables: BTreeSet<TableId> = keys.keys().map(|(table, _)| *table).collect();
         // This transaction may change a column's type.
         let names: Vec<String> = tables.iter().map(|table| self.bound_name(*table)).collect();
-        forget_layouts(&session.first().sql, &names).await?;
+        session.forget_layouts(&names).await?;
         for (table, stream, switch) in self.row_switches(from) {
             let is_within = from < switch.position && switch.position <= to;
             if is_within && switch.base.is_some() && tables.contains(&table) {
@@ -176,12 +175,15 @@ impl<S: Store> PostgresReplica<S> {
         let create = format!(
             "CREATE UNLOGGED TABLE {WRITTEN} (table_id int8, stream int8, run int8, key bytea, is_insert boolean)"
         );
-        session.first().sql.text(&create).await?;
+        session.run_on_all(&create).await?;
         upserts.has_written_keys = true;
-        let written = self.store_written_keys(session.first(), from, copies).await?;
+        let written = self.store_written_keys(session, from, copies).await?;
         for (part, key) in keys.iter().filter(|(part, _)| written.contains(part)) {
-            let deleted = Box::pin(self.delete_written_rows(session, *part, key)).await;
-            deleted.map_err(|error| self.blame_table(session.first(), part.0, error))?;
+            for server in 0..session.count() {
+                let deleted = Box::pin(self.delete_written_rows(session, server, *part, key)).await;
+                deleted
+                    .map_err(|error| self.blame_table(session.current_session(), part.0, error))?;
+            }
         }
         Ok(upserts)
     }
@@ -189,7 +191,7 @@ impl<S: Store> PostgresReplica<S> {
     /// Fills [`WRITTEN`], and returns the parts that have keys in it.
     async fn store_written_keys(
         &self,
-        session: &mut ReplicaSession,
+        session: &mut Sessions,
         mut from: LogPosition,
         copies: BTreeMap<Part, LogPosition>,
     ) -> Result<BTreeSet<Part>, ReplicaError> {
@@ -213,10 +215,13 @@ impl<S: Store> PostgresReplica<S> {
                 for ((table, stream), keys) in found {
                     let (keys, inserts): (Vec<Vec<u8>>, Vec<bool>) = keys.into_iter().unzip();
                     let (table_id, stream_id) = (i64::from(table.0), i64::from(stream.0));
-                    session
-                        .sql
-                        .query(&insert, &[&table_id, &stream_id, &run, &keys, &inserts])
-                        .await?;
+                    for server in 0..session.count() {
+                        session
+                            .at(server)
+                            .sql
+                            .query(&insert, &[&table_id, &stream_id, &run, &keys, &inserts])
+                            .await?;
+                    }
                     written.insert((table, stream));
                 }
                 (at, run) = (next, run + 1);
@@ -230,12 +235,13 @@ impl<S: Store> PostgresReplica<S> {
     async fn delete_written_rows(
         &self,
         sessions: &mut Sessions,
+        server: usize,
         part @ (table, stream): Part,
         key: &[String],
     ) -> Result<(), ReplicaError> {
         let all = self.staging.bindings();
         let Some(bindings) = all.get(&table) else { return Ok(()) };
-        let session = sessions.first();
+        let session = sessions.at(server);
         let name = jobs::stored_in(&mut session.sql, &bindings.name).await?;
         // If the table is missing, writing the copy reports that.
         let Some(found) = read_table(&mut session.sql, &name).await? else { return Ok(()) };
@@ -260,7 +266,7 @@ impl<S: Store> PostgresReplica<S> {
             stream.0,
             texts(info.columns.iter().map(|column| format!("t.{}", column.name)))
         );
-        sessions.first().write_queried(&info, Action::Delete, &remaining).await
+        sessions.at(server).write_queried(&info, Action::Delete, &remaining).await
     }
 
     /// Writes a stream's copy in place of the rows that have its keys.
@@ -275,9 +281,9 @@ impl<S: Store> PostgresReplica<S> {
             Ok(Ok(())) => Ok(()),
             Ok(Err(cause)) => {
                 self.copy_instead((table, position), &self.bound_name(table), cause);
-                Err(self.refusal(session.first(), table, cause))
+                Err(self.refusal(session.current_session(), table, cause))
             }
-            Err(error) => Err(self.blame_table(session.first(), table, error)),
+            Err(error) => Err(self.blame_table(session.current_session(), table, error)),
         }
     }
 
@@ -291,27 +297,30 @@ impl<S: Store> PostgresReplica<S> {
         let Some(loaded) = self.load_copy(session, transfer, &[Some(stream)]).await? else {
             return Ok(Err("its columns changed while it was being copied"));
         };
-        let session = session.first();
-        session.compared_tables += 1;
+        session.first().compared_tables += 1;
         let Some(info) = loaded.info else { return Ok(Ok(())) };
         if info.key.is_empty() {
             return Ok(Err("its copy has no key"));
         }
-        let stored = session.sql.query(STORED_COLUMNS, &[&info.quoted]).await?;
-        let mut lacking: Vec<String> = stored.iter().map(|row| quote(row.get(0))).collect();
-        lacking.retain(|name| info.columns.iter().all(|column| column.name != *name));
-        let Statements { find_stray_key, shared, write } = Statements::new(&info, stream, &lacking);
-        let shares_keys = session.has_shared_keys(transfer.table).await?
-            || has_rows(&mut session.sql, &find_stray_key).await?;
-        if shares_keys {
-            session.set_aside(&info, shared).await?;
-            if !info.keeps_versions() || has_rows(&mut session.sql, &find_stray_key).await? {
-                return Ok(Err("the server's copy has other keys than its old rows"));
+        for &server in info.sharding.servers() {
+            let session = session.at(server);
+            let stored = session.sql.query(STORED_COLUMNS, &[&info.quoted]).await?;
+            let mut lacking: Vec<String> = stored.iter().map(|row| quote(row.get(0))).collect();
+            lacking.retain(|name| info.columns.iter().all(|column| column.name != *name));
+            let Statements { find_stray_key, shared, write } =
+                Statements::new(&info, stream, &lacking);
+            let shares_keys = session.has_shared_keys(transfer.table).await?
+                || has_rows(&mut session.sql, &find_stray_key).await?;
+            if shares_keys {
+                session.set_aside(&info, shared).await?;
+                if !info.keeps_versions() || has_rows(&mut session.sql, &find_stray_key).await? {
+                    return Ok(Err("the server's copy has other keys than its old rows"));
+                }
             }
-        }
-        scan(&mut session.sql, &write).await?;
-        if shares_keys {
-            Box::pin(session.write_set_aside(&info)).await?;
+            scan(&mut session.sql, &write).await?;
+            if shares_keys {
+                Box::pin(session.write_set_aside(&info)).await?;
+            }
         }
         Ok(Ok(()))
     }

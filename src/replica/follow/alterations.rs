@@ -5,7 +5,6 @@
 //! transaction that then applies its rows. If one cannot be made, or the altered table rejects a
 //! row, the replica stays where it is until a copy of that table has arrived.
 
-use super::Follower;
 use super::alter_table::TableAlterer;
 use crate::error::ReplicaError;
 use crate::sessions::all_servers::Sessions;
@@ -134,13 +133,13 @@ impl<S: Store> PostgresReplica<S> {
         if !alterations.is_empty()
             && let Some(exact) = &exact
         {
-            follower.migrate(session.first(), exact, &Stage::Detach).await?;
+            follower.migrate(session, exact, &Stage::Detach).await?;
         }
         self.take_steps(session, span, &alterations, is_retry).await?;
         // The rows may need the wider types of the same migration, or violate constraints that it has dropped.
         if !alterations.is_empty() || exact.is_some() {
             let sources = follower.schemas_for(&[]).await;
-            follower.migrate(session.first(), &sources, &Stage::Rejected).await?;
+            follower.migrate(session, &sources, &Stage::Rejected).await?;
         }
         Ok(())
     }
@@ -161,18 +160,24 @@ impl<S: Store> PostgresReplica<S> {
         let kept = schemas
             .iter()
             .filter(|schema| visible.contains(&schema.table) && !replaced.contains(&schema.table));
-        let alterer = TableAlterer {
+        let mut alterer = TableAlterer {
             kept: kept.map(|schema| (schema.table, schema.name.clone())).collect(),
             bindings: self.staging.bindings(),
-            describer: self
-                .follower
-                .as_ref()
-                .map_or_else(Describer::of_replica, Follower::describer),
+            describer: Describer::of_replica(),
         };
-        session.first().forget_statements();
-        let mut failures = alterer.run(session.first(), alterations).await?;
+        let mut failures = BTreeMap::new();
+        for server in 0..session.count() {
+            if let Some(follower) = &self.follower {
+                alterer.describer = follower.servers[server].describer();
+            }
+            session.at(server).forget_statements();
+            failures = alterer.run(session.at(server), alterations).await?;
+            failures.retain(|table, _| alterer.kept.contains_key(table));
+            if !failures.is_empty() {
+                break;
+            }
+        }
         self.clear_table_cache();
-        failures.retain(|table, _| alterer.kept.contains_key(table));
         if let Some((table, (_, cause))) = failures.first_key_value() {
             let name = &alterer.kept[table];
             let problem = Problem::new(Kind::TableDefinition, cause).with_table(name);

@@ -3,6 +3,7 @@
 //! A concurrent build waits for every older snapshot at the replica, and so may take any time. Migrations
 //! continue meanwhile. One that needs the build's table cancels it, and the next one starts it again.
 
+use super::FollowedServer;
 use super::Follower;
 use crate::locks::{DETECT_DEADLOCKS_FIRST, LockWait};
 use parking_lot::Mutex;
@@ -49,44 +50,49 @@ impl Builds {
 impl Follower {
     /// Cancels the builds, or the refresh of a view, if other work waits for their locks.
     pub(crate) fn cancel_blocking_build(&self, work: &LockWait) {
-        self.views.give_way_to(work);
-        if self.builds.process.lock().is_some_and(|process| work.waits_for(process)) {
-            self.builds.canceled.notify_waiters();
+        for server in &self.servers {
+            server.views.give_way_to(work);
+            if server.builds.process.lock().is_some_and(|process| work.waits_for(process)) {
+                server.builds.canceled.notify_waiters();
+            }
         }
     }
 
-    pub(super) async fn run_builds(&self) {
-        let mut requests = self.builds.requested.subscribe();
+    pub(super) async fn run_builds(&self, server: &FollowedServer) {
+        let mut requests = server.builds.requested.subscribe();
         while requests.wait_for(|builds| !builds.is_empty()).await.is_ok() {
             let result = tokio::select! {
-                result = self.build() => result,
-                () = self.builds.canceled.notified() => Err(Failure::connection("a migration needs its table")),
+                result = self.build(server) => result,
+                () = server.builds.canceled.notified() => Err(Failure::connection("a migration needs its table")),
             };
             if let Err(failure) = &result {
                 info!(parent: None, cause = failure.message, "a build was interrupted, and will start again");
             }
-            if self.builds.finish() || result.is_err() {
+            if server.builds.finish() || result.is_err() {
                 self.state.lock().settled = None;
             }
         }
     }
 
-    async fn build(&self) -> Result<(), Failure> {
+    async fn build(&self, server: &FollowedServer) -> Result<(), Failure> {
         // Otherwise the build would continue after its session is closed, or untorn is killed.
-        let mut sql = self.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
-        *self.builds.process.lock() = Some(sql.backend_pid());
+        let mut sql = server.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
+        *server.builds.process.lock() = Some(sql.backend_pid());
         sql.text(DETECT_DEADLOCKS_FIRST).await?;
-        let mut describer = self.describer();
-        untorn_schema::build(&mut sql, &mut describer, &self.builds.running(), &self.build_locks)
-            .await?;
-        let (sources, baseline) = {
-            let state = self.state.lock();
-            state.inputs(&state.sources)
-        };
+        let mut describer = server.describer();
+        untorn_schema::build(
+            &mut sql,
+            &mut describer,
+            &server.builds.running(),
+            &server.build_locks,
+        )
+        .await?;
+        let catalogs = self.state.lock().sources.clone();
+        let (sources, baseline) = self.inputs(server, &catalogs);
         sql.text("SET lock_timeout = '5s'").await?;
         let inputs = (&sources, baseline.as_deref());
-        let role = Some(self.target.user());
-        self.summarize(compare_changed(&mut sql, &mut describer, inputs, role).await?, None);
+        let role = Some(server.target.user());
+        server.summarize(compare_changed(&mut sql, &mut describer, inputs, role).await?, None);
         Ok(())
     }
 }

@@ -1,9 +1,11 @@
 //! What the applier calls to let the schema catch up with the rows.
 
+use super::Outcomes;
 use super::with_rows::Due;
 use super::{Follower, Schemas, Settled};
+use crate::error::ReplicaError;
 use crate::locks::Worker;
-use crate::sessions::take_over::{Owner, to_bigint};
+use crate::sessions::take_over::to_bigint;
 use crate::state::{PostgresReplica, ServerState};
 use crate::tables::names::quoted;
 use async_trait::async_trait;
@@ -35,37 +37,44 @@ impl<S: Store> PostgresReplica<S> {
         server: &mut ServerState,
         sources: &Schemas,
         stage: &Stage,
-    ) -> Result<Outcome, TabletError> {
-        let Owner { log_id, epoch, .. } = server.owner()?;
+    ) -> Result<Outcomes, TabletError> {
+        let owner = server.owner()?;
         let known = self.known_tables(server);
         let mut session = self.take_sessions(server).await?;
         let begin = format!(
             "BEGIN; SET LOCAL synchronous_commit = on;
              SELECT true FROM untorn.progress WHERE log_id = {} AND epoch = {} FOR UPDATE",
-            literal(&log_id),
-            to_bigint(epoch.0)
+            literal(&owner.log_id),
+            to_bigint(owner.epoch.0)
         );
         self.large_transactions.clear();
         let migrated = async {
-            let replica = session.first();
-            replica
-                .sql
-                .text(&begin)
-                .await?
-                .ok_or_else(|| Failure::connection("another process owns the server"))?;
-            let outcome = follower.migrate(replica, sources, stage).await?;
-            replica.commit().await?;
+            for index in 0..session.count() {
+                let is_owned = session.at(index).sql.text(&begin).await?;
+                is_owned.ok_or_else(|| Failure::connection("another process owns the server"))?;
+            }
+            let outcome = follower.migrate(&mut session, sources, stage).await?;
+            session.commit(&owner, server.progress.position).await?;
             follower.guard.lock().commit();
             self.incomplete.refresh_overlaps(&mut session, &self.sources()).await?;
             Ok(outcome)
         };
-        let result = migrated.await.map_err(|failure| session.tablet_error(&failure));
+        let result = migrated.await.map_err(|error| match error {
+            ReplicaError::Tablet(error) => error,
+            ReplicaError::Server(error) => session.tablet_error(&error.failure),
+            ReplicaError::Copy(copy) => session.tablet_error(&copy.failure),
+            ReplicaError::ProgressMoved => {
+                TabletError::Indeterminate("untorn.progress has changed unexpectedly".into())
+            }
+        });
         self.clear_table_cache();
         if result.is_ok() || session.roll_back().await.is_ok() {
             server.session = Some(session);
         }
         if result.is_err() {
-            follower.state.lock().migrated = Arc::default();
+            for server in &follower.servers {
+                server.schema.lock().migrated = Arc::default();
+            }
         } else if let Some(known) = &known
             && matches!(stage, Stage::CaughtUp)
         {
@@ -178,7 +187,8 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
     }
 
     fn builds(&self) -> usize {
-        self.follower.as_ref().map_or(0, |follower| follower.builds.running().len())
+        let servers = self.follower.iter().flat_map(|follower| &follower.servers);
+        servers.map(|server| server.builds.running().len()).sum()
     }
 
     fn catch_up_with_rows(
@@ -206,8 +216,7 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
         follower.notes.lock().begin_reading();
         let replica = self.read_replica(follower).await;
         let version = follower.poll_sources(freshness).await;
-        let is_settled =
-            replica.as_ref().is_ok_and(|replica| follower.state.lock().is_settled(replica));
+        let is_settled = replica.as_ref().is_ok_and(|replica| follower.is_settled(replica));
         self.guard_after_poll(follower, is_settled).await;
         let version = version?;
         replica?;
@@ -223,7 +232,8 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
         tables: &[Arc<[TableDefinition]>],
     ) -> Result<(), Problem> {
         let Some(follower) = &self.follower else { return Ok(()) };
-        let building = follower.builds.running();
+        let building: Vec<_> =
+            follower.servers.iter().map(|server| server.builds.running()).collect();
         let replica = self.read_replica(follower).await?;
         let mut server = self.server.lock().await;
         // No rows are applied now, so if the version is unchanged, none is newer than it.
@@ -239,31 +249,36 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
         };
         drop(server);
         follower.cancel_blocking_build(&follower.migration_locks);
-        let Outcome { has_changed, mut builds, refusal, comparison, baseline, .. } =
-            migrated.map_err(|error| error.problem(follower.target.name()))?;
-        if has_changed {
+        let outcomes = migrated.map_err(|error| error.problem(follower.first().target.name()))?;
+        if outcomes.has_changed() {
             // That causes another migration, which finds what remains.
             info!(parent: None, "migrated the replica's schema");
         }
         if std::mem::take(&mut follower.state.lock().are_sequences_changed) {
             follower.sequences_changed.notify_one();
         }
-        if let Some(comparison) = comparison {
-            follower.summarize(comparison, refusal);
-        }
-        if let Some(baseline) = baseline {
-            follower.state.lock().baseline = Some(Arc::new(baseline));
-        }
         follower.state.lock().settled = Some(Settled { version, replica, at: Instant::now() });
-        // Those may have finished since the migration saw them.
-        builds.retain(|build| !building.contains(build));
-        follower.builds.start(builds);
+        for (server, outcome) in follower.servers.iter().zip(outcomes.0) {
+            let Outcome { mut builds, refusal, comparison, baseline, .. } = outcome;
+            if let Some(comparison) = comparison {
+                server.summarize(comparison, refusal);
+            }
+            if let Some(baseline) = baseline {
+                server.schema.lock().baseline = Some(Arc::new(baseline));
+            }
+            // Those may have finished since the migration saw them.
+            builds.retain(|build| !building[server.index].contains(build));
+            server.builds.start(builds);
+        }
         Ok(())
     }
 
     fn lock_conflict(&self) -> Option<Problem> {
         let follower = self.follower.as_ref()?;
-        follower.migration_locks.problem().or_else(|| follower.build_locks.problem())
+        follower
+            .migration_locks
+            .problem()
+            .or_else(|| follower.servers.iter().find_map(|server| server.build_locks.problem()))
     }
 
     fn access_problem(&self) -> Option<Problem> {
@@ -272,8 +287,9 @@ impl<S: Store> SchemaFollower for PostgresReplica<S> {
 
     fn warning(&self) -> Option<String> {
         let follower = self.follower.as_ref()?;
-        let failed_view = follower.views.failures().pop();
-        let state = follower.state.lock();
-        state.warning.clone().or_else(|| state.roles.warning().map(str::to_owned)).or(failed_view)
+        follower
+            .servers
+            .iter()
+            .find_map(|server| Some(follower.attribute(server, server.warning()?)))
     }
 }

@@ -66,7 +66,7 @@ pub(crate) struct DroppedTables {
 impl DroppedTables {
     /// Empties those that the migration has not dropped. It may have been postponed because of a reader's
     /// lock or a later change, or have altered one into a table that is not published.
-    pub(crate) async fn empty_remaining(self, sql: &mut Sql) -> Result<(), Failure> {
+    pub(crate) async fn empty_remaining(&self, sql: &mut Sql) -> Result<(), Failure> {
         if self.names.is_empty() {
             return Ok(());
         }

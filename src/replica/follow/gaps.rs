@@ -1,6 +1,7 @@
 //! Answers whether an application would work on the replica, from the last known state of the sources. It asks
 //! no source anything, because one may be gone.
 
+use super::FollowedServer;
 use super::Follower;
 use super::roles::RoleReadings;
 use crate::promotion::jobs;
@@ -18,12 +19,10 @@ use untorn_store::store::Store;
 /// The only record of [`RecordKind::Roles`].
 const ROLES_ID: u64 = 0;
 
-#[derive(Default)]
-pub(super) struct KnownGaps {
-    /// The last result, and what it was computed from.
-    last: Option<(Arc<[Gap]>, Inputs)>,
-    /// The sources' roles that this process has stored.
-    stored_roles: Vec<Option<Arc<Roles>>>,
+/// A server's last result, and what it was computed from.
+pub(super) struct FoundGaps {
+    gaps: Vec<Gap>,
+    inputs: Inputs,
 }
 
 #[derive(PartialEq)]
@@ -60,6 +59,12 @@ fn as_list(catalogs: &SourceCatalogs) -> Vec<&Catalog> {
     catalogs.values().map(|catalog| &**catalog).collect()
 }
 
+impl FollowedServer {
+    async fn session(&self) -> Result<Sql, Failure> {
+        self.target.sql_with(&[("lock_timeout", "5s")]).await
+    }
+}
+
 impl Follower {
     fn last_catalogs(&self) -> Result<SourceCatalogs, Failure> {
         let noted = self.notes.lock().latest();
@@ -75,7 +80,7 @@ impl Follower {
     /// Stores the roles that have been read, and returns them with those that an earlier process has stored.
     async fn last_roles<S: Store>(&self, staging: &Engine<S>) -> Result<Vec<Arc<Roles>>, Failure> {
         let read = self.state.lock().role_readings.sources.clone();
-        let is_stored = self.gaps.lock().stored_roles == read;
+        let is_stored = *self.stored_roles.lock() == read;
         let mut changes = RecordChanges::default();
         let mut all = Vec::new();
         for (index, source) in self.source_targets.iter().enumerate() {
@@ -98,24 +103,19 @@ impl Follower {
             ));
         }
         staging.save_records(changes).await.map_err(Failure::connection)?;
-        self.gaps.lock().stored_roles = read;
+        *self.stored_roles.lock() = read;
         Ok(all)
-    }
-
-    async fn session(&self) -> Result<Sql, Failure> {
-        self.target.sql_with(&[("lock_timeout", "5s")]).await
     }
 
     async fn collect_gaps<S: Store>(
         &self,
+        server: &FollowedServer,
         staging: &Engine<S>,
         inputs: &Inputs,
     ) -> Result<Vec<Gap>, Failure> {
-        let writer = self.target.user();
+        let writer = server.target.user();
         let sources = self.last_roles(staging).await?;
-        let roles = inputs
-            .roles
-            .replica
+        let roles = inputs.roles.replica[server.index]
             .as_ref()
             .ok_or_else(|| Failure::connection("its roles are unknown"))?;
         let mut found = obstacles(&sources, roles, &LockOut::default(), writer);
@@ -123,12 +123,12 @@ impl Follower {
             found = obstacles(
                 &sources,
                 roles,
-                &LockOut::read(&mut self.session().await?).await?,
+                &LockOut::read(&mut server.session().await?).await?,
                 writer,
             );
         }
         if inputs.replica.has_extension(jobs::EXTENSION) {
-            found.extend(jobs::obstacles(&mut self.session().await?).await?);
+            found.extend(jobs::obstacles(&mut server.session().await?).await?);
         }
         let mut gaps: Vec<Gap> = found.into_iter().map(of_obstacle).collect();
         gaps.extend(inputs.differences.iter().filter(|found| !found.harmless).map(of_difference));
@@ -137,20 +137,31 @@ impl Follower {
         let steps =
             failover::essential_steps(&as_list(&self.last_catalogs()?), &inputs.replica, writer);
         gaps.extend(steps.into_iter().filter_map(of_step));
+        for gap in &mut gaps {
+            gap.description = self.attribute(server, std::mem::take(&mut gap.description));
+        }
         Ok(gaps)
     }
 
     pub(crate) fn known_gaps(&self) -> Option<Arc<[Gap]>> {
-        self.gaps.lock().last.as_ref().map(|(gaps, _)| Arc::clone(gaps))
+        let mut gaps = Vec::new();
+        for server in &self.servers {
+            gaps.extend_from_slice(&server.gaps.lock().as_ref()?.gaps);
+        }
+        Some(gaps.into())
     }
 
     /// Uses the comparison that every migration ends with.
-    pub(crate) async fn update_gaps<S: Store>(&self, staging: &Engine<S>) -> Result<(), Failure> {
-        let replica = Arc::clone(self.describer().catalog());
-        let failed_views = self.views.failures();
+    pub(crate) async fn update_gaps<S: Store>(
+        &self,
+        server: &FollowedServer,
+        staging: &Engine<S>,
+    ) -> Result<(), Failure> {
+        let replica = Arc::clone(server.describer().catalog());
+        let failed_views = server.views.failures();
         let inputs = {
             let state = self.state.lock();
-            let Some(differences) = state.differences.clone() else { return Ok(()) };
+            let Some(differences) = server.schema.lock().differences.clone() else { return Ok(()) };
             Inputs {
                 version: state.version,
                 replica,
@@ -159,25 +170,31 @@ impl Follower {
                 failed_views,
             }
         };
-        let is_current = self.gaps.lock().last.as_ref().is_some_and(|(_, last)| *last == inputs);
+        let is_current = server.gaps.lock().as_ref().is_some_and(|last| last.inputs == inputs);
         // Jobs are rows, and so change without a trace in the catalog.
         if !is_current || inputs.replica.has_extension(jobs::EXTENSION) {
-            let gaps = self.collect_gaps(staging, &inputs).await?;
-            self.gaps.lock().last = Some((gaps.into(), inputs));
+            let gaps = self.collect_gaps(server, staging, &inputs).await?;
+            *server.gaps.lock() = Some(FoundGaps { gaps, inputs });
         }
         Ok(())
     }
 
     /// Compares the replica as it is now.
-    pub(crate) async fn find_gaps<S: Store>(&self, staging: &Engine<S>, report: &mut Report) {
+    pub(crate) async fn find_gaps<S: Store>(
+        &self,
+        server: &FollowedServer,
+        staging: &Engine<S>,
+        report: &mut Report,
+    ) {
         let compare = async {
-            let mut sql = self.session().await?;
+            let mut sql = server.session().await?;
             let catalogs = self.last_catalogs()?;
-            let (sources, baseline) = self.state.lock().inputs(&catalogs);
-            let mut describer = self.describer();
+            let (sources, baseline) = self.inputs(server, &catalogs);
+            let mut describer = server.describer();
             let inputs = (&sources, baseline.as_deref());
             let comparison =
-                compare_changed(&mut sql, &mut describer, inputs, Some(self.target.user())).await?;
+                compare_changed(&mut sql, &mut describer, inputs, Some(server.target.user()))
+                    .await?;
             report
                 .warnings
                 .extend(failover::extension_warnings(&as_list(&catalogs), describer.catalog()));
@@ -185,25 +202,33 @@ impl Follower {
             let inputs = Inputs {
                 version: 0,
                 replica: Arc::clone(describer.catalog()),
-                roles: RoleReadings { sources: Vec::new(), replica: Some(roles) },
+                roles: RoleReadings {
+                    sources: Vec::new(),
+                    replica: vec![Some(roles); self.servers.len()],
+                },
                 differences: comparison.differences.into(),
-                failed_views: self.views.failures(),
+                failed_views: server.views.failures(),
             };
-            self.collect_gaps(staging, &inputs).await
+            self.collect_gaps(server, staging, &inputs).await
         };
-        report.gaps = Box::pin(compare).await.unwrap_or_else(|failure| {
+        let gaps = Box::pin(compare).await.unwrap_or_else(|failure| {
             let description =
                 format!("the replica could not be compared with its sources: {}", failure.message);
-            vec![gap(description, "see `untorn status`", None)]
+            vec![gap(self.attribute(server, description), "see `untorn status`", None)]
         });
+        report.gaps.extend(gaps);
     }
 
     /// Returns what remains to be done for the promoted replica.
-    pub(crate) async fn promotion_steps(&self, sql: &mut Sql) -> Result<Vec<Step>, Failure> {
+    pub(crate) async fn promotion_steps(
+        &self,
+        server: &FollowedServer,
+        sql: &mut Sql,
+    ) -> Result<Vec<Step>, Failure> {
         let catalogs = self.last_catalogs()?;
         sql.text("BEGIN").await?;
-        let replica = self.describer().describe(sql).await?;
+        let replica = server.describer().describe(sql).await?;
         sql.text("COMMIT").await?;
-        Ok(failover::promotion_steps(&as_list(&catalogs), &replica, self.target.user()))
+        Ok(failover::promotion_steps(&as_list(&catalogs), &replica, server.target.user()))
     }
 }

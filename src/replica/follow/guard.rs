@@ -5,7 +5,7 @@
 use super::{Follower, Schemas};
 use crate::error::ReplicaError;
 use crate::limits::ACCESS_POLL_GRACE;
-use crate::sessions::session::ReplicaSession;
+use crate::sessions::all_servers::Sessions;
 use crate::state::{PostgresReplica, ServerState};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -13,6 +13,7 @@ use tracing::{info, warn};
 use untorn_api::tablet::TabletError;
 use untorn_api::tablet::schema::Freshness;
 use untorn_core::problem::{Kind, Problem};
+use untorn_pg_client::Failure;
 use untorn_schema::roles::Roles;
 use untorn_schema::{Access, Outcome, Stage};
 use untorn_store::store::Store;
@@ -24,6 +25,8 @@ const STATEMENTS_MAX: usize = 50;
 pub(super) struct Guard {
     /// The result of the last comparison.
     access: Access,
+    /// The index of the server that its exposure, or else its first denied object, is on.
+    server: usize,
     /// The objects to compare next time, whether or not they change. The transaction of a comparison may
     /// be rolled back, so they are forgotten only when another one has committed.
     pub(super) suspects: BTreeSet<String>,
@@ -42,12 +45,22 @@ pub(super) struct Guard {
 }
 
 impl Guard {
-    pub(super) fn record(&mut self, Outcome { access, unguarded, .. }: &Outcome) {
-        self.suspects.extend(unguarded.iter().cloned());
-        if let Some(access) = access {
-            self.suspects.extend(access.suspects.iter().cloned());
-            self.access.clone_from(access);
-        }
+    pub(super) fn record(&mut self, outcomes: &[Outcome]) {
+        self.suspects.extend(outcomes.iter().flat_map(|outcome| &outcome.unguarded).cloned());
+        let compared: Vec<&Access> =
+            outcomes.iter().filter_map(|outcome| outcome.access.as_ref()).collect();
+        let severity = |access: &Access| {
+            (access.exposure.as_ref().map(|exposure| exposure.shows_rows), access.denied.len())
+        };
+        let Some((server, worst)) =
+            compared.iter().enumerate().max_by_key(|(_, access)| severity(access))
+        else {
+            return;
+        };
+        self.server = server;
+        self.access.clone_from(worst);
+        self.access.suspects.extend(compared.iter().flat_map(|access| &access.suspects).cloned());
+        self.suspects.extend(self.access.suspects.iter().cloned());
     }
 
     /// Call it when the transaction of the last comparison has committed.
@@ -83,6 +96,15 @@ impl Guard {
     }
 }
 
+async fn has_ordinary_roles(session: &mut Sessions) -> Result<bool, Failure> {
+    for server in 0..session.count() {
+        if Roles::read(&mut session.at(server).sql).await?.has_ordinary() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 impl Follower {
     /// Lets rows be applied for some time although access cannot be restricted.
     pub(crate) fn waive_access(&self, duration: Duration) {
@@ -91,7 +113,12 @@ impl Follower {
 
     /// Whether there may be anybody to hide rows from.
     fn has_readers(&self) -> bool {
-        self.state.lock().role_readings.replica.as_ref().is_none_or(|roles| roles.has_ordinary())
+        let state = self.state.lock();
+        state
+            .role_readings
+            .replica
+            .iter()
+            .any(|roles| roles.as_ref().is_none_or(|roles| roles.has_ordinary()))
     }
 
     fn must_wait(&self) -> bool {
@@ -103,7 +130,7 @@ impl Follower {
             return None;
         }
         let guard = self.guard.lock();
-        let server = self.target.label();
+        let server = self.servers[guard.server].target.label();
         if let Some(exposure) = &guard.access.exposure {
             let message = format!(
                 "a role has more access to {} than at a source, and untorn may not revoke it{}",
@@ -149,7 +176,7 @@ impl Follower {
                     problem.description()
                 );
                 Err(TabletError::Indeterminate(
-                    self.target.label().problem(Kind::AccessExceeded, message),
+                    self.first().target.label().problem(Kind::AccessExceeded, message),
                 ))
             }
             (None, _) => Ok(Schemas::read(self.state.lock().sources.clone())),
@@ -157,18 +184,12 @@ impl Follower {
     }
 
     /// Restricts access in a transaction that makes rows visible without their migration.
-    pub(crate) async fn guard_rows(
-        &self,
-        session: &mut ReplicaSession,
-    ) -> Result<(), ReplicaError> {
+    pub(crate) async fn guard_rows(&self, session: &mut Sessions) -> Result<(), ReplicaError> {
         self.guard_with(session, None).await
     }
 
     /// Like [`Self::guard_rows`], for only the objects that copies have created or changed.
-    pub(crate) async fn guard_copies(
-        &self,
-        session: &mut ReplicaSession,
-    ) -> Result<(), ReplicaError> {
+    pub(crate) async fn guard_copies(&self, session: &mut Sessions) -> Result<(), ReplicaError> {
         if self.guard.lock().suspects.is_empty() {
             return Ok(());
         }
@@ -177,11 +198,11 @@ impl Follower {
 
     async fn guard_with(
         &self,
-        session: &mut ReplicaSession,
+        session: &mut Sessions,
         names: Option<BTreeSet<String>>,
     ) -> Result<(), ReplicaError> {
         // A migration may just have created the first role.
-        if !Roles::read(&mut session.sql).await?.has_ordinary() {
+        if !has_ordinary_roles(session).await? {
             return Ok(());
         }
         let schemas = Schemas { names, ..self.latest_schemas().await? };
@@ -209,10 +230,10 @@ impl<S: Store> PostgresReplica<S> {
         server: &mut ServerState,
     ) -> Result<(), TabletError> {
         let mut session = self.take_sessions(server).await?;
-        let roles = Roles::read(&mut session.first().sql).await;
-        let roles = roles.map_err(|failure| session.tablet_error(&failure))?;
+        let has_roles = has_ordinary_roles(&mut session).await;
+        let has_roles = has_roles.map_err(|failure| session.tablet_error(&failure))?;
         server.session = Some(session);
-        if roles.has_ordinary() {
+        if has_roles {
             // A source that is down must not delay the others' rows.
             follower.read_catalogs(Freshness::Now).await.ok();
             follower.follow_roles().await.map_err(TabletError::Indeterminate)?;

@@ -157,7 +157,7 @@ impl<S: Store> PostgresReplica<S> {
                 follower.use_only_keys(name, keys.iter().map(|(columns, _)| columns));
             }
             let sources = follower.schemas_for(&[]).await;
-            follower.migrate(session.first(), &sources, &Stage::Rejected).await?;
+            follower.migrate(session, &sources, &Stage::Rejected).await?;
             if tables.values().all(|rekeyed| rekeyed.keys.len() == 1) {
                 break;
             }

@@ -20,6 +20,7 @@ mod readings;
 mod rejections;
 mod roles;
 mod rows;
+mod server;
 mod stored;
 mod untouched;
 mod views;
@@ -30,39 +31,45 @@ pub(crate) use rows::Copies;
 pub(crate) use views::Occasion;
 pub(crate) use with_rows::Definitions;
 
-use crate::error::problem;
 use crate::limits::{SCHEMA_RETRY_AFTER, SEQUENCES_ADVANCE_DELAY, SEQUENCES_ADVANCE_EVERY};
 use crate::locks::LockWait;
 use crate::promotion::sequences::{self, Readings};
+use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::tables::layout::forget_layouts_of;
 use crate::tables::names::quoted;
-use builds::Builds;
 use concessions::Concessions;
+use futures::future::join_all;
 use guard::Guard;
 use notes::Notes;
 use parking_lot::Mutex;
 use roles::{FollowedRoles, RoleReadings};
+use server::FollowedServer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use stored::Stored;
 use stored::description::StoredDescription;
 use tokio::sync::{Notify, OnceCell};
+use tokio_postgres::error::SqlState;
 use tracing::debug;
 use untorn_core::definition::{ColumnDefinition, TableDefinition};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Target, quote};
-use untorn_schema::roles::RoleState;
+use untorn_schema::roles::Roles;
 use untorn_schema::{
-    Baseline, Catalog, Comparison, Describer, Difference, Extent, OtherNames, Outcome, Published,
-    SourceCatalogs, Sources, Stage, Watch, migrate,
+    Baseline, Catalog, Extent, OtherNames, Outcome, Published, SourceCatalogs, Sources, Stage,
+    Watch, migrate,
 };
 use with_rows::Due;
 
+/// The SQLSTATE of a migration that only some servers accept. Rows wait, as they do for a server that is down.
+const SERVERS_DISAGREE: SqlState = SqlState::OBJECT_IN_USE;
+
 pub(crate) struct Follower {
-    target: Target,
+    /// There is at least one.
+    pub(crate) servers: Vec<FollowedServer>,
     source_targets: Vec<Target>,
     sources: tokio::sync::Mutex<Vec<Watch>>,
     state: Mutex<State>,
@@ -72,11 +79,10 @@ pub(crate) struct Follower {
     description: tokio::sync::Mutex<Option<StoredDescription>>,
     guard: Mutex<Guard>,
     followed_roles: tokio::sync::Mutex<FollowedRoles>,
-    builds: Builds,
-    views: views::Views,
-    gaps: Mutex<gaps::KnownGaps>,
+    /// The sources' roles that this process has stored.
+    stored_roles: Mutex<Vec<Option<Arc<Roles>>>>,
     pub(crate) migration_locks: LockWait,
-    build_locks: LockWait,
+
     pub(crate) sequences_changed: Notify,
 }
 
@@ -94,33 +100,15 @@ struct State {
     due: Option<Due>,
     /// The definitions that belong to the transaction which is being applied, or has just failed.
     noted: Option<Schemas>,
-    warning: Option<String>,
-    /// What the last comparison has found, apart from the harmless.
-    differences: Option<Arc<[Difference]>>,
-    /// Whether the last migration was refused, so that all changes wait for an operator.
-    is_refused: bool,
-    /// What is wrong with the columns whose values a source does not send, by table and column.
-    generated: BTreeMap<String, BTreeMap<String, String>>,
-    has_generated_changed: bool,
     /// Whether a migration has affected sequences since they were last advanced.
     are_sequences_changed: bool,
     /// The server's reason for the last rejection.
     rejection: Option<Failure>,
     concessions: Concessions,
     other_names: Arc<[OtherNames]>,
-    /// The newest description of the replica, which may include uncommitted changes.
-    describer: Option<Describer>,
-    /// The last description from the replica's watcher.
-    watched: Arc<Catalog>,
-    /// The description with which the last migration ended. It is empty after one that failed.
-    migrated: Arc<Catalog>,
     /// The value of [`Notes::generation`] at which all sources were last read.
     read_generation: Option<u64>,
-    baseline: Option<Arc<Baseline>>,
     role_readings: RoleReadings,
-    roles: Arc<RoleState>,
-    /// Whether that is the result of a comparison.
-    has_roles: bool,
     selection: Arc<crate::Selection>,
     /// The replica has the types that the alterations up to this position need.
     prerequisites_through: LogPosition,
@@ -156,10 +144,23 @@ impl Schemas {
     }
 }
 
+/// The result of a migration on each server.
+struct Outcomes(Vec<Outcome>);
+
+impl Outcomes {
+    fn has_changed(&self) -> bool {
+        self.0.iter().any(|outcome| outcome.has_changed)
+    }
+
+    fn is_refused(&self) -> bool {
+        self.0.iter().any(|outcome| outcome.refusal.is_some())
+    }
+}
+
 /// The schemas with which the last migration began. Another would do the same.
 struct Settled {
     version: u64,
-    replica: Arc<Catalog>,
+    replica: Vec<Arc<Catalog>>,
     at: Instant,
 }
 
@@ -175,28 +176,6 @@ fn add_published(published: &mut Published, table: &TableDefinition) {
 }
 
 impl State {
-    /// Returns what a migration to these catalogs depends on.
-    fn inputs(&self, catalogs: &SourceCatalogs) -> (Sources, Option<Arc<Baseline>>) {
-        let sources = Sources {
-            catalogs: catalogs.clone(),
-            published: Arc::clone(&self.published),
-            other_names: Arc::clone(&self.other_names),
-            roles: Arc::clone(&self.roles),
-            selection: Arc::clone(&self.selection),
-            ..Sources::default()
-        };
-        (sources, self.baseline.clone())
-    }
-
-    /// Whether another migration would change nothing.
-    fn is_settled(&self, replica: &Arc<Catalog>) -> bool {
-        self.settled.as_ref().is_some_and(|settled| {
-            settled.version == self.version
-                && Arc::ptr_eq(&settled.replica, replica)
-                && (self.warning.is_none() || settled.at.elapsed() < SCHEMA_RETRY_AFTER)
-        })
-    }
-
     /// Returns the same `Arc` for the same readings of the publications.
     fn published_in(&mut self, tables: &[Arc<[TableDefinition]>]) -> Arc<Published> {
         if self.last_published.0.iter().map(Arc::as_ptr).ne(tables.iter().map(Arc::as_ptr)) {
@@ -221,30 +200,34 @@ impl State {
 
 impl Follower {
     pub(crate) fn new(
-        target: Target,
+        targets: Vec<Target>,
         (sources, selection): (Vec<Target>, Arc<crate::Selection>),
         cancel_after: Option<Duration>,
     ) -> Self {
         Self {
-            migration_locks: LockWait::new(vec![target.clone()], cancel_after),
-            build_locks: LockWait::new(vec![target.clone()], cancel_after),
+            migration_locks: LockWait::new(targets.clone(), cancel_after),
             notes: Notes::new(sources.iter().map(|source| source.name().to_owned())).into(),
             stored: OnceCell::new(),
             description: None.into(),
             source_targets: sources.clone(),
             sources: sources.into_iter().map(Watch::new).collect::<Vec<_>>().into(),
             state: State {
-                roles: Arc::new(RoleState::new(target.user())),
+                role_readings: RoleReadings {
+                    sources: Vec::new(),
+                    replica: vec![None; targets.len()],
+                },
                 selection,
                 ..State::default()
             }
             .into(),
-            target,
+            servers: targets
+                .into_iter()
+                .enumerate()
+                .map(|(index, target)| FollowedServer::new(index, target, cancel_after))
+                .collect(),
             guard: Mutex::default(),
             followed_roles: None.into(),
-            builds: Builds::default(),
-            views: views::Views::default(),
-            gaps: Mutex::default(),
+            stored_roles: Mutex::default(),
             sequences_changed: Notify::new(),
         }
     }
@@ -257,110 +240,152 @@ impl Follower {
         }
     }
 
-    fn problem(&self, failure: &Failure) -> Problem {
-        problem(failure, &self.target.label(), self.target.user())
+    pub(crate) fn first(&self) -> &FollowedServer {
+        &self.servers[0]
     }
 
-    /// Saves the next migration from describing again what has changed outside of one.
-    pub(crate) fn keep_describer(&self, describer: Describer) {
-        self.state.lock().describer = Some(describer);
+    /// Names the server that a message is about, if there are several.
+    fn attribute(&self, server: &FollowedServer, message: String) -> String {
+        if self.servers.len() > 1 {
+            format!("{}: {message}", server.target.name())
+        } else {
+            message
+        }
     }
 
-    pub(crate) fn describer(&self) -> Describer {
-        self.state.lock().describer.clone().unwrap_or_else(Describer::of_replica)
+    /// Returns what a server's migration to these catalogs depends on.
+    fn inputs(
+        &self,
+        server: &FollowedServer,
+        catalogs: &SourceCatalogs,
+    ) -> (Sources, Option<Arc<Baseline>>) {
+        let state = self.state.lock();
+        let schema = server.schema.lock();
+        let sources = Sources {
+            catalogs: catalogs.clone(),
+            published: Arc::clone(&state.published),
+            other_names: Arc::clone(&state.other_names),
+            roles: Arc::clone(&schema.roles),
+            selection: Arc::clone(&state.selection),
+            ..Sources::default()
+        };
+        (sources, schema.baseline.clone())
     }
 
-    /// Migrates in the session's open transaction.
+    /// Whether another migration would change nothing.
+    fn is_settled(&self, replica: &[Arc<Catalog>]) -> bool {
+        let has_warning = self.servers.iter().any(|server| server.schema.lock().warning.is_some());
+        let state = self.state.lock();
+        state.settled.as_ref().is_some_and(|settled| {
+            settled.version == state.version
+                && settled.replica.iter().map(Arc::as_ptr).eq(replica.iter().map(Arc::as_ptr))
+                && (!has_warning || settled.at.elapsed() < SCHEMA_RETRY_AFTER)
+        })
+    }
+
+    /// Migrates every server in its open transaction.
     async fn migrate(
         &self,
+        sessions: &mut Sessions,
+        schemas: &Schemas,
+        stage: &Stage,
+    ) -> Result<Outcomes, Failure> {
+        let migrations = self
+            .servers
+            .iter()
+            .zip(sessions.iter_mut())
+            .map(|(server, session)| self.migrate_server(server, session, schemas, stage));
+        let results = join_all(Vec::from_iter(migrations)).await;
+        let outcomes = Outcomes(sessions.first_error(results)?);
+        let agreement = outcomes.0.iter().map(|own| {
+            match outcomes.0.iter().find_map(|other| own.lags_behind(other)) {
+                None => Ok(()),
+                Some(cause) => Err(Failure::new(
+                    SERVERS_DISAGREE.code(),
+                    format!("all servers wait, because this one rejects a migration: {cause}"),
+                )),
+            }
+        });
+        sessions.first_error(agreement.collect())?;
+
+        self.guard.lock().record(&outcomes.0);
+        if schemas.origin != Origin::Stream && outcomes.has_changed() {
+            self.notes.lock().mark_readings_used();
+            self.save_notes().await.map_err(Failure::connection)?;
+        }
+        self.state.lock().are_sequences_changed |=
+            outcomes.0.iter().any(|done| done.affects_sequences);
+        Ok(outcomes)
+    }
+
+    async fn migrate_server(
+        &self,
+        server: &FollowedServer,
         session: &mut ReplicaSession,
-        Schemas { catalogs, names, origin }: &Schemas,
+        Schemas { catalogs, names, .. }: &Schemas,
         stage: &Stage,
     ) -> Result<Outcome, Failure> {
-        let (mut sources, baseline) = self.state.lock().inputs(catalogs);
-        sources.building = self.builds.running();
+        let (mut sources, baseline) = self.inputs(server, catalogs);
+        sources.building = server.builds.running();
         sources.suspects.clone_from(&self.guard.lock().suspects);
-        let mut describer = self.describer();
+        let mut describer = server.describer();
         session.forget_statements();
         let inputs =
             (&sources, names.as_ref().map_or(Extent::Changed(baseline.as_deref()), Extent::Named));
         let migration =
-            migrate(&mut session.sql, &mut describer, inputs, self.target.user(), stage);
+            migrate(&mut session.sql, &mut describer, inputs, server.target.user(), stage);
         let outcome = Box::pin(migration).await;
-        if let Ok(outcome) = &outcome {
-            self.guard.lock().record(outcome);
-            if outcome.has_changed {
-                session.forget_dropped_columns().await?;
-                forget_layouts_of(&session.sql, &outcome.widened).await?;
-            }
+        if let Ok(outcome) = &outcome
+            && outcome.has_changed
+        {
+            session.forget_dropped_columns().await?;
+            forget_layouts_of(&session.sql, &outcome.widened).await?;
         }
-        if *origin != Origin::Stream && outcome.as_ref().is_ok_and(|done| done.has_changed) {
-            self.notes.lock().mark_readings_used();
-            self.save_notes().await.map_err(Failure::connection)?;
-        }
-        let mut state = self.state.lock();
-        state.migrated =
+        let mut schema = server.schema.lock();
+        schema.migrated =
             if outcome.is_ok() { Arc::clone(describer.catalog()) } else { Arc::default() };
-        state.describer = Some(describer);
-        state.are_sequences_changed |= outcome.as_ref().is_ok_and(|done| done.affects_sequences);
+        schema.describer = Some(describer);
         outcome
-    }
-
-    fn summarize(&self, comparison: Comparison, refusal: Option<String>) {
-        let Comparison { differences: mut found, other_names, .. } = comparison;
-        found.retain(|difference| !difference.harmless);
-        let mut generated = BTreeMap::<_, BTreeMap<_, _>>::new();
-        for difference in &found {
-            if let Some((table, column)) = difference.incomplete.clone() {
-                generated.entry(table).or_default().insert(column, difference.to_string());
-            }
-        }
-        let mut state = self.state.lock();
-        state.has_generated_changed |= state.generated != generated;
-        state.generated = generated;
-        let count = found.len() + other_names.len();
-        let first = found.first().map(ToString::to_string).or(other_names.into_iter().next());
-        let summary = first.map(|first| {
-            format!("schema differences: {count}, such as {first}; see `untorn verify --schema`")
-        });
-        state.differences = Some(found.into());
-        state.is_refused = refusal.is_some();
-        state.warning =
-            refusal.map(|cause| format!("the schema is not followed: {cause}")).or(summary);
     }
 
     /// Whether [`Self::generated_problem`] has other results than at the last call.
     pub(crate) fn take_generated_changed(&self) -> bool {
-        std::mem::take(&mut self.state.lock().has_generated_changed)
+        let mut has_changed = false;
+        for server in &self.servers {
+            has_changed |= std::mem::take(&mut server.schema.lock().has_generated_changed);
+        }
+        has_changed
     }
 
     /// Reports a column whose values the source does not send, and the replica does not generate.
     pub(crate) fn generated_problem(&self, table: &TableDefinition) -> Option<Problem> {
-        let state = self.state.lock();
-        let mut columns = state.generated.get(&quoted(&table.name))?.iter();
-        let (_, message) = columns
-            .find(|(name, _)| table.logged_columns().all(|sent| quote(&sent.name) != **name))?;
-        let problem = self.target.label().problem(Kind::ColumnMissing, message);
-        Some(
-            problem
-                .with_table(&table.name)
-                .with_remedy("fix the differences that `untorn verify --schema` lists"),
-        )
+        self.servers.iter().find_map(|server| {
+            let schema = server.schema.lock();
+            let mut columns = schema.generated.get(&quoted(&table.name))?.iter();
+            let (_, message) = columns
+                .find(|(name, _)| table.logged_columns().all(|sent| quote(&sent.name) != **name))?;
+            let problem =
+                server.target.label().problem(Kind::ColumnMissing, message).with_table(&table.name);
+            Some(problem.with_remedy("fix the differences that `untorn verify --schema` lists"))
+        })
     }
 
     /// Builds indexes and advances sequences, for as long as it is polled.
     pub(crate) async fn run(&self, readings: &Readings) {
-        tokio::join!(self.run_builds(), self.keep_sequences_ahead(readings));
+        let builds = join_all(self.servers.iter().map(|server| self.run_builds(server)));
+        tokio::join!(builds, self.keep_sequences_ahead(readings));
     }
 
     async fn keep_sequences_ahead(&self, readings: &Readings) {
         loop {
             self.sequences_changed.notified().await;
             tokio::time::sleep(SEQUENCES_ADVANCE_DELAY).await;
-            if let Err(cause) = sequences::keep_ahead(&self.target, readings).await {
-                // `untorn promote --check` reports a lasting cause.
-                debug!(?cause, "could not advance the sequences");
-                self.sequences_changed.notify_one();
+            for server in &self.servers {
+                if let Err(cause) = sequences::keep_ahead(&server.target, readings).await {
+                    // `untorn promote --check` reports a lasting cause.
+                    debug!(?cause, "could not advance the sequences");
+                    self.sequences_changed.notify_one();
+                }
             }
             tokio::time::sleep(SEQUENCES_ADVANCE_EVERY).await;
         }

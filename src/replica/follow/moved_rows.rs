@@ -4,7 +4,7 @@
 //! visible before a reading shows the change.
 
 use super::{Follower, Schemas};
-use crate::sessions::session::ReplicaSession;
+use crate::sessions::all_servers::Sessions;
 use untorn_core::problem::Problem;
 use untorn_pg_client::{Failure, Sql};
 use untorn_schema::{Catalog, Extent, MovedRows, moved_rows};
@@ -16,27 +16,29 @@ impl Follower {
         replica: &Catalog,
         Schemas { catalogs, names, .. }: &Schemas,
     ) -> Result<MovedRows, Failure> {
-        let (sources, baseline) = self.state.lock().inputs(catalogs);
+        let (sources, baseline) = self.inputs(self.first(), catalogs);
         let extent = names.as_ref().map_or(Extent::Changed(baseline.as_deref()), Extent::Named);
         moved_rows(sql, replica, (&sources, extent)).await
     }
 
     /// Whether waiting for a migration can keep a transaction whole.
     fn may_wait_for_migration(&self) -> bool {
-        let is_refused = self.state.lock().is_refused;
+        let is_refused = self.first().schema.lock().is_refused;
         !is_refused && !self.notes.lock().relies_on_polling()
     }
 
     /// Whether the open transaction must not commit without its migration to these schemas.
     pub(super) async fn alters_rows(
         &self,
-        session: &mut ReplicaSession,
+        session: &mut Sessions,
         schemas: &Schemas,
     ) -> Result<bool, Failure> {
         if !self.may_wait_for_migration() {
             return Ok(false);
         }
-        let replica = self.describer().describe(&mut session.sql).await?;
+        // The servers migrate together, so one stands for all. This leaves the failed one as the current session.
+        let Some(session) = session.iter_mut().next() else { return Ok(false) };
+        let replica = self.first().describer().describe(&mut session.sql).await?;
         Ok(self.moved_rows(&mut session.sql, &replica, schemas).await?.alters_table)
     }
 
@@ -49,16 +51,16 @@ impl Follower {
         let schemas = Schemas::read(latest.unwrap_or_else(|| self.state.lock().sources.clone()));
         // The watcher must not read the tables while their check is under way, so this has a session of its own.
         let describe = async {
-            let mut sql = self.target.sql_with(&[("lock_timeout", "300ms")]).await?;
+            let mut sql = self.first().target.sql_with(&[("lock_timeout", "300ms")]).await?;
             sql.text("BEGIN ISOLATION LEVEL REPEATABLE READ").await?;
-            self.describer().describe(&mut sql).await
+            self.first().describer().describe(&mut sql).await
         };
-        let replica = Box::pin(describe).await.map_err(|failure| self.problem(&failure))?;
+        let replica = Box::pin(describe).await.map_err(|failure| self.first().problem(&failure))?;
         let compare = async {
-            let mut sql = self.target.sql().await?;
+            let mut sql = self.first().target.sql().await?;
             self.moved_rows(&mut sql, &replica, &schemas).await
         };
-        let moved = compare.await.map_err(|failure| self.problem(&failure))?;
+        let moved = compare.await.map_err(|failure| self.first().problem(&failure))?;
         Ok(moved.drops_table || moved.alters_table)
     }
 }

@@ -86,7 +86,9 @@ impl Follower {
         let mut state = self.state.lock();
         state.read_generation = generation;
         state.role_readings.sources = watches.iter().map(Watch::roles).collect();
-        self.views.observe(&watches);
+        for server in &self.servers {
+            server.views.observe(&watches);
+        }
         let mut error = None;
         for (Watch { target, .. }, result) in watches.iter().zip(results) {
             match result.unwrap_or_else(|_| Err(Failure::connection("timed out"))) {
@@ -114,23 +116,29 @@ impl Follower {
 }
 
 impl<S: Store> PostgresReplica<S> {
-    /// Returns the replica's current schema.
-    pub(super) async fn read_replica(&self, follower: &Follower) -> Result<Arc<Catalog>, Problem> {
+    /// Returns the current schema of each of the replica's servers.
+    pub(super) async fn read_replica(
+        &self,
+        follower: &Follower,
+    ) -> Result<Vec<Arc<Catalog>>, Problem> {
         let mut catalogs = self.catalogs.lock().await;
-        let watch = catalogs.first_mut().ok_or("the replica has no server")?;
-        Box::pin(watch.refresh()).await.map_err(|failure| follower.problem(&failure))?;
-        let WatchedSchema { describer, roles, failure } =
-            watch.schema.as_ref().ok_or("the replica's schema does not follow")?;
-        let mut state = follower.state.lock();
-        state.role_readings.replica.clone_from(&roles.roles);
-        if let Some(failure) = failure {
-            return Err(follower.problem(failure));
+        let mut all = Vec::new();
+        for (server, watch) in follower.servers.iter().zip(catalogs.iter_mut()) {
+            Box::pin(watch.refresh()).await.map_err(|failure| server.problem(&failure))?;
+            let WatchedSchema { describer, roles, failure } =
+                watch.schema.as_ref().ok_or("the replica's schema does not follow")?;
+            follower.state.lock().role_readings.replica[server.index].clone_from(&roles.roles);
+            if let Some(failure) = failure {
+                return Err(server.problem(failure));
+            }
+            // Only the watcher reads in one snapshot, so its description replaces the migrations' own.
+            let mut schema = server.schema.lock();
+            if !Arc::ptr_eq(&schema.watched, describer.catalog()) {
+                schema.watched = Arc::clone(describer.catalog());
+                schema.describer.get_or_insert_with(|| describer.clone()).continue_from(describer);
+            }
+            all.push(Arc::clone(describer.catalog()));
         }
-        // Only the watcher reads in one snapshot, so its description replaces the migrations' own.
-        if !Arc::ptr_eq(&state.watched, describer.catalog()) {
-            state.watched = Arc::clone(describer.catalog());
-            state.describer.get_or_insert_with(|| describer.clone()).continue_from(describer);
-        }
-        Ok(Arc::clone(describer.catalog()))
+        Ok(all)
     }
 }

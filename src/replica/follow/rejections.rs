@@ -4,7 +4,7 @@ use super::concessions::as_text_stage;
 use super::{Follower, Schemas};
 use crate::error::{is_data_exception, sql_state};
 use crate::limits::SCHEMA_ADAPTATIONS_MAX;
-use crate::sessions::session::ReplicaSession;
+use crate::sessions::all_servers::Sessions;
 use crate::state::{PostgresReplica, ServerState};
 use crate::tables::names::quoted;
 use std::collections::BTreeSet;
@@ -71,20 +71,16 @@ impl Follower {
 
     /// Makes a table's concessions in the transaction that ends a hold, whose migration undoes them before
     /// a reader can see them. Returns whether that has changed anything.
-    pub(crate) async fn relax(
-        &self,
-        session: &mut ReplicaSession,
-        table: &str,
-    ) -> Result<bool, Failure> {
+    pub(crate) async fn relax(&self, session: &mut Sessions, table: &str) -> Result<bool, Failure> {
         let stages = self.state.lock().concessions.stages(table);
-        if stages.is_empty() || !session.is_nested {
+        if stages.is_empty() || !session.current_session().is_nested {
             return Ok(false);
         }
         let mut schemas = self.schemas_for(&[]).await;
         schemas.names = Some(BTreeSet::from([quoted(table)]));
         let mut has_changed = false;
         for stage in &stages {
-            has_changed |= self.migrate(session, &schemas, stage).await?.has_changed;
+            has_changed |= self.migrate(session, &schemas, stage).await?.has_changed();
         }
         Ok(has_changed)
     }
@@ -145,7 +141,7 @@ impl<S: Store> PostgresReplica<S> {
         problem: &Problem,
     ) -> Result<bool, TabletError> {
         for stage in stages {
-            if self.migrate(follower, server, schemas, stage).await?.has_changed {
+            if self.migrate(follower, server, schemas, stage).await?.has_changed() {
                 info!(parent: None, cause = problem.message, "adapted the replica's schema to its rows");
                 return Ok(true);
             }
@@ -160,7 +156,7 @@ impl<S: Store> PostgresReplica<S> {
         error: &TabletError,
     ) -> Result<bool, TabletError> {
         let Some(follower) = &self.follower else { return Ok(false) };
-        let problem = error.problem(follower.target.name());
+        let problem = error.problem(follower.first().target.name());
         if !problem.kind.is_table_mismatch()
             || problem.kind == Kind::TableNotEmpty
             || server.adaptations >= SCHEMA_ADAPTATIONS_MAX
@@ -224,7 +220,7 @@ impl<S: Store> PostgresReplica<S> {
         };
         if !server.is_held() {
             let stage = as_text_stage(table, &columns);
-            if self.migrate(follower, server, &sources, &stage).await?.refusal.is_some() {
+            if self.migrate(follower, server, &sources, &stage).await?.is_refused() {
                 return Ok(false);
             }
         }

@@ -1,6 +1,7 @@
 //! Follows the sources' roles in a session of its own, so that a revoked membership waits neither for
 //! rows nor for a copy.
 
+use super::FollowedServer;
 use super::Follower;
 use crate::limits::ROLES_RETRY_AFTER;
 use crate::promotion::begin_before_promotion;
@@ -14,7 +15,7 @@ use untorn_schema::roles::{self, RoleState, Roles};
 #[derive(Clone, PartialEq, Default)]
 pub(super) struct RoleReadings {
     pub(super) sources: Vec<Option<Arc<Roles>>>,
-    pub(super) replica: Option<Arc<Roles>>,
+    pub(super) replica: Vec<Option<Arc<Roles>>>,
 }
 
 /// The readings that were followed last, and when.
@@ -31,33 +32,45 @@ impl Follower {
     pub(super) async fn follow_roles(&self) -> Result<(), Problem> {
         let mut followed = self.followed_roles.lock().await;
         let readings = self.state.lock().role_readings.clone();
-        let known = Arc::clone(&self.state.lock().roles);
+        let has_changes =
+            self.servers.iter().any(|server| server.schema.lock().roles.has_changes());
         let is_current = followed.as_ref().is_some_and(|(last, at)| {
-            *last == readings && (!known.has_changes() || at.elapsed() < ROLES_RETRY_AFTER)
+            *last == readings && (!has_changes || at.elapsed() < ROLES_RETRY_AFTER)
         });
         let sources = &readings.sources;
         if is_current || sources.iter().all(Option::is_none) {
             return Ok(());
         }
-        let roles =
-            Box::pin(self.change_roles(sources)).await.map_err(|failure| self.problem(&failure))?;
-        *followed = Some((readings, Instant::now()));
-        let Some(roles) = roles else { return Ok(()) };
-        let has_gaps = roles.has_gaps();
-        let is_changed = {
-            let mut state = self.state.lock();
-            let is_changed = !state.has_roles || *state.roles != roles;
-            if is_changed {
-                state.roles = Arc::new(roles);
-                state.has_roles = true;
-                state.settled = None;
+        // A server that is down must not keep a membership alive on the others.
+        let mut result = Ok(());
+        for server in &self.servers {
+            match Box::pin(server.change_roles(sources)).await {
+                Ok(Some(roles)) => self.set_roles(server, roles),
+                Ok(None) => {}
+                Err(failure) => result = Err(server.problem(&failure)),
             }
-            is_changed
-        };
-        self.guard.lock().is_due |= is_changed && has_gaps;
+        }
+        result?;
+        *followed = Some((readings, Instant::now()));
         Ok(())
     }
 
+    fn set_roles(&self, server: &FollowedServer, roles: RoleState) {
+        let has_gaps = roles.has_gaps();
+        {
+            let mut schema = server.schema.lock();
+            if schema.has_roles && *schema.roles == roles {
+                return;
+            }
+            schema.roles = Arc::new(roles);
+            schema.has_roles = true;
+        }
+        self.state.lock().settled = None;
+        self.guard.lock().is_due |= has_gaps;
+    }
+}
+
+impl FollowedServer {
     /// Returns `None` if the replica has been promoted.
     async fn change_roles(
         &self,

@@ -6,7 +6,7 @@ use crate::error::ReplicaError;
 use crate::limits::SCHEMA_READ_TIMEOUT;
 use crate::sessions::all_servers::Sessions;
 use crate::state::PostgresReplica;
-use crate::tables::layout::{forget_layouts, forget_rewritten_layouts};
+use crate::tables::layout::forget_rewritten_layouts;
 use crate::tables::names::quoted;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -120,8 +120,8 @@ impl<S: Store> PostgresReplica<S> {
             defers_indexes: matches!(copies, Copies::First(_)),
             is_exact: sources.are_exact(),
         };
-        if follower.migrate(session.first(), &sources, &stage).await?.has_changed {
-            forget_layouts(&session.first().sql, &replaced).await?;
+        if follower.migrate(session, &sources, &stage).await?.has_changed() {
+            session.forget_layouts(&replaced).await?;
             self.clear_table_cache();
         }
         Ok(())
@@ -146,7 +146,10 @@ impl<S: Store> PostgresReplica<S> {
         let schemas = self.staging.known_schemas().await?;
         let of_replaced = schemas.iter().filter(|schema| replaced.contains(&schema.table));
         let names: Vec<&str> = of_replaced.map(|schema| &*schema.name).collect();
-        Ok(forget_rewritten_layouts(&session.first().sql, &names).await?)
+        for server in 0..session.count() {
+            forget_rewritten_layouts(&session.at(server).sql, &names).await?;
+        }
+        Ok(())
     }
 
     /// Creates the tables that get their first rows within a span, in the open transaction. Otherwise

@@ -16,9 +16,9 @@ use untorn_store::store::Store;
 /// The cache before a migration, and what it depends on.
 pub(crate) struct KnownTables {
     cache: TableCache,
-    catalog: Arc<Catalog>,
+    catalogs: Vec<Arc<Catalog>>,
     sources: Arc<Sources>,
-    triggers: i64,
+    triggers: Vec<i64>,
 }
 
 impl<S: Store> PostgresReplica<S> {
@@ -30,12 +30,21 @@ impl<S: Store> PostgresReplica<S> {
         {
             return None;
         }
-        let catalog = Arc::clone(&follower.state.lock().migrated);
+        let catalogs = follower
+            .servers
+            .iter()
+            .map(|server| Arc::clone(&server.schema.lock().migrated))
+            .collect();
         Some(KnownTables {
             sources: self.sources(),
             cache: self.table_cache(),
-            catalog,
-            triggers: server.session.as_mut()?.first().triggers_hash()?,
+            catalogs,
+            triggers: server
+                .session
+                .as_mut()?
+                .iter_mut()
+                .map(|session| session.triggers_hash())
+                .collect::<Option<_>>()?,
         })
     }
 
@@ -50,11 +59,14 @@ impl<S: Store> PostgresReplica<S> {
         if before.triggers != after.triggers || before.sources != after.sources {
             return;
         }
-        // A column's information also depends on its type's definition.
-        if before.catalog.has_other_types_than(&after.catalog) {
-            return;
+        let mut changed = BTreeSet::new();
+        for (old, new) in before.catalogs.iter().zip(&after.catalogs) {
+            // A column's information also depends on its type's definition.
+            if old.has_other_types_than(new) {
+                return;
+            }
+            changed.extend(old.changed_names(new));
         }
-        let changed = before.catalog.changed_names(&after.catalog);
         let switches =
             self.staging.switches().into_iter().filter(|(.., switch)| switch.position > from);
         let mut touched: BTreeSet<TableId> = switches.map(|(table, ..)| table).collect();

@@ -3,10 +3,13 @@
 //! No stream carries their rows, so they are computed from the replica's tables. Rows and migrations continue
 //! meanwhile, and one that needs a lock of the refresh cancels it.
 
+use super::FollowedServer;
 use super::Follower;
 use crate::limits::VIEW_RETRY_AFTER;
 use crate::locks::{DETECT_DEADLOCKS_FIRST, LockWait};
 use crate::sessions::take_over::FORMAT;
+use futures::FutureExt;
+use futures::future::join_all;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -101,7 +104,7 @@ impl Views {
 impl Follower {
     /// Returns `None` until every source has been read.
     fn wanted_views(&self) -> Option<Wanted> {
-        let state = self.views.state.lock();
+        let state = self.first().views.state.lock();
         let mut wanted = Wanted::new();
         for (name, version) in state.sources.values().flat_map(|views| views.iter()) {
             wanted.entry(name.clone()).or_default().push(*version);
@@ -110,12 +113,45 @@ impl Follower {
     }
 
     pub(crate) fn cancel_refresh(&self) {
-        self.views.canceled.notify_waiters();
+        for server in &self.servers {
+            server.views.canceled.notify_waiters();
+        }
     }
 
     /// See [`untorn_api::promotion::Promotable::refresh_views`].
     pub(crate) async fn follow_views(&self, caught_up: impl Future<Output = ()>) {
         let Some(wanted) = self.wanted_views() else { return };
+        let caught_up = caught_up.shared();
+        join_all(
+            self.servers
+                .iter()
+                .map(|server| server.follow_views(wanted.clone(), caught_up.clone())),
+        )
+        .await;
+    }
+
+    /// Brings the views of a promoted replica up to date. Returns warnings.
+    pub(crate) async fn finish_views(
+        &self,
+        server: &FollowedServer,
+        occasion: Occasion,
+    ) -> Vec<String> {
+        let wanted = self.wanted_views();
+        if wanted.as_ref().is_some_and(Wanted::is_empty) {
+            return Vec::new();
+        }
+        match server.refresh_round(wanted.as_ref(), occasion).await {
+            Ok(()) => Vec::new(),
+            Err(failure) => vec![format!(
+                "not all materialized views were refreshed ({}); run this command again",
+                failure.message
+            )],
+        }
+    }
+}
+
+impl FollowedServer {
+    async fn follow_views(&self, wanted: Wanted, caught_up: impl Future<Output = ()>) {
         let replica = Arc::clone(self.describer().catalog());
         {
             let mut state = self.views.state.lock();
@@ -140,21 +176,6 @@ impl Follower {
             Err(failure) => {
                 debug!(cause = failure.message, "the refresh of a view will be repeated")
             }
-        }
-    }
-
-    /// Brings the views of a promoted replica up to date. Returns warnings.
-    pub(crate) async fn finish_views(&self, occasion: Occasion) -> Vec<String> {
-        let wanted = self.wanted_views();
-        if wanted.as_ref().is_some_and(Wanted::is_empty) {
-            return Vec::new();
-        }
-        match self.refresh_round(wanted.as_ref(), occasion).await {
-            Ok(()) => Vec::new(),
-            Err(failure) => vec![format!(
-                "not all materialized views were refreshed ({}); run this command again",
-                failure.message
-            )],
         }
     }
 

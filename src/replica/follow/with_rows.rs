@@ -7,7 +7,7 @@ use super::notes::Noted;
 use super::{Follower, Origin, Schemas};
 use crate::error::ReplicaError;
 use crate::limits::MIGRATION_LOCK_ATTEMPTS;
-use crate::sessions::session::ReplicaSession;
+use crate::sessions::all_servers::Sessions;
 use crate::state::PostgresReplica;
 use crate::tables::names::quoted;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ impl Follower {
     /// Returns whether the schema has caught up. Otherwise nothing has changed since the savepoint.
     async fn try_migration(
         &self,
-        session: &mut ReplicaSession,
+        session: &mut Sessions,
         schemas: &Schemas,
     ) -> Result<bool, Failure> {
         let mut attempts = 0;
@@ -85,13 +85,16 @@ impl Follower {
                     if self.state.lock().are_sequences_changed {
                         self.sequences_changed.notify_one();
                     }
-                    return Ok(outcome.refusal.is_none());
+                    return Ok(!outcome.is_refused());
+                }
+                Err(failure) if failure.code == super::SERVERS_DISAGREE.code() => {
+                    return Err(failure);
                 }
                 Err(failure) => failure,
             };
             // This lets the readers that have queued go first, unless they wait for an earlier
             // lock of this transaction.
-            session.sql.text("ROLLBACK TO migrated").await?;
+            session.run_on_all("ROLLBACK TO migrated").await?;
             attempts += 1;
             if !failure.is_lock_conflict()
                 || attempts == MIGRATION_LOCK_ATTEMPTS
@@ -146,7 +149,7 @@ impl<S: Store> PostgresReplica<S> {
     /// The next migration finds what remains, and starts any builds.
     pub(crate) async fn migrate_with_rows(
         &self,
-        session: &mut ReplicaSession,
+        session: &mut Sessions,
         definitions: Option<Definitions>,
         may_end_hold: bool,
     ) -> Result<(), ReplicaError> {
@@ -158,7 +161,7 @@ impl<S: Store> PostgresReplica<S> {
                 false => follower.guard_copies(session).await,
             };
         };
-        session.sql.text("SAVEPOINT migrated").await?;
+        session.run_on_all("SAVEPOINT migrated").await?;
         {
             let mut state = follower.state.lock();
             if let Some(names) = &mut schemas.names {

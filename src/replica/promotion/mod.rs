@@ -210,7 +210,7 @@ impl<S: Store> Promotable for PostgresReplica<S> {
     }
 
     async fn finish(&self, report: &mut Report) -> Result<(), Problem> {
-        for target in self.servers.targets() {
+        for (index, target) in self.servers.targets().enumerate() {
             let mut session = Session::open(target).await?;
             // An interrupted switchover has left it closed.
             session.text("BEGIN").await?;
@@ -218,10 +218,15 @@ impl<S: Store> Promotable for PostgresReplica<S> {
             report.warnings.extend(session.check(warnings)?);
             session.text("COMMIT").await?;
             let Some(follower) = &self.follower else { continue };
-            match follower.promotion_steps(&mut session.sql).await {
+            let server = &follower.servers[index];
+            match follower.promotion_steps(server, &mut session.sql).await {
                 Ok(steps) => {
                     let remaining = steps::run_ordinary(&mut session.sql, &steps).await;
-                    report.remaining_steps = session.check(remaining)?;
+                    for step in session.check(remaining)? {
+                        if !report.remaining_steps.contains(&step) {
+                            report.remaining_steps.push(step);
+                        }
+                    }
                 }
                 Err(Failure { message, .. }) => {
                     report.warnings.push(format!(
@@ -231,14 +236,19 @@ impl<S: Store> Promotable for PostgresReplica<S> {
             }
             let occasion =
                 if self.options.refreshes_views { Occasion::Promotion } else { Occasion::FirstUse };
-            report.warnings.extend(follower.finish_views(occasion).await);
+            report.warnings.extend(follower.finish_views(server, occasion).await);
         }
         Ok(())
     }
 
     async fn find_gaps(&self, report: &mut Report) {
         match &self.follower {
-            Some(follower) => follower.find_gaps(&self.staging, report).await,
+            Some(follower) => {
+                report.gaps.clear();
+                for server in &follower.servers {
+                    follower.find_gaps(server, &self.staging, report).await;
+                }
+            }
             None => report
                 .warnings
                 .push("the schema and the roles do not follow, and were not compared".to_owned()),
@@ -246,11 +256,12 @@ impl<S: Store> Promotable for PostgresReplica<S> {
     }
 
     async fn update_gaps(&self) {
-        if let Some(follower) = &self.follower
-            && let Err(failure) = follower.update_gaps(&self.staging).await
-        {
-            // `untorn promote --check` reports a lasting cause.
-            tracing::debug!(cause = failure.message, "could not look for gaps");
+        let Some(follower) = &self.follower else { return };
+        for server in &follower.servers {
+            if let Err(failure) = follower.update_gaps(server, &self.staging).await {
+                // `untorn promote --check` reports a lasting cause.
+                tracing::debug!(cause = failure.message, "could not look for gaps");
+            }
         }
     }
 
@@ -313,6 +324,7 @@ impl<S: Store> Promotable for PostgresReplica<S> {
                 &mut sessions,
                 request,
                 refreshes_views,
+                self.servers.distribution().is_some(),
                 &self.sequence_readings,
                 &mut report,
             )
@@ -407,6 +419,7 @@ async fn prepare(
     sessions: &mut [Session<'_>],
     request: PromoteRequest,
     refreshes_views: bool,
+    may_interleave: bool,
     readings: &Readings,
     report: &mut Report,
 ) -> Result<bool, Problem> {
@@ -434,6 +447,12 @@ async fn prepare(
         let promotion = Promotion { report, margin: request.sequence_margin, is_shard, is_urgent };
         let plan = sequences::plan(&mut session.sql, session.target, readings, promotion).await;
         plans.push(session.check(plan)?);
+    }
+    if may_interleave {
+        let note = sequences::interleave(&mut plans);
+        if !is_urgent {
+            report.warnings.extend(note);
+        }
     }
     let mut all = Vec::from_iter(plans.iter().flatten());
     all.sort_by_key(|planned| (&planned.sequence.name, planned.sequence.value));

@@ -117,19 +117,66 @@ pub(super) struct Planned {
     may_go_back: bool,
     /// Whether a limit has reduced the margin below what was asked for or estimated.
     is_margin_short: bool,
+    /// Whether `step` is not the sequence's own yet.
+    has_new_step: bool,
 }
 
 impl Planned {
     /// Whether this and another server's sequence can give two rows the same value.
     pub(super) fn collides_with(&self, other: &Self) -> bool {
-        let (mut divisor, mut rest) = (self.step.unsigned_abs(), other.step.unsigned_abs());
-        while rest > 0 {
-            (divisor, rest) = (rest, divisor % rest);
-        }
+        let divisor = greatest_common_divisor(self.step.unsigned_abs(), other.step.unsigned_abs());
         (&self.sequence.name, self.fills_column) == (&other.sequence.name, other.fills_column)
             && self.min.max(other.min) <= self.max.min(other.max)
             && self.sequence.value.abs_diff(other.sequence.value).is_multiple_of(divisor)
     }
+}
+
+fn greatest_common_divisor(one: u64, other: u64) -> u64 {
+    if other == 0 { one } else { greatest_common_divisor(other, one % other) }
+}
+
+/// Gives each server its own remainder in the sequences that would collide. Returns a note if there are any.
+pub(super) fn interleave(plans: &mut [Vec<Planned>]) -> Option<String> {
+    let mut by_name: BTreeMap<String, Vec<&mut Planned>> = BTreeMap::new();
+    for planned in plans.iter_mut().flatten() {
+        by_name.entry(planned.sequence.name.clone()).or_default().push(planned);
+    }
+    by_name.retain(|_, all| {
+        let collides = all
+            .iter()
+            .enumerate()
+            .any(|(index, one)| all[..index].iter().any(|other| one.collides_with(other)));
+        collides && interleave_one(all).is_some()
+    });
+    let (name, all) = by_name.first_key_value()?;
+    Some(format!(
+        "each server gets its own series of values in {} sequences; {name} advances by {}",
+        by_name.len(),
+        all.first()?.step
+    ))
+}
+
+/// Changes nothing if the sequence is too close to its end.
+fn interleave_one(all: &mut [&mut Planned]) -> Option<()> {
+    let count = all.len() as i64;
+    // An interrupted promotion may have changed it on some servers already.
+    let step = all.iter().map(|planned| planned.step).max_by_key(|step| step.unsigned_abs())?;
+    let distance = step / greatest_common_divisor(step.unsigned_abs(), count.unsigned_abs()) as i64;
+    let new_step = distance.checked_mul(count)?;
+    let values = all.iter().map(|planned| planned.sequence.value);
+    // A sequence that was never used has the value before its first, which may be out of bounds.
+    let first = if step > 0 { values.max()? } else { values.min()? }.checked_add(step)?;
+    let last = first.checked_add(new_step.checked_mul(2)?)?;
+    if !all.iter().all(|planned| (planned.min..=planned.max).contains(&last)) {
+        return None;
+    }
+    for (index, planned) in (0..).zip(all) {
+        planned.has_new_step = planned.step != new_step;
+        planned.step = new_step;
+        planned.sequence.value = first + index * distance;
+        planned.may_go_back = true;
+    }
+    Some(())
 }
 
 /// Why the sequences are set.
@@ -221,6 +268,7 @@ fn planned(row: &Row, sequence: &Sequence, margin: Margin) -> Option<Planned> {
         fills_column: !row.get::<_, Vec<&str>>("tables").is_empty(),
         may_go_back: sequence.may_go_back || sequence.cycles,
         is_margin_short: next.is_margin_short,
+        has_new_step: false,
     })
 }
 
@@ -312,6 +360,15 @@ pub(crate) async fn keep_ahead(target: &Target, readings: &Readings) -> Result<(
 
 /// A rollback does not undo this. That does no harm, because no sequence ends up behind its sources.
 pub(super) async fn set(sql: &mut Sql, plan: &[Planned]) -> Result<(), Failure> {
+    let altered = plan.iter().filter(|planned| planned.has_new_step);
+    let alter: Vec<String> = altered
+        .map(|planned| {
+            format!("ALTER SEQUENCE {} INCREMENT {}", planned.sequence.name, planned.step)
+        })
+        .collect();
+    if !alter.is_empty() {
+        sql.text(&alter.join("; ")).await?;
+    }
     let names: Vec<_> = plan.iter().map(|planned| &planned.sequence.name).collect();
     let values: Vec<_> = plan.iter().map(|planned| planned.sequence.value).collect();
     let may_go_back: Vec<_> = plan.iter().map(|planned| planned.may_go_back).collect();

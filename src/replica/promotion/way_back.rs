@@ -94,7 +94,12 @@ pub async fn check_placement(
             {
                 continue;
             }
-            let query = match table.columns.iter().find(|column| column.key) {
+            let query = match sharding.column(table) {
+                // No index need begin with it.
+                Some(column) if servers.distribution().is_some() => format!(
+                    "SELECT {} FROM {name} LIMIT {PLACEMENT_SAMPLE_ROWS}",
+                    quote(&column.name)
+                ),
                 Some(key) if sharding.rule().is_some() => {
                     let select = format!("SELECT {} FROM {name}", quote(&key.name));
                     format!(

@@ -344,7 +344,9 @@ impl Changes {
             changes.tables.extend(table_changes(id, table, cache, &mut selection)?);
         }
         for (id, table) in &net.row_by_row {
-            let single = table_changes(*id, table, cache, &mut selection)?;
+            let mut single = table_changes(*id, table, cache, &mut selection)?;
+            // A row must be read before another server deletes it.
+            single.sort_by_key(|change| change.moved.is_empty());
             changes.row_by_row.extend(single.into_iter().filter(|change| !change.is_empty()));
         }
         Ok(changes)
@@ -437,13 +439,21 @@ fn table_changes(
         info.sharding.servers().iter().map(|_| ChangesBuilder::new(cache, id, info)).collect();
     for (content, bytes) in &table.removed {
         if selection.select_next() {
-            for builder in &mut shards[info.sharding.shards_of_key(content)] {
-                builder.remove(&decode_row(bytes)?)?;
+            let row = decode_row(bytes)?;
+            let range = shards[0].shards_of_row(content, &row)?;
+            for builder in &mut shards[range] {
+                builder.remove(&row)?;
             }
         }
     }
     for KeyChange { key, effect, origin } in keys {
         if !selection.select_next() {
+            continue;
+        }
+        if info.sharding.is_outside_key()
+            && let Some(row) = effect.resulting_row()?
+        {
+            write_by_value(&mut shards, KeyChange { key, effect, origin }, &row)?;
             continue;
         }
         for builder in &mut shards[info.sharding.shards_of_key(key)] {
@@ -474,6 +484,30 @@ fn table_changes(
     Ok(info.sharding.servers().iter().zip(shards).map(at_server).collect())
 }
 
+/// Writes a row whose distribution column is outside its key. The stream does not say which value that had before,
+/// so the key is deleted on the other servers.
+fn write_by_value(
+    shards: &mut [ChangesBuilder<'_>],
+    KeyChange { key, effect, origin }: KeyChange<'_>,
+    row: &RowRef<'_>,
+) -> Result<(), RunError> {
+    let info = shards[0].info;
+    let own = shards[0].shards_of_row(key, row)?;
+    let may_exist = !info.key.is_empty() && (!origin.is_inserted || info.has_several_sources);
+    for (shard, builder) in shards.iter_mut().enumerate() {
+        if own.contains(&shard) {
+            match effect {
+                RowEffect::Patch(_) => builder.move_here(row, key, origin)?,
+                RowEffect::Moved { from, .. } => builder.move_here(row, from, origin)?,
+                _ => builder.put(row, origin)?,
+            }
+        } else if may_exist {
+            builder.delete(key, origin)?;
+        }
+    }
+    Ok(())
+}
+
 /// Collects one table's rows for one server.
 struct ChangesBuilder<'a> {
     cache: &'a TableCache,
@@ -502,6 +536,27 @@ impl<'a> ChangesBuilder<'a> {
             return Err(RunError::Tablet(TabletError::Poisoned(message)));
         }
         Ok(Arc::clone(info))
+    }
+
+    fn shards_of_row(&self, key: &[u8], row: &RowRef<'_>) -> Result<Range<usize>, RunError> {
+        let info = self.version_info(row.version, row.cells.len())?;
+        let mut is_sent = true;
+        let shards = info.sharding.shards_of_row(key, |index| match row.cells.get(index) {
+            Some(CellRef::Text(text)) => Some(text),
+            Some(cell) => {
+                is_sent = *cell == CellRef::Null;
+                None
+            }
+            None => info.fill(index),
+        });
+        if !is_sent {
+            let message = format!(
+                "an update of {} omits the distribution column; add that to the table's key",
+                info.quoted
+            );
+            return Err(RunError::Tablet(TabletError::Refused(message.into())));
+        }
+        Ok(shards)
     }
 
     fn put(&mut self, row: &RowRef<'_>, origin: Origin) -> Result<(), RunError> {

@@ -417,7 +417,7 @@ impl<'a> RowEffect<'a> {
     }
 
     /// The resulting row, if it is known completely or partially.
-    fn resulting_row(&self) -> Result<Option<RowRef<'a>>, RunError> {
+    pub(super) fn resulting_row(&self) -> Result<Option<RowRef<'a>>, RunError> {
         Ok(match self {
             Self::Put(bytes) => Some(decode_row(bytes)?),
             Self::Merged(row) | Self::Patch(row) | Self::Moved { row, .. } => Some(row.clone()),
@@ -608,6 +608,7 @@ mod tests {
             sharding: Sharding::default(),
             sources: None,
             shares_keys: false,
+            has_several_sources: false,
             stream_keys: BTreeMap::new(),
         };
         Arc::new(BTreeMap::from([((TABLE, 1), Arc::new(info))]))

@@ -30,6 +30,19 @@ pub struct Sharded {
     pub hash: HashKind,
 }
 
+/// One rule for all tables: those with a column are spread over all servers, and the others are on every server.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Distribution {
+    pub column: String,
+    pub hash: HashKind,
+}
+
+impl Distribution {
+    pub(crate) fn applies_to(&self, schema: &TableSchema) -> bool {
+        schema.columns.iter().any(|column| column.name == self.column)
+    }
+}
+
 /// The configured placement of tables on servers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Placement {
@@ -41,6 +54,7 @@ pub struct Placement {
     pub sharded: Vec<Sharded>,
     /// The tables that every server has in full. Each part of a name may have one `*`.
     pub shared: Vec<String>,
+    pub distribution: Option<Distribution>,
 }
 
 /// A table that cannot be placed.
@@ -71,9 +85,34 @@ impl Placement {
     /// Returns where a table's rows belong: everywhere if it is shared, otherwise on the servers that list it, otherwise on those
     /// that list its schema, otherwise on the server for all remaining tables.
     pub fn sharding_of(&self, schema: &TableSchema) -> Result<Sharding, PlacementError> {
+        self.sharding_as(
+            schema,
+            self.distribution.as_ref().is_some_and(|rule| rule.applies_to(schema)),
+        )
+    }
+
+    /// `is_distributed` matters only with a [`Distribution`]. It must be the same for all versions of a table.
+    fn sharding_as(
+        &self,
+        schema: &TableSchema,
+        is_distributed: bool,
+    ) -> Result<Sharding, PlacementError> {
         let table = &schema.name;
         if self.servers.len() > 1 && self.shared.iter().any(|pattern| matches(pattern, table)) {
             return Ok(Sharding::everywhere(self.servers.len()));
+        }
+        if let Some(Distribution { column, hash }) = &self.distribution {
+            if !is_distributed {
+                return Ok(Sharding::everywhere(self.servers.len()));
+            }
+            let names: Vec<&str> = self.servers.iter().map(|(name, _)| name.as_str()).collect();
+            return Sharding::distributed(schema, &names, column, *hash).map_err(
+                |(what, remedy)| PlacementError {
+                    key: "replica.distribution_hash".to_owned(),
+                    what,
+                    remedy: remedy.into(),
+                },
+            );
         }
         let wildcard = split_table_name(table).map(|(schema, _)| table_name(&schema, "*"));
         for name in std::iter::once(table).chain(&wildcard) {
@@ -136,6 +175,21 @@ impl Servers {
         self.targets.iter()
     }
 
+    pub(crate) fn distribution(&self) -> Option<&Distribution> {
+        self.placement.distribution.as_ref()
+    }
+
+    /// Like [`Self::sharding`], whether or not this version of the table has the distribution column.
+    pub(crate) fn sharding_as(
+        &self,
+        schema: &TableSchema,
+        is_distributed: bool,
+    ) -> Result<Sharding, TabletError> {
+        self.placement
+            .sharding_as(schema, is_distributed)
+            .map_err(|error| TabletError::Refused(error.to_string().into()))
+    }
+
     /// Returns a human-readable list of all servers.
     #[must_use]
     pub fn label(&self) -> String {
@@ -183,6 +237,7 @@ mod tests {
         let servers: Vec<(String, ServerTables)> =
             servers.map(|(name, tables)| (name.to_owned(), tables)).into();
         let mut placement = Placement {
+            distribution: None,
             shared: Vec::new(),
             key: "replica.servers".into(),
             servers,

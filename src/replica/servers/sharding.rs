@@ -1,5 +1,5 @@
 //! Pure code that locates a table's rows: all on one server, or sharded over several by the first
-//! key column.
+//! key column or by the distribution column.
 //!
 //! A client of a sharded table must know which server to query. The rule therefore depends only on
 //! that column's text, and can be expressed in SQL. With `n` servers, a row is on the server whose
@@ -9,7 +9,8 @@
 
 use super::partition_hash::HashedType;
 use sha2::{Digest, Sha256};
-use untorn_core::record::TableSchema;
+use std::ops::Range;
+use untorn_core::record::{Column, TableSchema};
 
 /// Types whose values compare as numbers.
 const INTEGER_TYPES: [&str; 3] = ["int2", "int4", "int8"];
@@ -24,6 +25,8 @@ pub enum HashKind {
     Sha256,
     /// A server's index is the remainder of a hash partition.
     Postgres,
+    /// It is the remainder of the integer itself.
+    Modulo,
 }
 
 /// The distribution of one table's rows over the servers.
@@ -31,8 +34,21 @@ pub enum HashKind {
 pub struct Sharding {
     servers: Vec<usize>,
     by: ShardRule,
+    column: ShardColumn,
     rule: Option<String>,
 }
+
+/// Where a row of one schema version has the value that selects its server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ShardColumn {
+    /// The index among the key columns.
+    InKey(usize),
+    /// The index among all columns. A version that lacks the column has NULL there.
+    InRow(Option<usize>),
+}
+
+/// The [`Sharding::rule`] of a table that every server has in full.
+pub(crate) const EVERYWHERE: &str = "as a whole to every server";
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum ShardRule {
@@ -41,11 +57,42 @@ enum ShardRule {
     /// Every server has all rows.
     Everywhere,
     Hash,
+    Modulo,
     PartitionHash(HashedType),
     /// Integer ranges: the lower bound of each server but the first.
     IntegerRanges(Vec<i64>),
     /// Text ranges: the lower bound of each server but the first.
     TextRanges(Vec<String>),
+}
+
+impl HashKind {
+    fn description(self) -> &'static str {
+        match self {
+            Self::Sha256 => "hash",
+            Self::Postgres => "PostgreSQL's hash",
+            Self::Modulo => "remainder",
+        }
+    }
+
+    fn rule_for(self, table: &str, column: &Column) -> Result<ShardRule, (String, &'static str)> {
+        let Column { name, type_name, .. } = column;
+        let remedy = match (self, HashedType::named(type_name)) {
+            (Self::Sha256, _) => return Ok(ShardRule::Hash),
+            (Self::Postgres, Some(hashed)) => return Ok(ShardRule::PartitionHash(hashed)),
+            (Self::Postgres, None) => {
+                "hash = \"postgres\" requires an integer, text, varchar or uuid"
+            }
+            (Self::Modulo, _) if INTEGER_TYPES.contains(&&**type_name) => {
+                return Ok(ShardRule::Modulo);
+            }
+            (Self::Modulo, _) => "hash = \"modulo\" requires an integer",
+        };
+        Err((format!("column {name} of table {table} has type {type_name}"), remedy))
+    }
+}
+
+fn parse_integer(text: &[u8]) -> Option<i64> {
+    std::str::from_utf8(text).ok()?.parse().ok()
 }
 
 impl Default for Sharding {
@@ -58,7 +105,12 @@ impl Sharding {
     /// Places all rows on one server.
     #[must_use]
     pub fn unsharded(server: usize) -> Self {
-        Self { servers: vec![server], by: ShardRule::Unsharded, rule: None }
+        Self {
+            servers: vec![server],
+            by: ShardRule::Unsharded,
+            column: ShardColumn::InKey(0),
+            rule: None,
+        }
     }
 
     /// Places all rows on each of this many servers.
@@ -67,7 +119,8 @@ impl Sharding {
         Self {
             servers: (0..count).collect(),
             by: ShardRule::Everywhere,
-            rule: Some("as a whole to every server".to_owned()),
+            column: ShardColumn::InKey(0),
+            rule: Some(EVERYWHERE.to_owned()),
         }
     }
 
@@ -82,14 +135,71 @@ impl Sharding {
         matches!(self.by, ShardRule::Everywhere)
     }
 
-    /// Returns the indexes in [`Self::servers`] that get the row with this encoded key.
+    /// Whether a row's key does not determine its server, so that an update can move it.
     #[must_use]
-    pub fn shards_of_key(&self, key: &[u8]) -> std::ops::Range<usize> {
-        if self.is_everywhere() {
+    pub fn is_outside_key(&self) -> bool {
+        matches!(self.column, ShardColumn::InRow(_))
+    }
+
+    /// Returns the column whose value selects the server.
+    #[must_use]
+    pub fn column<'a>(&self, schema: &'a TableSchema) -> Option<&'a Column> {
+        match self.column {
+            ShardColumn::InKey(index) => {
+                schema.columns.iter().filter(|column| column.key).nth(index)
+            }
+            ShardColumn::InRow(index) => schema.columns.get(index?),
+        }
+    }
+
+    /// Returns the indexes in [`Self::servers`] that may have the row with this encoded key.
+    #[must_use]
+    pub fn shards_of_key(&self, key: &[u8]) -> Range<usize> {
+        if self.is_everywhere() || self.is_outside_key() {
             return 0..self.servers.len();
         }
         let shard = self.shard_of_key(key);
         shard..shard + 1
+    }
+
+    /// Returns those that get a row. `text` returns its value in the column with an index.
+    pub fn shards_of_row<'a>(
+        &self,
+        key: &[u8],
+        text: impl FnOnce(usize) -> Option<&'a [u8]>,
+    ) -> Range<usize> {
+        let ShardColumn::InRow(index) = self.column else { return self.shards_of_key(key) };
+        // As with hash partitions, the first server has the rows with NULL.
+        let shard = index.and_then(text).map_or(0, |text| self.shard_of_value(text));
+        shard..shard + 1
+    }
+
+    /// Distributes rows over these servers by the hash of a column.
+    ///
+    /// # Errors
+    /// As for [`Self::sharded`].
+    pub fn distributed(
+        schema: &TableSchema,
+        servers: &[&str],
+        name: &str,
+        hash: HashKind,
+    ) -> Result<Self, (String, &'static str)> {
+        let index = schema.columns.iter().position(|column| column.name == name);
+        let in_key = schema
+            .columns
+            .iter()
+            .filter(|column| column.key)
+            .position(|column| column.name == name);
+        let by = match index {
+            Some(index) => hash.rule_for(&schema.name, &schema.columns[index])?,
+            None => ShardRule::Hash,
+        };
+        Ok(Self {
+            servers: (0..servers.len()).collect(),
+            by,
+            column: in_key.map_or(ShardColumn::InRow(index), ShardColumn::InKey),
+            rule: Some(format!("by {} of {name} over {}", hash.description(), servers.join(", "))),
+        })
     }
 
     /// Shards rows over several servers, each given by index and name: by range, with the lower
@@ -109,16 +219,9 @@ impl Sharding {
             return Err((message, "list it in `tables` of one server"));
         };
         let (key, type_name) = (&column.name, column.type_name.as_str());
-        let by = if hash == HashKind::Postgres {
-            let unsupported = || {
-                (
-                    format!("column {key} of table {name} has type {type_name}"),
-                    "hash = \"postgres\" requires an integer, text, varchar or uuid",
-                )
-            };
-            ShardRule::PartitionHash(HashedType::named(type_name).ok_or_else(unsupported)?)
-        } else if from_keys.is_empty() {
-            ShardRule::Hash
+        let is_hashed = hash != HashKind::Sha256 || from_keys.is_empty();
+        let by = if is_hashed {
+            hash.rule_for(name, column)?
         } else if INTEGER_TYPES.contains(&type_name) {
             let numbers: Result<Vec<i64>, _> = from_keys.iter().map(|from| from.parse()).collect();
             ShardRule::IntegerRanges(numbers.map_err(|_| {
@@ -143,6 +246,7 @@ impl Sharding {
             ShardRule::Unsharded
             | ShardRule::Everywhere
             | ShardRule::Hash
+            | ShardRule::Modulo
             | ShardRule::PartitionHash(_) => true,
         };
         if !is_ascending {
@@ -156,10 +260,8 @@ impl Sharding {
             ));
         }
         let names: Vec<&str> = servers.iter().map(|(_, name)| *name).collect();
-        let rule = if hash == HashKind::Postgres {
-            format!("by PostgreSQL's hash over {}", names.join(", "))
-        } else if from_keys.is_empty() {
-            format!("by hash over {}", names.join(", "))
+        let rule = if is_hashed {
+            format!("by {} over {}", hash.description(), names.join(", "))
         } else {
             let later = names
                 .iter()
@@ -172,6 +274,7 @@ impl Sharding {
         Ok(Self {
             servers: servers.iter().map(|(index, _)| *index).collect(),
             by,
+            column: ShardColumn::InKey(0),
             rule: Some(rule),
         })
     }
@@ -195,15 +298,21 @@ impl Sharding {
         if self.by == ShardRule::Unsharded {
             return 0;
         }
-        // Text never contains a zero byte, and one terminates the first column.
-        self.shard_of_value(memchr::memchr(0, key).map_or(key, |end| &key[..end]))
+        let ShardColumn::InKey(index) = self.column else { return 0 };
+        // Text never contains a zero byte. One, and the byte after it, terminate each column.
+        let part = key.split(|byte| *byte == 0).nth(index).unwrap_or_default();
+        self.shard_of_value(part.get(usize::from(index > 0)..).unwrap_or_default())
     }
 
-    /// Returns the index in [`Self::servers`] for this text of the first key column.
+    /// Returns the index in [`Self::servers`] for this text of [`Self::column`].
     #[must_use]
     pub fn shard_of_value(&self, text: &[u8]) -> usize {
         match &self.by {
             ShardRule::Unsharded | ShardRule::Everywhere => 0,
+
+            ShardRule::Modulo => {
+                parse_integer(text).unwrap_or(0).rem_euclid(self.servers.len() as i64) as usize
+            }
             ShardRule::PartitionHash(hashed) => {
                 (hashed.hash(text) % self.servers.len() as u64) as usize
             }
@@ -214,10 +323,7 @@ impl Sharding {
                 first % self.servers.len()
             }
             ShardRule::IntegerRanges(from) => {
-                let number = std::str::from_utf8(text)
-                    .ok()
-                    .and_then(|text| text.parse().ok())
-                    .unwrap_or(i64::MIN);
+                let number = parse_integer(text).unwrap_or(i64::MIN);
                 from.partition_point(|from| *from <= number)
             }
             ShardRule::TextRanges(from) => from.partition_point(|from| from.as_bytes() <= text),

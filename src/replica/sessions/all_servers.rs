@@ -1,17 +1,19 @@
 //! One owner's sessions, one per server, and their joint commit.
 
 use super::advance::Advance;
-use super::joint_commit::{JointCommitState, JointCommitStep, gid};
+use super::joint_commit::gid;
 use super::session::ReplicaSession;
 use super::take_over::{Leftovers, Owner, ProgressRow};
 use crate::error::{ReplicaError, StatementError, tablet_error};
 use crate::servers::Servers;
-use crate::servers::sharding::Sharding;
+use crate::tables::layout::forget_layouts;
+use futures::future::join_all;
 use std::sync::Arc;
 use untorn_api::tablet::{JointCommitLog, TabletError};
 use untorn_core::coordinator::JointCommitId;
 use untorn_core::problem::{Kind, Problem, Server};
-use untorn_core::record::{LogPosition, TableSchema};
+use untorn_core::record::LogPosition;
+use untorn_core::record::TableId;
 use untorn_pg_client::{Failure, literal};
 
 /// An open session on every server.
@@ -23,7 +25,9 @@ pub struct Sessions {
     /// With several servers: the log that decides joint commits.
     commit_log: Option<Arc<dyn JointCommitLog>>,
     /// The current or most recent joint commit.
-    joint_commit: Option<(JointCommitId, JointCommitState)>,
+    joint_commit: Option<JointCommitId>,
+    /// Whether servers may have prepared parts of it, which only reopening the sessions resolves.
+    has_prepared_parts: bool,
 }
 
 impl Sessions {
@@ -77,10 +81,20 @@ impl Sessions {
         let progress =
             common.ok_or_else(|| TabletError::Refused("the replica has no server".into()))?;
         // The number of a decided joint commit is never reused.
-        let decided =
+        let joint_commit =
             leftovers.and_then(|leftovers| leftovers.last).filter(|last| last.epoch == owner.epoch);
-        let joint_commit = decided.map(|last| (last, JointCommitState::finished()));
-        Ok((Self { all, servers: servers.clone(), current: 0, commit_log, joint_commit }, progress))
+
+        Ok((
+            Self {
+                all,
+                servers: servers.clone(),
+                current: 0,
+                commit_log,
+                joint_commit,
+                has_prepared_parts: false,
+            },
+            progress,
+        ))
     }
 
     /// Opens an early session on the only server; see [`ReplicaSession::open_early`].
@@ -97,6 +111,7 @@ impl Sessions {
             current: 0,
             commit_log: None,
             joint_commit: None,
+            has_prepared_parts: false,
         }))
     }
 
@@ -113,12 +128,33 @@ impl Sessions {
         tablet_error(failure, session.label(), session.role())
     }
 
-    /// Returns where a table's rows belong.
-    ///
-    /// # Errors
-    /// The table cannot be placed.
-    pub fn sharding(&self, schema: &TableSchema) -> Result<Sharding, TabletError> {
-        self.servers.sharding(schema)
+    pub(crate) fn has_distribution(&self) -> bool {
+        self.servers.distribution().is_some()
+    }
+
+    /// Whether any server has versions of a table's keys.
+    pub(crate) async fn has_shared_keys(&mut self, table: TableId) -> Result<bool, StatementError> {
+        for server in 0..self.count() {
+            if self.at(server).has_shared_keys(table).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether another session on any server waits for a lock of these.
+    pub(crate) async fn is_blocking_others(&mut self) -> Result<bool, Failure> {
+        let results =
+            join_all(self.all.iter_mut().map(|session| session.is_blocking_others())).await;
+        Ok(self.first_error(results)?.contains(&true))
+    }
+
+    /// See [`forget_layouts`].
+    pub(crate) async fn forget_layouts(&mut self, tables: &[String]) -> Result<(), Failure> {
+        for server in 0..self.count() {
+            forget_layouts(&self.at(server).sql, tables).await?;
+        }
+        Ok(())
     }
 
     /// The number of servers.
@@ -139,15 +175,11 @@ impl Sessions {
 
     /// Returns the first error among the results from all servers, and makes its server the current
     /// one. Callers await all servers first, so that none is left in the middle of a statement.
-    pub(crate) fn first_error(
-        &mut self,
-        results: Vec<Result<(), StatementError>>,
-    ) -> Result<(), StatementError> {
-        let failed = results.into_iter().enumerate().find(|(_, done)| done.is_err());
-        failed.map_or(Ok(()), |(server, result)| {
+    pub(crate) fn first_error<T, E>(&mut self, results: Vec<Result<T, E>>) -> Result<Vec<T>, E> {
+        if let Some(server) = results.iter().position(Result::is_err) {
             self.current = server;
-            result
-        })
+        }
+        results.into_iter().collect()
     }
 
     /// The most recently used session.
@@ -177,25 +209,14 @@ impl Sessions {
 
     /// Starts a transaction on every server; see [`ReplicaSession::begin`].
     pub(crate) async fn begin(&mut self, advance: &Advance) -> Result<bool, Failure> {
-        for index in 0..self.all.len() {
-            self.current = index;
-            if !self.all[index].begin(advance).await? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        let results = join_all(self.all.iter_mut().map(|session| session.begin(advance))).await;
+        Ok(!self.first_error(results)?.contains(&false))
     }
 
     /// Runs a statement on every server.
     pub async fn run_on_all(&mut self, sql: &str) -> Result<(), Failure> {
-        for (index, session) in self.all.iter_mut().enumerate() {
-            let result = session.sql.text(sql).await;
-            if let Err(failure) = result {
-                self.current = index;
-                return Err(failure);
-            }
-        }
-        Ok(())
+        let results = join_all(self.all.iter_mut().map(|session| session.sql.text(sql))).await;
+        self.first_error(results).map(drop)
     }
 
     /// Commits on all servers, which makes `to` visible. With several servers, none commits until
@@ -214,33 +235,27 @@ impl Sessions {
         let Some(commit_log) = self.commit_log.clone() else {
             return Ok(self.first().commit().await?);
         };
-        let number = self.joint_commit.map_or(1, |(before, _)| before.number + 1);
+        let number = self.joint_commit.map_or(1, |before| before.number + 1);
         let id = JointCommitId { epoch: owner.epoch, number };
-        let mut state = JointCommitState::new(self.all.len());
-        while let Some(step) = state.next() {
-            state.begin_step();
-            self.joint_commit = Some((id, state));
-            match step {
-                JointCommitStep::Prepare(index) => {
-                    self.current = index;
-                    self.all[index].prepare_transaction(id).await?;
-                }
-                JointCommitStep::Decide => commit_log.decide(owner.tablet, id, to).await?,
-                JointCommitStep::Commit(index) => {
-                    self.current = index;
-                    if let Err(failure) = self.all[index].commit_prepared(id).await {
-                        // The commit is decided, so finish it on the other servers. Reopening the
-                        // sessions completes it wherever it failed.
-                        for session in &mut self.all[index + 1..] {
-                            let _ = session.commit_prepared(id).await;
-                        }
-                        return Err(failure.into());
-                    }
-                }
-            }
-            state.finish_step();
-            self.joint_commit = Some((id, state));
+        self.joint_commit = Some(id);
+        self.has_prepared_parts = true;
+        let prepared =
+            join_all(self.all.iter_mut().map(|session| session.prepare_transaction(id))).await;
+        if prepared.iter().any(Result::is_err) {
+            let parts = self.all.iter_mut().zip(&prepared).filter(|(_, result)| result.is_ok());
+            let rolled_back = join_all(
+                parts.map(|(session, _)| session.roll_back_prepared(id)).collect::<Vec<_>>(),
+            )
+            .await;
+            self.has_prepared_parts = rolled_back.iter().any(Result::is_err);
         }
+        self.first_error(prepared)?;
+
+        commit_log.decide(owner.tablet, id, to).await?;
+        let committed =
+            join_all(self.all.iter_mut().map(|session| session.commit_prepared(id))).await;
+        self.first_error(committed)?;
+        self.has_prepared_parts = false;
         Ok(())
     }
 
@@ -274,17 +289,10 @@ impl Sessions {
     /// A session is lost, or only the log knows the outcome of the joint commit. All sessions must
     /// then be reopened.
     pub async fn roll_back(&mut self) -> Result<(), Failure> {
-        if let Some((id, state)) = self.joint_commit.filter(|(_, state)| state.next().is_some()) {
-            let prepared = state.servers_to_roll_back();
-            let prepared = prepared.ok_or_else(|| {
-                Failure::connection(
-                    "the outcome of the joint commit must be read from the transaction log",
-                )
-            })?;
-            for index in prepared {
-                self.all[index].roll_back_prepared(id).await?;
-            }
-            self.joint_commit = Some((id, JointCommitState::finished()));
+        if self.has_prepared_parts {
+            return Err(Failure::connection(
+                "the outcome of the joint commit must be read from the transaction log",
+            ));
         }
         for session in &mut self.all {
             session.roll_back().await?;

@@ -282,14 +282,14 @@ impl<S: Store> PostgresReplica<S> {
         }
     }
 
-    /// Makes the schema of the only server follow those of these sources.
+    /// Makes the schema of every server follow those of these sources.
     #[must_use]
     pub fn following(mut self, sources: Vec<Target>, selection: Arc<crate::Selection>) -> Self {
-        self.follower = self.servers.targets().next().map(|target| {
-            Follower::new(target.clone(), (sources, selection), self.options.cancel_readers_after)
-        });
+        let targets = self.servers.targets().cloned().collect();
+        self.follower =
+            Some(Follower::new(targets, (sources, selection), self.options.cancel_readers_after));
         self.options.missing.follows = true;
-        if let Some(catalog) = self.catalogs.get_mut().first_mut() {
+        for catalog in self.catalogs.get_mut() {
             catalog.schema = Some(WatchedSchema::default());
         }
         self

@@ -3,6 +3,7 @@
 use super::PostgresReplica;
 use super::table_parts::visible_tables;
 use crate::error::ReplicaError;
+use crate::servers::sharding::EVERYWHERE;
 use crate::sessions::all_servers::Sessions;
 use crate::tables::find::{Lineage, MissingPolicy};
 use crate::tables::info::{StreamKey, TableCache, TableInfo, newest};
@@ -73,13 +74,18 @@ impl<S: Store> PostgresReplica<S> {
             let lineage = Lineage::new(schema, &schemas, &create_types)
                 .with_partition(partition)
                 .with_types(exact.unwrap_or_default());
-            let mut result = session.look_up_table(schema, version, missing, &lineage).await;
+            let is_distributed = self.is_distributed(session, table, &schemas, missing).await?;
+            let sharding = self.servers.sharding_as(schema, is_distributed)?;
+            let mut result =
+                session.look_up_table(schema, sharding.clone(), version, missing, &lineage).await;
             // The lookup comes first, because it may create the table. An error that has aborted the
             // transaction takes precedence over the one that it causes here.
             if let Some(follower) = &self.follower {
-                match Box::pin(follower.relax(session.first(), &schema.name)).await {
+                match Box::pin(follower.relax(session, &schema.name)).await {
                     Ok(true) => {
-                        result = session.look_up_table(schema, version, missing, &lineage).await
+                        result = session
+                            .look_up_table(schema, sharding, version, missing, &lineage)
+                            .await
                     }
                     Ok(false) => {}
                     Err(failure) => result = result.and(Err(failure.into())),
@@ -97,6 +103,7 @@ impl<S: Store> PostgresReplica<S> {
                 found.labels.clone_from(&bindings.labels);
             }
             found.stream_keys = stream_keys;
+            found.has_several_sources = self.sources().live.len() > 1;
             found.follows_source = missing.follows;
             found.compare_with(versions);
             found.awaits_copy = self.incomplete.awaits_rows(table);
@@ -109,10 +116,32 @@ impl<S: Store> PostgresReplica<S> {
                 || session.first().has_shared_keys(table).await?)
                 && found.sources.is_none()
                 && !found.has_citus
+                && !found.sharding.is_outside_key()
                 && !found.key.is_empty();
             self.cache_table(found);
         }
         Ok(())
+    }
+
+    /// Whether a table is spread by the distribution column. One that is on every server stays there until all its
+    /// rows are written again.
+    async fn is_distributed(
+        &self,
+        session: &mut Sessions,
+        table: TableId,
+        schemas: &[TableSchema],
+        missing: MissingPolicy,
+    ) -> Result<bool, ReplicaError> {
+        let Some(distribution) = self.servers.distribution() else { return Ok(false) };
+        if let Some(cached) = newest(&self.table_cache(), table) {
+            return Ok(!cached.sharding.is_everywhere());
+        }
+        let first = session.first();
+        let keeps_rows = !missing.is_full_copy || first.filled.contains(&table);
+        if keeps_rows && first.shard_rule(table).await?.as_deref() == Some(EVERYWHERE) {
+            return Ok(false);
+        }
+        Ok(schemas.iter().any(|schema| schema.table == table && distribution.applies_to(schema)))
     }
 
     async fn visible_schemas(

@@ -1,7 +1,7 @@
 //! Applies a run to the servers.
 
 use super::source_column::Scope;
-use super::sql::{delete, insert, insert_empty, parameters, select, update};
+use super::sql::{delete, existing_keys, insert, insert_empty, parameters, select, update};
 use super::write_method::COPY_ROWS_MIN;
 use crate::error::{SHARED_TRUNCATE, StatementError};
 use crate::rows::changes::{Changes, ColumnarRows, MovedRow, TableChanges};
@@ -55,11 +55,9 @@ impl Sessions {
     ) -> Result<(), StatementError> {
         for table in tables.iter_mut().filter(|table| !table.moved.is_empty()) {
             for mut row in std::mem::take(&mut table.moved) {
-                let sharding = &row.info.sharding;
-                let from = sharding.servers()
-                    [sharding.shard_of_value(row.from.first().map_or(&[], |text| text))];
+                let key = Key::from_columns(row.from.iter().map(Vec::as_slice));
+                let from = self.server_with_key(&row, &key, table.server).await?;
                 if let Some(stream) = table.source() {
-                    let key = Key::from_columns(row.from.iter().map(Vec::as_slice));
                     let keys = ColumnarRows::from_keys(&row.info, [key].iter(), Origin::default());
                     self.at(from).claim(&row.info, stream, keys.iter().collect()).await?;
                 }
@@ -70,6 +68,30 @@ impl Sessions {
             }
         }
         Ok(())
+    }
+
+    /// Returns the server that has a moved row under its old key, or should have it.
+    async fn server_with_key(
+        &mut self,
+        row: &MovedRow,
+        key: &Key,
+        likely: usize,
+    ) -> Result<usize, StatementError> {
+        let sharding = &row.info.sharding;
+        if !sharding.is_outside_key() {
+            return Ok(sharding.servers()[sharding.shard_of_key(&key.0)]);
+        }
+        let Some(keys) = ColumnarRows::from_keys(&row.info, [key].into_iter(), Origin::default())
+        else {
+            return Ok(likely);
+        };
+        let others = sharding.servers().iter().copied().filter(|server| *server != likely);
+        for server in [likely].into_iter().chain(others).collect::<Vec<_>>() {
+            if self.at(server).find_rows(&keys, &existing_keys(&keys)).await?.contains(&true) {
+                return Ok(server);
+            }
+        }
+        Ok(likely)
     }
 
     /// Splits the changes by server.

@@ -4,12 +4,28 @@ use super::find::{Lineage, MissingPolicy, TableLookupError, find};
 use super::info::TableInfo;
 use crate::error::ReplicaError;
 use crate::promotion::jobs;
+use crate::servers::sharding::EVERYWHERE;
 use crate::servers::sharding::Sharding;
 use crate::sessions::all_servers::Sessions;
 use crate::tables::names::alter_type;
+use std::collections::BTreeSet;
 use untorn_api::tablet::TabletError;
-use untorn_core::problem::{Kind, Server};
+use untorn_core::problem::{Kind, REBUILD, Server};
+use untorn_core::record::TableId;
 use untorn_core::record::TableSchema;
+use untorn_pg_client::{Failure, Sql};
+
+/// Returns the tables that a server has recorded as being on every server.
+pub(crate) async fn tables_everywhere(sql: &mut Sql) -> Result<BTreeSet<TableId>, Failure> {
+    let mut tables = BTreeSet::new();
+    for row in sql
+        .query("SELECT table_id::oid FROM untorn.sharded WHERE rule = $1", &[&EVERYWHERE])
+        .await?
+    {
+        tables.insert(TableId(row.try_get("table_id")?));
+    }
+    Ok(tables)
+}
 
 impl Sessions {
     /// Looks up a table, which must have the same column types on all its servers, and creates what
@@ -18,11 +34,12 @@ impl Sessions {
     pub(crate) async fn look_up_table(
         &mut self,
         schema: &TableSchema,
+        sharding: Sharding,
         version: u32,
-        missing: MissingPolicy,
+        mut missing: MissingPolicy,
         lineage: &Lineage<'_>,
     ) -> Result<TableInfo, ReplicaError> {
-        let (sharding, mut missing) = (self.sharding(schema)?, missing);
+        let has_distribution = self.has_distribution();
         for server in 0..self.count() {
             let replica = self.at(server);
             missing.keeps_rows |= replica.filled.contains(&schema.table);
@@ -30,13 +47,19 @@ impl Sessions {
                 continue;
             }
             let rule = replica.shard_rule(schema.table).await?;
-            if sharding.servers().contains(&server) && rule.as_deref() == sharding.rule() {
+            if sharding.servers().contains(&server)
+                && (has_distribution && missing.is_full_copy || rule.as_deref() == sharding.rule())
+            {
                 (missing.has_rows, missing.replaces_rows) =
                     (!missing.is_full_copy, missing.is_full_copy);
                 continue;
             }
             let remedy = match rule {
                 None => "place it on this server again".to_owned(),
+                Some(rule) if has_distribution => format!(
+                    "it is sharded {rule}: restore that, or name its current column in \
+                     replica.distribution_column and run `{REBUILD}`"
+                ),
                 Some(rule) => format!("it is sharded {rule}: restore that in replica.sharded"),
             };
             let message = format!(

@@ -282,6 +282,7 @@ fn table_info(
         sharding: Sharding::default(),
         sources: None,
         shares_keys: false,
+        has_several_sources: false,
         stream_keys: BTreeMap::new(),
     })
 }

@@ -3,11 +3,12 @@
 use super::names::quoted;
 use crate::servers::sharding::Sharding;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use untorn_api::tablet::Sources;
 use untorn_core::coordinator::Labels;
 use untorn_core::problem::{Kind, Problem};
-use untorn_core::record::{SourceTabletId, TableId, TableSchema};
+use untorn_core::record::{Cell, Key, Row, SourceTabletId, TableId, TableSchema};
 
 /// A column, as statements refer to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -97,9 +98,25 @@ pub struct TableInfo {
     pub sources: Option<Arc<Sources>>,
     /// Whether several source servers may have one key; see [`crate::statements::shared_keys`].
     pub shares_keys: bool,
+    /// Whether another source may already have a key that one inserts.
+    pub has_several_sources: bool,
 }
 
 impl TableInfo {
+    /// Returns the indexes in `sharding.servers()` that get a copied row of this version.
+    pub(crate) fn shards_of(&self, key: &Key, row: &Row) -> Range<usize> {
+        self.sharding.shards_of_row(&key.0, |index| match row.cells.get(index) {
+            Some(Cell::Text(text)) => Some(text),
+            Some(Cell::Null | Cell::Unchanged) => None,
+            None => self.fill(index),
+        })
+    }
+
+    /// Returns the value of a column in the rows that lack it.
+    pub(crate) fn fill(&self, index: usize) -> Option<&[u8]> {
+        self.fills.get(index)?.as_deref().map(str::as_bytes)
+    }
+
     /// Refuses a partition of a table that is itself replicated, because a copy of that table would
     /// empty the partition.
     ///

@@ -31,6 +31,8 @@ impl ConfigBuilder<'_> {
                 "include_schemas",
                 "exclude_schemas",
                 "sharded",
+                "distribution_column",
+                "distribution_hash",
             ];
             self.reject_keys(section, &keys, "replica.kind = \"postgres\"");
             for tablet in &tablets {

@@ -11,9 +11,36 @@ use toml::Value;
 use untorn_core::record::split_table_name;
 use untorn_replica::Selection;
 use untorn_replica::servers::sharding::HashKind;
-use untorn_replica::servers::{ServerTables, Sharded};
+use untorn_replica::servers::{Distribution, ServerTables, Sharded};
+
+pub(super) const HASHES: [(&str, HashKind); 3] =
+    [("sha256", HashKind::Sha256), ("postgres", HashKind::Postgres), ("modulo", HashKind::Modulo)];
 
 impl ConfigBuilder<'_> {
+    fn distribution(
+        &mut self,
+        section: &Section<'_>,
+        servers: &[Section<'_>],
+    ) -> Option<Distribution> {
+        let Some(column) = section.text("distribution_column") else {
+            self.reject_keys(section, &["distribution_hash"], "replica.distribution_column");
+            return None;
+        };
+        if servers.len() < 2 {
+            self.reject_keys(section, &["distribution_column"], "several replica servers");
+            return None;
+        }
+        let requirement = "a replica without a distribution column";
+        self.reject_keys(section, &["sharded", "source_column"], requirement);
+        for server in servers {
+            self.reject_keys(server, &["tables"], requirement);
+        }
+        Some(Distribution {
+            column: column.to_owned(),
+            hash: self.one_of(section, "distribution_hash", &HASHES),
+        })
+    }
+
     pub(super) fn postgres_replica(
         &mut self,
         section: &Section<'_>,
@@ -30,6 +57,7 @@ impl ConfigBuilder<'_> {
         let shard_servers: BTreeSet<String> =
             shards.iter().filter_map(|entry| entry.names("servers")).flatten().collect();
         let is_set = |key| section.get(key).and_then(Value::as_bool).unwrap_or(false);
+        let distribution = self.distribution(section, tablets);
         let mut config = PostgresReplicaConfig {
             servers: Vec::new(),
             key: key.clone(),
@@ -50,7 +78,9 @@ impl ConfigBuilder<'_> {
             schemas: Arc::new(Selection {
                 include: section.names("include_schemas").unwrap_or_default(),
                 exclude: section.names("exclude_schemas").unwrap_or_default(),
+                distribution_column: distribution.as_ref().map(|rule| rule.column.clone()),
             }),
+            distribution,
             reject_writes: is_set("reject_writes"),
             apply_sessions: self.count(
                 section,
@@ -78,11 +108,11 @@ impl ConfigBuilder<'_> {
                 "replica.follow_schema = false",
             );
             (config.create_tables, config.add_columns) = (true, true);
-            if tablets.len() > 1 {
+            if tablets.len() > 1 && config.distribution.is_none() {
                 self.errors.push(
                     "replica.follow_schema",
-                    "supports only one replica server",
-                    "remove it",
+                    "supports only one replica server, unless there is a distribution column",
+                    "set replica.distribution_column, or remove it",
                 );
             }
         }
@@ -123,7 +153,7 @@ impl ConfigBuilder<'_> {
                 ServerTables::Named(tables) => {
                     self.place_tables(tables, &key, &tablet.path, &mut listed)
                 }
-                ServerTables::Rest if self.errors.has(&key) => {}
+                ServerTables::Rest if self.errors.has(&key) || config.distribution.is_some() => {}
                 ServerTables::Rest => {
                     if let Some(other) = listed.insert(String::new(), tablet.path.clone()) {
                         let message =
@@ -246,11 +276,7 @@ impl ConfigBuilder<'_> {
         if !from_keys.is_empty() {
             self.reject_keys(entry, &["hash"], "sharding without from_keys");
         }
-        let hash = self.one_of(
-            entry,
-            "hash",
-            &[("sha256", HashKind::Sha256), ("postgres", HashKind::Postgres)],
-        );
+        let hash = self.one_of(entry, "hash", &HASHES);
         Sharded { tables, servers: indexes, from_keys, hash }
     }
 

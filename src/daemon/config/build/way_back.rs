@@ -35,6 +35,21 @@ impl ConfigBuilder<'_> {
             }
         }
         replica.reject_writes = true;
+        let mut distribution = None;
+        if source.tablets.len() > 1 && section.get("sharded").is_none() {
+            distribution.clone_from(&replica.distribution);
+        }
+        match &mut distribution {
+            Some(rule) if section.get("distribution_hash").is_some() => {
+                rule.hash =
+                    self.one_of(&section, "distribution_hash", &super::replica_postgres::HASHES)
+            }
+            _ => self.reject_keys(
+                &section,
+                &["distribution_hash"],
+                "several sources and replica.distribution_column",
+            ),
+        }
         let servers = config.source.names();
         let mut listed = BTreeMap::new();
         let entries = section.tables("sharded");
@@ -46,6 +61,7 @@ impl ConfigBuilder<'_> {
         if standby.is_some() && servers.len() > 1 {
             self.errors.push("way_back.standby", "requires one source server", "remove it");
         }
-        config.way_back = Some(WayBackConfig { name, sharded, standby, reversals: 0 });
+        config.way_back =
+            Some(WayBackConfig { name, sharded, distribution, standby, reversals: 0 });
     }
 }

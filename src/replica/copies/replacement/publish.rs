@@ -260,7 +260,7 @@ impl<S: Store> PostgresReplica<S> {
 
         let replica = session.first();
         check_server(&replica.sql, self.options.standby_readers).await?;
-        let mut describer = follower.describer();
+        let mut describer = follower.first().describer();
         let swap = swap_in(&mut replica.sql, &mut describer, &contents.prepared).await?;
         truncate(&replica.sql, contents).await?;
         let files = files_of(&replica.sql, contents).await?;
@@ -285,7 +285,7 @@ impl<S: Store> PostgresReplica<S> {
                 Failure::new(SqlState::LOCK_NOT_AVAILABLE.code(), "pg_dump is running").into()
             );
         }
-        follower.keep_describer(describer);
+        follower.first().keep_describer(describer);
         self.commit_cut(session, cut).await?;
         // The sequence of an identity column is new.
         follower.sequences_changed.notify_one();

@@ -53,7 +53,7 @@ impl<S: Store> PostgresReplica<S> {
         &self,
         follower: &Follower,
     ) -> Result<(), TabletError> {
-        let role = follower.target.user();
+        let role = follower.first().target.user();
         let mut slot = follower.description.lock().await;
         // A call that is canceled leaves nothing, so the next one loads the records again.
         let mut stored = match slot.take() {

@@ -129,8 +129,8 @@ impl Follower {
         let written = {
             let Stored { contents, owner, write, written } = &mut *stored.lock();
             let roles = {
-                let state = self.state.lock();
-                state.has_roles.then(|| RoleState::clone(&state.roles))
+                let schema = self.first().schema.lock();
+                schema.has_roles.then(|| RoleState::clone(&schema.roles))
             };
             let changes = contents.update(&self.notes.lock(), *owner, roles);
             if !changes.is_empty() {
@@ -154,12 +154,16 @@ impl Follower {
         owner: Epoch,
     ) -> Result<Mutex<Stored>, TabletError> {
         let records = Records::read(staging, &self.server_names()).await?;
-        let contents = match records.restore(self.target.user()) {
+        let contents = match records.restore(self.first().target.user()) {
             Ok(Restored { contents, notes, roles }) => {
                 self.notes.lock().restore(notes);
-                let mut state = self.state.lock();
-                if !std::mem::replace(&mut state.has_roles, true) {
-                    state.roles = Arc::new(roles);
+                // The first server's roles stand for all, until each has been compared again.
+                let roles = Arc::new(roles);
+                for server in &self.servers {
+                    let mut schema = server.schema.lock();
+                    if !std::mem::replace(&mut schema.has_roles, true) {
+                        schema.roles = Arc::clone(&roles);
+                    }
                 }
                 contents
             }

@@ -1,0 +1,106 @@
+//! What the follower knows about one of the replica's servers. Each has all of the sources' objects.
+
+use super::builds::Builds;
+use super::gaps::FoundGaps;
+use super::views::Views;
+use crate::error::problem;
+use crate::locks::LockWait;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use untorn_core::problem::Problem;
+use untorn_pg_client::{Failure, Target};
+use untorn_schema::roles::RoleState;
+use untorn_schema::{Baseline, Catalog, Comparison, Describer, Difference};
+
+pub(crate) struct FollowedServer {
+    /// Its place among the replica's servers.
+    pub(super) index: usize,
+    pub(super) target: Target,
+    /// No other lock is taken while this one is held.
+    pub(super) schema: Mutex<ServerSchema>,
+    pub(super) builds: Builds,
+    pub(super) build_locks: LockWait,
+    pub(super) views: Views,
+    pub(super) gaps: Mutex<Option<FoundGaps>>,
+}
+
+#[derive(Default)]
+pub(super) struct ServerSchema {
+    /// The newest description, which may include uncommitted changes.
+    pub(super) describer: Option<Describer>,
+    /// The last description from the server's watcher.
+    pub(super) watched: Arc<Catalog>,
+    /// The description with which the last migration ended. It is empty after one that failed.
+    pub(super) migrated: Arc<Catalog>,
+    pub(super) baseline: Option<Arc<Baseline>>,
+    pub(super) roles: Arc<RoleState>,
+    /// Whether that is the result of a comparison.
+    pub(super) has_roles: bool,
+    pub(super) warning: Option<String>,
+    /// What the last comparison has found, apart from the harmless.
+    pub(super) differences: Option<Arc<[Difference]>>,
+    /// Whether the last migration was refused, so that all changes wait for an operator.
+    pub(super) is_refused: bool,
+    /// What is wrong with the columns whose values a source does not send, by table and column.
+    pub(super) generated: BTreeMap<String, BTreeMap<String, String>>,
+    pub(super) has_generated_changed: bool,
+}
+
+impl FollowedServer {
+    pub(super) fn new(index: usize, target: Target, cancel_after: Option<Duration>) -> Self {
+        let roles = Arc::new(RoleState::new(target.user()));
+        Self {
+            index,
+            schema: ServerSchema { roles, ..ServerSchema::default() }.into(),
+            builds: Builds::default(),
+            build_locks: LockWait::new(vec![target.clone()], cancel_after),
+            views: Views::default(),
+            gaps: None.into(),
+            target,
+        }
+    }
+
+    pub(super) fn problem(&self, failure: &Failure) -> Problem {
+        problem(failure, &self.target.label(), self.target.user())
+    }
+
+    /// Saves the next migration from describing again what has changed outside of one.
+    pub(crate) fn keep_describer(&self, describer: Describer) {
+        self.schema.lock().describer = Some(describer);
+    }
+
+    pub(crate) fn describer(&self) -> Describer {
+        self.schema.lock().describer.clone().unwrap_or_else(Describer::of_replica)
+    }
+
+    pub(super) fn warning(&self) -> Option<String> {
+        let failed_view = self.views.failures().pop();
+        let schema = self.schema.lock();
+        schema.warning.clone().or_else(|| schema.roles.warning().map(str::to_owned)).or(failed_view)
+    }
+
+    pub(super) fn summarize(&self, comparison: Comparison, refusal: Option<String>) {
+        let Comparison { differences: mut found, other_names, .. } = comparison;
+        found.retain(|difference| !difference.harmless);
+        let mut generated = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for difference in &found {
+            if let Some((table, column)) = difference.incomplete.clone() {
+                generated.entry(table).or_default().insert(column, difference.to_string());
+            }
+        }
+        let mut schema = self.schema.lock();
+        schema.has_generated_changed |= schema.generated != generated;
+        schema.generated = generated;
+        let count = found.len() + other_names.len();
+        let first = found.first().map(ToString::to_string).or(other_names.into_iter().next());
+        let summary = first.map(|first| {
+            format!("schema differences: {count}, such as {first}; see `untorn verify --schema`")
+        });
+        schema.differences = Some(found.into());
+        schema.is_refused = refusal.is_some();
+        schema.warning =
+            refusal.map(|cause| format!("the schema is not followed: {cause}")).or(summary);
+    }
+}
