@@ -54,7 +54,7 @@ pub struct InitArgs {
     #[arg(value_name = "SOURCE_URL", required = true)]
     sources: Vec<String>,
     /// The replica's database, with an administrator's login. It is created if it is missing.
-    /// With --distribute-by, repeat it for each server [default: embedded tablets]
+    /// With --distribute-by, repeat it for each server, or name a Citus coordinator [default: embedded tablets]
     #[arg(long, value_name = "REPLICA_URL")]
     to: Vec<String>,
     /// Spread the tables that have this column over the replica's servers, and write the others to all of them
@@ -147,6 +147,7 @@ impl<'a> Setting<'a> {
         let mut schemas = installed
             .map_or_else(|| selection::schemas(&args.include, &args.exclude), Installed::schemas);
         schemas.distribution_column = distribution::column(args, installed)?;
+        schemas.is_for_citus |= schemas.distribution_column.is_some() && args.to.len() == 1;
         let table_patterns =
             installed.map_or_else(|| args.table_patterns(), Installed::table_patterns);
         Ok(Self {
@@ -184,6 +185,7 @@ impl<'a> Run<'a> {
         let installed = Installed::read(&args.config)?;
         let mut setting = Setting::new(args, installed.as_ref())?;
         let mut servers = Servers::connect(installed.as_ref(), &setting).await?;
+        distribution::check_citus(&servers, &setting).await?;
         setting.way_back = WayBack::read(&mut servers, installed.as_ref(), args).await?;
         if setting.is_reversed() && servers.all_sources.len() == 1 {
             Arc::make_mut(&mut setting.schemas).distribution_column = None;

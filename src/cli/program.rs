@@ -136,6 +136,7 @@ async fn run_bench(bench: Bench, out: &mut (impl io::Write + Send)) -> io::Resul
         Bench::Torn(args) => bench::torn::torn(&args, out).await,
         Bench::Servers(args) => bench::servers::servers(&args, out).await,
         Bench::Sessions(args) => Box::pin(bench::sessions::sessions(&args, out)).await,
+        Bench::Clusters(args) => Box::pin(bench::clusters::clusters(&args, out)).await,
         Bench::Failover(args) => Box::pin(bench::failover::failover(&args, out)).await,
         Bench::Changes(args) => Box::pin(bench::changes::changes(&args, out)).await,
         Bench::Impact(args) => Box::pin(bench::impact::impact(&args, out)).await,

@@ -9,6 +9,7 @@
 pub mod catalog_changes;
 mod certificate;
 mod chain;
+mod citus;
 pub mod column_types;
 pub mod connect;
 pub mod copy_text;

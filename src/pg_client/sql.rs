@@ -48,6 +48,7 @@ pub struct Sql {
     warnings: Arc<AtomicU64>,
     reports: mpsc::Receiver<String>,
     connection: Driver,
+    has_citus: bool,
 }
 
 impl Session for Sql {
@@ -93,6 +94,7 @@ impl Session for Sql {
             )),
             reports,
             warnings,
+            has_citus: false,
         })
     }
 
@@ -158,6 +160,21 @@ impl Sql {
     pub fn is_alive(&mut self) -> bool {
         self.connection.get_mut().poll_unpin(&mut Context::from_waker(IDLE)).is_pending()
             && !self.client.is_closed()
+    }
+
+    /// Prepares the session for DDL if the server is a Citus coordinator.
+    pub async fn adapt_to_citus(&mut self) -> Result<(), Failure> {
+        self.has_citus = crate::citus_version(self).await?.is_some();
+        if self.has_citus {
+            self.text(crate::citus::SETTINGS).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether [`Self::adapt_to_citus`] has found Citus.
+    #[must_use]
+    pub fn has_citus(&self) -> bool {
+        self.has_citus
     }
 
     /// How many warnings the server has sent.
@@ -371,6 +388,8 @@ impl Sql {
 
     /// Like [`Self::text`], beside other statements.
     pub async fn shared_text(&self, sql: &str) -> Result<Option<String>, Failure> {
+        let adapted = self.has_citus.then(|| crate::citus::isolate_ddl(sql));
+        let sql = adapted.as_deref().unwrap_or(sql);
         let messages = drive(&self.connection, self.client.simple_query(sql)).await?;
         Ok(messages.iter().rev().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => row.try_get(0).ok().flatten().map(str::to_owned),

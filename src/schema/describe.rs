@@ -32,6 +32,9 @@ static SOME_UNITS_OR_ROLES: LazyLock<String> = LazyLock::new(|| {
 const FOR_SOME_UNITS: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_nestloop = on;
     SET LOCAL plan_cache_mode = force_generic_plan";
 
+/// How often a reading is tried, in a transaction that gives each one a new snapshot.
+const READ_ATTEMPTS: usize = 5;
+
 /// A server's last description. It is valid in any session and after any rollback, because it is
 /// compared with the catalog's rows before it is used.
 #[derive(Clone, Default)]
@@ -185,13 +188,23 @@ impl Describer {
             None => (FOR_ALL_UNITS, ALL_UNITS),
         };
         let begin = format!("{BEGIN}; {plans}");
-        let (_, rows) =
-            try_join(sql.shared_text(&begin), sql.query_cached(query, &[&self.is_replica, &oids]))
-                .await?;
-        sql.shared_text("ROLLBACK TO described; RELEASE described").await?;
+        let mut objects: Option<Vec<_>> = None;
         // The server's functions return NULL for an object that is dropped meanwhile.
-        let object = |row| Described::from_row(row).ok()?.into_object();
-        let objects: Vec<_> = rows.iter().map(object).collect::<Option<_>>().ok_or_else(|| {
+        for _ in 0..READ_ATTEMPTS {
+            let (_, rows) = try_join(
+                sql.shared_text(&begin),
+                sql.query_cached(query, &[&self.is_replica, &oids]),
+            )
+            .await?;
+            let isolation = sql
+                .shared_text("ROLLBACK TO described; RELEASE described; SHOW transaction_isolation")
+                .await?;
+            objects = rows.iter().map(|row| Described::from_row(row).ok()?.into_object()).collect();
+            if objects.is_some() || isolation.as_deref() != Some("read committed") {
+                break;
+            }
+        }
+        let objects = objects.ok_or_else(|| {
             Failure::connection(
                 "the schema changed while it was read, or has names that are not UTF-8",
             )

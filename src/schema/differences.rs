@@ -94,7 +94,19 @@ pub(crate) async fn compare_scope(
 ) -> Result<Comparison, Failure> {
     let mut ledger = Ledger::load_scope(sql, (sources, scope), catalog).await?;
     let replica = ledger.respell(catalog.select(|_, unit| scope.includes(unit)), &[]);
-    Ok(compare((sources, scope.of_sources(sources)), &replica, &ledger, follower))
+    let mut comparison = compare((sources, scope.of_sources(sources)), &replica, &ledger, follower);
+    for (id, statement) in crate::citus::misplaced(sql, sources, &replica).await? {
+        comparison.differences.push(Difference {
+            object: id.to_string(),
+            cause: "is only on the coordinator, because Citus has refused to distribute it"
+                .to_owned(),
+            sql: Some(format!("{statement};")),
+            harmless: false,
+            incomplete: None,
+        });
+        comparison.open.insert(id.name);
+    }
+    Ok(comparison)
 }
 
 /// `bound` and `replica` are the same part of their catalogs.
@@ -242,6 +254,10 @@ fn compare(
             _ if id.kind == Kind::Detail => {
                 add(id, format!("exists only at the replica, {NOT_FOLLOWED}"), None, true)
             }
+            // A switchover without an administrator leaves it so. untorn's role has the application's privileges on it.
+            _ if id.kind == Kind::Owner
+                && replica.has(&Id::new("", Kind::Schema, &id.parent))
+                && replica.role_is(&replica.0[id].owner, "superuser") => {}
             Some(failure) => {
                 let sql = match id.kind {
                     Kind::Extension => Some(Change::Drop.plain_sql(&id.name) + ";"),

@@ -1,43 +1,85 @@
-//! What becomes of constraints when the tables that have one column are spread over several servers. It is pure.
+//! Where each table goes when those that have one column are spread over several servers, and what becomes of their
+//! constraints. It is pure.
 
 use crate::catalog::{Catalog, SourceCatalogs};
 use crate::object::{Id, Kind, Object, Schema};
 use crate::selection::Selection;
 use crate::tokens::{pieces, tokens};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use untorn_pg_client::quote;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Place {
+    /// Citus does not manage the table.
+    Coordinator,
+    Everywhere,
+    Spread,
+}
 
 #[derive(PartialEq, Debug)]
 enum Enforcement {
     Complete,
     /// Each server checks only its own rows.
     PerServer,
-    /// Every server has the referencing row, but only one has the referenced row.
+    /// No server could satisfy it, or Citus rejects it.
     Impossible,
 }
 
-struct Distributed<'a> {
+/// The tables of one source.
+pub(crate) struct Distributed<'a> {
     /// Quoted, like the tables.
     column: String,
-    tables: BTreeSet<&'a str>,
+    is_for_citus: bool,
+    tables: BTreeMap<&'a str, &'a Schema>,
+    parents: BTreeSet<&'a str>,
 }
 
 impl<'a> Distributed<'a> {
-    fn new(catalog: &'a Catalog, column: &str) -> Self {
-        let column = quote(column);
-        let mut tables = BTreeSet::new();
+    /// Returns `None` without a distribution column.
+    pub(crate) fn new(catalog: &'a Catalog, selection: &Selection) -> Option<Self> {
+        let column = quote(selection.distribution_column.as_ref()?);
+        let mut tables = BTreeMap::new();
+        let mut parents = BTreeSet::new();
         for (_, unit) in catalog.units() {
-            if let (Some(Kind::Table), Some(name)) = (unit.kind(), &unit.name)
-                && unit.objects.has(&Id::new(name, Kind::Column, &column))
-            {
-                tables.insert(name.as_str());
+            if let (Some(Kind::Table), Some(name)) = (unit.kind(), &unit.name) {
+                tables.insert(name.as_str(), &unit.objects);
+                parents.extend(unit.objects.parents(name));
             }
         }
-        Self { column, tables }
+        Some(Self { column, is_for_citus: selection.is_for_citus, tables, parents })
     }
 
-    /// Returns the column's place in each parenthesized list of a definition.
-    fn places(&self, definition: &str) -> Vec<Option<usize>> {
+    fn has_column(&self, table: &str) -> bool {
+        self.tables
+            .get(table)
+            .is_some_and(|objects| objects.has(&Id::new(table, Kind::Column, &self.column)))
+    }
+
+    /// Returns `None` if the source has no such table.
+    pub(crate) fn place(&self, table: &str) -> Option<Place> {
+        let objects = self.tables.get(table)?;
+        if !self.is_for_citus {
+            return Some(if self.has_column(table) { Place::Spread } else { Place::Everywhere });
+        }
+        if let Some(parent) = objects.parents(table).first() {
+            return self.place(parent);
+        }
+        // untorn needs a unique index to change a row through Citus, and that must include the distribution column.
+        // Citus supports no inheritance, and no partitions of a reference table.
+        let is_partitioned = objects.is_partitioned(table);
+        let key = objects
+            .of_kind(table, Kind::Key)
+            .find(|(_, key)| key.definition.starts_with("PRIMARY KEY"));
+        Some(match key {
+            _ if self.parents.contains(table) && !is_partitioned => Place::Coordinator,
+            Some((_, key)) if key.has_part(&self.column) => Place::Spread,
+            Some(_) if !is_partitioned => Place::Everywhere,
+            _ => Place::Coordinator,
+        })
+    }
+
+    /// Returns the column's position in each parenthesized list of a definition.
+    fn positions(&self, definition: &str) -> Vec<Option<usize>> {
         let mut places = Vec::new();
         let mut depth = 0;
         let mut index = 0;
@@ -59,32 +101,70 @@ impl<'a> Distributed<'a> {
     }
 
     fn enforcement(&self, id: &Id, object: &Object) -> Enforcement {
-        let is_distributed = self.tables.contains(&*id.parent);
         let definition = &*object.definition;
-        match id.kind {
-            Kind::Key | Kind::UniqueIndex if is_distributed => match self.places(definition)[..] {
-                [Some(_), ..] => Enforcement::Complete,
-                _ => Enforcement::PerServer,
-            },
-            Kind::ForeignKey if tokens(definition).any(|name| self.tables.contains(name)) => {
-                match self.places(definition)[..] {
-                    _ if !is_distributed => Enforcement::Impossible,
-                    [Some(own), Some(referenced), ..] if own == referenced => Enforcement::Complete,
-                    _ => Enforcement::PerServer,
-                }
+        let is_complete = match id.kind {
+            Kind::Key | Kind::UniqueIndex => {
+                self.place(&id.parent) != Some(Place::Spread)
+                    || matches!(self.positions(definition)[..], [Some(_), ..])
             }
-            _ => Enforcement::Complete,
+            Kind::ForeignKey => match self
+                .place(&id.parent)
+                .zip(tokens(definition).find_map(|name| self.place(name)))
+            {
+                Some((Place::Spread, Place::Spread)) => {
+                    matches!(self.positions(definition)[..], [Some(own), Some(referenced), ..] if own == referenced)
+                }
+                Some(
+                    (Place::Spread | Place::Everywhere, Place::Everywhere)
+                    | (Place::Coordinator, Place::Coordinator),
+                )
+                | None => true,
+                Some(_) => return Enforcement::Impossible,
+            },
+            _ => true,
+        };
+        if is_complete {
+            Enforcement::Complete
+        } else if self.is_for_citus {
+            Enforcement::Impossible
+        } else {
+            Enforcement::PerServer
         }
+    }
+
+    /// Returns a sentence about a constraint that is omitted or weakened.
+    fn loss(&self, id: &Id, object: &Object) -> Option<String> {
+        let column = crate::tokens::unquote(&self.column);
+        Some(match (self.enforcement(id, object), id.kind) {
+            (Enforcement::Complete, _) => return None,
+            (Enforcement::Impossible, Kind::ForeignKey) if self.is_for_citus => {
+                format!("{id} is omitted, because the two rows could be on different nodes")
+            }
+            (Enforcement::Impossible, Kind::ForeignKey) => {
+                format!("{id} is omitted, because its table lacks {column}")
+            }
+            (Enforcement::Impossible, _) => format!("{id} is omitted, because it lacks {column}"),
+            (Enforcement::PerServer, Kind::ForeignKey) => format!(
+                "{id} can only reference rows on the same server, because it lacks {column}"
+            ),
+            (Enforcement::PerServer, _) => {
+                format!("{id} holds only within each server, because it lacks {column}")
+            }
+        })
     }
 }
 
-/// Removes the foreign keys that no server could satisfy from a part of a catalog.
-pub(crate) fn omit_impossible(schema: &mut Schema, catalog: &Catalog, column: &str) {
-    if schema.0.keys().any(|id| id.kind == Kind::ForeignKey) {
-        let distributed = Distributed::new(catalog, column);
-        schema
-            .0
-            .retain(|id, object| distributed.enforcement(id, object) != Enforcement::Impossible);
+/// Removes the constraints that the replica cannot have from a part of a catalog.
+pub(crate) fn omit_impossible(schema: &mut Schema, catalog: &Catalog, selection: &Selection) {
+    let Some(distributed) = Distributed::new(catalog, selection) else { return };
+    let omitted = Vec::from_iter(schema.0.extract_if(.., |id, object| {
+        distributed.enforcement(id, object) == Enforcement::Impossible
+    }));
+    // Their comments and settings go with them.
+    for (constraint, _) in omitted {
+        let properties = Id::new(&constraint.parent, Kind::Property, "")
+            ..Id::new(&constraint.parent, Kind::Privileges, "");
+        schema.0.extract_if(properties, |id, _| id.name.ends_with(&constraint.name)).for_each(drop);
     }
 }
 
@@ -93,7 +173,8 @@ pub(crate) fn omit_impossible(schema: &mut Schema, catalog: &Catalog, column: &s
 pub struct Effects {
     pub distributed: BTreeSet<String>,
     pub everywhere: BTreeSet<String>,
-    /// A sentence for each constraint that is omitted or weakened.
+    pub on_coordinator: BTreeSet<String>,
+    /// A sentence for each constraint that is omitted or weakened, or that keeps its table from being spread.
     pub constraints: BTreeSet<String>,
 }
 
@@ -101,30 +182,21 @@ pub struct Effects {
 pub fn effects(catalogs: &SourceCatalogs, selection: &Selection, column: &str) -> Effects {
     let mut effects = Effects::default();
     for catalog in catalogs.values() {
-        let distributed = Distributed::new(catalog, column);
+        let Some(distributed) = Distributed::new(catalog, selection) else { continue };
         for (id, object) in catalog.objects().filter(|(id, _)| selection.covers(id)) {
-            let (list, text) = match (id.kind, distributed.enforcement(id, object)) {
-                (Kind::Table, _) if distributed.tables.contains(&*id.name) => {
-                    (&mut effects.distributed, id.name.clone())
-                }
-                (Kind::Table, _) => (&mut effects.everywhere, id.name.clone()),
-                (_, Enforcement::Complete) => continue,
-                (_, Enforcement::Impossible) => (
-                    &mut effects.constraints,
-                    format!("{id} is omitted, because its table lacks {column}"),
-                ),
-                (Kind::ForeignKey, _) => (
-                    &mut effects.constraints,
-                    format!(
-                        "{id} can only reference rows on the same server, because it lacks {column}"
-                    ),
-                ),
-                _ => (
-                    &mut effects.constraints,
-                    format!("{id} holds only within each server, because it lacks {column}"),
-                ),
+            effects.constraints.extend(distributed.loss(id, object));
+            let Some(place) = distributed.place(&id.name).filter(|_| id.kind == Kind::Table) else {
+                continue;
             };
-            list.insert(text);
+            let list = match place {
+                Place::Spread => &mut effects.distributed,
+                Place::Everywhere => &mut effects.everywhere,
+                Place::Coordinator => &mut effects.on_coordinator,
+            };
+            list.insert(id.name.clone());
+            if place != Place::Spread && distributed.has_column(&id.name) {
+                effects.constraints.insert(format!("{id} is not spread, because Citus needs a primary key with {column}, and no inheritance"));
+            }
         }
     }
     effects

@@ -22,6 +22,7 @@
 mod access;
 mod builds;
 mod catalog;
+mod citus;
 mod describe;
 mod differences;
 mod displaced;

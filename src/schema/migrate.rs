@@ -2,6 +2,7 @@
 
 use crate::access::{self, Access};
 use crate::catalog::{Catalog, Unit};
+use crate::citus;
 use crate::describe::Describer;
 use crate::differences::{Comparison, compare_scope};
 use crate::focus::relations_of;
@@ -175,6 +176,7 @@ async fn change(
             initial: &initial,
             scope,
             lost: ledger.lost_columns(&before, &merged.wanted),
+            inputs: sources,
             sources: followed,
             published: &sources.published,
             building: &sources.building,
@@ -281,6 +283,7 @@ struct Migration<'a> {
     /// The whole replica before the first step.
     initial: &'a Catalog,
     scope: &'a Scope,
+    inputs: &'a Sources,
     sources: &'a SourceSchemas,
     published: &'a Published,
     building: &'a [Build],
@@ -372,7 +375,9 @@ impl Migration<'_> {
                 self.ledger.entries.entry(id.clone()).or_default();
             }
             self.drop_misplaced(&goal).await?;
-            self.reach(&goal).await?
+            let builds = self.reach(&goal).await?;
+            citus::distribute(self.sql, self.inputs, &self.replica).await?;
+            builds
         };
         if let Stage::CaughtUp = stage {
             self.ledger.adopt(self.sources, &self.replica, true);
@@ -540,7 +545,16 @@ impl Migration<'_> {
     /// Returns whether the replica has changed.
     async fn run_steps(&mut self, steps: Vec<Step>, goal: &Goal) -> Result<bool, Abort> {
         let mut done = Vec::new();
-        for steps in steps.chunks(self.steps_at_once) {
+        // A foreign key restricts how its tables can be distributed, so that is done first.
+        let first_link = steps.iter().position(|step| step.id.kind == Kind::ForeignKey);
+        let (tables, others) = steps.split_at(first_link.unwrap_or(steps.len()));
+        for steps in tables.chunks(self.steps_at_once) {
+            done.extend(self.attempt_steps(steps).await?);
+        }
+        if !others.is_empty() {
+            citus::distribute(self.sql, self.inputs, &goal.schema).await?;
+        }
+        for steps in others.chunks(self.steps_at_once) {
             done.extend(self.attempt_steps(steps).await?);
         }
         if done.is_empty() {

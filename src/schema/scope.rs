@@ -148,9 +148,7 @@ impl Scope {
     pub(crate) fn of_sources(&self, sources: &Sources) -> Bound {
         let select = |(server, catalog): (&String, &Arc<Catalog>)| {
             let mut schema = sources.selection.apply(catalog.select(|_, unit| self.includes(unit)));
-            if let Some(column) = &sources.selection.distribution_column {
-                distribution::omit_impossible(&mut schema, catalog, column);
-            }
+            distribution::omit_impossible(&mut schema, catalog, &sources.selection);
             (server.clone(), Arc::new(sources.roles.translate(schema)))
         };
         bind(&sources.catalogs.iter().map(select).collect(), &sources.other_names)

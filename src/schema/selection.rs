@@ -12,6 +12,8 @@ pub struct Selection {
     pub exclude: Vec<String>,
     /// If the replica's rows are spread by this column, some foreign keys cannot follow.
     pub distribution_column: Option<String>,
+    /// Whether Citus spreads them, instead of untorn.
+    pub is_for_citus: bool,
 }
 
 fn matches_any(patterns: &[String], name: &str) -> bool {
@@ -108,9 +110,9 @@ mod tests {
             (Id::new(parent, kind, name), Object { parts: vec![name.into()], ..Object::default() })
         });
         let selection = Selection {
-            distribution_column: None,
             include: vec!["shop*".into()],
             exclude: vec!["*_old".into()],
+            ..Selection::default()
         };
         let selected = selection.apply(Schema(described.into()));
         for (parent, kind, name, is_kept) in objects {

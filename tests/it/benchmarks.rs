@@ -21,6 +21,13 @@ fn sessions_compares_with_a_single_one() {
 }
 
 #[test]
+fn clusters_compares_sources_and_replicas() {
+    let lines = bench("clusters --servers 2 --transactions 200 --turns 1");
+    assert_eq!(lines.len(), 4, "{lines:?}");
+    assert!(lines.iter().all(|line| line["times"].as_f64() > Some(0.0)), "{lines:?}");
+}
+
+#[test]
 fn servers_compares_with_subscriptions() {
     let lines = bench("servers --servers 2 --rows 100 --transfers 20 --turns 1");
     assert_eq!(lines.len(), 9, "{lines:?}");

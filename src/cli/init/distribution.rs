@@ -1,10 +1,12 @@
-//! `--distribute-by`: a replica of several servers.
+//! `--distribute-by`: a replica of several servers, or a Citus cluster.
 
 use super::installed::Installed;
 use super::report::{counted, listed};
+use super::servers::Servers;
 use super::survey::Survey;
 use super::{InitArgs, Setting};
 use crate::CommandError;
+use untorn_pg_client::citus_version;
 use untorn_schema::distribution::{Effects, effects};
 
 /// Returns the distribution column. That of an existing configuration cannot be changed.
@@ -18,9 +20,6 @@ pub(super) fn column(
             (None, 2..) => Err(CommandError::of(
                 "with several --to, name the column that selects a row's server: --distribute-by COLUMN",
             )),
-            (Some(_), 1) => {
-                Err(CommandError::of("--distribute-by needs a --to for each of several servers"))
-            }
             (column, _) => Ok(column.clone()),
         };
     };
@@ -45,17 +44,20 @@ pub(super) fn describe(
     setting: &Setting<'_>,
 ) -> Result<Vec<String>, CommandError> {
     let Some(column) = &setting.schemas.distribution_column else { return Ok(Vec::new()) };
-    let Effects { distributed, everywhere, constraints } =
+    let Effects { distributed, everywhere, on_coordinator, constraints } =
         effects(&survey.described.catalogs, &setting.schemas, column);
     if distributed.is_empty() && !everywhere.is_empty() {
+        let place = if setting.schemas.is_for_citus { " in its primary key" } else { "" };
         return Err(CommandError::of(format!(
-            "no table has a column {column:?}; check --distribute-by, in which case matters. Nothing was changed"
+            "no table has a column {column:?}{place}; check --distribute-by, in which case matters. Nothing was changed"
         )));
     }
     let mut lines = vec![format!("distribution by {column}:")];
-    for (tables, place) in
-        [(distributed, "spread over the servers"), (everywhere, "on every server")]
-    {
+    for (tables, place) in [
+        (distributed, "spread over the servers"),
+        (everywhere, "on every server"),
+        (on_coordinator, "only on the coordinator"),
+    ] {
         if !tables.is_empty() {
             lines.push(format!(
                 "  {} {place}: {}",
@@ -66,4 +68,28 @@ pub(super) fn describe(
     }
     lines.extend(constraints.iter().map(|sentence| format!("  {sentence}")));
     Ok(lines)
+}
+
+/// Refuses a distribution that only Citus could do, and what does not work with Citus.
+pub(super) async fn check_citus(
+    servers: &Servers,
+    setting: &Setting<'_>,
+) -> Result<(), CommandError> {
+    for replica in &servers.replicas {
+        let server = &replica.server;
+        let version =
+            citus_version(&server.sql).await.map_err(|failure| server.error(&failure.message))?;
+        let has_citus = replica.exists && version.is_some();
+        if setting.schemas.is_for_citus && !has_citus {
+            return Err(server.error("--distribute-by needs a --to for each of several servers, or one for a database with Citus"));
+        }
+        if has_citus && (setting.args.way_back || servers.replicas.len() > 1) {
+            return Err(server
+                .error("a Citus coordinator must be the only --to, and cannot have --way-back"));
+        }
+    }
+    if setting.schemas.is_for_citus && setting.args.hash.is_some() {
+        return Err(CommandError::of("Citus has its own hash function; remove --hash"));
+    }
+    Ok(())
 }

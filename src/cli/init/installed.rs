@@ -94,6 +94,7 @@ impl Installed {
             include: include_schemas.clone(),
             exclude: exclude_schemas.clone(),
             distribution_column: distribution_column.clone(),
+            is_for_citus: distribution_column.is_some() && self.replica_count() == 1,
         }
     }
 

@@ -134,6 +134,7 @@ pub(super) async fn set_up(
     }
     let database = quote(&server.identity.database);
     let in_transaction = async {
+        server.sql.adapt_to_citus().await?;
         let mut script = Script::begin(&mut server.sql, role).await?;
         if script.create_role(setting, role).await? && join_role(&mut script).await? {
             if state != State::Promoted || publication.is_some() {

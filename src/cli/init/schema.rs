@@ -28,6 +28,7 @@ pub(super) async fn build(
     let survey = Survey::read(readers, setting).await?;
     let built = async {
         let mut sql = writer.sql_with(&[("default_transaction_read_only", "off")]).await?;
+        sql.adapt_to_citus().await?;
         // Nobody queues behind its locks yet, so it need not give way.
         sql.text(&format!("{ACT_AS_REPLICA}; SET {DDL_LOCK_TIMEOUT} = '10s'")).await?;
         let blueprint =

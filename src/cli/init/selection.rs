@@ -70,9 +70,9 @@ pub(super) fn schemas(include: &[Choice], exclude: &[Choice]) -> Selection {
     included.dedup();
     let whole = exclude.iter().filter(|choice| choice.table == "*");
     Selection {
-        distribution_column: None,
         include: included,
         exclude: whole.map(|choice| choice.schema.clone()).collect(),
+        ..Selection::default()
     }
 }
 

@@ -276,7 +276,7 @@ pub const KEYS: &[ConfigKey] = &[
         "replica.distribution_column",
         Text,
         "none",
-        "Tables with this column are spread over all servers, and the others are on each (postgres)",
+        "Tables with this column are spread over all servers or Citus workers, and the others are on each (postgres)",
     ),
     key(
         "replica.distribution_hash",

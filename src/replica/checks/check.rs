@@ -67,10 +67,7 @@ pub async fn check(
     {
         checker.add_problem(&no_prepared_transactions(&label));
     }
-    for finding in citus::findings(&mut sql, tables, has_several_servers, missing.follows)
-        .await
-        .map_err(failed)?
-    {
+    for finding in citus::findings(&mut sql, tables, has_several_servers).await.map_err(failed)? {
         checker.add(finding);
     }
     let ServerCheck { findings, source_tablets, .. } = checker;

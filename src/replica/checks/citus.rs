@@ -18,15 +18,10 @@ pub(super) async fn findings(
     sql: &mut Sql,
     tables: &[TableSchema],
     has_several_servers: bool,
-    follows_schema: bool,
 ) -> Result<Vec<Finding>, Failure> {
     let mut found = Vec::new();
     if citus_version(sql).await?.is_none() {
         return Ok(found);
-    }
-    if follows_schema {
-        let text = "replica.follow_schema does not support Citus; set it to false".to_owned();
-        found.push(Finding { is_error: true, text, sql: String::new() });
     }
     if let Some(grant) = sql.text(MISSING_WORKER_GRANT).await? {
         let text = "the role may not set session_replication_role on the Citus workers".to_owned();

@@ -4,7 +4,7 @@
 //! This is only an optimization: if the server rejects anything, the table is emptied instead, and
 //! loading it in the usual way finds the cause.
 
-use super::direct::CopyTable;
+use super::direct::{LoadedCopy, Rows};
 use super::shared_keys::Selection;
 use super::transfer::Transfer;
 use crate::error::{ReplicaError, StatementError, is_refusal};
@@ -116,22 +116,24 @@ impl<S: Store> PostgresReplica<S> {
         }
         for part in parts {
             let mut copy = self.open_copy_table(session, transfer, &part).await?;
-            if let Some(copy) = &copy {
+            if let Some(copy) = &mut copy {
                 if !loaded.prepare(session, &copy.info, copy.id.stream).await? {
                     return Ok(None);
                 }
-                copy.insert_into(session.first(), COPY).await?;
+                if copy.is_in_place {
+                    copy.insert_into(session, COPY).await?;
+                } else {
+                    while let Some(rows) = copy.next_page(session, Rows::All).await? {
+                        self.load_page(session, transfer, &rows, &mut loaded).await?;
+                    }
+                }
             }
             let mut next = Some(transfer.request(None));
             while let Some(request) = next {
                 let mut page = self.read_copied(request, part.stream).await?;
                 while !page.rows.is_empty() {
-                    let rows = CopyTable::take_filled(
-                        copy.as_mut(),
-                        &mut session.first().sql,
-                        &mut page.rows,
-                    )
-                    .await?;
+                    let rows =
+                        LoadedCopy::take_filled(copy.as_mut(), session, &mut page.rows).await?;
                     if !self.load_page(session, transfer, &rows, &mut loaded).await? {
                         return Ok(None);
                     }

@@ -8,7 +8,7 @@
 //! if it loses them. If the response to the cut is lost, the next session finds out whether it
 //! committed, before any further versions are written to the staging store.
 
-use super::direct::CopyTable;
+use super::direct::LoadedCopy;
 use super::replacement::Prepared;
 use super::transfer::Transfer;
 use crate::error::ReplicaError;
@@ -143,7 +143,7 @@ impl<S: Store> PostgresReplica<S> {
                 self.look_up_tables(session, &[(table, 0)], missing).await?;
             }
         }
-        Ok(CopyTable::close_all(&mut session.first().sql).await?)
+        Ok(LoadedCopy::close_all(session).await?)
     }
 
     pub(super) async fn commit_cut(

@@ -7,7 +7,7 @@
 //! Keys are compared as text. If one is then missing from the table, the replica stays where it is until
 //! all servers' rows have been copied.
 
-use super::direct::{CopyTable, scan};
+use super::direct::{LoadedCopy, Rows, scan};
 use super::shared_keys::texts;
 use super::transfer::Transfer;
 use super::upsert::encoded_key;
@@ -126,7 +126,7 @@ impl<S: Store> PostgresReplica<S> {
         }
         if has_loaded {
             session.run_on_all("DROP TABLE untorn.kept_keys").await?;
-            CopyTable::close_all(&mut session.first().sql).await?;
+            LoadedCopy::close_all(session).await?;
         }
         Ok(())
     }
@@ -221,8 +221,15 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<(), ReplicaError> {
         let id = i64::from(stream.0);
         for part in self.parts(transfer, Some(stream)).await? {
-            if let Some(copy) = self.open_copy_table(session, transfer, &part).await? {
-                let keys = copy.unchanged_keys();
+            let Some(mut copy) = self.open_copy_table(session, transfer, &part).await? else {
+                continue;
+            };
+            if session.count() > 1 {
+                while let Some(rows) = copy.next_page(session, Rows::All).await? {
+                    add_keys(session, id, rows.iter().map(|row| &row.key.0[..]).collect()).await?;
+                }
+            } else if let Some(table) = copy.tables.get(&0) {
+                let keys = table.unchanged_keys();
                 let insert = format!(
                     "INSERT INTO untorn.kept_keys SELECT {id}, key FROM ({keys}) AS copied"
                 );
@@ -235,9 +242,7 @@ impl<S: Store> PostgresReplica<S> {
             let page = self.staging.read_copied(request, Some(stream)).await?;
             let rows = page.rows.iter().filter(|row| row.row.is_some() && row.key != placeholder);
             let keys = Vec::from_iter(rows.map(|row| &row.key.0[..]));
-            for server in 0..session.count() {
-                session.at(server).sql.query(ADD, &[&id, &keys]).await?;
-            }
+            add_keys(session, id, keys).await?;
             next = page.more_after.map(|after| transfer.request(Some(after)));
         }
         Ok(())
@@ -250,4 +255,12 @@ async fn count(sql: &mut Sql, query: &str) -> Result<i64, Failure> {
     let rows = sql.query("FETCH 1 FROM counted", &[]).await?;
     sql.text("CLOSE counted").await?;
     Ok(rows.first().map(|row| row.try_get("count")).transpose()?.unwrap_or(0))
+}
+
+/// Every server gets all keys, because a key may not tell where its row is.
+async fn add_keys(session: &mut Sessions, stream: i64, keys: Vec<&[u8]>) -> Result<(), Failure> {
+    for server in 0..session.count() {
+        session.at(server).sql.query(ADD, &[&stream, &keys]).await?;
+    }
+    Ok(())
 }

@@ -22,7 +22,7 @@
 //! already exists becomes another version of it ([`super::shared_keys`]). Otherwise it is refused,
 //! unless both parts replace the table: then the later row wins and the overlap is recorded.
 
-use super::direct::CopyTable;
+use super::direct::LoadedCopy;
 use super::transfer::Transfer;
 use crate::error::ReplicaError;
 use crate::follow::Copies;
@@ -169,7 +169,7 @@ impl<S: Store> PostgresReplica<S> {
             }
             hidden.remove(&(part.table, part.stream));
         }
-        Ok(CopyTable::close_all(&mut session.first().sql).await?)
+        Ok(LoadedCopy::close_all(session).await?)
     }
 
     /// With a common clock, all parts of a table are copied together, and one stream may overwrite another's rows.

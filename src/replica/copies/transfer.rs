@@ -1,6 +1,6 @@
 //! Writes the rows of a copy from the staging store to the server.
 
-use super::direct::CopyTable;
+use super::direct::LoadedCopy;
 use crate::checks::remedy::{has_only_extension_rows, not_empty};
 use crate::error::{RefusedCopy, ReplicaError, StatementError};
 use crate::rows::changes::ColumnarRows;
@@ -71,7 +71,7 @@ impl<S: Store> PostgresReplica<S> {
         session: &mut Sessions,
         transfer: &Transfer,
         only: Option<SourceTabletId>,
-        mut copy: Option<CopyTable>,
+        mut copy: Option<LoadedCopy>,
     ) -> Result<(), ReplicaError> {
         let read = |after| self.read_copied(transfer.request(after), only);
         let (mut page, mut must_be_empty) = (read(None).await?, only.is_none());
@@ -80,12 +80,8 @@ impl<S: Store> PostgresReplica<S> {
             let next = OptionFuture::from(page.more_after.take().map(|after| read(Some(after))));
             let write = async {
                 while !page.rows.is_empty() {
-                    let rows = CopyTable::take_filled(
-                        copy.as_mut(),
-                        &mut session.first().sql,
-                        &mut page.rows,
-                    )
-                    .await?;
+                    let rows =
+                        LoadedCopy::take_filled(copy.as_mut(), session, &mut page.rows).await?;
                     self.transfer_page(session, transfer, &rows, &mut must_be_empty).await?;
                 }
                 Ok::<_, ReplicaError>(())

@@ -79,6 +79,7 @@ impl Follower {
         let mut sql = server.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
         *server.builds.process.lock() = Some(sql.backend_pid());
         sql.text(DETECT_DEADLOCKS_FIRST).await?;
+        sql.adapt_to_citus().await?;
         let mut describer = server.describer();
         untorn_schema::build(
             &mut sql,

@@ -39,8 +39,9 @@ async fn empty(sql: &mut Sql, table: &str) -> Result<(), Failure> {
         "SELECT true WHERE pg_catalog.pg_table_size({}) > {DELETED_TABLE_BYTES_MAX}",
         literal(table)
     );
-    // A foreign key forbids TRUNCATE.
-    if sql.text(&large).await?.is_none()
+    // A foreign key forbids TRUNCATE, and with Citus it would need a trigger.
+    if sql.has_citus()
+        || sql.text(&large).await?.is_none()
         || attempt(sql, &format!("TRUNCATE ONLY {table}")).await?.is_err()
     {
         sql.text(&format!("DELETE FROM ONLY {table}")).await?;

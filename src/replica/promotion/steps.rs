@@ -28,6 +28,7 @@ pub async fn run(sql: &mut Sql, steps: &[RemainingStep]) -> Result<Vec<Remaining
     // The application's event triggers should not record these. A hosted service's administrator may be unable
     // to prevent that.
     sql.text(ACT_AS_REPLICA).await.ok();
+    sql.adapt_to_citus().await?;
     let deadline = Instant::now() + STEPS_WAIT_MAX;
     for chunk in steps.chunks(STEPS_AT_ONCE) {
         let together: Vec<&str> = chunk.iter().map(|step| step.sql.as_str()).collect();

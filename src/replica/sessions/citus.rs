@@ -6,19 +6,16 @@
 //! part, because a DELETE would miss the rows that are only prepared there.
 
 use tokio_postgres::error::SqlState;
-use untorn_pg_client::{Failure, Sql, citus_version};
+use untorn_pg_client::{Failure, Sql};
 
 /// Citus holds a transaction's locks until its workers have acknowledged the commit.
 const COMMIT: &str =
     "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_catalog.pg_advisory_xact_lock(1970173039, 2); COMMIT";
 const BLOCK_COMMITS: &str = "SELECT pg_catalog.pg_advisory_lock_shared(1970173039, 2)";
 
-/// Citus needs a statement's array values to plan it. With several connections per worker, it
-/// refuses to write both tables of a foreign key. And unless the coordinator's commit is flushed
+/// Citus needs a statement's array values to plan it. And unless the coordinator's commit is flushed
 /// before the workers commit, a crash could undo it alone.
-const SETTINGS: &str =
-    "SET plan_cache_mode = force_custom_plan; SET citus.multi_shard_modify_mode = sequential;
-     SET citus.propagate_set_commands = local; SET synchronous_commit = on";
+const SETTINGS: &str = "SET plan_cache_mode = force_custom_plan; SET synchronous_commit = on";
 
 const UNFINISHED: &str = "
     SELECT pg_catalog.format('the Citus worker %s:%s %s', nodename, nodeport, CASE WHEN success
@@ -40,7 +37,8 @@ pub struct CitusSession {
 impl CitusSession {
     /// Configures the session for Citus. Returns `None` if Citus is not installed.
     pub async fn set_up(sql: &mut Sql) -> Result<Option<Self>, Failure> {
-        if citus_version(sql).await?.is_none() {
+        sql.adapt_to_citus().await?;
+        if !sql.has_citus() {
             return Ok(None);
         }
         sql.text(SETTINGS).await?;
@@ -56,9 +54,9 @@ impl CitusSession {
         // Send this as a separate message, because Citus forwards the whole message text to the
         // workers.
         let for_workers = format!(
-            "SET LOCAL session_replication_role = replica; SET LOCAL row_security = off; SET \
-             LOCAL lock_timeout = '{lock_timeout}'"
-        );
+            "SET LOCAL citus.propagate_set_commands = local; SET LOCAL session_replication_role = replica;
+             SET LOCAL row_security = off; SET LOCAL lock_timeout = '{lock_timeout}';
+             SET LOCAL citus.propagate_set_commands = none");
         sql.text(&for_workers).await.map(drop)
     }
 

@@ -97,7 +97,7 @@ pub struct PostgresReplica<S: Store> {
     pub(super) locks: LockWait,
     pub(super) sequence_readings: Readings,
     /// `None` with several servers.
-    pub(super) loader: Option<Loader>,
+    pub(super) loader: Loader,
     pub(super) lost_copies: watch::Sender<LostCopies>,
     /// The tables that could not be altered in place, each with the position of that change.
     pub(super) unaltered: Mutex<BTreeMap<TableId, LogPosition>>,
@@ -252,13 +252,12 @@ impl<S: Store> PostgresReplica<S> {
     pub fn new(staging: Engine<S>, servers: Servers, options: ReplicaOptions) -> Self {
         // A joint commit uses prepared transactions, which are always durable.
         let synchronous_commit = options.synchronous_commit || servers.targets().count() > 1;
-        let only = servers.targets().next().filter(|_| servers.targets().count() == 1).cloned();
         Self {
             staging,
             catalogs: servers.targets().cloned().map(CatalogWatch::new).collect::<Vec<_>>().into(),
             create_types: Mutex::default(),
             partitions: Mutex::default(),
-            loader: only.map(Loader::new),
+            loader: Loader::new(&servers),
             lost_copies: watch::Sender::default(),
             locks: LockWait::new(
                 servers.targets().cloned().collect(),

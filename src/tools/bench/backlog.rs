@@ -201,6 +201,7 @@ pub struct Backlog {
     open: watch::Sender<bool>,
     /// Whether a poll waits when no records are available.
     long_polls: AtomicBool,
+    is_first_silent: AtomicBool,
 }
 
 impl Backlog {
@@ -215,6 +216,7 @@ impl Backlog {
             cursors,
             open: watch::Sender::new(false),
             long_polls: true.into(),
+            is_first_silent: false.into(),
         })
     }
 
@@ -225,6 +227,11 @@ impl Backlog {
 
     pub fn open(&self) {
         self.open.send_replace(true);
+    }
+
+    /// A silent tablet behaves as if the source had not been opened.
+    pub fn set_first_tablet_silent(&self, is_silent: bool) {
+        self.is_first_silent.store(is_silent, Relaxed);
     }
 
     /// Makes polls return immediately, even with no records.
@@ -238,7 +245,12 @@ impl Backlog {
     }
 
     fn page(&self, tablet: u64, after: u64, max_bytes: usize) -> Vec<CdcRecord> {
-        let limit = if *self.open.borrow() { u64::MAX } else { self.spec.records_before(tablet) };
+        let is_silent = tablet == 0 && self.is_first_silent.load(Relaxed);
+        let limit = if *self.open.borrow() && !is_silent {
+            u64::MAX
+        } else {
+            self.spec.records_before(tablet)
+        };
         let Some(cursor) = self.cursors.get(tablet as usize) else { return Vec::new() };
         let mut cached = cursor.lock();
         let new_cursor = || {

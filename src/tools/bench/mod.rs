@@ -13,6 +13,7 @@ pub mod backlog;
 pub mod cdc;
 pub mod ceiling;
 pub mod changes;
+pub mod clusters;
 #[cfg(feature = "sql")]
 pub mod console;
 pub mod copy;
@@ -58,6 +59,8 @@ pub enum Bench {
     Servers(servers::ServersArgs),
     /// Time a backlog that is already staged, with one session at the replica and with several
     Sessions(sessions::SessionsArgs),
+    /// Compare a CDC service with a PostgreSQL source, and several replica servers with one
+    Clusters(clusters::ClustersArgs),
     /// Replicate the same transfers between two servers with and without markers
     Markers(markers::MarkersArgs),
     /// Count what migrations cost at a PostgreSQL replica, and what untorn runs at an idle source,

@@ -6,5 +6,6 @@
 
 mod bank;
 mod cluster;
+mod following;
 mod replica;
 mod source;

@@ -1,5 +1,6 @@
 //! A replica of several servers with a distribution column, as `untorn init --distribute-by` sets it up.
 
+mod direct_copies;
 mod resharding;
 
 use crate::cdc_source::output_text;
@@ -234,7 +235,7 @@ async fn all_servers_wait_for_one_that_is_down_or_rejects_a_migration() {
         let text = status.to_string();
         text.contains("new-1 (") && text.contains(cause)
     };
-    cluster.daemon.until_status("the rejection", |status| names(status, "no views here")).await;
+    cluster.daemon.until_status("the rejection", |status| names(status, "function forbid()")).await;
     assert_eq!(sorted_rows(&cluster.replicas, state).await, ["100|f"; 2]);
     cluster.replicas[1].execute("DROP FUNCTION forbid CASCADE").await;
     cluster.assert_equal("the fix").await;

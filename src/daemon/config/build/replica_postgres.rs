@@ -27,7 +27,15 @@ impl ConfigBuilder<'_> {
             return None;
         };
         if servers.len() < 2 {
-            self.reject_keys(section, &["distribution_column"], "several replica servers");
+            // That server is a Citus coordinator, which places the rows itself.
+            self.reject_keys(section, &["distribution_hash"], "several replica servers");
+            if section.get("follow_schema").and_then(Value::as_bool) != Some(true) {
+                self.reject_keys(
+                    section,
+                    &["distribution_column"],
+                    "several replica servers, or Citus with replica.follow_schema",
+                );
+            }
             return None;
         }
         let requirement = "a replica without a distribution column";
@@ -78,7 +86,9 @@ impl ConfigBuilder<'_> {
             schemas: Arc::new(Selection {
                 include: section.names("include_schemas").unwrap_or_default(),
                 exclude: section.names("exclude_schemas").unwrap_or_default(),
-                distribution_column: distribution.as_ref().map(|rule| rule.column.clone()),
+                distribution_column: section.text("distribution_column").map(str::to_owned),
+                is_for_citus: section.text("distribution_column").is_some()
+                    && distribution.is_none(),
             }),
             distribution,
             reject_writes: is_set("reject_writes"),

@@ -27,6 +27,7 @@ impl ConfigBuilder<'_> {
             (replica.follow_schema, "replica.follow_schema"),
             (config.staging.is_some(), "replica.staging = \"log\""),
             (has_password_files, "a password_file for each server"),
+            (!replica.schemas.is_for_citus, "a replica without Citus"),
             (!replica.source_column, "replica.source_column = false"),
             (!allows_writes, "replica.reject_writes, because only one side may accept writes"),
         ] {

@@ -30,14 +30,14 @@ const TYPES: &str = "
     SELECT 'pg_catalog.' || pg_catalog.quote_ident(typname) FROM pg_catalog.pg_attribute
     JOIN pg_catalog.pg_type t ON t.oid = atttypid WHERE attrelid = $1::text::regclass AND attnum > 0 AND attname <> 'ctid' ORDER BY attnum";
 /// The rows that one statement looks up.
-const LOOKUP_ROWS: usize = 4096;
+pub(super) const LOOKUP_ROWS: usize = 4096;
 
 const ADD_CHANGED_KEYS: &str =
     "INSERT INTO untorn.changed_keys SELECT pg_catalog.unnest($1::bytea[])";
 
 /// Which of a copy's unchanged rows are read.
 #[derive(Clone, Copy)]
-pub(super) enum Rows {
+pub(crate) enum Rows {
     All,
     /// Those whose keys the table has.
     Existing,
@@ -66,17 +66,8 @@ pub(crate) async fn scan(sql: &mut Sql, statement: &str) -> Result<(), Failure> 
         .map(drop)
 }
 
-fn references(found: &VersionedRow) -> impl Iterator<Item = &[u8]> {
-    found
-        .row
-        .iter()
-        .flat_map(|row| &row.cells)
-        .filter_map(placeholder::reference)
-        .map(|(key, _)| key)
-}
-
 /// Returns how many of these sizes make a page.
-fn page_len(sizes: impl Iterator<Item = usize>) -> usize {
+pub(super) fn page_len(sizes: impl Iterator<Item = usize>) -> usize {
     let before = sizes.scan(0, |total, size| Some(std::mem::replace(total, *total + size)));
     before.take_while(|total| *total < PAGE_BYTES).count()
 }
@@ -86,7 +77,6 @@ fn location(row: &tokio_postgres::Row) -> (String, usize) {
 }
 
 impl CopyTable {
-    /// Only one may be in use at a time.
     pub(super) async fn open(
         sql: &mut Sql,
         staging: &Engine<impl Store>,
@@ -113,8 +103,8 @@ impl CopyTable {
         Ok(Self { id, info, name, types, has_changed_keys, are_keys_located: false, unread: None })
     }
 
-    /// Must precede the commit. Otherwise a backup could lock what the next merge truncates.
-    pub(crate) async fn close_all(sql: &mut Sql) -> Result<(), Failure> {
+    /// Drops the working tables.
+    pub(super) async fn close_all(sql: &mut Sql) -> Result<(), Failure> {
         let exists = "SELECT coalesce(pg_catalog.to_regclass('untorn.changed_keys'), pg_catalog.to_regclass('untorn.listed_rows'))";
         if sql.text(exists).await?.is_some() {
             sql.text("DROP TABLE IF EXISTS untorn.changed_keys, untorn.listed_rows").await?;
@@ -122,28 +112,24 @@ impl CopyTable {
         Ok(())
     }
 
-    /// Returns whether the copy of a table without a key has every row that its stream has removed since.
-    pub(super) async fn locate_removed(
-        &self,
-        sql: &mut Sql,
-        stream: &str,
-    ) -> Result<bool, Failure> {
-        if !self.info.key.is_empty() || !self.has_changed_keys {
-            return Ok(true);
-        }
-        let count = "SELECT pg_catalog.count(*) FROM untorn.changed_keys";
-        let removed = sql.text(count).await?;
+    pub(super) async fn count_changed(sql: &Sql) -> Result<i64, Failure> {
+        let rows =
+            sql.query_typed("SELECT pg_catalog.count(*) FROM untorn.changed_keys", &[]).await?;
+        Ok(rows.first().map_or(0, |row| row.get("count")))
+    }
+
+    /// See [`keyless::locate_sql`].
+    pub(super) async fn locate_removed(&self, sql: &mut Sql, stream: &str) -> Result<(), Failure> {
         let values = self.each_column(", ", |index| {
             format!("pg_catalog.textsend({}) AS v{index}", self.text(index))
         });
         let columns = &self.info.schema.columns[..self.types.len()];
-        scan(sql, &keyless::locate_sql(&self.name, &values, stream, columns)).await?;
-        Ok(sql.text(count).await? == removed)
+        scan(sql, &keyless::locate_sql(&self.name, &values, stream, columns)).await
     }
 
     /// Makes it read the rows of a query with the same columns.
-    pub(crate) fn reading(self, query: &str) -> Self {
-        Self { name: format!("({query})"), ..self }
+    pub(crate) fn read_from(&mut self, query: &str) {
+        self.name = format!("({query})");
     }
 
     /// A column as the stream would send it. A cast to text may differ from the type's output function.
@@ -296,7 +282,7 @@ impl CopyTable {
         Ok(Some(self.fetch(sql, locations).await?.into_iter().map(version).collect()))
     }
 
-    async fn fetch(
+    pub(super) async fn fetch(
         &self,
         sql: &mut Sql,
         locations: Vec<String>,
@@ -320,38 +306,7 @@ impl CopyTable {
         Ok(sql.query(&query, &[&locations]).await?.into_iter().map(decode).collect())
     }
 
-    /// Takes the first of these staged rows, and replaces their references with the copied values.
-    pub(crate) async fn take_filled(
-        copy: Option<&mut Self>,
-        sql: &mut Sql,
-        rows: &mut Vec<VersionedRow>,
-    ) -> Result<Vec<VersionedRow>, Failure> {
-        let (mut count, mut copied) = (rows.len(), HashMap::new());
-        if let Some(copy) = copy {
-            let placeholder = placeholder::key(copy.id.stream);
-            rows.retain(|row| row.key != placeholder);
-            let first = &rows[..rows.len().min(LOOKUP_ROWS)];
-            let found = copy.locate(sql, first.iter().flat_map(references).collect()).await?;
-            let of = |row| references(row).filter_map(|key| found.get(key));
-            count = page_len(first.iter().map(|row| of(row).map(|(_, size)| size).sum()));
-            let locations = first[..count].iter().flat_map(of).map(|(at, _)| at.clone()).collect();
-            copied.extend(
-                copy.fetch(sql, locations).await?.into_iter().map(|(key, row)| (key.0, row.cells)),
-            );
-        }
-        // As in the staging store, a change to a row that the copy lacks has no effect.
-        let fill = |mut found: VersionedRow| {
-            for cell in &mut found.row.as_mut()?.cells {
-                if let Some((key, index)) = placeholder::reference(cell) {
-                    *cell = copied.get(key)?.get(index)?.clone();
-                }
-            }
-            Some(found)
-        };
-        Ok(rows.drain(..count).filter_map(fill).collect())
-    }
-
-    async fn locate(
+    pub(super) async fn locate(
         &mut self,
         sql: &mut Sql,
         keys: Vec<&[u8]>,

@@ -1,38 +1,38 @@
 //! Creates, fills and drops copy tables.
 
+use super::pool::{IdleSessions, Pool};
+use super::receipt::{Receipt, layout};
+use super::route::Router;
 use super::{RELATIONS, parse_table_name, table_name};
 use crate::copies::replacement::load::{Load, Loads};
 use crate::error::{ReplicaError, is_transient, sql_state};
-use crate::limits::{COPY_SESSIONS_MAX, COPY_TABLES_PER_DOUBLING, REPLACEMENT_ATTEMPTS_MAX};
-use crate::sessions::take_over::{LOCK_TIMEOUT, PROMOTED_FORMAT, settings, to_bigint};
+use crate::limits::{COPY_TABLES_PER_DOUBLING, REPLACEMENT_ATTEMPTS_MAX};
+use crate::servers::Servers;
+use crate::sessions::take_over::{PROMOTED_FORMAT, to_bigint};
 use crate::state::PostgresReplica;
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::try_join_all;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
-use std::sync::{Arc, Weak};
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use tokio::sync::watch;
 use tokio_postgres::error::SqlState;
 use untorn_api::direct_copy::{DirectCopies, LostCopies, RawFormat, RawWriter};
 use untorn_api::tablet::{CopyBatch, Result, TabletError, TabletLeader};
 use untorn_core::problem::Kind;
 use untorn_pg_client::copy_text::BINARY_HEADER;
-use untorn_pg_client::{Failure, Sql, Target, quote};
+use untorn_pg_client::{Failure, quote};
 use untorn_store::engine::{CopyId, placeholder};
 use untorn_store::store::Store;
 
-/// Whether this owner may create copy tables, and the format of the progress row. Citus may take any table under its management.
-const OWNERSHIP: &str = "SELECT log_id = $1 AND epoch = $2
-    AND NOT EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus'), format FROM untorn.progress";
-
-type IdleSessions = Mutex<Vec<Sql>>;
+/// Whether this owner may create copy tables, and the format of the progress row.
+const OWNERSHIP: &str = "SELECT log_id = $1 AND epoch = $2, format FROM untorn.progress";
 
 pub(crate) struct Loader {
-    target: Target,
-    permits: Semaphore,
-    /// Owned by the writers, so that the sessions close with the last copy.
-    idle: Mutex<Weak<IdleSessions>>,
+    /// In the order of the replica's servers.
+    pools: Vec<Pool>,
     /// The tables whose rows the server has rejected. Staging them leads to a better error, or none.
     rejected: Mutex<BTreeSet<String>>,
     may_have_tables: AtomicBool,
@@ -45,18 +45,10 @@ pub(crate) struct Loader {
     attempts: AtomicU32,
 }
 
-/// Dropping it closes the session, which may be in the middle of a statement.
-struct Lease<'a> {
-    sql: Sql,
-    _permit: Option<SemaphorePermit<'a>>,
-}
-
 impl Loader {
-    pub(crate) fn new(target: Target) -> Self {
+    pub(crate) fn new(servers: &Servers) -> Self {
         Self {
-            target,
-            permits: Semaphore::new(COPY_SESSIONS_MAX),
-            idle: Mutex::default(),
+            pools: servers.targets().cloned().map(Pool::new).collect(),
             rejected: Mutex::default(),
             may_have_tables: true.into(),
             loads: Loads::default(),
@@ -94,51 +86,36 @@ impl Loader {
         self.attempts.load(Relaxed) >= REPLACEMENT_ATTEMPTS_MAX
     }
 
-    async fn lease(&self) -> Result<Lease<'_>, Failure> {
-        let _permit = self.permits.acquire().await.ok();
-        let idle = self.idle.lock().upgrade().and_then(|idle| idle.lock().pop());
-        if let Some(sql) = idle.and_then(Sql::if_alive) {
-            return Ok(Lease { sql, _permit });
-        }
-        // Otherwise an index build would continue after untorn is killed.
-        let mut sql = self.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
-        sql.text(&settings(LOCK_TIMEOUT, false)).await?;
-        Ok(Lease { sql, _permit })
-    }
-
-    fn release(&self, lease: Lease<'_>) {
-        if let Some(idle) = self.idle.lock().upgrade() {
-            idle.lock().push(lease.sql);
-        }
-    }
-
-    pub(crate) async fn run(&self, statement: &str) -> Result<Option<String>, Failure> {
-        let mut lease = self.lease().await?;
-        lease.sql.text(statement).await.inspect(|_| self.release(lease))
-    }
-
-    pub(crate) fn keep_sessions(&self) -> Arc<IdleSessions> {
-        let mut weak = self.idle.lock();
-        let idle = weak.upgrade().unwrap_or_default();
-        *weak = Arc::downgrade(&idle);
-        idle
+    /// Only a replica of one server has replacements.
+    pub(crate) fn only_server(&self) -> Option<&Pool> {
+        self.pools.first().filter(|_| self.pools.len() == 1)
     }
 }
 
 impl<S: Store> PostgresReplica<S> {
     /// Drops the copy tables that are no longer needed, if there may be any. Errors are left to the next call.
     pub(crate) async fn clean_up_copy_tables(&self) {
-        if let Some(loader) = &self.loader
-            && loader.may_have_tables.swap(false, Relaxed)
-        {
-            let remaining = self.drop_copy_tables(loader).await;
+        let loader = &self.loader;
+        if loader.may_have_tables.swap(false, Relaxed) {
+            let remaining = self.drop_copy_tables().await;
             loader.may_have_tables.fetch_or(!matches!(remaining, Ok((0, _))), Relaxed);
         }
     }
 
     /// Returns how many remain, and whether this process may create more.
-    async fn drop_copy_tables(&self, loader: &Loader) -> Result<(usize, bool), ReplicaError> {
-        let mut lease = loader.lease().await?;
+    async fn drop_copy_tables(&self) -> Result<(usize, bool), ReplicaError> {
+        let mut most = 0;
+        let mut are_owned = true;
+        for pool in &self.loader.pools {
+            let (remaining, is_owned) = self.drop_copy_tables_at(pool).await?;
+            most = most.max(remaining);
+            are_owned &= is_owned;
+        }
+        Ok((most, are_owned))
+    }
+
+    async fn drop_copy_tables_at(&self, pool: &Pool) -> Result<(usize, bool), ReplicaError> {
+        let mut lease = pool.lease().await?;
         // Listed first, so that a newer owner's tables are not among them.
         let rows = lease.sql.query_cached(RELATIONS, &[]).await?;
         let Some(bound) = self.staging.binding().await? else { return Ok((rows.len(), false)) };
@@ -166,8 +143,8 @@ impl<S: Store> PostgresReplica<S> {
             }
         }
         let names = Vec::from_iter(rows.iter().map(|row| row.get("name")));
-        remaining += loader.loads.drop_unused(&lease.sql, &names, &kept).await;
-        loader.release(lease);
+        remaining += self.loader.loads.drop_unused(&lease.sql, &names, &kept).await;
+        pool.release(lease);
         Ok((remaining, is_owned))
     }
 }
@@ -175,9 +152,8 @@ impl<S: Store> PostgresReplica<S> {
 #[async_trait]
 impl<S: Store> DirectCopies for PostgresReplica<S> {
     async fn accepts(&self, table: &str, bytes: u64) -> bool {
-        let (Some(loader), least) = (&self.loader, self.options.direct_copy_from) else {
-            return false;
-        };
+        let loader = &self.loader;
+        let least = self.options.direct_copy_from;
         if bytes < least
             || self.options.missing.adopts_rows
             || loader.rejected.lock().contains(table)
@@ -185,7 +161,7 @@ impl<S: Store> DirectCopies for PostgresReplica<S> {
             return false;
         }
         for _ in 0..2 {
-            if let Ok((count, true)) = self.drop_copy_tables(loader).await {
+            if let Ok((count, true)) = self.drop_copy_tables().await {
                 return bytes >> (count / COPY_TABLES_PER_DOUBLING).min(63) >= least;
             }
             // The server may just be being taken over.
@@ -195,8 +171,10 @@ impl<S: Store> DirectCopies for PostgresReplica<S> {
     }
 
     async fn begin(&self, copy: CopyBatch, format: RawFormat) -> Result<Box<dyn RawWriter + '_>> {
-        let several = || TabletError::Refused("a direct copy needs a single replica server".into());
-        let loader = self.loader.as_ref().ok_or_else(several)?;
+        let loader = &self.loader;
+        // The transaction that makes the copy visible reports a table that cannot be placed.
+        let sharding = self.servers.sharding(&copy.schema).unwrap_or_default();
+        let router = Router::new(sharding, &copy.schema, &format);
         // From now on, the copy table counts as needed.
         self.staging.copy_rows(copy.clone()).await?;
         let id = CopyId { table: copy.schema.table, stream: copy.stream, base: copy.base };
@@ -213,36 +191,42 @@ impl<S: Store> DirectCopies for PostgresReplica<S> {
             load: None,
             staging: &self.staging,
             loader,
-            _idle: loader.keep_sessions(),
+            _idle: loader.pools.iter().map(Pool::keep_sessions).collect(),
+            router,
+            pages: 0.into(),
+            written: loader.pools.iter().map(|_| 0.into()).collect(),
             copy,
             name,
             is_binary: format.is_binary,
         };
         let schema = &writer.copy.schema;
-        let may_replace =
-            !loader.has_given_up_replacing() && !loader.unreplaced.lock().contains(&schema.name);
-        let created = async {
-            let mut lease = loader.lease().await?;
-            let mut load = None;
-            if may_replace {
-                load = Box::pin(self.begin_load(
-                    &lease.sql,
-                    &loader.loads,
-                    id,
-                    schema,
-                    &format.exact_types,
-                ))
-                .await?;
-            }
-            if load.is_none() {
-                lease.sql.text(&create).await?;
-            }
-            loader.release(lease);
-            Ok(load)
-        };
-        let created = created.await;
-        loader.may_have_tables.store(true, Relaxed);
-        writer.load = created.map_err(|failure| writer.error(&failure))?;
+        let may_replace = loader.only_server().is_some()
+            && !loader.has_given_up_replacing()
+            && !loader.unreplaced.lock().contains(&schema.name);
+        for pool in &loader.pools {
+            let created = async {
+                let mut lease = pool.lease().await?;
+                let mut load = None;
+                if may_replace {
+                    load = Box::pin(self.begin_load(
+                        &lease.sql,
+                        &loader.loads,
+                        id,
+                        schema,
+                        &format.exact_types,
+                    ))
+                    .await?;
+                }
+                if load.is_none() {
+                    lease.sql.text(&create).await?;
+                }
+                pool.release(lease);
+                Ok(load)
+            };
+            let created = created.await;
+            loader.may_have_tables.store(true, Relaxed);
+            writer.load = created.map_err(|failure| writer.error(pool, &failure))?;
+        }
         Ok(Box::new(writer))
     }
 
@@ -254,7 +238,11 @@ impl<S: Store> DirectCopies for PostgresReplica<S> {
 struct Writer<'a> {
     staging: &'a dyn TabletLeader,
     loader: &'a Loader,
-    _idle: Arc<IdleSessions>,
+    _idle: Vec<Arc<IdleSessions>>,
+    router: Router,
+    pages: AtomicUsize,
+    /// How many rows each server has accepted.
+    written: Vec<AtomicU64>,
     copy: CopyBatch,
     name: String,
     /// Set if the rows go to a replacement. `name` is then that of their view.
@@ -263,8 +251,33 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    async fn check_complete(&self, rows: u64) -> Result<bool, Failure> {
-        let mut lease = self.loader.lease().await?;
+    /// Each call is a transaction, so any session can serve it, and none stays open for long.
+    async fn write_to(&self, pool: &Pool, rows: Bytes) -> Result<u64, Failure> {
+        if rows.is_empty() {
+            return Ok(0);
+        }
+        let lease = pool.lease().await?;
+        let (begin, destination) = match &self.load {
+            Some(load) => (format!("BEGIN; {}", load.begin_page()), load.destination()),
+            None => ("BEGIN".to_owned(), self.name.clone()),
+        };
+        let (format, header) =
+            if self.is_binary { ("binary", BINARY_HEADER) } else { ("text", &[][..]) };
+        let copy = format!("COPY {destination} FROM STDIN (FORMAT {format})");
+        let data = [Bytes::from_static(header), rows];
+        let mut result = lease.sql.copy_and_commit(&begin, &copy, data.clone()).await;
+        if let (Err(failure), Some(load)) = (&result, &self.load)
+            && sql_state(failure) == SqlState::NOT_NULL_VIOLATION
+        {
+            lease.sql.shared_text(&format!("ROLLBACK; {}", load.allow_nulls())).await?;
+            result = lease.sql.copy_and_commit(&begin, &copy, data).await;
+        }
+        result.inspect(|_| pool.release(lease))
+    }
+
+    async fn finish_at(&self, server: usize, pool: &Pool) -> Result<(), Failure> {
+        let rows = self.written[server].load(Relaxed);
+        let mut lease = pool.lease().await?;
         let is_complete = match &self.load {
             Some(load) => load.finish(&lease.sql).await?,
             None => {
@@ -272,12 +285,24 @@ impl Writer<'_> {
                     == Some(rows.to_string())
             }
         };
-        self.loader.release(lease);
-        Ok(is_complete)
+        if !is_complete {
+            return Err(Failure::connection("the server lost rows in a crash or failover"));
+        }
+        if self.loader.only_server().is_none() {
+            let sharding = &self.router.sharding;
+            let receipt = Receipt {
+                rows,
+                is_duplicate: !sharding.servers_to_read().contains(&server),
+                layout: self.router.is_exact().then(|| layout(sharding)),
+            };
+            lease.sql.text(&receipt.save_sql(&self.name)?).await?;
+        }
+        pool.release(lease);
+        Ok(())
     }
 
-    fn error(&self, failure: &Failure) -> TabletError {
-        let Loader { target, rejected, unreplaced, .. } = self.loader;
+    fn error(&self, pool: &Pool, failure: &Failure) -> TabletError {
+        let Loader { rejected, unreplaced, .. } = self.loader;
         let table = &self.copy.schema.name;
         let is_lasting = match sql_state(failure) {
             SqlState::DISK_FULL | SqlState::TOO_MANY_CONNECTIONS => true,
@@ -289,43 +314,39 @@ impl Writer<'_> {
             avoided.lock().insert(table.clone());
         }
         let cause = format!("could not load {table}: {}", failure.message);
-        TabletError::Indeterminate(target.label().problem(Kind::ReplicaUnavailable, cause))
+        TabletError::Indeterminate(pool.target.label().problem(Kind::ReplicaUnavailable, cause))
     }
 }
 
 #[async_trait]
 impl RawWriter for Writer<'_> {
-    /// Each call is a transaction, so any session can serve it, and none stays open for long.
     async fn write(&self, rows: Bytes) -> Result<u64> {
-        let write = async {
-            let lease = self.loader.lease().await?;
-            let (begin, destination) = match &self.load {
-                Some(load) => (format!("BEGIN; {}", load.begin_page()), load.destination()),
-                None => ("BEGIN".to_owned(), self.name.clone()),
-            };
-            let (format, header) =
-                if self.is_binary { ("binary", BINARY_HEADER) } else { ("text", &[][..]) };
-            let copy = format!("COPY {destination} FROM STDIN (FORMAT {format})");
-            let data = [Bytes::from_static(header), rows];
-            let mut result = lease.sql.copy_and_commit(&begin, &copy, data.clone()).await;
-            if let (Err(failure), Some(load)) = (&result, &self.load)
-                && sql_state(failure) == SqlState::NOT_NULL_VIOLATION
-            {
-                lease.sql.shared_text(&format!("ROLLBACK; {}", load.allow_nulls())).await?;
-                result = lease.sql.copy_and_commit(&begin, &copy, data).await;
-            }
-            let written = result?;
-            self.loader.release(lease);
-            Ok(written)
+        let sharding = &self.router.sharding;
+        let Some(parts) = self.router.split(rows, self.pages.fetch_add(1, Relaxed)) else {
+            let failure = Failure::new(
+                SqlState::BAD_COPY_FILE_FORMAT.code(),
+                "the source sent a malformed row",
+            );
+            return Err(self.error(&self.loader.pools[0], &failure));
         };
-        write.await.map_err(|failure| self.error(&failure))
+        let mut writes = Vec::new();
+        for (&server, rows) in sharding.servers().iter().zip(parts) {
+            writes.push(async move {
+                let pool = &self.loader.pools[server];
+                let count = self
+                    .write_to(pool, rows)
+                    .await
+                    .map_err(|failure| self.error(pool, &failure))?;
+                self.written[server].fetch_add(count, Relaxed);
+                Ok::<_, TabletError>(count)
+            });
+        }
+        Ok(try_join_all(writes).await?.iter().take(sharding.servers_to_read().len()).sum())
     }
 
     async fn finish(&self, rows: u64) -> Result {
-        if !self.check_complete(rows).await.map_err(|failure| self.error(&failure))? {
-            return Err(
-                self.error(&Failure::connection("the server lost rows in a crash or failover"))
-            );
+        for (server, pool) in self.loader.pools.iter().enumerate() {
+            self.finish_at(server, pool).await.map_err(|failure| self.error(pool, &failure))?;
         }
         let placeholder = (placeholder::key(self.copy.stream), placeholder::row(&self.copy.schema));
         let rows = Vec::from_iter((rows > 0).then_some(placeholder));

@@ -1,5 +1,6 @@
 //! Finds the copy tables that a crash or failover has emptied.
 
+use super::receipt::Receipt;
 use super::table_name;
 use crate::sessions::all_servers::Sessions;
 use crate::state::PostgresReplica;
@@ -14,6 +15,20 @@ use untorn_store::store::Store;
 async fn has_rows(sql: &mut Sql, table: &str) -> Result<bool, Failure> {
     Ok(sql.text(&format!("SELECT pg_catalog.to_regclass('{table}')")).await?.is_some()
         && sql.text(&format!("SELECT true FROM {table} LIMIT 1")).await?.is_some())
+}
+
+async fn is_intact(session: &mut Sessions, table: &str) -> Result<bool, Failure> {
+    if session.count() == 1 {
+        return has_rows(&mut session.first().sql, table).await;
+    }
+    for server in 0..session.count() {
+        let sql = &mut session.at(server).sql;
+        let Some(receipt) = Receipt::read(sql, table).await? else { return Ok(false) };
+        if receipt.rows > 0 && !has_rows(sql, table).await? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 impl<S: Store> PostgresReplica<S> {
@@ -53,8 +68,8 @@ impl<S: Store> PostgresReplica<S> {
         let mut omitted = BTreeSet::new();
         let mut needed = self.unaltered_tables((from, to));
         for (copy, position) in self.staging.direct_copies_of(switches).await? {
-            let found = has_rows(&mut session.first().sql, &table_name(copy)).await;
-            let is_discarded = self.loader.as_ref().is_some_and(|loader| loader.is_discarded(copy));
+            let found = is_intact(session, &table_name(copy)).await;
+            let is_discarded = self.loader.is_discarded(copy);
             if !found.map_err(|failure| session.tablet_error(&failure))? || is_discarded {
                 omitted.insert((copy.table, position));
                 // The parts of a table that become visible together are omitted together.

@@ -4,7 +4,7 @@
 //! server has. If it still rejects any, they are read back and written like staged rows, which resolves
 //! overlapping keys or finds the cause.
 
-use super::CopyTable;
+use super::LoadedCopy;
 use super::copy_table::Rows;
 use crate::copies::transfer::Transfer;
 use crate::error::{ReplicaError, is_refusal};
@@ -12,6 +12,7 @@ use crate::sessions::all_servers::Sessions;
 use crate::state::PostgresReplica;
 use crate::statements::change::PutMode;
 use crate::tables::info::TableInfo;
+use futures::future::join_all;
 use std::collections::BTreeSet;
 use untorn_api::tablet::{ReadRequest, Result, TabletError};
 use untorn_core::problem::Kind;
@@ -72,17 +73,14 @@ impl<S: Store> PostgresReplica<S> {
         session: &mut Sessions,
         transfer: &Transfer,
         part: &Part,
-    ) -> Result<Option<CopyTable>, ReplicaError> {
+    ) -> Result<Option<LoadedCopy>, ReplicaError> {
         let Some((id, version)) = part.direct else { return Ok(None) };
         let info = self.table_info(session, id.table, version, transfer.missing).await?;
-        let sql = &mut session.first().sql;
-        let copy = CopyTable::open(sql, &self.staging, (id, transfer.position), info).await?;
+        let copy = LoadedCopy::open(session, &self.staging, id, transfer.position, info).await?;
         let server = self.sources().names.get(&id.stream).cloned().unwrap_or_default();
-        if !copy.locate_removed(sql, &server).await?
-            && let Some(loader) = &self.loader
-        {
+        if !copy.locate_removed(session, &server).await? {
             // A migration may have changed the hashes of its rows.
-            loader.discard(id, &copy.info.schema.name);
+            self.loader.discard(id, &copy.info.schema.name);
             let message = format!(
                 "the copy of table {} lacks a row that {server} has since changed, and is repeated",
                 copy.info.quoted
@@ -108,12 +106,14 @@ impl<S: Store> PostgresReplica<S> {
         };
         let info = self.table_info(session, transfer.table, version, transfer.missing).await?;
         if only.is_none() {
-            session.first().ensure_empty(&info).await?;
+            for &server in info.sharding.servers() {
+                session.at(server).ensure_empty(&info).await?;
+            }
         }
         // Rules act on INSERT, but not on COPY.
         let may_move = !info.is_order_sensitive && !session.first().freezes;
         let has_readers = only.is_some() || transfer.missing.replaces_rows;
-        let unread = (!has_readers).then_some(&*info);
+        let unread = (!has_readers && !info.has_citus).then_some(&*info);
         if transfer.put_mode == PutMode::Merge
             && may_move
             && self.try_to_move(session, &transfer, &parts, unread).await?
@@ -133,7 +133,7 @@ impl<S: Store> PostgresReplica<S> {
         for part in &parts {
             let mut copy = self.open_copy_table(session, &transfer, part).await?;
             while let Some(copy) = &mut copy
-                && let Some(rows) = copy.next_page(&mut session.first().sql, Rows::All).await?
+                && let Some(rows) = copy.next_page(session, Rows::All).await?
             {
                 self.transfer_page(session, &transfer, &rows, &mut false).await?;
             }
@@ -158,7 +158,9 @@ impl<S: Store> PostgresReplica<S> {
             Err(error) => return Err(error),
         }
         session.run_on_all("ROLLBACK TO moved; RELEASE moved").await?;
-        session.first().clear_caches();
+        for replica in session.iter_mut() {
+            replica.clear_caches();
+        }
         self.clear_table_cache();
         Ok(false)
     }
@@ -171,31 +173,62 @@ impl<S: Store> PostgresReplica<S> {
         parts: &[Part],
         unread: Option<&TableInfo>,
     ) -> Result<(), ReplicaError> {
-        let mut create_indexes = String::new();
-        if let Some(info) = unread {
+        let mut create_indexes = vec![String::new(); session.count()];
+        // The search for overlapping keys on other servers needs the key's index.
+        if let Some(info) =
+            unread.filter(|info| !(info.sharding.is_outside_key() && info.has_several_sources))
+        {
             // Looking up another version of the table would need the key's index.
             let schemas = self.staging.known_schemas().await?;
             if schemas.iter().filter(|schema| schema.table == transfer.table).count() == 1 {
-                create_indexes = drop_indexes(&mut session.first().sql, info).await?;
+                for &server in info.sharding.servers() {
+                    create_indexes[server] =
+                        drop_indexes(&mut session.at(server).sql, info).await?;
+                }
             }
         }
         for part in parts {
             let mut copy = self.open_copy_table(session, transfer, part).await?;
             if let Some(copy) = &mut copy {
-                session.first().note_writers(&copy.info, &BTreeSet::from([copy.id.stream])).await?;
-                session.first().filled.insert(copy.id.table);
-                while transfer.put_mode == PutMode::Replace
-                    && session.first().may_share_keys(&copy.info)
-                    && let Some(rows) =
-                        copy.next_page(&mut session.first().sql, Rows::Existing).await?
-                {
-                    self.transfer_page(session, transfer, &rows, &mut false).await?;
-                    copy.omit(&mut session.first().sql, &rows).await?;
-                }
-                copy.insert_into(session.first(), &copy.info.quoted).await?;
+                self.move_copy(session, transfer, copy).await?;
             }
             self.transfer_staged(session, transfer, part.stream, copy).await?;
         }
-        Ok(session.run_on_all(&create_indexes).await?)
+        let builds = Vec::from_iter(
+            session
+                .iter_mut()
+                .zip(&create_indexes)
+                .map(|(replica, statements)| replica.sql.text(statements)),
+        );
+        let results = join_all(builds).await;
+        Ok(session.first_error(results).map(drop)?)
+    }
+
+    async fn move_copy(
+        &self,
+        session: &mut Sessions,
+        transfer: &Transfer,
+        copy: &mut LoadedCopy,
+    ) -> Result<(), ReplicaError> {
+        for &server in copy.info.sharding.servers() {
+            let replica = session.at(server);
+            replica.note_writers(&copy.info, &BTreeSet::from([copy.id.stream])).await?;
+            replica.filled.insert(copy.id.table);
+        }
+        if !copy.is_in_place {
+            while let Some(rows) = copy.next_page(session, Rows::All).await? {
+                self.transfer_page(session, transfer, &rows, &mut false).await?;
+            }
+            return Ok(());
+        }
+        if transfer.put_mode == PutMode::Replace
+            && session.current_session().may_share_keys(&copy.info)
+        {
+            while let Some(rows) = copy.next_page(session, Rows::Existing).await? {
+                self.transfer_page(session, transfer, &rows, &mut false).await?;
+                copy.omit(session, &rows).await?;
+            }
+        }
+        copy.insert_into(session, &copy.info.quoted).await
     }
 }

@@ -6,16 +6,24 @@
 //! A copy table outlives this process, but not a crash or failover of the server. If it is `lost`,
 //! readers stay where they are until the table has been copied again.
 //!
-//! The first copy avoids writing the rows a second time; see [`super::replacement`].
+//! With several servers, each has a copy table, and the load must `route` the rows to them.
+//!
+//! On one server, the first copy avoids writing the rows a second time; see [`super::replacement`].
 
 mod copy_table;
 pub(super) mod keyless;
 mod load;
+mod loaded;
 mod lost;
 mod merge;
+mod pool;
+mod receipt;
+mod route;
 
-pub(super) use copy_table::{CopyTable, scan};
+pub(super) use copy_table::{Rows, scan};
 pub(crate) use load::Loader;
+pub(super) use loaded::LoadedCopy;
+pub(crate) use pool::Pool;
 
 use untorn_core::record::{HybridTime, SourceTabletId, TableId};
 use untorn_store::engine::CopyId;

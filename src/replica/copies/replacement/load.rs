@@ -119,7 +119,11 @@ impl<S: Store> PostgresReplica<S> {
         let hold = self.staging.hold_state().await.map_err(Failure::connection)?;
         let is_first =
             hold.rebuild_at == LogPosition(0) && *self.visible.borrow() == LogPosition(0);
-        if !is_first || self.follower.is_none() || self.sources().has_column {
+        if !is_first
+            || self.follower.is_none()
+            || self.sources().has_column
+            || untorn_pg_client::citus_version(sql).await?.is_some()
+        {
             return Ok(None);
         }
         let replacement = Replacement(copy.table);

@@ -4,7 +4,7 @@ use super::load::{WRITTEN_COLUMNS, has_enum};
 use super::obstacles::{check_table, obstacle};
 use super::{Replacement, TAG, as_copy_table, tag};
 use crate::copies::direct::keyless::LOCATION;
-use crate::copies::direct::{CopyTable, RELATIONS, parse_table_name, scan, table_name};
+use crate::copies::direct::{LoadedCopy, RELATIONS, parse_table_name, scan, table_name};
 use crate::copies::transfer::Transfer;
 use crate::copies::upsert::encoded_key;
 use crate::error::ReplicaError;
@@ -107,7 +107,7 @@ fn drop_indexes_sql(table: &str) -> String {
 impl<S: Store> PostgresReplica<S> {
     /// Undoes an unfinished attempt, so that the views show the copies. Must precede any use of them.
     pub(crate) async fn reset_replacements(&self, sql: &Sql) -> Result<(), Failure> {
-        if self.loader.is_none() {
+        if self.loader.only_server().is_none() {
             return Ok(());
         }
         let inventory = Inventory::read(sql).await?;
@@ -164,13 +164,11 @@ impl<S: Store> PostgresReplica<S> {
         let mut writers = BTreeSet::from_iter(copies.iter().map(|copy| copy.stream));
         let columns = Vec::from_iter(info.columns.iter().map(|column| column.name.clone()));
         for part in parts {
-            let copy = self.open_copy_table(session, transfer, &part).await?;
-            let session = session.first();
-            let mut outdated = None;
-            if let Some(copy) = copy {
+            let mut outdated = self.open_copy_table(session, transfer, &part).await?;
+            if let Some(copy) = outdated.as_mut().and_then(|copy| copy.tables.get_mut(&0)) {
                 if info.key.is_empty() && copy.has_changed_keys {
                     take_out(
-                        &mut session.sql,
+                        &mut session.first().sql,
                         replacement,
                         &format!("untorn.changed_keys AS k WHERE k.key = {LOCATION}"),
                     )
@@ -178,23 +176,22 @@ impl<S: Store> PostgresReplica<S> {
                 }
                 // A change that omits a large value finds it among the rows that were taken out.
                 let query = as_copy_table(&replacement.outdated(), &columns, copy.id);
-                outdated = Some(copy.reading(&query));
+                copy.read_from(&query);
             }
             let mut next = Some(transfer.request(None));
             while let Some(request) = next {
                 let mut page = self.staging.read_copied(request, part.stream).await?;
                 while !page.rows.is_empty() {
                     let rows =
-                        CopyTable::take_filled(outdated.as_mut(), &mut session.sql, &mut page.rows)
-                            .await?;
+                        LoadedCopy::take_filled(outdated.as_mut(), session, &mut page.rows).await?;
                     writers.extend(rows.iter().map(|found| found.stream));
                     let rows = Vec::from_iter(rows.iter().filter_map(|found| found.row.as_ref()));
-                    session.copy_rows(&info, &replacement.rows(), rows.into_iter()).await?;
+                    session.first().copy_rows(&info, &replacement.rows(), rows.into_iter()).await?;
                 }
                 next = page.more_after.map(|after| transfer.request(Some(after)));
             }
         }
-        CopyTable::close_all(&mut session.first().sql).await?;
+        LoadedCopy::close_all(session).await?;
         let create_indexes = indexes.iter().map(|row| row.get("statement")).collect();
         Ok(Prepared { info, writers, create_indexes, lock_views })
     }

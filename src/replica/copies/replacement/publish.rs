@@ -3,7 +3,7 @@
 use super::obstacles::{check_empty, check_server, check_table, obstacle};
 use super::prepare::{Inventory, undo};
 use super::{Prepared, TAG};
-use crate::copies::direct::Loader;
+use crate::copies::direct::Pool;
 use crate::copies::first_cut::FirstCut;
 use crate::copies::transfer::Transfer;
 use crate::error::ReplicaError;
@@ -89,7 +89,8 @@ impl<S: Store> PostgresReplica<S> {
         session: &mut Sessions,
         cut: &FirstCut,
     ) -> Result<bool, ReplicaError> {
-        let Some((loader, follower)) = self.loader.as_ref().zip(self.follower.as_ref()) else {
+        let loader = &self.loader;
+        let Some((pool, follower)) = loader.only_server().zip(self.follower.as_ref()) else {
             return Ok(false);
         };
         let inventory = Inventory::read(&session.first().sql).await?;
@@ -101,8 +102,8 @@ impl<S: Store> PostgresReplica<S> {
             return Ok(false);
         }
         loader.count_attempt_to_replace();
-        let _sessions = loader.keep_sessions();
-        let result = self.prepare_and_publish(session, cut, &inventory, loader, follower).await;
+        let _sessions = pool.keep_sessions();
+        let result = self.prepare_and_publish(session, cut, &inventory, pool, follower).await;
         self.clear_table_cache();
         let Err(error) = result else { return Ok(true) };
         let cause = cause_of(error)?;
@@ -130,7 +131,7 @@ impl<S: Store> PostgresReplica<S> {
         session: &mut Sessions,
         cut: &FirstCut,
         inventory: &Inventory,
-        loader: &Loader,
+        pool: &Pool,
         follower: &Follower,
     ) -> Result<(), ReplicaError> {
         if self.sources().has_column {
@@ -141,7 +142,7 @@ impl<S: Store> PostgresReplica<S> {
         let sql = &mut session.first().sql;
         let prepared_before =
             sql.text("SELECT pg_catalog.pg_current_xact_id()::xid").await?.unwrap_or_default();
-        let prepared = build_indexes(loader, sql, prepared).await?;
+        let prepared = build_indexes(pool, sql, prepared).await?;
 
         let replaced = BTreeSet::from_iter(prepared.iter().map(Prepared::replacement));
         let sizes = inventory.replacements.iter().filter(|(one, ..)| replaced.contains(one));
@@ -296,14 +297,14 @@ impl<S: Store> PostgresReplica<S> {
 
 /// Returns the replacements that have all their indexes. A unique index fails if several sources have the same key.
 async fn build_indexes(
-    loader: &Loader,
+    pool: &Pool,
     sql: &Sql,
     mut prepared: Vec<Prepared>,
 ) -> Result<Vec<Prepared>, Failure> {
     let mut builds = Vec::new();
     for (index, one) in prepared.iter().enumerate() {
         for statement in &one.create_indexes {
-            builds.push(async move { (index, loader.run(statement).await) }.boxed());
+            builds.push(async move { (index, pool.run(statement).await) }.boxed());
         }
     }
     let results: Vec<_> =

@@ -1,0 +1,108 @@
+//! Adapts a session's DDL to a Citus coordinator.
+//!
+//! Citus sends the text of the whole message to its workers, and they accept only one statement. It also relies on
+//! an event trigger to drop a table's shards, which does not fire while a session acts as a replica.
+
+use crate::literal;
+
+/// With several connections for each worker, Citus refuses to touch both tables of a foreign key. It must not take
+/// untorn's own tables under its management. And no trigger fires for untorn, so none can be unsafe.
+pub(crate) const SETTINGS: &str = "SET citus.multi_shard_modify_mode = sequential; SET citus.propagate_set_commands = none;
+    SET citus.use_citus_managed_tables = off; SET citus.enable_schema_based_sharding = off; SET citus.enable_unsafe_triggers = on";
+
+fn is_in_word(letter: char) -> bool {
+    letter.is_ascii_alphanumeric() || letter == '_' || !letter.is_ascii()
+}
+
+/// Returns the length of the first word, literal, quoted name, comment or other character. untorn and the servers
+/// double a quote, even in a literal with escapes.
+fn token_length(sql: &str) -> usize {
+    let enclosed = |start: usize, end: &str| {
+        sql[start..].find(end).map_or(sql.len(), |length| start + length + end.len())
+    };
+    match sql.as_bytes() {
+        [b'\'' | b'"', ..] => enclosed(1, &sql[..1]),
+        [b'-', b'-', ..] => enclosed(2, "\n"),
+        [b'$', ..] => match sql[1..].split_once('$') {
+            Some((tag, _)) if tag.chars().all(is_in_word) => {
+                enclosed(tag.len() + 2, &sql[..tag.len() + 2])
+            }
+            _ => 1,
+        },
+        _ => sql
+            .find(|letter| !is_in_word(letter) && letter != '$')
+            .map_or(sql.len(), |length| length.max(1)),
+    }
+}
+
+/// Splits a message at its semicolons. That also splits a `BEGIN ATOMIC` body, which cannot contain DDL.
+fn statements(message: &str) -> Vec<&str> {
+    let mut found = Vec::new();
+    let mut start = 0;
+    let mut end = 0;
+    let mut depth = 0;
+    while end < message.len() {
+        match message.as_bytes()[end] {
+            b'(' => depth += 1,
+            b')' => depth -= 1,
+            b';' if depth == 0 => {
+                found.push(&message[start..end]);
+                start = end + 1;
+            }
+            _ => {}
+        }
+        end += token_length(&message[end..]);
+    }
+    found.push(&message[start..]);
+    found
+}
+
+/// Wraps each DDL statement in a block, which gives it a text of its own.
+pub(crate) fn isolate_ddl(message: &str) -> String {
+    let isolate = |statement: &str| {
+        let lines = statement.lines().filter(|line| !line.trim_start().starts_with("--"));
+        let words = Vec::from_iter(lines.flat_map(str::split_whitespace).take(4));
+        let block = match words[..] {
+            ["CREATE", "FUNCTION" | "PROCEDURE", ..] | ["CREATE", "OR", _, "FUNCTION" | "PROCEDURE"] => return statement.to_owned(),
+            _ if words.contains(&"CONCURRENTLY") || words.contains(&"DATABASE") => return statement.to_owned(),
+            ["DROP", ..] => format!(
+                "DECLARE is_replica boolean := pg_catalog.current_setting('session_replication_role') = 'replica'; BEGIN
+                 IF is_replica THEN SET LOCAL session_replication_role = origin; END IF; EXECUTE {};
+                 IF is_replica THEN SET LOCAL session_replication_role = replica; END IF; END",
+                literal(statement)
+            ),
+            ["ALTER" | "COMMENT" | "CREATE" | "GRANT" | "REVOKE", ..] => format!("BEGIN EXECUTE {}; END", literal(statement)),
+            _ => return statement.to_owned(),
+        };
+        format!("DO {}", literal(&block))
+    };
+    Vec::from_iter(statements(message).into_iter().map(isolate)).join(";")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_statements_are_wrapped() {
+        assert_eq!(
+            isolate_ddl("SELECT 1;ALTER TABLE \"é;\" ADD a$b$ int;END"),
+            "SELECT 1;DO 'BEGIN EXECUTE ''ALTER TABLE \"é;\" ADD a$b$ int''; END';END"
+        );
+        assert_eq!(
+            statements("CREATE RULE r AS ON INSERT TO t DO (SELECT 1; SELECT ')')").len(),
+            1
+        );
+        for message in [
+            "SELECT 'it''s; DROP TABLE t', $1, $$; DROP TABLE t$$ -- ; DROP TABLE t",
+            "CREATE OR REPLACE FUNCTION f() RETURNS void AS $function$ $$; DROP TABLE t $function$",
+            "CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT 1; SELECT 2; END",
+            "CREATE UNIQUE INDEX CONCURRENTLY ON t (é)",
+        ] {
+            for (end, _) in message.char_indices() {
+                assert_eq!(statements(&message[..end]).join(";"), message[..end]);
+            }
+            assert_eq!(isolate_ddl(message), message);
+        }
+    }
+}

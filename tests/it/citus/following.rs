@@ -1,0 +1,84 @@
+//! `untorn init --distribute-by` with a real Citus cluster as the replica.
+
+use super::cluster::Cluster;
+use crate::cdc_source::output_text;
+use untorn_harness::init::Init;
+use untorn_support::daemon::Daemon;
+use untorn_support::installation::{init_of, run_init};
+use untorn_support::postgres::Postgres;
+
+const SCHEMA: &str = "
+    CREATE ROLE shop; CREATE ROLE analyst; ALTER DATABASE postgres OWNER TO shop; SET ROLE shop;
+    CREATE TYPE state AS ENUM ('open');
+    CREATE TABLE plans (id int PRIMARY KEY, name text);
+    CREATE TABLE accounts (tenant_id int, id bigserial, mail text UNIQUE, state state, plan int REFERENCES plans, PRIMARY KEY (tenant_id, id));
+    CREATE TABLE orders (tenant_id int, id int, account bigint, PRIMARY KEY (tenant_id, id), FOREIGN KEY (tenant_id, account) REFERENCES accounts);
+    CREATE TABLE notes (id int PRIMARY KEY, tenant_id int, mail text REFERENCES accounts (mail));
+    CREATE TABLE events (tenant_id int, plan int REFERENCES plans);
+    CREATE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.mail = NEW.mail || '!'; RETURN NEW; END $$;
+    CREATE TRIGGER stamp BEFORE INSERT ON accounts FOR EACH ROW EXECUTE FUNCTION stamp();
+    CREATE INDEX ON accounts (plan); CREATE VIEW mails AS SELECT mail FROM accounts; GRANT SELECT ON accounts TO analyst;
+    INSERT INTO plans VALUES (1, 'free');
+    INSERT INTO accounts SELECT i % 20, @ + i, repeat('m', 300) || @ + i, 'open', 1 FROM generate_series(1, 4000) i;
+    INSERT INTO orders SELECT tenant_id, id, id FROM accounts LIMIT 50; INSERT INTO notes VALUES (@, 1); INSERT INTO events VALUES (1, 1), (2, 1)";
+
+const MIGRATIONS: [&str; 9] = [
+    "UPDATE events SET tenant_id = 3; UPDATE orders SET tenant_id = 7, account = NULL WHERE id % 2 = 0; INSERT INTO plans VALUES (2, 'paid')",
+    "ALTER TABLE accounts ADD paid boolean NOT NULL DEFAULT false; ALTER TABLE plans RENAME name TO title; UPDATE accounts SET paid = true WHERE id % 99 = 0",
+    "ALTER TYPE state ADD VALUE 'closed'; CREATE INDEX ON orders (account); ALTER TABLE orders ADD CHECK (id > 0)",
+    "CREATE SCHEMA billing; CREATE TABLE billing.bills (tenant_id int, id int, state state DEFAULT 'closed', plan int REFERENCES plans, PRIMARY KEY (tenant_id, id));
+     INSERT INTO billing.bills SELECT i, @ + i FROM generate_series(1, 9) i; CREATE TABLE late AS SELECT tenant_id, id FROM orders",
+    "ALTER TABLE late ADD PRIMARY KEY (tenant_id, id); ALTER TABLE orders RENAME TO purchases",
+    "CREATE TABLE visits (tenant_id int, day int, PRIMARY KEY (tenant_id, day)) PARTITION BY RANGE (day);
+     CREATE TABLE visits_1 PARTITION OF visits FOR VALUES FROM (0) TO (10); INSERT INTO visits VALUES (@, 1)",
+    "CREATE TABLE visits_2 PARTITION OF visits FOR VALUES FROM (10) TO (20); INSERT INTO visits VALUES (@, 11); DROP TABLE visits_1",
+    "ALTER TABLE accounts ADD r float8 DEFAULT random(); ALTER TABLE purchases ALTER id TYPE bigint; TRUNCATE late",
+    "DROP TABLE notes; ALTER TABLE accounts DROP paid; ALTER TABLE accounts ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON accounts USING (tenant_id = 1)",
+];
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs UNTORN_CITUS"]
+async fn tables_are_distributed_and_follow_their_migrations() {
+    let cluster = Cluster::start().await;
+    let coordinator = &cluster.nodes[0];
+    let sources = [Postgres::start().await, Postgres::start().await];
+    let numbered =
+        |statements: &str, index: usize| statements.replace('@', &(index * 10_000).to_string());
+    for (index, source) in sources.iter().enumerate() {
+        source.execute(&numbered(SCHEMA, index)).await;
+    }
+    let mut daemon = Daemon::new("");
+    let init = Init {
+        options: &["--distribute-by", "tenant_id"],
+        ..init_of(&daemon, &sources, coordinator)
+    };
+    assert_eq!(run_init(&daemon, init).errors, None);
+    daemon.start();
+    let untorn = |case: &str, arguments: &[&str]| {
+        let output = tokio::task::block_in_place(|| daemon.config_command(arguments));
+        assert!(output.status.success(), "{case}: {}\n{}", output_text(&output), daemon.log());
+    };
+    untorn("the first copy", &["status", "--wait", "--timeout", "40s"]);
+    for migration in MIGRATIONS {
+        for (index, source) in sources.iter().enumerate() {
+            source.execute(&format!("SET ROLE shop; {}", numbered(migration, index))).await;
+            untorn(migration, &["status", "--wait", "--timeout", "40s"]);
+        }
+        untorn(migration, &["verify"]);
+    }
+    untorn("the end", &["verify", "--schema"]);
+
+    let groups = "SELECT partmethod, string_agg(logicalrelid::text, ' ' ORDER BY logicalrelid::text) FROM pg_dist_partition GROUP BY colocationid, 1 ORDER BY 1";
+    assert_eq!(
+        coordinator.execute(groups).await,
+        ["h|accounts billing.bills late purchases visits visits_2", "n|plans"]
+    );
+    let leftovers = "SET citus.show_shards_for_app_name_prefixes = '*'; SELECT relname FROM pg_class WHERE relname ~ '^(notes|visits_1)(_|$)'";
+    assert_eq!(cluster.nodes[1].execute(leftovers).await, [""; 0]);
+    assert_eq!(
+        coordinator.execute("SET ROLE analyst; SELECT count(*) FROM accounts").await,
+        ["400"]
+    );
+    untorn("the promotion", &["promote", "--yes"]);
+    assert_eq!(coordinator.execute("SET ROLE shop; INSERT INTO accounts (tenant_id, mail) VALUES (1, 'new') RETURNING mail").await, ["new!"]);
+}
