@@ -6,9 +6,10 @@
 use crate::literal;
 
 /// With several connections for each worker, Citus refuses to touch both tables of a foreign key. It must not take
-/// untorn's own tables under its management. And no trigger fires for untorn, so none can be unsafe.
+/// a table under its management unless it is asked to. And no trigger fires for untorn, so none can be unsafe.
 pub(crate) const SETTINGS: &str = "SET citus.multi_shard_modify_mode = sequential; SET citus.propagate_set_commands = none;
-    SET citus.use_citus_managed_tables = off; SET citus.enable_schema_based_sharding = off; SET citus.enable_unsafe_triggers = on";
+    SET citus.use_citus_managed_tables = off; SET citus.enable_local_reference_table_foreign_keys = off;
+    SET citus.enable_schema_based_sharding = off; SET citus.enable_unsafe_triggers = on";
 
 fn is_in_word(letter: char) -> bool {
     letter.is_ascii_alphanumeric() || letter == '_' || !letter.is_ascii()

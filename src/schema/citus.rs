@@ -60,7 +60,8 @@ pub(crate) async fn misplaced(
     Ok(tables.into_iter().filter_map(statement).collect())
 }
 
-/// A table that Citus rejects stays on the coordinator, and the comparison of the schemas reports it.
+/// A table that Citus rejects stays on the coordinator, and the next migration tries again. That one succeeds if the cause
+/// was that the table has a sequence and also uses a type or schema from the same transaction.
 pub(crate) async fn distribute(
     sql: &mut Sql,
     sources: &Sources,

@@ -155,7 +155,18 @@ pub(super) async fn set_up(
                 }
             }
         }
-        script.end(mode).await
+        let mut report = script.end(mode).await?;
+        if server.sql.has_citus() && state == State::New {
+            // Citus does not pass this on, and its workers know the role only now. The final check reports a failure.
+            let grant = format!(
+                "SELECT run_command_on_workers('GRANT SET ON PARAMETER session_replication_role TO {role}');"
+            );
+            if mode == Mode::Commit {
+                server.sql.text(&grant).await.ok();
+            }
+            report.statements.push(grant);
+        }
+        Ok::<_, Failure>(report)
     };
     in_transaction.await.map_err(|failure| {
         server.error(&format!(

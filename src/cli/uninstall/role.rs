@@ -11,6 +11,8 @@ pub(super) struct Role {
     /// Whether the administrator has its privileges, as a superuser has.
     pub(super) is_joined: bool,
     may_manage: bool,
+    /// Quoted.
+    administrator: String,
     /// Whether it may drop slots, and the administrator may not.
     pub(super) lends_replication: bool,
     /// The administrator's quoted name, if this role is a member of it, because it owns replicated objects.
@@ -35,6 +37,7 @@ impl Role {
         Ok(Some(Self {
             name: quote(&server.role),
             is_joined: row.try_get("is_joined")?,
+            administrator: row.try_get("administrator")?,
             may_manage: row.try_get("may_manage")?,
             lends_replication: row.try_get("lends_replication")?,
             member_of: row.try_get("member_of")?,
@@ -51,7 +54,9 @@ impl Role {
     pub(super) fn plan(&self, plan: &mut Plan) -> Result<(), Failure> {
         let name = &self.name;
         let is_dropped = self.used_by.is_empty();
-        let release = format!("REASSIGN OWNED BY {name} TO CURRENT_USER; DROP OWNED BY {name};");
+        // Citus 13 crashes if the new owner is written as CURRENT_USER.
+        let administrator = &self.administrator;
+        let release = format!("REASSIGN OWNED BY {name} TO {administrator}; DROP OWNED BY {name};");
         if is_dropped {
             plan.add([format!("{release} DROP ROLE {name};")]);
         } else {

@@ -6,6 +6,7 @@ SELECT pg_has_role(r.oid, 'USAGE') AND pg_has_role(r.oid, CASE WHEN has_options 
     (SELECT format('ALTER ROLE %I IN DATABASE %I RESET ALL;', r.rolname, datname)
      FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase
      WHERE setrole = r.oid AND datname = current_database()) AS reset,
+    quote_ident(current_user) AS administrator,
     ARRAY(SELECT datname::text FROM pg_database d WHERE EXISTS (
         SELECT FROM pg_shdepend WHERE refclassid = 'pg_authid'::regclass AND refobjid = r.oid
             AND (dbid = d.oid OR (classid, objid) = (d.tableoid, d.oid)))) AS databases,

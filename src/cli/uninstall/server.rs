@@ -42,8 +42,11 @@ impl Server {
         side: Side,
         prefix: &str,
     ) -> Result<Self, CommandError> {
-        let Administrator { address, target, sql, identity } =
+        let Administrator { address, target, mut sql, identity } =
             Administrator::connect(address).await?;
+        sql.adapt_to_citus().await.map_err(|failure| {
+            CommandError::of(format!("{}: {}", target.label(), failure.message))
+        })?;
         let (role, slots) = match side {
             Side::Source => (format!("{prefix}_reader"), vec![slot_name(prefix, &address.name)]),
             Side::Replica => (format!("{prefix}_writer"), Vec::new()),

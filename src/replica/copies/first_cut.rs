@@ -95,6 +95,9 @@ impl<S: Store> PostgresReplica<S> {
         cut: &FirstCut,
         copies: Copies<'_>,
     ) -> Result<(), ReplicaError> {
+        for replica in session.iter_mut() {
+            replica.relations.clear();
+        }
         self.refresh_bindings(cut.to);
         Box::pin(self.alter_tables(session, (cut.from, cut.to), false)).await?;
         Box::pin(self.migrate_for_copies(session, copies)).await

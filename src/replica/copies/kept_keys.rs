@@ -138,6 +138,9 @@ impl<S: Store> PostgresReplica<S> {
         kept: &[SourceTabletId],
         key: &[String],
     ) -> Result<Result<(), Cause>, ReplicaError> {
+        if session.first().sql.has_citus() {
+            return Ok(Err(super::upsert::NOT_WITH_CITUS));
+        }
         let all = self.staging.bindings();
         let Some(bindings) = all.get(&table) else { return Ok(Err("its name is unknown")) };
         let key =

@@ -125,6 +125,12 @@ impl<S: Store> PostgresReplica<S> {
         if parts.is_empty() {
             return Ok(());
         }
+        for replica in session.iter_mut() {
+            // These tables may have been dropped and created again since their OIDs were recorded.
+            for part in &parts {
+                replica.relations.remove(&part.table);
+            }
+        }
         // A user may have changed a column's type and requested the recopy for that reason.
         self.clear_table_cache();
         let mut hidden = TableParts::clone(&self.incomplete.hidden());

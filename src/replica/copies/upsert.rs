@@ -49,6 +49,9 @@ const WRITTEN: &str = "untorn.written_keys";
 const STORED_COLUMNS: &str = "SELECT attname::text FROM pg_catalog.pg_attribute
     WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
 
+/// Citus would pull the whole table to its coordinator, and does not support some of these statements.
+pub(super) const NOT_WITH_CITUS: &str = "Citus cannot compare it with a copy";
+
 type Part = (TableId, SourceTabletId);
 
 /// The keys that one run writes to each part, each with whether its first change creates it.
@@ -151,7 +154,7 @@ impl<S: Store> PostgresReplica<S> {
             }
         }
         let mut upserts = Upserts::default();
-        if keys.is_empty() {
+        if keys.is_empty() || session.first().sql.has_citus() {
             return Ok(upserts);
         }
         let tables: BTreeSet<TableId> = keys.keys().map(|(table, _)| *table).collect();
@@ -294,6 +297,9 @@ impl<S: Store> PostgresReplica<S> {
         transfer: &Transfer,
         stream: SourceTabletId,
     ) -> Result<Result<(), &'static str>, ReplicaError> {
+        if session.first().sql.has_citus() {
+            return Ok(Err(NOT_WITH_CITUS));
+        }
         let Some(loaded) = self.load_copy(session, transfer, &[Some(stream)]).await? else {
             return Ok(Err("its columns changed while it was being copied"));
         };

@@ -8,7 +8,7 @@ use untorn_support::installation::{init_of, run_init};
 use untorn_support::postgres::Postgres;
 
 const SCHEMA: &str = "
-    CREATE ROLE shop; CREATE ROLE analyst; ALTER DATABASE postgres OWNER TO shop; SET ROLE shop;
+    CREATE ROLE shop LOGIN; CREATE ROLE analyst LOGIN; ALTER DATABASE postgres OWNER TO shop; SET ROLE shop;
     CREATE TYPE state AS ENUM ('open');
     CREATE TABLE plans (id int PRIMARY KEY, name text);
     CREATE TABLE accounts (tenant_id int, id bigserial, mail text UNIQUE, state state, plan int REFERENCES plans, PRIMARY KEY (tenant_id, id));
@@ -23,9 +23,10 @@ const SCHEMA: &str = "
     INSERT INTO orders SELECT tenant_id, id, id FROM accounts LIMIT 50; INSERT INTO notes VALUES (@, 1); INSERT INTO events VALUES (1, 1), (2, 1)";
 
 const MIGRATIONS: [&str; 9] = [
-    "UPDATE events SET tenant_id = 3; UPDATE orders SET tenant_id = 7, account = NULL WHERE id % 2 = 0; INSERT INTO plans VALUES (2, 'paid')",
+    "UPDATE events SET tenant_id = 3; UPDATE orders SET tenant_id = 7, account = NULL WHERE id % 2 = 0; INSERT INTO plans VALUES (2, 'paid'); INSERT INTO orders VALUES (0, 99999)",
     "ALTER TABLE accounts ADD paid boolean NOT NULL DEFAULT false; ALTER TABLE plans RENAME name TO title; UPDATE accounts SET paid = true WHERE id % 99 = 0",
-    "ALTER TYPE state ADD VALUE 'closed'; CREATE INDEX ON orders (account); ALTER TABLE orders ADD CHECK (id > 0)",
+    "ALTER TYPE state ADD VALUE 'closed'; CREATE INDEX ON orders (account); ALTER TABLE orders ADD CHECK (id > 0);
+     DELETE FROM plans WHERE id = 2; DELETE FROM orders WHERE id = 99999",
     "CREATE SCHEMA billing; CREATE TABLE billing.bills (tenant_id int, id int, state state DEFAULT 'closed', plan int REFERENCES plans, PRIMARY KEY (tenant_id, id));
      INSERT INTO billing.bills SELECT i, @ + i FROM generate_series(1, 9) i; CREATE TABLE late AS SELECT tenant_id, id FROM orders",
     "ALTER TABLE late ADD PRIMARY KEY (tenant_id, id); ALTER TABLE orders RENAME TO purchases",
@@ -49,7 +50,7 @@ async fn tables_are_distributed_and_follow_their_migrations() {
     }
     let mut daemon = Daemon::new("");
     let init = Init {
-        options: &["--distribute-by", "tenant_id"],
+        options: &["--distribute-by", "tenant_id", "--with-logins"],
         ..init_of(&daemon, &sources, coordinator)
     };
     assert_eq!(run_init(&daemon, init).errors, None);
@@ -81,4 +82,16 @@ async fn tables_are_distributed_and_follow_their_migrations() {
     );
     untorn("the promotion", &["promote", "--yes"]);
     assert_eq!(coordinator.execute("SET ROLE shop; INSERT INTO accounts (tenant_id, mail) VALUES (1, 'new') RETURNING mail").await, ["new!"]);
+
+    daemon.terminate();
+    let to = format!("--to={}", coordinator.url("postgres"));
+    let [a, b] = sources.each_ref().map(|source| source.url("postgres"));
+    let output = daemon.config_command(&["uninstall", "--yes", &to, &a, &b]);
+    assert!(output.status.success(), "{}", output_text(&output));
+    assert_eq!(
+        cluster.nodes[1]
+            .execute("SELECT to_regrole('untorn_writer') IS NULL, count(*) FROM accounts")
+            .await,
+        ["t|8001"]
+    );
 }

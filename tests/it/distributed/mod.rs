@@ -248,3 +248,17 @@ async fn all_servers_wait_for_one_that_is_down_or_rejects_a_migration() {
     cluster.assert_equal("the restart").await;
     assert_eq!(sorted_rows(&cluster.replicas, state).await, ["300|f"; 2]);
 }
+
+/// The replica alters the table into its successor, whose rows are not published.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_third_table_of_a_name_does_not_inherit_rows() {
+    let (cluster, _) = Cluster::start(1, 2).await;
+    for migration in [
+        "DROP TABLE events",
+        "CREATE TABLE events (tenant_id int, what text); INSERT INTO events VALUES (1, 1), (2, 2)",
+        "DROP TABLE events; CREATE UNLOGGED TABLE events (tenant_id int, what int)",
+    ] {
+        cluster.execute(migration).await;
+        cluster.assert_equal(migration).await;
+    }
+}
