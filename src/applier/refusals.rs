@@ -149,7 +149,13 @@ impl Inspector {
     /// # Errors
     /// A human-readable message if no tablet refuses the transaction.
     pub async fn skip(&self, transaction: &str) -> Result<Skipped, String> {
-        if let Some(skipped) = self.skip_cdc_transaction(transaction).await {
+        // A stream that the replica has stopped names the transaction by its number, which is no ID of a service.
+        let is_refused = self
+            .apply_failures()
+            .into_iter()
+            .filter_map(|failure| failure.refused)
+            .any(|write| write.transaction.to_string() == transaction);
+        if !is_refused && let Some(skipped) = self.skip_cdc_transaction(transaction).await {
             return Ok(skipped);
         }
         if self.accept_partial(transaction).await? {

@@ -224,7 +224,7 @@ pub(super) async fn rejoin(args: &RejoinArgs, out: &mut impl Write) -> Result<()
         Stage::Recorded { needs_rebuild } => return reversal.finish(needs_rebuild, out).await,
         Stage::Promoted => {}
     }
-    reversal.check_shards().await?;
+    reversal.check_shards(false).await?;
     let question =
         format!("Lock the application out of {old}, and replace its rows with those of {new}?");
     args.common.confirm.ask_about(&reversal.before.config, &question)?;

@@ -6,7 +6,8 @@ use super::sessions::citus;
 use super::state::PostgresReplica;
 use super::tables::catalog::read_relation_expr;
 use crate::promotion::jobs;
-use crate::tables::at_all_servers::tables_everywhere;
+use crate::servers::sharding::EVERYWHERE;
+use crate::tables::at_all_servers::{checksum_sql, recorded_rules};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use futures::future::try_join_all;
@@ -15,6 +16,7 @@ use std::pin::Pin;
 use std::time::{Duration, Instant};
 use tokio_postgres::CopyOutStream;
 use untorn_api::tablet::{TabletError, TabletSnapshot, VersionedRow};
+use untorn_core::problem::{Kind, command};
 use untorn_core::record::{Cell, HybridTime, Key, LogPosition, Row, SourceTabletId, TableSchema};
 use untorn_pg_client::{Sql, citus_version, copy_text, key_condition, quote, settings};
 use untorn_store::limits::READ_WAIT_MS;
@@ -78,7 +80,10 @@ impl<S: Store> PostgresReplica<S> {
         let filter =
             keys.map_or_else(String::new, |keys| format!(" WHERE {}", key_condition(&key, keys)));
         let columns = columns.join(", ");
-        let (mut per_server, mut lock_session) = (Vec::new(), None);
+        let mut per_server = Vec::new();
+        let mut lock_session = None;
+        // It is set if every server should have all rows.
+        let mut checksum = None;
         for target in sharding
             .servers_to_read()
             .iter()
@@ -106,8 +111,15 @@ impl<S: Store> PostgresReplica<S> {
             }
             let relation = read_relation_expr(&mut sql, &table).await.map_err(failed)?;
             let select = format!("SELECT {columns} FROM {relation}{filter}{order}");
-            let is_complete = self.servers.distribution().is_some()
-                && tables_everywhere(&mut sql).await.map_err(failed)?.contains(&schema.table);
+            if self.servers.distribution().is_some()
+                && recorded_rules(&mut sql)
+                    .await
+                    .map_err(failed)?
+                    .get(&schema.table)
+                    .is_some_and(|rule| rule == EVERYWHERE)
+            {
+                checksum = Some(checksum_sql(&relation, &schema));
+            }
             let (schema, copy, partial) = (schema.clone(), None, BytesMut::new());
             per_server.push(ServerSnapshot {
                 sql,
@@ -120,7 +132,7 @@ impl<S: Store> PostgresReplica<S> {
                 partial,
                 is_finished: false,
             });
-            if is_complete {
+            if checksum.is_some() && keys.is_some() {
                 break;
             }
         }
@@ -128,6 +140,10 @@ impl<S: Store> PostgresReplica<S> {
         loop {
             let positions = try_join_all(per_server.iter_mut().map(ServerSnapshot::begin)).await?;
             if positions.windows(2).all(|pair| pair[0] == pair[1]) {
+                if let Some(query) = checksum.filter(|_| per_server.len() > 1) {
+                    require_equal(&per_server, &query).await?;
+                    per_server.truncate(1);
+                }
                 // The progress row does not record the entries that change no rows.
                 let recorded = positions.first().and_then(|text| text.as_ref()?.parse().ok());
                 let position = position.max(LogPosition(recorded.unwrap_or(0)));
@@ -156,6 +172,28 @@ impl<S: Store> PostgresReplica<S> {
             try_join_all(per_server.iter_mut().map(ServerSnapshot::end)).await?;
         }
     }
+}
+
+/// Lets the first server's rows stand for those of all.
+async fn require_equal(snapshots: &[ServerSnapshot], checksum: &str) -> Result<(), TabletError> {
+    let mut first = None;
+    for ServerSnapshot { sql, label, role, schema, .. } in snapshots {
+        let own = sql
+            .shared_text(checksum)
+            .await
+            .map_err(|failure| tablet_error(&failure, label, role))?;
+        let (other, expected) = first.get_or_insert_with(|| (label, own.clone()));
+        if own != *expected {
+            let problem = label.problem(
+                Kind::Other,
+                format!("table {} has other rows than on {other}", schema.name),
+            );
+            return Err(TabletError::Refused(
+                problem.with_remedy(format!("run `{}`", command("recopy --table", &schema.name))),
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// A consistent snapshot of a table on all servers that store rows of it.

@@ -5,6 +5,7 @@ use super::reversal::Reversal;
 use crate::CommandError;
 use crate::administrator::{error_at, first_names};
 use crate::components::replica_servers;
+use crate::components::source_targets;
 use crate::init::read_catalog;
 use crate::promote::write_gaps;
 use futures::future::try_join_all;
@@ -213,11 +214,11 @@ impl Reversal<'_> {
         for source in &self.after.sources {
             StartingPoint::rehearse(source).await.map_err(CommandError::of)?;
         }
-        self.check_shards().await
+        self.check_shards(true).await
     }
 
     /// Checks that the old primary's shards can be a replica, and that the rule describes their rows.
-    pub(super) async fn check_shards(&mut self) -> Result<(), CommandError> {
+    pub(super) async fn check_shards(&mut self, keeps_rows: bool) -> Result<(), CommandError> {
         if self.old.len() == 1 {
             return Ok(());
         }
@@ -230,11 +231,20 @@ impl Reversal<'_> {
         let tables = self.before.tables().await?.into_iter().flatten();
         let tables: BTreeMap<_, _> = tables.map(|table| (table.name.clone(), table)).collect();
         let servers = replica_servers(&self.after.replica)?;
-        match way_back::check_placement(&servers, &Vec::from_iter(tables.into_values()), |_, _| false).await {
-            Err(problem) if problem.kind == Kind::TableDefinition && self.after.replica.distribution.is_some() => Err(problem.with_remedy("state the application's rule in way_back.distribution_hash, or in [[way_back.sharded]]").into()),
-Err(problem) if problem.kind == Kind::TableDefinition => Err(problem
-                .with_remedy("state the application's rule in [[way_back.sharded]], or list the table in [[source.shared]]")
-                .into()),
+        let readers = source_targets(&self.before.config)?;
+        let tables = Vec::from_iter(tables.into_values());
+        if keeps_rows {
+            way_back::check_undistributed(&servers, &readers, &tables).await?;
+        }
+        let remedy = if self.after.replica.distribution.is_some() {
+            "state the application's rule in way_back.distribution_hash, or in [[way_back.sharded]]"
+        } else {
+            "state the application's rule in [[way_back.sharded]], or list the table in [[source.shared]]"
+        };
+        match way_back::check_placement(&servers, &readers, &tables, |_, _| false).await {
+            Err(problem) if problem.kind == Kind::TableDefinition => {
+                Err(problem.with_remedy(remedy).into())
+            }
             result => Ok(result?),
         }
     }

@@ -66,6 +66,9 @@ pub async fn check_servers(config: &DaemonConfig, log: Option<&Coordinator>) -> 
     if let SourceConfig::Postgres(source) = &config.source {
         (tables, slotless) = report.check_postgres_sources(source, current_log).await;
     }
+    if let SourceConfig::Cdc(tablets) = &config.source {
+        tables = report.check_cdc_services(tablets, current_log).await;
+    }
     if let ReplicaConfig::Postgres(server) = &config.replica {
         let mut types = Types::new();
         if let SourceConfig::Postgres(source) = &config.source {
@@ -105,9 +108,7 @@ pub async fn check_servers(config: &DaemonConfig, log: Option<&Coordinator>) -> 
     if let LeaderConfig::Remote { urls, tls } = &config.leader {
         report.check_leaders(urls, tls.as_ref()).await;
     }
-    if let SourceConfig::Cdc(tablets) = &config.source {
-        report.check_cdc_services(tablets, current_log).await;
-    }
+
     report.check_running_daemon(config).await;
     report.warn_about_removed_sources(config, log);
     report

@@ -5,9 +5,10 @@ use super::remedy::{advise_grants, is_source};
 use crate::error::sql_state;
 use crate::follow::Follower;
 use crate::rows::digits::Digits;
+use crate::servers::sharding::EVERYWHERE;
 use crate::sessions::take_over::{PROMOTED_FORMAT, promoted};
 use crate::statements::source_column::COLUMN;
-use crate::tables::at_all_servers::tables_everywhere;
+use crate::tables::at_all_servers::recorded_rules;
 use untorn_pg_client::literal;
 
 use crate::state::PostgresReplica;
@@ -16,7 +17,7 @@ use crate::tables::find::{Lineage, MissingPolicy, TableLookupError, find};
 use crate::tables::layout::{Layout, StoredLayout};
 use crate::tables::names::{alter_type, quoted};
 use async_trait::async_trait;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
@@ -84,16 +85,21 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
         for catalog in catalogs.iter_mut() {
             note_layouts(catalog, tables, self.follower.is_some());
         }
-        let mut everywhere = BTreeSet::new();
+        let mut rules = BTreeMap::new();
         if self.servers.distribution().is_some()
             && tables.iter().any(|table| table.is_copied)
             && let Some(first) = catalogs.first_mut()
         {
             let mut sql = first.take_session().await.map_err(|failure| first.problem(&failure))?;
-            everywhere =
-                tables_everywhere(&mut sql).await.map_err(|failure| first.problem(&failure))?;
+            rules = recorded_rules(&mut sql).await.map_err(|failure| first.problem(&failure))?;
             first.sql = Some(sql);
         }
+        let column = self.servers.distribution().map(|rule| &rule.column);
+        let has_column = |table: &&ExpectedTable<'_>| {
+            table.definition.logged_columns().any(|own| Some(&own.name) == column)
+        };
+        let with_column =
+            BTreeSet::from_iter(tables.iter().filter(has_column).map(|table| table.id));
         for table in tables {
             let columns = table.definition.logged_columns().cloned().collect();
             let schema = TableSchema {
@@ -102,13 +108,21 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
                 version: 1,
                 columns,
             };
-            let mut result = SchemaComparison::Same;
-            if table.is_copied
-                && everywhere.contains(&table.id)
-                && self.servers.sharding(&schema).is_ok_and(|wanted| !wanted.is_everywhere())
-            {
-                result = SchemaComparison::NeedsCopy("it has got the distribution column");
-            }
+            let mut result =
+                match rules.get(&table.id).filter(|_| table.is_copied).map(String::as_str) {
+                    Some(EVERYWHERE)
+                        if self
+                            .servers
+                            .sharding(&schema)
+                            .is_ok_and(|wanted| !wanted.is_everywhere()) =>
+                    {
+                        SchemaComparison::NeedsCopy("it has got the distribution column")
+                    }
+                    Some(rule) if rule != EVERYWHERE && !with_column.contains(&table.id) => {
+                        SchemaComparison::Different(lost_column_problem(&schema.name, rule))
+                    }
+                    _ => SchemaComparison::Same,
+                };
             // A table that is placed on no server is reported by its copy.
             for &server in
                 self.servers.sharding(&schema).iter().flat_map(|sharding| sharding.servers())
@@ -307,6 +321,16 @@ impl<S: Store> PostgresReplica<S> {
         catalog.sql = Some(sql);
         Ok(result)
     }
+}
+
+/// Every server may lack the room for all rows, so an operator decides.
+fn lost_column_problem(table: &str, rule: &str) -> Problem {
+    let message = format!("table {table} is sharded {rule}, and has lost that column");
+    let remedy = format!(
+        "put all its rows on every server with `{}`, or name the new column in replica.distribution_column and run `untorn recopy --all`",
+        command("recopy --table", table)
+    );
+    Problem::new(Kind::TableDefinition, message).with_table(table).with_remedy(remedy)
 }
 
 /// Collects the layouts that differ from the stored ones.

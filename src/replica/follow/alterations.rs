@@ -7,6 +7,7 @@
 
 use super::alter_table::TableAlterer;
 use crate::error::ReplicaError;
+use crate::servers::Distribution;
 use crate::sessions::all_servers::Sessions;
 use crate::state::table_parts::visible_tables;
 use crate::state::{PostgresReplica, ServerState};
@@ -106,6 +107,7 @@ impl<S: Store> PostgresReplica<S> {
         self.check_renamed_labels(span);
         self.check_changed_keys(span);
         self.limit_upserts(span);
+        self.check_distribution(span);
         let mut unaltered = self.unaltered.lock();
         unaltered.retain(|_, position| *position > span.0);
         // A copy from before the change does not help.
@@ -114,6 +116,31 @@ impl<S: Store> PostgresReplica<S> {
             !self.replaced_tables((before, span.1)).contains(table)
         });
         needed.map(|(table, position)| (*table, *position)).collect()
+    }
+
+    /// Asks for copies of the tables whose rows would get other values in the distribution column, and stay where they are.
+    fn check_distribution(&self, span: Span) {
+        let Some(Distribution { column, .. }) = self.servers.distribution() else { return };
+        for (position, Alteration { table, steps, bindings }) in self.alterations_with_steps(span) {
+            let shape = bindings.labels.as_ref().and_then(|labels| labels.shapes.get(column));
+            let changes_values = |step: &Step| match step {
+                Step::RenameColumn { to: name, .. }
+                | Step::SetColumnAside { from: name, .. }
+                | Step::AddColumn { name, .. }
+                | Step::AddNullColumn { name, .. } => name == column,
+                Step::RenameLabel { id, .. } => {
+                    shape.is_some_and(|shape| shape.name_of(*id).is_some())
+                }
+                _ => false,
+            };
+            if steps.iter().any(changes_values) {
+                self.copy_instead(
+                    (table, position),
+                    &bindings.name,
+                    "its rows belong on other servers now",
+                );
+            }
+        }
     }
 
     /// Makes the changes within a span, in the open transaction. `is_retry` says that an earlier

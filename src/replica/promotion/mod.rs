@@ -249,6 +249,7 @@ impl<S: Store> Promotable for PostgresReplica<S> {
                     follower.find_gaps(server, &self.staging, report).await;
                 }
             }
+            None if self.sources().has_common_clock => {}
             None => report
                 .warnings
                 .push("the schema and the roles do not follow, and were not compared".to_owned()),

@@ -10,7 +10,7 @@ use crate::limits::SEQUENCES_ADVANCE_EVERY;
 use crate::sessions::take_over::LOCK_TIMEOUT;
 use crate::tables::names::quoted;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 use tokio_postgres::Row;
 use untorn_api::promotion::{PromotedSequence, Report, SequenceValue};
@@ -119,6 +119,8 @@ pub(super) struct Planned {
     is_margin_short: bool,
     /// Whether `step` is not the sequence's own yet.
     has_new_step: bool,
+    /// See [`series`].
+    source_series: i64,
 }
 
 impl Planned {
@@ -133,6 +135,16 @@ impl Planned {
 
 fn greatest_common_divisor(one: u64, other: u64) -> u64 {
     if other == 0 { one } else { greatest_common_divisor(other, one % other) }
+}
+
+/// Returns into how many equal parts the sources have divided a step, given their last values.
+fn series(values: &[i64], step: i64) -> i64 {
+    let remainders = |divisor: i64| {
+        BTreeSet::from_iter(values.iter().map(|value| value.wrapping_rem_euclid(divisor))).len()
+            as i64
+    };
+    let count = remainders(step);
+    if count > 1 && step % count == 0 && remainders(step / count) == 1 { count } else { 1 }
 }
 
 /// Gives each server its own remainder in the sequences that would collide. Returns a note if there are any.
@@ -150,7 +162,7 @@ pub(super) fn interleave(plans: &mut [Vec<Planned>]) -> Option<String> {
     });
     let (name, all) = by_name.first_key_value()?;
     Some(format!(
-        "each server gets its own series of values in {} sequences; {name} advances by {}",
+        "each server gets its own series of values in {} sequences; {name} advances by {}. A row that is written to every server needs an explicit key",
         by_name.len(),
         all.first()?.step
     ))
@@ -161,7 +173,8 @@ fn interleave_one(all: &mut [&mut Planned]) -> Option<()> {
     let count = all.len() as i64;
     // An interrupted promotion may have changed it on some servers already.
     let step = all.iter().map(|planned| planned.step).max_by_key(|step| step.unsigned_abs())?;
-    let distance = step / greatest_common_divisor(step.unsigned_abs(), count.unsigned_abs()) as i64;
+    // An application may use all values up to the next one that any server returns, as Hibernate does.
+    let distance = step / all.first()?.source_series;
     let new_step = distance.checked_mul(count)?;
     let values = all.iter().map(|planned| planned.sequence.value);
     // A sequence that was never used has the value before its first, which may be out of bounds.
@@ -269,6 +282,7 @@ fn planned(row: &Row, sequence: &Sequence, margin: Margin) -> Option<Planned> {
         may_go_back: sequence.may_go_back || sequence.cycles,
         is_margin_short: next.is_margin_short,
         has_new_step: false,
+        source_series: series(&row.get::<_, Vec<i64>>("used"), sequence.step),
     })
 }
 

@@ -7,6 +7,7 @@ use crate::error::sql_state;
 use crate::limits::PLACEMENT_SAMPLE_ROWS;
 use crate::servers::Servers;
 use crate::sessions::take_over::{PROMOTED_FORMAT, create_tables, from_bigint};
+use crate::tables::at_all_servers::checksum_sql;
 use crate::tables::names::quoted;
 use std::time::Instant;
 use tokio_postgres::error::SqlState;
@@ -76,13 +77,14 @@ pub async fn require_all_rows(target: &Target, publication: &str) -> Result<(), 
 /// Checks that the existing rows are where the configuration would put them. Of a sharded table it
 /// reads the first rows in storage, and the lowest and highest key.
 ///
-/// `is_exempt` takes the index of a server and the name of a table.
+/// `logins` can read the servers' tables. `is_exempt` takes the index of a server and the name of a table.
 pub async fn check_placement(
     servers: &Servers,
+    logins: &[Target],
     tables: &[TableSchema],
     is_exempt: impl Fn(usize, &str) -> bool,
 ) -> Result<(), Problem> {
-    for (index, target) in servers.targets().enumerate() {
+    for (index, target) in logins.iter().enumerate() {
         let mut session = Session::open(target).await?;
         for table in tables {
             let (name, sharding) = (quoted(&table.name), session.check(servers.sharding(table))?);
@@ -123,6 +125,38 @@ pub async fn check_placement(
                 return Err(
                     problem.with_remedy("state the application's rule in [[replica.sharded]]")
                 );
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Checks that every server has the same rows in the tables that lack the distribution column.
+pub async fn check_undistributed(
+    servers: &Servers,
+    logins: &[Target],
+    tables: &[TableSchema],
+) -> Result<(), Problem> {
+    let Some(distribution) = servers.distribution() else { return Ok(()) };
+    let mut sessions = Vec::new();
+    for target in logins {
+        sessions.push(Session::open(target).await?);
+    }
+    let is_shared =
+        |table| servers.sharding_as(table, true).is_ok_and(|sharding| sharding.is_everywhere());
+    for table in tables.iter().filter(|table| !distribution.applies_to(table) && !is_shared(table))
+    {
+        let name = quoted(&table.name);
+        let mut checksums = std::collections::BTreeSet::new();
+        for session in &mut sessions {
+            checksums.insert(session.text(&checksum_sql(&name, table)).await?);
+            if checksums.len() > 1 {
+                let message = format!(
+                    "table {name} lacks {}, and has other rows here than on {}, so the way back cannot place its changes",
+                    distribution.column,
+                    logins[0].name()
+                );
+                return Err(session.target.label().problem(Kind::Other, message).with_remedy("add that column to it, or describe the tables in [[way_back.sharded]]; if only one server's rows count, list it in [[source.shared]]"));
             }
         }
     }

@@ -41,6 +41,21 @@ pub struct MovedRow {
     pub origin: Option<Origin>,
 }
 
+impl MovedRow {
+    /// Whether every server gets it, because only the one that has the old row knows its distribution value.
+    pub fn is_unplaced(&self) -> bool {
+        let column = self.info.sharding.column(&self.info.schema);
+        self.info.sharding.is_outside_key()
+            && self
+                .info
+                .schema
+                .columns
+                .iter()
+                .zip(&self.cells)
+                .any(|(own, cell)| Some(own) == column && cell.is_none())
+    }
+}
+
 /// The changes to one table on one server. They are applied in this order: complete the moved rows,
 /// truncate, deletes and removes, puts, patches.
 #[derive(Debug)]
@@ -497,6 +512,10 @@ fn write_by_value(
     for (shard, builder) in shards.iter_mut().enumerate() {
         if own.contains(&shard) {
             match effect {
+                RowEffect::Moved { from, .. } if own.len() > 1 => {
+                    builder.delete(key, origin)?;
+                    builder.move_here(row, from, origin)?;
+                }
                 RowEffect::Patch(_) => builder.move_here(row, key, origin)?,
                 RowEffect::Moved { from, .. } => builder.move_here(row, from, origin)?,
                 _ => builder.put(row, origin)?,
@@ -549,14 +568,8 @@ impl<'a> ChangesBuilder<'a> {
             }
             None => info.fill(index),
         });
-        if !is_sent {
-            let message = format!(
-                "an update of {} omits the distribution column; add that to the table's key",
-                info.quoted
-            );
-            return Err(RunError::Tablet(TabletError::Refused(message.into())));
-        }
-        Ok(shards)
+        // The value has not changed, and neither has the server. Each one must look for the row.
+        Ok(if is_sent { shards } else { 0..info.sharding.servers().len() })
     }
 
     fn put(&mut self, row: &RowRef<'_>, origin: Origin) -> Result<(), RunError> {

@@ -112,8 +112,7 @@ impl<S: Store> PostgresReplica<S> {
                 session.at(server).ensure_source_column(&found, missing).await?;
             }
             // Versions that were kept while the schema followed must not become outdated.
-            found.shares_keys = (self.follower.is_some()
-                || session.first().has_shared_keys(table).await?)
+            found.shares_keys = (self.follower.is_some() || session.has_shared_keys(table).await?)
                 && found.sources.is_none()
                 && !found.has_citus
                 && !found.sharding.is_outside_key()
@@ -138,10 +137,37 @@ impl<S: Store> PostgresReplica<S> {
         }
         let first = session.first();
         let keeps_rows = !missing.is_full_copy || first.filled.contains(&table);
-        if keeps_rows && first.shard_rule(table).await?.as_deref() == Some(EVERYWHERE) {
+        let rule = first.shard_rule(table).await?;
+        if keeps_rows && rule.as_deref() == Some(EVERYWHERE) {
             return Ok(false);
         }
-        Ok(schemas.iter().any(|schema| schema.table == table && distribution.applies_to(schema)))
+        // The table may have lost the column since it was placed.
+        let copied = if keeps_rows || rule.is_none() {
+            Vec::new()
+        } else {
+            self.copied_versions(table).await?
+        };
+        let is_in_use = |schema: &&TableSchema| {
+            schema.table == table && (copied.is_empty() || copied.contains(&schema.version))
+        };
+        Ok(schemas.iter().filter(is_in_use).any(|schema| distribution.applies_to(schema)))
+    }
+
+    /// Returns the schema version of each server's last copy of a table's rows.
+    async fn copied_versions(&self, table: TableId) -> Result<Vec<u32>, TabletError> {
+        let mut bases = BTreeMap::new();
+        for (of, stream, switch) in self.row_switches(untorn_core::record::LogPosition(0)) {
+            if of == table && self.sources().live.contains(&stream) {
+                bases.insert(stream, switch.base);
+            }
+        }
+        let mut versions = Vec::new();
+        for (stream, base) in bases {
+            if let Some(base) = base {
+                versions.extend(self.staging.schema_of_copy(CopyId { table, stream, base }).await?);
+            }
+        }
+        Ok(versions)
     }
 
     async fn visible_schemas(

@@ -57,6 +57,9 @@ impl Sessions {
             for mut row in std::mem::take(&mut table.moved) {
                 let key = Key::from_columns(row.from.iter().map(Vec::as_slice));
                 let from = self.server_with_key(&row, &key, table.server).await?;
+                if from != table.server && row.is_unplaced() {
+                    continue;
+                }
                 if let Some(stream) = table.source() {
                     let keys = ColumnarRows::from_keys(&row.info, [key].iter(), Origin::default());
                     self.at(from).claim(&row.info, stream, keys.iter().collect()).await?;

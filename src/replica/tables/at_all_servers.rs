@@ -4,27 +4,33 @@ use super::find::{Lineage, MissingPolicy, TableLookupError, find};
 use super::info::TableInfo;
 use crate::error::ReplicaError;
 use crate::promotion::jobs;
-use crate::servers::sharding::EVERYWHERE;
 use crate::servers::sharding::Sharding;
 use crate::sessions::all_servers::Sessions;
 use crate::tables::names::alter_type;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::{Kind, REBUILD, Server};
 use untorn_core::record::TableId;
 use untorn_core::record::TableSchema;
 use untorn_pg_client::{Failure, Sql};
 
-/// Returns the tables that a server has recorded as being on every server.
-pub(crate) async fn tables_everywhere(sql: &mut Sql) -> Result<BTreeSet<TableId>, Failure> {
-    let mut tables = BTreeSet::new();
-    for row in sql
-        .query("SELECT table_id::oid FROM untorn.sharded WHERE rule = $1", &[&EVERYWHERE])
-        .await?
-    {
-        tables.insert(TableId(row.try_get("table_id")?));
+/// Returns the rule by which each table was placed, as a server has recorded it.
+pub(crate) async fn recorded_rules(sql: &mut Sql) -> Result<BTreeMap<TableId, String>, Failure> {
+    let mut rules = BTreeMap::new();
+    for row in sql.query("SELECT table_id::oid, rule FROM untorn.sharded", &[]).await? {
+        rules.insert(TableId(row.try_get("table_id")?), row.try_get("rule")?);
     }
-    Ok(tables)
+    Ok(rules)
+}
+
+/// Returns the query for a text that is equal on servers that have the same rows.
+pub(crate) fn checksum_sql(relation: &str, schema: &TableSchema) -> String {
+    let columns =
+        Vec::from_iter(schema.columns.iter().map(|column| untorn_pg_client::quote(&column.name)))
+            .join(", ");
+    format!(
+        "SELECT pg_catalog.sum(pg_catalog.hashtextextended(ROW({columns})::text COLLATE \"C\", 0)) FROM {relation}"
+    )
 }
 
 impl Sessions {

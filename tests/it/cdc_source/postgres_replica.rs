@@ -159,6 +159,12 @@ async fn copies_replace_the_rows_while_tablets_split() {
 #[tokio::test(flavor = "multi_thread")]
 async fn schema_records_create_tables_and_columns() {
     let mut site = Site::start("", "a", "").await;
+    let checked = site.world.daemon.config_command(&["check", "--connect"]);
+    assert!(
+        checked.status.success() && output_text(&checked).contains("1 of 1 tables exist"),
+        "{}",
+        output_text(&checked)
+    );
     site.world.store("define public.events 1 kind:text");
     site.world.store("commit a/1/x a/2/x b/3/y");
     site.until_table("events", "(x,1) (x,2) (y,3)").await;
@@ -190,12 +196,13 @@ async fn a_rejected_value_stops_with_its_row_and_a_remedy() {
     site.world.store("define public.readings 1 id:int4:key n:int4");
     site.world.store("commit a/1/1,1");
     site.until_table("readings", "(1,1)").await;
-    let name = site.world.store("commit a/2/2,2 b/4711/4711,many");
+    site.world.store("commit a/2/2,2 b/4711/4711,many");
     let stopped = site.until_stopped("invalid input syntax").await;
     assert!(stopped.contains("4711") && stopped.contains("untorn skip"), "{stopped}");
     assert_eq!(site.replica.execute("SELECT id FROM readings").await, ["1"]);
 
-    site.world.untorn(&format!("skip {name}"));
+    let remedy = stopped.split('`').find_map(|part| part.strip_prefix("untorn skip ")).unwrap();
+    site.world.untorn(&format!("skip {remedy}"));
     site.until_equal("after the skip").await;
     assert!(site.world.untorn("status").contains("was skipped"));
     site.world.untorn("recopy --server a");

@@ -81,7 +81,7 @@ async fn tables_are_distributed_and_follow_their_migrations() {
         ["400"]
     );
     untorn("the promotion", &["promote", "--yes"]);
-    assert_eq!(coordinator.execute("SET ROLE shop; INSERT INTO accounts (tenant_id, mail) VALUES (1, 'new') RETURNING mail").await, ["new!"]);
+    assert_eq!(coordinator.execute("SET ROLE shop; INSERT INTO accounts (tenant_id, mail) VALUES (77, 'new') RETURNING mail").await, ["new!"]);
 
     daemon.terminate();
     let to = format!("--to={}", coordinator.url("postgres"));

@@ -70,7 +70,10 @@ impl Cluster {
     /// Runs `untorn init`, starts the daemon, and returns what a dry run has printed before.
     async fn install(&mut self, more: &[&str]) -> String {
         let replicas = self.replica_options();
-        let mut options = [&["--distribute-by", "tenant_id", "--hash", "modulo"], more].concat();
+        let mut options = [&["--distribute-by", "tenant_id"], more].concat();
+        if !more.contains(&"--hash") {
+            options.extend(["--hash", "modulo"]);
+        }
         options.extend(replicas.iter().map(String::as_str));
         let init = || Init {
             replica: None,
@@ -256,9 +259,56 @@ async fn the_third_table_of_a_name_does_not_inherit_rows() {
     for migration in [
         "DROP TABLE events",
         "CREATE TABLE events (tenant_id int, what text); INSERT INTO events VALUES (1, 1), (2, 2)",
-        "DROP TABLE events; CREATE UNLOGGED TABLE events (tenant_id int, what int)",
     ] {
         cluster.execute(migration).await;
         cluster.assert_equal(migration).await;
     }
+    cluster.execute("DROP TABLE events; CREATE UNLOGGED TABLE events (tenant_id int, what int); INSERT INTO plans VALUES (9)").await;
+    for replica in &cluster.replicas {
+        replica.until_rows("SELECT 1 FROM plans WHERE id = 9").await;
+    }
+    assert_eq!(sorted_rows(&cluster.replicas, "TABLE events").await, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_move_when_the_column_is_replaced_or_lost() {
+    let (cluster, _) = Cluster::start(1, 2).await;
+    for migration in [
+        "ALTER TABLE notes RENAME tenant_id TO former; ALTER TABLE notes RENAME n TO tenant_id",
+        "ALTER TABLE notes DROP tenant_id; ALTER TABLE notes ADD tenant_id int DEFAULT 1",
+    ] {
+        cluster.execute(migration).await;
+        cluster.assert_equal(migration).await;
+    }
+    cluster.execute("ALTER TABLE notes DROP tenant_id").await;
+    cluster
+        .daemon
+        .until_status("the loss", |status| status.to_string().contains("has lost that column"))
+        .await;
+    cluster.untorn(&["recopy", "--table", "public.notes"]);
+    cluster.assert_equal("the copy").await;
+
+    cluster.replicas[1].execute("DELETE FROM notes WHERE id = 1").await;
+    let verified = cluster.daemon.config_command(&["verify"]);
+    assert!(
+        !verified.status.success()
+            && output_text(&verified).contains("has other rows than on new-0"),
+        "{}",
+        output_text(&verified)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_update_may_omit_the_distribution_value() {
+    let mut cluster = Cluster::new(1, 2).await;
+    cluster.execute("CREATE TABLE t (id int PRIMARY KEY, tenant_id text, n int); ALTER TABLE t ALTER tenant_id SET STORAGE EXTERNAL;
+        INSERT INTO t SELECT i, repeat(i::text, 3000), 0 FROM generate_series(1, 9) i").await;
+    cluster.install(&["--hash", "sha256"]).await;
+    let tenants = "SELECT md5(tenant_id) FROM t ORDER BY 1";
+    let before = cluster.replicas[1].execute(tenants).await;
+    assert!((1..9).contains(&before.len()));
+    cluster.execute("UPDATE t SET n = id; UPDATE t SET id = -id WHERE id > 3; UPDATE t SET id = 13 + id WHERE id < 0").await;
+    until_followed(&cluster.daemon).await;
+    cluster.untorn(&["verify"]);
+    assert_eq!(cluster.replicas[1].execute(tenants).await, before);
 }

@@ -135,6 +135,12 @@ impl Direction {
         }
         // A shard keeps its own copy of a table that is replicated from another one.
         let is_exempt = |server: usize, table: &str| !replicated[server].contains(table);
-        Ok(way_back::check_placement(&servers, &tables, is_exempt).await?)
+        Ok(way_back::check_placement(
+            &servers,
+            &Vec::from_iter(servers.targets().cloned()),
+            &tables,
+            is_exempt,
+        )
+        .await?)
     }
 }

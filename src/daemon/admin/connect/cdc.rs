@@ -12,6 +12,7 @@ use untorn_api::source::{Source, SourceError};
 use untorn_applier::Host;
 use untorn_core::coordinator::Coordinator;
 use untorn_core::problem::Kind;
+use untorn_core::record::TableSchema;
 use untorn_core::record::{HybridTime, OpId};
 use untorn_source::cdc::CdcSource;
 
@@ -33,21 +34,21 @@ enum StreamOrigin {
 
 impl ConnectReport {
     /// Reads and checks a few pages of each tablet. `log` is the state in the data directory;
-    /// without it, the daemon may be further along than this check assumes.
+    /// without it, the daemon may be further along than this check assumes. Returns the tables, newest first.
     pub(super) async fn check_cdc_services(
         &mut self,
         entries: &[CdcTabletConfig],
         log: Option<&Coordinator>,
-    ) {
-        let Some(CdcTabletConfig { list_key, .. }) = entries.first() else { return };
+    ) -> Vec<TableSchema> {
+        let Some(CdcTabletConfig { list_key, .. }) = entries.first() else { return Vec::new() };
         let now = Host::default().clock.now();
         let names: Vec<_> = entries.iter().map(|entry| &*entry.name).collect();
         // A failure here has already been reported as an error in the configuration or the data
         // directory.
         let Ok(sources) = CdcTabletConfig::sources(entries, &mut Keyring::default()) else {
-            return;
+            return Vec::new();
         };
-        let Ok(dry_run) = DryRun::new(log, &names, now) else { return };
+        let Ok(dry_run) = DryRun::new(log, &names, now) else { return Vec::new() };
         let lists = join_all(sources.iter().map(CdcSource::list)).await;
         let sources: Vec<Arc<dyn Source>> =
             sources.into_iter().map(|source| Arc::new(source.peeking()) as _).collect();
@@ -102,6 +103,7 @@ impl ConnectReport {
                 "add an entry for it, or have ListTablets fill in `all_tablets`",
             );
         }
+        dry_run.schemas.lock().iter().rev().cloned().collect()
     }
 
     fn check_sample(&mut self, key: &str, name: &str, sample: &TabletSample, now: HybridTime) {

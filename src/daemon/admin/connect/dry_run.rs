@@ -46,6 +46,8 @@ pub(super) struct TabletSample {
 /// A coordinator whose transaction log entries are discarded.
 pub(super) struct DryRun {
     pub(super) coordinator: Mutex<Coordinator>,
+    /// The tables that the service has described, oldest first.
+    pub(super) schemas: Mutex<Vec<TableSchema>>,
     now: HybridTime,
 }
 
@@ -91,7 +93,7 @@ impl DryRun {
         }
         coordinator.handle_opened(now, Epoch(u64::MAX), "untorn check", &tablets)?;
         coordinator.handle_configured(now, names);
-        Ok(Arc::new(Self { coordinator: Mutex::new(coordinator), now }))
+        Ok(Arc::new(Self { schemas: Mutex::default(), coordinator: Mutex::new(coordinator), now }))
     }
 
     /// Samples the streams of these sources, and those that their services list in `all_tablets`.
@@ -306,7 +308,9 @@ impl Catalog for DryRun {
         columns: Vec<Column>,
         _: Option<RelationInfo>,
     ) -> Result<TableSchema, SourceError> {
-        Ok(self.coordinator.lock().handle_table(self.now, name, columns, None).value)
+        let schema = self.coordinator.lock().handle_table(self.now, name, columns, None).value;
+        self.schemas.lock().push(schema.clone());
+        Ok(schema)
     }
 }
 
