@@ -9,6 +9,7 @@ use crate::object::Kind;
 use crate::roles::RoleState;
 use crate::selection::Selection;
 use crate::steps::Build;
+use crate::tokens::tokens;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -111,6 +112,11 @@ impl Scope {
             | Stage::Rejected
             | Stage::Remedy(_) => {}
         }
+        if sources.selection.distribution_column.is_some() {
+            for catalog in sources.catalogs.values() {
+                names.extend(referencing_tables(catalog, &names));
+            }
+        }
         Self(Some(BTreeSet::new())).with(names, sources, replica)
     }
 
@@ -176,6 +182,14 @@ fn named<'a>(
 ) -> impl Iterator<Item = (&'a str, &'a Unit)> {
     let with_name = catalog.units().filter_map(|(_, unit)| Some((unit.name.as_deref()?, unit)));
     with_name.filter(|(name, _)| names.contains(*name))
+}
+
+/// Returns the tables with a foreign key to one of these. Whether the replica can have it depends on the places of both.
+fn referencing_tables(catalog: &Catalog, names: &BTreeSet<String>) -> Vec<String> {
+    let keys = catalog.objects().filter(|(id, key)| {
+        id.kind == Kind::ForeignKey && tokens(&key.definition).any(|name| names.contains(name))
+    });
+    keys.map(|(id, _)| id.parent.clone()).collect()
 }
 
 /// Returns the domains that give a default to a column of these tables. Older rows must not get it.
