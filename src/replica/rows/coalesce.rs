@@ -605,6 +605,7 @@ mod tests {
             unlogged: false,
             ancestors: Vec::new(),
             has_citus: false,
+            marks_inserts: true,
             sharding: Sharding::default(),
             sources: None,
             shares_keys: false,

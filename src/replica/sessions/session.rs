@@ -60,6 +60,8 @@ pub struct ReplicaSession {
     /// When the active triggers and rules were last checked, and their hash.
     triggers_checked: Option<(Instant, i64)>,
     citus: Option<CitusSession>,
+    /// The tables for which [`Self::may_be_new`] has guessed wrong.
+    pub(crate) updated_tables: BTreeSet<TableId>,
     /// The value of [`DDL_LOCK_TIMEOUT`].
     ddl_lock_timeout_ms: u64,
 }
@@ -125,6 +127,7 @@ impl ReplicaSession {
             relations: BTreeSet::new(),
             triggers_checked: None,
             citus: None,
+            updated_tables: BTreeSet::new(),
             ddl_lock_timeout_ms: BRIEF_LOCK_TIMEOUT_MS,
         }
     }

@@ -104,6 +104,7 @@ impl<S: Store> PostgresReplica<S> {
             }
             found.stream_keys = stream_keys;
             found.has_several_sources = self.sources().live.len() > 1;
+            found.marks_inserts = !self.sources().has_common_clock;
             found.follows_source = missing.follows;
             found.compare_with(versions);
             found.awaits_copy = self.incomplete.awaits_rows(table);

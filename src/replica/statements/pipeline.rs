@@ -50,7 +50,8 @@ impl<'a> Write<'a> {
     fn put(rows: &'a ColumnarRows) -> Self {
         if rows.are_new() {
             Self::new(insert(rows, false), rows)
-        } else if rows.count >= UPDATE_ROWS_MIN && rows.info.has_values() {
+        } else if rows.count >= UPDATE_ROWS_MIN && rows.info.has_values() && rows.info.marks_inserts
+        {
             Self::update(rows)
         } else {
             Self::new(insert(rows, true), rows)
@@ -68,10 +69,6 @@ impl<'a> Write<'a> {
             self.parameters.len() + 1
         )
     }
-}
-
-fn has_many_new_rows(table: &TableChanges) -> bool {
-    table.puts.iter().map(ColumnarRows::count_new).sum::<usize>() > INSERTED_ROWS_MAX
 }
 
 /// Whether a table's changes need no result from the server.
@@ -94,9 +91,15 @@ fn is_plain(table: &TableChanges) -> bool {
 }
 
 impl ReplicaSession {
+    fn has_many_new_rows(&self, table: &TableChanges) -> bool {
+        table.puts.iter().map(ColumnarRows::count_new).sum::<usize>() > INSERTED_ROWS_MAX
+            || table.puts.iter().any(|rows| self.may_be_new(rows))
+    }
+
     /// Whether these changes may be passed to [`Self::commit_pipelined`]. The session usually knows that without a query.
     pub(crate) async fn can_pipeline(&mut self, changes: &Changes) -> Result<bool, Failure> {
-        Ok(!changes.tables.iter().any(has_many_new_rows) && self.needs_no_results(changes).await?)
+        Ok(!changes.tables.iter().any(|table| self.has_many_new_rows(table))
+            && self.needs_no_results(changes).await?)
     }
 
     /// Whether these changes can be written without looking at the result of any statement.
@@ -161,17 +164,25 @@ impl ReplicaSession {
         let mut copied = Vec::new();
         // The copied rows come last, and a CHECK function may need them.
         let may_copy = !tables.iter().any(|table| table.info.has_check_functions);
-        for table in tables.iter_mut().filter(|table| may_copy && has_many_new_rows(table)) {
+        for table in tables.iter_mut().filter(|table| may_copy && self.has_many_new_rows(table)) {
             for rows in std::mem::take(&mut table.puts) {
                 for rows in rows.split_old_and_new().map_or_else(|| vec![rows], Vec::from) {
-                    let is_copied = rows.are_new() && rows.count >= COPY_ROWS_MIN;
+                    let is_copied =
+                        rows.are_new() && rows.count >= COPY_ROWS_MIN || self.may_be_new(&rows);
                     if is_copied { copied.push(rows) } else { table.puts.push(rows) }
                 }
             }
         }
         self.send_pipeline(BEGIN, None, &tables).await?;
         for rows in &copied {
-            if !self.try_copy(rows).await.map_err(|error| error.failure)? {
+            if self.try_copy(rows).await.map_err(|error| error.failure)? {
+                continue;
+            }
+            if !rows.are_new() {
+                self.run(&insert(rows, true), &parameters(rows, rows.column_indexes()))
+                    .await
+                    .map_err(|error| error.failure)?;
+            } else {
                 return Err(Failure::new(
                     SqlState::DATA_EXCEPTION.code(),
                     "the server rejected a new row",

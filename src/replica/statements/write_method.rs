@@ -18,6 +18,9 @@ pub(super) const COPY_ROWS_MIN: u64 = 64;
 
 /// An UPDATE that was planned while its table was small may scan the table, whereas an upsert never does.
 pub(super) const UPDATE_ROWS_MIN: u64 = 64;
+/// A wrong guess leaves an error in the server's log, so only a backlog is worth one.
+const GUESSED_ROWS_MIN: u64 = 1024;
+
 /// The number of rows per COPY message.
 const ROWS_PER_MESSAGE: u64 = 256;
 /// The maximum number of savepoints in an early transaction; the server caches only 64
@@ -27,17 +30,28 @@ impl ReplicaSession {
     /// Tries to write the rows with an UPDATE, and returns whether all of them existed. If not, the
     /// existing ones have been updated anyway.
     pub(crate) async fn try_update(&mut self, rows: &ColumnarRows) -> Result<bool, StatementError> {
-        if rows.count < UPDATE_ROWS_MIN || !rows.info.has_values() || rows.has_inserted() {
+        if rows.count < UPDATE_ROWS_MIN
+            || !rows.info.has_values()
+            || rows.has_inserted()
+            || !rows.info.marks_inserts
+        {
             return Ok(false);
         }
         let found = self.run(&update(rows), &parameters(rows, rows.column_indexes())).await?;
         Ok(found == rows.count)
     }
 
+    /// If the source does not say, many rows are taken for new until that has been wrong for their table.
+    pub(super) fn may_be_new(&self, rows: &ColumnarRows) -> bool {
+        !rows.info.marks_inserts
+            && rows.count >= GUESSED_ROWS_MIN
+            && !self.updated_tables.contains(&rows.info.schema.table)
+    }
+
     /// Tries to write the rows with COPY, and returns whether that succeeded. If not, nothing has
     /// changed.
     pub(crate) async fn try_copy(&mut self, rows: &ColumnarRows) -> Result<bool, StatementError> {
-        if rows.count < COPY_ROWS_MIN || !rows.are_new() {
+        if rows.count < COPY_ROWS_MIN || !(rows.are_new() || self.may_be_new(rows)) {
             return Ok(false);
         }
         let names: Vec<&str> =
@@ -89,6 +103,9 @@ impl ReplicaSession {
             && (no_savepoint || !is_refusal(failure))
         {
             return Err(refused(failure.clone()));
+        }
+        if done.is_err() {
+            self.updated_tables.insert(rows.info.schema.table);
         }
         let end = if done.is_ok() { "RELEASE copied" } else { "ROLLBACK TO copied" };
         self.sql.text(end).await.map_err(refused)?;

@@ -279,6 +279,7 @@ fn table_info(
         unlogged: table.unlogged,
         ancestors: table.ancestors.clone(),
         has_citus: table.has_citus,
+        marks_inserts: true,
         sharding: Sharding::default(),
         sources: None,
         shares_keys: false,

@@ -92,6 +92,8 @@ pub struct TableInfo {
     pub ancestors: Vec<String>,
     /// Whether the server has Citus, which may distribute the table at any time.
     pub has_citus: bool,
+    /// Whether the source says which rows are new. A CDC service does not.
+    pub marks_inserts: bool,
     /// The distribution of its rows over the servers.
     pub sharding: Sharding,
     /// Set if its rows record their source server.

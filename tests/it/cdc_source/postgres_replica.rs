@@ -237,3 +237,16 @@ async fn a_standby_takes_over_and_the_replica_is_promoted() {
         .await;
     assert_eq!(rows.join(" "), expected);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn many_rows_that_are_taken_for_new_may_exist() {
+    let mut site = Site::start("", "a", "").await;
+    site.world.store("define public.readings 1 id:int4:key n:int4");
+    for (round, sum) in [(1, 2000), (2, 5000), (3, 9000)] {
+        let writes =
+            Vec::from_iter((round * 1000..).take(2000).map(|id| format!("a/{id}/{id},{round}")));
+        site.world.store(&format!("commit {}", writes.join(" ")));
+        site.until_equal("the rows").await;
+        assert_eq!(site.replica.execute("SELECT sum(n) FROM readings").await, [sum.to_string()]);
+    }
+}
