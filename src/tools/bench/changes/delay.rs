@@ -9,13 +9,20 @@ use std::io::{self, Write};
 use std::time::Duration;
 use tokio::time::{Instant, interval};
 
-const TABLES: &str = "CREATE TABLE probe (id bigserial PRIMARY KEY)";
+const TABLES: &str =
+    "CREATE TABLE probe (id bigserial PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY)";
 /// They leave nothing behind, and so can be repeated.
 const STATEMENTS: [&str; 4] = [
     "CREATE TABLE work (id int PRIMARY KEY)",
     "ALTER TABLE work ADD n int",
     "CREATE INDEX ON work (n)",
     "DROP TABLE work",
+];
+const ALTERATIONS: [&str; 4] = [
+    "ALTER TABLE kept ADD n int",
+    "CREATE INDEX kept_n ON kept (n)",
+    "DROP INDEX kept_n",
+    "ALTER TABLE kept DROP n",
 ];
 const DDL_EVERY: Duration = Duration::from_millis(100);
 /// A delay counts as unchanged up to this multiple, because equal runs differ too.
@@ -33,10 +40,8 @@ pub(super) async fn run(
     // The first rows wait for the stream to look up their table.
     delays(&writer, &site.replica.sql, 1).await?;
     let mut without = delays(&writer, &site.replica.sql, args.seconds).await?;
-    let (mut with, ()) = tokio::try_join!(
-        delays(&writer, &site.replica.sql, args.seconds),
-        migrate(&site, Duration::from_secs(args.seconds))
-    )?;
+    let (mut with, ()) =
+        tokio::try_join!(delays(&writer, &site.replica.sql, args.seconds), migrate(&site, args))?;
     site.until_followed().await?;
     site.verify("probe").await?;
     let mut name = "delay during ten DDL statements a second".to_owned();
@@ -57,11 +62,13 @@ pub(super) async fn run(
 }
 
 /// Runs each statement at one source after the other. The rate is that of all sources together.
-async fn migrate(site: &Site, duration: Duration) -> io::Result<()> {
+async fn migrate(site: &Site, args: &ChangesArgs) -> io::Result<()> {
+    let duration = Duration::from_secs(args.seconds);
+    let statements = if args.keep_tables { ALTERATIONS } else { STATEMENTS };
     let started_at = Instant::now();
     let mut due = interval(DDL_EVERY);
     while started_at.elapsed() < duration {
-        for statement in STATEMENTS {
+        for statement in statements {
             for source in &site.sources {
                 due.tick().await;
                 source.sql.run(statement).await?;

@@ -53,6 +53,9 @@ pub struct ChangesArgs {
     /// Set untorn up with `init --no-event-triggers`, except for the part operations
     #[arg(long)]
     pub no_event_triggers: bool,
+    /// For `delay`: add and drop columns and indexes, and no tables
+    #[arg(long)]
+    pub keep_tables: bool,
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
     pub pg_bin: PathBuf,
