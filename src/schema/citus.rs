@@ -4,19 +4,31 @@ use crate::distribution::{Distributed, Place};
 use crate::migrate::attempt;
 use crate::object::{Id, Kind, Schema};
 use crate::scope::Sources;
+use std::collections::BTreeSet;
 use untorn_pg_client::{Failure, Sql, citus_version, literal};
 
-/// Those of the tables $1 that Citus does not manage. A partition is distributed with its parent.
-const UNMANAGED: &str = "SELECT name FROM pg_catalog.unnest($1::text[]) AS name
+/// Of the tables $1, with NULL unless Citus manages one. A partition is distributed with its parent.
+const PLACES: &str =
+    "SELECT name, partmethod <> 'n' AS is_spread FROM pg_catalog.unnest($1::text[]) AS name
     JOIN pg_catalog.pg_class c ON c.oid = pg_catalog.to_regclass(name) AND NOT relispartition
-    WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_dist_partition WHERE logicalrelid = c.oid)";
+    LEFT JOIN pg_catalog.pg_dist_partition ON logicalrelid = c.oid";
 
-/// Returns the tables that are only on the coordinator and should not be, each with the statement that changes that.
+/// With more rows, a table's indexes are built concurrently. Its size on the coordinator says nothing.
+const SMALL_TABLE_ROWS: usize = 5000;
+
+/// A table that is not where its definition would put it.
+pub(crate) struct Misplaced {
+    pub(crate) id: Id,
+    /// If so, all its rows must pass through the coordinator, which is an operator's decision.
+    pub(crate) is_managed: bool,
+    pub(crate) statement: String,
+}
+
 pub(crate) async fn misplaced(
     sql: &Sql,
     sources: &Sources,
     replica: &Schema,
-) -> Result<Vec<(Id, String)>, Failure> {
+) -> Result<Vec<Misplaced>, Failure> {
     let Some(column) =
         sources.selection.distribution_column.as_ref().filter(|_| sources.selection.is_for_citus)
     else {
@@ -33,7 +45,7 @@ pub(crate) async fn misplaced(
             .filter(|(id, _)| sources.selection.covers(id))
             .map(|(id, _)| &id.name),
     );
-    let rows = sql.query_cached(UNMANAGED, &[&names]).await?;
+    let rows = sql.query_cached(PLACES, &[&names]).await?;
     let rules = Vec::from_iter(
         sources
             .catalogs
@@ -43,21 +55,61 @@ pub(crate) async fn misplaced(
     let mut tables = Vec::new();
     for row in &rows {
         let name: &str = row.try_get("name")?;
-        tables.push((rules.iter().filter_map(|rule| rule.place(name)).min(), name));
+        let actual = match row.try_get("is_spread")? {
+            None => Place::Coordinator,
+            Some(false) => Place::Everywhere,
+            Some(true) => Place::Spread,
+        };
+        let wanted = rules.iter().filter_map(|rule| rule.place(name)).min();
+        tables.extend(
+            wanted
+                .filter(|wanted| *wanted != actual)
+                .map(|wanted| (wanted, name, actual != Place::Coordinator)),
+        );
     }
     // Reference tables come first, because the others may have foreign keys to them.
     tables.sort_unstable();
-    let statement = |(place, name): (Option<Place>, &str)| {
-        let call = match place? {
-            Place::Coordinator => return None,
-            Place::Everywhere => format!("create_reference_table({})", literal(name)),
-            Place::Spread => {
-                format!("create_distributed_table({}, {})", literal(name), literal(column))
+    let describe = |(wanted, name, is_managed): (Place, &str, bool)| {
+        let table = literal(name);
+        let call = match wanted {
+            _ if is_managed => {
+                format!("undistribute_table({table}, cascade_via_foreign_keys => true)")
             }
+            Place::Spread => format!("create_distributed_table({table}, {})", literal(column)),
+            _ => format!("create_reference_table({table})"),
         };
-        Some((Id::table(name), format!("SELECT pg_catalog.{call}")))
+        Misplaced {
+            id: Id::table(name),
+            is_managed,
+            statement: format!("SELECT pg_catalog.{call}"),
+        }
     };
-    Ok(tables.into_iter().filter_map(statement).collect())
+    Ok(tables.into_iter().map(describe).collect())
+}
+
+/// Returns the large tables among those that are to get an index.
+pub(crate) async fn large_tables(
+    sql: &mut Sql,
+    goal: &Schema,
+    replica: &Schema,
+) -> Result<BTreeSet<String>, Failure> {
+    let is_new_index = |id: &&Id| {
+        matches!(id.kind, Kind::Index | Kind::UniqueIndex)
+            && !replica.has(id)
+            && replica.has(&Id::table(&id.parent))
+    };
+    let mut large = BTreeSet::new();
+    for table in BTreeSet::from_iter(goal.0.keys().filter(is_new_index).map(|id| &id.parent)) {
+        if !replica.is_partitioned(table)
+            && sql
+                .text(&format!("SELECT true FROM {table} OFFSET {SMALL_TABLE_ROWS} LIMIT 1"))
+                .await?
+                .is_some()
+        {
+            large.insert(table.clone());
+        }
+    }
+    Ok(large)
 }
 
 /// A table that Citus rejects stays on the coordinator, and the next migration tries again. That one succeeds if the cause
@@ -67,7 +119,10 @@ pub(crate) async fn distribute(
     sources: &Sources,
     replica: &Schema,
 ) -> Result<(), Failure> {
-    for (Id { name, .. }, statement) in misplaced(sql, sources, replica).await? {
+    let tables = misplaced(sql, sources, replica).await?;
+    for Misplaced { id: Id { name, .. }, statement, .. } in
+        tables.into_iter().filter(|table| !table.is_managed)
+    {
         let has_rows = sql.text(&format!("SELECT true FROM {name} LIMIT 1")).await?.is_some();
         if attempt(sql, &statement).await?.is_ok() && has_rows {
             // Citus has copied them to the shards. A later constraint would still be checked against these.

@@ -1,6 +1,7 @@
 //! Lists what differs between the sources and the replica, and why.
 
 use crate::catalog::{Catalog, SourceCatalogs};
+use crate::citus::{Misplaced, misplaced};
 use crate::describe::Describer;
 use crate::extensions::Change;
 use crate::goal::Stage;
@@ -95,11 +96,15 @@ pub(crate) async fn compare_scope(
     let mut ledger = Ledger::load_scope(sql, (sources, scope), catalog).await?;
     let replica = ledger.respell(catalog.select(|_, unit| scope.includes(unit)), &[]);
     let mut comparison = compare((sources, scope.of_sources(sources)), &replica, &ledger, follower);
-    for (id, statement) in crate::citus::misplaced(sql, sources, &replica).await? {
+    for Misplaced { id, is_managed, statement } in misplaced(sql, sources, &replica).await? {
+        let cause = if is_managed {
+            "has another key than when it was distributed; stop untorn, and move it to the coordinator"
+        } else {
+            "is only on the coordinator, because Citus has refused to distribute it"
+        };
         comparison.differences.push(Difference {
             object: id.to_string(),
-            cause: "is only on the coordinator, because Citus has refused to distribute it"
-                .to_owned(),
+            cause: cause.to_owned(),
             sql: Some(format!("{statement};")),
             harmless: false,
             incomplete: None,

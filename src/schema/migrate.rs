@@ -376,7 +376,10 @@ impl Migration<'_> {
             }
             self.drop_misplaced(&goal).await?;
             let builds = self.reach(&goal).await?;
-            citus::distribute(self.sql, self.inputs, &self.replica).await?;
+            // Until then, a table may need changes that Citus allows only on the coordinator.
+            if matches!(stage, Stage::CaughtUp | Stage::Copies { .. }) {
+                citus::distribute(self.sql, self.inputs, &self.replica).await?;
+            }
             builds
         };
         if let Stage::CaughtUp = stage {
@@ -484,7 +487,11 @@ impl Migration<'_> {
         if goal.schema == self.replica {
             return Ok(Vec::new());
         }
-        let large_tables = &self.large_tables().await?;
+        let mut large_tables = self.large_tables().await?;
+        if self.sql.has_citus() {
+            large_tables.extend(citus::large_tables(self.sql, &goal.schema, &self.replica).await?);
+        }
+        let large_tables = &large_tables;
         let initial = &self.replica.clone();
         let building = self.building;
         for _ in 0..PASSES_MAX {

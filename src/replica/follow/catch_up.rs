@@ -52,6 +52,7 @@ impl<S: Store> PostgresReplica<S> {
             for index in 0..session.count() {
                 let is_owned = session.at(index).sql.text(&begin).await?;
                 is_owned.ok_or_else(|| Failure::connection("another process owns the server"))?;
+                session.at(index).set_up_workers().await?;
             }
             let outcome = follower.migrate(&mut session, sources, stage).await?;
             session.commit(&owner, server.progress.position).await?;

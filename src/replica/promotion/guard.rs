@@ -78,6 +78,9 @@ pub(super) async fn create_triggers(sql: &mut Sql, tables: &[u32]) -> Result<Vec
     let mut denied = Vec::new();
     let tables: Vec<String> =
         sql.query(UNGUARDED, &[&tables]).await?.iter().map(|row| row.get(0)).collect();
+    if !tables.is_empty() {
+        sql.adapt_to_citus().await?;
+    }
     for chunk in tables.chunks(GUARDS_PIPELINED) {
         let create = |table| {
             format!(

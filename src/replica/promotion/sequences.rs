@@ -172,7 +172,7 @@ pub(super) fn interleave(plans: &mut [Vec<Planned>]) -> Option<String> {
 fn interleave_one(all: &mut [&mut Planned]) -> Option<()> {
     let count = all.len() as i64;
     // An interrupted promotion may have changed it on some servers already.
-    let step = all.iter().map(|planned| planned.step).max_by_key(|step| step.unsigned_abs())?;
+    let step = all.iter().map(|planned| planned.step).min_by_key(|step| step.unsigned_abs())?;
     // An application may use all values up to the next one that any server returns, as Hibernate does.
     let distance = step / all.first()?.source_series;
     let new_step = distance.checked_mul(count)?;

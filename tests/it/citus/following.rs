@@ -55,24 +55,40 @@ async fn tables_are_distributed_and_follow_their_migrations() {
     };
     assert_eq!(run_init(&daemon, init).errors, None);
     daemon.start();
-    let untorn = |case: &str, arguments: &[&str]| {
+    let untorn = |daemon: &Daemon, case: &str, arguments: &[&str]| {
         let output = tokio::task::block_in_place(|| daemon.config_command(arguments));
         assert!(output.status.success(), "{case}: {}\n{}", output_text(&output), daemon.log());
     };
-    untorn("the first copy", &["status", "--wait", "--timeout", "40s"]);
+    untorn(&daemon, "the first copy", &["status", "--wait", "--timeout", "40s"]);
     for migration in MIGRATIONS {
         for (index, source) in sources.iter().enumerate() {
             source.execute(&format!("SET ROLE shop; {}", numbered(migration, index))).await;
-            untorn(migration, &["status", "--wait", "--timeout", "40s"]);
+            untorn(&daemon, migration, &["status", "--wait", "--timeout", "40s"]);
         }
-        untorn(migration, &["verify"]);
+        untorn(&daemon, migration, &["verify"]);
     }
-    untorn("the end", &["verify", "--schema"]);
+    // Citus refuses this migration, and the manual has a remedy.
+    for (index, source) in sources.iter().enumerate() {
+        source
+            .execute(&numbered(
+                "ALTER TABLE late ALTER tenant_id TYPE bigint; INSERT INTO late VALUES (1e10, @)",
+                index,
+            ))
+            .await;
+    }
+    daemon.terminate();
+    coordinator
+        .execute("SELECT undistribute_table('late', cascade_via_foreign_keys => true)")
+        .await;
+    daemon.start();
+    crate::follow_schema::until_followed(&daemon).await;
+    untorn(&daemon, "the remedy", &["verify"]);
+    untorn(&daemon, "the end", &["verify", "--schema"]);
 
-    let groups = "SELECT partmethod, string_agg(logicalrelid::text, ' ' ORDER BY logicalrelid::text) FROM pg_dist_partition GROUP BY colocationid, 1 ORDER BY 1";
+    let groups = "SELECT partmethod, string_agg(logicalrelid::text, ' ' ORDER BY logicalrelid::text) FROM pg_dist_partition GROUP BY colocationid, 1 ORDER BY 1, 2";
     assert_eq!(
         coordinator.execute(groups).await,
-        ["h|accounts billing.bills late purchases visits visits_2", "n|plans"]
+        ["h|accounts billing.bills purchases visits visits_2", "h|late", "n|plans"]
     );
     let leftovers = "SET citus.show_shards_for_app_name_prefixes = '*'; SELECT relname FROM pg_class WHERE relname ~ '^(notes|visits_1)(_|$)'";
     assert_eq!(cluster.nodes[1].execute(leftovers).await, [""; 0]);
@@ -80,7 +96,7 @@ async fn tables_are_distributed_and_follow_their_migrations() {
         coordinator.execute("SET ROLE analyst; SELECT count(*) FROM accounts").await,
         ["400"]
     );
-    untorn("the promotion", &["promote", "--yes"]);
+    untorn(&daemon, "the promotion", &["promote", "--yes"]);
     assert_eq!(coordinator.execute("SET ROLE shop; INSERT INTO accounts (tenant_id, mail) VALUES (77, 'new') RETURNING mail").await, ["new!"]);
 
     daemon.terminate();
