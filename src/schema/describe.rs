@@ -88,7 +88,7 @@ impl Describer {
         Ok(Arc::clone(&self.catalog))
     }
 
-    /// Limits [`Self::describe`] to the relations of these quoted names, until [`Self::end_focus`]. See `focus`.
+    /// Limits [`Self::describe`] to the relations of these quoted names, until `end_focus`. See `focus`.
     pub fn focus_on(&mut self, names: BTreeSet<String>) {
         if self.fingerprints.total().is_some() {
             self.focus = Some(Focus::new(names));

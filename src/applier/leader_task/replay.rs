@@ -186,14 +186,14 @@ mod tests {
     async fn a_replay_continues_until_its_entries_are_trimmed() {
         let mut log = MemoryLog::default();
         join(&mut log, "a").await;
-        let mut first = replay(&mut log, None).await;
+        let mut first = Box::pin(replay(&mut log, None)).await;
         let (position, state) = first.coordinator.snapshot().unwrap();
         join(&mut log, "b").await;
         log.write_snapshot(Epoch(2), Snapshot { position, state: state.into() }).await.unwrap();
-        let second = replay(&mut log, Some(first)).await;
+        let second = Box::pin(replay(&mut log, Some(first))).await;
         assert_eq!((names(&second), second.base), ("ab".into(), LogPosition(0)));
         log.trim(Epoch(2), position).await.unwrap();
-        let third = replay(&mut log, Some(second)).await;
+        let third = Box::pin(replay(&mut log, Some(second))).await;
         assert_eq!((names(&third), third.base), ("ab".into(), position));
     }
 
@@ -203,9 +203,9 @@ mod tests {
         join(&mut log, "a").await;
         join(&mut restored, "x").await;
         join(&mut restored, "y").await;
-        let earlier = replay(&mut log, None).await;
-        let longer = replay(&mut restored, Some(earlier)).await;
+        let earlier = Box::pin(replay(&mut log, None)).await;
+        let longer = Box::pin(replay(&mut restored, Some(earlier))).await;
         assert_eq!(names(&longer), "xy");
-        assert_eq!(names(&replay(&mut log, Some(longer)).await), "a");
+        assert_eq!(names(&Box::pin(replay(&mut log, Some(longer))).await), "a");
     }
 }
