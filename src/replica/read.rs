@@ -140,7 +140,9 @@ impl<S: Store> PostgresReplica<S> {
         loop {
             let positions = try_join_all(per_server.iter_mut().map(ServerSnapshot::begin)).await?;
             if positions.windows(2).all(|pair| pair[0] == pair[1]) {
-                if let Some(query) = checksum.filter(|_| per_server.len() > 1) {
+                if per_server.len() > 1
+                    && let Some(query) = checksum
+                {
                     require_equal(&per_server, &query).await?;
                     per_server.truncate(1);
                 }

@@ -29,9 +29,10 @@ pub(crate) async fn misplaced(
     sources: &Sources,
     replica: &Schema,
 ) -> Result<Vec<Misplaced>, Failure> {
-    let Some(column) =
-        sources.selection.distribution_column.as_ref().filter(|_| sources.selection.is_for_citus)
-    else {
+    if !sources.selection.is_for_citus {
+        return Ok(Vec::new());
+    }
+    let Some(column) = &sources.selection.distribution_column else {
         return Ok(Vec::new());
     };
     if !sql.has_citus() && citus_version(sql).await?.is_none() {

@@ -185,7 +185,10 @@ pub fn effects(catalogs: &SourceCatalogs, selection: &Selection, column: &str) -
         let Some(distributed) = Distributed::new(catalog, selection) else { continue };
         for (id, object) in catalog.objects().filter(|(id, _)| selection.covers(id)) {
             effects.constraints.extend(distributed.loss(id, object));
-            let Some(place) = distributed.place(&id.name).filter(|_| id.kind == Kind::Table) else {
+            if id.kind != Kind::Table {
+                continue;
+            }
+            let Some(place) = distributed.place(&id.name) else {
                 continue;
             };
             let list = match place {

@@ -108,21 +108,21 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
                 version: 1,
                 columns,
             };
-            let mut result =
-                match rules.get(&table.id).filter(|_| table.is_copied).map(String::as_str) {
-                    Some(EVERYWHERE)
-                        if self
-                            .servers
-                            .sharding(&schema)
-                            .is_ok_and(|wanted| !wanted.is_everywhere()) =>
-                    {
-                        SchemaComparison::NeedsCopy("it has got the distribution column")
-                    }
-                    Some(rule) if rule != EVERYWHERE && !with_column.contains(&table.id) => {
-                        SchemaComparison::Different(lost_column_problem(&schema.name, rule))
-                    }
-                    _ => SchemaComparison::Same,
-                };
+            let mut result = match rules.get(&table.id).map(String::as_str) {
+                _ if !table.is_copied => SchemaComparison::Same,
+                Some(EVERYWHERE)
+                    if self
+                        .servers
+                        .sharding(&schema)
+                        .is_ok_and(|wanted| !wanted.is_everywhere()) =>
+                {
+                    SchemaComparison::NeedsCopy("it has got the distribution column")
+                }
+                Some(rule) if rule != EVERYWHERE && !with_column.contains(&table.id) => {
+                    SchemaComparison::Different(lost_column_problem(&schema.name, rule))
+                }
+                _ => SchemaComparison::Same,
+            };
             // A table that is placed on no server is reported by its copy.
             for &server in
                 self.servers.sharding(&schema).iter().flat_map(|sharding| sharding.servers())

@@ -231,7 +231,7 @@ async fn is_worth_comparing(
     info: &TableInfo,
 ) -> Result<bool, ReplicaError> {
     // A comparison on each server would miss a key that two sources have put on different ones.
-    if info.columns.is_empty() || info.sharding.is_outside_key() && info.has_several_sources {
+    if info.columns.is_empty() || info.may_hide_overlap() {
         return Ok(false);
     }
     // Citus cannot match rows by `ctid`, and rules are not allowed in a WITH query.

@@ -202,14 +202,9 @@ impl<S: Store> PostgresReplica<S> {
         }
         let is_everywhere = session.first().shard_rule(table).await?.as_deref() == Some(EVERYWHERE);
         let copies = if is_everywhere { session.count() as i64 } else { 1 };
-        if found
-            < copies
-                * count(
-                    &mut session.first().sql,
-                    "SELECT pg_catalog.count(*) FROM untorn.kept_keys",
-                )
-                .await?
-        {
+        let count_kept = "SELECT pg_catalog.count(*) FROM untorn.kept_keys";
+        let expected = copies * count(&mut session.first().sql, count_kept).await?;
+        if found < expected {
             return Ok(Err("the table lacks a key that another server has"));
         }
         Ok(Ok(()))

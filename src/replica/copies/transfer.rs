@@ -127,7 +127,7 @@ impl<S: Store> PostgresReplica<S> {
                 for ((versioned, row), shards) in version_rows().zip(&shards) {
                     if shards.contains(&shard) {
                         own.push((versioned, row));
-                    } else if info.sharding.is_outside_key() && info.has_several_sources {
+                    } else if info.may_hide_overlap() {
                         elsewhere.push(&versioned.key);
                     }
                 }

@@ -96,7 +96,6 @@ pub struct PostgresReplica<S: Store> {
     pub(super) follower: Option<Follower>,
     pub(super) locks: LockWait,
     pub(super) sequence_readings: Readings,
-    /// `None` with several servers.
     pub(super) loader: Loader,
     pub(super) lost_copies: watch::Sender<LostCopies>,
     /// The tables that could not be altered in place, each with the position of that change.

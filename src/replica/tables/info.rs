@@ -114,6 +114,11 @@ impl TableInfo {
         })
     }
 
+    /// Whether two sources may put the same key on different servers, where no index would notice it.
+    pub(crate) fn may_hide_overlap(&self) -> bool {
+        self.sharding.is_outside_key() && self.has_several_sources
+    }
+
     /// Returns the value of a column in the rows that lack it.
     pub(crate) fn fill(&self, index: usize) -> Option<&[u8]> {
         self.fills.get(index)?.as_deref().map(str::as_bytes)

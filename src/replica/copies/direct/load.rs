@@ -88,7 +88,8 @@ impl Loader {
 
     /// Only a replica of one server has replacements.
     pub(crate) fn only_server(&self) -> Option<&Pool> {
-        self.pools.first().filter(|_| self.pools.len() == 1)
+        let [only] = &self.pools[..] else { return None };
+        Some(only)
     }
 }
 

@@ -44,9 +44,7 @@ impl LoadedCopy {
         position: LogPosition,
         info: Arc<TableInfo>,
     ) -> Result<Self, ReplicaError> {
-        // No index would notice a key that two sources have put on different servers.
-        let may_hide_overlap =
-            info.sharding.is_outside_key() && info.has_several_sources && !info.key.is_empty();
+        let may_hide_overlap = info.may_hide_overlap() && !info.key.is_empty();
         let mut copy =
             Self { id, info, tables: BTreeMap::new(), distinct: 0, is_in_place: !may_hide_overlap };
         for server in 0..sessions.count() {

@@ -175,9 +175,7 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<(), ReplicaError> {
         let mut create_indexes = vec![String::new(); session.count()];
         // The search for overlapping keys on other servers needs the key's index.
-        if let Some(info) =
-            unread.filter(|info| !(info.sharding.is_outside_key() && info.has_several_sources))
-        {
+        if let Some(info) = unread.filter(|info| !info.may_hide_overlap()) {
             // Looking up another version of the table would need the key's index.
             let schemas = self.staging.known_schemas().await?;
             if schemas.iter().filter(|schema| schema.table == transfer.table).count() == 1 {

@@ -119,11 +119,7 @@ impl<S: Store> PostgresReplica<S> {
         let hold = self.staging.hold_state().await.map_err(Failure::connection)?;
         let is_first =
             hold.rebuild_at == LogPosition(0) && *self.visible.borrow() == LogPosition(0);
-        if !is_first
-            || self.follower.is_none()
-            || self.sources().has_column
-            || untorn_pg_client::citus_version(sql).await?.is_some()
-        {
+        if !is_first || self.follower.is_none() || self.sources().has_column || sql.has_citus() {
             return Ok(None);
         }
         let replacement = Replacement(copy.table);
