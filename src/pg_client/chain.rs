@@ -52,7 +52,7 @@ pub fn verify(
         intermediates.iter().filter_map(|one| ParsedCertificate::new(one).ok()).collect();
     for depth in 0..=INTERMEDIATES_MAX {
         let is_issuer = |by: &ParsedCertificate| {
-            by.parsed.tbs_certificate.subject == current.parsed.tbs_certificate.issuer
+            by.parsed.tbs_certificate().subject() == current.parsed.tbs_certificate().issuer()
         };
         let mut issuers = roots.iter().filter(|root| {
             is_issuer(root) && root.check_validity(now).is_ok() && root.check_extensions().is_ok()
@@ -79,8 +79,8 @@ pub fn verify(
 /// hash function.
 #[must_use]
 pub fn server_end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
-    let algorithm = ParsedCertificate::new(certificate).ok()?.parsed.signature_algorithm;
-    match algorithm.oid.to_string().as_str() {
+    let algorithm = ParsedCertificate::new(certificate).ok()?.parsed.signature_algorithm().oid;
+    match algorithm.to_string().as_str() {
         // RSA and ECDSA, each with SHA-1 (which counts as SHA-256) and SHA-256.
         "1.2.840.113549.1.1.5"
         | "1.2.840.113549.1.1.11"
@@ -113,7 +113,7 @@ impl ParsedCertificate {
                 let signed_bytes = inside.tlv_bytes()?.to_vec();
                 inside.tlv_bytes()?;
                 inside.tlv_bytes()?;
-                Ok(signed_bytes)
+                der::Result::Ok(signed_bytes)
             })?;
             Ok(Self { parsed, signed_bytes })
         };
@@ -125,7 +125,7 @@ impl ParsedCertificate {
     /// # Errors
     /// The key cannot be re-encoded.
     pub fn public_key(&self) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
-        let key = self.parsed.tbs_certificate.subject_public_key_info.to_der();
+        let key = self.parsed.tbs_certificate().subject_public_key_info().to_der();
         Ok(key.map_err(|_| CertificateError::BadEncoding)?.into())
     }
 
@@ -136,7 +136,7 @@ impl ParsedCertificate {
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), Error> {
-        let key = &self.parsed.tbs_certificate.subject_public_key_info;
+        let key = self.parsed.tbs_certificate().subject_public_key_info();
         let key_algorithm = algorithm_id(&key.algorithm);
         let mut candidates =
             algorithms.filter(|algorithm| *algorithm.public_key_alg_id() == *key_algorithm);
@@ -150,15 +150,15 @@ impl ParsedCertificate {
 
     /// Checks that this certificate's key signed `other`.
     fn verify_issued(&self, other: &Self, provider: &CryptoProvider) -> Result<(), Error> {
-        let signature_algorithm = algorithm_id(&other.parsed.signature_algorithm);
+        let signature_algorithm = algorithm_id(other.parsed.signature_algorithm());
         let algorithms = provider.signature_verification_algorithms.all.iter().copied();
         let candidates =
             algorithms.filter(|algorithm| *algorithm.signature_alg_id() == *signature_algorithm);
-        self.verify_signature(candidates, &other.signed_bytes, other.parsed.signature.raw_bytes())
+        self.verify_signature(candidates, &other.signed_bytes, other.parsed.signature().raw_bytes())
     }
 
     fn check_validity(&self, now: UnixTime) -> Result<(), Error> {
-        let validity = self.parsed.tbs_certificate.validity;
+        let validity = self.parsed.tbs_certificate().validity();
         match now.as_secs() {
             now if now < validity.not_before.to_unix_duration().as_secs() => {
                 Err(CertificateError::NotValidYet.into())
@@ -194,7 +194,7 @@ impl ParsedCertificate {
         let allows_depth =
             ca.is_some_and(|ca| ca.path_len_constraint.is_none_or(|max| depth <= usize::from(max)));
         let may_sign = self.extension::<KeyUsage>()?.is_none_or(|usage| usage.key_cert_sign());
-        if self.parsed.tbs_certificate.version == Version::V3 && allows_depth && may_sign {
+        if self.parsed.tbs_certificate().version() == Version::V3 && allows_depth && may_sign {
             Ok(())
         } else {
             Err(CertificateError::UnknownIssuer.into())
@@ -202,7 +202,7 @@ impl ParsedCertificate {
     }
 
     fn check_extensions(&self) -> Result<(), Error> {
-        let extensions = self.parsed.tbs_certificate.extensions.iter().flatten();
+        let extensions = self.parsed.tbs_certificate().extensions().into_iter().flatten();
         // Name constraints are binding even if they are not marked critical.
         let name_constraints = ObjectIdentifier::new_unwrap("2.5.29.30");
         let is_unsupported = |oid: &ObjectIdentifier, critical| {
@@ -220,8 +220,11 @@ impl ParsedCertificate {
     fn extension<'a, T: Decode<'a> + der::oid::AssociatedOid>(
         &'a self,
     ) -> Result<Option<T>, Error> {
-        let found =
-            self.parsed.tbs_certificate.get::<T>().map_err(|_| CertificateError::BadEncoding)?;
+        let found = self
+            .parsed
+            .tbs_certificate()
+            .get_extension::<T>()
+            .map_err(|_| CertificateError::BadEncoding)?;
         Ok(found.map(|(_, value)| value))
     }
 
@@ -264,8 +267,7 @@ impl ParsedCertificate {
     }
 
     fn common_name(&self) -> Option<String> {
-        let attributes =
-            self.parsed.tbs_certificate.subject.0.iter().flat_map(|name| name.0.iter());
+        let attributes = self.parsed.tbs_certificate().subject().iter();
         let mut common = attributes
             .filter(|attribute| attribute.oid == COMMON_NAME)
             .map(|attribute| &attribute.value);

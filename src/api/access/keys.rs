@@ -254,7 +254,7 @@ pub(super) fn roots(file: &Path, pem: &[u8]) -> Result<RootCertStore, KeyError> 
 fn expiry<'a>(certificates: impl Iterator<Item = &'a CertificateDer<'a>>) -> Option<Duration> {
     let expiries = certificates.filter_map(|certificate| {
         let certificate = Certificate::from_der(certificate).ok()?;
-        Some(certificate.tbs_certificate.validity.not_after.to_unix_duration())
+        Some(certificate.tbs_certificate().validity().not_after.to_unix_duration())
     });
     expiries.min()
 }

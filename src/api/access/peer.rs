@@ -73,7 +73,8 @@ impl fmt::Display for Peer {
 /// name.
 fn names(certificate: &[u8]) -> Vec<String> {
     let Ok(certificate) = Certificate::from_der(certificate) else { return Vec::new() };
-    let alternative = certificate.tbs_certificate.get::<SubjectAltName>().ok().flatten();
+    let alternative =
+        certificate.tbs_certificate().get_extension::<SubjectAltName>().ok().flatten();
     let text = |name: GeneralName| match name {
         GeneralName::DnsName(name)
         | GeneralName::UniformResourceIdentifier(name)
@@ -85,7 +86,7 @@ fn names(certificate: &[u8]) -> Vec<String> {
     if !names.is_empty() {
         return names;
     }
-    let attributes = certificate.tbs_certificate.subject.0.iter().flat_map(|name| name.0.iter());
+    let attributes = certificate.tbs_certificate().subject().iter();
     let common =
         attributes.filter(|attribute| attribute.oid == COMMON_NAME).filter_map(|attribute| {
             let utf8 = attribute
