@@ -86,7 +86,8 @@ impl Inspector {
         deadline: Instant,
     ) -> Result<BackupCut, String> {
         let time = self.clock.now();
-        let (from, upto) = (marks(servers).await?, marks(servers).await?);
+        let from = marks(servers).await?;
+        let upto = marks(servers).await?;
         if let Some((server, _)) =
             servers.iter().zip(from.iter().zip(&upto)).find(|(_, (a, b))| a.cluster != b.cluster)
         {
@@ -124,12 +125,13 @@ impl Inspector {
             "a cut requires PostgreSQL servers in [source] of the leader's configuration";
         let mut servers = Vec::new();
         for context in streams {
-            let (name, wal) = (context.name.clone(), context.source.wal().ok_or(NO_WAL)?);
+            let name = context.name.clone();
+            let wal = context.source.wal().ok_or(NO_WAL)?;
             // Before its start fence, a stream may lack transactions that were prepared before its
             // slot existed.
             let stream = self.query(move |coordinator, _| {
-                let (state, record) =
-                    (coordinator.state(), coordinator.state().stream_named(&name)?);
+                let state = coordinator.state();
+                let record = coordinator.state().stream_named(&name)?;
                 (state.start == StartPhase::Complete && record.joining.is_none() && !record.left)
                     .then_some(record.stream)
             });

@@ -228,7 +228,8 @@ impl Inspector {
         stream: Option<&str>,
         table: Option<&str>,
     ) -> Result<Result<Vec<(String, String)>, String>, LeaderError> {
-        let (stream, table) = (stream.map(str::to_owned), table.map(str::to_owned));
+        let stream = stream.map(str::to_owned);
+        let table = table.map(str::to_owned);
         // Once a CDC service's streams have left, only a copy can resume replication, so check
         // first that copies work. One tablet's response counts for all.
         let mut checks: FuturesUnordered<_> = self
@@ -254,7 +255,8 @@ impl Inspector {
             };
             tokio::time::timeout(untorn_core::limits::CONNECT_TIMEOUT, connected).await.ok();
         }
-        let (leader, is_rebuild) = (self.leader_handle()?, stream.is_none() && table.is_none());
+        let leader = self.leader_handle()?;
+        let is_rebuild = stream.is_none() && table.is_none();
         if is_rebuild && let Some(refusal) = self.why_not_rebuild().await? {
             return Ok(Err(refusal));
         }

@@ -174,10 +174,9 @@ impl Applier {
             .clone()
             .filter(|_| streams.iter().any(|stream| stream.source.tables().is_some()))
         {
-            let (checker, mut drain) = (
-                table_check::TableChecker::new(view, streams, inspector.clock.clone(), checks),
-                drain,
-            );
+            let checker =
+                table_check::TableChecker::new(view, streams, inspector.clock.clone(), checks);
+            let mut drain = drain;
             let inspector = inspector.clone();
             pullers.spawn(async move {
                 tokio::select! {
@@ -267,18 +266,20 @@ async fn pull_adopted(
     copy: CopyOptions,
     seed: u64,
 ) -> Result<(), ExitReason> {
-    let (mut terms, mut draining, mut tasks) =
-        (root.context.terms.subscribe(), root.draining.clone(), JoinSet::new());
+    let mut terms = root.context.terms.subscribe();
+    let mut draining = root.draining.clone();
+    let mut tasks = JoinSet::new();
     loop {
         let names = terms.borrow_and_update().adopted.clone();
         let new = names.iter().filter(|name| streams.named(name).is_none());
         for source in new.filter_map(|name| root.context.source.adopted_source(name)) {
-            let (context, streams) = (Arc::new(StreamContext::new(source)), streams.clone());
+            let context = Arc::new(StreamContext::new(source));
+            let streams = streams.clone();
             let index = streams.add(Arc::clone(&context));
             root.budget.admit(index);
             let puller = Puller { context: Arc::clone(&context), index, ..root.clone() };
-            let (copier, seed) =
-                (Copier::for_puller(&puller, copy), seed.wrapping_add(index as u64));
+            let copier = Copier::for_puller(&puller, copy);
+            let seed = seed.wrapping_add(index as u64);
             let span = context.span();
             let pull = async move {
                 let exit = tokio::select! {

@@ -158,7 +158,8 @@ impl Inspector {
                 .await
                 .map_err(leader_problem)?;
         }
-        let (mut report, deadline) = (Report::default(), || Instant::now() + limit);
+        let mut report = Report::default();
+        let deadline = || Instant::now() + limit;
         self.read_service_to_now(deadline()).await?;
         let read = self.read_to_end(self.streams.iter().collect(), deadline()).await?;
         for context in &read {
@@ -234,7 +235,8 @@ impl Inspector {
             let Some(wal) = context.source.wal() else { return Ok(None) };
             let Some(end) = probe(wal.flush()).await else { return Ok(None) };
             context.request_retry();
-            let (mut reached, mut advanced_at) = (None, Instant::now());
+            let mut reached = None;
+            let mut advanced_at = Instant::now();
             loop {
                 let head = self.head(&context).await?;
                 if head >= Some(OpId::end_of_term(end)) {
@@ -322,7 +324,8 @@ impl Inspector {
             replica.waive_access(deadline.saturating_duration_since(Instant::now()));
         }
         // New definitions cannot be read from a source that is gone, but its rows are complete.
-        let (view, started_at) = (self.leader_view()?, Instant::now());
+        let view = self.leader_view()?;
+        let started_at = Instant::now();
         while let Some(change) = awaited_change(view).await {
             if started_at.elapsed() >= PROMOTION_PROBE_TIMEOUT {
                 end_hold(view, Some(change)).await;
@@ -367,7 +370,8 @@ impl Inspector {
             let (Some(replica), Some(wal)) = (self.promotable(), context.source.wal()) else {
                 return;
             };
-            let (mut read_at, mut recorded) = (None, Vec::new());
+            let mut read_at = None;
+            let mut recorded = Vec::new();
             loop {
                 let refresh = async {
                     let head = self.head(&context).await?;
@@ -410,7 +414,8 @@ fn received(coordinator: &Coordinator, read: &[String], mut report: Report) -> R
             .push("a CDC service sends no sequences; set the replica's yourself".to_owned());
     }
     for record in state.streams.iter().filter(|record| !record.left && !has_common_clock) {
-        let (name, is_read_to_end) = (record.name.clone(), read.contains(&record.name));
+        let name = record.name.clone();
+        let is_read_to_end = read.contains(&record.name);
         let head = coordinator.head(&name).filter(|_| record.joining.is_none()).unwrap_or_default();
         if !is_read_to_end {
             report

@@ -146,8 +146,8 @@ mod tests {
 
     #[test]
     fn heartbeats_do_not_count_as_responses_of_an_unreachable_source() {
-        let (stream, at) =
-            (SourceTabletId(0), |seconds: u64| HybridTime::from_micros(seconds * 1_000_000));
+        let stream = SourceTabletId(0);
+        let at = |seconds: u64| HybridTime::from_micros(seconds * 1_000_000);
         let mut pullers = PullerStates::default();
         let unreachable = StreamState::Waiting { cause: "connection refused".into() };
         let heartbeats = [

@@ -130,7 +130,8 @@ impl Inspector {
 
     /// Skips a CDC service's transaction, if one with this name is blocking a stream or safe time.
     async fn skip_cdc_transaction(&self, transaction: &str) -> Option<Skipped> {
-        let (leader, transaction) = (&self.local_leader.as_ref()?.leader, transaction.to_owned());
+        let leader = &self.local_leader.as_ref()?.leader;
+        let transaction = transaction.to_owned();
         let SkipResult { id, source, omitted: left_out } =
             leader.request(|reply| LeaderCommand::Skip { transaction, reply }).await.ok()??;
         warn!(

@@ -64,7 +64,8 @@ pub(super) async fn check_briefly(
     out: &mut (impl Write + Send),
 ) -> Result<(), CommandError> {
     let mut findings = CheckFindings::default();
-    let (mut servers, mut summary) = (Vec::new(), None);
+    let mut servers = Vec::new();
+    let mut summary = None;
     match Configuration::load(&args.config.config, &config::process_vars()) {
         Ok(mut configuration) => {
             if let Configuration::Daemon(config) = &mut configuration
@@ -350,7 +351,8 @@ fn summary(config: &DaemonConfig) -> String {
             format!("the transaction leader is at {}", urls.join(" or "))
         }
     };
-    let (streams, pulled) = (config.source.names().len(), config.poll.len());
+    let streams = config.source.names().len();
+    let pulled = config.poll.len();
     let console = config.console.iter().flat_map(ConsoleConfig::addresses);
     let console: String = console.map(|(key, address)| format!("; {key} is {address}")).collect();
     format!("{streams} streams ({pulled} pulled by this process) into {replica}; {leader}{console}")

@@ -308,7 +308,8 @@ pub(super) fn postgres_replica(
     staging: Storage,
     spawn: &impl Fn(Worker) -> io::Result<()>,
 ) -> Result<Tablets, CommandError> {
-    let (name, servers) = (replica.name(), replica_servers(replica)?);
+    let name = replica.name();
+    let servers = replica_servers(replica)?;
     let opened = embedded::start_on([(&*name, staging)], TabletOptions::default());
     let (engines, workers) = opened.map_err(CommandError::of)?;
     for worker in workers {

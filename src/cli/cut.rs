@@ -65,7 +65,8 @@ pub(super) async fn cut(args: &CutArgs, out: &mut (impl Write + Send)) -> Result
     let wal = if args.no_archive_wait { "may not be archived yet" } else { "is archived" };
     writeln!(out, "cut saved in {}; its WAL {wal}", cut_dir.display())?;
     for ServerCut { name, position, timeline, commit, .. } in &cut.servers {
-        let (position, commit) = (lsn(*position), commit.len());
+        let position = lsn(*position);
+        let commit = commit.len();
         writeln!(
             out,
             "{name}: needs a backup that ended before {position} (timeline {timeline}); prepared \
@@ -89,7 +90,8 @@ fn iso(micros: u64) -> String {
 
 /// Writes a directory of files durably. It gets its final name only once it is complete.
 fn write_dir(dir: &Path, name: &str, files: &[(String, String)]) -> io::Result<PathBuf> {
-    let (partial, complete) = (dir.join(format!(".{name}")), dir.join(name));
+    let partial = dir.join(format!(".{name}"));
+    let complete = dir.join(name);
     fs::create_dir(&partial)?;
     let write = || {
         for (name, text) in files {

@@ -148,7 +148,8 @@ fn require_invariants(coordinator: &Coordinator, broken: &[String]) -> Result<()
     if broken.is_empty() {
         return Ok(());
     }
-    let (at, broken) = (coordinator.state().position.0, broken.join("; "));
+    let at = coordinator.state().position.0;
+    let broken = broken.join("; ");
     Err(CommandError::Failed(format!(
         "the transaction log is inconsistent at entry {at}: {broken}; check the replica with \
          untorn verify, and keep the log for a bug report"
@@ -194,10 +195,12 @@ fn print_summary(
     prefix: &str,
     out: &mut impl Write,
 ) -> Result<(), CommandError> {
-    let (id, epoch, base, last) =
-        (&replay.opened.log_id, replay.opened.epoch.0, replay.base.0, replay.position().0);
-    let (transaction_count, moved_to) =
-        (replay.coordinator.state().transactions.len(), replay.moved.as_ref().map(|seal| &seal.to));
+    let id = &replay.opened.log_id;
+    let epoch = replay.opened.epoch.0;
+    let base = replay.base.0;
+    let last = replay.position().0;
+    let transaction_count = replay.coordinator.state().transactions.len();
+    let moved_to = replay.moved.as_ref().map(|seal| &seal.to);
     if format == Format::Json {
         let summary = json!({
             "log_id": id,

@@ -95,7 +95,8 @@ pub(super) fn for_each_term(config: &DaemonConfig) -> Result<Option<OpenReplica>
 
 /// Replaces the staged rows of `to`, whose transaction log must not exist yet.
 pub(super) async fn copy(from: &DaemonConfig, to: &DaemonConfig) -> Result<(), CommandError> {
-    let (from, to) = (from.clone(), to.clone());
+    let from = from.clone();
+    let to = to.clone();
     on_thread(move || {
         let open = |config: &DaemonConfig| match &config.replica {
             ReplicaConfig::Postgres(replica) => open(config, replica, Arc::default()),

@@ -91,7 +91,9 @@ impl Command {
             .chain(outcome.as_deref().ok())
             .filter(|part| !part.is_empty());
         audit(Some(peer), action, &details.collect::<Vec<_>>().join(": "), &outcome);
-        let (at_micros, caller, tag) = (super::now_micros(), peer.to_string(), self.tag());
+        let at_micros = super::now_micros();
+        let caller = peer.to_string();
+        let tag = self.tag();
         daemon.journal.add(Entry { at_micros, caller, tag, subject, outcome: outcome.clone() });
         outcome
     }

@@ -67,7 +67,8 @@ impl Console {
         inspect: Arc<dyn Inspect>,
     ) -> Result<Arc<Self>> {
         let daemon = Arc::new(Daemon::new(inspect, config.keys.clone()));
-        let (engine, views) = (engine(config)?, views::all(&daemon));
+        let engine = engine(config)?;
+        let views = views::all(&daemon);
         Ok(Arc::new(Self {
             engine,
             daemon,

@@ -172,7 +172,8 @@ impl Database for Replica {
         table: &Table,
         with_rows: bool,
     ) -> Result<BoxStream<'static, Result<Update>>> {
-        let (width, has_key) = (table.columns.len(), table.columns.iter().any(|column| column.key));
+        let width = table.columns.len();
+        let has_key = table.columns.iter().any(|column| column.key);
         let feed = self.0.subscribe(self.0.table(&full_name(table))?, with_rows, !has_key).await?;
         let fit_to_width = move |mut values: Values| {
             values.resize(width, None);
@@ -275,7 +276,8 @@ fn hidden_keys() -> impl Iterator<Item = Option<Bytes>> {
 /// changed keys come before all puts, so that rows can swap keys.
 fn local_changes(layout: &LocalLayout, changes: Vec<Change>) -> Result<Vec<LocalChange>> {
     let mut hidden = has_hidden_key(layout).then(hidden_keys);
-    let (mut moved, mut local) = (Vec::new(), Vec::with_capacity(changes.len()));
+    let mut moved = Vec::new();
+    let mut local = Vec::with_capacity(changes.len());
     for change in changes {
         local.push(match (change, &mut hidden) {
             (Change::Delete(key), _) => LocalChange::Delete(key_texts(&key)),
@@ -306,7 +308,8 @@ fn local_changes(layout: &LocalLayout, changes: Vec<Change>) -> Result<Vec<Local
 #[async_trait]
 impl Transaction for ReplicaTransaction {
     fn scan(&self, table: &Table, columns: &[usize], with_keys: bool) -> Result<Pages> {
-        let (table, indexes) = (self.table(table)?, columns.to_vec());
+        let table = self.table(table)?;
+        let indexes = columns.to_vec();
         let scan = self.transaction.scan(&table, KeyRange::default(), None)?;
         // Users expect to see a small local table in order even without ORDER BY.
         let scan = if table.id().is_local() { scan } else { scan.in_any_order() };

@@ -236,7 +236,8 @@ impl ParsedCertificate {
     pub fn verify_hostname(&self, server: &ServerName<'_>) -> Result<(), Error> {
         let text = server.to_str();
         let address = text.parse::<IpAddr>().ok();
-        let (mut names, mut use_common_name) = (Vec::new(), true);
+        let mut names = Vec::new();
+        let mut use_common_name = true;
         for name in self.extension::<SubjectAltName>()?.map(|names| names.0).unwrap_or_default() {
             match name {
                 GeneralName::DnsName(name) => {

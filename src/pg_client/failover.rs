@@ -72,7 +72,8 @@ async fn successor(place: Arc<OnceLock<Place>>) -> io::Error {
         // A former primary that has woken up also accepts writes.
         if found != *host && opened.timeline >= *timeline {
             target.last_host.store(found, Ordering::Relaxed);
-            let (old, new) = (&target.hosts[*host], &target.hosts[found]);
+            let old = &target.hosts[*host];
+            let new = &target.hosts[found];
             return io::Error::other(format!("{old} does not respond, and {new} accepts writes"));
         }
     }

@@ -31,7 +31,8 @@ impl Search {
     ) -> Result<(usize, T), BTreeMap<usize, E>> {
         let mut waiting =
             VecDeque::from_iter((0..self.count).map(|n| (self.first + n) % self.count));
-        let (mut running, mut failures) = (FuturesUnordered::new(), BTreeMap::new());
+        let mut running = FuturesUnordered::new();
+        let mut failures = BTreeMap::new();
         let started_at = Instant::now();
         loop {
             if let Some(index) = waiting.pop_front() {
@@ -73,7 +74,8 @@ mod tests {
                 None => pending().await,
             }
         };
-        let (next_after, repeat_for) = (Duration::from_millis(5), Duration::MAX);
+        let next_after = Duration::from_millis(5);
+        let repeat_for = Duration::MAX;
         let search = Search { count: responses.len(), first, next_after, repeat_for };
         let found = search.run(connect, |failure| *failure == "standby").await;
         found.map(|(index, ())| index).map_err(|failures| failures.into_values().collect())

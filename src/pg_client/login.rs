@@ -120,7 +120,9 @@ impl Target {
         &self,
         first: usize,
     ) -> Result<(usize, Opened<S>), BTreeMap<usize, Failure>> {
-        let (tls, count, repeat_for) = (self.tls(), self.hosts.len(), self.connect_timeout);
+        let tls = self.tls();
+        let count = self.hosts.len();
+        let repeat_for = self.connect_timeout;
         let search = Search { count, first, next_after: NEXT_HOST_AFTER, repeat_for };
         search.run(|index| self.open_host(&self.hosts[index], &tls), is_not_ready).await
     }

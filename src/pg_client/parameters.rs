@@ -184,7 +184,8 @@ impl Parameters {
     }
 
     fn read_hosts(&mut self, text: &str) -> Result<(), String> {
-        let (mut hosts, mut ports) = (Vec::new(), Vec::new());
+        let mut hosts = Vec::new();
+        let mut ports = Vec::new();
         for entry in text.split(',') {
             let (host, port) = match entry.strip_prefix('[') {
                 Some(address) => {
@@ -313,7 +314,9 @@ impl Parameters {
         let list = |name: &str| {
             self.text(name).map(|text| text.split(',').collect::<Vec<_>>()).unwrap_or_default()
         };
-        let (hosts, addresses, ports) = (list("host"), list("hostaddr"), list("port"));
+        let hosts = list("host");
+        let addresses = list("hostaddr");
+        let ports = list("port");
         let count = hosts.len().max(addresses.len()).max(1);
         let has_valid_len = |list: &[&str]| list.is_empty() || list.len() == count;
         if !has_valid_len(&hosts)
@@ -326,7 +329,8 @@ impl Parameters {
             let item = |list: &[&str]| list.get(i).copied().unwrap_or_default().to_owned();
             let port = ports.get(i).or(ports.first()).copied().unwrap_or_default();
             let port = if port.is_empty() { Ok(DEFAULT_PORT) } else { port.parse() };
-            let (host, address) = (item(&hosts), item(&addresses));
+            let host = item(&hosts);
+            let address = item(&addresses);
             let address = Some(address).filter(|address| !address.is_empty());
             let address = address.map(|address| {
                 address.parse().map_err(|_| "has a hostaddr that is not an IP address")

@@ -224,7 +224,9 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
 
     async fn stage_chunk(&self, chunk: ChunkBatch) -> Result<(), TabletError> {
         let streamed = (chunk.stream, chunk.connection, chunk.xid);
-        let (number, writes, follows) = (chunk.number, chunk.writes.len(), chunk.follows);
+        let number = chunk.number;
+        let writes = chunk.writes.len();
+        let follows = chunk.follows;
         self.staging.stage_chunk(chunk).await?;
         self.large_transactions.on_chunk_staged(streamed, number, writes, follows);
         Ok(())

@@ -89,7 +89,8 @@ impl<S: Store> PostgresReplica<S> {
             .iter()
             .filter_map(|server| self.servers.targets().nth(*server))
         {
-            let (label, role) = (target.label(), target.user().to_owned());
+            let label = target.label();
+            let role = target.user().to_owned();
             let failed = |failure| tablet_error(&failure, &label, &role);
             // Use the same text form as on the source.
             let mut sql = target.sql_with(&[settings::QUALIFIED_NAMES]).await.map_err(failed)?;
@@ -120,7 +121,9 @@ impl<S: Store> PostgresReplica<S> {
             {
                 checksum = Some(checksum_sql(&relation, &schema));
             }
-            let (schema, copy, partial) = (schema.clone(), None, BytesMut::new());
+            let schema = schema.clone();
+            let copy = None;
+            let partial = BytesMut::new();
             per_server.push(ServerSnapshot {
                 sql,
                 label,
@@ -280,6 +283,7 @@ fn parse_row(
     }));
     let row = Row { schema_version: schema.version, cells };
     // The server stores neither commit times nor streams.
-    let (time, stream) = (HybridTime::MIN, SourceTabletId::default());
+    let time = HybridTime::MIN;
+    let stream = SourceTabletId::default();
     Ok(VersionedRow { key, row: Some(row), time, position, stream })
 }

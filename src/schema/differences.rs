@@ -123,7 +123,9 @@ fn compare(
 ) -> Comparison {
     let Bound { sources, differences: other_names, tables: mut open } = bound;
     let sources = &sources;
-    let (merged, all, mut found) = (merge(sources, replica), variants(sources), Vec::new());
+    let merged = merge(sources, replica);
+    let all = variants(sources);
+    let mut found = Vec::new();
     let names_not_null =
         replica.names_not_null() && sources.values().all(|schema| schema.names_not_null());
     let mut add = |id: &Id, cause: String, sql, harmless: bool| {

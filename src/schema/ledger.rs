@@ -259,7 +259,8 @@ impl Ledger {
         }
         let before = rows(self.stored.iter().flatten());
         let now = rows(self.unloaded.iter().chain(&self.entries));
-        let (mut names, mut texts) = (Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut texts = Vec::new();
         for name in before.keys().filter(|name| !now.contains_key(*name)) {
             names.push(name.as_bytes());
             texts.push(None);

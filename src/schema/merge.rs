@@ -61,7 +61,8 @@ fn choose(
     sources: &SourceSchemas,
     replica: &Schema,
 ) -> Option<Object> {
-    let (objects, (_, first)) = (|| variants.iter().map(|(_, object)| *object), variants.first()?);
+    let objects = || variants.iter().map(|(_, object)| *object);
+    let (_, first) = variants.first()?;
     if id.kind == Kind::Column {
         let widest = objects().find(|wide| objects().all(|other| stores(wide, other)));
         let common = widest.cloned().or_else(|| common_numeric(objects()));

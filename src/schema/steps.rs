@@ -372,7 +372,8 @@ impl Planner<'_> {
     }
 
     fn build(&self, id: &Id, object: &Object) -> Option<Build> {
-        let (Id { parent, name, .. }, definition) = (id, &object.definition);
+        let Id { parent, name, .. } = id;
+        let definition = &object.definition;
         let index = |unique: &str, method: &str| {
             format!("CREATE {unique}INDEX CONCURRENTLY {name} ON {parent} {method}")
         };
@@ -411,7 +412,8 @@ impl Planner<'_> {
 
 /// Returns the statements that create an object of `schema` at the replica.
 pub(crate) fn create_sql(schema: &Schema, id: &Id, object: &Object, replica: &Schema) -> String {
-    let (Id { parent, name, .. }, definition) = (id, &object.definition);
+    let Id { parent, name, .. } = id;
+    let definition = &object.definition;
     match id.kind {
         Kind::Type if definition == ENUM => {
             format!("CREATE TYPE {name} AS ENUM ({})", object.parts.join(", "))
@@ -510,7 +512,8 @@ pub(crate) fn rename_sql((old, known): (&Id, &Object), (new, wanted): (&Id, &Obj
     if old.kind == Kind::Column {
         return format!("ALTER TABLE {} RENAME {} TO {}", old.parent, old.name, new.name);
     }
-    let (schema, name) = (wanted.namespace(), wanted.relation_name());
+    let schema = wanted.namespace();
+    let name = wanted.relation_name();
     let moved = (known.namespace() != schema).then(|| {
         format!(
             "CREATE SCHEMA IF NOT EXISTS {schema}; ALTER TABLE {} SET SCHEMA {schema};",
@@ -551,7 +554,8 @@ pub(crate) fn add_labels(name: &str, known: &Object, wanted: &Object) -> Option<
 }
 
 fn retype(Id { parent, name, .. }: &Id, known: &Object, wanted: &Object) -> Vec<String> {
-    let (to, collation) = (&wanted.definition, wanted.collate_clause());
+    let to = &wanted.definition;
+    let collation = wanted.collate_clause();
     // untorn's own index hashes the column, which may be impossible for the new type. On an empty table, only the
     // next insert would fail.
     let drop_index = format!(include_str!("drop_row_indexes.sql"), table = literal(parent));

@@ -52,7 +52,8 @@ impl CdcService for CdcHandler {
         let is_same_history = request.history.is_empty()
             || request.history == history
             || shared_end.is_some_and(|end| after <= end);
-        let (shared_upto, sent_at_micros) = (shared_end.map(Into::into), micros_now());
+        let shared_upto = shared_end.map(Into::into);
+        let sent_at_micros = micros_now();
         let empty = pb::GetCdcRecordsResponse {
             history,
             shared_upto,
@@ -368,7 +369,9 @@ mod tests {
     #[tokio::test]
     async fn a_newer_poll_of_a_reader_ends_the_older() {
         let (log, client, _shutdown) = start_server(5).await;
-        let (mut older, mut other, mut newer) = (client.clone(), client.clone(), client);
+        let mut older = client.clone();
+        let mut other = client.clone();
+        let mut newer = client;
         let polling = |readers: usize| {
             let log = log.clone();
             async move {

@@ -334,7 +334,8 @@ impl Rig {
     ) -> Result<(), TabletError> {
         let rows = rows.iter().map(|(name, value)| (key(name), row(name, value))).collect();
         let base = HybridTime::from_u64(base);
-        let (seen, schema) = (self.seen.clone(), schema());
+        let seen = self.seen.clone();
+        let schema = schema();
         let copy = CopyBatch {
             stream,
             owner: OWNER,
@@ -363,7 +364,8 @@ impl Rig {
         base: u64,
         rows: &[(&str, &str)],
     ) {
-        let (base_time, time) = (HybridTime::from_u64(base), HybridTime::from_u64(base + 1));
+        let base_time = HybridTime::from_u64(base);
+        let time = HybridTime::from_u64(base + 1);
         self.switch(stream, position, TableSwitch::Started { base: base_time }).await;
         self.copy(stream, base, true, rows).await;
         self.switch(stream, position + 1, TableSwitch::Visible { base: base_time, time }).await;

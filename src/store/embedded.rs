@@ -102,7 +102,8 @@ impl LsmStore {
             }
         }
         let [undecided, versions, wal] = SPACE_NAMES.map(space);
-        let (directory, database) = (Arc::clone(directory), database.clone());
+        let directory = Arc::clone(directory);
+        let database = database.clone();
         let load_bytes = usize::try_from(memtable_bytes).unwrap_or(usize::MAX);
         Ok(Self {
             directory,
@@ -431,7 +432,8 @@ fn open_stores(directory: &Path, names: &[&str]) -> Result<Vec<LsmStore>, StoreF
     // The limit must not be less than what all memtables can hold before any of them is full.
     let memtables_bytes = SPACE_NAMES.len() as u64 * names.len() as u64 * memtable_bytes;
     let unflushed_bytes_max = STORE_UNWRITTEN_BYTES_MAX.max(memtables_bytes);
-    let (shared, written_bytes): (Arc<Path>, _) = (directory.into(), Arc::default());
+    let shared: Arc<Path> = directory.into();
+    let written_bytes = Arc::default();
     let store = |(index, name): (usize, &&str)| {
         LsmStore::open(
             &shared,
@@ -576,7 +578,8 @@ mod tests {
     fn the_last_change_of_a_key_in_a_batch_wins() {
         let temp_dir = tempfile::tempdir().unwrap();
         let database = open_database(temp_dir.path()).unwrap();
-        let (directory, bytes) = (temp_dir.path().into(), STORE_MEMTABLE_BYTES_MIN);
+        let directory = temp_dir.path().into();
+        let bytes = STORE_MEMTABLE_BYTES_MIN;
         let store = LsmStore::open(
             &directory,
             &database,
@@ -626,7 +629,8 @@ mod tests {
         let count_rows = |store: &LsmStore| {
             store.scan(Space::Versions, &[0], &[255; 9]).map(Result::unwrap).count()
         };
-        let (store, (done, finished)) = (opened(&database), std::sync::mpsc::channel());
+        let store = opened(&database);
+        let (done, finished) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             let mut random = SmallRng::seed_from_u64(1);
             for _ in 0..300 {
@@ -650,8 +654,8 @@ mod tests {
     fn an_overfull_memtable_does_not_block_a_restart() {
         let temp_dir = tempfile::tempdir().unwrap();
         let directory = temp_dir.path().join("tablets");
-        let (names, over_limit) =
-            (["r1", "r2"], 2 * usize::try_from(STORE_UNWRITTEN_BYTES_MAX).unwrap());
+        let names = ["r1", "r2"];
+        let over_limit = 2 * usize::try_from(STORE_UNWRITTEN_BYTES_MAX).unwrap();
         drop(open(&directory, &names, TabletOptions::default()).unwrap());
         // The store stops before its worker has noticed an overfull memtable.
         let database = Database::builder(&directory).worker_threads_unchecked(0).open().unwrap();
@@ -670,7 +674,8 @@ mod tests {
     fn adding_a_tablet_does_not_stall_others() {
         let temp_dir = tempfile::tempdir().unwrap();
         let database = open_database(temp_dir.path()).unwrap();
-        let (directory, mib) = (Arc::from(temp_dir.path()), 1 << 20);
+        let directory = Arc::from(temp_dir.path());
+        let mib = 1 << 20;
         let opened = |index, name, memtable_bytes| {
             LsmStore::open(
                 &directory,

@@ -155,8 +155,9 @@ pub struct FragmentedStore<S> {
 impl<S: Store> FragmentedStore<S> {
     /// Wraps a store, and deletes fragments that have no header.
     pub fn open(store: S, sizes: FragmentSizes) -> Result<Self, StoreFailed> {
-        let (mut headers, mut next_id, mut orphans) =
-            (FxHashMap::default(), 0, StoreBatch::default());
+        let mut headers = FxHashMap::default();
+        let mut next_id = 0;
+        let mut orphans = StoreBatch::default();
         for space in [Space::Undecided, Space::Versions, Space::Wal] {
             let (from, below) = KeyKind::LargeValue.bounds();
             for entry in store.scan(space, &from, &below) {

@@ -592,9 +592,11 @@ impl<'a> VersionKey<'a> {
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (body, tail) = bytes.split_at_checked(bytes.len().checked_sub(12)?)?;
         let mut head = KeyReader(body);
-        let (kind, table) = (head.byte()?, head.u32()?);
+        let kind = head.byte()?;
+        let table = head.u32()?;
         let mut tail = KeyReader(tail);
-        let (time, stream) = (HybridTime::from_u64(!tail.u64()?), SourceTabletId(tail.u32()?));
+        let time = HybridTime::from_u64(!tail.u64()?);
+        let stream = SourceTabletId(tail.u32()?);
         (kind == KeyKind::Version as u8).then_some(Self {
             table: TableId(table),
             row: head.0,
@@ -621,7 +623,8 @@ mod tests {
         let expected = [5, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6];
         assert_eq!(truncation(TableId(1), SourceTabletId(2), truncated_at), expected);
         assert_eq!(KeyKind::Horizon.single_key(), [6]);
-        let (table, stream) = (TableId(1), SourceTabletId(2));
+        let table = TableId(1);
+        let stream = SourceTabletId(2);
         assert_eq!(
             switch(table, stream, LogPosition(6)),
             [12, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 6]
@@ -669,7 +672,8 @@ mod tests {
 
     #[test]
     fn newer_versions_sort_first_within_their_key() {
-        let (a, ab) = (Key::from_columns([&b"a"[..]]), Key::from_columns([&b"ab"[..]]));
+        let a = Key::from_columns([&b"a"[..]]);
+        let ab = Key::from_columns([&b"ab"[..]]);
         let at = |key: &Key, time| {
             version(TableId(1), &key.0, HybridTime::from_u64(time), SourceTabletId(1))
         };

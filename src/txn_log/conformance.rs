@@ -361,7 +361,8 @@ async fn trimming_requires_a_snapshot(suite: Suite<'_>) {
 }
 
 async fn everything_survives_a_reopen(suite: Suite<'_>) {
-    let (mut id, mut before) = (None, Epoch(0));
+    let mut id = None;
+    let mut before = Epoch(0);
     for round in 0..6_u64 {
         let mut log = suite.client();
         let opened = log.open("again").await;

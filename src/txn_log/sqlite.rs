@@ -92,7 +92,8 @@ enum FileKind {
 impl FileKind {
     fn of(c: &Connection) -> rusqlite::Result<Self> {
         let pragma = |name| c.pragma_query_value(None, name, |row| row.get::<_, i32>(0));
-        let (application, version) = (pragma("application_id")?, pragma("user_version")?);
+        let application = pragma("application_id")?;
+        let version = pragma("user_version")?;
         let objects: i64 =
             c.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0))?;
         Ok(match application {
@@ -403,7 +404,8 @@ fn get_state(t: &Transaction<'_>, head: &Head) -> Result<Option<Snapshot>, Failu
     let mut state = BytesMut::new();
     let mut parts = t.prepare_cached("SELECT part, value FROM state ORDER BY part")?;
     let mut rows = parts.query([])?;
-    let (mut next, mut declared_parts) = (0, 1);
+    let mut next = 0;
+    let mut declared_parts = 1;
     while let Some(row) = rows.next()? {
         let part: u32 = row.get(0)?;
         let stored: StateRecord =

@@ -56,7 +56,8 @@ impl Bench {
     }
 
     fn report(&mut self, stream: usize, upto: u64, facts: Vec<Fact>) {
-        let (follows, upto) = (self.checkpoints[stream], OpId::new(upto, 0));
+        let follows = self.checkpoints[stream];
+        let upto = OpId::new(upto, 0);
         self.checkpoints[stream] = upto;
         let stored = TABLETS.iter().map(|tablet| (*tablet, upto)).collect();
         let report = Report {
@@ -151,7 +152,8 @@ fn common_clock(bench: &mut Bench, first: u64, count: u64) {
     let mut number = first;
     while number < first + count {
         let last = (number + BATCH).min(first + count);
-        let (mut a, mut b) = (bench.checkpoints[0].term, bench.checkpoints[1].term);
+        let mut a = bench.checkpoints[0].term;
+        let mut b = bench.checkpoints[1].term;
         let mut facts = Vec::new();
         (number..last).for_each(|number| common_clock_home(number, &mut a, &mut facts));
         let safe = Fact::SafeTime { time: HybridTime::from_micros(999_999 + last) };
@@ -288,7 +290,8 @@ fn measure(commit_order: CommitOrder, waiting_count: u64) {
 /// Measures a backlog of transactions that share one gid, where one stream delivers all of them
 /// before the other starts.
 fn one_gid(count: u64) {
-    let (mut bench, started_at) = (Bench::new(CommitOrder::Ordered), cpu_seconds());
+    let mut bench = Bench::new(CommitOrder::Ordered);
+    let started_at = cpu_seconds();
     for stream in [0, 1] {
         let mut upto = 0;
         for _ in 0..count {

@@ -27,7 +27,9 @@ async fn measure() -> Result<(), Box<dyn std::error::Error>> {
     let mut step = WorkloadStep::new(TABLETS.into());
     let mut committed = Vec::new();
     workload.opening(&mut bank, &mut step);
-    let (mut generating, mut sending, mut bytes) = (Duration::ZERO, Duration::ZERO, 0);
+    let mut generating = Duration::ZERO;
+    let mut sending = Duration::ZERO;
+    let mut bytes = 0;
     let mut after = vec![OpId::ZERO; TABLETS.into()];
     for number in 1..=STEPS {
         let started_at = Instant::now();

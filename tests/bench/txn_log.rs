@@ -90,7 +90,8 @@ async fn large_snapshot(name: &str, config: &EngineConfig) -> Result<(), Box<dyn
 async fn disk_usage(name: &str, config: &EngineConfig, dir: &Path) -> Result<(), Box<dyn Error>> {
     let mut log = engine(config.clone())?;
     let opened = log.open("bench").await?;
-    let (bytes, state) = (noise(16 << 10), noise(1 << 20));
+    let bytes = noise(16 << 10);
+    let state = noise(1 << 20);
     let mut last = opened.last;
     let started_at = Instant::now();
     for entry in 1..=100_000 {

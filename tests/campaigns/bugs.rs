@@ -25,7 +25,8 @@ pub fn run(options: &Options) -> Report {
     let is_selected =
         |bug: &&Bug| options.only.as_ref().is_none_or(|only| format!("{bug:?}") == *only);
     let bugs: Vec<Bug> = Bug::ALL.iter().filter(is_selected).copied().collect();
-    let (found, control_failures) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
+    let found = Mutex::new(Vec::new());
+    let control_failures = Mutex::new(Vec::new());
     on_all_cores(bugs.len() as u64, |number| {
         let bug = bugs[number as usize];
         let conditions = circumstances::for_bug(bug);

@@ -14,7 +14,8 @@ const MAX_SEEDS: u64 = 1_000;
 
 /// Runs the campaign. With `--only`, searches for that bug and nothing else.
 pub fn run(options: &Options) -> Report {
-    let (report, reached) = (Mutex::new(Report::default()), Mutex::new(BTreeMap::<_, u64>::new()));
+    let report = Mutex::new(Report::default());
+    let reached = Mutex::new(BTreeMap::<_, u64>::new());
     let seeds = if options.only.is_some() { 0 } else { options.n.unwrap_or(SEEDS) };
     on_all_cores(seeds, |number| {
         let seed = options.seed + number;
@@ -30,8 +31,8 @@ pub fn run(options: &Options) -> Report {
     let is_selected = |bug: &&Bug| {
         !options.plain && options.only.as_ref().is_none_or(|only| format!("{bug:?}") == *only)
     };
-    let (bugs, found): (Vec<_>, _) =
-        (Bug::LOCAL.iter().filter(is_selected).collect(), Mutex::new(BTreeMap::new()));
+    let bugs: Vec<_> = Bug::LOCAL.iter().filter(is_selected).collect();
+    let found = Mutex::new(BTreeMap::new());
     on_all_cores(bugs.len() as u64, |number| {
         let bug = *bugs[number as usize];
         let fails = |seed: u64, bug| {

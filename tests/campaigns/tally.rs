@@ -44,7 +44,8 @@ impl Tally {
             sums.hours += outcome.seconds / 3600.0;
         }
         if let Some(first) = outcome.violations.first() {
-            let (seed, campaign) = (outcome.seed, &options.campaign);
+            let seed = outcome.seed;
+            let campaign = &options.campaign;
             let topology = format!(
                 "{:?}, {} source and {} replica tablets {placement}",
                 plan.commit_order, plan.source_tablets, plan.replica_tablets

@@ -131,7 +131,8 @@ pub fn copy_from(data: &[u8]) {
     };
     let format = &[lines(false), lines(true), CopyFormat::Binary][usize::from(*number) % 3];
     let read = |fragment_len: usize| {
-        let (mut reader, mut rows) = (CopyReader::new(format, 2), Vec::new());
+        let mut reader = CopyReader::new(format, 2);
+        let mut rows = Vec::new();
         for data in sent.chunks(fragment_len).map(Some).chain([None]) {
             reader.feed(data);
             while let Some(row) = reader.row().ok()? {

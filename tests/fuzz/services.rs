@@ -448,14 +448,16 @@ pub fn cdc_calls() -> Vec<Vec<u8>> {
 }
 
 fn open_stream(name: &str) -> Vec<u8> {
-    let (name, puller) = (name.into(), "fuzz".into());
+    let name = name.into();
+    let puller = "fuzz".into();
     leader_pb::OpenStreamRequest { name, puller, held: None, found: None, unknown: None }
         .encode_to_vec()
 }
 
 /// Encodes a report as the message of a call, without the envelope's checksum.
 fn report(facts: Vec<Fact>) -> Vec<u8> {
-    let (stream, puller) = (SourceTabletId(0), Epoch(1));
+    let stream = SourceTabletId(0);
+    let puller = Epoch(1);
     let report = Report { stream, puller, upto: OpId::new(1, 9), facts, ..Report::default() };
     super::formats::strip_checksum(&codec::encode(FORMAT_VERSION, &report).unwrap())
 }

@@ -77,7 +77,9 @@ async fn balances(server: &Postgres, database: &str) -> Vec<i64> {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_servers_under_transfers_are_restored_to_one_consistent_cut() {
     let ((a, archive_a), (b, archive_b)) = tokio::join!(start_with_archive(), start_with_archive());
-    let (servers, archives, dir) = ([a, b], [archive_a, archive_b], tempfile::tempdir().unwrap());
+    let servers = [a, b];
+    let archives = [archive_a, archive_b];
+    let dir = tempfile::tempdir().unwrap();
     let connect = async || [servers[0].connect().await, servers[1].connect().await];
     let sessions = connect().await;
     tokio::join!(open_accounts(&sessions[0], 0), open_accounts(&sessions[1], 1));
@@ -90,7 +92,8 @@ async fn two_servers_under_transfers_are_restored_to_one_consistent_cut() {
     execute(&sessions[0], &format!("COMMIT PREPARED {}", literal(odd))).await;
     prepare(&sessions, 9, &["undecided".into(), "undecided".into()]).await;
 
-    let (stop, mut load) = (Arc::new(AtomicBool::new(false)), tokio::task::JoinSet::new());
+    let stop = Arc::new(AtomicBool::new(false));
+    let mut load = tokio::task::JoinSet::new();
     for account in 0..4 {
         load.spawn(transfers(connect().await, account, Arc::clone(&stop)));
     }
@@ -133,7 +136,8 @@ async fn two_servers_under_transfers_are_restored_to_one_consistent_cut() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn databases_of_one_server_share_a_position_also_in_atomic_commit_order() {
-    let ((server, archive), dir) = (start_with_archive().await, tempfile::tempdir().unwrap());
+    let (server, archive) = start_with_archive().await;
+    let dir = tempfile::tempdir().unwrap();
     server.execute("CREATE DATABASE second").await;
     let sessions = [server.connect().await, server.connect_to("second").await];
     tokio::join!(open_accounts(&sessions[0], 0), open_accounts(&sessions[1], 1));
@@ -178,7 +182,8 @@ async fn databases_of_one_server_share_a_position_also_in_atomic_commit_order() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cut_is_not_saved_unless_its_wal_is_archived() {
-    let (mut server, dir) = (Postgres::start().await, tempfile::tempdir().unwrap());
+    let mut server = Postgres::start().await;
+    let dir = tempfile::tempdir().unwrap();
     server.execute("CREATE ROLE replicator LOGIN REPLICATION IN ROLE pg_read_all_data").await;
     open_accounts(&server.connect().await, 0).await;
     let source = source_of(std::slice::from_ref(&server)).replace("postgres@", "replicator@");

@@ -84,7 +84,8 @@ impl World {
     }
 
     fn with_sections(flaws: &str, entries: &str, sections: &str) -> Self {
-        let (first, second) = (free_port(), free_port());
+        let first = free_port();
+        let second = free_port();
         let more = if flaws.contains("released") {
             format!(", 127.0.0.1:{second}")
         } else {
@@ -251,7 +252,8 @@ async fn a_source_that_lost_records_stops_and_is_recopied_while_clients_read() {
     assert!(cause.contains("untorn recopy --server"), "{cause}");
     world.store("slow_copies 0.5");
     world.untorn("recopy --server b");
-    let (before, time) = (world.rows().unwrap(), world.daemon.safe_time());
+    let before = world.rows().unwrap();
+    let time = world.daemon.safe_time();
     world
         .daemon
         .until("readers are served", || (world.rows().unwrap() != before).then_some(()))

@@ -206,8 +206,8 @@ async fn a_missing_grant_is_reported_and_retried_at_once() {
 /// A new source table with a PostgreSQL replica, where every setup step was omitted.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_new_table_lacks_is_reported_promptly_and_once_and_costs_no_slot() {
-    let (servers, replica) =
-        ([Postgres::start().await, Postgres::start().await], Postgres::start().await);
+    let servers = [Postgres::start().await, Postgres::start().await];
+    let replica = Postgres::start().await;
     let table = "CREATE TABLE t (id int PRIMARY KEY)";
     replica.execute(table).await;
     for server in &servers {
@@ -215,8 +215,8 @@ async fn what_a_new_table_lacks_is_reported_promptly_and_once_and_costs_no_slot(
         server.execute("CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON t TO reader").await;
         server.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     }
-    let (source, url) =
-        (source_of(&servers).replace("postgres@", "reader@"), replica.url("postgres"));
+    let source = source_of(&servers).replace("postgres@", "reader@");
+    let url = replica.url("postgres");
     let replica = format!(
         "[replica]\nkind = 'postgres'\n[[replica.servers]]\nname = 'reports'\nurl = '{url}'\n"
     );

@@ -32,7 +32,8 @@ struct Pooler {
 
 impl Pooler {
     async fn start(server: &Postgres, mode: &str) -> Self {
-        let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+        let dir = tempfile::tempdir().unwrap();
+        let port = free_port();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
         let users = dir.path().join("users");
         std::fs::write(&users, "\"postgres\" \"\"\n").unwrap();
@@ -390,7 +391,8 @@ async fn no_default_reaches_a_session() {
     server.execute("ALTER DATABASE postgres SET search_path = nowhere").await;
     let url = server.url("postgres").replace("postgres@", "strange@");
     let target = Target::parse("a", &url, None).unwrap();
-    let (mut sql, mut source) = (target.sql().await.unwrap(), target.session().await.unwrap());
+    let mut sql = target.sql().await.unwrap();
+    let mut source = target.session().await.unwrap();
     let mut replication = target.replication(TIMEOUT).await.unwrap();
     for (name, _, expected) in strange {
         let show = format!("SHOW {name}");

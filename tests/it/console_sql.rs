@@ -48,13 +48,14 @@ impl Both {
 
     /// Runs a file's statements on both, after `setting`.
     async fn compare(&self, setting: &str, statements: &str) {
-        let (theirs, ours) = (self.source.connect().await, connect(self.port).await);
+        let theirs = self.source.connect().await;
+        let ours = connect(self.port).await;
         execute(&theirs, setting).await;
         execute(&ours, setting).await;
         let mut differences = Vec::new();
         for statement in statements_of(statements) {
-            let (expected, found) =
-                (result_lines(&theirs, &statement).await, result_lines(&ours, &statement).await);
+            let expected = result_lines(&theirs, &statement).await;
+            let found = result_lines(&ours, &statement).await;
             let first = (0..expected.len().max(found.len()))
                 .find(|line| expected.get(*line) != found.get(*line));
             differences.extend(first.map(|line| {
@@ -315,7 +316,8 @@ async fn no_sequence_value_is_issued_twice_across_kills() {
     let mut issued = std::collections::BTreeSet::new();
     for _ in 0..3 {
         let writer = async || {
-            let (client, mut ids) = (connect(port).await, Vec::new());
+            let client = connect(port).await;
+            let mut ids = Vec::new();
             for end in ["COMMIT", "ROLLBACK"].repeat(20) {
                 ids.extend(
                     execute(

@@ -63,7 +63,8 @@ impl Leader {
     }
 
     fn report(&mut self, index: usize, local: &Local) {
-        let (stream, at) = (SourceTabletId(local.stream as u32), position(index));
+        let stream = SourceTabletId(local.stream as u32);
+        let at = position(index);
         let after = match &local.after {
             Some(after) => after
                 .iter()
@@ -71,8 +72,8 @@ impl Leader {
                 .collect(),
             None => vec![BranchId::every_earlier(stream)],
         };
-        let (tablets, applying) =
-            (vec![ReplicaTabletId(0)], Some(ApplyingFact { at, ..ApplyingFact::default() }));
+        let tablets = vec![ReplicaTabletId(0)];
+        let applying = Some(ApplyingFact { at, ..ApplyingFact::default() });
         let mut facts = vec![Fact::Branch {
             transaction: source(index),
             opened: at,
@@ -113,7 +114,8 @@ impl Leader {
 }
 
 fn history(random: &mut SmallRng) -> Vec<Local> {
-    let (rows, mut last_writer) = (random.random_range(1..12), BTreeMap::new());
+    let rows = random.random_range(1..12);
+    let mut last_writer = BTreeMap::new();
     let mut all: Vec<Local> = Vec::new();
     for index in 0..40 {
         let stream = random.random_range(0..NAMES.len());
@@ -129,7 +131,8 @@ fn history(random: &mut SmallRng) -> Vec<Local> {
         all.push(Local { stream, after, markers: Vec::new(), needs: needs.into_iter().collect() });
     }
     for id in 0..random.random_range(1..16) {
-        let (first, of) = (random.random_range(0..32), random.random_range(1..4));
+        let first = random.random_range(0..32);
+        let of = random.random_range(1..4);
         let parts = Vec::from_iter((0..of).map(|_| first + random.random_range(0..8)));
         for (number, &part) in (1..).zip(&parts) {
             let local: &mut Local = &mut all[part];
@@ -142,7 +145,8 @@ fn history(random: &mut SmallRng) -> Vec<Local> {
 
 /// Returns a transaction and all that it transitively depends on.
 fn closure(history: &[Local], from: usize) -> BTreeSet<usize> {
-    let (mut found, mut next) = (BTreeSet::from([from]), vec![from]);
+    let mut found = BTreeSet::from([from]);
+    let mut next = vec![from];
     while let Some(local) = next.pop() {
         next.extend(history[local].needs.iter().filter(|need| found.insert(**need)));
     }
@@ -155,7 +159,8 @@ fn a_transaction_waits_for_what_it_needs_and_for_nothing_else() {
         let random = &mut SmallRng::seed_from_u64(seed);
         let history = history(random);
         let closures = Vec::from_iter((0..history.len()).map(|local| closure(&history, local)));
-        let (mut leader, mut arrived) = (Leader::open(None), BTreeSet::new());
+        let mut leader = Leader::open(None);
+        let mut arrived = BTreeSet::new();
         while arrived.len() < history.len() {
             let stream = random.random_range(0..NAMES.len());
             let Some(next) =

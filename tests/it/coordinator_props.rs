@@ -238,7 +238,8 @@ fn two_phase(plans: &[Plan], streams: usize, commit_order: CommitOrder) -> Histo
     let mut transactions = vec![ModelTransaction::default(); plans.len()];
     let mut waiting: VecDeque<usize> = (0..plans.len()).collect();
     let mut running: Vec<Running> = Vec::new();
-    let (mut now, mut draw) = (0, 0);
+    let mut now = 0;
+    let mut draw = 0;
     while !waiting.is_empty() || !running.is_empty() {
         now += 10;
         let random = plans[draw % plans.len()].draws[draw % 24] as usize;
@@ -276,7 +277,9 @@ fn two_phase(plans: &[Plan], streams: usize, commit_order: CommitOrder) -> Histo
                 prepared_at: micros(now),
                 ..ApplyingFact::default()
             });
-            let (records, tablets, opened) = (plan.records, plan.tablets(), at(position));
+            let records = plan.records;
+            let tablets = plan.tablets();
+            let opened = at(position);
             transactions[one.plan]
                 .branches
                 .insert(BranchId { stream: stream(s), opened }, tablets.iter().copied().collect());
@@ -612,7 +615,8 @@ impl<'h> Run<'h> {
     }
 
     fn answer_requests(&mut self, random: usize) {
-        let (count, now) = (self.checkpoints.len(), self.source_now);
+        let count = self.checkpoints.len();
+        let now = self.source_now;
         // Each server is queried at its own point in time, between the request and now.
         let time_since =
             |requested_at: usize, s: usize| requested_at + (random >> s) % (now - requested_at + 1);
@@ -623,7 +627,9 @@ impl<'h> Run<'h> {
             self.machine.handle_round(self.now(), begun_after, Some(positions));
         }
         if let Some(requested_at) = self.fence.take() {
-            let (mut before, mut positions, mut prepared) = (Vec::new(), Vec::new(), Vec::new());
+            let mut before = Vec::new();
+            let mut positions = Vec::new();
+            let mut prepared = Vec::new();
             let before_time =
                 (0..count).map(|s| time_since(requested_at, s)).max().unwrap_or(requested_at);
             for s in 0..count {
@@ -810,10 +816,8 @@ impl<'h> Run<'h> {
     fn check_order(&self, decided: &BTreeMap<usize, (LogPosition, HybridTime)>) {
         for (first, before) in decided {
             for (second, after) in decided {
-                let (one, two) = (
-                    &self.history.transactions[*first].spans,
-                    &self.history.transactions[*second].spans,
-                );
+                let one = &self.history.transactions[*first].spans;
+                let two = &self.history.transactions[*second].spans;
                 let precedes = one
                     .iter()
                     .any(|(s, (_, end))| two.get(s).is_some_and(|(begin, _)| end < begin));

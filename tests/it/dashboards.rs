@@ -176,7 +176,8 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
     // A transaction manager died: its prepared branch blocks slot creation on one server.
     b.execute("BEGIN; INSERT INTO t VALUES (7, 'orphan'); PREPARE TRANSACTION 'orphan'").await;
     let (tablet, port) = Daemon::tablets(&["r0"]);
-    let (keys, ca) = (tempfile::tempdir().unwrap(), TestCa::new());
+    let keys = tempfile::tempdir().unwrap();
+    let ca = TestCa::new();
     write_atomically(&keys.path().join("ca.crt"), &ca.pem);
     ca.issue(keys.path(), "leader", &["127.0.0.1"], 2999);
     let file = |name: &str| keys.path().join(name);

@@ -106,7 +106,8 @@ async fn a_backlog_of_fifty_migrations_is_applied_after_its_source_has_died() {
     let confirmed =
         format!("SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn >= '{flushed}'");
     site.sources[0].until_rows(&confirmed).await;
-    let (expected, row) = (definitions(&site.sources[0]), site.sources[0].execute("TABLE t").await);
+    let expected = definitions(&site.sources[0]);
+    let row = site.sources[0].execute("TABLE t").await;
     site.sources[0].kill();
     execute(&blocker, "COMMIT").await;
 
@@ -153,7 +154,8 @@ async fn doubtful_definitions_are_read_from_the_catalog() {
     }
 
     // Neither of two concurrent statements sees the other's index.
-    let (before, session) = (site.announced(), source.connect().await);
+    let before = site.announced();
+    let session = source.connect().await;
     execute(&session, "BEGIN; CREATE INDEX first ON t (n)").await;
     source.execute("CREATE INDEX second ON t (n, id)").await;
     until_followed(&site.daemon).await;
@@ -271,8 +273,8 @@ async fn older_definitions_undo_nothing_that_rows_have_needed() {
     let tables =
         "CREATE TYPE mood AS ENUM ('a'); CREATE TABLE moods (id serial PRIMARY KEY, m mood)";
     let site = Site::start(1, &format!("{TABLES}; {tables}")).await;
-    let (source, storage) =
-        (&site.sources[0], "SELECT 'mood'::regtype::oid, pg_relation_filenode('moods')");
+    let source = &site.sources[0];
+    let storage = "SELECT 'mood'::regtype::oid, pg_relation_filenode('moods')";
     let before = site.replica.execute(storage).await;
     // The replica stays behind the catalog, and reaches several transactions at once.
     let blocker = site.replica.connect().await;

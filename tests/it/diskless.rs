@@ -13,7 +13,8 @@ const TABLES: &[&str] = &["accounts", "legs", "filler"];
 
 async fn diskless(replica: &Postgres, sources: &[Postgres]) -> String {
     replica.execute("CREATE DATABASE log").await;
-    let (sections, url) = (by_hand(replica, sources, "staging = 'log'\n"), replica.url("log"));
+    let sections = by_hand(replica, sources, "staging = 'log'\n");
+    let url = replica.url("log");
     format!("{sections}[log]\nkind = 'postgres'\nurl = '{url}'\n")
 }
 
@@ -51,8 +52,8 @@ fn the_standby_takes_over_from_a_killed_frozen_or_disconnected_leader() {
 async fn nothing_is_lost_with_the_machine_in_a_copy_or_when_the_server_crashes() {
     let (sources, mut replica) = tokio::join!(bank(2, 3_000), Postgres::start_replica());
     let mut daemon = init(&sources, &replica);
-    let (tellers, auditor) =
-        (Tellers::start(&sources, 1), Auditor::start(replica.url("postgres"), 2 * ACCOUNTS));
+    let tellers = Tellers::start(&sources, 1);
+    let auditor = Auditor::start(replica.url("postgres"), 2 * ACCOUNTS);
     daemon.start();
     sources[0].until_rows("SELECT 1 FROM pg_replication_slots").await;
     lose_machine(&mut daemon);
@@ -88,10 +89,8 @@ async fn nothing_is_lost_with_the_machine_in_a_copy_or_when_the_server_crashes()
 #[tokio::test(flavor = "multi_thread")]
 async fn staged_rows_move_to_the_server_outlast_compaction_and_are_listed_by_a_promotion() {
     let (mut sources, replica) = tokio::join!(bank(1, 10), empty_bank(&[]));
-    let (mut old, mut new) = (
-        Daemon::new(&by_hand(&replica, &sources, "")),
-        Daemon::new(&diskless(&replica, &sources).await),
-    );
+    let mut old = Daemon::new(&by_hand(&replica, &sources, ""));
+    let mut new = Daemon::new(&diskless(&replica, &sources).await);
     old.start();
     old.until_ready().await;
     stage_row(&sources[0], -1).await;

@@ -45,7 +45,8 @@ fn the_page_on_architecture_follows_the_code() {
     let steps: Vec<_> = rows.filter(|row| row.len() == 3 && row[1].ends_with(".rs`")).collect();
     assert!(steps.len() > 15, "{steps:?}");
     for step in steps {
-        let (file, function) = (step[1].trim_matches('`'), step[2].trim_matches([' ', '|', '`']));
+        let file = step[1].trim_matches('`');
+        let function = step[2].trim_matches([' ', '|', '`']);
         let function = function.rsplit("::").next().unwrap();
         let code = std::fs::read_to_string(root.join("src").join(file))
             .unwrap_or_else(|error| panic!("{file}: {error}"));
@@ -109,7 +110,8 @@ fn links_between_the_pages_lead_somewhere() {
         ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "helm/README.md"]
             .map(|page| root.join(page)),
     );
-    let (mut followed, mut broken) = (0, Vec::new());
+    let mut followed = 0;
+    let mut broken = Vec::new();
     for page in &pages {
         let text = std::fs::read_to_string(page).unwrap();
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {

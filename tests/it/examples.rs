@@ -14,8 +14,8 @@ fn transfers_appear_atomically() {
         .env("PORT", port.to_string())
         .output()
         .expect("could not start the example");
-    let (stdout, stderr) =
-        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stdout}{stderr}");
     let balances = |part: &str| {
         part.lines().filter_map(|line| line.split_once('|')?.1.trim().parse().ok()).collect()

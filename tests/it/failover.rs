@@ -133,7 +133,8 @@ async fn a_frozen_replica_is_left_for_its_promoted_standby() {
     let (source, primary) = tokio::join!(Postgres::start(), Postgres::start());
     source.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await;
     source.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
-    let (sources, standby) = ([source], primary.standby().await);
+    let sources = [source];
+    let standby = primary.standby().await;
     primary.execute("ALTER SYSTEM SET synchronous_standby_names = '*'").await;
     primary.execute("SELECT pg_reload_conf()").await;
     let replica =

@@ -98,7 +98,8 @@ fn entries() -> Vec<Entry> {
 /// Builds the script for `features`, each in its own schema. Also returns the feature that each
 /// action belongs to.
 fn script(features: &[(usize, &Feature)], name: &str) -> (Script, Vec<usize>) {
-    let (mut acts, mut owners) = (Vec::new(), Vec::new());
+    let mut acts = Vec::new();
+    let mut owners = Vec::new();
     let mut push = |number: usize, step: &Step| {
         let path = format!("SET search_path = f{number}, public");
         let sql = step.sql.replace(":database", name);
@@ -160,7 +161,8 @@ async fn outcomes(
     features: &[(usize, &Feature)],
     kind: Kind,
 ) -> BTreeMap<usize, String> {
-    let (mut remaining, mut found) = (features.to_vec(), BTreeMap::new());
+    let mut remaining = features.to_vec();
+    let mut found = BTreeMap::new();
     let unfinished = features[0].1.expected.iter().any(|(expected, _)| expected.starts_with('~'));
     let timeout = if unfinished { SHORT_CONVERGENCE_TIMEOUT } else { CONVERGENCE_TIMEOUT };
     loop {
@@ -262,9 +264,11 @@ async fn the_table_of_features_is_what_becomes_of_them() {
                 .push((*number, feature));
         }
     }
-    let (mut failures, mut tried) = (Vec::new(), 0);
+    let mut failures = Vec::new();
+    let mut tried = 0;
     let runs = groups.iter().enumerate().map(|(number, ((kind, _), group))| {
-        let (ends, name) = (&ends, format!("features_{number}"));
+        let ends = &ends;
+        let name = format!("features_{number}");
         async move { (*kind, outcomes(ends, &name, group, *kind).await) }
     });
     let found: Vec<_> = futures::StreamExt::collect(futures::StreamExt::buffer_unordered(

@@ -59,8 +59,8 @@ impl Site {
         for source in &self.sources {
             for line in source.execute(queries).await {
                 let (query, table) = line.split_once('|').unwrap();
-                let (expected, mut found) =
-                    (source.execute(query).await, self.replica.execute(query).await);
+                let expected = source.execute(query).await;
+                let mut found = self.replica.execute(query).await;
                 found.sort();
                 assert!(
                     expected.iter().all(|row| found.binary_search(row).is_ok()),
@@ -193,7 +193,8 @@ async fn an_owner_must_be_trusted_and_the_replicas_own_objects_are_kept() {
         "CREATE TABLE t (id int PRIMARY KEY, a int, b int); INSERT INTO t VALUES (1, 2, 3)",
     )
     .await;
-    let (source, replica) = (&site.sources[0], &site.replica);
+    let source = &site.sources[0];
+    let replica = &site.replica;
     source
         .execute(
             "CREATE ROLE guest; GRANT CREATE ON SCHEMA public TO guest; SET LOCAL ROLE guest;
@@ -304,7 +305,8 @@ async fn event_triggers_make_definitions_visible_with_their_rows() {
     let tables = "CREATE ROLE app; CREATE TABLE t (id int PRIMARY KEY, n int); CREATE TABLE log (id int PRIMARY KEY);
         INSERT INTO t VALUES (1, 1); GRANT SELECT ON log TO app";
     let mut site = Site::start(1, tables).await;
-    let (source, session) = (&site.sources[0], site.sources[0].connect().await);
+    let source = &site.sources[0];
+    let session = site.sources[0].connect().await;
     let relation = |name| format!("pg_class WHERE relname = '{name}'");
     let cases = [
         ("REVOKE SELECT ON log FROM app", "COMMIT", relation("log")),
@@ -402,7 +404,8 @@ async fn servers_change_a_key_at_different_times() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_becomes_shared_while_its_truncation_is_undecided() {
     let site = Site::start_with(2, "CREATE TABLE kept (id int PRIMARY KEY)", POLLING).await;
-    let (first, second) = (&site.sources[0], &site.sources[1]);
+    let first = &site.sources[0];
+    let second = &site.sources[1];
     first.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await;
     until_followed(&site.daemon).await;
     first.execute("BEGIN; TRUNCATE t; INSERT INTO t VALUES (2); PREPARE TRANSACTION 'p'").await;
@@ -420,7 +423,8 @@ async fn a_table_is_truncated_after_the_other_server_has_dropped_it() {
     let tables = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY);
         INSERT INTO t VALUES (inet_server_port())";
     let site = Site::start_with(2, tables, POLLING).await;
-    let (first, second) = (&site.sources[0], &site.sources[1]);
+    let first = &site.sources[0];
+    let second = &site.sources[1];
     // The copy that would remove the first server's rows waits for this transaction.
     let open = second.delay_copies().await;
     first.execute("DROP TABLE t").await;
@@ -440,7 +444,8 @@ async fn a_delete_is_applied_after_the_next_key_is_known() {
     site.replica.until_rows("TABLE t").await;
     // The other server's copy waits for this transaction, so no copy supersedes the delete.
     let open = site.sources[1].delay_copies().await;
-    let (source, reader) = (&site.sources[0], site.replica.connect().await);
+    let source = &site.sources[0];
+    let reader = site.replica.connect().await;
     reader.batch_execute("BEGIN; LOCK gate IN SHARE MODE").await.unwrap();
     source.execute("INSERT INTO gate VALUES (1); DELETE FROM t").await;
     site.replica.until_rows("SELECT 1 FROM pg_locks WHERE NOT granted").await;
@@ -461,7 +466,8 @@ async fn a_delete_is_applied_after_the_next_key_is_known() {
 async fn a_copy_is_applied_after_the_next_key_is_known() {
     let tables = "CREATE TABLE t (url text PRIMARY KEY); CREATE TABLE gate (id int PRIMARY KEY)";
     let site = Site::start_with(1, tables, POLLING).await;
-    let (source, reader) = (&site.sources[0], site.replica.connect().await);
+    let source = &site.sources[0];
+    let reader = site.replica.connect().await;
     reader.batch_execute("BEGIN; LOCK gate IN SHARE MODE").await.unwrap();
     source.execute("INSERT INTO gate VALUES (1); INSERT INTO t VALUES ('a')").await;
     site.replica.until_rows("SELECT 1 FROM pg_locks WHERE NOT granted").await;
@@ -506,7 +512,8 @@ async fn a_row_that_violates_another_servers_key_has_a_remedy() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_rejoins_with_a_new_key_during_a_hold() {
     let mut site = Site::start_with(2, NARROW_KEY, POLLING).await;
-    let (first, second) = (&site.sources[0], &site.sources[1]);
+    let first = &site.sources[0];
+    let second = &site.sources[1];
     // The copy waits for this transaction, so the hold lasts.
     let open = first.delay_copies().await;
     first.execute(&format!("{WIDER_KEY}; INSERT INTO t VALUES (1, 1), (1, 2)")).await;

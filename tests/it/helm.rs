@@ -40,8 +40,8 @@ fn the_image_s_build_gets_every_file_that_the_program_includes() {
     let read = |file: &Path| {
         std::fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
     };
-    let (dockerfile, ignored) =
-        (read(&root().join("Dockerfile")), read(&root().join(".dockerignore")));
+    let dockerfile = read(&root().join("Dockerfile"));
+    let ignored = read(&root().join(".dockerignore"));
     let (build, _) =
         dockerfile.rsplit_once("--bin untorn").expect("the step that builds the program");
     let copied: Vec<&str> = build
@@ -52,7 +52,8 @@ fn the_image_s_build_gets_every_file_that_the_program_includes() {
     let allowed: Vec<&str> = ignored.lines().filter_map(|line| line.strip_prefix('!')).collect();
 
     let included = regex::Regex::new(r#"include(?:_str|_bytes)?!\(\s*"([^"]+)""#).unwrap();
-    let (mut directories, mut found) = (vec![root().join("src")], 0);
+    let mut directories = vec![root().join("src")];
+    let mut found = 0;
     while let Some(directory) = directories.pop() {
         for path in std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()) {
             if path.is_dir() {

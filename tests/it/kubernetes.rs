@@ -42,7 +42,8 @@ async fn a_check_from_another_pod_reports_the_daemon_s_state() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_applier_starts_after_its_tablet_servers_are_upgraded() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, is_upgraded) = (listener.local_addr().unwrap(), Arc::new(AtomicBool::new(false)));
+    let address = listener.local_addr().unwrap();
+    let is_upgraded = Arc::new(AtomicBool::new(false));
     let has_summary = Arc::clone(&is_upgraded);
     std::thread::spawn(move || {
         let version = env!("CARGO_PKG_VERSION");
@@ -192,7 +193,8 @@ async fn the_leader_points_the_service_at_its_pod() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_postgresql_client_certificate_s_expiry_is_reported() {
-    let (dir, ca) = (tempfile::tempdir().unwrap(), TestCa::new());
+    let dir = tempfile::tempdir().unwrap();
+    let ca = TestCa::new();
     ca.issue(dir.path(), "client", &["client"], 2040);
     let files = dir.path().join("client").display().to_string();
     let url =

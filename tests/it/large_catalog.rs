@@ -60,7 +60,8 @@ async fn changed_objects_are_described(options: &[&str]) {
         WHERE userid <> 10 AND calls > 0 AND query !~ 'FROM untorn.writers' ORDER BY 1 DESC LIMIT 1";
     for session in &statistics {
         let most = session.query_one(most_rows, &[]).await.unwrap();
-        let (rows, query): (i64, &str) = (most.get(0), most.get(1));
+        let rows: i64 = most.get(0);
+        let query: &str = most.get(1);
         assert!(rows < i64::from(TABLES / 2), "{rows} rows: {query}");
     }
     assert_eq!(replica.execute(ledger).await, untouched);

@@ -74,9 +74,9 @@ async fn only_write_skew_is_there() {
             if !transactions.contains_key(txn_name) {
                 transactions.insert(txn_name, client.begin().await.unwrap());
             }
-            let (transaction, pair) = (&transactions[txn_name], |row: Vec<Option<String>>| {
-                row.into_iter().flatten().collect::<Vec<_>>().join("=")
-            });
+            let transaction = &transactions[txn_name];
+            let pair =
+                |row: Vec<Option<String>>| row.into_iter().flatten().collect::<Vec<_>>().join("=");
             let result = match (operation, operation.split_once('=')) {
                 ("commit", _) => transaction.commit().await.map(|_| String::new()),
                 ("rollback", _) => transaction.rollback().await.map(|()| String::new()),
@@ -109,7 +109,8 @@ async fn increment(
     table: &AnyTable,
     counter: u64,
 ) -> Result<u64, LocalError> {
-    let (transaction, id) = (tables.begin(ScanAt::Safe)?, bytes::Bytes::from(counter.to_string()));
+    let transaction = tables.begin(ScanAt::Safe)?;
+    let id = bytes::Bytes::from(counter.to_string());
     let row = transaction.get(table, &table.key(std::slice::from_ref(&id))?).await?;
     let before: u64 = row.map_or(0, |row| {
         std::str::from_utf8(table.cells(&row)[1].unwrap()).unwrap().parse().unwrap()
@@ -129,9 +130,12 @@ async fn counters_are_exact_after_100_000_transactions_that_collide() {
     let table = AnyTable::Local(
         tables.create_table("counters", columns("id int*, count bigint")).await.unwrap(),
     );
-    let (attempts, mut clients) = (Arc::new(AtomicU64::new(0)), tokio::task::JoinSet::new());
+    let attempts = Arc::new(AtomicU64::new(0));
+    let mut clients = tokio::task::JoinSet::new();
     for _ in 0..32 {
-        let (tables, table, attempts) = (tables.clone(), table.clone(), Arc::clone(&attempts));
+        let tables = tables.clone();
+        let table = table.clone();
+        let attempts = Arc::clone(&attempts);
         clients.spawn(async move {
             let mut increments = Vec::new();
             while let attempt @ ..100_000 = attempts.fetch_add(1, Relaxed) {

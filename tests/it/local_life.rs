@@ -47,12 +47,11 @@ async fn run_transfers(
     stop: &AtomicBool,
     commits: &AtomicU64,
 ) -> Vec<String> {
-    let (mut committed, mut seen) = (Vec::new(), vec![String::new(); ACCOUNTS as usize]);
+    let mut committed = Vec::new();
+    let mut seen = vec![String::new(); ACCOUNTS as usize];
     for number in (0..).take_while(|_| !stop.load(Relaxed)) {
-        let (transaction, tag) = (
-            eventually("a leader", async || client.begin().await.ok()).await,
-            format!("{name}.{number}"),
-        );
+        let transaction = eventually("a leader", async || client.begin().await.ok()).await;
+        let tag = format!("{name}.{number}");
         if let Ok(all) = transaction.scan("bank", &[], &[], 0).await {
             assert_eq!(
                 all.iter().map(|row| row[1].as_ref().unwrap().parse::<i64>().unwrap()).sum::<i64>(),
@@ -107,7 +106,8 @@ async fn sums_and_lists_outlive_kills_of_the_leader_and_the_tablets() {
         &rows((0..ACCOUNTS).map(|id| [id.to_string(), "0".into(), String::new()])),
     )
     .await;
-    let (stop, commits) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let commits = AtomicU64::new(0);
     let clients = futures::future::join_all(
         (0..4).map(|name| run_transfers(client.clone(), name, &stop, &commits)),
     );
@@ -224,8 +224,8 @@ async fn follow(mut first: Daemon, client: LocalClient, source: &str) {
     client.trim().await.unwrap();
     first.kill();
     first.start();
-    let (client, mut second) =
-        (client_of(&first).await, Daemon::new(&format!("[source]\nkind = 'cdc'\n{source}")));
+    let client = client_of(&first).await;
+    let mut second = Daemon::new(&format!("[source]\nkind = 'cdc'\n{source}"));
     let checked = second.config_command(&["check", "--connect"]);
     assert!(checked.status.success(), "{checked:?}");
     second.start();

@@ -82,10 +82,8 @@ async fn errors_are_explicit_and_the_transaction_continues() {
         0,
         "a call should be atomic"
     );
-    let (longest, large) = (
-        "ä".repeat(LOCAL_KEY_BYTES_MAX / 2),
-        "v".repeat(LOCAL_ROW_BYTES_MAX - LOCAL_KEY_BYTES_MAX),
-    );
+    let longest = "ä".repeat(LOCAL_KEY_BYTES_MAX / 2);
+    let large = "v".repeat(LOCAL_ROW_BYTES_MAX - LOCAL_KEY_BYTES_MAX);
     let row = vec![Some(longest.clone()), None, Some(large.clone())];
     transaction.insert("t", std::slice::from_ref(&row)).await.unwrap();
     refused(put_row(["b", "1", &large]).await, Exhausted, "local.memory");
@@ -109,7 +107,8 @@ async fn errors_are_explicit_and_the_transaction_continues() {
 
     // A dropped table stays readable for the snapshots that include it, but writes to it can no
     // longer commit.
-    let (reader, writer) = (client.begin().await.unwrap(), client.begin().await.unwrap());
+    let reader = client.begin().await.unwrap();
+    let writer = client.begin().await.unwrap();
     writer.put("t", &rows([["c", "1", ""]])).await.unwrap();
     client.drop_table("t").await.unwrap();
     client.create_table("t", columns("id int*")).await.unwrap();
@@ -209,7 +208,8 @@ async fn versions_are_collected_but_for_those_that_a_snapshot_needs() {
     let (daemon, client) = started("[local]\nmax_versions = 2\n").await;
     client.create_table("t", columns("id int*, value int")).await.unwrap();
     put(&client, "t", &rows([[1, 0], [2, 0]])).await;
-    let (reader, mut times) = (client.begin().await.unwrap(), Vec::new());
+    let reader = client.begin().await.unwrap();
+    let mut times = Vec::new();
     for value in 1..=40 {
         let TransactionOutcome::Committed(time) =
             put(&client, "t", &rows([[1, value]])).await.outcome().await.unwrap()
@@ -245,8 +245,10 @@ async fn versions_are_collected_but_for_those_that_a_snapshot_needs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_go_on_when_the_clock_goes_back_unless_it_is_too_far() {
-    let (offset_seconds, dir) = (Arc::new(AtomicU64::new(0)), tempfile::tempdir().unwrap());
-    let (real, seconds) = (Host::default().clock, Arc::clone(&offset_seconds));
+    let offset_seconds = Arc::new(AtomicU64::new(0));
+    let dir = tempfile::tempdir().unwrap();
+    let real = Host::default().clock;
+    let seconds = Arc::clone(&offset_seconds);
     let clock = Clock::new(move || {
         HybridTime::from_micros(real.now().micros() - seconds.load(Relaxed) * 1_000_000)
     });

@@ -60,8 +60,9 @@ async fn values_and_their_order_are_postgresqls() {
     let session = server.connect().await;
     session.batch_execute("SET TimeZone = 'UTC'").await.unwrap();
     for (number, (name, inputs)) in TYPES.into_iter().enumerate() {
-        let (column_type, table, mut accepted) =
-            (ColumnType::named(name).unwrap(), format!("t{number}"), Vec::new());
+        let column_type = ColumnType::named(name).unwrap();
+        let table = format!("t{number}");
+        let mut accepted = Vec::new();
         session.batch_execute(&format!("CREATE TABLE {table} (v {name})")).await.unwrap();
         for input in inputs.split('|') {
             let inserted = session

@@ -55,16 +55,16 @@ async fn conforms(kind: LogKind) {
 /// Several owners that are unaware of each other act on their own last known state. Every result
 /// must match that of an in-memory log.
 async fn behaves_like_compare_and_set(storage: &Shared) {
-    let (random, mut model) = (&mut SmallRng::seed_from_u64(1), MemoryLog::default());
+    let random = &mut SmallRng::seed_from_u64(1);
+    let mut model = MemoryLog::default();
     let mut owners = [(); 3].map(|()| (storage.log(), Epoch(0), LogPosition(0)));
     for step in 0..200 {
         let (log, epoch, last) = &mut owners[random.random_range(0..3)];
-        let (action, bytes) = (
-            if *epoch == Epoch(0) { 0 } else { random.random_range(0..12) },
-            Bytes::from(step.to_string()),
-        );
+        let action = if *epoch == Epoch(0) { 0 } else { random.random_range(0..12) };
+        let bytes = Bytes::from(step.to_string());
         let mut results = Vec::new();
-        let (own_epoch, position) = (*epoch, *last);
+        let own_epoch = *epoch;
+        let position = *last;
         for log in [log.as_mut(), &mut model as &mut dyn TransactionLog] {
             results.push(match action {
                 0 => format!(
@@ -175,7 +175,8 @@ async fn assert_refused(section: &str, expected: &str) {
 
 /// Appends `mib` MiB. If `trims` is set, writes a snapshot and trims the log after each MiB.
 async fn fill(section: &str, mib: u64, trims: bool) -> Result<(), LogError> {
-    let (mut log, entry) = (engine(log_config(section))?, Bytes::from(vec![7; 256 << 10]));
+    let mut log = engine(log_config(section))?;
+    let entry = Bytes::from(vec![7; 256 << 10]);
     let epoch = log.open("owner").await?.epoch;
     for position in (1..=mib * 4).map(LogPosition) {
         log.append(position, epoch, entry.clone()).await?;
@@ -288,8 +289,8 @@ async fn a_bucket_stays_small_and_reports_errors() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_that_is_missing_or_has_two_partitions_is_refused() {
-    let (mut server, name) =
-        (LogServer::start(LogKind::Kafka).await, format!("wide{}", rand::random::<u32>()));
+    let mut server = LogServer::start(LogKind::Kafka).await;
+    let name = format!("wide{}", rand::random::<u32>());
     server.fresh().await;
     assert_refused(&server.section(&name), "--create --topic").await;
     server.create_topic(&name, 2).await;

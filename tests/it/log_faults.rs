@@ -35,8 +35,8 @@ struct Proxy {
 
 impl Proxy {
     async fn to(server: &str) -> Arc<Self> {
-        let (listener, server) =
-            (TcpListener::bind("127.0.0.1:0").await.unwrap(), server.to_owned());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server = server.to_owned();
         let (accepted, held, pending) = Default::default();
         let address = listener.local_addr().unwrap().to_string();
         let proxy = Arc::new(Self { address, accepted, held, pending });
@@ -46,8 +46,8 @@ impl Proxy {
                 let number = this.accepted.fetch_add(1, Ordering::SeqCst);
                 let server = TcpStream::connect(&server).await.unwrap();
                 client.set_nodelay(true).and(server.set_nodelay(true)).unwrap();
-                let ((requests, to_client), (responses, to_server)) =
-                    (client.into_split(), server.into_split());
+                let (requests, to_client) = client.into_split();
+                let (responses, to_server) = server.into_split();
                 tokio::spawn(Arc::clone(&this).copy(number, REQUESTS, requests, to_server));
                 tokio::spawn(Arc::clone(&this).copy(number, RESPONSES, responses, to_client));
             }
@@ -62,7 +62,8 @@ impl Proxy {
         mut from: OwnedReadHalf,
         mut to: OwnedWriteHalf,
     ) {
-        let (mut buffer, mut was_held) = (vec![0; 64 << 10], false);
+        let mut buffer = vec![0; 64 << 10];
+        let mut was_held = false;
         while let Ok(length @ 1..) = from.read(&mut buffer).await {
             if number < self.held.borrow()[direction] && !std::mem::replace(&mut was_held, true) {
                 self.pending.send_modify(|pending| *pending += 1);
@@ -112,7 +113,8 @@ fn assert_contains(text: &str, expected: &str) {
 /// delays requests until the log has moved on.
 async fn slow_requests_take_effect_once(kind: LogKind) {
     let mut server = LogServer::start(kind).await;
-    let (direct, proxy) = (server.fresh().await, Proxy::to(&server.address).await);
+    let direct = server.fresh().await;
+    let proxy = Proxy::to(&server.address).await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let scheme = if kind == LogKind::S3 { "http://" } else { "" };
     let both = format!("{},{scheme}{}", silent.local_addr().unwrap(), proxy.address);
@@ -157,8 +159,8 @@ async fn on_s3_slow_requests_take_effect_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_passes_a_silent_host_and_follows_a_promotion() {
     let primary = Postgres::start().await;
-    let (standby, silent) =
-        (primary.standby().await, TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let standby = primary.standby().await;
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let hosts = format!("{},127.0.0.1:{}", silent.local_addr().unwrap(), standby.port());
     let url = format!("postgres://postgres@{hosts}/postgres?connect_timeout=3600");
     let target = Target::parse("a", &url, None).unwrap();
@@ -228,7 +230,8 @@ async fn a_write_whose_wait_for_the_standby_is_cancelled_is_not_confirmed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn postgresql_commits_synchronously_and_its_hazards_are_named() {
     let server = LogServer::start(LogKind::Postgres).await;
-    let (postgres, section) = (server.postgres.as_ref().unwrap(), server.section("log"));
+    let postgres = server.postgres.as_ref().unwrap();
+    let section = server.section("log");
     let guest = section.replace("postgres@", "guest@");
     postgres.execute("CREATE ROLE guest LOGIN").await;
     assert_contains(&hazards(&guest).await, "error: the user cannot create the tables");
@@ -270,8 +273,8 @@ async fn postgresql_commits_synchronously_and_its_hazards_are_named() {
 
 /// Calls etcd's JSON gateway.
 async fn post(server: &LogServer, path: &str, body: &str) {
-    let (mut socket, mut response) =
-        (TcpStream::connect(&server.address).await.unwrap(), String::new());
+    let mut socket = TcpStream::connect(&server.address).await.unwrap();
+    let mut response = String::new();
     let request =
         format!("POST /v3/{path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     socket.write_all(request.as_bytes()).await.unwrap();
@@ -375,8 +378,10 @@ async fn the_hazards_of_kafka_are_named() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kafka_works_with_tls_sasl_quotas_and_lost_responses() {
-    let (mut broker, ca) = (LogServer::start_broker(), TestCa::new());
-    let (plain, dir) = (broker.fresh().await, broker.dir.path().to_owned());
+    let mut broker = LogServer::start_broker();
+    let ca = TestCa::new();
+    let plain = broker.fresh().await;
+    let dir = broker.dir.path().to_owned();
     ca.issue(&dir, "broker", &["127.0.0.1"], 2100);
     std::fs::write(dir.join("trusted.crt"), &ca.pem).unwrap();
     std::fs::write(dir.join("password"), "secret").unwrap();
@@ -385,7 +390,8 @@ async fn kafka_works_with_tls_sasl_quotas_and_lost_responses() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let secure =
         plain.replace("kafka://", &format!("kafka+tls://{},", silent.local_addr().unwrap()));
-    let (password, trusted) = (dir.join("password"), dir.join("trusted.crt"));
+    let password = dir.join("password");
+    let trusted = dir.join("trusted.crt");
     let secure =
         format!("{secure}user = 'u'\npassword_file = {password:?}\ntls.ca = {trusted:?}\n");
     for mechanism in ["plain", "scram-sha-256", "scram-sha-512"] {
@@ -431,7 +437,8 @@ async fn the_log_follows_its_topic_from_broker_to_broker() {
     let mut reader = engine(log_config(&section)).unwrap();
     // Each broker in turn hands the topic over. Then each dies, and the topic briefly has no leader.
     for position in 1..=6 {
-        let (old, new) = ((position - 1) % 3 + 1, position % 3 + 1);
+        let old = (position - 1) % 3 + 1;
+        let new = position % 3 + 1;
         if position > 3 {
             change(format!("down {old}"));
             change("leader log -1".into());
@@ -494,7 +501,8 @@ async fn a_topic_that_retention_has_emptied_keeps_its_owner() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_replaces_what_retention_has_deleted() {
-    let (mut broker, source) = (LogServer::start_broker(), source_with_table().await);
+    let mut broker = LogServer::start_broker();
+    let source = source_with_table().await;
     let mut daemon = Daemon::new(&(source_of(&source) + &broker.fresh().await));
     broker.ask_mock("retention.ms=604800000");
     broker.ask_mock("denied=delete");

@@ -141,10 +141,8 @@ async fn marked_transfers_are_atomic_from_the_first_read_on_and_through_kills() 
     // Rows move in both directions, one of them there and back, in transactions that wait for each
     // other.
     let [a, b] = &servers[..] else { unreachable!() };
-    let (insert, delete) = (
-        |id| format!("INSERT INTO t VALUES ({id}, 0, 'moved')"),
-        |id| format!("DELETE FROM t WHERE id = {id}"),
-    );
+    let insert = |id| format!("INSERT INTO t VALUES ({id}, 0, 'moved')");
+    let delete = |id| format!("DELETE FROM t WHERE id = {id}");
     b.execute(&marked("around", 1, &[add(148, 0), add(149, 0)].join(";"))).await;
     a.execute(&marked("there", 1, &[delete(48), insert(148), delete(49)].join(";"))).await;
     b.execute(&marked("there", 2, &[insert(48), delete(148), insert(49)].join(";"))).await;
@@ -164,8 +162,8 @@ async fn marked_transfers_are_atomic_from_the_first_read_on_and_through_kills() 
 #[tokio::test(flavor = "multi_thread")]
 async fn parts_that_are_missing_late_twice_or_wrong_are_named_and_counted() {
     let mut servers = servers().await;
-    let (daemon, ordered) =
-        (start(&servers, "release = 'atomic'\nparts_within = '1s'"), start_second(&servers, ""));
+    let daemon = start(&servers, "release = 'atomic'\nparts_within = '1s'");
+    let ordered = start_second(&servers, "");
     tokio::join!(daemon.until_ready(), ordered.until_ready());
     servers[1].stop();
     for sql in [marked("lost", 1, &add(1, 1)), add(1, 10), add(2, 100)] {

@@ -120,10 +120,12 @@ async fn a_row_that_moves_keeps_what_the_server_does_not_send(variant: Variant) 
         ))
         .await;
 
-    let (stop, moved) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let moved = Arc::new(AtomicU64::new(0));
     let urls: Vec<String> = servers.iter().map(|server| server.url("postgres")).collect();
     let mover = tokio::spawn({
-        let (stop, moved) = (Arc::clone(&stop), Arc::clone(&moved));
+        let stop = Arc::clone(&stop);
+        let moved = Arc::clone(&moved);
         async move { move_rows(&urls, &stop, &moved).await }
     });
     let Installation { mut daemon, replica: _replica, .. } =

@@ -30,7 +30,8 @@ async fn servers() -> [Postgres; 2] {
 fn load(servers: &Arc<[Postgres; 2]>, stop: &Arc<AtomicBool>) -> JoinSet<()> {
     let mut writers = JoinSet::new();
     for writer in 0..3 {
-        let (servers, stop) = (Arc::clone(servers), Arc::clone(stop));
+        let servers = Arc::clone(servers);
+        let stop = Arc::clone(stop);
         writers.spawn(async move {
             for number in 0.. {
                 if stop.load(Ordering::Relaxed) {

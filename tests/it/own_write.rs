@@ -115,7 +115,8 @@ async fn a_reader_of_a_postgresql_replica_never_misses_its_write() {
     daemon.add_keys("replica", "synchronous_commit = false");
     daemon.start();
     daemon.until_green();
-    let (writer, reader) = (servers[0].connect().await, replica.connect().await);
+    let writer = servers[0].connect().await;
+    let reader = replica.connect().await;
     let grants = "CREATE ROLE app; GRANT USAGE ON SCHEMA untorn TO app; GRANT SELECT ON t TO app; SET \
          ROLE app";
     execute(&reader, &format!("{grants}; SET default_transaction_read_only = on")).await;

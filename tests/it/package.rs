@@ -18,7 +18,8 @@ fn run_ok(command: &mut Command) -> String {
 #[test]
 fn it_contains_a_program_that_runs_and_an_unprivileged_service() {
     let dir = tempfile::tempdir().unwrap();
-    let (out, root) = (dir.path().join("out"), dir.path().join("root"));
+    let out = dir.path().join("out");
+    let root = dir.path().join("root");
     let build = Path::new(env!("CARGO_MANIFEST_DIR")).join("debian/build");
     let mut build = Command::new(build);
     build.arg("--program").arg(binary_path()).arg("--out").arg(&out);

@@ -289,7 +289,8 @@ async fn a_table_without_a_key_is_copied_while_its_rows_come_and_go() {
     let mut daemon = Daemon::new(&source_of(&servers));
     daemon.start();
     daemon.until_ready().await;
-    let (busy, slow) = (servers[0].connect().await, servers[0].connect().await);
+    let busy = servers[0].connect().await;
+    let slow = servers[0].connect().await;
     // An interrupted statement may still commit, so the writer is asked to stop instead of being
     // aborted.
     let stop = Arc::new(AtomicBool::new(false));

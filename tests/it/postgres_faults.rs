@@ -354,7 +354,8 @@ async fn two_databases_of_one_server_are_two_tablets() {
     server.execute("CREATE DATABASE other").await;
     let tables =
         "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";
-    let (a, b) = (server.connect().await, server.connect_to("other").await);
+    let a = server.connect().await;
+    let b = server.connect_to("other").await;
     for (session, rows) in [(&a, "(1, 'a'), (2, 'a')"), (&b, "(11, 'b'), (12, 'b')")] {
         execute(session, &format!("{tables}; INSERT INTO t VALUES {rows}")).await;
     }

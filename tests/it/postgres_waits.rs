@@ -72,7 +72,8 @@ async fn until_rows(daemon: &Daemon, count: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn explain_names_the_server_that_blocks_a_transaction() {
     let servers = servers(2).await;
-    let (a, b) = (&servers[0], &servers[1]);
+    let a = &servers[0];
+    let b = &servers[1];
     let daemon = running(&servers, "").await;
     let start = daemon.safe_time();
     assert_eq!(daemon.scan("public.t", &start, "csv").unwrap(), "");
@@ -124,7 +125,8 @@ async fn explain_names_the_server_that_blocks_a_transaction() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_waits_for_the_copy_and_for_what_was_prepared_meanwhile() {
     let servers = servers(2).await;
-    let (a, b) = (&servers[0], &servers[1]);
+    let a = &servers[0];
+    let b = &servers[1];
     // An orphaned prepared transaction blocks the creation of one server's slot.
     prepare(b, "orphan", 7).await;
     let mut daemon = Daemon::new(&source_of(&servers));
@@ -164,7 +166,8 @@ async fn a_start_waits_for_the_copy_and_for_what_was_prepared_meanwhile() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gid_used_again_waits_for_its_earlier_use() {
     let servers = servers(2).await;
-    let (a, b) = (&servers[0], &servers[1]);
+    let a = &servers[0];
+    let b = &servers[1];
     let daemon = running(&servers, "").await;
     prepare(a, "again", 1).await;
     prepare(b, "again", 2).await;
@@ -179,7 +182,8 @@ async fn a_gid_used_again_waits_for_its_earlier_use() {
 #[tokio::test(flavor = "multi_thread")]
 async fn under_atomic_a_later_write_of_a_key_waits_for_the_earlier_one() {
     let servers = servers(2).await;
-    let (a, b) = (&servers[0], &servers[1]);
+    let a = &servers[0];
+    let b = &servers[1];
     let daemon = running(&servers, "[replica]\nrelease = \"atomic\"\n").await;
     b.signal_walsender("shard_b", "STOP").await;
     write("shard-b", b, 3).await;
@@ -203,7 +207,8 @@ async fn under_atomic_a_later_write_of_a_key_waits_for_the_earlier_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_stopped_is_named() {
     let servers = servers(2).await;
-    let (a, b) = (&servers[0], &servers[1]);
+    let a = &servers[0];
+    let b = &servers[1];
     let daemon = running(&servers, "").await;
     b.execute("DROP PUBLICATION untorn; INSERT INTO t VALUES (9, 'unpublished')").await;
     daemon.until_status("shard-b stops", |status| status["streams"][1]["state"] == "stopped").await;
@@ -250,7 +255,8 @@ async fn a_publication_that_is_dropped_takes_no_rows_from_readers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tablets_and_pullers_that_hang_are_named() {
     let servers = servers(2).await;
-    let (a, b) = (&servers[0], &servers[1]);
+    let a = &servers[0];
+    let b = &servers[1];
     let (tablet, port) = Daemon::tablets(&["r0"]);
     let replica = format!(
         "[replica]\nkind = \"grpc\"\n[[replica.tablets]]\nname = \"r0\"\nurl = \
@@ -373,7 +379,8 @@ async fn a_log_whose_disk_hangs_is_named() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_finished_transaction_is_forgotten_whichever_way_it_was_committed() {
     let servers = servers(2).await;
-    let (a, b) = (&servers[0], &servers[1]);
+    let a = &servers[0];
+    let b = &servers[1];
     let daemon = running(&servers, "").await;
     let ordinary = write("shard-a", a, 1).await;
     prepare(a, "both", 2).await;

@@ -89,7 +89,8 @@ fn audit(url: String, history: Arc<History>) -> (JoinHandle<()>, Arc<AtomicU64>)
     let reads = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&reads);
     let auditor = tokio::spawn(async move {
-        let (mut safe, mut latest) = (HybridTime::MIN, Balances::new());
+        let mut safe = HybridTime::MIN;
+        let mut latest = Balances::new();
         loop {
             if let Ok(seen) = scan(&url, ScanAt::Safe).await {
                 check_safe(&seen, &mut safe, &history);
@@ -161,7 +162,8 @@ fn random_duration(max_ms: u64) -> Duration {
 async fn every_process_may_be_killed_and_nothing_is_torn_lost_or_repeated() {
     let mut world = Deployment::start();
     world.chain();
-    let (first, second) = (world.at.admin_url(), world.at.chained_url());
+    let first = world.at.admin_url();
+    let second = world.at.chained_url();
     world.caught_up(&first).await;
     let auditors =
         [&first, &second].map(|url| audit(url.clone(), Arc::clone(&world.upstream.history)));

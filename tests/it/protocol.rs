@@ -28,8 +28,8 @@ fn the_generated_code_is_that_of_the_protocol_files() {
         names.sort();
         names
     };
-    let (generated, is_blessed) =
-        (generated.path().to_path_buf(), std::env::var_os("UNTORN_BLESS").is_some());
+    let generated = generated.path().to_path_buf();
+    let is_blessed = std::env::var_os("UNTORN_BLESS").is_some();
     assert_eq!(names(&generated).len(), PROTOCOLS.len());
     for name in names(&generated) {
         let code = std::fs::read_to_string(generated.join(&name)).unwrap();

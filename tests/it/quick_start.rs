@@ -33,8 +33,8 @@ fn every_command_of_the_quick_start_does_what_it_says() {
         .env("UNTORN_ADMIN", format!("http://{admin}"))
         .output()
         .expect("could not start bash");
-    let (stdout, stderr) =
-        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stdout}{stderr}");
     let mut rest = &*stdout;
     let expected = blocks("text");

@@ -24,8 +24,9 @@ impl Watcher {
         sql: &str,
         allowed: impl Fn(&str) -> bool + Send + 'static,
     ) -> Self {
-        let (client, sql, stop) =
-            (replica.connect().await, sql.to_owned(), Arc::new(AtomicBool::new(false)));
+        let client = replica.connect().await;
+        let sql = sql.to_owned();
+        let stop = Arc::new(AtomicBool::new(false));
         let stopping = Arc::clone(&stop);
         let task = tokio::spawn(async move {
             let mut seen: Vec<String> = Vec::new();
@@ -202,7 +203,8 @@ async fn copies_become_visible_atomically_while_clients_read() {
     }
     until_equal(&daemon, &replica, old, &["legs"]).await;
     let three = format!("{},{}", 3 * ACCOUNTS, 3 * ACCOUNTS * BALANCE);
-    let (expected, two) = (three.clone(), format!("{},", 2 * ACCOUNTS));
+    let expected = three.clone();
+    let two = format!("{},", 2 * ACCOUNTS);
     let watcher = Watcher::start(
         &replica,
         "SELECT count(*) || ',' || coalesce(sum(balance), 0) FROM accounts",

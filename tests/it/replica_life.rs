@@ -38,7 +38,8 @@ async fn until_confirmed(daemon: &Daemon, server: &Postgres) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "sustained load: tests/prove long"]
 async fn an_unreachable_replica_costs_disk_and_nothing_else() {
-    let (bank, mut replica) = (bank(2, 1_000).await, empty_bank(&[]).await);
+    let bank = bank(2, 1_000).await;
+    let mut replica = empty_bank(&[]).await;
     // The data is random, so the servers should not try to compress it.
     for server in bank.iter().chain([&replica]) {
         server.execute("ALTER TABLE filler ALTER body SET STORAGE EXTERNAL").await;
@@ -47,14 +48,17 @@ async fn an_unreachable_replica_costs_disk_and_nothing_else() {
     daemon.start();
     daemon.until_ready().await;
     until_equal(&daemon, &replica, &bank, &["accounts", "filler"]).await;
-    let (before, on_disk) = (daemon.resident(), daemon.on_disk());
+    let before = daemon.resident();
+    let on_disk = daemon.on_disk();
     replica.stop();
     let tellers = Tellers::start(&bank, 2);
     // 420 MiB of noise, in transactions of many sizes.
     for round in 0..30 {
-        let (server, from) = (&bank[round % 2], 5_000_000 + round * 2_500);
+        let server = &bank[round % 2];
+        let from = 5_000_000 + round * 2_500;
         for (first, last) in [(0, 2_499), (3, 3), (25, 1_000)] {
-            let (first, last) = (from + first, from + last);
+            let first = from + first;
+            let last = from + last;
             server
                 .execute(&format!(
                     "INSERT INTO filler {} ON CONFLICT (id) DO UPDATE SET body = 'changed ' || \
@@ -68,7 +72,8 @@ async fn an_unreachable_replica_costs_disk_and_nothing_else() {
     for server in &bank {
         until_confirmed(&daemon, server).await;
     }
-    let (while_down, stored) = (daemon.resident(), daemon.on_disk());
+    let while_down = daemon.resident();
+    let stored = daemon.on_disk();
     until_stream(&daemon, "waiting", "reports").await;
     assert!(while_down < MEMORY_MAX, "from {} to {} MiB", before / MIB, while_down / MIB);
     // A restart in this state reads back only what the daemon needs.
@@ -98,7 +103,8 @@ async fn an_unreachable_replica_costs_disk_and_nothing_else() {
 /// survives the replica server being temporarily read-only.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_second_daemon_is_refused_and_the_first_goes_on() {
-    let (bank, replica) = (bank(2, 1_000).await, empty_bank(&[]).await);
+    let bank = bank(2, 1_000).await;
+    let replica = empty_bank(&[]).await;
     let sections = by_hand(&replica, &bank, "");
     let mut daemon = Daemon::new(&sections);
     let auditor = Auditor::start(replica.url("postgres"), ACCOUNTS * 2);
@@ -155,7 +161,8 @@ async fn a_second_daemon_is_refused_and_the_first_goes_on() {
 /// missing, the stream stops with an explicit error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_without_a_key_are_changed_one_by_one() {
-    let (source, replica) = ([Postgres::start().await], Postgres::start().await);
+    let source = [Postgres::start().await];
+    let replica = Postgres::start().await;
     let [server] = &source;
     let table =
         "CREATE TABLE lines (line text, n int, more json, at timestamptz, price numeric(8, 2))";
@@ -267,7 +274,8 @@ async fn rows_without_a_key_are_changed_one_by_one() {
 /// A row is deleted at the replica, and the source then changes it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_row_without_a_key_that_is_not_there_has_its_table_copied_again() {
-    let (source, replica) = ([Postgres::start().await], Postgres::start().await);
+    let source = [Postgres::start().await];
+    let replica = Postgres::start().await;
     let [server] = &source;
     let table = "CREATE TABLE lines (line text, n int)";
     server

@@ -47,7 +47,8 @@ async fn asynchronous_commits_lose_nothing_and_what_is_missing_is_created() {
     until_equal(&daemon, &replica, &servers, &["documents"]).await;
     // New rows (written by COPY), existing rows, and both in one run.
     for round in 1..=5 {
-        let (from, to) = (round * 1_000, round * 1_000 + 999);
+        let from = round * 1_000;
+        let to = round * 1_000 + 999;
         source
             .execute(&format!(
                 "INSERT INTO documents SELECT id, 'a\\b' FROM generate_series({from}, {to}) id"

@@ -13,7 +13,8 @@ use untorn_support::replica::{Auditor, by_hand, refused, until_equal, until_stre
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_is_ready_only_once_the_first_cut_can_be_read() {
-    let (source, replica) = ([Postgres::start().await], Postgres::start().await);
+    let source = [Postgres::start().await];
+    let replica = Postgres::start().await;
     source[0]
         .execute(
             "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE PUBLICATION \
@@ -342,7 +343,8 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
 /// `ALTER TABLE` locks a parent and then its partitions, so the opposite order would deadlock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitions_are_not_locked_before_their_parent() {
-    let (source, replica) = ([Postgres::start().await], Postgres::start().await);
+    let source = [Postgres::start().await];
+    let replica = Postgres::start().await;
     source[0]
         .execute(&format!(
             "{SHOP} INSERT INTO parted VALUES (1, 1), (2, 2);

@@ -8,7 +8,8 @@ use untorn_support::replica::{by_hand, until_equal};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_that_is_written_otherwise_is_that_of_one_row() {
-    let (servers, replica) = ([Postgres::start().await], Postgres::start_replica().await);
+    let servers = [Postgres::start().await];
+    let replica = Postgres::start_replica().await;
     let [source] = &servers;
     let tables = "CREATE EXTENSION citext;
                   CREATE TABLE names (name citext, version numeric, body text, n int, PRIMARY KEY (name, version));
@@ -48,7 +49,8 @@ async fn a_key_that_is_written_otherwise_is_that_of_one_row() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_that_were_never_sent_come_with_a_copy() {
-    let (servers, replica) = ([Postgres::start().await], Postgres::start().await);
+    let servers = [Postgres::start().await];
+    let replica = Postgres::start().await;
     let [source] = &servers;
     let tables = "CREATE TABLE parts (id int PRIMARY KEY, big text, note text) PARTITION BY RANGE (id);
                   CREATE TABLE parts_1 PARTITION OF parts FOR VALUES FROM (0) TO (1000);
@@ -94,7 +96,8 @@ async fn rows_that_were_never_sent_come_with_a_copy() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn texts_without_an_encoding_move_and_are_verified() {
-    let (server, replica) = (Postgres::start().await, Postgres::start().await);
+    let server = Postgres::start().await;
+    let replica = Postgres::start().await;
     let tables = "CREATE TABLE names (name text PRIMARY KEY, body text, n int); ALTER TABLE names ALTER \
          body SET STORAGE EXTERNAL";
     for server in [&server, &replica] {

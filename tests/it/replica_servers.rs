@@ -41,11 +41,9 @@ async fn until_prepared(daemon: &Daemon, server: &Postgres, expected: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn servers_commit_together_and_nothing_stays_prepared() {
-    let (bank, mut first, mut second) = (
-        bank(2, 200).await,
-        empty_bank(&[]).await,
-        empty_bank(&["max_prepared_transactions=0"]).await,
-    );
+    let bank = bank(2, 200).await;
+    let mut first = empty_bank(&[]).await;
+    let mut second = empty_bank(&["max_prepared_transactions=0"]).await;
     let sections = into_both(&first, &second, &bank);
     let mut daemon = Daemon::new(&sections);
     // A server that cannot prepare transactions is reported.
@@ -153,8 +151,10 @@ async fn combined_sums(sessions: &[tokio_postgres::Client; 2]) -> Option<[i64; 3
                        (SELECT count(*) FROM (SELECT FROM legs GROUP BY transfer HAVING count(*) <> max(of)) torn)
                 FROM untorn.progress";
     let (first, second) = tokio::join!(sessions[0].query(sums, &[]), sessions[1].query(sums, &[]));
-    let (first, second) = (first.ok()?, second.ok()?);
-    let (first, second) = (first.first()?, second.first()?);
+    let first = first.ok()?;
+    let second = second.ok()?;
+    let first = first.first()?;
+    let second = second.first()?;
     let same = first.get::<_, i64>(0) == second.get::<_, i64>(0);
     same.then(|| [1, 2, 3].map(|column| first.get::<_, i64>(column) + second.get::<_, i64>(column)))
 }
@@ -162,8 +162,9 @@ async fn combined_sums(sessions: &[tokio_postgres::Client; 2]) -> Option<[i64; 3
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "sustained load: tests/prove long"]
 async fn a_table_over_two_servers_is_never_torn_whichever_process_is_killed() {
-    let (bank, first, second) =
-        (bank(2, 200).await, Postgres::start_with(&[]).await, Postgres::start_with(&[]).await);
+    let bank = bank(2, 200).await;
+    let first = Postgres::start_with(&[]).await;
+    let second = Postgres::start_with(&[]).await;
     bank[0]
         .execute(
             "CREATE TABLE notes (id int PRIMARY KEY, body text, large text);
@@ -187,7 +188,9 @@ async fn a_table_over_two_servers_is_never_torn_whichever_process_is_killed() {
 
     let sessions = [first.connect().await, second.connect().await];
     let expected = [2 * ACCOUNTS, 2 * ACCOUNTS * BALANCE, 0];
-    let (mut rng, mut seen, mut scans) = (SmallRng::seed_from_u64(6), 0, 0);
+    let mut rng = SmallRng::seed_from_u64(6);
+    let mut seen = 0;
+    let mut scans = 0;
     for round in 0..8 {
         let until = Instant::now() + Duration::from_millis(rng.random_range(300..1500));
         while Instant::now() < until {

@@ -50,7 +50,8 @@ const TABLES: &str = "
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_table_has_its_own_rows_whatever_it_is_called_and_made_of() {
-    let (servers, replica) = ([Postgres::start().await], Postgres::start_replica().await);
+    let servers = [Postgres::start().await];
+    let replica = Postgres::start_replica().await;
     let [source] = &servers;
     source
         .execute(&format!(
@@ -101,7 +102,8 @@ async fn a_table_has_its_own_rows_whatever_it_is_called_and_made_of() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn triggers_that_fire_see_each_change_once_and_in_order() {
-    let (servers, replica) = ([Postgres::start().await], Postgres::start().await);
+    let servers = [Postgres::start().await];
+    let replica = Postgres::start().await;
     let [source] = &servers;
     let tables = "CREATE TABLE people (id int PRIMARY KEY, email text UNIQUE, body text);
                   ALTER TABLE people ALTER body SET STORAGE EXTERNAL;
@@ -181,7 +183,8 @@ async fn triggers_that_fire_see_each_change_once_and_in_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_schema_with_a_dot_an_unlogged_table_and_a_label_that_is_missing() {
-    let (servers, mut replica) = ([Postgres::start().await], Postgres::start().await);
+    let servers = [Postgres::start().await];
+    let mut replica = Postgres::start().await;
     let [source] = &servers;
     let tables = "CREATE SCHEMA \"my.app\"; CREATE TABLE \"my.app\".t (id int PRIMARY KEY); CREATE TABLE \"my.app\".secret (id int);
                   CREATE SCHEMA my; CREATE TABLE my.\"app.t\" (id int PRIMARY KEY); CREATE TYPE mood AS ENUM ('ok', 'bad');

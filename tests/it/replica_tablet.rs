@@ -164,7 +164,8 @@ impl TabletRig {
             Write { at: OpId::new(1, *write_count), table: TABLE, key: key(name), op }
         };
         let writes: Vec<_> = ops.into_iter().map(write).collect();
-        let (branch, at) = (BranchId { stream, opened: writes[0].at }, OpId::new(1, *write_count));
+        let branch = BranchId { stream, opened: writes[0].at };
+        let at = OpId::new(1, *write_count);
         let batch = ProvisionalBatch {
             stream,
             owner: OWNER,
@@ -278,7 +279,8 @@ fn make_visible(stream: SourceTabletId, base: u64) -> Work {
 }
 
 fn commit(number: u64, at: u64, branch: BranchId) -> Work {
-    let (transaction, tablets) = (TransactionId(number), vec![ReplicaTabletId(1)]);
+    let transaction = TransactionId(number);
+    let tablets = vec![ReplicaTabletId(1)];
     Work::Commit { transaction, time: time(at), branches: vec![branch], tablets }
 }
 
@@ -343,7 +345,8 @@ async fn copied_rows_stay_until_it_is_noted_that_the_server_has_them() {
 async fn a_table_continues_when_a_crash_lost_that_it_is_visible() {
     let mut rig = TabletRig::with_hidden_copy().await;
     rig.tablet.sync().await.unwrap();
-    let (durable, received) = (rig.copy_of_store(), rig.received);
+    let durable = rig.copy_of_store();
+    let received = rig.received;
     rig.apply(vec![make_visible(A, 10)], None).await.unwrap();
     rig.store = durable;
     rig.restart().await;
@@ -575,7 +578,8 @@ async fn a_dropped_column_is_not_silently_recreated() {
     let branch = rig.store(A, "b", Some("1")).await;
     let work = vec![commit(1, 10, branch)];
     let error = rig.apply(work.clone(), None).await.unwrap_err();
-    let (sql, error) = (error.problem("replica").sql.clone().unwrap(), error.to_string());
+    let sql = error.problem("replica").sql.clone().unwrap();
+    let error = error.to_string();
     assert!(
         error.contains("ADD COLUMN") && error.contains("untorn recopy --table public.t"),
         "{error}"

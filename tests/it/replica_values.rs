@@ -27,8 +27,8 @@ fn values(n: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_of_every_type_arrive_as_they_are() {
-    let (servers, replica) =
-        ([Postgres::start().await], Postgres::start_with(&["log_statement=mod"]).await);
+    let servers = [Postgres::start().await];
+    let replica = Postgres::start_with(&["log_statement=mod"]).await;
     let [source] = &servers;
     source.execute(&format!("{TABLE}; CREATE PUBLICATION untorn FOR ALL TABLES")).await;
     replica.execute(TABLE).await;

@@ -307,7 +307,8 @@ async fn a_copy_and_the_stream_after_it_reproduce_a_table_that_is_being_written(
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let writers: Vec<_> = (0..3)
         .map(|writer| {
-            let (stop, url) = (stop.clone(), postgres.url("postgres"));
+            let stop = stop.clone();
+            let url = postgres.url("postgres");
             tokio::spawn(async move {
                 let (client, connection) =
                     tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
@@ -315,7 +316,8 @@ async fn a_copy_and_the_stream_after_it_reproduce_a_table_that_is_being_written(
                 let mut round = 0;
                 while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                     round += 1;
-                    let (id, fresh) = (1 + round * 7 % 5000, 10_000 + writer * 100_000 + round);
+                    let id = 1 + round * 7 % 5000;
+                    let fresh = 10_000 + writer * 100_000 + round;
                     let change = format!(
                         "UPDATE t SET n = n + 1 WHERE id = {id}; INSERT INTO t VALUES ({fresh}, \
                          1); DELETE FROM t WHERE id = {}",
@@ -834,7 +836,8 @@ async fn tls_verifies_what_its_mode_asks_for() {
         std::fs::write(file.path(), pem).unwrap();
         (file, rcgen::Issuer::new(parameters, key))
     };
-    let ((ours, issuer), (others, _)) = (new_ca(), new_ca());
+    let (ours, issuer) = new_ca();
+    let (others, _) = new_ca();
     let (postgres, _) = server(ACCOUNTS).await;
     let with = |host: &str, parameters: &str| {
         let url = format!("postgres://postgres@{host}:{}/postgres?{parameters}", postgres.port());
@@ -849,7 +852,8 @@ async fn tls_verifies_what_its_mode_asks_for() {
     let certificate = parameters.signed_by(&key, &issuer).unwrap();
     postgres.offer_tls(&certificate.pem(), &key.serialize_pem()).await;
     let ours_file = ours.path().to_owned();
-    let (ours, others) = (ours_file.display(), others.path().display());
+    let ours = ours_file.display();
+    let others = others.path().display();
     while with("127.0.0.1", "sslmode=require").check().await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -65,7 +65,8 @@ fn commits_resume_after_member_faults(cluster: &str, victims: &[&str], times: us
     let mut lines = json_lines(&output).into_iter().skip(1);
     for victim in victims {
         for fault in ["killed", "frozen", "cut-off"] {
-            let (line, fault) = (lines.next().unwrap(), format!("{victim}-{fault}"));
+            let line = lines.next().unwrap();
+            let fault = format!("{victim}-{fault}");
             assert_eq!((&line["fault"], &line["times"]), (&fault.into(), &times.into()));
         }
     }
@@ -246,7 +247,8 @@ async fn a_log_moves_from_sled_to_etcd_and_under_its_leader_to_postgresql() {
 #[tokio::test(flavor = "multi_thread")]
 async fn operators_see_who_leads_and_a_poller_follows_the_successor() {
     let (bank, log) = tokio::join!(Bank::open(), LogServer::start(LogKind::Directory));
-    let (ports, section) = ([free_port(), free_port()], log.section("log"));
+    let ports = [free_port(), free_port()];
+    let section = log.section("log");
     let mut pair = ports.map(|port| {
         started(&bank.sections(
             "poll = ['shard-a']",

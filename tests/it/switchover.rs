@@ -135,7 +135,8 @@ async fn after_an_interruption_the_way_back_is_rebuilt() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_hash_is_that_of_hash_partitions() {
-    let (server, servers) = (Postgres::start().await, Vec::from_iter((0..7).map(|at| (at, ""))));
+    let server = Postgres::start().await;
+    let servers = Vec::from_iter((0..7).map(|at| (at, "")));
     for (name, value) in [
         ("int2", "n - 30"),
         ("int4", "(n - 30) * 70000000"),

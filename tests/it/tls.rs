@@ -73,7 +73,9 @@ impl World {
             file("untorn.key")
         );
         let listen = |section: &str, port: u16| {
-            let (cert, key, ca) = (file("untorn.crt"), file("untorn.key"), file("ca.crt"));
+            let cert = file("untorn.crt");
+            let key = file("untorn.key");
+            let ca = file("ca.crt");
             let mut text = format!(
                 "[{section}]\nlisten = \"127.0.0.1:{port}\"\ntls = {{ cert = {cert:?}, key = \
                  {key:?}, client_ca = {ca:?} }}\n"
@@ -410,8 +412,8 @@ async fn rotate(rotations: usize) {
     let world = World::start();
     let dir = world.dir();
     world.caught_up().await;
-    let (stop, calls) =
-        (Arc::new(AtomicBool::new(false)), [0, 0].map(|n| Arc::new(AtomicU64::new(n))));
+    let stop = Arc::new(AtomicBool::new(false));
+    let calls = [0, 0].map(|n| Arc::new(AtomicU64::new(n)));
     let mut load = JoinSet::new();
     for (reconnect, calls) in [false, true].into_iter().zip(&calls) {
         load.spawn(call(

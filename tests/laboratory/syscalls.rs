@@ -168,7 +168,8 @@ async fn load(
         let name =
             if number == TRANSFERS { transfer.to_owned() } else { format!("{transfer}.{number}") };
         for (server, postgres) in bank.iter().enumerate() {
-            let (account, amount) = (server * 1000 + number as usize + 1, [-1, 1][server]);
+            let account = server * 1000 + number as usize + 1;
+            let amount = [-1, 1][server];
             postgres
                 .execute(&format!(
                     "BEGIN; UPDATE accounts SET balance = balance + {amount} WHERE id = {account};

@@ -138,7 +138,8 @@ impl Batch {
             stream: stream(number),
             records: Some(*records),
         });
-        let (transaction, time) = (txn.id(), txn.time().unwrap_or(HybridTime::MAX));
+        let transaction = txn.id();
+        let time = txn.time().unwrap_or(HybridTime::MAX);
         let involved = Involvement::Listed(listed.collect());
         self.facts.push(Fact::Commit { transaction, branch: None, at, time, involved });
         self

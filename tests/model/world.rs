@@ -194,7 +194,8 @@ impl World {
 
     /// Builds a report up to batch `upto`. It has no facts if `upto` equals `follows`.
     fn report(&self, number: usize, puller: Epoch, follows: usize, upto: usize) -> Report {
-        let (mut facts, mut stored) = (Vec::new(), Vec::new());
+        let mut facts = Vec::new();
+        let mut stored = Vec::new();
         if upto > follows {
             facts = batches(number)[upto - 1].facts.clone();
             stored = tablets_of(number, upto).map(|to| (tablet(to), at(upto))).collect();
@@ -425,7 +426,8 @@ impl Model for Protocol {
             }
         }
         for stream in 0..STREAMS {
-            let (checkpoint, puller) = (world.checkpoints[stream], world.pullers[stream]);
+            let checkpoint = world.checkpoints[stream];
+            let puller = world.pullers[stream];
             if checkpoint > 0 {
                 actions.push(Action::ReportAgain { stream, upto: checkpoint, puller });
             }

@@ -70,7 +70,8 @@ impl Rewrite {
     }
 
     fn function(&mut self, signature: &Signature, block: &mut Block) {
-        let (from, to) = (location(block.span().start()), location(block.span().end()));
+        let from = location(block.span().start());
+        let to = location(block.span().end());
         let constant = std::mem::replace(&mut self.constant, signature.constness.is_some());
         visit_mut::visit_block_mut(self, block);
         let opaque = matches!(&signature.output, ReturnType::Type(_, of) if quote!(#of).to_string().contains("impl "));
@@ -94,7 +95,8 @@ impl Rewrite {
     /// difference only where the results differ.
     fn compare(&mut self, expr: &mut Expr, op: BinOp, mutants: Vec<Mutant>) {
         let Expr::Binary(binary) = &*expr else { return };
-        let (left, right) = (&binary.left, &binary.right);
+        let left = &binary.left;
+        let right = &binary.right;
         let mut answer: Expr = parse_quote!(left #op right);
         for Mutant { number, replacement, .. } in mutants {
             match parse_str::<BinOp>(&replacement) {
@@ -215,7 +217,8 @@ impl VisitMut for Rewrite {
     }
 
     fn visit_arm_mut(&mut self, arm: &mut Arm) {
-        let (span, guard_span) = (arm.span(), arm.guard.as_ref().map(|(_, guard)| guard.span()));
+        let span = arm.span();
+        let guard_span = arm.guard.as_ref().map(|(_, guard)| guard.span());
         visit_mut::visit_arm_mut(self, arm);
         if arm.guard.as_ref().is_some_and(|(_, guard)| binds(guard)) {
             return;

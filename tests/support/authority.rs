@@ -44,7 +44,8 @@ pub fn write_atomically(file: &Path, text: &str) {
 /// Returns the TLS files with which client `name` connects.
 pub fn files(dir: &Path, name: &str) -> ClientFiles {
     let file = |file: &str| -> PathBuf { dir.join(file) };
-    let (cert, key) = (file(&format!("{name}.crt")), file(&format!("{name}.key")));
+    let cert = file(&format!("{name}.crt"));
+    let key = file(&format!("{name}.key"));
     ClientFiles { section: name.to_owned(), ca: file("ca.crt"), cert, key, server_name: None }
 }
 

@@ -123,9 +123,12 @@ pub struct Tellers {
 impl Tellers {
     pub fn start(bank: &[Postgres], count: u64) -> Self {
         let urls: Arc<[String]> = bank.iter().map(|server| server.url("postgres")).collect();
-        let (stop, moved) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let moved = Arc::new(AtomicU64::new(0));
         let teller = |teller| {
-            let (urls, stop, moved) = (Arc::clone(&urls), Arc::clone(&stop), Arc::clone(&moved));
+            let urls = Arc::clone(&urls);
+            let stop = Arc::clone(&stop);
+            let moved = Arc::clone(&moved);
             tokio::spawn(async move { move_money(&urls, teller, &stop, &moved).await })
         };
         let tasks = (0..count).map(teller).collect();

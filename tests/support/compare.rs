@@ -212,8 +212,11 @@ impl<'de> Deserialize<'de> for Names {
 
 /// Parses CSV as COPY writes it: an empty, unquoted field is NULL.
 fn parse_csv(text: &str) -> Vec<Row> {
-    let (mut rows, mut row, mut cell) = (Vec::new(), Vec::new(), String::new());
-    let (mut inside, mut quoted) = (false, false);
+    let mut rows = Vec::new();
+    let mut row = Vec::new();
+    let mut cell = String::new();
+    let mut inside = false;
+    let mut quoted = false;
     let mut characters = text.chars().peekable();
     while let Some(character) = characters.next() {
         match character {
@@ -242,7 +245,8 @@ fn difference(expected: &[Row], actual: &[Row]) -> Option<String> {
         let rows = counts.iter().filter(|(_, count)| **count * sign > 0);
         rows.take(2).map(|(row, count)| format!("{}x {}", count * sign, line(row))).collect()
     };
-    let (missing, extra) = (only(1), only(-1));
+    let missing = only(1);
+    let extra = only(-1);
     (!missing.is_empty() || !extra.is_empty()).then(|| {
         format!(
             "{} rows at the source, {} at the replica; only at the source {missing:?}, only at \

@@ -56,7 +56,8 @@ impl Daemon {
     /// Configures `untorn run` with these sections plus `data_dir` and the listeners, without
     /// starting it.
     pub fn new(sections: &str) -> Self {
-        let (admin, metrics) = (free_port(), free_port());
+        let admin = free_port();
+        let metrics = free_port();
         let listeners = format!(
             "[admin]\nlisten = \"127.0.0.1:{admin}\"\n[metrics]\nlisten = \
              \"127.0.0.1:{metrics}\"\n"
@@ -82,7 +83,8 @@ impl Daemon {
 
     /// Like [`Daemon::tablets`], with another build of the program.
     pub fn tablets_of(program: &Path, names: &[&str]) -> (Self, u16) {
-        let (port, metrics) = (free_port(), free_port());
+        let port = free_port();
+        let metrics = free_port();
         let mut server = Self::of(
             "tablet",
             0,

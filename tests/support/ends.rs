@@ -143,8 +143,8 @@ impl<'a> ScriptRun<'a> {
                     .unwrap_or_else(|error| panic!("{sql}: {error:?}"));
             }
         }
-        let (source, replica) =
-            (servers.source.connect_to(name).await, servers.replica.connect_to(name).await);
+        let source = servers.source.connect_to(name).await;
+        let replica = servers.replica.connect_to(name).await;
         let follows = kinds.contains(&Kind::Following) || kinds.contains(&Kind::Init);
         if kinds.contains(&Kind::Following) {
             let role = format!(

@@ -124,7 +124,8 @@ impl Reader {
     /// will ever exist, except `legs` and `legs_0`.
     pub fn start(daemon: &Daemon, replica: Option<&Postgres>, mut tables: Vec<String>) -> Self {
         tables.push("legs_0".to_owned());
-        let (admin, replica) = (daemon.admin_url(), replica.map(|server| server.url("postgres")));
+        let admin = daemon.admin_url();
+        let replica = replica.map(|server| server.url("postgres"));
         let findings = Arc::<Mutex<Findings>>::default();
         let shared = Arc::clone(&findings);
         let task = tokio::spawn(async move {

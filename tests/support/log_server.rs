@@ -52,7 +52,9 @@ impl LogServer {
 
     /// Starts `tests/kafka/broker.py`, which [`Self::ask_mock`] configures.
     pub fn start_broker() -> Self {
-        let (kind, address, dir) = (LogKind::Kafka, String::new(), tempfile::tempdir().unwrap());
+        let kind = LogKind::Kafka;
+        let address = String::new();
+        let dir = tempfile::tempdir().unwrap();
         let mut server = Self { kind, address, dir, postgres: None, command: None, process: None };
         server.start_mock(&python("kafka").join("python"), "tests/kafka/broker.py");
         server
@@ -60,7 +62,8 @@ impl LogServer {
 
     /// Starts a server. `arguments` are additional arguments for etcd.
     pub async fn start_with(kind: LogKind, arguments: &[&str]) -> Self {
-        let (dir, address) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", free_port()));
+        let dir = tempfile::tempdir().unwrap();
+        let address = format!("127.0.0.1:{}", free_port());
         std::fs::write(dir.path().join("password"), PASSWORD).unwrap();
         let data = dir.path().join("data");
         let mut server = Self { kind, address, dir, postgres: None, command: None, process: None };
@@ -153,7 +156,8 @@ impl LogServer {
     }
 
     pub fn section(&self, name: &str) -> String {
-        let (address, dir) = (&self.address, self.dir.path().display());
+        let address = &self.address;
+        let dir = self.dir.path().display();
         let location = match self.kind {
             LogKind::Postgres => format!(
                 "'postgres'\nurl = 'postgres://postgres@{address}/postgres?sslmode=disable'"
@@ -201,7 +205,8 @@ impl Drop for LogServer {
 }
 
 fn etcd(address: &str, data: &Path, arguments: &[&str]) -> Command {
-    let (client, peer) = (format!("http://{address}"), format!("http://127.0.0.1:{}", free_port()));
+    let client = format!("http://{address}");
+    let peer = format!("http://127.0.0.1:{}", free_port());
     let mut command = Command::new("etcd");
     command.arg("--data-dir").arg(data).args([
         "--listen-client-urls",

@@ -198,7 +198,8 @@ impl Postgres {
     /// the slots are lost.
     pub fn upgrade(&self) {
         assert!(self.server.is_none(), "the server must be shut down");
-        let (old, new) = (self.dir.path().join("data"), self.dir.path().join("new"));
+        let old = self.dir.path().join("data");
+        let new = self.dir.path().join("new");
         server::initdb(&self.pg_bin, &new).unwrap();
         let mut upgrade = as_server(Command::new(self.pg_bin.join("pg_upgrade")));
         upgrade.arg("-b").arg(&self.pg_bin).arg("-B").arg(&self.pg_bin).args([

@@ -43,14 +43,16 @@ pub struct Auditor {
 
 impl Auditor {
     pub fn start(url: String, accounts: i64) -> Self {
-        let (stop, seen) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (stopping, counting) = (Arc::clone(&stop), Arc::clone(&seen));
+        let stop = Arc::new(AtomicBool::new(false));
+        let seen = Arc::new(AtomicU64::new(0));
+        let stopping = Arc::clone(&stop);
+        let counting = Arc::clone(&seen);
         let task = tokio::spawn(async move {
             let sums = "SELECT (SELECT count(*) || ',' || coalesce(sum(balance), 0) FROM accounts),
                                (SELECT count(*) FROM (SELECT transfer FROM legs GROUP BY transfer
                                                       HAVING count(*) <> max(of)) torn)";
-            let (none, complete) =
-                ("0,0|0".to_owned(), format!("{accounts},{}|0", accounts * BALANCE));
+            let none = "0,0|0".to_owned();
+            let complete = format!("{accounts},{}|0", accounts * BALANCE);
             while !stopping.load(Ordering::Relaxed) {
                 let Ok((session, connection)) =
                     tokio_postgres::connect(&url, tokio_postgres::NoTls).await
@@ -142,9 +144,11 @@ pub async fn until_equal_over(
                 break;
             }
             if started_at.elapsed() > WAIT_TIMEOUT {
-                let (actual, expected) = (rows(replica, table).await, rows(&servers, table).await);
+                let actual = rows(replica, table).await;
+                let expected = rows(&servers, table).await;
                 let differs = actual.iter().zip(&expected).find(|(held, wanted)| held != wanted);
-                let (actual, expected) = (actual.len(), expected.len());
+                let actual = actual.len();
+                let expected = expected.len();
                 panic!(
                     "{table}: {actual} rows on the replica, {expected} on the source, \
                      {differs:.200?}\n{}",

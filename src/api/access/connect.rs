@@ -94,7 +94,8 @@ impl Address {
         match &self.keys {
             None => Ok(endpoint.connect_lazy()),
             Some(keys) => {
-                let (keys, name) = (Arc::clone(keys), self.server_name(endpoint.uri())?);
+                let keys = Arc::clone(keys);
+                let name = self.server_name(endpoint.uri())?;
                 let connect = service_fn(move |uri| connect(uri, Arc::clone(&keys), name.clone()));
                 Ok(endpoint.connect_with_connector_lazy(connect))
             }

@@ -146,8 +146,8 @@ impl Files for ServerFiles {
         let builder = builder
             .map_err(|error| KeyError::of(&self.cert)(&error))?
             .with_client_cert_verifier(Arc::clone(&verifier));
-        let (chain, key) =
-            (certificates(&self.cert, &pem.cert)?, private_key(&self.key, &pem.key)?);
+        let chain = certificates(&self.cert, &pem.cert)?;
+        let key = private_key(&self.key, &pem.key)?;
         let built = builder.with_single_cert(chain, key);
         let mut config = built.map_err(|error| KeyError::of(&self.cert)(&error))?;
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
@@ -181,8 +181,8 @@ impl Files for ClientFiles {
         let builder = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13]);
         let builder = builder.map_err(|error| KeyError::of(&self.cert)(&error))?;
-        let (chain, key) =
-            (certificates(&self.cert, &pem.cert)?, private_key(&self.key, &pem.key)?);
+        let chain = certificates(&self.cert, &pem.cert)?;
+        let key = private_key(&self.key, &pem.key)?;
         let built = builder.with_root_certificates(roots).with_client_auth_cert(chain, key);
         let mut config = built.map_err(|error| KeyError::of(&self.cert)(&error))?;
         config.alpn_protocols = vec![PROTOCOLS[0].to_vec()];

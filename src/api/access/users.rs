@@ -17,8 +17,8 @@ impl Verifier {
     /// Parses `SCRAM-SHA-256$4096:salt$stored:server`.
     fn parse(text: &str) -> Option<Self> {
         let (hashing, keys) = text.strip_prefix("SCRAM-SHA-256$")?.split_once('$')?;
-        let ((iterations, salt), (stored, server)) =
-            (hashing.split_once(':')?, keys.split_once(':')?);
+        let (iterations, salt) = hashing.split_once(':')?;
+        let (stored, server) = keys.split_once(':')?;
         let key = |text: &str| STANDARD.decode(text).ok()?.try_into().ok();
         Some(Self {
             iterations: iterations.parse::<std::num::NonZeroU32>().ok()?.get() as usize,

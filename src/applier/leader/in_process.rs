@@ -38,7 +38,8 @@ impl TransactionLeader for LeaderHandle {
         columns: Vec<Column>,
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, LeaderError> {
-        let (name, relation_info) = (name.to_owned(), relation_info.map(|info| (stream, info)));
+        let name = name.to_owned();
+        let relation_info = relation_info.map(|info| (stream, info));
         self.request(|reply| LeaderCommand::Table { stream, name, columns, relation_info, reply })
             .await
     }

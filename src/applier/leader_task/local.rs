@@ -47,7 +47,8 @@ impl LeaderTask {
     }
 
     fn add_horizon(&mut self) -> LogPosition {
-        let (shared, now) = (Arc::clone(&self.local), self.local.now());
+        let shared = Arc::clone(&self.local);
+        let now = self.local.now();
         let horizon = shared.lock_table().horizon(now);
         let position = self.coordinator.handle_local_horizon(now.wall, horizon);
         self.when_durable(position, move || shared.lock_table().allow(&horizon));
@@ -60,7 +61,8 @@ impl LeaderTask {
         &mut self,
         Commit { ticket, id, tables, records, writes }: Commit,
     ) -> Result<ReadPoint, LocalError> {
-        let (now, mut lock_table) = (self.local.now(), self.local.lock_table());
+        let now = self.local.now();
+        let mut lock_table = self.local.lock_table();
         lock_table.check_open(ticket, now)?;
         if tables.iter().any(|table| !self.coordinator.state().local.tables.contains_key(table)) {
             return Err(Reason::Aborted
@@ -106,17 +108,16 @@ impl LeaderTask {
                  local.schema"
             )),
         });
-        let (shared, layout) = (
-            Arc::clone(&self.local),
-            created.and_then(|Promise { value, .. }| LocalLayout::of(value)).map(Arc::new),
-        );
+        let shared = Arc::clone(&self.local);
+        let layout = created.and_then(|Promise { value, .. }| LocalLayout::of(value)).map(Arc::new);
         self.when_durable(after, move || {
             drop(reply.send(layout.inspect(|layout| shared.add_table(layout))))
         });
     }
 
     fn drop_local(&mut self, layout: Arc<LocalLayout>, reply: LocalReply<()>) {
-        let (shared, now) = (Arc::clone(&self.local), self.local.now());
+        let shared = Arc::clone(&self.local);
+        let now = self.local.now();
         let at = {
             let mut lock_table = shared.lock_table();
             self.coordinator
@@ -135,8 +136,8 @@ impl LeaderTask {
     }
 
     fn local_outcome(&self, id: LocalTransactionId) -> Result<TransactionOutcome, LocalError> {
-        let (state, is_open) =
-            (self.coordinator.state(), self.local.lock_table().is_open(id, self.local.now()));
+        let state = self.coordinator.state();
+        let is_open = self.local.lock_table().is_open(id, self.local.now());
         match (state.local.outcome(id), is_open) {
             (LocalOutcome::Committed(time), _) => Ok(TransactionOutcome::Committed(time)),
             _ if id.node > state.epoch => Err(Reason::Unavailable.error(

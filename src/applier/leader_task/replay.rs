@@ -199,7 +199,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_replay_of_lost_entries_is_discarded() {
-        let (mut log, mut restored) = (MemoryLog::default(), MemoryLog::default());
+        let mut log = MemoryLog::default();
+        let mut restored = MemoryLog::default();
         join(&mut log, "a").await;
         join(&mut restored, "x").await;
         join(&mut restored, "y").await;

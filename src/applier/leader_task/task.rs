@@ -458,7 +458,8 @@ impl LeaderTask {
 
     /// Publishes the current read points, schemas and map to readers.
     fn publish_read_state(&mut self) {
-        let (latest, safe) = (self.coordinator.latest(), self.coordinator.safe());
+        let latest = self.coordinator.latest();
+        let safe = self.coordinator.safe();
         for (table, reason) in self.coordinator.take_copy_reasons() {
             info!(parent: None, table, reason, "a table needs a new copy");
         }

@@ -101,7 +101,8 @@ impl Feed {
             "{TRANSIENT_READER_PREFIX}{}",
             context.shared.lock_table().time(context.shared.now())
         );
-        let (mut tablets, mut delivered) = (Vec::new(), HybridTime::MIN);
+        let mut tablets = Vec::new();
+        let mut delivered = HybridTime::MIN;
         for (name, log) in context.change_logs() {
             let subscribed = with_retries(|| log.subscribe(&name, Some(reader.clone()))).await?;
             let after = subscribed.start.map(OpId::from).unwrap_or_default();
@@ -177,9 +178,11 @@ impl Feed {
         at: HybridTime,
         page: Bytes,
     ) -> Result<(Vec<KeyedRow>, Bytes), ChangeLogError> {
-        let (tablet, reader, table) =
-            (&self.tablets[index], self.reader.clone(), self.table.name().to_owned());
-        let (hybrid_time, max_bytes) = (at.to_u64(), SCAN_PAGE_BYTES as u64);
+        let tablet = &self.tablets[index];
+        let reader = self.reader.clone();
+        let table = self.table.name().to_owned();
+        let hybrid_time = at.to_u64();
+        let max_bytes = SCAN_PAGE_BYTES as u64;
         let response = tablet
             .log
             .rows(GetRowsRequest {
@@ -339,7 +342,8 @@ impl Feed {
         time: HybridTime,
         changes: &mut Vec<FeedChange>,
     ) -> Result<(), LocalError> {
-        let (mut page, mut bytes) = (Bytes::new(), 0);
+        let mut page = Bytes::new();
+        let mut bytes = 0;
         loop {
             let (rows, next) =
                 with_retries(|| self.rows(index, time.previous(), page.clone())).await?;

@@ -109,8 +109,8 @@ impl LocalTables {
                 "local tables must be in the schema {local_schema} (local.schema), not in {schema}"
             )));
         }
-        let (columns, name) =
-            (LocalLayout::validate_columns(table, columns)?, table_name(local_schema, table));
+        let columns = LocalLayout::validate_columns(table, columns)?;
+        let name = table_name(local_schema, table);
         self.0.check_tablets().await?;
         self.0.request(|reply| LocalCommand::Create { name, columns, reply }).await
     }
@@ -146,7 +146,8 @@ impl LocalTables {
     /// # Errors
     /// A tablet does not respond, or the leader has exited.
     pub async fn trim(&self) -> Result<Trimmed, LocalError> {
-        let (context, mut total) = (&self.0, Trimmed::default());
+        let context = &self.0;
+        let mut total = Trimmed::default();
         let has_had_tables =
             context.leader.query(|coordinator, _| coordinator.state().local.created > 0).await;
         if has_had_tables == Ok(false) {

@@ -93,8 +93,9 @@ impl LocalTransaction {
         cells: Cells,
     ) -> Result<Vec<Option<ByteView>>, LocalError> {
         self.check_open()?;
-        let (mut rows, mut stored, mut min_position) =
-            (vec![None; keys.len()], Vec::new(), LogPosition(0));
+        let mut rows = vec![None; keys.len()];
+        let mut stored = Vec::new();
+        let mut min_position = LogPosition(0);
         for (index, key) in keys.iter().enumerate() {
             let mut own = self
                 .progress
@@ -182,7 +183,9 @@ impl LocalTransaction {
         range: KeyRange,
         limit: Option<usize>,
     ) -> Result<RowScan, LocalError> {
-        let (transaction, id, tablets) = (Arc::clone(self), table.id(), self.context.tablets.len());
+        let transaction = Arc::clone(self);
+        let id = table.id();
+        let tablets = self.context.tablets.len();
         if let AnyTable::Replicated(_) = table {
             if range != KeyRange::default() {
                 return Err(Reason::BadRequest.error(format!(
@@ -192,7 +195,8 @@ impl LocalTransaction {
             }
             let table = table.clone();
             let pages: PageReader = Arc::new(move |index, after| {
-                let (transaction, table) = (Arc::clone(&transaction), table.clone());
+                let transaction = Arc::clone(&transaction);
+                let table = table.clone();
                 async move { transaction.replicated_page(&table, index, after).await }.boxed()
             });
             return Ok(RowScan::new(pages, tablets, None, limit));
@@ -205,8 +209,8 @@ impl LocalTransaction {
             ..self.snapshot
         };
         let pages: PageReader = Arc::new(move |index, after| {
-            let (range, max_rows) =
-                (KeyRange { after, ..range.clone() }, limit.unwrap_or(usize::MAX));
+            let range = KeyRange { after, ..range.clone() };
+            let max_rows = limit.unwrap_or(usize::MAX);
             let read = LocalRead {
                 table: id,
                 at,
@@ -275,8 +279,8 @@ impl LocalTransaction {
     }
 
     async fn read_local(&self, index: usize, request: LocalRead) -> Result<PackedRows, LocalError> {
-        let (tablet, timeout) =
-            (&self.context.tablets[index], self.context.shared.settings.max_transaction_duration);
+        let tablet = &self.context.tablets[index];
+        let timeout = self.context.shared.settings.max_transaction_duration;
         let page = retry_tablet_call(timeout, || tablet.leader.read_local(request.clone())).await;
         page.map_err(|error| match tablet_error(tablet, &error) {
             // If the snapshot is gone because the transaction has ended, report that instead.

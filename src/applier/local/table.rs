@@ -132,7 +132,8 @@ pub(super) fn convert_cells<'a>(
     versions: &[TableSchema],
     target: Option<&TableSchema>,
 ) -> SmallVec<[Option<&'a [u8]>; 16]> {
-    let (version, cells) = (cells.schema_version, cells.collect::<SmallVec<[_; 16]>>());
+    let version = cells.schema_version;
+    let cells = cells.collect::<SmallVec<[_; 16]>>();
     let Some(target) = target.filter(|target| target.version != version) else { return cells };
     let written = versions.iter().find(|schema| schema.version == version).unwrap_or(target);
     let index =

@@ -170,11 +170,9 @@ impl LocalTransaction {
         mut progress: parking_lot::MutexGuard<'_, Progress>,
         failure: Option<Reason>,
     ) {
-        let (writes, reserved, id) = (
-            std::mem::take(&mut progress.writes),
-            std::mem::take(&mut progress.reserved),
-            progress.id,
-        );
+        let writes = std::mem::take(&mut progress.writes);
+        let reserved = std::mem::take(&mut progress.reserved);
+        let id = progress.id;
         drop(progress);
         if failure.is_some() {
             self.context.shared.lock_table().abort(self.ticket);

@@ -118,7 +118,8 @@ impl LocalTransaction {
                 layout.table.name
             )))
         };
-        let (mut has_row, mut unknown) = (FxHashMap::default(), Vec::new());
+        let mut has_row = FxHashMap::default();
+        let mut unknown = Vec::new();
         for (change, write) in changes.iter().zip(writes) {
             match has_row.insert(&write.key[..], !write.is_delete) {
                 Some(true) if is_insert(change) => return duplicate(write),
@@ -153,8 +154,8 @@ impl LocalTransaction {
         let Some(WriteConflict { index, winner, has_committed }) = conflict else {
             return Ok(());
         };
-        let (key, winner) =
-            (display_key(layout, &writes[index]), winner.map(|id| self.context.shared.id_text(id)));
+        let key = display_key(layout, &writes[index]);
+        let winner = winner.map(|id| self.context.shared.id_text(id));
         let message = format!(
             "key ({}) of {} was written first by {}, which {}; retry the transaction",
             key.join(", "),
@@ -178,8 +179,8 @@ impl LocalTransaction {
         writes: &[LocalWrite],
         min_position: LogPosition,
     ) -> Result<Option<WriteConflict>, LocalError> {
-        let (keys, mut newer) =
-            (writes.iter().map(|write| &write.key[..]).enumerate().collect(), None);
+        let keys = writes.iter().map(|write| &write.key[..]).enumerate().collect();
+        let mut newer = None;
         let found = |index, version: PackedRow<'_>| {
             if version.time > self.snapshot.time {
                 newer = Some((index, version.time));
@@ -224,7 +225,8 @@ impl LocalTransaction {
     }
 
     async fn store_and_decide(&self, writes: Writes) -> Result<HybridTime, LocalError> {
-        let (started_at, id) = (Instant::now(), self.assign_id().await?);
+        let started_at = Instant::now();
+        let id = self.assign_id().await?;
         let records = self.store(id, &writes).await?;
         let tables = writes.tables().map(|layout| layout.id()).collect();
         let is_small = writes.bytes() <= self.context.shared.settings.record_bytes;

@@ -57,9 +57,11 @@ async fn keep_current(
     // Positions whose rows are not visible on the replica yet, oldest first.
     let mut queue: VecDeque<(ReadPoint, SourcePositions)> = VecDeque::new();
     let mut newest: Option<(ReadPoint, SourcePositions)> = None;
-    let (mut due, mut poll_fast_until) = (Instant::now(), Instant::now());
+    let mut due = Instant::now();
+    let mut poll_fast_until = Instant::now();
     loop {
-        let (is_awaited, now) = (table.has_waiters().await?, Instant::now());
+        let is_awaited = table.has_waiters().await?;
+        let now = Instant::now();
         awaited.send_if_modified(|was| std::mem::replace(was, is_awaited) != is_awaited);
         if is_awaited {
             poll_fast_until = now + POSITIONS_WRITE_EVERY;

@@ -456,7 +456,8 @@ impl SnapshotCopy<'_> {
         progress.add_rows(table, rows, self.started_at.elapsed());
         if progress.take_log_due(self.started_at.elapsed()) {
             let (rows, total) = progress.rows();
-            let (rate, left) = (progress.rate, progress.seconds_left());
+            let rate = progress.rate;
+            let left = progress.seconds_left();
             info!(
                 parent: None,
                 stream = %name,

@@ -35,7 +35,8 @@ impl SnapshotCopy<'_> {
         mut range: Box<dyn RawReader>,
         writer: &dyn RawWriter,
     ) -> Result<u64, SessionError> {
-        let (mut total, mut next) = (0, range.next_raw().await?);
+        let mut total = 0;
+        let mut next = range.next_raw().await?;
         while let Some(page) = next {
             self.throttle(page.len()).await;
             let (written, read) = tokio::join!(writer.write(page), range.next_raw());

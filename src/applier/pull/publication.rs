@@ -125,7 +125,8 @@ impl Copier {
     /// Reports the publication on request, and when the copier has not done so for a while,
     /// because it is busy or waits after an error. Returns only if the applier must exit.
     pub(super) async fn report_publication_meanwhile(&self) -> ExitReason {
-        let (reports, every) = (&self.context.reports, Duration::from_millis(PUBLICATION_POLL_MS));
+        let reports = &self.context.reports;
+        let every = Duration::from_millis(PUBLICATION_POLL_MS);
         let mut requests = reports.requested.subscribe();
         loop {
             let is_requested = timeout(every, requests.changed()).await.is_ok();

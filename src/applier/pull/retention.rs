@@ -35,7 +35,8 @@ impl Drop for RetentionGauges<'_> {
 
 pub(crate) async fn watch(context: &StreamContext) {
     let mut gauges = None;
-    let (mut forecast, started_at) = (Forecast::default(), Instant::now());
+    let mut forecast = Forecast::default();
+    let started_at = Instant::now();
     loop {
         // The puller reports the problem of an unresponsive server.
         if let Ok(Some(retention)) = context.source.retention().await {

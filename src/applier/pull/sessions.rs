@@ -35,8 +35,9 @@ impl Puller {
     /// Runs until a drain is requested or the applier must exit. Concurrently, sends heartbeats to
     /// the leader and monitors WAL retention.
     pub(crate) async fn run(self, seed: u64) -> Result<(), ExitReason> {
-        let (context, watched, leader) =
-            (Arc::clone(&self.context), Arc::clone(&self.context), Arc::clone(&self.leader));
+        let context = Arc::clone(&self.context);
+        let watched = Arc::clone(&self.context);
+        let leader = Arc::clone(&self.leader);
         tokio::select! {
             biased;
             exit = self.run_sessions(seed) => exit,
@@ -48,7 +49,8 @@ impl Puller {
     async fn run_sessions(mut self, seed: u64) -> Result<(), ExitReason> {
         let mut backoff = retry_backoff(seed);
         let mut logged = None;
-        let (mut previous_epoch, mut slot_guard) = (None, None);
+        let mut previous_epoch = None;
+        let mut slot_guard = None;
         loop {
             let mut opened = None;
             self.context.begin_session();
@@ -224,7 +226,8 @@ impl Puller {
         if let Some(identity) =
             stream.identity().filter(|identity| *identity != opened.resume.identity)
         {
-            let (identity, start) = (identity.to_owned(), stream.start());
+            let identity = identity.to_owned();
+            let start = stream.start();
             if start.is_some() {
                 catalog.forget_notes("the server was upgraded").await?;
             }
@@ -390,7 +393,8 @@ impl Puller {
         let puller = puller_id(opened);
         // Use the same reader name on all tablets, so that a service can retain a child's log for
         // its parent's readers.
-        let (known, new) = (&opened.resume.identity, format!("untorn-{}", opened.log_id));
+        let known = &opened.resume.identity;
+        let new = format!("untorn-{}", opened.log_id);
         if let Some(notice) =
             self.context.source.subscribe(if known.is_empty() { &new } else { known }).await?
         {

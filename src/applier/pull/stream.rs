@@ -87,7 +87,8 @@ impl<'a> Pull<'a> {
             if drain && self.window.is_empty() && self.staging.is_idle() {
                 return Ok(SessionEnd::Drained);
             }
-            let (freed, stalls) = (budget.freed(), self.storing.stalls());
+            let freed = budget.freed();
+            let stalls = self.storing.stalls();
             let paused = self.paused_for.is_some();
             let throttled = backlog.is_long() && self.pacing.is_paced();
             let may_pull = !(drain || self.staging.is_full() || paused || throttled)
@@ -291,7 +292,8 @@ impl<'a> Pull<'a> {
         &self,
         state: StreamState,
     ) -> impl Future<Output = Result<(), LeaderError>> + use<'a> {
-        let (puller, opened) = (self.puller, self.opened);
+        let puller = self.puller;
+        let opened = self.opened;
         async move { puller.report_state(puller_id(opened), state).await }
     }
 

@@ -114,8 +114,8 @@ impl TableChecker {
             expected.iter().map(|table| (table.id, table.definition)).collect();
         changed.retain(|table, _| !unchanged.contains(table));
         for definition in changed.into_values() {
-            let (name, columns) =
-                (definition.name.clone(), definition.logged_columns().cloned().collect());
+            let name = definition.name.clone();
+            let columns = definition.logged_columns().cloned().collect();
             let updated = self.view.leader.update(move |coordinator, now| {
                 coordinator.handle_current_columns(now, &name, columns)
             });

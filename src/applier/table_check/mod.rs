@@ -172,8 +172,9 @@ impl TableChecker {
     }
 
     pub(super) async fn run(self) {
-        let (view, streams, checks) =
-            (self.view.clone(), self.streams.clone(), self.checks.clone());
+        let view = self.view.clone();
+        let streams = self.streams.clone();
+        let checks = self.checks.clone();
         let proofs = streams.iter().map(|context| prove_visible(&view, context, &checks));
         let noted = Arc::clone(&self.noted);
         let notes = follow_notes(&view, &streams, &noted);
@@ -397,7 +398,8 @@ impl TableChecker {
 
     /// Logs each problem once.
     fn log_new_problems(&self, results: &BTreeMap<String, BTreeMap<String, TableCheck>>) {
-        let (known, mut logged) = (self.checks.borrow(), std::collections::HashSet::new());
+        let known = self.checks.borrow();
+        let mut logged = std::collections::HashSet::new();
         for (stream, (table, check)) in results
             .iter()
             .flat_map(|(stream, tables)| tables.iter().map(move |table| (stream, table)))

@@ -224,7 +224,8 @@ impl Executor {
         if !self.tablet.leader.keeps_versions() && batch.work.iter().any(is_news) {
             return self.announce().await.map(|()| false);
         }
-        let (first, through) = (batch.work.first().map(|decided| decided.position), batch.through);
+        let first = batch.work.first().map(|decided| decided.position);
+        let through = batch.through;
         match self.tablet.leader.apply(batch).await {
             Ok(applied) => {
                 backoff.reset();
@@ -295,7 +296,8 @@ impl Executor {
     ) -> Result<Option<String>, SessionError> {
         let key = key.to_owned();
         let response = self.leader.query(move |coordinator, _| {
-            let (state, name) = (coordinator.state(), coordinator.state().stream_name(stream));
+            let state = coordinator.state();
+            let name = coordinator.state().stream_name(stream);
             let table = state.tables.get(table).map_or("?", |table| &table.name);
             (state.commit_order == CommitOrder::CommonClock && !state.generation.is_joining()).then(
                 || {
@@ -372,8 +374,8 @@ impl Executor {
     fn record_latency(&self, through: LogPosition) {
         let now = self.clock.now();
         let visible = histogram!(COMMIT_TO_VISIBLE);
-        let (from, to) =
-            (self.pending_through(self.received), self.pending_through(through.max(self.received)));
+        let from = self.pending_through(self.received);
+        let to = self.pending_through(through.max(self.received));
         for Decided { work, .. } in self.pending.range(from..to) {
             if let Work::Commit { time, tablets, .. } = work
                 && tablets.first() == Some(&self.tablet.id)
@@ -389,7 +391,8 @@ impl Executor {
         // Read the log's state first. Meanwhile the tablet can only store more, never less.
         let query = self.leader.query(move |coordinator, _| {
             let state = coordinator.state();
-            let (sources, rebuild) = (Sources::of(state), state.pending_rebuild());
+            let sources = Sources::of(state);
+            let rebuild = state.pending_rebuild();
             (state.stored_at(tablet), state.position, sources, rebuild, coordinator.durable())
         });
         let (stored, end, sources, rebuild, durable) =
@@ -501,7 +504,9 @@ fn batch(
     batch_limit: usize,
 ) -> ApplyBatch {
     let from = pending.partition_point(|decided| decided.position <= received);
-    let (mut to, mut through, mut safe) = (pending.len(), queued.through, queued.safe);
+    let mut to = pending.len();
+    let mut through = queued.through;
+    let mut safe = queued.safe;
     if let Some(last) = pending.get(from + batch_limit) {
         through = last.position;
         to = pending.partition_point(|decided| decided.position <= through);

@@ -72,7 +72,8 @@ impl Tablets {
                     mapped.name
                 )));
             };
-            let (name, leader) = (mapped.name.clone(), Arc::clone(&named.leader));
+            let name = mapped.name.clone();
+            let leader = Arc::clone(&named.leader);
             Ok(Tablet {
                 id: mapped.id,
                 name,

@@ -102,7 +102,8 @@ fn copy_dir(from: &Path, to: &Path) -> Result<(), LogReadError> {
         .map_err(|error| LogReadError::CopyFailed(format!("{}: {error}", to.display())))?;
     for entry in fs::read_dir(from).map_err(unreadable)? {
         let entry = entry.map_err(unreadable)?;
-        let (path, copy) = (entry.path(), to.join(entry.file_name()));
+        let path = entry.path();
+        let copy = to.join(entry.file_name());
         if path.is_dir() { copy_dir(&path, &copy)? } else { copy_file(&path, &copy)? }
     }
     Ok(())

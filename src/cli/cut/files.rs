@@ -25,7 +25,9 @@ pub(super) fn summary(time: &str, archived: bool, servers: &[ServerCut]) -> Valu
 
 /// Returns a server's recovery settings.
 pub(super) fn settings(time: &str, server: &ServerCut) -> String {
-    let (name, timeline, position) = (&server.name, server.timeline, lsn(server.position));
+    let name = &server.name;
+    let timeline = server.timeline;
+    let position = lsn(server.position);
     format!(
         "# Recovers {name:?} to the cut of {time}, from a backup that ended before {position}.
 # Append this to postgresql.auto.conf, set restore_command, and create recovery.signal.

@@ -27,9 +27,10 @@ pub struct CopyLogArgs {
 }
 
 pub(super) async fn copy(args: &CopyLogArgs, out: &mut impl Write) -> Result<(), CommandError> {
-    let (mut from, mut to) =
-        (ConfiguredLog::of(&args.from).await?, ConfiguredLog::destination(&args.to)?);
-    let (mut replay, destination) = (from.verified().await?, to.location.to_string());
+    let mut from = ConfiguredLog::of(&args.from).await?;
+    let mut to = ConfiguredLog::destination(&args.to)?;
+    let mut replay = from.verified().await?;
+    let destination = to.location.to_string();
     let moves_rows = from.config.staging.is_some() || to.config.staging.is_some();
     if moves_rows && !staging::exists(&from.config).await.map_err(CommandError::of)? {
         return Err(CommandError::of(format!(
@@ -70,7 +71,8 @@ pub(super) async fn copy(args: &CopyLogArgs, out: &mut impl Write) -> Result<(),
         })?;
     }
     let (position, state) = replay.coordinator.snapshot().map_err(CommandError::of)?;
-    let (id, epoch) = (&replay.opened.log_id, replay.opened.epoch);
+    let id = &replay.opened.log_id;
+    let epoch = replay.opened.epoch;
     let restored = to.engine.restore(id, epoch, Snapshot { position, state: state.into() }).await;
     audit(None, "log copy", &format!("{} to {destination}", from.location), &restored);
     restored.map_err(|error| {

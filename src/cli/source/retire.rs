@@ -16,7 +16,8 @@ use untorn_daemon::slots::{self, Outcome, SlotList};
 /// # Errors
 /// A slot may remain that nobody reads.
 pub async fn retire(args: &SourceRetireArgs, out: &mut impl Write) -> Result<(), CommandError> {
-    let (file, vars) = (&args.config.config, config::process_vars());
+    let file = &args.config.config;
+    let vars = config::process_vars();
     let data_dir = Configuration::data_dir(file, &vars)?;
     if let Some(slots) = &args.removed_slots {
         SlotList::restore(&data_dir, slots).map_err(CommandError::Failed)?;

@@ -158,8 +158,8 @@ async fn reverse(
 ) -> Result<(), CommandError> {
     back.flow.scratch_dir()?;
     until_lossless(daemon, timeout, out).await?;
-    let (stopped_at, servers) =
-        (Instant::now(), back.readers.values().zip(forward.writers.values()));
+    let stopped_at = Instant::now();
+    let servers = back.readers.values().zip(forward.writers.values());
     let mut standstills =
         try_join_all(servers.map(|(reader, writer)| Standstill::begin(&reader.target, writer)))
             .await?;

@@ -26,7 +26,8 @@ pub async fn sql(State(caller): State<Caller>, headers: HeaderMap, body: Body) -
 }
 
 async fn read(body: Body, reserved: &mut Reserved) -> Result<Vec<u8>> {
-    let (mut parts, mut bytes) = (body.into_data_stream(), Vec::new());
+    let mut parts = body.into_data_stream();
+    let mut bytes = Vec::new();
     while let Some(part) = parts.try_next().await.map_err(malformed)? {
         if bytes.len() + part.len() > CONSOLE_MESSAGE_BYTES_MAX {
             let message = format!("request exceeds the limit of {CONSOLE_MESSAGE_BYTES_MAX} bytes");
@@ -51,9 +52,11 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<Bytes>
     let (mut sender, response) = oneshot::channel();
     // This future is dropped if the client disconnects, which must not interrupt a commit.
     tokio::spawn(async move {
-        let (_caller, cancel) = (caller, session.cancel_handle());
-        let (text, columns, notices) =
-            ("{\"results\":[".to_owned(), Columns::default(), Vec::new());
+        let _caller = caller;
+        let cancel = session.cancel_handle();
+        let text = "{\"results\":[".to_owned();
+        let columns = Columns::default();
+        let notices = Vec::new();
         let mut results = Results {
             finished: text.len(),
             text,

@@ -78,7 +78,8 @@ async fn run_session(
         Session::open(&caller.console, caller.log_in(credentials).await?, &first.settings())?;
     warnings.into_iter().next().map_or(Ok(()), Err)?;
     session.report_settings(output);
-    let (cancel, mut request) = (session.cancel_handle(), Ok(first));
+    let cancel = session.cancel_handle();
+    let mut request = Ok(first);
     loop {
         match request {
             Ok(request) => tokio::select! {

@@ -132,8 +132,8 @@ impl Session {
         declared: &[u32],
     ) -> Result<Arc<dyn Prepared>> {
         let unknown_to_zero = |oid: &u32| if *oid == Type::UNKNOWN.oid() { 0 } else { *oid };
-        let (context, declared) =
-            (self.context(), declared.iter().map(unknown_to_zero).collect::<Vec<_>>());
+        let context = self.context();
+        let declared = declared.iter().map(unknown_to_zero).collect::<Vec<_>>();
         let prepared = self.shared.console.engine.prepare(&query.text, &declared, &context);
         self.interrupts.run(prepared).await.map_err(|error| query.adjust_position(error))
     }
@@ -218,7 +218,8 @@ fn analyze_wrapper(statement: Statement, inner: Arc<Analysis>) -> Result<Analysi
             "DECLARE and COPY require a statement that returns rows",
         ));
     }
-    let (kind, parameters) = (inner.kind, inner.parameters.clone());
+    let kind = inner.kind;
+    let parameters = inner.parameters.clone();
     Ok(Analysis { statement, kind, parameters, fields: None, subject: Subject::Inner(inner) })
 }
 

@@ -117,7 +117,8 @@ impl Shared {
         if role >= Some(needed) {
             return Ok(());
         }
-        let (user, role_name) = (&self.login.user, role.map_or("no role", Role::as_str));
+        let user = &self.login.user;
+        let role_name = role.map_or("no role", Role::as_str);
         let message = format!(
             "permission denied: {action} requires the role {}, but {user} has {role_name}",
             needed.as_str()

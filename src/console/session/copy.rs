@@ -39,8 +39,8 @@ impl Session {
         client: &mut dyn Client,
     ) -> Result<String> {
         check_protocol(client)?;
-        let (fields, is_binary) =
-            (inner.fields.as_deref().unwrap_or_default(), *format == CopyFormat::Binary);
+        let fields = inner.fields.as_deref().unwrap_or_default();
+        let is_binary = *format == CopyFormat::Binary;
         let encoder = self.row_encoder(fields, &Formats(vec![is_binary]))?;
         let mut rows = self.open_rows(inner, parameters, client).await?;
         client.push(Reply::CopyOut { columns: fields.len(), is_binary });
@@ -68,7 +68,8 @@ impl Session {
             .flat_map(|fields| fields.iter())
             .map(|it| quote(&it.name))
             .collect();
-        let (width, is_binary) = (columns.len().max(1), copy.format == CopyFormat::Binary);
+        let width = columns.len().max(1);
+        let is_binary = copy.format == CopyFormat::Binary;
         let head =
             format!("INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE", copy.table, columns.join(", "));
         // Insert zero rows first, so that a table that rejects writes fails before the client sends
@@ -90,7 +91,8 @@ impl Session {
             insert: None,
             written: 0,
         };
-        let (mut reader, mut has_ended) = (CopyReader::new(&copy.format, width), false);
+        let mut reader = CopyReader::new(&copy.format, width);
+        let mut has_ended = false;
         client.push(Reply::CopyIn { columns: width, is_binary });
         while !has_ended {
             let data = self.interrupts.run(client.copy_data()).await?;

@@ -125,7 +125,8 @@ pub(super) fn to_text_format(
     types: &[u32],
 ) -> Result<Values> {
     if values.len() != types.len() || !formats.is_valid_for(values.len()) {
-        let (given, needed) = (values.len(), types.len());
+        let given = values.len();
+        let needed = types.len();
         let message = format!(
             "received {given} parameters in {} formats, but the statement requires {needed} \
              parameters",

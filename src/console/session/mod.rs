@@ -94,7 +94,8 @@ impl Session {
             stopping: console.stopping.child_token(),
             deadline: None,
         };
-        let (statements, portals) = (BTreeMap::new(), BTreeMap::new());
+        let statements = BTreeMap::new();
+        let portals = BTreeMap::new();
         Ok((
             Self {
                 shared,
@@ -142,7 +143,8 @@ impl Session {
                 "idle-in-transaction",
             )
         };
-        let (deadline, stopping) = (self.deadline(setting), self.interrupts.stopping.clone());
+        let deadline = self.deadline(setting);
+        let stopping = self.interrupts.stopping.clone();
         async move {
             tokio::select! {
                 () = interrupt::until(deadline) => {

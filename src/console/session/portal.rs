@@ -42,7 +42,8 @@ impl Portal {
             return Ok(Self { analysis, parameters, formats, progress, sequence: 0 });
         };
         if arguments.len() != inner.parameters.len() {
-            let (given, needed) = (arguments.len(), inner.parameters.len());
+            let given = arguments.len();
+            let needed = inner.parameters.len();
             let message = format!(
                 "wrong number of parameters for prepared statement \"{name}\": expected {needed}, \
                  found {given}"

@@ -70,8 +70,8 @@ impl Session {
         has_queried: bool,
         client: &mut dyn Client,
     ) -> Result<&'static str> {
-        let (analysis, parameters) =
-            (Arc::clone(&portal.analysis), std::mem::take(&mut portal.parameters));
+        let analysis = Arc::clone(&portal.analysis);
+        let parameters = std::mem::take(&mut portal.parameters);
         let tag = analysis.fixed_tag();
         let portal = Portal::new(analysis, parameters, portal.formats.clone())?;
         if effect == Effect::Defer {
@@ -114,7 +114,8 @@ impl Session {
     /// This cannot be interrupted (rule "known outcome").
     async fn run_single(&mut self, portal: Portal, client: &mut dyn Client) -> Result {
         let Portal { analysis, parameters, .. } = portal;
-        let (context, peer) = (self.context(), &self.shared.login.peer);
+        let context = self.context();
+        let peer = &self.shared.login.peer;
         let notices = match (&analysis.statement, &analysis.subject) {
             (Statement::Command(command), _) => {
                 vec![SqlError::notice(command.run(&self.shared.console.daemon, peer).await?)]

@@ -100,7 +100,8 @@ impl SqlEngine {
         {
             return outcome;
         }
-        let (text, context) = (text.to_owned(), context.clone());
+        let text = text.to_owned();
+        let context = context.clone();
         self.workers
             .run(move |worker| {
                 worker.never_pause();
@@ -159,7 +160,8 @@ fn compile(
         fields: (change.is_none() || !fields.is_empty()).then_some(fields),
     };
     let point_lookup = as_point_lookup(&plan, &outputs).filter(|_| access == Access::Read);
-    let (letters, warnings) = (binder.letters(), binder.warnings());
+    let letters = binder.letters();
+    let warnings = binder.warnings();
     let replicated = binder.depends_on_sources().then(|| binder.replicated().collect());
     let Binder { zone, used, budget: _budget, reads_children, .. } = binder;
     let compiled = Compiled {

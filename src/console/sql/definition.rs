@@ -50,7 +50,8 @@ impl Prepared for PreparedDefinition {
     ) -> Result<QueryResult> {
         let notices = match self.definition.clone() {
             Definition::Create { table, columns, key, if_not_exists } => {
-                let (worker_context, name) = (context.clone(), table.last().to_owned());
+                let worker_context = context.clone();
+                let name = table.last().to_owned();
                 let columns = self
                     .engine
                     .workers
@@ -107,8 +108,8 @@ fn table_columns(
             }
             Binder::new("", context, &SourceCatalog::default(), Vec::new(), SQL_DEPTH_MAX)
                 .default_of(name, (ty, modifier), default.as_deref())?;
-            let (type_name, key) =
-                (format!("{}{}", ty.name(), modifier::printed(ty, modifier)), key.contains(name));
+            let type_name = format!("{}{}", ty.name(), modifier::printed(ty, modifier));
+            let key = key.contains(name);
             let default =
                 default.clone().or(numbering.map(|numbering| numbering.default_text(table, name)));
             Ok(TableColumn {
@@ -166,7 +167,8 @@ async fn drop_all(
     names: &[Name],
     if_exists: bool,
 ) -> Result<Vec<SqlError>> {
-    let (mut tables, mut notices) = (Vec::new(), Vec::new());
+    let mut tables = Vec::new();
+    let mut notices = Vec::new();
     for name in names {
         match catalog::find(context, name) {
             Ok(Origin::Table(table)) if tables.contains(&table) => {}

@@ -102,7 +102,8 @@ fn filtered(plan: Plan, mut conditions: Vec<Expr>) -> Plan {
 
 fn take_full_key(scan: &Scan, conditions: &mut Vec<Expr>) -> Option<Vec<Expr>> {
     let Origin::Table(table) = &scan.origin else { return None };
-    let (mut rest, mut key) = (conditions.clone(), Vec::new());
+    let mut rest = conditions.clone();
+    let mut key = Vec::new();
     for (column, _) in scan.columns.iter().zip(&table.columns).filter(|(_, defined)| defined.key) {
         let predicate = |side: &Expr, other: &Expr| {
             let is_lookup_type =
@@ -193,7 +194,8 @@ fn push_into_join(mut join: Join, left: Plan, right: Plan, mut conditions: Vec<E
         JoinKind::Full => Vec::new(),
         _ => take_without(&mut join.conditions, &left.columns),
     };
-    let (left, right) = (push_down(left, to_left), push_down(right, to_right));
+    let left = push_down(left, to_left);
+    let right = push_down(right, to_right);
     let joined = match join.is_lateral {
         true => Plan::new(Node::Join(join), vec![left, right]),
         false => hash_join(join.kind, left, right, join.conditions),

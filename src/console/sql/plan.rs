@@ -216,7 +216,8 @@ impl Plan {
     /// Returns the outer columns and work tables that the plan reads. Its result may change
     /// whenever they do.
     pub fn outer_refs(&self) -> ColumnIds {
-        let (mut read, mut defined) = (ColumnIds::new(), ColumnIds::new());
+        let mut read = ColumnIds::new();
+        let mut defined = ColumnIds::new();
         self.collect_columns(&mut read, &mut defined);
         &read - &defined
     }

@@ -164,8 +164,8 @@ impl Sequences {
         sequence: &Sequence,
         taken: i64,
     ) -> Result<i64> {
-        let (mut reserved, max_value) =
-            (self.reserved(sequence).lock_owned().await, sequence.max_value());
+        let mut reserved = self.reserved(sequence).lock_owned().await;
+        let max_value = sequence.max_value();
         if reserved.issued == reserved.last {
             let more = |before: i64| {
                 Some(before.saturating_add(taken.max(SQL_SEQUENCE_RESERVED)).min(max_value))

@@ -92,7 +92,8 @@ impl Workers {
             no_thread(format_args!("{SQL_THREADS_MAX} statements are already running"))
         })?;
         let worker = Worker::new()?;
-        let (thread_worker, memory) = (worker.clone(), self.memory.clone());
+        let thread_worker = worker.clone();
+        let memory = self.memory.clone();
         let thread = builder().spawn(move || {
             account::open(thread_worker.clone(), memory);
             work(thread_worker);
@@ -192,7 +193,8 @@ impl Worker {
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> Result<T> {
         let unparker =
             Arc::new(Unparker { is_woken: AtomicBool::new(false), thread: thread::current() });
-        let (waker, mut future) = (Waker::from(unparker.clone()), std::pin::pin!(future));
+        let waker = Waker::from(unparker.clone());
+        let mut future = std::pin::pin!(future);
         loop {
             self.check()?;
             if let Poll::Ready(outcome) = future.as_mut().poll(&mut Context::from_waker(&waker)) {

@@ -79,7 +79,8 @@ pub fn truncated(name: &str) -> &str {
 }
 
 fn unescaped(text: &str) -> Option<String> {
-    let (mut rest, mut value) = (text.as_bytes(), Vec::new());
+    let mut rest = text.as_bytes();
+    let mut value = Vec::new();
     while let Some(byte) = rest.split_off_first() {
         match (byte, rest) {
             (b'\\', [b'0'..=b'7', ..]) => value.push(digits(&mut rest, 8, 1..=3)? as u8),
@@ -257,7 +258,8 @@ fn quoted(bytes: &[u8], has_escapes: bool) -> Option<usize> {
 
 /// Returns the length of a block comment, including nested comments.
 fn comment(bytes: &[u8]) -> Option<usize> {
-    let (mut at, mut depth) = (2, 1_usize);
+    let mut at = 2;
+    let mut depth = 1_usize;
     while depth > 0 {
         (at, depth) = match bytes.get(at..at + 2)? {
             b"/*" => (at + 2, depth + 1),

@@ -197,7 +197,9 @@ impl Statement {
 /// Fails on a syntax error in a statement that the session handles itself, or if a limit is
 /// exceeded.
 pub fn parse(text: &str) -> Result<Vec<Statement>> {
-    let (mut statements, mut counted, mut offset) = (Vec::new(), 0, 0);
+    let mut statements = Vec::new();
+    let mut counted = 0;
+    let mut offset = 0;
     let mut tokens = Lexer::new(text).peekable();
     while let Some(first) = tokens.next().transpose()? {
         if first.is(";") {

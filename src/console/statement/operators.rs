@@ -21,7 +21,8 @@ fn transaction(parser: &mut Parser<'_>) -> Result<String> {
 }
 
 pub fn recopy(parser: &mut Parser<'_>) -> Result<Statement> {
-    let (mut server, mut table) = (None, None);
+    let mut server = None;
+    let mut table = None;
     while parser.remaining() > 0 || (server.is_none() && table.is_none()) {
         match parser.eat_any(&["server", "stream", "table"]) {
             Some("table") if table.is_none() => table = Some(table_of(parser)?),

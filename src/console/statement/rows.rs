@@ -156,7 +156,8 @@ fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
     }
     let (mut has_header, mut delimiter, mut null) =
         if is_csv { (false, b',', "") } else { (false, b'\t', "\\N") };
-    let (mut quote, mut escape) = (Quoting::DEFAULT.quote, None);
+    let mut quote = Quoting::DEFAULT.quote;
+    let mut escape = None;
     for (name, value) in options {
         match (&**name, value.as_bytes(), read::flag(value)) {
             ("format", ..) if is_csv || format.as_deref() == Some("text") => {}

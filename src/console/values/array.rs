@@ -27,8 +27,9 @@ pub fn to_text(
     read: fn(&[u8]) -> Option<String>,
 ) -> Option<String> {
     let bytes = &mut bytes;
-    let (depth, _has_nulls, element_oid) =
-        (usize::try_from(read_i32(bytes)?).ok()?, read_i32(bytes)?, read_i32(bytes)?);
+    let depth = usize::try_from(read_i32(bytes)?).ok()?;
+    let _has_nulls = read_i32(bytes)?;
+    let element_oid = read_i32(bytes)?;
     if depth > DIMENSIONS_MAX || element_oid.cast_unsigned() != element {
         return None;
     }

@@ -96,7 +96,8 @@ impl<'a> CopyReader<'a> {
     }
 
     fn line(&mut self, csv: Option<Quoting>) -> Result<Option<Bytes>> {
-        let (at, is_quoted) = (&mut self.searched, &mut self.is_quoted);
+        let at = &mut self.searched;
+        let is_quoted = &mut self.is_quoted;
         let escape = csv.map_or(b'\\', |csv| csv.escape);
         let ending = loop {
             match self.buffer[*at..] {
@@ -159,8 +160,8 @@ impl<'a> CopyReader<'a> {
         else {
             return Ok(None);
         };
-        let (row, remaining) =
-            (row.into_iter().map(|value| value.map(Bytes::copy_from_slice)).collect(), rest.len());
+        let row = row.into_iter().map(|value| value.map(Bytes::copy_from_slice)).collect();
+        let remaining = rest.len();
         self.buffer.advance(self.buffer.len() - remaining);
         self.lines += 1;
         Ok(Some(row))
@@ -183,7 +184,8 @@ fn fields(mut line: &[u8], csv: Option<Quoting>, delimiter: u8, null: &[u8]) -> 
 }
 
 fn csv_field(line: &mut &[u8], delimiter: u8, quoting: Quoting) -> Vec<u8> {
-    let (mut value, mut is_quoted) = (Vec::new(), false);
+    let mut value = Vec::new();
+    let mut is_quoted = false;
     while let [byte, rest @ ..] = *line
         && (is_quoted || *byte != delimiter)
     {

@@ -65,7 +65,8 @@ impl<R: AsyncRead + Unpin> Input<R> {
             return Ok(None);
         }
         self.fill(HEADER_BYTES).await?;
-        let (kind, length) = (self.buffer[0], (&self.buffer[1..]).get_u32() as usize);
+        let kind = self.buffer[0];
+        let length = (&self.buffer[1..]).get_u32() as usize;
         if !b"BCDEFHPQSXcdfp".contains(&kind) {
             return Err(protocol_violation(format!("invalid frontend message type {kind}")));
         }

@@ -67,7 +67,8 @@ async fn serve_connection(
         return console.sessions.cancel(pid, secret);
     }
     let (reader, writer) = tokio::io::split(connection);
-    let (mut input, mut output) = (Input::new(reader), Output::new(writer));
+    let mut input = Input::new(reader);
+    let mut output = Output::new(writer);
     let serving = async {
         let packet = packet?;
         if console.authenticator.has_tls() && !is_encrypted {
@@ -113,8 +114,8 @@ impl MessageLoop {
         input: &mut Input<impl AsyncRead + Unpin>,
         output: &mut Output<impl Writer>,
     ) -> Result {
-        let (cancel, (request_sender, mut frame_requests)) =
-            (self.session.cancel_handle(), mpsc::channel(1));
+        let cancel = self.session.cancel_handle();
+        let (request_sender, mut frame_requests) = mpsc::channel(1);
         output.frame_requests = Some(request_sender);
         loop {
             let frame = tokio::select! {

@@ -148,7 +148,9 @@ fn startup(mut packet: BytesMut) -> Result<Startup> {
 
 /// Parses the settings in `-c name=value --name=value`. A backslash escapes a space.
 fn options(text: &str) -> Result<Vec<(String, String)>> {
-    let (mut words, mut word, mut chars) = (Vec::new(), String::new(), text.chars().chain([' ']));
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut chars = text.chars().chain([' ']);
     while let Some(c) = chars.next() {
         match c {
             '\\' => word.extend(chars.next()),

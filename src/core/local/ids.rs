@@ -91,7 +91,8 @@ mod tests {
     #[test]
     fn a_wall_clock_that_is_too_far_behind_is_rejected() {
         let mut clock = IncreasingClock::starting_after(reading(100, 0).wall, reading(0, 0));
-        let (max_offset, oldest) = (Duration::from_secs(10), 90 - LOCAL_IDS_AHEAD.as_secs());
+        let max_offset = Duration::from_secs(10);
+        let oldest = 90 - LOCAL_IDS_AHEAD.as_secs();
         assert_eq!(clock.check(reading(oldest, 0), max_offset), Ok(()));
         let error = clock.check(reading(oldest - 1, 0), max_offset).unwrap_err();
         assert_eq!(error.reason, Reason::ClockOffset);

@@ -99,7 +99,8 @@ impl LocalLayout {
     /// A value does not fit its column, or the row exceeds a size limit.
     pub fn put(&self, values: &[Option<Bytes>]) -> Result<LocalWrite, LocalError> {
         if values.len() != self.types.len() {
-            let (name, columns) = (&self.table.name, self.types.len());
+            let name = &self.table.name;
+            let columns = self.types.len();
             return Err(Reason::BadRequest.error(format!(
                 "{name} has {columns} columns, but the row has {} values",
                 values.len()
@@ -160,7 +161,8 @@ impl LocalLayout {
         index: usize,
         value: Option<&'a [u8]>,
     ) -> Result<Option<Cow<'a, str>>, LocalError> {
-        let (column, table) = (&self.table.columns[index], &self.table.name);
+        let column = &self.table.columns[index];
+        let table = &self.table.name;
         let Some(value) = value else {
             let refused = || {
                 Reason::NullValue.error(format!(

@@ -108,7 +108,8 @@ impl LockTable {
     /// Creates the lock table of an owner that has just replayed the log to this state.
     #[must_use]
     pub fn new(settings: LocalSettings, state: &State, now: ClockReading) -> Self {
-        let (last, horizon) = (state.local.last(), state.local.horizon);
+        let last = state.local.last();
+        let horizon = state.local.horizon;
         let mut above = horizon.ids_below.max(state.time);
         if planted(Bug::IdsFollowClock) {
             above = HybridTime::MIN;
@@ -223,7 +224,8 @@ impl LockTable {
         self.check_open(ticket, now)?;
         self.prune(keys.len() * PRUNED_PER_LOCK);
         let snapshot = self.open.get(&ticket).map_or(HybridTime::MIN, |open| open.snapshot);
-        let (mut conflicts, mut new) = (Vec::new(), Vec::with_capacity(keys.len()));
+        let mut conflicts = Vec::new();
+        let mut new = Vec::with_capacity(keys.len());
         for (index, &key) in keys.iter().enumerate() {
             let lock = self.locks.get(key);
             if lock.last == ticket {
@@ -471,7 +473,8 @@ mod tests {
     #[test]
     fn a_key_stays_locked_until_its_writer_ends() {
         let mut table = new_table(LocalSettings::default());
-        let ((first, _), (second, _)) = (begin(&mut table), begin(&mut table));
+        let (first, _) = begin(&mut table);
+        let (second, _) = begin(&mut table);
         let (id, _) = table.assign_id(first, NOW).unwrap();
         assert_eq!(lock(&mut table, first, 1).conflicts, []);
         assert_eq!(lock(&mut table, first, 1).conflicts, [], "its own lock");

@@ -145,7 +145,8 @@ impl Scalar {
             .split(',')
             .map(|number| number.trim().parse().ok())
             .collect();
-        let (length, precision) = (1..=LENGTH_MAX, 1..=PRECISION_MAX);
+        let length = 1..=LENGTH_MAX;
+        let precision = 1..=PRECISION_MAX;
         match (scalar, &numbers?[..]) {
             (Self::Varchar(_), [max_length]) if length.contains(max_length) => {
                 Some(Self::Varchar(Some(*max_length)))
@@ -210,8 +211,8 @@ impl Scalar {
     }
 
     fn canonical_array(self, text: &str) -> Result<String, ParseError> {
-        let (mut array, mut remaining) =
-            (TextArray::parse(text, ARRAY_ELEMENTS_MAX)?, LOCAL_ROW_BYTES_MAX);
+        let mut array = TextArray::parse(text, ARRAY_ELEMENTS_MAX)?;
+        let mut remaining = LOCAL_ROW_BYTES_MAX;
         for element in array.elements.iter_mut().flatten() {
             *element = self.canonical(element, false)?.into_owned();
             remaining = remaining.checked_sub(element.len()).ok_or(ParseError::Length)?;

@@ -87,8 +87,10 @@ impl Writes {
         if table_index == self.tables.len() {
             self.tables.push((Arc::clone(layout), TableWrites::default()));
         }
-        let (bytes, row_bytes) = (Self::bytes_of(&write), write.row.len());
-        let (key, after) = (write.key, self.last_savepoint);
+        let bytes = Self::bytes_of(&write);
+        let row_bytes = write.row.len();
+        let key = write.key;
+        let after = self.last_savepoint;
         let pending = Pending { row: write.row, deletes: write.is_delete, after };
         self.bytes = match Arc::make_mut(&mut self.tables[table_index].1)
             .insert(key.clone(), pending)
@@ -119,7 +121,8 @@ impl Writes {
         while let Some(Undo { table_index, key, earlier, .. }) =
             self.undos.pop_if(|undo| undo.after >= savepoint)
         {
-            let (writes, key_bytes) = (Arc::make_mut(&mut self.tables[table_index].1), key.len());
+            let writes = Arc::make_mut(&mut self.tables[table_index].1);
+            let key_bytes = key.len();
             let removed = match earlier {
                 Some(earlier) => writes.insert(key, earlier),
                 None => writes.remove(&key),
@@ -181,7 +184,8 @@ mod tests {
     fn a_rollback_restores_the_writes_and_their_size() {
         let mut writes = Writes::default();
         insert(&mut writes, put("1", "kept"));
-        let (outer, bytes) = (writes.savepoint(), writes.bytes());
+        let outer = writes.savepoint();
+        let bytes = writes.bytes();
         insert(&mut writes, put("1", "replaced"));
         let inner = writes.savepoint();
         insert(&mut writes, put("1", "replaced again"));

@@ -118,7 +118,8 @@ fn parse_element(chars: &mut CharStream<'_>) -> Option<Option<String>> {
     while chars.next_if(char::is_ascii_whitespace).is_some() {}
     let is_quoted = chars.next_if_eq(&'"').is_some();
     // Trailing whitespace belongs to the element only if it is escaped.
-    let (mut text, mut escaped_len) = (String::new(), 0);
+    let mut text = String::new();
+    let mut escaped_len = 0;
     while let Some(ch) =
         chars.next_if(|letter| !if is_quoted { "\"" } else { ",}" }.contains(*letter))
     {

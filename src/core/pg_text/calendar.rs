@@ -60,7 +60,8 @@ pub fn weekday(days: i64) -> i64 {
 
 #[must_use]
 pub fn print_time_of_day(micros: u64) -> String {
-    let (seconds, fraction) = (micros / 1_000_000, micros % 1_000_000);
+    let seconds = micros / 1_000_000;
+    let fraction = micros % 1_000_000;
     let clock = format!("{:02}:{:02}:{:02}", seconds / 3_600, seconds / 60 % 60, seconds % 60);
     if fraction == 0 {
         clock
@@ -89,8 +90,8 @@ pub fn print_date(days: i64) -> String {
 pub fn print_timestamp(time: i64, east: Option<i64>) -> String {
     print_infinity(time).unwrap_or_else(|| {
         let local = time.saturating_add(east.unwrap_or(0));
-        let (clock, offset) =
-            (print_time_of_day(local.rem_euclid(DAY).unsigned_abs()), east.map(print_offset));
+        let clock = print_time_of_day(local.rem_euclid(DAY).unsigned_abs());
+        let offset = east.map(print_offset);
         print_day(local.div_euclid(DAY), &format!(" {clock}{}", offset.unwrap_or_default()))
     })
 }
@@ -174,7 +175,8 @@ fn parse(text: &str, has_required_fields: fn(&DateTime<'_>) -> bool) -> Result<P
 
 /// Returns the days since 2000-01-01, if the date exists.
 pub(super) fn checked_days(date: Date) -> Option<i64> {
-    let (year, Date { month, day, .. }) = (date.astronomical_year(), date);
+    let year = date.astronomical_year();
+    let Date { month, day, .. } = date;
     let exists = date.year > 0
         && (1..=12).contains(&month)
         && (1..=days_in_month(year, month)).contains(&day);

@@ -140,7 +140,8 @@ impl<'a> Scanner<'a> {
     }
 
     fn time(&mut self) -> Option<Time<'a>> {
-        let (hours, minutes) = (self.number(2)?, self.number_after(":")?);
+        let hours = self.number(2)?;
+        let minutes = self.number_after(":")?;
         let mut time = Time { hours, minutes, ..Time::default() };
         if self.eat(":") {
             time.seconds = self.number(2)?;

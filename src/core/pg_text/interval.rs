@@ -66,7 +66,8 @@ fn parse_parts(text: &str) -> Option<[i128; 3]> {
     let text = text.trim_ascii();
     let (text, sign) = text.strip_suffix(" ago").map_or((text, 1), |text| (text, -1));
     let mut rest = text.strip_prefix('@').unwrap_or(text).trim_ascii_start();
-    let (mut sum, mut units) = ([0; 3], Vec::new());
+    let mut sum = [0; 3];
+    let mut units = Vec::new();
     while !rest.is_empty() {
         let (number, tail) =
             rest.split_at(rest.find(|it| !"+-.:0123456789".contains(it)).unwrap_or(rest.len()));
@@ -93,8 +94,8 @@ fn parse_parts(text: &str) -> Option<[i128; 3]> {
 fn parse_time(text: &str) -> Option<i128> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let mut fields = unsigned.splitn(3, ':');
-    let (hours, minutes) =
-        (fields.next()?.parse::<u64>().ok()?, fields.next()?.parse::<u8>().ok()?);
+    let hours = fields.next()?.parse::<u64>().ok()?;
+    let minutes = fields.next()?.parse::<u8>().ok()?;
     let [_, _, seconds] = parse_amount(fields.next().unwrap_or("0"), "second")?;
     let micros = (i128::from(hours) * 60 + i128::from(minutes)) * i128::from(MINUTE) + seconds;
     (minutes < 60 && (0..=i128::from(MINUTE)).contains(&seconds))
@@ -132,7 +133,8 @@ fn parse_amount(number: &str, unit: &str) -> Option<[i128; 3]> {
 
 impl std::fmt::Display for Interval {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (mut parts, mut follows_negative) = (Vec::new(), false);
+        let mut parts = Vec::new();
+        let mut follows_negative = false;
         for (amount, unit) in
             [(self.months / 12, "year"), (self.months % 12, "mon"), (self.days, "day")]
         {

@@ -56,7 +56,8 @@ pub fn bytea(text: &str) -> Result<Vec<u8>, ParseError> {
         let parts = digits.split_ascii_whitespace().map(from_hex).collect::<Option<Vec<_>>>();
         return parts.map(|parts| parts.concat()).ok_or(ParseError::Syntax);
     }
-    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
+    let mut bytes = Vec::new();
+    let mut rest = text.as_bytes();
     loop {
         let (byte, consumed) = match *rest {
             [] => return Ok(bytes),

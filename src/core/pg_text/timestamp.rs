@@ -22,7 +22,8 @@ pub fn iso(text: &str) -> Option<String> {
 #[must_use]
 pub fn iso_utc(text: &str) -> Option<String> {
     let fields = parse_output(text)?;
-    let (date, time) = (fields.date?, fields.time?);
+    let date = fields.date?;
+    let time = fields.time?;
     let utc = time.whole_micros() - fields.offset?;
     let local_day = days(date.astronomical_year(), date.month, date.day);
     let (year, month, day) = civil_from_days(local_day + utc.div_euclid(DAY));
@@ -77,10 +78,14 @@ pub fn timestamp_number(text: &str) -> Option<i64> {
 /// Formats microseconds since 1970 as a human-readable time: `2026-12-23 07:40:11.5 UTC`.
 #[must_use]
 pub fn utc(micros: u64) -> String {
-    let (second, fraction) = (micros / 1_000_000, micros % 1_000_000);
-    let (day, second) = (second / 86_400, second % 86_400);
+    let second = micros / 1_000_000;
+    let fraction = micros % 1_000_000;
+    let day = second / 86_400;
+    let second = second % 86_400;
     let (year, month, day) = civil_from_days(i64::try_from(day).unwrap_or_default() + DAYS_TO_1970);
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
+    let hour = second / 3600;
+    let minute = second / 60 % 60;
+    let second = second % 60;
     let fraction = format!(".{fraction:06}");
     let fraction = fraction.trim_end_matches('0').trim_end_matches('.');
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}{fraction} UTC")
@@ -119,8 +124,9 @@ fn micros(fraction: &[u8]) -> Option<i64> {
 /// Returns the days since `2000-01-01`, if the date is valid.
 fn days_from_2000(date: &[u8; 10]) -> Option<i64> {
     let [y, e, a, r, b'-', m, n, b'-', d, f] = *date else { return None };
-    let (year, month, day) =
-        (parse_digits(&[y, e, a, r])?, parse_digits(&[m, n])?, parse_digits(&[d, f])?);
+    let year = parse_digits(&[y, e, a, r])?;
+    let month = parse_digits(&[m, n])?;
+    let day = parse_digits(&[d, f])?;
     let days = days(year, month, day);
     let is_valid = (1..=28).contains(&day) && (1..=12).contains(&month)
         || civil_from_days(days) == (year, month, day);
@@ -162,14 +168,16 @@ fn iso_day(year: i64, month: i64, day: i64) -> String {
 /// day is the last.
 pub fn days(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
-    let (era, of_era) = (year.div_euclid(400), year.rem_euclid(400));
+    let era = year.div_euclid(400);
+    let of_era = year.rem_euclid(400);
     let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
     era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year
 }
 
 /// The inverse of [`days`].
 pub fn civil_from_days(days: i64) -> (i64, i64, i64) {
-    let (era, day) = (days.div_euclid(146_097), days.rem_euclid(146_097));
+    let era = days.div_euclid(146_097);
+    let day = days.rem_euclid(146_097);
     let of_era = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
     let of_year = day - (365 * of_era + of_era / 4 - of_era / 100);
     let march_month = (5 * of_year + 2) / 153;

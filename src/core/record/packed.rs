@@ -206,7 +206,8 @@ impl PackedRows {
     /// Finds a row by key. The rows must be in key order.
     #[must_use]
     pub fn find(&self, key: &[u8]) -> Option<PackedRow<'_>> {
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
             if self.get(middle)?.key < key { low = middle + 1 } else { high = middle }

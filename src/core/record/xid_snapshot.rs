@@ -24,7 +24,8 @@ impl XidSnapshot {
         // The stream carries only the lower 32 bits of each XID.
         let number = |text: &str| text.parse::<u64>().ok().map(|number| number as u32);
         let mut parts = snapshot.split(':');
-        let (xmin, xmax) = (number(parts.next()?)?, number(parts.next()?)?);
+        let xmin = number(parts.next()?)?;
+        let xmax = number(parts.next()?)?;
         let running = parts.next()?.split(',').filter(|number| !number.is_empty());
         let mut running: Vec<u32> = running.map(number).collect::<Option<_>>()?;
         running.sort_unstable();

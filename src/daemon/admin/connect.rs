@@ -62,7 +62,8 @@ pub async fn check_servers(config: &DaemonConfig, log: Option<&Coordinator>) -> 
     if let ReplicaConfig::Grpc(tablets) = &config.replica {
         report.check_tablet_servers(tablets).await;
     }
-    let (mut tables, mut slotless) = (Vec::new(), Vec::new());
+    let mut tables = Vec::new();
+    let mut slotless = Vec::new();
     if let SourceConfig::Postgres(source) = &config.source {
         (tables, slotless) = report.check_postgres_sources(source, current_log).await;
     }
@@ -219,7 +220,8 @@ impl ConnectReport {
     /// Warns about the rows and transactions of source servers that are in the transaction log but no
     /// longer in the configuration.
     fn warn_about_removed_sources(&mut self, config: &DaemonConfig, log: Option<&Coordinator>) {
-        let (names, key) = (config.source.names(), config.source.key());
+        let names = config.source.names();
+        let key = config.source.key();
         let Some(log) = log.filter(|_| !names.is_empty()) else { return };
         for (stream, name) in log.unconfigured(&names) {
             if matches!(config.replica, ReplicaConfig::Postgres(_)) {
@@ -253,7 +255,8 @@ impl ConnectReport {
     /// its stopped streams, and the source tablets that this configuration would remove. If the
     /// daemon is not running or requires authentication, these are reported at startup instead.
     async fn check_running_daemon(&mut self, config: &DaemonConfig) {
-        let (listen, names) = (&config.admin, config.source.names());
+        let listen = &config.admin;
+        let names = config.source.names();
         if listen.tls.is_some() || names.is_empty() {
             return;
         }
@@ -430,9 +433,11 @@ impl ConnectReport {
         (i, one): (usize, &SourceCheck),
         (j, other): (usize, &SourceCheck),
     ) {
-        let (first, key) = (&source.tablets[i].name, format!("{}[{j}]", source.key));
+        let first = &source.tablets[i].name;
+        let key = format!("{}[{j}]", source.key);
         if !one.system.is_empty() && one.system == other.system {
-            let (system, database) = (&one.system, &one.database);
+            let system = &one.system;
+            let database = &one.database;
             match (one.started_at == other.started_at, one.database == other.database) {
                 (true, true) => self.faults.push(
                     &format!("{key}.url"),

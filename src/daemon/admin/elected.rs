@@ -50,7 +50,8 @@ impl ElectedDaemon {
 #[async_trait]
 impl Inspect for ElectedDaemon {
     async fn status(&self) -> Status {
-        let (leadership, log_warnings) = (Some(self.view.roster()), self.view.log_warnings());
+        let leadership = Some(self.view.roster());
+        let log_warnings = self.view.log_warnings();
         match self.leading() {
             Ok(applier) => Status { leadership, log_warnings, ..applier.status().await },
             Err(_) => Status {

@@ -133,7 +133,8 @@ impl Replication {
 fn headline(status: &Status) -> (ReplicationState, String) {
     let streams = &status.streams;
     let count = |state| streams.iter().filter(|stream| stream.state == state).count();
-    let (stopped, waiting) = (count(StreamHealth::Stopped), count(StreamHealth::Waiting));
+    let stopped = count(StreamHealth::Stopped);
+    let waiting = count(StreamHealth::Waiting);
     let total = streams.len();
     let of_total = format!("of {total} {}", if total == 1 { "stream" } else { "streams" });
     let failing = streams

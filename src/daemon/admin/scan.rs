@@ -335,7 +335,8 @@ mod tests {
         let micros = 1_798_011_611_500_000;
         let at = HybridTime::from_micros(micros);
         assert!(at.next() < time && time.next() == HybridTime::from_micros(micros + 1));
-        let (written, safe) = (ScanAt::Time(time), at.next());
+        let written = ScanAt::Time(time);
+        let safe = at.next();
         assert_eq!(written.or_safe(Some(safe)), ScanAt::Time(safe));
         assert_eq!(written.or_safe(Some(HybridTime::from_micros(micros + 1))), written);
         assert_eq!(

@@ -53,8 +53,8 @@ pub async fn admin(
     installation: proto::Installation,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let (history, registry) =
-        (Arc::new(Mutex::new(History::default())), Arc::new(Registry::default()));
+    let history = Arc::new(Mutex::new(History::default()));
+    let registry = Arc::new(Registry::default());
     let routes = routes(
         Arc::clone(&inspect),
         health,
@@ -129,10 +129,12 @@ pub async fn metrics(
     keys: Keyring,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let (scrape_health, scrape_recorder) = (health.clone(), recorder.clone());
+    let scrape_health = health.clone();
+    let scrape_recorder = recorder.clone();
     let render = move || {
-        let (scrape_recorder, scrape_health, keys) =
-            (scrape_recorder.clone(), scrape_health.clone(), keys.clone());
+        let scrape_recorder = scrape_recorder.clone();
+        let scrape_health = scrape_health.clone();
+        let keys = keys.clone();
         async move {
             keys.set_gauges();
             if let Some(inspect) = scrape_health.inspect() {

@@ -135,8 +135,8 @@ impl View {
     /// Updates the view with a poll taken `elapsed_seconds` after the previous one.
     fn update(&mut self, status: Status, waiting: Vec<Explanation>, elapsed_seconds: f64) {
         if let Some(before) = &self.status {
-            let (now, then) =
-                (status.transactions.committed_total, before.transactions.committed_total);
+            let now = status.transactions.committed_total;
+            let then = before.transactions.committed_total;
             self.commit_rate = rate(now, then, elapsed_seconds);
             self.history.push(self.commit_rate);
             let records = |stream: &StreamStatus| {
@@ -278,7 +278,8 @@ fn without_causes(text: &str, status: &Status) -> String {
 
 /// Draws the summary of the replica: safe time, and transaction counts by status.
 fn draw_summary(frame: &mut Frame<'_>, area: Rect, status: &Status, commit_rate: u64) {
-    let (lag, state) = (status.safe_time_lag_seconds, Replication::of(status).state);
+    let lag = status.safe_time_lag_seconds;
+    let state = Replication::of(status).state;
     let lag_color = match lag {
         _ if status.safe_time.is_none() => Color::Yellow,
         lag if lag < 60.0 && state != ReplicationState::Running => color_of(state),

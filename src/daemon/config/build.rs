@@ -117,7 +117,8 @@ impl ConfigBuilder<'_> {
         let parts_within = self.parts_within(&root.section("replica"), order, &source);
         let leader = self.leader(root, &replica, &data_dir);
         self.check_log_not_in_source(&leader, &source);
-        let (admin, metrics) = (root.section("admin"), root.section("metrics"));
+        let admin = root.section("admin");
+        let metrics = root.section("metrics");
         let [admin, metrics] = [
             self.listen(&admin, Some("127.0.0.1:7100")),
             self.listen(&metrics, Some("127.0.0.1:9464")),

@@ -473,7 +473,8 @@ impl Configuration {
     /// # Errors
     /// The file cannot be parsed, or lacks that key.
     pub fn data_dir(path: &Path, vars: &Vars) -> Result<PathBuf, ConfigErrors> {
-        let (text, paths) = (Self::file_text(path)?, PathResolver::new(Some(path), vars));
+        let text = Self::file_text(path)?;
+        let paths = PathResolver::new(Some(path), vars);
         let tree = tree::read(&text, vars, &paths, &mut ConfigErrors::default())?;
         let data_dir = tree.get("data_dir").and_then(toml::Value::as_str).map(PathBuf::from);
         data_dir.ok_or_else(|| ConfigErrors::one("data_dir", "is missing", "specify a directory"))

@@ -64,7 +64,8 @@ fn check(
     errors: &mut ConfigErrors,
 ) {
     table.retain(|name, value| {
-        let (pattern, label) = (join(pattern, name), join(label, name));
+        let pattern = join(pattern, name);
+        let label = join(label, name);
         let entries = format!("{pattern}[]");
         if let Some(key) = keys::find(&pattern) {
             return has_kind(value, key, &label, errors)
@@ -212,7 +213,8 @@ fn overlay(root: &mut Table, vars: &Vars, paths: &PathResolver, errors: &mut Con
     found.sort();
     for (mut path, value) in found {
         use_name_from_file(root, &mut path);
-        let (pattern, label) = (Part::pattern(&path), Part::label(&path));
+        let pattern = Part::pattern(&path);
+        let label = Part::label(&path);
         let Some(key) = keys::find(&pattern) else {
             let variable = variable(&path);
             errors.push(

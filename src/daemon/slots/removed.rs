@@ -34,7 +34,8 @@ impl RemovedServers {
     /// # Errors
     /// The list cannot be read or written.
     pub fn open(config: &DaemonConfig, is_enabled: bool) -> Result<Self, String> {
-        let (data_dir, mut slots) = (config.data_dir.clone(), Vec::new());
+        let data_dir = config.data_dir.clone();
+        let mut slots = Vec::new();
         if is_enabled {
             let configured = ListedSlot::configured(config);
             SlotList::update(&data_dir, |list| list.add(&configured))?;

@@ -140,7 +140,8 @@ impl Candidate {
         check_map(&follower, &config)?;
         let shared = rounds::shared(&config.log).map_err(RecoveryError::from)?.clone();
         let election = watch::Sender::new(Election::new(config.profile.clone(), shared.timing));
-        let (mut checks, (found, hazards)) = (JoinSet::new(), watch::channel(Vec::new()));
+        let mut checks = JoinSet::new();
+        let (found, hazards) = watch::channel(Vec::new());
         checks.spawn(rounds::check_sources(config.sources.clone(), election.clone()));
         checks.spawn(rounds::check_hazards(config.log.clone(), found));
         checks.spawn(Arc::clone(&config.removed).record_log(config.tablets.clone()));

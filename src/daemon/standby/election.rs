@@ -143,7 +143,8 @@ impl Election {
         for (name, bytes) in heartbeats {
             let known = self.peers.get(&name);
             if name != self.name() && known.is_none_or(|known| known.bytes != bytes) {
-                let (heartbeat, has_changed) = (Heartbeat::decode(&name, &bytes), known.is_some());
+                let heartbeat = Heartbeat::decode(&name, &bytes);
+                let has_changed = known.is_some();
                 self.peers.insert(
                     name,
                     PeerDaemon { bytes, heartbeat, silence: Duration::ZERO, has_changed },
@@ -161,7 +162,8 @@ impl Election {
 
     /// Decides after a successful round whether the leader must resign.
     fn review_term(&mut self, counted: Duration) {
-        let (epoch, owns) = (self.epoch(), self.is_owner(&self.own));
+        let epoch = self.epoch();
+        let owns = self.is_owner(&self.own);
         let better = self.successor().filter(|next| {
             next.unreachable_count() < self.own.unreachable_count()
                 && next.profile.version_numbers() <= self.own.profile.version_numbers()
@@ -314,8 +316,8 @@ impl Election {
         let mut standbys: Vec<_> =
             alive.chain([&self.own]).filter(|daemon| Some(*daemon) != self.leader()).collect();
         standbys.sort_by_cached_key(|&daemon| {
-            let (is_ineligible, version) =
-                (self.ineligibility(daemon).is_some(), daemon.profile.version_numbers());
+            let is_ineligible = self.ineligibility(daemon).is_some();
+            let version = daemon.profile.version_numbers();
             (
                 is_ineligible,
                 version,
@@ -342,8 +344,8 @@ impl Election {
             let Profile { name, admin, version, .. } = daemon.profile.clone();
             Member { name, admin, version, obstacle }
         };
-        let (leader, standbys) =
-            (self.leader().filter(is_known), self.standbys().into_iter().filter(is_known));
+        let leader = self.leader().filter(is_known);
+        let standbys = self.standbys().into_iter().filter(is_known);
         Roster {
             name: self.name().to_owned(),
             leader: leader.map(|leader| member(leader, None)),

@@ -51,7 +51,8 @@ impl Follower {
 
     async fn read(&mut self) -> Result<(), RecoveryError> {
         let mut log = self.log.take().map_or_else(|| txn_log::engine(self.config.clone()), Ok)?;
-        let (opened, earlier) = (log.inspect().await?, self.replayed.take());
+        let opened = log.inspect().await?;
+        let earlier = self.replayed.take();
         if let Some(opened) = opened {
             self.replayed = Some(
                 Box::pin(ReplayedLog::replay(log.as_mut(), opened, &self.settings, earlier))

@@ -110,8 +110,10 @@ pub(super) async fn check_sources(
 /// Returns a daemon that is running on a log, for a caller that is not one of them. Changes
 /// nothing.
 pub async fn running_daemon(log: &EngineConfig) -> Result<Option<Profile>, LogError> {
-    let (timing, mut log) = (shared(log)?.timing, connect(log)?);
-    let (before, started_at) = (log.poll().await?.heartbeats, Instant::now());
+    let timing = shared(log)?.timing;
+    let mut log = connect(log)?;
+    let before = log.poll().await?.heartbeats;
+    let started_at = Instant::now();
     let running = |(name, bytes): (&String, &Bytes)| {
         Some(Heartbeat::decode(name, bytes)).filter(|heartbeat| !heartbeat.has_left)
     };

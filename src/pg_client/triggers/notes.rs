@@ -167,7 +167,9 @@ mod tests {
 
     #[test]
     fn definitions_count_only_if_every_statement_has_genuine_ones() {
-        let (mark, first, second) = (TOKEN.as_bytes(), signed(b"key", "a"), signed(b"key", "b"));
+        let mark = TOKEN.as_bytes();
+        let first = signed(b"key", "a");
+        let second = signed(b"key", "b");
         let forged = signed(b"guess", "c");
         let definitions = |messages: &[&[u8]]| notes(messages, 100).definitions(&signer());
         let both = Some(vec![Bytes::from("a"), Bytes::from("b")]);

@@ -135,7 +135,8 @@ impl<S: Store> PostgresReplica<S> {
         work: &mut Vec<Decided>,
         parts: &mut Vec<PartSwitch>,
     ) {
-        let (part_count, server_position) = (parts.len(), server.progress.position);
+        let part_count = parts.len();
+        let server_position = server.progress.position;
         let applied = work.partition_point(|decided| decided.position <= server_position);
         let applied: Vec<Decided> = work.drain(..applied).collect();
         self.note_applied(server, &applied);

@@ -15,7 +15,8 @@ impl<S: Store> PostgresReplica<S> {
         server: &mut ServerState,
         mut batch: ApplyBatch,
     ) -> Result<(), TabletError> {
-        let (safe, received) = (batch.safe, self.staging.received());
+        let safe = batch.safe;
+        let received = self.staging.received();
         let source_progress = self.source_progress(&batch.work);
         let newest = batch.work.iter().filter_map(|Decided { work, .. }| match work {
             Work::Commit { time, .. } => Some(*time),

@@ -60,7 +60,8 @@ impl<S: Store> PostgresReplica<S> {
         // Start from the position that the previous process recorded.
         let before = self.staging.applied_at_server().await.unwrap_or_default();
         self.durable_copies.send_modify(|position| *position = before.max(*position));
-        let (mut durable, mut done) = (self.durable_copies.subscribe(), BTreeSet::new());
+        let mut durable = self.durable_copies.subscribe();
+        let mut done = BTreeSet::new();
         loop {
             let through = *durable.borrow_and_update();
             let switches = self
@@ -106,7 +107,8 @@ impl<S: Store> PostgresReplica<S> {
     }
 
     async fn drop_held_decisions(&self, through: LogPosition) {
-        let (mut from, mut started_at) = (Vec::new(), Instant::now());
+        let mut from = Vec::new();
+        let mut started_at = Instant::now();
         while let Ok(Some(next)) = self.staging.drop_held(through, from).await {
             from = next;
             sleep(started_at.elapsed()).await;
@@ -115,7 +117,8 @@ impl<S: Store> PostgresReplica<S> {
     }
 
     async fn drop_copied_rows(&self, table: TableId, through: LogPosition) {
-        let (mut from, mut started_at) = (Vec::new(), Instant::now());
+        let mut from = Vec::new();
+        let mut started_at = Instant::now();
         // Errors of the staging store are reported to its other callers.
         while let Ok(Some(next)) = self.staging.drop_copied(table, through, from).await {
             from = next;

@@ -159,7 +159,8 @@ impl<S: Store> PostgresReplica<S> {
             session.run_on_all("BEGIN").await?;
         }
         session.first().set_up_workers().await?;
-        let (mut index, mut count) = (from, 1);
+        let mut index = from;
+        let mut count = 1;
         while let Some(Decided { position, work: first }) = work.get(index) {
             let Work::Commit { transaction, .. } = first else {
                 index += 1;
@@ -210,7 +211,8 @@ impl<S: Store> PostgresReplica<S> {
         work: &Arc<[Decided]>,
         Range { start, end }: Range<usize>,
     ) -> Result<Option<RefusedRun>, ReplicaError> {
-        let (mut at, mut writers) = (Cursor::at(start), KeyWriters::default());
+        let mut at = Cursor::at(start);
+        let mut writers = KeyWriters::default();
         while at.decision < end {
             let PreparedRun { changes, next, writers: next_writers } =
                 self.prepare_run(session, work, at, end, writers, None).await?;
@@ -232,13 +234,15 @@ impl<S: Store> PostgresReplica<S> {
         index: usize,
         &RefusedRun { start: at, key_count, .. }: &RefusedRun,
     ) -> Result<Option<RefusedRow>, ReplicaError> {
-        let (mut from, mut batch_size) = (0, key_count.div_ceil(2));
+        let mut from = 0;
+        let mut batch_size = key_count.div_ceil(2);
         while from < key_count {
-            let (writers, keys) = (KeyWriters::default(), Some(from..from + batch_size));
+            let writers = KeyWriters::default();
+            let keys = Some(from..from + batch_size);
             let PreparedRun { changes, .. } =
                 self.prepare_run(session, work, at, index + 1, writers, keys).await?;
-            let (first, values) =
-                (changes.first_key(), (batch_size == 1).then(|| typed_values(&changes)));
+            let first = changes.first_key();
+            let values = (batch_size == 1).then(|| typed_values(&changes));
             let widening_sql = if batch_size == 1 {
                 narrow_columns::widening_sql(&changes)
             } else {
@@ -255,7 +259,8 @@ impl<S: Store> PostgresReplica<S> {
                 }
                 Some(refusal) if batch_size == 1 => {
                     session.run_on_all("ROLLBACK TO few").await?;
-                    let (failure, mut missing_from) = (&refusal.failure, None);
+                    let failure = &refusal.failure;
+                    let mut missing_from = None;
                     let mut advice = session.label().problem(Kind::RowRefused, "");
                     if let Some((info, stream)) = table {
                         advice = remedy::advise(

@@ -110,7 +110,8 @@ impl<S: Store> PostgresReplica<S> {
             Box::pin(follower.guard_copies(session)).await?;
         }
         for Skip { position, transaction } in skipped {
-            let (position, transaction) = (to_bigint(position.0), transaction.to_string());
+            let position = to_bigint(position.0);
+            let transaction = transaction.to_string();
             let insert =
                 "INSERT INTO untorn.skipped (position, transaction, cause) VALUES ($1, $2, $3)";
             session.first().execute(insert, &[&position, &transaction, &SKIP_CAUSE]).await?;

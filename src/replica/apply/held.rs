@@ -155,8 +155,8 @@ impl<S: Store> PostgresReplica<S> {
                 .held_decisions(trial.progress.position, to, HELD_GROUP_DECISIONS)
                 .await?;
             let last = work.last().filter(|_| work.len() >= HELD_GROUP_DECISIONS);
-            let (through, mut parts) =
-                (last.map_or(to, |last| last.position), part_switches(&work));
+            let through = last.map_or(to, |last| last.position);
+            let mut parts = part_switches(&work);
             parts.retain(|part| {
                 let is_lost = omitted.contains(&(part.table, part.position));
                 !(part.is_visible

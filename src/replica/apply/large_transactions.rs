@@ -255,7 +255,8 @@ impl<S: Store> PostgresReplica<S> {
         written: WrittenChunks,
         newest: u64,
     ) -> Result<Result<(Changes, WrittenChunks), UncachedTables>, TabletError> {
-        let (cache, hidden) = (self.table_cache(), self.incomplete.hidden());
+        let cache = self.table_cache();
+        let hidden = self.incomplete.hidden();
         let build_run = move |staged: &[StagedWrites<'_>]| {
             build_run(staged, &cache, |_| false, &hidden, &mut KeyWriters::default(), None)
         };

@@ -79,7 +79,8 @@ mod tests {
                 opened: OpId::new(end, 1),
             };
             let branches = branches.iter().map(branch).collect();
-            let (transaction, time) = (TransactionId(1), HybridTime::MIN);
+            let transaction = TransactionId(1);
+            let time = HybridTime::MIN;
             let work = if commit {
                 Work::Commit { transaction, time, branches, tablets: Vec::new() }
             } else {

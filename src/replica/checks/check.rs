@@ -234,8 +234,11 @@ impl ServerCheck<'_> {
             Err(failure) => return Err(failure),
         };
         let Some(row) = rows.first() else { return Ok(None) };
-        let (format, log, epoch): (i32, String, i64) = (row.get(0), row.get(1), row.get(2));
-        let (started, position): (bool, i64) = (row.get(3), row.get(4));
+        let format: i32 = row.get(0);
+        let log: String = row.get(1);
+        let epoch: i64 = row.get(2);
+        let started: bool = row.get(3);
+        let position: i64 = row.get(4);
         if missing.adopts_rows {
             if format != PROMOTED_FORMAT {
                 self.add_error(format!("it is a replica of transaction log {log}"), "");
@@ -276,7 +279,8 @@ impl ServerCheck<'_> {
         let lacks_usage = "SELECT FROM pg_catalog.pg_namespace WHERE nspname = $1 AND NOT \
              pg_catalog.has_schema_privilege(oid, 'USAGE')";
         if !sql.query_cached(lacks_usage, &[&&*namespace]).await?.is_empty() {
-            let (schema, role) = (quote(&namespace), quote(self.role));
+            let schema = quote(&namespace);
+            let role = quote(self.role);
             self.add_error(
                 format!("the role may not use schema {schema}"),
                 format!("GRANT USAGE ON SCHEMA {schema} TO {role};"),

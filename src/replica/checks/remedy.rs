@@ -60,8 +60,9 @@ pub(crate) async fn advise(
     failure: &Failure,
     info: &TableInfo,
 ) -> Result<Problem, Failure> {
-    let (problem, table, origin) =
-        (problem.with_table(&info.schema.name), &info.quoted, &failure.origin);
+    let problem = problem.with_table(&info.schema.name);
+    let table = &info.quoted;
+    let origin = &failure.origin;
     if let Some(fix) = onward_publication::remedy(sql, failure, table).await? {
         return Ok(problem
             .with_remedy("a publication on this server requires a replica identity")

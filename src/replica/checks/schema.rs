@@ -75,7 +75,8 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
         tables: &[ExpectedTable<'_>],
     ) -> Result<Vec<SchemaComparison>, Problem> {
         self.note_definitions(tables.iter().map(|table| table.definition));
-        let (mut catalogs, mut results) = (self.catalogs.lock().await, Vec::new());
+        let mut catalogs = self.catalogs.lock().await;
+        let mut results = Vec::new();
         let partitions: Partitions<'_> = tables
             .iter()
             .filter_map(|table| {
@@ -194,7 +195,8 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
     }
 
     async fn leftover_rows(&self, table: &str, source: &str) -> Result<Option<Problem>, Problem> {
-        let (name, server) = (literal(table), literal(source));
+        let name = literal(table);
+        let server = literal(source);
         let rows = format!("FROM {} WHERE {COLUMN} = {server}", quoted(table));
         let displaced =
             format!("FROM untorn.displaced_rows WHERE table_name = {name} AND source = {server}");
@@ -249,7 +251,8 @@ impl<S: Store> PostgresReplica<S> {
         schema: &TableSchema,
         partitions: &Partitions<'_>,
     ) -> Result<SchemaComparison, Problem> {
-        let (definition, server) = (table.definition, catalog.target.label());
+        let definition = table.definition;
+        let server = catalog.target.label();
         let replica_table = catalog.tables.get(&definition.name);
         if let Some(replica_table) = replica_table {
             let before = catalog.stored_layouts.get(&definition.name);
@@ -399,7 +402,8 @@ fn rounding_problem(
     table: &TableDefinition,
     replica_table: &WatchedTable,
 ) -> Option<Problem> {
-    let (mut columns, mut sql) = (Vec::new(), Vec::new());
+    let mut columns = Vec::new();
+    let mut sql = Vec::new();
     // A partition has the columns of its parent.
     let altered = table
         .partition
@@ -410,8 +414,9 @@ fn rounding_problem(
     for ColumnDefinition { column, exact, .. } in
         rounded_columns(table, &replica_table.layout.types)
     {
-        let (name, replica_type, source_type) =
-            (quote(&column.name), &replica_table.layout.types.get(&column.name)?.sql, &exact.sql);
+        let name = quote(&column.name);
+        let replica_type = &replica_table.layout.types.get(&column.name)?.sql;
+        let source_type = &exact.sql;
         // The source qualifies every type name, while the replica omits schemas that are in its
         // `search_path`.
         if replica_type == source_type
@@ -449,7 +454,8 @@ fn detached_problem(
 ) -> Option<Problem> {
     let partition = table.partition.as_ref().filter(|_| replica_table.parent.is_none())?;
     let parent = parent.filter(|parent| parent.is_partitioned)?;
-    let (name, parent_name) = (quoted(&table.name), quoted(&partition.parent));
+    let name = quoted(&table.name);
+    let parent_name = quoted(&partition.parent);
     // A partition needs its parent's exact types and constraints, which a table created by untorn
     // lacks.
     let mut sql = Vec::new();
@@ -491,7 +497,8 @@ fn attached_problem(
     if !is_at_source || partitions.contains(&(parent, table)) {
         return None;
     }
-    let (name, parent_name) = (quoted(table), quoted(parent));
+    let name = quoted(table);
+    let parent_name = quoted(parent);
     let message = format!(
         "table {name} is a partition of {parent_name} on the replica but not at the source, so \
          {parent_name} has too many rows"

@@ -57,7 +57,8 @@ impl<S: Store> PostgresReplica<S> {
         work: &Arc<[Decided]>,
         index: usize,
     ) -> Result<Vec<Row>, TabletError> {
-        let (mut rows, mut at) = (Vec::new(), Cursor::at(index));
+        let mut rows = Vec::new();
+        let mut at = Cursor::at(index);
         while at.decision == index {
             let written = |staged: &[untorn_store::engine::StagedWrites<'_>]| {
                 let writes = staged.iter().flat_map(|staged| &staged.writes);

@@ -37,7 +37,8 @@ impl<S: Store> PostgresReplica<S> {
         streams: &[Option<SourceTabletId>],
         scope: &Scope,
     ) -> Result<bool, ReplicaError> {
-        let (table, servers) = (info.schema.table, info.sharding.servers());
+        let table = info.schema.table;
+        let servers = info.sharding.servers();
         let mut compared = None;
         if is_worth_comparing(session, info).await? {
             session.run_on_all("SAVEPOINT compared").await?;
@@ -199,7 +200,8 @@ impl Loaded {
             }
             return Ok(first.schema.version == info.schema.version);
         }
-        let (columns, from) = (column_list(info, ""), &info.relation_expr);
+        let columns = column_list(info, "");
+        let from = &info.relation_expr;
         let mut create =
             format!("CREATE UNLOGGED TABLE {COPY} AS SELECT {columns} FROM {from} WITH NO DATA");
         if info.sources.is_some() {
@@ -275,8 +277,11 @@ pub(super) fn column_list(info: &TableInfo, prefix: &str) -> String {
 /// because not every type has `=`. Identical rows are numbered, and paired by their numbers. The
 /// INSERT depends on the DELETE's result, so that the old row of a key is gone first.
 fn statements(info: &TableInfo, scope: &Scope) -> String {
-    let (names, values) = (column_list(info, ""), column_list(info, "t."));
-    let (table, name, scope) = (&info.relation_expr, &info.quoted, scope.condition());
+    let names = column_list(info, "");
+    let values = column_list(info, "t.");
+    let table = &info.relation_expr;
+    let name = &info.quoted;
+    let scope = scope.condition();
     let numbered = |from: &str| {
         format!(
             "SELECT *, row_number() OVER (PARTITION BY digest) AS nth FROM (
@@ -285,7 +290,8 @@ fn statements(info: &TableInfo, scope: &Scope) -> String {
                  FROM {from} AS t WHERE {scope}) AS t"
         )
     };
-    let (old, new) = (numbered(table), numbered(COPY));
+    let old = numbered(table);
+    let new = numbered(COPY);
     format!(
         "SET LOCAL enable_seqscan = on;
          WITH different AS MATERIALIZED (

@@ -70,8 +70,10 @@ impl<S: Store> PostgresReplica<S> {
     /// switch, or may have done so before its session was opened.
     pub(crate) fn refresh_hidden_parts(&self, server: &ServerState) {
         self.refresh_bindings(server.progress.position.max(server.releasing_to));
-        let (mut hidden, mut bases) = (TableParts::new(), BTreeMap::new());
-        let (sources, mut replaced) = (self.sources(), TableParts::new());
+        let mut hidden = TableParts::new();
+        let mut bases = BTreeMap::new();
+        let sources = self.sources();
+        let mut replaced = TableParts::new();
         let key_copies = self.key_copies(LogPosition(0));
         for (table, stream, switch) in self.staging.switches() {
             let is_passed = switch.position <= server.progress.position;
@@ -152,7 +154,8 @@ impl<S: Store> PostgresReplica<S> {
         }
         // Tables whose rows are all written by this transaction, so that a user could not delete a
         // conflicting one.
-        let (mut replaced, mut done) = (BTreeSet::new(), BTreeSet::new());
+        let mut replaced = BTreeSet::new();
+        let mut done = BTreeSet::new();
         let mut streams: BTreeMap<_, Vec<_>> = BTreeMap::new();
         parts
             .iter()

@@ -74,7 +74,8 @@ impl<S: Store> PostgresReplica<S> {
         mut copy: Option<LoadedCopy>,
     ) -> Result<(), ReplicaError> {
         let read = |after| self.read_copied(transfer.request(after), only);
-        let (mut page, mut must_be_empty) = (read(None).await?, only.is_none());
+        let mut page = read(None).await?;
+        let mut must_be_empty = only.is_none();
         loop {
             // The next page is read while the server writes this one.
             let next = OptionFuture::from(page.more_after.take().map(|after| read(Some(after))));

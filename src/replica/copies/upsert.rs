@@ -203,11 +203,13 @@ impl<S: Store> PostgresReplica<S> {
         let insert = format!(
             "INSERT INTO {WRITTEN} SELECT $1, $2, $3, pg_catalog.unnest($4::bytea[]), pg_catalog.unnest($5::boolean[])"
         );
-        let (mut written, mut run) = (BTreeSet::new(), 0_i64);
+        let mut written = BTreeSet::new();
+        let mut run = 0_i64;
         while let Some(work) = self.next_held(&mut from, to).await? {
             let mut at = Cursor::default();
             while at.decision < work.len() {
-                let (decisions, copies) = (Arc::clone(&work), Arc::clone(&copies));
+                let decisions = Arc::clone(&work);
+                let copies = Arc::clone(&copies);
                 let collect = move |staged: &[StagedWrites<'_>]| {
                     Ok(written_keys(staged, &decisions, &copies))
                 };
@@ -217,7 +219,8 @@ impl<S: Store> PostgresReplica<S> {
                     .await?;
                 for ((table, stream), keys) in found {
                     let (keys, inserts): (Vec<Vec<u8>>, Vec<bool>) = keys.into_iter().unzip();
-                    let (table_id, stream_id) = (i64::from(table.0), i64::from(stream.0));
+                    let table_id = i64::from(table.0);
+                    let stream_id = i64::from(stream.0);
                     for server in 0..session.count() {
                         session
                             .at(server)
@@ -391,7 +394,8 @@ impl Statements {
             .collect();
         let same_key = key_condition(info, &key);
         let encoded = encoded_key(key.into_iter().map(|(_, column)| column));
-        let (table, name) = (&info.relation_expr, &info.quoted);
+        let table = &info.relation_expr;
+        let name = &info.quoted;
         let written = of_part((info.schema.table, stream));
         let [names, old, new] = ["", "t.", "c."].map(|prefix| column_list(info, prefix));
         let has_value = |column| format!(" OR pg_catalog.num_nulls(t.{column}) = 0");

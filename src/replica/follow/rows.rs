@@ -63,8 +63,9 @@ impl<S: Store> PostgresReplica<S> {
         copies: Copies<'_>,
     ) -> Result<(), ReplicaError> {
         let Some(follower) = &self.follower else { return Ok(()) };
-        let (mut tables, mut writers, mut replaced) =
-            (BTreeMap::new(), BTreeMap::new(), Vec::new());
+        let mut tables = BTreeMap::new();
+        let mut writers = BTreeMap::new();
+        let mut replaced = Vec::new();
         let hidden = self.incomplete.hidden();
         let mut discarded = BTreeSet::new();
         for TableSchema { table, name, columns, .. } in self.staging.known_schemas().await? {

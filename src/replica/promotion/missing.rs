@@ -97,11 +97,13 @@ impl<S: Store> Missing<'_, S> {
             source_ids: self.transactions.iter().map(|t| (t.id, t.source.to_string())).collect(),
         });
         sql.text("DELETE FROM untorn.missing").await?;
-        let (mut copy, mut after) = (sql.copy_in(COPY).await?, Some(self.after));
+        let mut copy = sql.copy_in(COPY).await?;
+        let mut after = Some(self.after);
         while let Some(work) = self.next(&mut after).await? {
             let mut at = Cursor::at(0);
             while at.decision < work.len() {
-                let (names, decisions) = (Arc::clone(&names), Arc::clone(&work));
+                let names = Arc::clone(&names);
+                let decisions = Arc::clone(&work);
                 let describe =
                     move |staged: &mut [StagedWrites<'_>]| names.lines(&decisions, staged);
                 let lines;

@@ -375,7 +375,8 @@ const UNLISTED: &str = "the missing transactions cannot be listed, because a reb
 impl<S: Store> PostgresReplica<S> {
     /// Returns a session for each server, of which there is at least one, and their common progress.
     async fn lock_servers(&self) -> Result<(Vec<Session<'_>>, Progress), Problem> {
-        let (mut sessions, mut common) = (Vec::new(), None);
+        let mut sessions = Vec::new();
+        let mut common = None;
         for target in self.servers.targets() {
             let mut session = Session::open(target).await?;
             let progress = lock_progress(&mut session.sql).await;

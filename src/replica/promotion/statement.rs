@@ -113,15 +113,17 @@ impl<'a> Change<'a> {
     }
 
     pub(super) fn sql(&self) -> String {
-        let (table, equal) = (quoted(&self.schema.name), |name, value| format!("{name} = {value}"));
-        let (names, values) =
-            (list(&self.values, ", ", |name, _| name), list(&self.values, ", ", |_, value| value));
+        let table = quoted(&self.schema.name);
+        let equal = |name, value| format!("{name} = {value}");
+        let names = list(&self.values, ", ", |name, _| name);
+        let values = list(&self.values, ", ", |_, value| value);
         let insert =
             format!("INSERT INTO {table} ({names}) OVERRIDING SYSTEM VALUE VALUES ({values})");
         // An identity column cannot be updated, not even to its own value.
         let changed: Vec<_> =
             self.values.iter().filter(|value| !self.key.contains(value)).cloned().collect();
-        let (set, key) = (list(&changed, ", ", equal), list(&self.key, " AND ", equal));
+        let set = list(&changed, ", ", equal);
+        let key = list(&self.key, " AND ", equal);
         match self.op {
             // Rows that were staged by an older version do not say whether their key is new.
             StoredOp::Put(_) if !key.is_empty() => {

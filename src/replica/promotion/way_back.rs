@@ -87,7 +87,8 @@ pub async fn check_placement(
     for (index, target) in logins.iter().enumerate() {
         let mut session = Session::open(target).await?;
         for table in tables {
-            let (name, sharding) = (quoted(&table.name), session.check(servers.sharding(table))?);
+            let name = quoted(&table.name);
+            let sharding = session.check(servers.sharding(table))?;
             let exists = format!("SELECT pg_catalog.to_regclass({})", literal(&name));
             if sharding.servers() == [index]
                 || sharding.is_everywhere()
@@ -230,7 +231,8 @@ const SLOT: &str = "('untorn_switchover_' || pg_catalog.pg_backend_pid())::name"
 impl<'a> Standstill<'a> {
     /// Takes one database, as a user who may replicate and as one who may write.
     pub async fn begin(reader: &'a Target, writer: &'a Target) -> Result<Self, Problem> {
-        let (mut reader, writer) = (Session::open(reader).await?, Session::open(writer).await?);
+        let mut reader = Session::open(reader).await?;
+        let writer = Session::open(writer).await?;
         reader
             .text(&format!(
                 "SELECT pg_catalog.pg_create_logical_replication_slot({SLOT}, 'pgoutput', true)"

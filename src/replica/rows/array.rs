@@ -53,7 +53,8 @@ impl Array {
     /// converted unambiguously.
     #[must_use]
     pub fn convert_to(&self, element_type: Type) -> Option<Self> {
-        let (mut values, mut value) = (Self { element_type, ..Self::default() }, Vec::new());
+        let mut values = Self { element_type, ..Self::default() };
+        let mut value = Vec::new();
         values.bytes.reserve(self.bytes.len());
         for text in self.cells() {
             value.clear();

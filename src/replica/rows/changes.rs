@@ -541,7 +541,9 @@ struct ChangesBuilder<'a> {
 
 impl<'a> ChangesBuilder<'a> {
     fn new(cache: &'a TableCache, id: TableId, info: &'a Arc<TableInfo>) -> Self {
-        let (removes, puts, patches) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let removes = BTreeMap::new();
+        let puts = BTreeMap::new();
+        let patches = BTreeMap::new();
         Self { cache, id, info, moved: Vec::new(), deletes: None, removes, puts, patches }
     }
 

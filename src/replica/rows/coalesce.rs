@@ -388,7 +388,8 @@ fn fill<'a>(
         cache.get(&(table, version)).ok_or(RunError::UnknownTables(vec![(table, version)]))
     };
     let is_same_version = new.version == old.version;
-    let (new_info, old_info) = (info_of(new.version)?, info_of(old.version)?);
+    let new_info = info_of(new.version)?;
+    let old_info = info_of(old.version)?;
     for (index, cell) in
         new.cells.iter_mut().enumerate().filter(|(_, cell)| **cell == CellRef::Unchanged)
     {
@@ -455,7 +456,8 @@ impl<'a> NetEffect<'a> {
         let mixed = cache.values().filter(|info| info.has_mixed_keys());
         let mixed: BTreeSet<TableId> = mixed.map(|info| info.schema.table).collect();
         for StagedWrites { decision, stream, writes } in staged {
-            let (several, first) = (!by_source && is_multi_stream(*decision), net.row_by_row.len());
+            let several = !by_source && is_multi_stream(*decision);
+            let first = net.row_by_row.len();
             if several {
                 writers.begin(*decision);
             }
@@ -752,9 +754,11 @@ mod tests {
 
     #[test]
     fn an_insert_expects_its_key_to_be_free() {
-        let (keys, row) = (["1", "2", "3"].map(key), row_of(&["1", "a", "b"]));
-        let (put, insert, delete) =
-            (StoredOp::Put(Raw(&row)), StoredOp::Insert(Raw(&row)), StoredOp::Delete);
+        let keys = ["1", "2", "3"].map(key);
+        let row = row_of(&["1", "a", "b"]);
+        let put = StoredOp::Put(Raw(&row));
+        let insert = StoredOp::Insert(Raw(&row));
+        let delete = StoredOp::Delete;
         let expected = |several: bool, ops: &[(usize, StoredOp<'_>)]| {
             let writes = ops
                 .iter()
@@ -789,7 +793,8 @@ mod tests {
 
     #[test]
     fn a_removal_takes_a_row_of_the_run_or_one_of_the_server() {
-        let (x, y) = (row_of(&["1", "x", "b"]), row_of(&["1", "y", "b"]));
+        let x = row_of(&["1", "x", "b"]);
+        let y = row_of(&["1", "y", "b"]);
         let cells = |text: &'static str| [Cell::Text(bytes::Bytes::from_static(text.as_bytes()))];
         let columns = [Column { name: "a".into(), type_name: "text".into(), key: false }];
         let [x_key, y_key] = ["x", "y"].map(|text| Key::of_content("a", &columns, &cells(text)));

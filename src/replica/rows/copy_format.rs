@@ -61,7 +61,8 @@ mod tests {
     fn special_bytes_of_long_texts_are_escaped() {
         let long = "x".repeat(200);
         for at in [0, 63, 64, 130, 199] {
-            let (text, mut out) = (format!("{}\t{}", &long[..at], &long[at..]), Vec::new());
+            let text = format!("{}\t{}", &long[..at], &long[at..]);
+            let mut out = Vec::new();
             line([Some(text.as_bytes())].into_iter(), &mut out);
             assert_eq!(out, format!("{}\\t{}\n", &long[..at], &long[at..]).into_bytes());
         }

@@ -80,7 +80,8 @@ pub(crate) fn check_rows(rows: &ColumnarRows) -> Result<(), Failure> {
 
 fn widening_statements(rows: &ColumnarRows) -> impl Iterator<Item = String> {
     let widen_column = |(index, texts): (usize, &Array)| {
-        let (info, exact) = (&rows.info, rows.info.exact_types.get(index)?);
+        let info = &rows.info;
+        let exact = rows.info.exact_types.get(index)?;
         let digits = Digits::of_column(info, index);
         let wider = texts.cells().flatten().find_map(|text| match digits {
             Some(digits) if !digits.preserves(text) => Some(&*info.columns[index].type_name),
@@ -99,7 +100,8 @@ fn wider_type(exact: &str, text: &str) -> Option<&'static str> {
     let (name, precision) =
         exact.strip_suffix(')').and_then(|exact| exact.split_once('(')).unwrap_or((exact, ""));
     let mut numbers = precision.split(',').map(|number| number.parse::<i64>().ok());
-    let (first, second) = (numbers.next().flatten(), numbers.next().flatten());
+    let first = numbers.next().flatten();
+    let second = numbers.next().flatten();
     let is_beyond =
         |min: i64, max: i64| text.parse::<i128>().is_ok_and(|n| n < min.into() || n > max.into());
     match name {

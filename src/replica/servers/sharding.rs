@@ -218,7 +218,8 @@ impl Sharding {
             let message = format!("table {name} has no primary key, so its rows cannot be sharded");
             return Err((message, "list it in `tables` of one server"));
         };
-        let (key, type_name) = (&column.name, column.type_name.as_str());
+        let key = &column.name;
+        let type_name = column.type_name.as_str();
         let is_hashed = hash != HashKind::Sha256 || from_keys.is_empty();
         let by = if is_hashed {
             hash.rule_for(name, column)?

@@ -59,7 +59,8 @@ impl Sessions {
                 break;
             }
         }
-        let (mut all, mut common): (Vec<ReplicaSession>, Option<ProgressRow>) = (Vec::new(), None);
+        let mut all: Vec<ReplicaSession> = Vec::new();
+        let mut common: Option<ProgressRow> = None;
         for (session, progress) in opened.into_iter().collect::<Result<Vec<_>, _>>()? {
             if let Some(first) = common.filter(|first| *first != progress) {
                 return Err(TabletError::Refused(Problem::new(

@@ -46,8 +46,9 @@ impl PositionSessions {
             ));
         }
         let (owner, applied) = applied.await.ok_or("the replica is being taken over")?;
-        let (log_id, epoch, applied) =
-            (literal(&owner.log_id), to_bigint(owner.epoch.0), to_bigint(applied.0));
+        let log_id = literal(&owner.log_id);
+        let epoch = to_bigint(owner.epoch.0);
+        let applied = to_bigint(applied.0);
         let ownership_query = format!(
             "SELECT true FROM untorn.progress WHERE log_id = {log_id} AND epoch = {epoch} AND \
              position >= {applied}"

@@ -309,8 +309,8 @@ impl ReplicaSession {
         }
         let rows = self.query("SELECT table_id, stream FROM untorn.writers", &[]).await?;
         let known = rows.iter().filter_map(|row| {
-            let (table, stream) =
-                (u32::try_from(row.get::<_, i64>(0)), u32::try_from(row.get::<_, i64>(1)));
+            let table = u32::try_from(row.get::<_, i64>(0));
+            let stream = u32::try_from(row.get::<_, i64>(1));
             Some((TableId(table.ok()?), SourceTabletId(stream.ok()?)))
         });
         Ok(self.writers.insert(known.collect()).contains(&(table, stream)))

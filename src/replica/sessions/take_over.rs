@@ -220,8 +220,9 @@ async fn progress_row(sql: &mut Sql, owner: &Owner) -> Result<Option<Row>, Failu
         // decided earlier.
         return Ok(Some(row));
     }
-    let (log_id, tablet, epoch) =
-        (&owner.log_id, i64::from(owner.tablet.0), to_bigint(owner.epoch.0));
+    let log_id = &owner.log_id;
+    let tablet = i64::from(owner.tablet.0);
+    let epoch = to_bigint(owner.epoch.0);
     sql.query(
         // Another owner may insert it concurrently. If its row exists, ON CONFLICT alone would wait
         // for any transaction that is updating it.
@@ -240,8 +241,10 @@ async fn check_owner(
     label: &Server,
     row: &Row,
 ) -> Result<(), ReplicaError> {
-    let (log_id, tablet, epoch, format): (String, i64, i64, i32) =
-        (row.get(0), row.get(1), row.get(2), row.get(3));
+    let log_id: String = row.get(0);
+    let tablet: i64 = row.get(1);
+    let epoch: i64 = row.get(2);
+    let format: i32 = row.get(3);
     if format == PROMOTED_FORMAT {
         return Err(TabletError::Refused(promoted(label)).into());
     }
@@ -304,8 +307,9 @@ async fn reset(sql: &mut Sql, owner: &Owner, progress: &Row) -> Result<(), Failu
     for row in rows {
         sql.text(&format!("ROLLBACK PREPARED {}", literal(row.get(0)))).await?;
     }
-    let (log_id, tablet, epoch) =
-        (literal(&owner.log_id), owner.tablet.0, to_bigint(owner.epoch.0));
+    let log_id = literal(&owner.log_id);
+    let tablet = owner.tablet.0;
+    let epoch = to_bigint(owner.epoch.0);
     sql.text(&format!(
         "UPDATE untorn.progress
          SET log_id = {log_id}, tablet = {tablet}, epoch = {epoch}, started = false, position = 0, streams = '{{}}' WHERE format = {FORMAT};

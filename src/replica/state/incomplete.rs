@@ -107,7 +107,8 @@ impl IncompleteTables {
         staging: &Engine<S>,
         session: &mut Sessions,
     ) -> Result<Result<(), Failure>, TabletError> {
-        let (visible, mut newest) = (visible_tables(staging), BTreeMap::new());
+        let visible = visible_tables(staging);
+        let mut newest = BTreeMap::new();
         for schema in staging
             .known_schemas()
             .await?

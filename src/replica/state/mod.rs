@@ -295,7 +295,8 @@ impl<S: Store> PostgresReplica<S> {
 
     /// Records what is needed to create these tables and their types.
     pub(super) fn note_definitions<'a>(&self, tables: impl Iterator<Item = &'a TableDefinition>) {
-        let (mut types, mut partitions) = (self.create_types.lock(), self.partitions.lock());
+        let mut types = self.create_types.lock();
+        let mut partitions = self.partitions.lock();
         for TableDefinition { name, columns, partition, .. } in tables {
             types.extend(columns.iter().filter_map(|defined| {
                 Some((defined.column.type_name.clone(), defined.create_type.clone()?))
@@ -403,7 +404,8 @@ impl<S: Store> PostgresReplica<S> {
             .copies_applied_at
             .take_if(|since| *since <= progress)
             .map(|_| self.durable_copies.clone());
-        let (staging, owner) = (self.staging.clone(), server.owner()?.epoch);
+        let staging = self.staging.clone();
+        let owner = server.owner()?.epoch;
         Ok(Box::pin(async move {
             let cleaned_up = staging.delete_applied(owner, through, progress, work).await?;
             // Only after the server's position is recorded: from then on, a server that loses these

@@ -193,8 +193,8 @@ impl<S: Store> PostgresReplica<S> {
         &self,
         versions: &[&TableSchema],
     ) -> Result<BTreeMap<SourceTabletId, StreamKey>, TabletError> {
-        let (all, mut keys) =
-            (Vec::from_iter(versions.iter().copied().map(StreamKey::of)), BTreeMap::new());
+        let all = Vec::from_iter(versions.iter().copied().map(StreamKey::of));
+        let mut keys = BTreeMap::new();
         if all.iter().all(|key| key.columns == all[0].columns) {
             return Ok(keys);
         }

@@ -80,7 +80,8 @@ impl ReplicaSession {
 
     /// Deletes rows that have no columns. They are all alike, unless another server's rows have values.
     async fn remove_empty(&mut self, rows: &ColumnarRows) -> Result<(), Failure> {
-        let (info, count) = (&rows.info, rows.count);
+        let info = &rows.info;
+        let count = rows.count;
         if self.all_writers_of(info.schema.table).await?.len() > 1 {
             let message = format!(
                 "a row of {} was deleted at a source where the table has no columns, and cannot be told \
@@ -165,10 +166,10 @@ fn statement(rows: &ColumnarRows, columns: &[usize], row_index: Option<&RowIndex
     let given = column_list(&all_columns, |index| {
         format!("u.c{index}::{} AS c{index}", info.exact_types[index])
     });
-    let (stored_column, given_column) =
-        (|index: usize| format!("h.{}", info.columns[index].name), |place| format!("c{place}"));
-    let (stored_list, given_list) =
-        (column_list(columns, stored_column), column_list(columns, given_column));
+    let stored_column = |index: usize| format!("h.{}", info.columns[index].name);
+    let given_column = |place| format!("c{place}");
+    let stored_list = column_list(columns, stored_column);
+    let given_list = column_list(columns, given_column);
     let is_compared = |index: &usize| {
         let has_null = rows.texts.get(*index).is_none_or(Array::has_null);
         COMPARABLE_TYPES.contains(&info.columns[*index].type_name.as_str()) && !has_null

@@ -115,7 +115,8 @@ impl ReplicaSession {
         info: &TableInfo,
         missing: MissingPolicy,
     ) -> Result<(), ReplicaError> {
-        let (table, label) = (&info.quoted, self.label().clone());
+        let table = &info.quoted;
+        let label = self.label().clone();
         let problem = |kind, what: &str| {
             label.problem(kind, format!("table {table} {what}")).with_table(&info.schema.name)
         };
@@ -207,8 +208,10 @@ impl ReplicaSession {
 
     /// Displaces the rows with these keys, except those in `own`.
     async fn displace(&mut self, rows: &ColumnarRows, own: &Scope) -> Result<(), StatementError> {
-        let (info, KeyJoin { from, condition, .. }) = (&rows.info, key_join(rows));
-        let (table, keys) = (&info.relation_expr, parameters(rows, info.key.iter().copied()));
+        let info = &rows.info;
+        let KeyJoin { from, condition, .. } = key_join(rows);
+        let table = &info.relation_expr;
+        let keys = parameters(rows, info.key.iter().copied());
         let foreign = format!("{from} WHERE {condition} AND NOT {}", own.condition());
         if self.run(&format!("SELECT FROM {table} AS t, {foreign}"), &keys).await? == 0 {
             return Ok(());
@@ -219,8 +222,10 @@ impl ReplicaSession {
             .map(|(name, _)| format!("{}, t.{}::text", literal(name), quote(name)))
             .collect();
         let key = key_of(info, "t");
-        let (name, hash, key, pairs) =
-            (literal(&info.schema.name), key_hash(&key), key.join(", "), pairs.join(", "));
+        let name = literal(&info.schema.name);
+        let hash = key_hash(&key);
+        let key = key.join(", ");
+        let pairs = pairs.join(", ");
         // Not one statement, because a table with rules cannot be changed in a WITH query.
         let save = format!(
             "INSERT INTO untorn.displaced_rows
@@ -323,7 +328,9 @@ impl ReplicaSession {
         let stored = self.stored_columns(info).await?;
         let (names, values): (Vec<_>, Vec<_>) =
             stored.iter().map(|(name, value)| (quote(name), value.as_str())).unzip();
-        let (table, names, values) = (&info.quoted, names.join(", "), values.join(", "));
+        let table = &info.quoted;
+        let names = names.join(", ");
+        let values = values.join(", ");
         let insert = format!(
             "INSERT INTO {table} ({names}) OVERRIDING SYSTEM VALUE
              SELECT DISTINCT ON (d.key_hash) {values} FROM untorn.displaced_rows AS d
@@ -394,7 +401,9 @@ impl ReplicaSession {
                 WHERE table_name = name AND source = ANY ($1) AND NOT columns ? {EQUAL} LIMIT 1) AS d");
         let rows = self.query(&query, &[&sources.live_names().collect::<Vec<_>>()]).await?;
         let problem = |row: &tokio_postgres::Row| {
-            let (table, server, key): (&str, &str, &str) = (row.get(0), row.get(1), row.get(2));
+            let table: &str = row.get(0);
+            let server: &str = row.get(1);
+            let key: &str = row.get(2);
             let message = format!(
                 "table {table} lacks the row {key} of {server}, because another source server has \
                  a different row with the same key"

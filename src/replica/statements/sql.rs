@@ -149,7 +149,8 @@ pub(crate) fn insert_empty(table: &str, count: u64) -> String {
 pub(crate) fn insert(rows: &ColumnarRows, merge: bool) -> String {
     let info = &rows.info;
     let unnested = unnested(rows, rows.column_indexes());
-    let (from, columns) = (unnested.table_expression(info), &unnested.columns);
+    let from = unnested.table_expression(info);
+    let columns = &unnested.columns;
     let names: Vec<&str> = info.columns.iter().map(|column| column.name.as_str()).collect();
     let values: Vec<&str> = columns.iter().map(|(_, value)| value.as_str()).collect();
     let conflict = if merge {
@@ -178,7 +179,8 @@ pub(crate) fn insert(rows: &ColumnarRows, merge: bool) -> String {
 pub(crate) fn update(rows: &ColumnarRows) -> String {
     let info = &rows.info;
     let unnested = unnested(rows, rows.column_indexes());
-    let (from, columns) = (unnested.table_expression(info), &unnested.columns);
+    let from = unnested.table_expression(info);
+    let columns = &unnested.columns;
     let set: Vec<String> = columns
         .iter()
         .filter(|(index, _)| {

@@ -131,7 +131,8 @@ fn type_check_sql(info: &TableInfo) -> String {
         format!("pg_typeof(h.{name}) = {}::regtype", literal(type_name))
     };
     let conditions: Vec<String> = info.columns.iter().map(has_type).collect();
-    let (table, conditions) = (&info.quoted, conditions.join(" AND "));
+    let table = &info.quoted;
+    let conditions = conditions.join(" AND ");
     format!(
         "LOCK TABLE ONLY {table} IN ROW EXCLUSIVE MODE;
          SELECT {conditions} FROM (SELECT) AS one LEFT JOIN ONLY {table} AS h ON false"
@@ -143,7 +144,8 @@ fn next_message<'a>(
     columns: &mut [impl Iterator<Item = Option<&'a [u8]>>],
     is_binary: bool,
 ) -> Bytes {
-    let (count, mut out) = (columns.len() as i16, Vec::new());
+    let count = columns.len() as i16;
+    let mut out = Vec::new();
     for _ in 0..ROWS_PER_MESSAGE {
         let mut cells = columns.iter_mut().map_while(Iterator::next).peekable();
         if cells.peek().is_none() {

@@ -136,7 +136,9 @@ impl Sessions {
             let differs =
                 info.columns.iter().zip(&found.columns).find(|(there, here)| there != here);
             if let Some((there, here)) = differs {
-                let (name, there, here) = (&there.name, &there.type_name, &here.type_name);
+                let name = &there.name;
+                let there = &there.type_name;
+                let here = &here.type_name;
                 let table = &info.quoted;
                 let message = format!(
                     "column {name} of table {table} has type {here}, but type {there} on \

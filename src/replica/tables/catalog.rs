@@ -162,9 +162,11 @@ pub(crate) async fn read_table(
     let property_rows = sql.query_cached(PROPERTIES, &[&quoted]).await?;
     let Some(properties) = property_rows.first() else { return Ok(None) };
     let kind: String = properties.get(0);
-    let (unlogged, is_order_sensitive, may_suppress_rows) =
-        (properties.get(1), properties.get(2), properties.get(3));
-    let (partition_key, foreign_key_fix) = (properties.get(4), properties.get(5));
+    let unlogged = properties.get(1);
+    let is_order_sensitive = properties.get(2);
+    let may_suppress_rows = properties.get(3);
+    let partition_key = properties.get(4);
+    let foreign_key_fix = properties.get(5);
     let non_table_kind = match &*kind {
         "r" | "p" => None,
         "f" => Some("a foreign table"),
@@ -189,7 +191,8 @@ pub(crate) async fn read_table(
         .iter()
         .map(|row| (row.get(0), to_column(row)))
         .collect();
-    let (mut arbiters, mut uniques) = (Vec::new(), Vec::new());
+    let mut arbiters = Vec::new();
+    let mut uniques = Vec::new();
     for row in sql.query_cached(INDEXES, &[&quoted]).await? {
         let numbers: Vec<i16> = row.get(0);
         if row.get(1) {

@@ -210,8 +210,9 @@ impl CatalogWatch {
         let oids: Vec<u32> = tables.iter().map(|row| row.get(0)).collect();
         let mut types = read_column_types(sql, &oids).await?;
         let watched = tables.iter().map(|row| {
-            let (names, numbers, xmins): (Vec<String>, Vec<i16>, Vec<i64>) =
-                (row.get(7), row.get(8), row.get(9));
+            let names: Vec<String> = row.get(7);
+            let numbers: Vec<i16> = row.get(8);
+            let xmins: Vec<i64> = row.get(9);
             let attributes =
                 numbers.into_iter().zip(xmins).map(|(number, xmin)| Attribute { number, xmin });
             let parent = row

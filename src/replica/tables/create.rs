@@ -32,8 +32,9 @@ pub async fn resolve_types(
                          WHERE typname = name HAVING pg_catalog.count(*) = 1)
                  FROM pg_catalog.unnest($1::text[]) name";
     let resolve = |row: &tokio_postgres::Row| {
-        let (name, is_visible, schema): (String, bool, Option<String>) =
-            (row.get(0), row.get(1), row.get(2));
+        let name: String = row.get(0);
+        let is_visible: bool = row.get(1);
+        let schema: Option<String> = row.get(2);
         let in_sql = if is_visible {
             Some(type_in_sql(&name))
         } else {

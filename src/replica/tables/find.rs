@@ -337,7 +337,8 @@ fn check_key_column(
         return Err(mismatch(Kind::TableDefinition, message, sql));
     }
     if !stays_distinct(&column.type_name, replica_type) {
-        let (name, source_type) = (quote(&column.name), type_in_sql(&column.type_name));
+        let name = quote(&column.name);
+        let source_type = type_in_sql(&column.type_name);
         let message = format!(
             "table {quoted} has type {replica_type} in key column {name}, but the source has {}, \
              so distinct values may become equal",

@@ -136,7 +136,8 @@ impl TableInfo {
         let Some(parent) = replicated.find(|table| self.ancestors.contains(&table.name)) else {
             return Ok(());
         };
-        let (partition, parent) = (&self.quoted, quoted(&parent.name));
+        let partition = &self.quoted;
+        let parent = quoted(&parent.name);
         let message = format!(
             "table {partition} is a partition of {parent} on the replica, but a standalone table \
              at the source"

@@ -35,9 +35,11 @@ pub(crate) fn partition_hint(quoted: &str, parent: &str) -> String {
 /// Returns the problem for a table that is partitioned by a column outside the source's key, so
 /// that no unique index on the key is possible.
 pub(crate) fn partition_key_problem(schema: &TableSchema, quoted: &str, by: &str) -> Problem {
-    let (by, key) = (quote(by), schema.columns.iter().filter(|column| column.key));
+    let by = quote(by);
+    let key = schema.columns.iter().filter(|column| column.key);
     let key: Vec<String> = key.map(|column| quote(&column.name)).chain([by.clone()]).collect();
-    let (index, key) = (quote(&format!("{}_parted", parts(&schema.name).1)), key.join(", "));
+    let index = quote(&format!("{}_parted", parts(&schema.name).1));
+    let key = key.join(", ");
     let message = format!(
         "table {quoted} is partitioned by {by} on the replica, which is not part of the source's \
          key, so it cannot have a unique index on that key"

@@ -64,7 +64,8 @@ pub(crate) fn missing_members(type_name: &str, source: &Types, server: &Types) -
     let find = |types: &'_ Types| {
         types.get(type_name).or_else(|| types.get(type_name.strip_prefix('_')?)).cloned()
     };
-    let (expected, actual) = (find(source)?, find(server)?);
+    let expected = find(source)?;
+    let actual = find(server)?;
     let is_missing =
         |(member, _): &&(String, String)| actual.members.iter().all(|(known, _)| known != member);
     let missing: Vec<&(String, String)> = expected.members.iter().filter(is_missing).collect();
@@ -142,7 +143,8 @@ mod tests {
             )])
         };
         let (ok, new) = (("ok", "ADD VALUE 'ok'"), ("new", "ADD VALUE 'new' AFTER 'ok'"));
-        let (source, server) = (mood_type(false, &[ok, new]), mood_type(false, &[ok]));
+        let source = mood_type(false, &[ok, new]);
+        let server = mood_type(false, &[ok]);
         let Finding { is_error, text, sql } = missing_members("_mood", &source, &server).unwrap();
         assert!(
             text.contains("public.mood lacks labels") && text.ends_with(": new") && !is_error,

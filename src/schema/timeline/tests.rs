@@ -45,7 +45,8 @@ impl Server {
     }
 
     fn read(&self) -> Reading {
-        let (catalog, snapshot) = (catalog(&self.tables), self.snapshot());
+        let catalog = catalog(&self.tables);
+        let snapshot = self.snapshot();
         Reading { catalog, snapshot, wal: self.wal, has_notes: true, total: None }
     }
 
@@ -123,7 +124,8 @@ fn only_changes_of_logged_tables_and_of_types_affect_rows() {
         catalog.update(None, extra.iter().map(object));
         catalog
     };
-    let (table, column) = (("", Kind::Table, "t"), ("t", Kind::Column, "c"));
+    let table = ("", Kind::Table, "t");
+    let column = ("t", Kind::Column, "c");
     let unlogged = ("t", Kind::Property, "UNLOGGED");
     for (before, after, expected) in [
         (&[][..], &[table][..], true),

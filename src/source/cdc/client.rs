@@ -210,7 +210,8 @@ impl TabletClient {
                 .position(|(server, _)| server.url == from)
                 .map_or(0, |index| index + 1);
             lists.rotate_left(next);
-            let (is_alone, mut unreachable) = (lists.len() <= 1, None);
+            let is_alone = lists.len() <= 1;
+            let mut unreachable = None;
             for (server, listed) in lists {
                 match listed {
                     Ok(listed) if !listed.tablets.contains(&self.entry.tablet) => {}

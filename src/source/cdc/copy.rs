@@ -170,8 +170,10 @@ impl CopyReader for TableRows {
     async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {
         let Some(request) = self.request.clone() else { return Ok(None) };
         let response = fetch_page(&self.client, request.clone()).await?;
-        let (bytes, errors) = (response.encoded_len(), self.client.errors());
-        let (call, page) = (format!("GetRows of {}", request.table), response.next_page);
+        let bytes = response.encoded_len();
+        let errors = self.client.errors();
+        let call = format!("GetRows of {}", request.table);
+        let page = response.next_page;
         if !page.is_empty() && page == request.page {
             return Err(errors.violation(&call, "`next_page` repeats the requested page"));
         }

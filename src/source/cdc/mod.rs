@@ -106,7 +106,8 @@ impl CdcSource {
 
     /// Subscribes the reader. Returns `None` if the service does not implement the call.
     async fn subscription(&self, reader: String) -> Result<Option<Subscription>, SourceError> {
-        let (tablet, peek) = (self.client.entry.tablet.clone(), self.peek);
+        let tablet = self.client.entry.tablet.clone();
+        let peek = self.peek;
         let request = pb::SubscribeRequest { tablet, reader: reader.clone(), peek };
         let response = self
             .client
@@ -117,8 +118,8 @@ impl CdcSource {
             Err(status) if status.code() == Code::Unimplemented => return Ok(None),
             response => response.map_err(|status| errors.status(&status, "Subscribe"))?,
         };
-        let (start, since) =
-            (start.map(OpId::from).unwrap_or_default(), HybridTime::from_u64(since));
+        let start = start.map(OpId::from).unwrap_or_default();
+        let since = HybridTime::from_u64(since);
         if since == HybridTime::MAX || since == HybridTime::MIN && start.index > 0 {
             return Err(errors.violation(
                 "Subscribe",
@@ -196,7 +197,8 @@ impl Probe for CdcSource {
     }
 
     fn stall_reason(&self) -> Option<Problem> {
-        let (seconds, errors) = (self.poll_timer.lock().overdue()?.as_secs(), self.client.errors());
+        let seconds = self.poll_timer.lock().overdue()?.as_secs();
+        let errors = self.client.errors();
         let message = format!(
             "tablet {:?} of the CDC service at {} has not responded for {seconds} s",
             errors.tablet, errors.url
@@ -213,7 +215,8 @@ impl Probe for CdcSource {
         transactions: Vec<SourceTransactionId>,
     ) -> Result<(Vec<SourceTransactionId>, OpId), SourceError> {
         let errors = self.client.errors();
-        let (mut not_running, mut as_of) = (Vec::new(), OpId::ZERO);
+        let mut not_running = Vec::new();
+        let mut as_of = OpId::ZERO;
         for requested in transactions.chunks(CHECK_TRANSACTIONS_MAX) {
             let request = pb::CheckTransactionsRequest {
                 tablet: self.client.entry.tablet.clone(),

@@ -106,7 +106,8 @@ impl Poller {
     }
 
     async fn run(mut self, mut channels: Channels) -> Result<(), SourceError> {
-        let (mut need_schemas, mut pause) = (true, EMPTY_POLL_PAUSE_MS);
+        let mut need_schemas = true;
+        let mut pause = EMPTY_POLL_PAUSE_MS;
         while !self.decoder.has_ended && self.resume.terms.phase != StreamLifecycle::Ended {
             // Wait for capacity before polling, so that at most one batch is prefetched.
             drop(channels.events.reserve().await);
@@ -147,7 +148,8 @@ impl Poller {
         channels: &Channels,
         need_schemas: bool,
     ) -> Result<Option<SourceBatch>, SourceError> {
-        let (after, acknowledged) = (self.resume.after, *channels.acknowledge.borrow());
+        let after = self.resume.after;
+        let acknowledged = *channels.acknowledge.borrow();
         let request = pb::GetCdcRecordsRequest {
             acknowledged: acknowledged.map(Into::into),
             wait_ms: if self.resume.terms.doubted.is_some() { 0 } else { LONG_POLL_MS },
@@ -268,7 +270,8 @@ impl Poller {
             Some(Record::Commit(commit)) if disputed.contains(&commit.transaction) => Some(commit),
             _ => None,
         });
-        let (mut commits, mut after) = (commits.collect::<Vec<_>>(), self.resume.after);
+        let mut commits = commits.collect::<Vec<_>>();
+        let mut after = self.resume.after;
         // The log may grow indefinitely, so read ahead only to the time of this response.
         let now = HybridTime::from_micros(response.sent_at_micros).to_u64();
         while !commits.is_empty() {

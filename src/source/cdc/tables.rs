@@ -100,14 +100,16 @@ impl KnownTable {
         key: &[Bytes],
         mut row: pb::Row,
     ) -> Result<(Key, Row, Option<Key>), RecordError> {
-        let (name, version) = (&self.name, row.schema_version);
+        let name = &self.name;
+        let version = row.schema_version;
         let Some(layout) = self.versions.get(&version) else {
             return Err(violation(format!(
                 "no Schema record of version {version} of table {name:?} precedes this row"
             )));
         };
         if row.values.len() != layout.columns.len() {
-            let (values, columns) = (row.values.len(), layout.columns.len());
+            let values = row.values.len();
+            let columns = layout.columns.len();
             return Err(violation(format!(
                 "`row.values` has {values} values, but table {name:?} has {columns} columns"
             )));

@@ -358,8 +358,8 @@ async fn every_slot_has_a_unique_reader_name() {
         (slot.start, slot.identity)
     };
     let another = source_at("http://127.0.0.1:1");
-    let ((start, identity), (_, other)) =
-        (create(source_at("http://127.0.0.1:1")).await, create(another).await);
+    let (start, identity) = create(source_at("http://127.0.0.1:1")).await;
+    let (_, other) = create(another).await;
     assert_eq!(start, OpId::ZERO);
     assert_ne!(identity, other);
     let resume = Resume { identity: identity.clone(), ..Resume::default() };

@@ -26,7 +26,8 @@ impl PostgresSource {
         logged: LastCommit,
         overlap: Range<u64>,
     ) -> Result<(), SourceError> {
-        let (mut sql, server) = (self.target.session().await?, self.target.label());
+        let mut sql = self.target.session().await?;
+        let server = self.target.label();
         citus::use_plain_decoder(&mut sql).await.map_err(|failure| self.source_error(&failure))?;
         let found = history::last_commit(&mut sql, slot, overlap.end).await;
         let found = found.map_err(|failure| failure.while_decoding(&server))?;

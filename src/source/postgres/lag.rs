@@ -38,7 +38,8 @@ mod tests {
 
     #[test]
     fn lag_is_the_age_of_the_oldest_position_that_is_not_reached() {
-        let (mut history, start) = (FlushHistory::default(), Instant::now());
+        let mut history = FlushHistory::default();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         [(100, 0), (100, 2), (200, 4)]
             .into_iter()

@@ -37,7 +37,8 @@ impl PostgresSource {
     /// # Errors
     /// The server cannot be queried, or is a standby, which does not show the primary's slots.
     pub async fn slot_owner(&self, logged: &[LoggedSlot]) -> Result<SlotOwner, SourceError> {
-        let (publication, name) = (&self.options.publication, &self.options.slot);
+        let publication = &self.options.publication;
+        let name = &self.options.slot;
         let mut sql = self.target.session().await?;
         let server = inspect::inspect(&mut sql, publication, name).await;
         let server = server.map_err(|failure| self.source_error(&failure))?;

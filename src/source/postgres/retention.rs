@@ -56,7 +56,8 @@ impl PostgresSource {
     /// # Errors
     /// The slot could not be dropped.
     pub async fn drop_slot(&self, force: bool) -> Result<DropOutcome, SourceError> {
-        let (label, name) = (self.target.label(), &self.options.slot);
+        let label = self.target.label();
+        let name = &self.options.slot;
         let stop = |text: String| Err(fatal(&label, text));
         let to_error = |failure: Failure| failure.to_source_error(&label);
         let mut sql = self.target.session().await?;
@@ -150,8 +151,9 @@ impl PostgresSource {
         let name = self.options.slot.clone();
         let rows = self.query(async |sql| sql.query(query, &[&name]).await).await?;
         let to_retention = |row: &tokio_postgres::Row| {
-            let (retained, safe, status): (Option<i64>, Option<i64>, &str) =
-                (row.get(0), row.get(1), row.get(2));
+            let retained: Option<i64> = row.get(0);
+            let safe: Option<i64> = row.get(1);
+            let status: &str = row.get(2);
             // A slot that exceeds its limit survives only until the server's next checkpoint.
             let is_unreserved = status == "unreserved";
             Retention {

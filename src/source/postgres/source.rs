@@ -267,7 +267,8 @@ impl PostgresSource {
         oids: Option<&[u32]>,
     ) -> Result<Box<PostgresSnapshot>, SourceError> {
         let SourceOptions { publication, tables, .. } = &self.options;
-        let (target, rules) = (self.target.clone(), Arc::clone(tables));
+        let target = self.target.clone();
+        let rules = Arc::clone(tables);
         let guard = self.guards.start(&target, &mut session, "copy").await?;
         Ok(Box::new(
             PostgresSnapshot::new(target, session, guard, publication, rules, position, oids)
@@ -363,7 +364,8 @@ impl Source for PostgresSource {
         )
         .await?;
         self.follow(ServerIdentity::parse(&created.identity));
-        let (start, session) = (created.start, created.snapshot);
+        let start = created.start;
+        let session = created.snapshot;
         let snapshot = self.wrap_snapshot(session, start, None).await?;
         Ok(NewSlot {
             start: OpId::end_of_term(start),

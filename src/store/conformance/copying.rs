@@ -546,7 +546,8 @@ pub async fn a_resent_switch_discards_nothing(rig: Rig) {
     let rig = rig.announced().await;
     rig.store(batch(S1, 0, vec![(1, vec![put(1, "a", "first")])])).await;
     rig.commit(1, vec![branch(S1, 1)]).await;
-    let (base, time) = (HybridTime::from_u64(20), HybridTime::from_u64(21));
+    let base = HybridTime::from_u64(20);
+    let time = HybridTime::from_u64(21);
     rig.switch(S2, 2, TableSwitch::Started { base }).await;
     rig.copy(S2, 20, true, &[("b", "copied")]).await;
     let writes = vec![(1, vec![put(1, "a", "second")]), (2, vec![unchanged(2, "nowhere", None)])];

@@ -47,7 +47,8 @@ pub async fn applies_a_large_transaction(rig: Rig) {
     rig.resume().await;
     assert_eq!(rig.tablet().stats().await.unwrap().provisional_records, 64);
     rig.decide(0, vec![commit(1, 10, vec![branch(S1, 1)])]).await;
-    let (mut rows_read, mut after) = (0, None);
+    let mut rows_read = 0;
+    let mut after = None;
     loop {
         let page = rig.tablet().read(ReadRequest { after, ..request(1, LATEST) }).await.unwrap();
         rows_read += page.rows.len();

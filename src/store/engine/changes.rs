@@ -69,7 +69,8 @@ impl<S: Store> ChangeLog for TabletWals<S> {
         let deadline = Instant::now() + request.wait;
         let after = request.after.index;
         let acknowledged = request.acknowledged.map_or(0, |upto| upto.index).min(after);
-        let (reader, need_schemas) = (request.reader, request.need_schemas);
+        let reader = request.reader;
+        let need_schemas = request.need_schemas;
         let register_reader = move |state: &mut super::state::TabletState<S>| {
             if !request.peek {
                 // No WAL has been written for this reader.
@@ -113,7 +114,8 @@ impl<S: Store> ChangeLog for TabletWals<S> {
                 oldest: OpId::new(TERM, current.durable),
             });
         }
-        let (shared, max_bytes) = (Arc::clone(&tablet.shared), request.max_bytes);
+        let shared = Arc::clone(&tablet.shared);
+        let max_bytes = request.max_bytes;
         let page = tablet.queue.read(move || match page(&shared, after, max_bytes) {
             Err(PageError::Failed(error)) => Err(error),
             Err(PageError::Trimmed { oldest }) => Ok(Err(oldest)),

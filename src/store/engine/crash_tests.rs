@@ -182,7 +182,9 @@ async fn store_transactions(tablet: &dyn TabletLeader) {
         vec![("g", op("g", large(b'g'), None)), ("h", op("h", large(b'h'), None))],
     ];
     for (number, ops) in (1..).zip(staged) {
-        let (stream, owner, puller) = (S1, Epoch(1), Epoch(1));
+        let stream = S1;
+        let owner = Epoch(1);
+        let puller = Epoch(1);
         let schemas = vec![schema()];
         let writes = writes(0, ops);
         let chunk = ChunkBatch {
@@ -207,7 +209,8 @@ async fn store_transactions(tablet: &dyn TabletLeader) {
 async fn decide(tablet: &dyn TabletLeader, follows: LogPosition) -> Result<(), TabletError> {
     let commit = |position: u64, branches: &[(SourceTabletId, u64)]| {
         let branch = |&(stream, term): &_| BranchId { stream, opened: OpId::new(term, 0) };
-        let (transaction, time) = (TransactionId(position), HybridTime::from_u64(position * 10));
+        let transaction = TransactionId(position);
+        let time = HybridTime::from_u64(position * 10);
         let branches = branches.iter().map(branch).collect();
         let work = Work::Commit { transaction, time, branches, tablets: vec![ReplicaTabletId(1)] };
         Decided { position: LogPosition(position), work }
@@ -262,7 +265,9 @@ fn changes(after: OpId, acknowledged: Option<OpId>) -> ReadChanges {
 /// Returns the WAL's records, except Schema records, which may be repeated.
 async fn wal<S: Store>(tablet: &Engine<S>) -> Vec<Record> {
     let wals = TabletWals::new(vec![tablet.clone()]);
-    let (mut after, mut records, mut index) = (OpId::ZERO, Vec::new(), 0);
+    let mut after = OpId::ZERO;
+    let mut records = Vec::new();
+    let mut index = 0;
     loop {
         let page = wals.read(changes(after, None)).await.unwrap();
         if page.records.is_empty() {
@@ -296,7 +301,8 @@ async fn redo_after_any_crash_gives_the_same_result() {
     store_transactions(&tablet).await;
     let setup_batches = recorder.batches.lock().len();
     decide(&tablet, LogPosition(0)).await.unwrap();
-    let (rows, records) = (history(&tablet).await, wal(&tablet).await);
+    let rows = history(&tablet).await;
+    let records = wal(&tablet).await;
     let names: Vec<_> =
         rows.iter().filter(|row| row.row.is_some()).map(|row| row.key.columns().unwrap()).collect();
     assert_eq!(names.len(), 11, "{names:?}");
@@ -364,12 +370,16 @@ async fn the_wal_applies_a_truncation_to_older_rows_that_arrive_later() {
     tablet.write_provisional(batch(S2, 1, row("c"), None)).await.unwrap();
     let commit = |(position, stream, term, time)| {
         let branches = vec![BranchId { stream, opened: OpId::new(term, 0) }];
-        let (transaction, time) = (TransactionId(position), HybridTime::from_u64(time));
+        let transaction = TransactionId(position);
+        let time = HybridTime::from_u64(time);
         let work = Work::Commit { transaction, time, branches, tablets: vec![ReplicaTabletId(1)] };
         Decided { position: LogPosition(position), work }
     };
     let work = [(1, S1, 1, 10), (2, S1, 2, 30), (3, S1, 3, 20), (4, S2, 1, 20)].map(commit).into();
-    let (owner, follows, through, safe) = (Epoch(1), LogPosition(0), LogPosition(4), None);
+    let owner = Epoch(1);
+    let follows = LogPosition(0);
+    let through = LogPosition(4);
+    let safe = None;
     tablet
         .apply(ApplyBatch {
             owner,
@@ -414,13 +424,16 @@ async fn a_redone_transaction_does_not_fill_from_its_later_writes() {
     let decide = async |tablet: &dyn TabletLeader, follows: LogPosition| {
         let commit = |position: u64| {
             let branches = vec![BranchId { stream: S1, opened: OpId::new(position, 0) }];
-            let (transaction, time) = (TransactionId(position), HybridTime::from_u64(position));
+            let transaction = TransactionId(position);
+            let time = HybridTime::from_u64(position);
             let work =
                 Work::Commit { transaction, time, branches, tablets: vec![ReplicaTabletId(1)] };
             Decided { position: LogPosition(position), work }
         };
         let work = (1..=3).map(commit).filter(|decided| decided.position > follows).collect();
-        let (owner, through, safe) = (Epoch(1), LogPosition(3), None);
+        let owner = Epoch(1);
+        let through = LogPosition(3);
+        let safe = None;
         tablet
             .apply(ApplyBatch {
                 owner,
@@ -472,7 +485,8 @@ async fn a_restarted_copy_leaves_nothing_of_the_previous_attempt() {
             work: Work::TableSwitch { stream: S2, table: TABLE, switch },
         }
     };
-    let (transaction, time) = (TransactionId(2), HybridTime::from_u64(20));
+    let transaction = TransactionId(2);
+    let time = HybridTime::from_u64(20);
     let branches = vec![BranchId { stream: S1, opened: OpId::new(1, 0) }];
     let deletes = Work::Commit { transaction, time, branches, tablets: vec![ReplicaTabletId(1)] };
     let work = vec![
@@ -480,7 +494,10 @@ async fn a_restarted_copy_leaves_nothing_of_the_previous_attempt() {
         Decided { position: LogPosition(2), work: deletes },
         start_copy(3, 30),
     ];
-    let (owner, follows, through, safe) = (Epoch(1), LogPosition(0), LogPosition(3), None);
+    let owner = Epoch(1);
+    let follows = LogPosition(0);
+    let through = LogPosition(3);
+    let safe = None;
     tablet
         .apply(ApplyBatch {
             owner,
@@ -519,12 +536,15 @@ async fn a_moved_row_survives_a_resent_copy_start() {
     };
     let commit = |position, term| {
         let branches = vec![BranchId { stream: S1, opened: OpId::new(term, 0) }];
-        let (transaction, tablets) = (TransactionId(position), vec![ReplicaTabletId(1)]);
+        let transaction = TransactionId(position);
+        let tablets = vec![ReplicaTabletId(1)];
         let work = Work::Commit { transaction, time: time(position * 10), branches, tablets };
         Decided { position: LogPosition(position), work }
     };
     let apply = async |tablet: &dyn TabletLeader, follows: LogPosition, mut work: Vec<Decided>| {
-        let (owner, through, safe) = (Epoch(1), work.last().unwrap().position, None);
+        let owner = Epoch(1);
+        let through = work.last().unwrap().position;
+        let safe = None;
         work.retain(|decided| decided.position > follows);
         tablet
             .apply(ApplyBatch {
@@ -540,8 +560,8 @@ async fn a_moved_row_survives_a_resent_copy_start() {
             .unwrap();
     };
     let start_work = || {
-        let (hidden, started) =
-            (TableSwitch::Hidden { time: time(10) }, TableSwitch::Started { base: time(20) });
+        let hidden = TableSwitch::Hidden { time: time(10) };
+        let started = TableSwitch::Started { base: time(20) };
         vec![switch(1, hidden), switch(2, started), commit(3, 1), commit(4, 2)]
     };
     apply(&tablet, LogPosition(0), start_work()).await;
@@ -559,8 +579,11 @@ async fn a_moved_row_survives_a_resent_copy_start() {
             schema_version: 1,
             cells: ["k", "new"].map(|text| Cell::Text(text.into())).into(),
         };
-        let (owner, base, seen, schema, rows) =
-            (Epoch(1), time(20), XidSnapshot::default(), schema(), vec![(key("k"), row)]);
+        let owner = Epoch(1);
+        let base = time(20);
+        let seen = XidSnapshot::default();
+        let schema = schema();
+        let rows = vec![(key("k"), row)];
         let copy = CopyBatch {
             stream: S2,
             owner,
@@ -580,7 +603,8 @@ async fn a_moved_row_survives_a_resent_copy_start() {
         )
         .await;
         let at = ReadPoint { position: LogPosition(5), time: HybridTime::MAX };
-        let (key, after) = (Some(key("k")), None);
+        let key = Some(key("k"));
+        let after = None;
         let request =
             ReadRequest { table: TABLE, at, key, after, history: false, max_bytes: 1 << 20 };
         assert_eq!(
@@ -600,9 +624,12 @@ async fn snapshots_of_abandoned_copies_are_deleted_at_the_switch() {
     let tablet = running(store.clone());
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
     for (base, last) in [(10, false), (20, false), (30, true)] {
-        let (base, seen) = (HybridTime::from_u64(base), XidSnapshot::default());
+        let base = HybridTime::from_u64(base);
+        let seen = XidSnapshot::default();
         let row = Row { schema_version: 1, cells: vec![Cell::Null, Cell::Null] };
-        let (owner, schema, rows) = (Epoch(1), schema(), vec![(key("a"), row)]);
+        let owner = Epoch(1);
+        let schema = schema();
+        let rows = vec![(key("a"), row)];
         tablet
             .copy_rows(CopyBatch {
                 stream: S1,
@@ -622,12 +649,16 @@ async fn snapshots_of_abandoned_copies_are_deleted_at_the_switch() {
         let work = Work::TableSwitch { stream: S1, table: TABLE, switch };
         Decided { position: LogPosition(position), work }
     };
-    let (base, time) = (HybridTime::from_u64(30), HybridTime::from_u64(40));
+    let base = HybridTime::from_u64(30);
+    let time = HybridTime::from_u64(40);
     let work = vec![
         switch(1, TableSwitch::Started { base }),
         switch(2, TableSwitch::Visible { base, time }),
     ];
-    let (owner, follows, through, safe) = (Epoch(1), LogPosition(0), LogPosition(2), None);
+    let owner = Epoch(1);
+    let follows = LogPosition(0);
+    let through = LogPosition(2);
+    let safe = None;
     tablet
         .apply(ApplyBatch {
             owner,
@@ -650,7 +681,8 @@ async fn commit(tablet: &dyn TabletLeader, numbers: std::ops::RangeInclusive<u64
     for n in numbers.clone() {
         let write = writes(n, vec![("a", op("a", Some(vec![b'1'; bytes]), None))]);
         tablet.write_provisional(batch(S1, n, write, None)).await.unwrap();
-        let (position, time) = (LogPosition(n), HybridTime::from_u64(n));
+        let position = LogPosition(n);
+        let time = HybridTime::from_u64(n);
         let branches = vec![BranchId { stream: S1, opened: OpId::new(n, 0) }];
         let tablets = vec![ReplicaTabletId(1)];
         work.push(Decided {
@@ -658,7 +690,8 @@ async fn commit(tablet: &dyn TabletLeader, numbers: std::ops::RangeInclusive<u64
             work: Work::Commit { transaction: TransactionId(n), time, branches, tablets },
         });
     }
-    let (follows, through) = (LogPosition(numbers.start() - 1), LogPosition(*numbers.end()));
+    let follows = LogPosition(numbers.start() - 1);
+    let through = LogPosition(*numbers.end());
     let decided = ApplyBatch {
         owner: Epoch(1),
         follows,

@@ -15,10 +15,13 @@ const PAUSE_FACTOR: u32 = 4;
 impl<S: Store> Engine<S> {
     /// Runs maintenance for as long as the future is polled, until the storage fails.
     pub(super) async fn run_maintenance(&self) {
-        let (mut safe, mut safe_changed_at) = (None, Instant::now());
-        let (mut last_tick, mut last_reclaim) = (Instant::now(), Instant::now());
+        let mut safe = None;
+        let mut safe_changed_at = Instant::now();
+        let mut last_tick = Instant::now();
+        let mut last_reclaim = Instant::now();
         loop {
-            let (started_at, idle) = (Instant::now(), safe_changed_at.elapsed());
+            let started_at = Instant::now();
+            let idle = safe_changed_at.elapsed();
             let is_tick_due = last_tick.elapsed() >= CLEANUP_INTERVAL;
             if is_tick_due {
                 last_tick = started_at;
@@ -116,9 +119,11 @@ mod tests {
         let writes = (0..ROWS).map(write).collect();
         tablet.write_provisional(batch(S1, number, writes, None)).await.unwrap();
         let branches = vec![BranchId { stream: S1, opened: OpId::new(number, 0) }];
-        let (transaction, tablets) = (TransactionId(number), vec![ReplicaTabletId(1)]);
+        let transaction = TransactionId(number);
+        let tablets = vec![ReplicaTabletId(1)];
         let work = Work::Commit { transaction, time: time(number), branches, tablets };
-        let (position, follows) = (LogPosition(number), LogPosition(number - 1));
+        let position = LogPosition(number);
+        let follows = LogPosition(number - 1);
         let safe = Some(ReadPoint { position, time: time(number) });
         let work = vec![Decided { position, work }];
         tablet
@@ -155,7 +160,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn expired_versions_are_collected_without_writes() {
-        let (store, mut tasks) = (MemoryStore::default(), JoinSet::new());
+        let store = MemoryStore::default();
+        let mut tasks = JoinSet::new();
         let tablet = running(&store, &mut tasks).await;
         spawn_maintenance(&tablet, &mut tasks);
         for number in 1..=UPDATES {
@@ -186,7 +192,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_interrupted_sweep_resumes_after_a_restart() {
-        let (store, mut tasks) = (MemoryStore::default(), JoinSet::new());
+        let store = MemoryStore::default();
+        let mut tasks = JoinSet::new();
         let tablet = running(&store, &mut tasks).await;
         for number in 1..=UPDATES {
             update(&tablet, number).await;
@@ -195,7 +202,8 @@ mod tests {
         let tablet = running(&store, &mut tasks).await;
         spawn_maintenance(&tablet, &mut tasks);
         // A starting owner sends its current position.
-        let (follows, through) = (LogPosition(UPDATES), LogPosition(UPDATES + 1));
+        let follows = LogPosition(UPDATES);
+        let through = LogPosition(UPDATES + 1);
         let safe = Some(ReadPoint { position: through, time: time(UPDATES) });
         let work = Vec::new();
         tablet

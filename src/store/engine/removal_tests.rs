@@ -62,7 +62,8 @@ impl Scenario {
     fn simulate(&self) -> (Vec<Bag>, Vec<Vec<Write>>) {
         let mut bag = Bag::new();
         self.before.iter().for_each(|row| *bag.entry(*row).or_default() += 1);
-        let (mut bags, mut all) = (vec![bag.clone()], Vec::new());
+        let mut bags = vec![bag.clone()];
+        let mut all = Vec::new();
         for (term, steps) in (1..).zip(&self.transactions) {
             let mut writes = Vec::new();
             for (index, step) in (0..).zip(steps) {
@@ -117,7 +118,8 @@ impl Scenario {
         let mut work = vec![(1, Work::TableSwitch { stream: S1, table: TABLE, switch: start })];
         work.extend((1..=self.transactions.len() as u64).map(|term| {
             let branches = vec![BranchId { stream: S1, opened: OpId::new(term, 0) }];
-            let (transaction, time) = (TransactionId(term), HybridTime::from_u64(term + 1));
+            let transaction = TransactionId(term);
+            let time = HybridTime::from_u64(term + 1);
             (
                 term + 1,
                 Work::Commit { transaction, time, branches, tablets: vec![ReplicaTabletId(1)] },
@@ -131,8 +133,11 @@ impl Scenario {
             .collect();
         let (first, rest) = rows.split_at(rows.len() / 2);
         let copy = |rows: &[(Key, Row)], last| {
-            let (stream, owner, base, follows, rows) =
-                (S1, Epoch(1), HybridTime::from_u64(1), None, rows.to_vec());
+            let stream = S1;
+            let owner = Epoch(1);
+            let base = HybridTime::from_u64(1);
+            let follows = None;
+            let rows = rows.to_vec();
             let seen = XidSnapshot { xmin: 1, xmax: self.in_copy as u32 + 1, running: vec![] };
             tablet.copy_rows(CopyBatch {
                 stream,
@@ -286,7 +291,8 @@ fn removing_a_missing_row_stops_the_stream_until_a_recopy() {
             "{refused}"
         );
         let start = TableSwitch::Started { base: HybridTime::from_u64(9) };
-        let (from, upto) = (scenario.end().next(), scenario.end().next().next());
+        let from = scenario.end().next();
+        let upto = scenario.end().next().next();
         let work = vec![(upto.0, Work::TableSwitch { stream: S1, table: TABLE, switch: start })];
         apply(&tablet, from, upto, work).await.unwrap();
         store(3, vec![]).await.unwrap();

@@ -106,8 +106,8 @@ impl<S: Store> TabletState<S> {
         store.sync()?;
         let cache_bytes = usize::try_from(options.read_cache).unwrap_or(usize::MAX);
         let rows_bytes = cache_bytes / ROW_CACHE_DIVISOR;
-        let (store, rows) =
-            (WatchedStore::new(store, cache_bytes - rows_bytes), RowCache::new(rows_bytes));
+        let store = WatchedStore::new(store, cache_bytes - rows_bytes);
+        let rows = RowCache::new(rows_bytes);
         let read_single = |kind: KeyKind| store.get(kind.space(), &kind.single_key());
         let received: AppliedThrough = read_single(KeyKind::Applied)?
             .map(|v| decode("the applied position", v.as_ref()))
@@ -267,7 +267,8 @@ impl<S: Store> TabletState<S> {
     }
 
     pub(super) fn stats(&self) -> TabletStats {
-        let (branches, chunks) = (self.branches.totals(), self.chunks.totals());
+        let branches = self.branches.totals();
+        let chunks = self.chunks.totals();
         TabletStats {
             provisional_branches: self.branches.len() as u64,
             provisional_records: branches.writes + chunks.writes,

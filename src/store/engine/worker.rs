@@ -129,8 +129,9 @@ pub(super) struct Queue<S> {
 
 impl<S> Clone for Queue<S> {
     fn clone(&self) -> Self {
-        let (jobs, reads, maintenance) =
-            (self.jobs.clone(), self.reads.clone(), self.maintenance.clone());
+        let jobs = self.jobs.clone();
+        let reads = self.reads.clone();
+        let maintenance = self.maintenance.clone();
         Self {
             jobs,
             reads,
@@ -161,8 +162,8 @@ impl<S: Store> Queue<S> {
             });
             (sender, Worker { name: format!("{name}-{kind}"), work })
         };
-        let ((reads, read), (maintenance, maintenance_worker)) =
-            (side_worker("read"), side_worker("tidy"));
+        let (reads, read) = side_worker("read");
+        let (maintenance, maintenance_worker) = side_worker("tidy");
         let (scans, mut workers): (Vec<_>, Vec<_>) =
             (0..tablets.len().clamp(1, SCAN_THREADS)).map(|_| side_worker("scan")).unzip();
         let queue = Self { jobs, reads, scans: scans.into(), maintenance, poison: poison.clone() };

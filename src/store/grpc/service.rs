@@ -50,7 +50,8 @@ impl TabletService for TabletHandler {
         request: Request<pb::AnnounceRequest>,
     ) -> Result<Response<pb::AnnounceResponse>, Status> {
         let request = request.into_inner();
-        let (id, owner) = (ReplicaTabletId(request.tablet_id), Epoch(request.owner));
+        let id = ReplicaTabletId(request.tablet_id);
+        let owner = Epoch(request.owner);
         respond(self.tablet(&request.tablet)?.announce(&request.log_id, id, owner).await)
     }
 
@@ -59,8 +60,9 @@ impl TabletService for TabletHandler {
         request: Request<pb::AnnouncePullerRequest>,
     ) -> Result<Response<pb::StreamMark>, Status> {
         let request = request.into_inner();
-        let (stream, owner, puller) =
-            (SourceTabletId(request.stream), Epoch(request.owner), Epoch(request.puller));
+        let stream = SourceTabletId(request.stream);
+        let owner = Epoch(request.owner);
+        let puller = Epoch(request.puller);
         respond(self.tablet(&request.tablet)?.announce_puller(stream, owner, puller).await)
     }
 

@@ -471,7 +471,8 @@ async fn refusing(error: TabletError) -> String {
 async fn every_call_returns_the_tablets_error() {
     let error = TabletError::OutOfOrder { stored: OpId::new(1, 2), follows: OpId::new(3, 4) };
     let tablet = GrpcTablet::new(&refusing(error.clone()).await, "r0").unwrap();
-    let (stream, epoch) = (SourceTabletId(1), Epoch(1));
+    let stream = SourceTabletId(1);
+    let epoch = Epoch(1);
     let mut any = proptest::test_runner::TestRunner::deterministic();
     assert_eq!(tablet.announce("log", ReplicaTabletId(0), epoch).await, Err(error.clone()));
     assert_eq!(tablet.announce_puller(stream, epoch, epoch).await, Err(error.clone()));

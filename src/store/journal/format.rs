@@ -28,9 +28,11 @@ pub(super) fn encode(changes: &[u8]) -> Bytes {
 
 pub(super) fn decode(entry: &[u8]) -> Option<StoreBatch> {
     let changes = lz4_flex::decompress_size_prepended(entry.strip_suffix(&[FORMAT])?).ok()?;
-    let (mut rest, mut batch) = (&changes[..], StoreBatch::default());
+    let mut rest = &changes[..];
+    let mut batch = StoreBatch::default();
     while let Ok(number) = rest.try_get_u8() {
-        let (space, length) = (*SPACES.get(usize::from(number))?, rest.try_get_u32().ok()?);
+        let space = *SPACES.get(usize::from(number))?;
+        let length = rest.try_get_u32().ok()?;
         let key = rest.split_off(..length as usize)?.to_vec();
         match rest.try_get_u32().ok()? {
             DELETED => batch.delete(space, key),

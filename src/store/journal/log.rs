@@ -113,7 +113,9 @@ impl Journal {
         if changes.is_empty() {
             return self.failure.clone().map_or(Ok(()), Err);
         }
-        let (position, epoch, entry) = (self.last.next(), self.epoch, format::encode(&changes));
+        let position = self.last.next();
+        let epoch = self.epoch;
+        let entry = format::encode(&changes);
         self.call(async |log| match log.append(position, epoch, entry.clone()).await {
             Err(LogError::Conflict { .. })
                 if matches!(
@@ -138,13 +140,15 @@ impl Journal {
 
     pub(super) fn start_replays_after(&mut self, position: LogPosition) -> Result<(), StoreFailed> {
         self.flush()?;
-        let (epoch, snapshot) = (self.epoch, Snapshot { position, state: Bytes::new() });
+        let epoch = self.epoch;
+        let snapshot = Snapshot { position, state: Bytes::new() };
         self.call(async |log| log.write_snapshot(epoch, snapshot.clone()).await)
     }
 
     /// Deletes some entries, and returns whether more remain up to `end`.
     pub(super) fn trim_toward(&mut self, end: LogPosition) -> Result<bool, StoreFailed> {
-        let (epoch, point) = (self.epoch, self.trim_points.pop_front_if(|point| *point < end));
+        let epoch = self.epoch;
+        let point = self.trim_points.pop_front_if(|point| *point < end);
         self.call(async |log| log.trim(epoch, point.unwrap_or(end)).await)?;
         Ok(point.is_some())
     }

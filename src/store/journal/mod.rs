@@ -51,7 +51,9 @@ impl<S: Store> Journaled<S> {
         is_fenced: Arc<AtomicBool>,
     ) -> Result<Self, StoreFailed> {
         // Most keys are deleted soon after they were written, and never reach the store.
-        let (mut changes, mut bytes, mut is_empty) = (BTreeMap::new(), 0, true);
+        let mut changes = BTreeMap::new();
+        let mut bytes = 0;
+        let mut is_empty = true;
         let write = |changes: BTreeMap<_, _>, bytes| {
             let changes = changes.into_iter().map(|((space, key), value)| (space, key, value));
             store.write(StoreBatch { changes: changes.collect(), bytes })
@@ -76,7 +78,8 @@ impl<S: Store> Journaled<S> {
 
     /// Returns a loop that compacts the journal until this store and its clones are dropped.
     pub(crate) fn compactor(&self) -> impl FnOnce() + use<S> {
-        let (store, journal) = (self.store.clone(), self.journal.as_ref().map(Arc::downgrade));
+        let store = self.store.clone();
+        let journal = self.journal.as_ref().map(Arc::downgrade);
         move || {
             let mut due = Instant::now();
             let mut searched_at_bytes = 0;
@@ -125,7 +128,8 @@ impl<S: Store> Journaled<S> {
 
 /// Whether a compaction would write less than a quarter of what it frees.
 fn is_mostly_garbage(store: &impl Store, journal: &Mutex<Journal>) -> Result<bool, StoreFailed> {
-    let (total, mut live) = (journal.lock().bytes, 0);
+    let total = journal.lock().bytes;
+    let mut live = 0;
     if total < JOURNAL_COMPACT_BYTES {
         return Ok(false);
     }

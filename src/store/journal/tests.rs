@@ -20,7 +20,8 @@ fn contents(store: &Journaled<MemoryStore>) -> [Vec<(Bytes, Bytes)>; 3] {
 fn random_batch(random: &mut SmallRng) -> StoreBatch {
     let mut batch = StoreBatch::default();
     for _ in 0..random.random_range(1..5) {
-        let (space, key) = (SPACES[random.random_range(0..3)], vec![random.random_range(0..10)]);
+        let space = SPACES[random.random_range(0..3)];
+        let key = vec![random.random_range(0..10)];
         match random.random_range(0..3) {
             0 => batch.delete(space, key),
             _ => batch.put(space, key, vec![random.random(); random.random_range(0..3) * 30_000]),
@@ -31,10 +32,12 @@ fn random_batch(random: &mut SmallRng) -> StoreBatch {
 
 #[test]
 fn a_successor_finds_whole_batches_and_all_that_were_synced() {
-    let (log, mut random) = (MemoryLog::default(), SmallRng::seed_from_u64(1));
+    let log = MemoryLog::default();
+    let mut random = SmallRng::seed_from_u64(1);
     let (mut store, mut is_fenced) = open(&log);
     for _ in 0..50 {
-        let (old, mut allowed) = (store.clone(), vec![contents(&store)]);
+        let old = store.clone();
+        let mut allowed = vec![contents(&store)];
         let compactions =
             std::thread::spawn(
                 move || while compact(&old.store, old.journal.as_ref().unwrap()).is_ok() {},
@@ -58,8 +61,10 @@ fn a_successor_finds_whole_batches_and_all_that_were_synced() {
 
 #[test]
 fn only_a_journal_of_mostly_deleted_values_is_compacted() {
-    let (log, value) = (MemoryLog::default(), vec![7; JOURNAL_REPLAY_BYTES]);
-    let (store, small) = (open(&log).0, open(&MemoryLog::default()).0);
+    let log = MemoryLog::default();
+    let value = vec![7; JOURNAL_REPLAY_BYTES];
+    let store = open(&log).0;
+    let small = open(&MemoryLog::default()).0;
     store.load(Space::Versions, &[(b"a", &value)]).unwrap();
     assert!(!is_mostly_garbage(&store, store.journal.as_ref().unwrap()).unwrap());
     small.load(Space::Undecided, &[(b"b", b"")]).unwrap();

@@ -262,7 +262,8 @@ impl Backlog {
         };
         let mut cursor =
             cached.take().filter(|cursor| cursor.index == after).unwrap_or_else(new_cursor);
-        let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
         while bytes < max_bytes && cursor.index < limit {
             let Some(record) = cursor.next.take().or_else(|| cursor.records.next()) else { break };
             let size = if matches!(record, Record::Write(_)) { VALUE_BYTES + 80 } else { 48 };
@@ -323,7 +324,8 @@ mod tests {
     fn commit_counts_match_the_writes_on_all_tablets() {
         for (tablets, rows) in [(1, 4), (2, 3), (4, 4), (7, 10), (64, 1)] {
             let spec = BacklogSpec { tablets, waiting: 9, transactions: 300, rows };
-            let (mut declared, mut counted) = (BTreeMap::new(), BTreeMap::<_, u64>::new());
+            let mut declared = BTreeMap::new();
+            let mut counted = BTreeMap::<_, u64>::new();
             for tablet in 0..tablets {
                 let records: Vec<_> = spec.records(tablet).collect();
                 let before = &records[..spec.records_before(tablet) as usize];

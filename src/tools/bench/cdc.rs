@@ -126,7 +126,9 @@ async fn discard(backlog: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
             Address::from(&plan.source.to_string()).channel().map_err(io::Error::other)?;
         let mut client =
             CdcServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-        let (reader, max_bytes, mut records) = ("bench".to_owned(), BATCH_BYTES as u64, 0);
+        let reader = "bench".to_owned();
+        let max_bytes = BATCH_BYTES as u64;
+        let mut records = 0;
         let mut request = GetCdcRecordsRequest { tablet, reader, max_bytes, ..Default::default() };
         loop {
             let page = client
@@ -153,7 +155,8 @@ async fn read(backlog: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
         async move {
             let (mut stream, background) =
                 source.open(resume, Arc::new(OneTable)).await.map_err(io::Error::other)?;
-            let (_background, mut records) = (JoinSet::from_iter([background]), 0);
+            let _background = JoinSet::from_iter([background]);
+            let mut records = 0;
             while let StreamEvent::Batch(batch) = stream.next().await.map_err(io::Error::other)?
                 && !batch.records.is_empty()
             {

@@ -78,8 +78,8 @@ pub async fn console(args: &ConsoleArgs, out: &mut (impl Write + Send)) -> io::R
         &format!("'embedded'\n[console]\nlisten = '127.0.0.1:{port}'"),
         &dir.path,
     )?;
-    let (daemon, url) =
-        (Daemon::start(NAME, &dir.path)?, format!("postgres://bench@127.0.0.1:{port}/bench"));
+    let daemon = Daemon::start(NAME, &dir.path)?;
+    let url = format!("postgres://bench@127.0.0.1:{port}/bench");
     until(async || Ok(connect(&url).await.is_ok())).await?;
     let clients = [connect(&url).await?, connect(&server.url("postgres")).await?];
     let last = format!("SELECT id FROM accounts WHERE id = {}", args.rows);
@@ -193,7 +193,8 @@ async fn aggregate(
     name: &'static str,
     query: &str,
 ) -> io::Result<Comparison> {
-    let (mut times, mut results) = ([f64::MAX; 2], [Vec::new(), Vec::new()]);
+    let mut times = [f64::MAX; 2];
+    let mut results = [Vec::new(), Vec::new()];
     for side in (0..turns).flat_map(|_| [0, 1]) {
         let started_at = Instant::now();
         results[side] = values(&clients[side], query).await?;
@@ -218,7 +219,8 @@ async fn point_reads(
     name: &'static str,
     protocol: Protocol,
 ) -> io::Result<Comparison> {
-    let (mut times, reads) = ([f64::MAX; 2], args.rows.min(10_000));
+    let mut times = [f64::MAX; 2];
+    let reads = args.rows.min(10_000);
     for side in (0..args.turns).flat_map(|_| [0, 1]) {
         let query = "SELECT owner, balance FROM accounts WHERE id = ";
         let prepared =

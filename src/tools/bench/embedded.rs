@@ -138,7 +138,8 @@ fn write_directly(spec: BacklogSpec, dir: &Path) -> io::Result<f64> {
     let space = |index: u16| database.keyspace(&format!("tablet-{index}"), || options(index));
     let spaces =
         (0..REPLICA_TABLETS).map(space).collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
-    let (value, started_at) = ([b'x'; VALUE_BYTES], Instant::now());
+    let value = [b'x'; VALUE_BYTES];
+    let started_at = Instant::now();
     for n in 0..spec.transactions {
         let mut batch = database.batch();
         for (key, space) in spec.keys(n).zip(spaces.iter().cycle()) {

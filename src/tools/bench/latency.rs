@@ -34,7 +34,8 @@ pub async fn measure(
     transactions_per_second: u64,
     seconds: u64,
 ) -> io::Result<Latency> {
-    let (load, probe) = (source.connect("postgres").await?, source.connect("postgres").await?);
+    let load = source.connect("postgres").await?;
+    let probe = source.connect("postgres").await?;
     // Once the first probe is visible, the backlog is applied. By the last one, a competitor with a
     // separate catch-up mode has left it.
     let started_at = Instant::now();

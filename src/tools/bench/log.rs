@@ -82,7 +82,8 @@ pub async fn log(args: &LogBenchArgs, out: &mut (impl Write + Send)) -> io::Resu
             let [p50_ms, p99_ms] = [0.5, 0.99]
                 .map(|fraction| super::wait::percentile(&mut seconds.appends, fraction) * 1e3);
             let rate = seconds.appends.len() as f64 * f64::from(grouped) / all;
-            let (times_floor, times_plain) = (all / floor, all / plain);
+            let times_floor = all / floor;
+            let times_plain = all / plain;
             let result = LogResult {
                 log: config.to_string(),
                 grouped,

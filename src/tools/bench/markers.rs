@@ -120,7 +120,8 @@ async fn drain(args: &MarkersArgs, part_rows: u64, is_marked: bool, dir: &Path) 
 
 /// Returns the SQL for one server's parts of all transfers, followed by a row that marks the end.
 fn workload(server: u64, transfers: u64, part_rows: u64, is_marked: bool) -> String {
-    let (rows, part) = (INITIAL_ROWS / 2, server + 1);
+    let rows = INITIAL_ROWS / 2;
+    let part = server + 1;
     let marker = format!(
         "PERFORM pg_logical_emit_message(true, 'untorn.part', json_build_object('id', \
          'transfer-' || t, 'part', {part}, 'of', 2)::text);"

@@ -44,7 +44,8 @@ const COMPETITORS: [Competitor; 4] = [
 /// Fails if a server or a competitor fails, or if a competitor's rows differ from the source's.
 pub async fn race(args: &RaceArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
     let dir = args.output.scratch_dir("race");
-    let (mut all, mut latencies) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut latencies = Vec::new();
     for &point in &args.points {
         let (drains, measured) = run_point(args, point, &dir.path.join(point.name())).await?;
         for drain in &drains {
@@ -231,10 +232,8 @@ async fn drain(
     let daemon_cpu = daemon_pid.map_or(0.0, cpu_seconds);
     let cpu = cpu_seconds(replica.pid()) - cpu_before + daemon_cpu;
     stop(competitor, daemon, &at_replica, source).await?;
-    let (transactions, rows) = (
-        point.transactions(args.rows),
-        point.transactions(args.rows) * point.rows_per_transaction(args.rows),
-    );
+    let transactions = point.transactions(args.rows);
+    let rows = point.transactions(args.rows) * point.rows_per_transaction(args.rows);
     Ok(Drain {
         point: point.name(),
         competitor: competitor.name,

@@ -163,7 +163,8 @@ struct CostMeter<'a> {
 impl<'a> CostMeter<'a> {
     fn begin(daemon: &'a Daemon, server: &'a BenchServer, size: u64) -> Self {
         reset_peak(daemon.pid());
-        let (daemon_cpu, server_cpu) = (cpu_seconds(daemon.pid()), cpu_seconds(server.pid()));
+        let daemon_cpu = cpu_seconds(daemon.pid());
+        let server_cpu = cpu_seconds(server.pid());
         Self { daemon, server, size, started_at: Instant::now(), daemon_cpu, server_cpu }
     }
 

@@ -101,17 +101,16 @@ fn milliseconds_since(start: Instant) -> f64 {
 pub async fn servers(args: &ServersArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
     for &servers in &args.servers {
         let dir = args.output.scratch_dir("servers");
-        let (site, mut samples) = (Site::start(args, servers, &dir.path).await?, Samples::new());
+        let site = Site::start(args, servers, &dir.path).await?;
+        let mut samples = Samples::new();
         for turn in 0..args.turns {
             site.turn(args, turn, &mut samples).await?;
         }
         for (measure, both) in samples {
             let [native, untorn] =
                 both.map(|mut all| [0.5, 0.0, 1.0].map(|at| percentile(&mut all, at)));
-            let (speed, baseline) = (
-                native[0] / untorn[0],
-                if measure == DUMPED { "pg_dump" } else { "subscriptions" },
-            );
+            let speed = native[0] / untorn[0];
+            let baseline = if measure == DUMPED { "pg_dump" } else { "subscriptions" };
             if args.output.format == Format::Json {
                 let line = serde_json::json!({
                     "servers": servers, "measure": measure, "speed": speed,
@@ -379,7 +378,8 @@ impl<'a> Site<'a> {
         let mut delays = Vec::new();
         for _ in 0..LONE_COMMITS {
             tokio::time::sleep(Duration::from_millis(20)).await;
-            let (visible, committed_at) = (self.mark(&self.sessions[0]).await?, Instant::now());
+            let visible = self.mark(&self.sessions[0]).await?;
+            let committed_at = Instant::now();
             while competitor.session.run(&visible).await?.as_deref() != Some("t") {
                 if committed_at.elapsed() > TIMEOUT {
                     return Err(io::Error::other("a commit did not become visible"));

@@ -104,7 +104,8 @@ async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornRe
     })
     .await?;
 
-    let (stop, transferred) = (Cell::new(false), Cell::new(0));
+    let stop = Cell::new(false);
+    let transferred = Cell::new(0);
     let deadline = Instant::now() + Duration::from_secs(args.seconds);
     let tellers = (0..TELLERS).map(|teller| {
         transfers(&sources, teller, async || Instant::now() < deadline, &transferred)
@@ -129,7 +130,8 @@ async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornRe
     };
     let (equal, first, second) =
         join3(writing, read(&readers[0], total, &stop), read(&readers[1], total, &stop)).await;
-    let (equal, seen) = (equal?, [first?, second?]);
+    let equal = equal?;
+    let seen = [first?, second?];
     daemon.stop()?;
     for index in 0..servers {
         native.run(&format!("DROP SUBSCRIPTION native_{index}")).await?;

@@ -61,8 +61,8 @@ pub(super) async fn transfers(
                  PREPARE TRANSACTION '{gid}'"
             )
         };
-        let (debit, credit) =
-            (branch(account(from, random >> 20), "-"), branch(account(to, random >> 32), "+"));
+        let debit = branch(account(from, random >> 20), "-");
+        let credit = branch(account(to, random >> 32), "+");
         let (Some(payer), Some(payee)) = (sessions.get(from as usize), sessions.get(to as usize))
         else {
             continue;

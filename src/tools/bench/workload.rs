@@ -57,7 +57,8 @@ impl RaceWorkload {
     /// end.
     #[must_use]
     pub fn sql(self, rows: u64) -> [String; 2] {
-        let (transactions, each) = (self.transactions(rows), self.rows_per_transaction(rows));
+        let transactions = self.transactions(rows);
+        let each = self.rows_per_transaction(rows);
         let update = UPDATE;
         let body = match self {
             Self::Small => two_updates(),

@@ -68,7 +68,8 @@ impl AccountsRead {
         if self.unexpected > 0 {
             return Some(format!("{} rows never existed at the source", self.unexpected));
         }
-        let (present, all) = (self.accounts.iter().flatten().count(), self.accounts.len());
+        let present = self.accounts.iter().flatten().count();
+        let all = self.accounts.len();
         (present != 0 && present != all).then(|| format!("only {present} of {all} accounts exist"))
     }
 
@@ -255,7 +256,9 @@ pub async fn compare(
     let mut newest = AccountsRead::empty(accounts);
     if let Some(table) = table {
         for tablet in 0..replica.tablets() {
-            let (mut after, mut key, mut versions) = (None, None, Vec::new());
+            let mut after = None;
+            let mut key = None;
+            let mut versions = Vec::new();
             loop {
                 let request = ReadRequest {
                     table,

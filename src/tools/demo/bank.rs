@@ -129,7 +129,8 @@ impl Bank {
                 seen.get(write.account as usize)
                     .is_some_and(|version| version.is_none_or(|(_, seen_at)| seen_at < time))
             };
-            let (missing, all) = (writes().filter(misses).count(), writes().count());
+            let missing = writes().filter(misses).count();
+            let all = writes().count();
             if missing > 0 {
                 return Some(format!("only {} of {all} writes visible", all - missing));
             }

@@ -47,7 +47,8 @@ impl AccountHistory {
     /// The versions, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = (HybridTime, i64)> + '_ {
         let mut rest = &self.bytes[..];
-        let (mut time, mut balance) = (0_u64, 0_i64);
+        let mut time = 0_u64;
+        let mut balance = 0_i64;
         std::iter::from_fn(move || {
             time = time.wrapping_add(take_varint(&mut rest)?);
             let change = take_varint(&mut rest)?;

@@ -221,7 +221,8 @@ impl DemoView {
 /// The plain line that is printed once per second when there is no terminal.
 impl fmt::Display for DemoView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (transactions, rows) = (grouped(self.rates.transactions), grouped(self.rates.rows));
+        let transactions = grouped(self.rates.transactions);
+        let rows = grouped(self.rates.rows);
         let LatencyPercentiles { p50, p99, .. } = self.stats.recent;
         write!(f, "{:>4}s  {transactions} txn/s  {rows} rows/s", self.stats.elapsed.as_secs())?;
         write!(

@@ -227,7 +227,8 @@ impl DemoWal {
             return Err(ChangeLogError::Trimmed { after, oldest: OpId::new(TERM, self.trimmed) });
         };
         let now = Instant::now();
-        let (mut changes, mut bytes) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut bytes = 0;
         for (due, change) in self.records.iter().skip(skip as usize) {
             if *due > now {
                 return Ok(if changes.is_empty() {

@@ -312,7 +312,8 @@ impl Workload {
         let commit_after = self.random.random_range(0..=involved.len());
         for index in 0..=involved.len() {
             if index == commit_after {
-                let (transaction, involved) = (open.number, involved.clone());
+                let transaction = open.number;
+                let involved = involved.clone();
                 step.records[open.home].push(DemoRecord::Commit { transaction, time, involved });
             }
             if let Some(&(tablet, _)) = involved.get(index) {
@@ -332,17 +333,21 @@ mod tests {
 
     #[test]
     fn every_kind_of_transfer_ends_once_and_preserves_the_sum() {
-        let (mut bank, mut workload, mut step) =
-            (Bank::new(400), Workload::new(4, 400, 3), WorkloadStep::new(4));
+        let mut bank = Bank::new(400);
+        let mut workload = Workload::new(4, 400, 3);
+        let mut step = WorkloadStep::new(4);
         let mut committed = vec![workload.opening(&mut bank, &mut step)];
         for _ in 0..200 {
             workload.step(64, &mut bank, &mut step, &mut committed);
         }
         workload.finish(&mut bank, &mut step, &mut committed);
 
-        let (mut began, mut ended, mut widths) =
-            (BTreeSet::new(), BTreeMap::new(), BTreeMap::<usize, u32>::new());
-        let (mut aborted, mut long, mut rows) = (0, 0, 0);
+        let mut began = BTreeSet::new();
+        let mut ended = BTreeMap::new();
+        let mut widths = BTreeMap::<usize, u32>::new();
+        let mut aborted = 0;
+        let mut long = 0;
+        let mut rows = 0;
         for change in step.records.iter().flatten() {
             match change {
                 DemoRecord::Created(number) => {

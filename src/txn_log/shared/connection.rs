@@ -80,7 +80,8 @@ impl<C: Connector> Connection<C> {
         send: impl for<'a> Fn(&'a mut C::Session, &'a R) -> BoxFuture<'a, Result<T, AttemptError>>
         + Sync,
     ) -> Result<T, LogError> {
-        let (started_at, mut attempts) = (Instant::now(), 0);
+        let started_at = Instant::now();
+        let mut attempts = 0;
         let longest = LOG_REQUEST_MAX.max(2 * self.request_timeout);
         let mut limit = (2 * self.last_duration).clamp(self.request_timeout, longest);
         loop {
@@ -129,7 +130,8 @@ impl<C: Connector> Connection<C> {
         if let Some(session) = self.session.take().filter(|(index, _)| *index == current) {
             return Ok(session);
         }
-        let (addresses, connector) = (self.connector.addresses(), &self.connector);
+        let addresses = self.connector.addresses();
+        let connector = &self.connector;
         let search = Search {
             count: addresses.len(),
             first: current + usize::from(self.suspect == Some(current)),

@@ -140,7 +140,8 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let blob = Blob { owner: BlobOwner::Snapshot(2), digest: 9, parts: 1 };
-        let (epoch, position) = (Epoch(3), LogPosition(5));
+        let epoch = Epoch(3);
+        let position = LogPosition(5);
         let snapshot = Some((position, blob));
         let manifest = Manifest {
             log_id: "i".into(),

@@ -70,7 +70,8 @@ impl SharedLog {
             return if is_new { Ok(self.head()) } else { Err(self.missing("its manifest")) };
         };
         if !self.manifest.is_empty() && found.log_id != self.manifest.log_id {
-            let (ours, theirs) = (&self.manifest.log_id, found.log_id);
+            let ours = &self.manifest.log_id;
+            let theirs = found.log_id;
             return Err(LogError::Unusable(format!(
                 "log {theirs} has replaced log {ours}; {RESTORE_REMEDY}"
             )));
@@ -186,7 +187,8 @@ impl SharedLog {
         let mut page = Page::new(max_bytes);
         // Request few entries at first, then as many as would fill a page, judging by the largest
         // so far.
-        let (mut count, mut largest) = (max_bytes.clamp(1, LOG_OBJECTS_AT_ONCE), 1);
+        let mut count = max_bytes.clamp(1, LOG_OBJECTS_AT_ONCE);
+        let mut largest = 1;
         while next <= self.last {
             let first = next;
             for value in

@@ -30,7 +30,8 @@ impl SimRng {
 
     /// Like [`SimRng::between`], but log-uniform: each doubling is equally likely.
     pub fn skewed(&mut self, first: u64, last: u64) -> u64 {
-        let (low, high) = ((first.max(1) as f64).ln(), (last.max(1) as f64).ln());
+        let low = (first.max(1) as f64).ln();
+        let high = (last.max(1) as f64).ln();
         let at = low + (high - low) * self.0.random::<f64>();
         (at.exp().round() as u64).clamp(first, last.max(first))
     }

@@ -160,7 +160,8 @@ fn increment_counter(
     rng: &mut SimRng,
 ) {
     let name = format!("c{}", rng.below(spec.counters));
-    let (counter, list) = ((COUNTERS, name.clone()), (LISTS, name));
+    let counter = (COUNTERS, name.clone());
+    let list = (LISTS, name);
     if !draft.lock(history, vec![counter.clone(), list.clone()]) {
         return;
     }
@@ -324,7 +325,8 @@ fn write_keyless(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History, 
     let mut counts: Vec<Option<Value>> =
         keys.iter().map(|key| history.current.get(key).cloned()).collect();
     for _ in 0..rng.between(1, 4) {
-        let (from, to) = (rng.below(keys.len()), rng.below(keys.len()));
+        let from = rng.below(keys.len());
+        let to = rng.below(keys.len());
         let op = match rng.below(5) {
             0..2 if counts[from].is_some() => Op::Remove,
             2 if counts[from].is_some() && from != to => Op::Become(keys[from].1.clone()),

@@ -79,7 +79,8 @@ impl TransactionLeader for LeaderClient {
     ) -> LeaderResult<StreamOpened> {
         let name = name.to_owned();
         self.call("open a stream", move |leader| {
-            let (name, request) = (name.clone(), request.clone());
+            let name = name.clone();
+            let request = request.clone();
             Box::pin(async move {
                 let LeaderServer { leader, order } = leader;
                 let opened = leader.open_stream(&name, request).await?;
@@ -107,7 +108,9 @@ impl TransactionLeader for LeaderClient {
     ) -> LeaderResult<TableSchema> {
         let name = name.to_owned();
         self.call("a table", move |leader| {
-            let (name, columns, relation) = (name.clone(), columns.clone(), relation.clone());
+            let name = name.clone();
+            let columns = columns.clone();
+            let relation = relation.clone();
             Box::pin(async move { leader.leader.table(stream, &name, columns, relation).await })
         })
         .await

@@ -237,8 +237,8 @@ impl Universe {
         plan.reshapes =
             !(common_clock && plan.pullers > 0) && SimRng::new(!config.seed).happens(0.3);
         let is_enabled = |kind| !common_clock && world.is_active(kind);
-        let (streams_change, tables_added) =
-            (is_enabled(FaultKind::StreamsComeAndGo), is_enabled(FaultKind::TableAdded));
+        let streams_change = is_enabled(FaultKind::StreamsComeAndGo);
+        let tables_added = is_enabled(FaultKind::TableAdded);
         // A stopped stream that is recopied joins again.
         let stopped_rejoins = is_enabled(FaultKind::Recopy)
             && (is_enabled(FaultKind::WalCollected) || is_enabled(FaultKind::RefusedWrite));
@@ -355,7 +355,8 @@ impl Universe {
     }
 
     fn host(&self) -> Host {
-        let (world, skew) = (self.world.clone(), Arc::clone(&self.clock_skew_micros));
+        let world = self.world.clone();
+        let skew = Arc::clone(&self.clock_skew_micros);
         let now = move || {
             HybridTime::from_micros(
                 world.now().micros().saturating_add_signed(skew.load(Ordering::Relaxed)),
@@ -371,14 +372,16 @@ impl Universe {
     }
 
     fn sources(&self, node: &Arc<Node>) -> Vec<Arc<dyn Source>> {
-        let (world, node) = (&self.world, node);
+        let world = &self.world;
+        let node = node;
         match &self.database {
             Database::Servers(servers) => servers
                 .iter()
                 .filter(|server| !self.absent.lock().unwrap().contains(&server.number))
                 .map(|server| {
-                    let (world, server, node) =
-                        (world.clone(), Arc::clone(server), Arc::clone(node));
+                    let world = world.clone();
+                    let server = Arc::clone(server);
+                    let node = Arc::clone(node);
                     Arc::new(SimPostgres { world, server, node }) as Arc<dyn Source>
                 })
                 .collect(),
@@ -386,8 +389,9 @@ impl Universe {
                 .iter()
                 .filter(|tablet| tablet.exists())
                 .map(|tablet| {
-                    let (world, tablet, node) =
-                        (world.clone(), Arc::clone(tablet), Arc::clone(node));
+                    let world = world.clone();
+                    let tablet = Arc::clone(tablet);
+                    let node = Arc::clone(node);
                     Arc::new(SimCdc { world, tablet, node }) as Arc<dyn Source>
                 })
                 .collect(),
@@ -472,7 +476,8 @@ impl Universe {
             };
             match started {
                 Some(Ok(applier)) => {
-                    let (world, inspector) = (self.world.clone(), applier.inspector());
+                    let world = self.world.clone();
+                    let inspector = applier.inspector();
                     tokio::spawn(async move {
                         named::violation(inspector, configured)
                             .await
@@ -499,8 +504,9 @@ impl Universe {
     async fn lead_until_exit(self: &Arc<Self>, mut applier: Applier, node: &Arc<Node>) {
         *self.current.lock().unwrap() = Some(leader::LeaderServer::new(applier.leader()));
         if let Some(reader) = applier.reader() {
-            let (world, watch, mut read_state) =
-                (self.world.clone(), Arc::clone(&self.watch), reader.read_state());
+            let world = self.world.clone();
+            let watch = Arc::clone(&self.watch);
+            let mut read_state = reader.read_state();
             tokio::spawn(async move {
                 while read_state.changed().await.is_ok() {
                     if let Some(violation) =

@@ -204,7 +204,8 @@ impl Universe {
             tokio::spawn(Arc::clone(self).pull(stolen, Some(until)));
         }
         if should_inject(FaultKind::OneWayPartition) {
-            let (universe, (from, to)) = (Arc::clone(self), self.random_link());
+            let universe = Arc::clone(self);
+            let (from, to) = self.random_link();
             tokio::spawn(async move {
                 universe.network.cut(from, to);
                 universe.world.sleep_ms(1_000, 40_000).await;

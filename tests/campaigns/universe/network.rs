@@ -75,7 +75,8 @@ impl Network {
         deliver: impl Fn() -> BoxFuture<'static, T> + Send + Sync + 'static,
     ) -> Option<T> {
         let (reply, response) = oneshot::channel();
-        let (network, deliver) = (self.clone(), Arc::new(deliver));
+        let network = self.clone();
+        let deliver = Arc::new(deliver);
         if !self.world.should_inject(FaultKind::Drop, 0.1) {
             tokio::spawn(async move { network.transmit(from, to, label, deliver, reply).await });
         }
@@ -98,7 +99,8 @@ impl Network {
             [(FaultKind::Duplicate, 1, 500), (FaultKind::Replay, 20_000, 200_000)]
         {
             if self.world.should_inject(kind, if kind == FaultKind::Replay { 0.02 } else { 0.1 }) {
-                let (network, deliver) = (self.clone(), Arc::clone(&deliver));
+                let network = self.clone();
+                let deliver = Arc::clone(&deliver);
                 tokio::spawn(async move {
                     network.world.sleep_ms(first, last).await;
                     deliver().await;

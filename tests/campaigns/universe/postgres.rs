@@ -146,7 +146,8 @@ impl SourceSnapshot for SimSnapshot {
         let columns = shapes::columns(number, self.descriptions[number as usize].layout);
         let schema = catalog.table(table, columns, None).await?;
         let shape = shape(number, schema.clone());
-        let (none, keyless) = (Value::default(), number as usize == ENTRIES);
+        let none = Value::default();
+        let keyless = number as usize == ENTRIES;
         let of_table =
             self.rows.iter().filter(|((table_index, _), _)| *table_index == number as usize);
         let lines = of_table.flat_map(|((_, id), value)| {
@@ -215,7 +216,8 @@ impl Source for SimPostgres {
                 "another process is creating or reading the slot".into(),
             ));
         };
-        let (start, identity) = (OpId::end_of_term(state.0), self.server.name.clone());
+        let start = OpId::end_of_term(state.0);
+        let identity = self.server.name.clone();
         let snapshot = Some(SimSnapshot::capture(&self.world, &self.server, state));
         Ok(NewSlot { start, identity, snapshot, creation_guard: Some(Box::new(making)) })
     }
@@ -417,10 +419,8 @@ impl SimStream {
         for (wal_at, Change { key: (table, id), op }) in (wal_at..).zip(changes) {
             let relation_id = *table as u32;
             let columns = LAYOUTS[self.schemas[&relation_id].0.layout];
-            let (tuple, key_tuple) = (
-                |id: &str, value: &Value, unchanged| tuple(columns, id, value, unchanged),
-                |id: &str| key_tuple(columns, id),
-            );
+            let tuple = |id: &str, value: &Value, unchanged| tuple(columns, id, value, unchanged);
+            let key_tuple = |id: &str| key_tuple(columns, id);
             let entry = |id: &str| tuple(id, &Value::default(), false);
             let message = match op {
                 Op::Insert(value) => {
@@ -493,8 +493,13 @@ impl SimStream {
         end: u64,
         time: HybridTime,
     ) -> Result<(), SourceError> {
-        let (at, timestamp, gid) = (time, postgres_time(time), gid.to_owned());
-        let (prepare_lsn, end_lsn, xid, flags) = (end - 4, end, part.xid, 0);
+        let at = time;
+        let timestamp = postgres_time(time);
+        let gid = gid.to_owned();
+        let prepare_lsn = end - 4;
+        let end_lsn = end;
+        let xid = part.xid;
+        let flags = 0;
         if part.streamed {
             if self.streamed_end != end {
                 // A late branch is sent all at once.
@@ -513,11 +518,15 @@ impl SimStream {
     }
 
     fn feed(&mut self, item: &WalRecord) -> Result<(), SourceError> {
-        let (at, end, timestamp) = (item.time, item.end, postgres_time(item.time));
-        let (from, flags) = (From::default(), 0);
+        let at = item.time;
+        let end = item.end;
+        let timestamp = postgres_time(item.time);
+        let from = From::default();
+        let flags = 0;
         match &item.body {
             Body::Commit(part) if part.streamed => {
-                let (xid, commit_lsn) = (part.xid, end - 4);
+                let xid = part.xid;
+                let commit_lsn = end - 4;
                 self.send(
                     from,
                     at,
@@ -542,7 +551,8 @@ impl SimStream {
                 if let Some(late) = late {
                     self.prepare(gid, &late.sent, late.end, late.time)?;
                 }
-                let (gid, xid) = (gid.clone(), 0);
+                let gid = gid.clone();
+                let xid = 0;
                 self.send(
                     from,
                     at,

@@ -303,7 +303,8 @@ impl Server {
     pub fn prepare(&self, gid: &str, mut part: Part) -> u64 {
         let state = &mut *self.state();
         part.xid = Self::take_xid(state);
-        let (sent, part) = (Arc::new(state.published(&part)), Arc::new(part));
+        let sent = Arc::new(state.published(&part));
+        let part = Arc::new(part);
         let order = self.write(state, Body::Prepare(gid.to_owned(), Arc::clone(&sent)));
         let end = state.wal.back().map_or(state.lsn, |item| item.end);
         let prepared = Prepared { end, time: self.now(), part, sent, late: false };

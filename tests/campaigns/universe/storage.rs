@@ -48,7 +48,8 @@ impl SimStore {
     /// process.
     pub fn crash(&mut self) {
         let disk = &mut *self.disk.lock().unwrap();
-        let (failed, killed) = (std::mem::take(&mut disk.failed), std::mem::take(&mut disk.killed));
+        let failed = std::mem::take(&mut disk.failed);
+        let killed = std::mem::take(&mut disk.killed);
         let survive = if killed && !failed {
             disk.unsynced.len()
         } else if !disk.unsynced.is_empty()

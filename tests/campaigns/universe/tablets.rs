@@ -299,8 +299,9 @@ impl TabletClient {
                     Err(TabletError::Indeterminate("nothing is listening".into()))
                 });
             };
-            let (call, world, mut stopped) =
-                (run(engine), process.world.clone(), process.stopped.subscribe());
+            let call = run(engine);
+            let world = process.world.clone();
+            let mut stopped = process.stopped.subscribe();
             Box::pin(async move {
                 stopped.wait_for(|stopped| !stopped).await.ok();
                 if world.should_inject(FaultKind::SlowTablet, 0.5) {
@@ -332,10 +333,12 @@ impl TabletLeader for TabletClient {
         tablet: ReplicaTabletId,
         owner: Epoch,
     ) -> Result<Announced, TabletError> {
-        let (log_id, process) = (log_id.to_owned(), Arc::clone(&self.process));
+        let log_id = log_id.to_owned();
+        let process = Arc::clone(&self.process);
         self.call("announce", move |engine| {
-            let (log_id, process, epochs) =
-                (log_id.clone(), Arc::clone(&process), Epochs { owner, puller: None });
+            let log_id = log_id.clone();
+            let process = Arc::clone(&process);
+            let epochs = Epochs { owner, puller: None };
             Box::pin(async move {
                 let result =
                     process.check_fencing(epochs, engine.announce(&log_id, tablet, owner)).await;
@@ -360,8 +363,8 @@ impl TabletLeader for TabletClient {
     ) -> Result<StreamWatermark, TabletError> {
         let process = Arc::clone(&self.process);
         self.call("announce a puller", move |engine| {
-            let (process, epochs) =
-                (Arc::clone(&process), Epochs { owner, puller: Some((stream, puller)) });
+            let process = Arc::clone(&process);
+            let epochs = Epochs { owner, puller: Some((stream, puller)) };
             Box::pin(async move {
                 let result = process
                     .check_fencing(epochs, engine.announce_puller(stream, owner, puller))
@@ -375,7 +378,8 @@ impl TabletLeader for TabletClient {
     async fn write_provisional(&self, batch: ProvisionalBatch) -> Result<Stored, TabletError> {
         let process = Arc::clone(&self.process);
         self.call("provisional records", move |engine| {
-            let (process, batch) = (Arc::clone(&process), batch.clone());
+            let process = Arc::clone(&process);
+            let batch = batch.clone();
             let epochs = Epochs { owner: batch.owner, puller: Some((batch.stream, batch.puller)) };
             Box::pin(
                 async move { process.check_fencing(epochs, engine.write_provisional(batch)).await },
@@ -387,7 +391,8 @@ impl TabletLeader for TabletClient {
     async fn stage_chunk(&self, chunk: ChunkBatch) -> Result<(), TabletError> {
         let process = Arc::clone(&self.process);
         self.call("a chunk", move |engine| {
-            let (process, chunk) = (Arc::clone(&process), chunk.clone());
+            let process = Arc::clone(&process);
+            let chunk = chunk.clone();
             let epochs = Epochs { owner: chunk.owner, puller: Some((chunk.stream, chunk.puller)) };
             Box::pin(async move { process.check_fencing(epochs, engine.stage_chunk(chunk)).await })
         })
@@ -420,7 +425,8 @@ impl TabletLeader for TabletClient {
     async fn apply(&self, batch: ApplyBatch) -> Result<Applied, TabletError> {
         let process = Arc::clone(&self.process);
         self.call("decisions", move |engine| {
-            let (batch, process) = (batch.clone(), Arc::clone(&process));
+            let batch = batch.clone();
+            let process = Arc::clone(&process);
             Box::pin(async move {
                 if process.world.is_active(FaultKind::RefusedWrite)
                     // The tablet ignores a batch that does not follow its position.
@@ -429,7 +435,8 @@ impl TabletLeader for TabletClient {
                 {
                     return Err(TabletError::RefusedWrite(Box::new(refused)));
                 }
-                let (safe, crashes) = (batch.safe, *process.crashes.borrow());
+                let safe = batch.safe;
+                let crashes = *process.crashes.borrow();
                 let applied = engine.apply(batch).await;
                 if let (Ok(_), Some(safe)) = (&applied, safe)
                     && *process.crashes.borrow() == crashes

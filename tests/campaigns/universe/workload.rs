@@ -264,7 +264,8 @@ impl Workload {
         self.running.lock().unwrap().insert(id.clone());
         // The records that the carrier sends for the transaction. Without a Created record, the
         // Commit record may be the first to arrive.
-        let (first, mut sent) = (sender(), Vec::new());
+        let first = sender();
+        let mut sent = Vec::new();
         if self.world.with_rng(|rng| rng.happens(0.7)) {
             sent.push(Record::Created { transaction: id.clone() });
             first.log(other(sent[0].clone()));

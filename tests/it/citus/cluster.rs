@@ -115,10 +115,12 @@ impl Cluster {
             "{} INSERT INTO pg_dist_partition VALUES ('{table}', '{method}', 'id');",
             create(table)
         );
-        let (mut parts, first_shard_id) = (Vec::new(), 102_008 + all.len() * SHARDS);
+        let mut parts = Vec::new();
+        let first_shard_id = 102_008 + all.len() * SHARDS;
         for nth in 0..count {
-            let (shard_id, first, last) =
-                (first_shard_id + nth, nth * IDS / count, (nth + 1) * IDS / count - 1);
+            let shard_id = first_shard_id + nth;
+            let first = nth * IDS / count;
+            let last = (nth + 1) * IDS / count - 1;
             let nodes = if is_reference { (0..NODES).collect() } else { vec![1 + nth % 2] };
             catalog += &format!(
                 "INSERT INTO pg_dist_shard VALUES ('{table}', {shard_id}, {first}, {last});
@@ -150,7 +152,8 @@ impl Cluster {
                 execute(&sessions[at], &format!("BEGIN; {}; COMMIT", all.join(";"))).await,
             );
         }
-        let (all, mut parts) = (self.shards.read().await, Vec::new());
+        let all = self.shards.read().await;
+        let mut parts = Vec::new();
         for (table, id, sql) in statements {
             let shards = &all[*table];
             for Shard { shard_id, nodes } in
@@ -214,7 +217,8 @@ impl Cluster {
                 .ddl(&format!("SELECT citus_move_shard_placement({shard_id}, {from}, {to})"))
                 .await;
         }
-        let (mut all, name) = (self.shards.write().await, format!("{table}_{shard_id}"));
+        let mut all = self.shards.write().await;
+        let name = format!("{table}_{shard_id}");
         let rows = self.nodes[from].execute(&format!("SELECT t FROM {name} t")).await.join(",");
         let copy = format!(
             "DROP TABLE IF EXISTS {name}; CREATE TABLE {name} (LIKE {table}); INSERT INTO {name} VALUES {rows};

@@ -57,7 +57,8 @@ async fn replicating() -> (Postgres, Cluster, Daemon) {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_move_between_shards_and_readers_who_share_the_lock_see_one_cut() {
     let (source, cluster, mut daemon) = replicating().await;
-    let (writer, reader) = (source.connect().await, cluster.nodes[0].connect().await);
+    let writer = source.connect().await;
+    let reader = cluster.nodes[0].connect().await;
     let transfers = tokio::spawn(async move {
         loop {
             execute(&writer, TRANSFER).await;

@@ -31,8 +31,9 @@ fn source(cluster: &Cluster, nodes: &[usize], more: &str) -> String {
 
 /// Runs transfers from one node until `stop` is set, and returns their count.
 async fn transfer(cluster: Arc<Cluster>, at: usize, stop: Arc<AtomicBool>) -> usize {
-    let (sessions, mut rng, mut count) =
-        (cluster.sessions().await, SmallRng::seed_from_u64(at as u64), 0);
+    let sessions = cluster.sessions().await;
+    let mut rng = SmallRng::seed_from_u64(at as u64);
+    let mut count = 0;
     while !stop.load(Ordering::Relaxed) {
         let table = if count % 8 == 0 { "branches" } else { "accounts" };
         let add = |id, amount: i32| {
@@ -43,7 +44,8 @@ async fn transfer(cluster: Arc<Cluster>, at: usize, stop: Arc<AtomicBool>) -> us
             )
         };
         // Update the lower ID first, to avoid deadlocks.
-        let (from, amount) = (rng.random_range(0..IDS - 1), rng.random_range(1..50));
+        let from = rng.random_range(0..IDS - 1);
+        let amount = rng.random_range(1..50);
         cluster
             .write(
                 &sessions,
@@ -82,7 +84,8 @@ async fn assert_stays_atomic(
         daemon.start();
         reads += watch(daemon, || read(daemon)).await;
         if round % 4 == 0 {
-            let (cluster, (from, to)) = (cluster.clone(), [(1, 0), (2, 1), (1, 2)][round / 4 % 3]);
+            let cluster = cluster.clone();
+            let (from, to) = [(1, 0), (2, 1), (1, 2)][round / 4 % 3];
             let moving =
                 tokio::spawn(async move { cluster.move_shard("accounts", from, to).await });
             while !moving.is_finished() {
@@ -203,10 +206,8 @@ async fn what_would_corrupt_the_replica_is_reported() {
         cluster.nodes[2].execute(&format!("SELECT min(id) FROM accounts_{other}")).await.concat();
     let version = |to| format!("UPDATE pg_extension SET extversion = {to} WHERE extname = 'citus'");
     let rename = |from: &str, to: &str| format!("ALTER TABLE {from} RENAME TO {to}");
-    let (twice, once) = (
-        format!("INSERT INTO {shard} VALUES ({id}, 1)"),
-        format!("DELETE FROM {shard} WHERE id = {id}"),
-    );
+    let twice = format!("INSERT INTO {shard} VALUES ({id}, 1)");
+    let once = format!("DELETE FROM {shard} WHERE id = {id}");
     let by_hand = cluster.nodes[1].connect().await;
     execute(
         &by_hand,

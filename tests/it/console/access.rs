@@ -120,7 +120,8 @@ async fn connections_that_do_not_log_in_make_room_for_one_that_does() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_tls_a_certificate_or_a_password_authenticates_and_plaintext_is_refused() {
-    let (dir, ca) = (tempfile::tempdir().unwrap(), TestCa::new());
+    let dir = tempfile::tempdir().unwrap();
+    let ca = TestCa::new();
     let home = dir.path().display();
     write_atomically(&dir.path().join("ca.crt"), &ca.pem);
     for (name, known_as) in [("server", "127.0.0.1"), ("otto", "otto"), ("nora", "nora")] {
@@ -131,8 +132,8 @@ async fn with_tls_a_certificate_or_a_password_authenticates_and_plaintext_is_ref
     let tls = |more: &str| {
         format!("tls = {{ cert = '{home}/server.crt', key = '{home}/server.key'{more} }}\n{ACCESS}")
     };
-    let (client_ca, users) =
-        (format!(", client_ca = '{home}/ca.crt'"), users(dir.path(), &["ada"]));
+    let client_ca = format!(", client_ca = '{home}/ca.crt'");
+    let users = users(dir.path(), &["ada"]);
     let verified = format!("sslmode=verify-ca sslrootcert={home}/ca.crt");
     let certified =
         |name: &str| format!("{verified} sslcert={home}/{name}.crt sslkey={home}/{name}.key");

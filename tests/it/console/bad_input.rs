@@ -90,7 +90,8 @@ async fn slow_clients_do_not_block_others_and_a_cancel_between_statements_does_n
     let _silent = Raw::connect(console.port);
     let mut never_reads = console.raw();
     never_reads.send(&query(&"SHOW CONFIG;".repeat(5_000)));
-    let (mut slow, mut other) = (console.raw(), console.raw());
+    let mut slow = console.raw();
+    let mut other = console.raw();
     for byte in run("SELECT 2") {
         slow.send(&[byte]);
         other.assert_queries(STILL_USABLE);

@@ -62,7 +62,8 @@ impl Load {
             let update = |change, id| {
                 format!("UPDATE purses SET balance = balance {change} 0.07 WHERE id = {id}")
             };
-            let (plus, minus) = (update("+", turn % ACCOUNTS), update("-", turn * 7 % ACCOUNTS));
+            let plus = update("+", turn % ACCOUNTS);
+            let minus = update("-", turn * 7 % ACCOUNTS);
             session.batch_execute(&format!("BEGIN; {plus}; {minus}; COMMIT")).await?;
             if self.finish_iteration(0) {
                 return Ok(());
@@ -88,7 +89,8 @@ impl Load {
                 "BEGIN; DECLARE c CURSOR FOR SUBSCRIBE {table} WITH (PROGRESS)"
             ))
             .await?;
-        let (mut cents, mut newest) = (HashMap::new(), 0);
+        let mut cents = HashMap::new();
+        let mut newest = 0;
         loop {
             let mut has_changed = false;
             for message in session.simple_query("FETCH ALL c").await? {
@@ -170,8 +172,8 @@ async fn a_table_is_read_while_it_is_copied_again() {
         .await;
     servers[0].execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     let console = Console::start_with(&source_of(&servers)).await;
-    let (session, open) =
-        (console.connect("user=ada").await.unwrap(), console.connect("user=ada").await.unwrap());
+    let session = console.connect("user=ada").await.unwrap();
+    let open = console.connect("user=ada").await.unwrap();
     let count = async |session: &Client| {
         session.query_one("SELECT count(*) FROM t", &[]).await.unwrap().get::<_, i64>(0)
     };

@@ -39,7 +39,8 @@ impl Console {
 
     /// Starts a daemon without waiting for it. `more` is appended to the `[console]` section.
     fn spawn(more: &str) -> Self {
-        let (port, http) = (free_port(), free_port());
+        let port = free_port();
+        let http = free_port();
         let mut daemon = Daemon::new(&format!(
             "[console]\nlisten = '127.0.0.1:{port}'\nhttp = '127.0.0.1:{http}'\n{more}"
         ));

@@ -77,8 +77,8 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_of_several_hosts_finds_the_leader() {
-    let (log, (_tablets, port)) =
-        (LogServer::start(LogKind::Directory).await, Daemon::tablets(&["r0"]));
+    let log = LogServer::start(LogKind::Directory).await;
+    let (_tablets, port) = Daemon::tablets(&["r0"]);
     let replica = format!(
         "[replica]\nkind = 'grpc'\n[[replica.tablets]]\nname = 'r0'\nurl = \
          'http://127.0.0.1:{port}'\n"

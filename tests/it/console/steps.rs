@@ -130,7 +130,8 @@ fn extended() -> Vec<(Vec<Vec<u8>>, &'static str)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_responds_as_postgresql_does() {
-    let (console, server) = (Console::start().await, Postgres::start().await);
+    let console = Console::start().await;
+    let server = Postgres::start().await;
     server.execute("CREATE USER ada").await;
     server.execute("CREATE DATABASE ada").await;
     for mut session in [super::Raw::session(server.port()), console.raw()] {
@@ -144,7 +145,8 @@ async fn a_session_responds_as_postgresql_does() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_in_an_explicit_transaction_runs_at_commit() {
     let console = Console::start().await;
-    let (mut session, mut other) = (console.raw(), console.raw());
+    let mut session = console.raw();
+    let mut other = console.raw();
     let mut commands = || other.exchange(&query("SHOW COMMANDS")).matches('(').count();
     session.assert_queries(&[
         ("BEGIN; RETRY", "BEGIN RETRY <T>"),

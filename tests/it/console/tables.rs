@@ -9,8 +9,9 @@ const CREATE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text)";
 #[tokio::test(flavor = "multi_thread")]
 async fn create_table_waits_for_commit_and_fails_there() {
     let console = Console::start().await;
-    let (mut session, mut other, begin_create) =
-        (console.raw(), console.raw(), format!("BEGIN; {CREATE}"));
+    let mut session = console.raw();
+    let mut other = console.raw();
+    let begin_create = format!("BEGIN; {CREATE}");
     session.assert_queries(&[
         ("BEGIN; SELECT 1; COMMIT; SELCT", "!42601 <I>"),
         (&format!("{CREATE}; SELECT 1"), "!25001 <I>"),
@@ -57,7 +58,8 @@ async fn after_a_query_of_the_catalog_a_table_is_created_once_it_is_needed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_share_the_outcome_of_their_transaction() {
     let console = Console::start().await;
-    let (mut session, mut other) = (console.raw(), console.raw());
+    let mut session = console.raw();
+    let mut other = console.raw();
     let count = "SELECT count(*) FROM t";
     session.assert_queries(&[
         (CREATE, "CREATE TABLE <I>"),

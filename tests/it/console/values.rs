@@ -75,11 +75,10 @@ async fn values_are_written_and_read_as_postgresql_does() {
         VALUES.iter().flat_map(|(name, values)| values.iter().map(move |value| (name, value)))
     {
         let select = format!("SELECT '{value}'::{name}");
-        let (text, row) = (
-            execute(&client, &select).await.remove(0),
-            client.query_one(&select, &[]).await.unwrap(),
-        );
-        let (ty, Binary(bytes)) = (row.columns()[0].type_(), row.get(0));
+        let text = execute(&client, &select).await.remove(0);
+        let row = client.query_one(&select, &[]).await.unwrap();
+        let ty = row.columns()[0].type_();
+        let Binary(bytes) = row.get(0);
         assert_eq!(binary::from_text(ty, &text).as_ref(), Ok(&bytes), "{select}");
         assert_eq!(binary::to_text(ty, &bytes), Ok(text), "{select}");
     }
@@ -145,7 +144,8 @@ async fn binary_times_have_the_bounds_of_postgresql() {
     let timestamp = |micros: i64| (Type::TIMESTAMP, micros.to_be_bytes().to_vec());
     let zones = [57_599, 57_600, -57_599, -57_600, 4_478_040, i32::MIN].map(zoned);
     let dates = [-2_451_546, -2_451_545, 2_145_031_948, 2_145_031_949].map(date);
-    let (first, end) = (-211_813_488_000_000_000, 9_223_371_331_200_000_000);
+    let first = -211_813_488_000_000_000;
+    let end = 9_223_371_331_200_000_000;
     for (ty, bytes) in
         zones.into_iter().chain(dates).chain([first - 1, first, end - 1, end].map(timestamp))
     {

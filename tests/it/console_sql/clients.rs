@@ -6,7 +6,8 @@ use untorn_support::python::python;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn adbc_asyncpg_and_pandas_work() {
-    let (python, shop) = (python("clients").join("python"), Shop::start("").await);
+    let python = python("clients").join("python");
+    let shop = Shop::start("").await;
     let script = untorn_support::repository().join("tests/clients/check.py");
     let output = Command::new(python).arg(script).arg(shop.port.to_string()).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -101,7 +101,8 @@ async fn generated_queries_answer_as_the_source_does_or_are_refused() {
         setup += &format!("INSERT INTO {table} VALUES ({id}, {row});");
     }
     let shop = Shop::start(&setup).await;
-    let (mut equal, mut differences) = (0, Vec::new());
+    let mut equal = 0;
+    let mut differences = Vec::new();
     for form in QUERIES.repeat(40) {
         let statement = expand(&mut random, form, 3);
         let expected = result_lines(&shop.theirs, &statement).await;

@@ -13,7 +13,8 @@ async fn no_value_escapes_the_account() {
     let (_daemon, port) = console("", "query_memory = '16MiB'\n").await;
     let ours = connect(port).await;
     let large = "repeat('x', 1000000)";
-    let (row, many) = (format!("(SELECT {large} AS t) r"), ["t"; 1000].join(", "));
+    let row = format!("(SELECT {large} AS t) r");
+    let many = ["t"; 1000].join(", ");
     let widening: String = (1..40).fold("SELECT 1 AS c0".into(), |inner, n| {
         format!("SELECT *, {large} AS c{n} FROM ({inner}) q")
     });
@@ -44,7 +45,8 @@ async fn no_value_escapes_the_account() {
         assert_eq!(failure(&ours, &format!("SELECT {list}")).await, "53200", "{list:.90}");
     }
     // Values that are no longer needed do not count.
-    let (wide, rows) = ("repeat('x', 100000 + 0 * n)", "FROM generate_series(1, 400) n");
+    let wide = "repeat('x', 100000 + 0 * n)";
+    let rows = "FROM generate_series(1, 400) n";
     for (list, expected) in [
         (format!("sum(length({wide})) {rows}"), "40000000"),
         (format!("count(*) {rows} WHERE {wide} <> ''"), "400"),
@@ -80,13 +82,15 @@ async fn what_a_session_keeps_of_its_statements_counts_until_it_is_dropped() {
 async fn a_long_search_is_answered_or_canceled() {
     let (daemon, port) = console("", "").await;
     let ours = connect(port).await;
-    let (text, pattern) = ("repeat('ab', 100000)", "('(a)' || repeat('[bc]{1,250}', 4) || '$')");
+    let text = "repeat('ab', 100000)";
+    let pattern = "('(a)' || repeat('[bc]{1,250}', 4) || '$')";
     let harmless =
         format!("SELECT {text} || 'bbb' ~ {pattern}, substring({text} || 'bbb' FROM {pattern})");
     assert_eq!(execute(&ours, &harmless).await, ["t|a"]);
 
     execute(&ours, "SET statement_timeout = '300ms'").await;
-    let (text, pattern) = ("repeat('ab', 5000000)", "('a' || repeat('[ab]{250}', 40) || 'c')");
+    let text = "repeat('ab', 5000000)";
+    let pattern = "('a' || repeat('[ab]{250}', 40) || 'c')";
     for search in [format!("{text} ~ {pattern}"), format!("regexp_replace({text}, {pattern}, '')")]
     {
         assert_eq!(failure(&ours, &format!("SELECT {search}")).await, "57014", "{search}");

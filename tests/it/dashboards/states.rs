@@ -134,7 +134,8 @@ async fn each_release_s_overview_and_alerts_show_its_own_state() {
         sources.push(source().await);
     }
     let of = |index: usize| source_of(&sources[index..=index]);
-    let (mut replica, mut log) = (Postgres::start().await, LogServer::start(LogKind::Etcd).await);
+    let mut replica = Postgres::start().await;
+    let mut log = LogServer::start(LogKind::Etcd).await;
     let (tablets, port) = Daemon::tablets(&["r0"]);
     let pair = format!(
         "{}[replica]\nkind = 'grpc'\n[[replica.tablets]]\nname = 'r0'\nurl = 'http://127.0.0.1:{port}'\n\

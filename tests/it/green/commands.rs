@@ -71,8 +71,8 @@ async fn status_wait_returns_although_untorn_may_not_flush() {
 #[test]
 fn check_only_warns_if_its_own_user_cannot_create_the_data_directory() {
     let directory = tempfile::tempdir().unwrap();
-    let (read_only, config) =
-        (directory.path().join("closed"), directory.path().join("untorn.toml"));
+    let read_only = directory.path().join("closed");
+    let config = directory.path().join("untorn.toml");
     let listeners = ["admin", "metrics"]
         .map(|section| format!("{section}.listen = '127.0.0.1:{}'\n", free_port()));
     fs::write(&config, format!("data_dir = {:?}\n{}", read_only.join("data"), listeners.concat()))

@@ -323,7 +323,8 @@ async fn a_rebuild_recovers_from_a_lost_data_directory_and_writes_only_differenc
 async fn removing_a_dead_server_tears_nothing_and_deletes_nothing() {
     let mut bank = Bank::new(Variant::Init).await;
     bank.site.sources[1].execute("INSERT INTO gate VALUES (2)").await;
-    let (committed, aborted) = (bank.prepare(0, 1).await, bank.prepare(0, 1).await);
+    let committed = bank.prepare(0, 1).await;
+    let aborted = bank.prepare(0, 1).await;
     let explained =
         || (!bank.site.daemon.explain(&format!("transfer-{aborted}")).is_empty()).then_some(());
     bank.site.daemon.until("the prepared branches", explained).await;

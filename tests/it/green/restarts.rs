@@ -14,8 +14,8 @@ const SMALL: &str = "INSERT INTO entries (note) VALUES ('small')";
 /// separately.
 fn last_transactions() -> Vec<Vec<String>> {
     let prepared = |sql: &str| format!("BEGIN; {sql}; PREPARE TRANSACTION 'last'");
-    let (commit, roll_back) =
-        ("COMMIT PREPARED 'last'".to_owned(), "ROLLBACK PREPARED 'last'".to_owned());
+    let commit = "COMMIT PREPARED 'last'".to_owned();
+    let roll_back = "ROLLBACK PREPARED 'last'".to_owned();
     vec![
         vec![prepared(SMALL)],
         vec![commit.clone()],

@@ -90,7 +90,8 @@ async fn contested_keys(at_replica: &str) {
             site.stop();
         }
         for n in 0..50 {
-            let (id, other) = (rng.random_range(1..6), rng.random_range(1..6));
+            let id = rng.random_range(1..6);
+            let other = rng.random_range(1..6);
             let sql = match rng.random_range(0..7) {
                 0..3 => format!("INSERT INTO customers VALUES ({id}, {id}, {n}, ({n} || repeat(' ', 4000))::json)
                      ON CONFLICT DO NOTHING"),

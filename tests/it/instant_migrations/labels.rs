@@ -56,7 +56,8 @@ impl Site {
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_with_the_old_name_are_translated() {
     let mut site = Site::start(1, TABLES).await;
-    let (before, files) = (site.copies(), site.files().await);
+    let before = site.copies();
+    let files = site.files().await;
     let awkward = r#"it''s "x, \y""#;
     let live = [writes(1), rename("a", awkward), writes(2)].concat();
     site.sources[0].execute(&live).await;
@@ -142,7 +143,8 @@ async fn every_history_of_labels_ends_with_the_sources_rows() {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut site = Site::start(1, TABLES).await;
         // Few names, so that they are often used again.
-        let (mut used, mut free) = (["a", "b"], ["x", "y z", "w"]);
+        let mut used = ["a", "b"];
+        let mut free = ["x", "y z", "w"];
         let mut history = format!("seed {seed}\n");
         for round in 0..6 {
             let is_stopped = random.random_bool(0.3);

@@ -98,7 +98,8 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
             let (flushed, tables) =
                 rest.split_once(':').ok_or("look STREAM at POSITION: TABLES")?;
             let Stream { number, puller, .. } = world.stream(name)?.clone();
-            let (flushed, tables) = (position(flushed)?, published(tables)?);
+            let flushed = position(flushed)?;
+            let tables = published(tables)?;
             match world.machine().handle_published(now, number, puller, flushed, &tables) {
                 Ok(promise) => {
                     world.lines.push(format!("may be copied now: {}", promise.value.join(" ")))
@@ -202,21 +203,23 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
         }
         "has" => {
             let (tablet, position) = rest.split_once(' ').ok_or("has TABLET POSITION")?;
-            let (tablet, through) = (world.tablet(tablet)?, LogPosition(number(position)?));
+            let tablet = world.tablet(tablet)?;
+            let through = LogPosition(number(position)?);
             world.machine().handle_applied(tablet, Applied { received: through, applied: through });
         }
         "refuses" => {
             let [tablet, position, cause] = rest.splitn(3, ' ').collect::<Vec<_>>()[..] else {
                 return Err("refuses TABLET POSITION CAUSE".into());
             };
-            let (tablet, position) = (world.tablet(tablet)?, LogPosition(number(position)?));
+            let tablet = world.tablet(tablet)?;
+            let position = LogPosition(number(position)?);
             world.machine().handle_refused(tablet, position, None, cause.to_owned().into());
         }
         "handed" => {
             let tablet = world.tablet(rest)?;
             let machine = world.machine();
-            let (through, safe) =
-                (machine.delivered_through(tablet), machine.delivered_safe(tablet));
+            let through = machine.delivered_through(tablet);
+            let safe = machine.delivered_safe(tablet);
             let safe = safe.map_or_else(
                 || "no safe time".into(),
                 |safe| format!("safe {}", safe.time.micros()),
@@ -311,7 +314,8 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
 fn notice(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
     let (name, rest) =
         rest.split_once([' ', ':']).ok_or("expected a stream and its service's report")?;
-    let (Stream { number, puller, .. }, now) = (world.stream(name)?.clone(), world.now);
+    let Stream { number, puller, .. } = world.stream(name)?.clone();
+    let now = world.now;
     let names: Vec<_> = rest.split_whitespace().map(str::to_owned).collect();
     let (notice, opened) = match (word, rest.split_once(" since ")) {
         ("subscribe", Some((start, since))) => {
@@ -355,7 +359,8 @@ fn open(world: &mut World, rest: &str) -> Result<(), String> {
         _ => return Err("common-clock, ordered or atomic".into()),
     };
     let mut settings = Settings { commit_order, clock_skew_micros: 0, ..Settings::default() };
-    let (mut streams, mut started) = (Vec::new(), false);
+    let mut streams = Vec::new();
+    let mut started = false;
     for part in rest.split(',') {
         let words: Vec<&str> = part.split_whitespace().collect();
         match words[..] {
@@ -413,7 +418,8 @@ fn published(tables: &str) -> Result<Vec<PublishedTable>, String> {
             .into_iter()
             .chain(more.map(|more| column(2, more, true)))
             .collect();
-        let (name, relation) = (name.to_owned(), number(relation)? as u32);
+        let name = name.to_owned();
+        let relation = number(relation)? as u32;
         let scope = if scope.starts_with("shards:") {
             Scope { types: scope, ..Scope::default() }.to_string()
         } else {
@@ -434,7 +440,8 @@ fn slot(
     let start = OpId::new(start, 0);
     let stream = world.stream(name)?;
     stream.checkpoint = stream.checkpoint.max(start);
-    let (number, puller) = (stream.number, stream.puller);
+    let number = stream.number;
+    let puller = stream.puller;
     match world.machine().handle_slot(now, number, puller, start, name, tables) {
         Ok(promise) => world.stream(name)?.base = promise.value,
         Err(e) => world.refused(&e),
@@ -443,7 +450,9 @@ fn slot(
 }
 
 fn fence(world: &mut World, rest: &str) -> Result<Fence, String> {
-    let (mut positions, mut before, mut prepared) = (Vec::new(), Vec::new(), Vec::new());
+    let mut positions = Vec::new();
+    let mut before = Vec::new();
+    let mut prepared = Vec::new();
     let mut section = "at";
     for word in rest.split_whitespace() {
         if let Some((name, at)) = word.split_once('=') {
@@ -612,8 +621,9 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
         ["pending", name] => Fact::Pending { transaction: source(name) },
         ["wrote", name, records, into, ref rest @ ..] => {
             let opened = *stream.opened.entry(name.to_owned()).or_insert(at);
-            let (records, tablets, after) =
-                (number(records)?, tablets(into)?, after(stream, rest)?);
+            let records = number(records)?;
+            let tablets = tablets(into)?;
+            let after = after(stream, rest)?;
             Fact::Branch {
                 transaction: source(name),
                 opened,
@@ -684,7 +694,8 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
             };
             stream.opened.insert(name.to_owned(), opened);
             let applying = Some(ApplyingFact { at, prepared_at, ..ApplyingFact::default() });
-            let (records, tablets) = (number(records)?, tablets(into)?);
+            let records = number(records)?;
+            let tablets = tablets(into)?;
             Fact::Branch { transaction: source(name), opened, records, tablets, after, applying }
         }
         ["commit-prepared", name, "at", time] => {
@@ -701,8 +712,12 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
             stream.opened.insert(name.to_owned(), at);
             let prepared_at = micros(prepared_at.trim_start_matches('@'))?;
             let applying = Some(ApplyingFact { at, prepared_at, ..ApplyingFact::default() });
-            let (records, tablets, transaction) = (number(records)?, tablets(into)?, source(name));
-            let (branch, involved, time) = (Some(at), Involvement::Discovered, micros(time)?);
+            let records = number(records)?;
+            let tablets = tablets(into)?;
+            let transaction = source(name);
+            let branch = Some(at);
+            let involved = Involvement::Discovered;
+            let time = micros(time)?;
             stream.checkpoint = at;
             return Ok(vec![
                 Fact::Branch {
@@ -720,13 +735,16 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
             let after = after(stream, rest)?;
             stream.opened.insert(name.to_owned(), at);
             let applying = Some(ApplyingFact { at, ..ApplyingFact::default() });
-            let (records, tablets, transaction) = (number(records)?, tablets(into)?, source(name));
+            let records = number(records)?;
+            let tablets = tablets(into)?;
+            let transaction = source(name);
             let involved = if verb == "commit-one" {
                 Involvement::OnlyThisStream
             } else {
                 Involvement::Discovered
             };
-            let (branch, time) = (Some(at), micros(time)?);
+            let branch = Some(at);
+            let time = micros(time)?;
             stream.checkpoint = at;
             return Ok(vec![
                 Fact::Branch {

@@ -81,7 +81,8 @@ pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
                         .get(*transaction)
                         .map(|t| t.source.to_string())
                         .unwrap_or_default();
-                    let (parts, at) = (branches(state, parts), time(*at));
+                    let parts = branches(state, parts);
+                    let at = time(*at);
                     format!(
                         "{tablet}: commit {name} at {at}, {position}, of {parts} ({} tablets)",
                         all.len()

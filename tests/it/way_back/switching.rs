@@ -91,7 +91,8 @@ async fn a_running_installation_gets_a_way_back_and_refusals_change_nothing() {
     site.run("switchover", 1, "restart it");
     site.daemon.kill();
     site.launch();
-    let (source, replica) = (&site.sources[0], &site.replica);
+    let source = &site.sources[0];
+    let replica = &site.replica;
     let swapped = format!("init {} --to {} --yes", replica.url("postgres"), source.url("postgres"));
     site.run(&swapped, 1, "");
     site.run("switchover --check", 1, "add --administrator");
@@ -189,7 +190,8 @@ async fn a_rejoin_rewrites_only_what_differs_after_both_sides_have_migrated() {
 async fn a_second_file_still_works_after_a_lock_out_by_hand() {
     let mut site = Site::prepare(&["INSERT INTO orders DEFAULT VALUES"], &["--with-logins"]).await;
     site.launch();
-    let (source, replica) = (&site.sources[0], &site.replica);
+    let source = &site.sources[0];
+    let replica = &site.replica;
     replica.execute("CREATE ROLE back LOGIN REPLICATION BYPASSRLS IN ROLE pg_read_all_data; CREATE PUBLICATION untorn FOR ALL TABLES").await;
     source.execute("CREATE ROLE back LOGIN BYPASSRLS IN ROLE app; GRANT SET ON PARAMETER session_replication_role TO back;
         GRANT CONNECT ON DATABASE postgres TO untorn_reader; REVOKE CONNECT ON DATABASE postgres FROM PUBLIC").await;

@@ -160,8 +160,8 @@ async fn follow(
     followed.insert(remedy, (times + 1, Instant::now()));
     let Err(error) = outcome else { return Ok(()) };
     // The last table check may predate the moment at which the schedule itself undid the cause.
-    let (started_at, is_from_check) =
-        (Instant::now(), problem["streams"].as_array().is_some_and(Vec::is_empty));
+    let started_at = Instant::now();
+    let is_from_check = problem["streams"].as_array().is_some_and(Vec::is_empty);
     while is_from_check && started_at.elapsed() < STALE_FOR {
         if world.untorn.replication()["troubles"]
             .as_array()

@@ -64,7 +64,8 @@ async fn compare(
     let only = |sign: i64| -> Vec<_> {
         surplus.iter().filter(|(_, n)| n.signum() == sign).map(|(row, _)| row).collect()
     };
-    let (missing, extra) = (only(-1), only(1));
+    let missing = only(-1);
+    let extra = only(1);
     if missing.is_empty() && extra.is_empty() {
         return Ok(());
     }

@@ -38,7 +38,8 @@ pub struct Load {
 
 impl Load {
     pub fn start(sessions: Vec<Session>, slow_copies: bool) -> Self {
-        let (sessions, transfers) = (Arc::new(Mutex::new(sessions)), Arc::default());
+        let sessions = Arc::new(Mutex::new(sessions));
+        let transfers = Arc::default();
         let round = Arc::default();
         let slowdown = if slow_copies { SLOWDOWN } else { Duration::ZERO };
         let task = tokio::spawn(work(

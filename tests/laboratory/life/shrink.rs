@@ -17,7 +17,8 @@ pub async fn shrink(schedule: &Schedule, failure: &Failure) -> Option<(Schedule,
             .failure
             .filter(|found| found.kind == failure.kind)
     };
-    let (mut tries, mut latest) = (0, failure.clone());
+    let mut tries = 0;
+    let mut latest = failure.clone();
     let mut fails = async |events: &[Event]| {
         tries += 1;
         tries <= MAX_TRIES

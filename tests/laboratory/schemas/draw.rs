@@ -176,13 +176,13 @@ impl Draw {
 
     fn databases(&mut self) {
         if self.happens(0.1) {
-            let (source, replica) =
-                (self.pick(ENCODINGS), if self.happens(0.5) { "" } else { self.pick(ENCODINGS) });
+            let source = self.pick(ENCODINGS);
+            let replica = if self.happens(0.5) { "" } else { self.pick(ENCODINGS) };
             self.elements.push(Element::Database { source, replica });
         }
         for _ in 0..self.rng.random_range(0..4) {
-            let (end, setting) =
-                (self.pick(&[Side::Source, Side::Replica, Side::Both]), self.pick(SETTINGS));
+            let end = self.pick(&[Side::Source, Side::Replica, Side::Both]);
+            let setting = self.pick(SETTINGS);
             self.elements.push(Element::Setting { end, setting });
         }
         if self.happens(0.5) {

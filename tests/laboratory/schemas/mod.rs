@@ -129,7 +129,8 @@ async fn cases(options: &Options) -> Report {
     let ends = ServerPair { applies_remedies: true, ..ServerPair::start(&[]).await };
     let runner = Arc::new(Runner { ends, databases: AtomicU64::new(0) });
     let n = options.n.unwrap_or(CASES);
-    let (mut running, mut report) = (JoinSet::new(), Report::default());
+    let mut running = JoinSet::new();
+    let mut report = Report::default();
     let mut seeds = options.seed..options.seed + n;
     let mut counts: BTreeMap<&'static str, u64> = BTreeMap::new();
     let mut failed = Vec::new();
@@ -165,7 +166,8 @@ async fn cases(options: &Options) -> Report {
         let (variant, _) = VARIANTS.iter().find(|(_, listed)| *listed == kind).unwrap();
         let replay = format!("tests/prove schemas --n 1 --seed {seed} --variant {variant}");
         if number < MAX_SHRUNK && !options.plain {
-            let (runner, options) = (Arc::clone(&runner), options.clone());
+            let runner = Arc::clone(&runner);
+            let options = options.clone();
             shrinking.spawn(async move {
                 let smallest = runner.smallest(kind, &verdict, elements).await;
                 options.log(&format!("seed {seed}, {kind:?}, as a script:\n{smallest}"));
@@ -205,7 +207,8 @@ fn is_same_failure(one: &ReplicaResult, other: &ReplicaResult) -> bool {
     };
     match (one, other) {
         (ReplicaResult::Stopped(one), ReplicaResult::Stopped(other)) => {
-            let (one, other) = (words(one), words(other));
+            let one = words(one);
+            let other = words(other);
             one.iter().filter(|word| other.contains(word)).count() * 2 > other.len()
         }
         _ => name(one) == name(other),

@@ -16,7 +16,8 @@ const MOVE_STRIDE: u32 = 100_000;
 pub fn script(elements: &[Element]) -> Script {
     let mut script = Script::default();
     let mut writer = Writer::default();
-    let (mut publication, mut copied) = ("", false);
+    let mut publication = "";
+    let mut copied = false;
     for element in elements {
         match element {
             Element::Database { source, replica } => {
@@ -260,7 +261,8 @@ impl Writer {
         } else {
             ""
         };
-        let (from, to) = (state.next + 1, state.next + rows);
+        let from = state.next + 1;
+        let to = state.next + rows;
         state.next = to;
         Some(format!(
             "INSERT INTO {} ({}){always} SELECT {} FROM generate_series({from}, {to}) n",
@@ -294,7 +296,8 @@ impl Writer {
         let all = |field: fn(&Steps) -> &Vec<String>| {
             steps.iter().flat_map(field).cloned().collect::<Vec<_>>()
         };
-        let (source, after) = (all(|s| &s.source), all(|s| &s.after));
+        let source = all(|s| &s.source);
+        let after = all(|s| &s.after);
         if steps.iter().any(|steps| steps.settle_before) {
             self.acts.push(Action::Settle);
         }

@@ -101,7 +101,9 @@ fn append_until_cut(name: &str, disk: &LoopDisk, cut: u64) -> (Acknowledged, Ack
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let (mut acknowledged, mut before, mut report_count) = (Acknowledged::default(), None, 0);
+    let mut acknowledged = Acknowledged::default();
+    let mut before = None;
+    let mut report_count = 0;
     for line in BufReader::new(appender.stdout.take().unwrap()).lines() {
         let line = line.unwrap();
         let Some((what, number)) = line.split_once(' ') else { continue };

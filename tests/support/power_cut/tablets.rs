@@ -103,7 +103,8 @@ fn decided(position: u64) -> (u64, u64) {
 fn decisions(follows: u64, through: u64) -> ApplyBatch {
     let commit = |position| {
         let (stream_index, number) = decided(position);
-        let (transaction, time) = (TransactionId(position), HybridTime::from_u64(position));
+        let transaction = TransactionId(position);
+        let time = HybridTime::from_u64(position);
         let work = Work::Commit {
             transaction,
             time,
@@ -213,7 +214,8 @@ pub async fn cut_power(seed: u64, cuts: u64) {
         let mut acknowledged = Vec::new();
         for (number, tablet) in tablets.iter().enumerate() {
             let counts = verify_recovered(tablet.as_ref(), number as u32).await;
-            let (old, late) = (all_before[number], all_after[number]);
+            let old = all_before[number];
+            let late = all_after[number];
             for stream_index in 0..STREAMS as usize {
                 assert!(
                     counts.stored[stream_index] >= old.stored[stream_index],

@@ -110,7 +110,8 @@ async fn a_connection_ends_when_the_certificate_of_its_caller_expires() {
 
 #[tokio::test]
 async fn a_connection_ends_when_the_ca_of_its_peer_is_removed() {
-    let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other_dir = tempfile::tempdir().unwrap();
     let until = since_epoch() + Duration::from_secs(86_400);
     let (server, mut client) = files(dir.path(), until);
     let (other, _) = files(other_dir.path(), until);

@@ -83,7 +83,8 @@ impl From<pb::Error> for LocalError {
 
 /// Converts an error to a status that carries it in its details.
 pub fn to_status(error: LocalError) -> Status {
-    let ((reason, code), mut details) = (wire_reason(error.reason), pb::Error::from(error));
+    let (reason, code) = wire_reason(error.reason);
+    let mut details = pb::Error::from(error);
     details.message = shortened(&details.message, STATUS_CHARS_MAX);
     if let Some(pb::Key { values }) = &mut details.key {
         let max_chars = STATUS_CHARS_MAX / values.len().max(1);

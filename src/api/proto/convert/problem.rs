@@ -19,7 +19,8 @@ impl From<Problem> for pb::Problem {
             is_lock_conflict: _,
         } = problem.into_details();
         let (server, label) = server.map(|Server { name, label }| (name, label)).unzip();
-        let (kind, server_label) = (kind.name().to_owned(), label.unwrap_or_default());
+        let kind = kind.name().to_owned();
+        let server_label = label.unwrap_or_default();
         Self {
             kind,
             server,
@@ -51,8 +52,8 @@ impl From<pb::Problem> for Problem {
             commands,
             offline,
         } = problem;
-        let (kind, server) =
-            (Kind::named(&kind), server.map(|name| Server { name, label: server_label }));
+        let kind = Kind::named(&kind);
+        let server = server.map(|name| Server { name, label: server_label });
         Details {
             kind,
             server,

@@ -222,10 +222,8 @@ impl TryFrom<pb::LocalDropped> for LocalItem {
     type Error = Malformed;
 
     fn try_from(dropped: pb::LocalDropped) -> Result<Self, Malformed> {
-        let (time, tablets) = (
-            HybridTime::from_u64(dropped.hybrid_time),
-            dropped.tablets.into_iter().map(ReplicaTabletId),
-        );
+        let time = HybridTime::from_u64(dropped.hybrid_time);
+        let tablets = dropped.tablets.into_iter().map(ReplicaTabletId);
         Ok(Self::Dropped { table: table(dropped.table)?, time, tablets: tablets.collect() })
     }
 }

@@ -89,7 +89,8 @@ impl TransactionLeader for GrpcLeader {
         open_request: OpenStreamRequest,
     ) -> Result<StreamOpened, LeaderError> {
         let OpenStreamRequest { puller, previous_epoch, existing_slot } = open_request;
-        let (name, held) = (name.to_owned(), previous_epoch.map(|epoch| epoch.0));
+        let name = name.to_owned();
+        let held = previous_epoch.map(|epoch| epoch.0);
         let (found, unknown) =
             existing_slot.map_or_else(|unknown| (None, Some(unknown)), |found| (found, None));
         let unknown = unknown.map(|problem| problem.to_string());
@@ -183,7 +184,8 @@ impl TransactionLeader for GrpcLeader {
 
     async fn leave_out(&self, puller: PullerId, left_out: LeftOut) -> Result<(), LeaderError> {
         let LeftOut { table, end, cause, requests_copy } = left_out;
-        let (stream, puller) = (puller.stream.0, puller.epoch.0);
+        let stream = puller.stream.0;
+        let puller = puller.epoch.0;
         let message = pb::LeaveOutRequest {
             stream,
             puller,

@@ -45,7 +45,9 @@ impl ReportOrder {
         report: Report,
     ) -> Result<Reported, LeaderError> {
         self.wait_for_predecessor(&report).await;
-        let (stream, puller, upto) = (report.stream, report.puller, report.upto);
+        let stream = report.stream;
+        let puller = report.puller;
+        let upto = report.upto;
         let mut call = leader.report(report);
         // The first poll submits the report. Only then may the next one follow.
         let first = futures::poll!(call.as_mut());

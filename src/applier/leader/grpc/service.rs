@@ -136,8 +136,8 @@ impl TransactionService for Service {
     ) -> Result<Response<pb::PublishedResponse>, Status> {
         let request = request.into_inner();
         let flushed = op_id("flushed", request.flushed).map_err(malformed)?;
-        let (puller, tables) =
-            (puller(request.stream, request.puller), published_tables(request.tables)?);
+        let puller = puller(request.stream, request.puller);
+        let tables = published_tables(request.tables)?;
         let tables = self.leader()?.published(puller, flushed, tables).await.map_err(to_status)?;
         Ok(Response::new(pb::PublishedResponse { tables }))
     }
@@ -211,7 +211,8 @@ impl TransactionService for Service {
         request: Request<pb::StreamStateRequest>,
     ) -> Result<Response<pb::StreamStateResponse>, Status> {
         let request = request.into_inner();
-        let (stream, puller) = (SourceTabletId(request.stream), Epoch(request.puller));
+        let stream = SourceTabletId(request.stream);
+        let puller = Epoch(request.puller);
         let state =
             required("state", request.state).and_then(TryInto::try_into).map_err(malformed)?;
         let directives =

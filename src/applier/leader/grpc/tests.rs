@@ -326,8 +326,9 @@ async fn reordered_reports_are_submitted_in_order() {
 
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_report_does_not_delay_the_next_one() {
-    let (mock, order, started_at) =
-        (MockLeader::default(), ReportOrder::default(), tokio::time::Instant::now());
+    let mock = MockLeader::default();
+    let order = ReportOrder::default();
+    let started_at = tokio::time::Instant::now();
     let first = report(0);
     order.opened(first.stream, first.puller, first.follows);
     for number in [0, 1, 0, 2] {

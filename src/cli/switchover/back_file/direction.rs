@@ -31,7 +31,8 @@ pub(super) struct Publisher {
 
 impl Direction {
     pub(super) async fn load(file: &Path, vars: &Vars) -> Result<Self, CommandError> {
-        let (config, file) = (Configuration::load(file, vars), file.display().to_string());
+        let config = Configuration::load(file, vars);
+        let file = file.display().to_string();
         let config =
             config.and_then(Configuration::daemon).inspect_err(|_| eprintln!("{file}:"))?;
         if config.way_back.is_some() {
@@ -39,7 +40,8 @@ impl Direction {
         }
         let flow = Flow::new(config)?;
         flow.require_all_rows().await?;
-        let (mut readers, mut writers) = (BTreeMap::new(), BTreeMap::new());
+        let mut readers = BTreeMap::new();
+        let mut writers = BTreeMap::new();
         for ((server, target), tables) in
             flow.source.tablets.iter().zip(source_targets(&flow.config)?).zip(flow.tables().await?)
         {

@@ -173,7 +173,8 @@ impl Binder<'_> {
                 let keeps_type = (value.ty.is_integer() && is_equal.args[0].ty.is_integer())
                     || matches!(value.ty, FLOAT4 | NAME | DATE | TIMESTAMP);
                 let value = if keeps_type { value } else { is_equal.args[0].clone() };
-                let (ty, modifier) = (value.ty, value.modifier);
+                let ty = value.ty;
+                let modifier = value.modifier;
                 Ok(Expr {
                     modifier,
                     ..Expr::new(Op::Case, ty, [is_equal, Expr::constant(ty, Value::Null), value])

@@ -48,7 +48,8 @@ impl Binder<'_> {
             }
         };
         let expr = self.resolve_unknown(expr, TEXT)?;
-        let (ty, modifier) = (expr.ty.collated().unwrap_or(expr.ty), expr.modifier);
+        let ty = expr.ty.collated().unwrap_or(expr.ty);
+        let modifier = expr.modifier;
         Ok(Expr { modifier, ..Expr::new(Op::Collate, ty, [expr]) })
     }
 

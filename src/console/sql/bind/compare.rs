@@ -33,7 +33,8 @@ impl Binder<'_> {
         match operands {
             [Term::Row(left), Term::Row(right)] => self.compare_rows(operator, left, right),
             [left, right] => {
-                let (left, right) = (self.term(left)?, self.term(right)?);
+                let left = self.term(left)?;
+                let right = self.term(right)?;
                 self.binary(operator, left, right)
             }
             _ => self.terms(operands).and_then(|operands| self.call(operator, operands)),
@@ -111,7 +112,9 @@ impl Binder<'_> {
     }
 
     pub(super) fn between(&mut self, [value, low, high]: &[Term; 3]) -> Result<Expr> {
-        let (value, low, high) = (self.term(value)?, self.term(low)?, self.term(high)?);
+        let value = self.term(value)?;
+        let low = self.term(low)?;
+        let high = self.term(high)?;
         self.let_value(value, |binder, value| {
             Ok(Expr::predicate(
                 Op::And,
@@ -128,7 +131,8 @@ impl Binder<'_> {
             });
             return Ok(Expr::predicate(Op::Or, tests.collect::<Result<Vec<_>>>()?));
         }
-        let (value, mut items) = (self.term(value)?, self.terms(items)?);
+        let value = self.term(value)?;
+        let mut items = self.terms(items)?;
         let is_list = items.len() > 1 && items.iter().all(|item| item.reads().is_empty());
         if let (true, Ok(ty)) =
             (is_list, common([&value].into_iter().chain(&items).map(|expr| expr.ty)))
@@ -158,7 +162,8 @@ impl Binder<'_> {
         [value, candidates]: &[Term; 2],
         all: bool,
     ) -> Result<Expr> {
-        let (value, is_in) = (self.term(value)?, operator == "=" && !all);
+        let value = self.term(value)?;
+        let is_in = operator == "=" && !all;
         if let Term::Subquery(query) = candidates {
             let (plan, output) = self.one_column(query)?;
             if is_in {

@@ -48,7 +48,9 @@ impl Binder<'_> {
         let mut shared: Vec<Option<Column>> = vec![None; family.columns.len()];
         let mut scans = Vec::new();
         for (member, table) in family.members {
-            let (origin, mut columns, mut matched) = (Origin::Table(table), Vec::new(), 0);
+            let origin = Origin::Table(table);
+            let mut columns = Vec::new();
+            let mut matched = 0;
             for attribute in origin.attributes(self.sources) {
                 let mut column = self.new_column(attribute.ty, attribute.modifier);
                 if let Some(index) = family.columns.iter().position(|it| *it == attribute.name) {

@@ -90,7 +90,8 @@ impl Binder<'_> {
         };
         let name =
             alias.filter(|_| argument_lists.len() == 1).map_or(&call.name, |alias| &alias.name);
-        let (mut calls, mut outputs) = (Vec::new(), Vec::new());
+        let mut calls = Vec::new();
+        let mut outputs = Vec::new();
         for args in argument_lists {
             let (call, columns) = self.set_call(&call.name, args)?;
             calls.push(call);

@@ -20,7 +20,8 @@ impl Binder<'_> {
     pub(super) fn group(&mut self, input: Plan, keys: Vec<Expr>) -> Result<(Plan, Grouping)> {
         let scope = self.scopes.last().cloned().unwrap_or_default();
         let mut ungrouped: ColumnIds = input.columns.iter().map(|column| column.id).collect();
-        let (mut computed, mut group_keys) = (Vec::new(), Vec::new());
+        let mut computed = Vec::new();
+        let mut group_keys = Vec::new();
         for key in keys {
             let column = key.column().unwrap_or_else(|| {
                 let column = self.new_column(key.ty, key.modifier);

@@ -154,8 +154,9 @@ impl Binder<'_> {
                 "each query of a UNION, INTERSECT or EXCEPT must have the same number of columns",
             );
         }
-        let (mut maps, mut columns, mut outputs) =
-            ([Vec::new(), Vec::new()], Vec::new(), Vec::new());
+        let mut maps = [Vec::new(), Vec::new()];
+        let mut columns = Vec::new();
+        let mut outputs = Vec::new();
         for (first, second) in left.outputs.into_iter().zip(right.outputs) {
             let column = self.common_column("UNION", &[&first.expr, &second.expr])?;
             maps[0].push((column, self.convert(first.expr, column.ty)?));
@@ -196,7 +197,8 @@ impl Binder<'_> {
                 Aggregate { filter, ..Aggregate::new(AggregateKind::Count, Vec::new()) },
             )
         });
-        let (one, least) = (Expr::constant(INT8, 1), Op::Extreme(std::cmp::Ordering::Less));
+        let one = Expr::constant(INT8, 1);
+        let least = Op::Extreme(std::cmp::Ordering::Less);
         let [mut left, right] = counts.each_ref().map(|(column, _)| Expr::from(*column));
         if !all {
             left = Expr::new(least.clone(), INT8, [left, one.clone()]);
@@ -223,7 +225,8 @@ impl Binder<'_> {
                 format!("WITH query name \"{}\" specified more than once", duplicate.alias.name),
             );
         }
-        let (outer_ctes, scopes) = (self.ctes.len(), self.scopes.len());
+        let outer_ctes = self.ctes.len();
+        let scopes = self.scopes.len();
         self.ctes.extend(with.iter().map(|it| Cte {
             definition: it.clone(),
             scopes,
@@ -307,8 +310,8 @@ impl Binder<'_> {
         if !cte.definition.is_recursive || !query.is_bare() {
             return Ok(None);
         }
-        let (work, seed) =
-            (self.new_id(), self.query(&sides[0]).and_then(|bound| self.finalize(bound))?);
+        let work = self.new_id();
+        let seed = self.query(&sides[0]).and_then(|bound| self.finalize(bound))?;
         self.ctes.push(Cte {
             work: Some((work, seed.outputs.clone())),
             is_used: false,

@@ -130,8 +130,8 @@ impl Binder<'_> {
         branches: &[[Term; 2]],
         otherwise: Option<&Term>,
     ) -> Result<Expr> {
-        let (mut conditions, mut results) =
-            (Vec::new(), vec![self.term(otherwise.unwrap_or(&Term::Null))?]);
+        let mut conditions = Vec::new();
+        let mut results = vec![self.term(otherwise.unwrap_or(&Term::Null))?];
         for [condition, result] in branches {
             conditions.push(match &operand {
                 Some(operand) => self
@@ -177,7 +177,8 @@ impl Binder<'_> {
         if array.ty.element().is_none() {
             return unsupported(format_args!("subscripts of type {}", array.ty));
         }
-        let (modifier, index) = (array.modifier, self.argument_of("a subscript", index, INT4)?);
+        let modifier = array.modifier;
+        let index = self.argument_of("a subscript", index, INT4)?;
         Ok(Expr { modifier, ..self.call("[]", vec![array, index])? })
     }
 
@@ -198,8 +199,8 @@ impl Binder<'_> {
 
     pub(super) fn query_as_value(&mut self, query: &Query, kind: SubqueryKind) -> Result<Output> {
         let (plan, Output { name, expr }) = self.one_column(query)?;
-        let (ty, modifier) =
-            (if kind == SubqueryKind::Array { array_of(expr.ty)? } else { expr.ty }, expr.modifier);
+        let ty = if kind == SubqueryKind::Array { array_of(expr.ty)? } else { expr.ty };
+        let modifier = expr.modifier;
         Ok(Output {
             name,
             expr: Expr { modifier, ..Expr::new(subquery(kind, plan, expr), ty, []) },

@@ -206,7 +206,8 @@ impl Binder<'_> {
     }
 
     fn value_for(&mut self, change: &Change, index: usize, term: &Term) -> Result<Expr> {
-        let (defined, column) = (&change.table.columns[index], change.columns[index]);
+        let defined = &change.table.columns[index];
+        let column = change.columns[index];
         if matches!(term, Term::Default) {
             return match Sequence::of(&change.table, index) {
                 Some(sequence) => Ok(Expr::new(Op::NextVal(sequence), column.ty, [])),
@@ -281,7 +282,8 @@ impl Binder<'_> {
                 .iter()
                 .position(|it| *it == index)
                 .and_then(|position| outputs.get(position));
-            let (name, to) = (&change.table.columns[index].name, (column.ty, column.modifier));
+            let name = &change.table.columns[index].name;
+            let to = (column.ty, column.modifier);
             let value = match given {
                 Some(output) => self.coerce_to_column(name, to, output.expr.clone())?,
                 None => self.value_for(change, index, &Term::Default)?,

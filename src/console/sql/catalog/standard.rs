@@ -19,7 +19,8 @@ fn is_writable(relation: &Relation) -> &'static str {
 
 /// Builds a row that identifies this relation and its key constraint, followed by `rest`.
 fn relation_row(catalog: &Catalog, relation: &Relation, rest: Row) -> Row {
-    let (database, schema) = (catalog.context.database_name(), relation.origin.schema());
+    let database = catalog.context.database_name();
+    let schema = relation.origin.schema();
     let mut row = row![
         table_catalog: database, table_schema: schema, table_name: relation.origin.name(),
         constraint_catalog: database, constraint_schema: schema,
@@ -30,7 +31,8 @@ fn relation_row(catalog: &Catalog, relation: &Relation, rest: Row) -> Row {
 }
 
 pub(super) fn schemata(catalog: &Catalog) -> Vec<Row> {
-    let (database, user) = (catalog.context.database_name(), catalog.context.user());
+    let database = catalog.context.database_name();
+    let user = catalog.context.user();
     catalog
         .schemas
         .keys()

@@ -108,7 +108,8 @@ fn divisor(call: &Call<'_>) -> Result<i64> {
 }
 
 fn shift(call: &Call<'_>, narrow: fn(i32, u32) -> i32, wide: fn(i64, u32) -> i64) -> Result<Value> {
-    let (number, bits) = (call[0].int(), call[1].int() as u32);
+    let number = call[0].int();
+    let bits = call[1].int() as u32;
     ok(if call.ty == INT4 { narrow(number as i32, bits).into() } else { wide(number, bits) })
 }
 
@@ -118,7 +119,8 @@ fn float(call: &Call<'_>, result: f64, may_underflow: bool) -> Result<Value> {
 }
 
 fn divide_floats(call: &Call<'_>) -> Result<Value> {
-    let (dividend, divisor) = (call[0].float(), call[1].float());
+    let dividend = call[0].float();
+    let divisor = call[1].float();
     if divisor == 0.0 && !dividend.is_nan() {
         return division_by_zero();
     }
@@ -163,7 +165,8 @@ fn square_root(call: &Call<'_>) -> Result<Value> {
 }
 
 fn power(call: &Call<'_>) -> Result<Value> {
-    let (base, exponent) = (call[0].float(), call[1].float());
+    let base = call[0].float();
+    let exponent = call[1].float();
     if (base == 0.0 && exponent < 0.0) || (base < 0.0 && exponent.floor() < exponent) {
         return fail(
             SqlState::INVALID_ARGUMENT_FOR_POWER_FUNCTION,
@@ -192,7 +195,8 @@ pub(super) fn zero_step<T>() -> Result<T> {
 }
 
 fn series(call: &Call<'_>) -> Result<Rows> {
-    let (end, step) = (call[1].int(), if call[2].is_null() { 1 } else { call[2].int() });
+    let end = call[1].int();
+    let step = if call[2].is_null() { 1 } else { call[2].int() };
     if step == 0 {
         return zero_step();
     }
@@ -210,7 +214,8 @@ fn numeric_series(call: &Call<'_>) -> Result<Rows> {
         );
     }
     let step = if call[2].is_null() { Numeric::integer(1) } else { call[2].numeric().clone() };
-    let (end, sign) = (call[1].numeric().clone(), step.sign());
+    let end = call[1].numeric().clone();
+    let sign = step.sign();
     if sign == 0 {
         return zero_step();
     }

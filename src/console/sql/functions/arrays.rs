@@ -56,7 +56,8 @@ fn element(call: &Call<'_>) -> Result<Value> {
 }
 
 fn concatenate(call: &Call<'_>) -> Result<Value> {
-    let (mut first, second) = (array(call, 0)?, array(call, 1)?);
+    let mut first = array(call, 0)?;
+    let second = array(call, 1)?;
     if first.values.is_empty() && !call[1].is_null() {
         return second.print();
     }

@@ -40,7 +40,8 @@ enum Field {
 }
 
 fn field(pattern: &str, local: i64, utc_offset: i64) -> Option<Field> {
-    let (date, clock) = (|unit| date_field(unit, local.div_euclid(DAY)), local.rem_euclid(DAY));
+    let date = |unit| date_field(unit, local.div_euclid(DAY));
+    let clock = local.rem_euclid(DAY);
     let name = |names: &'static str, index: i64| names.split(' ').nth(index as usize);
     let year = |unit| date(unit).filter(|year| *year > 0);
     Some(match pattern {
@@ -85,12 +86,14 @@ fn pattern(text: &str) -> Option<(&'static str, &str)> {
 }
 
 fn to_char(call: &Call<'_>) -> Result<Value> {
-    let (timestamp, mut rest) = (call[0].int(), call[1].text());
+    let timestamp = call[0].int();
+    let mut rest = call[1].text();
     if is_infinite(timestamp) || rest.is_empty() {
         return Ok(Value::Null);
     }
-    let (utc_offset, mut out, mut is_quoted) =
-        (call.zone_of(0).utc_offset(timestamp), String::new(), false);
+    let utc_offset = call.zone_of(0).utc_offset(timestamp);
+    let mut out = String::new();
+    let mut is_quoted = false;
     while !rest.is_empty() {
         account::work(PATTERNS.len())?;
         let after_fm = ["FM", "fm"]

@@ -89,7 +89,9 @@ fn peak_memory() -> usize {
 
 #[tokio::test]
 async fn nested_calls_of_every_function_stay_within_the_memory_limit() {
-    let (mut random, mut answered, mut refused) = (random(), 0, 0);
+    let mut random = random();
+    let mut answered = 0;
+    let mut refused = 0;
     for overload in resolve::all().flat_map(|overload| [overload; 3]) {
         let engine = SqlEngine::new(MEMORY, Vec::new()).unwrap();
         let mut list = call(&mut random, overload, 3);
@@ -128,9 +130,12 @@ async fn damaged_statements_are_answered_or_rejected() {
     let statements = ["queries", "values", "writes", "refused"]
         .map(|name| std::fs::read_to_string(format!("{directory}/{name}.sql")).unwrap())
         .concat();
-    let (words, lines) = (split(&statements), statements.lines().collect::<Vec<_>>());
-    let (mut random, engine) = (random(), SqlEngine::new(16 * MEMORY, Vec::new()).unwrap());
-    let (context, mut prepared): (Arc<dyn Context>, _) = (Arc::new(EmptyContext), 0);
+    let words = split(&statements);
+    let lines = statements.lines().collect::<Vec<_>>();
+    let mut random = random();
+    let engine = SqlEngine::new(16 * MEMORY, Vec::new()).unwrap();
+    let context: Arc<dyn Context> = Arc::new(EmptyContext);
+    let mut prepared = 0;
     for _ in 0..5_000 {
         let mut statement = split(lines.choose(&mut random).unwrap());
         let start = random.random_range(0..=statement.len());

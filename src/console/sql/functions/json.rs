@@ -92,7 +92,8 @@ fn has(call: &Call<'_>) -> Result<Value> {
 }
 
 fn containment(whole: &Value, part: &Value) -> Result<Value> {
-    let (whole, part) = (json::canonical(whole.text(), true)?, json::canonical(part.text(), true)?);
+    let whole = json::canonical(whole.text(), true)?;
+    let part = json::canonical(part.text(), true)?;
     // Only at the top level does an array contain a scalar that is one of its elements.
     let is_element = whole.starts_with('[') && !part.starts_with(['[', '{']);
     ok(contains(&whole, &if is_element { format!("[{part}]") } else { part })?)
@@ -151,7 +152,8 @@ fn convert(call: &Call<'_>) -> Result<Value> {
 }
 
 fn object(call: &Call<'_>) -> Result<Value> {
-    let (mut arguments, mut members) = (call.typed_values(), Vec::new());
+    let mut arguments = call.typed_values();
+    let mut members = Vec::new();
     while let Some((name_type, name)) = arguments.next() {
         let Some((ty, value)) = arguments.next().filter(|_| !name.is_null()) else {
             return fail(

@@ -64,7 +64,8 @@ pub(super) fn check_search(call: &Call<'_>, ignores_case: bool) -> Result {
         LazyLock::new(|| Regex::new(r"[\w\s\d--[\p{L}\p{ASCII}]]").ok());
     /// Letters that Unicode folds together with letters other than their upper and lower case.
     const FOLDED: [char; 7] = ['ſ', 'ς', 'ẞ', 'µ', '\u{2126}', '\u{212a}', '\u{212b}'];
-    let (text, pattern) = (call[0].text(), call[1].text());
+    let text = call[0].text();
+    let pattern = call[1].text();
     let has = |letters| call.caller.letters.contains(&letters);
     let is_ascii = text.is_ascii();
     let has_classes =

@@ -80,7 +80,8 @@ impl Caller {
         sequences: Arc<Sequences>,
         compiled: &Compiled,
     ) -> Self {
-        let (zone, started_at_micros) = (Zone::of(&*context), crate::now_micros());
+        let zone = Zone::of(&*context);
+        let started_at_micros = crate::now_micros();
         Self {
             context,
             worker,

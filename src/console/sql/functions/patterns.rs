@@ -37,7 +37,8 @@ pub(super) const ENTRIES: &[Entry] = &[
 ];
 
 fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
-    let (mut text, mut pattern) = (text.chars(), pattern.chars());
+    let mut text = text.chars();
+    let mut pattern = pattern.chars();
     // The backtracking point of the last `%`, which consumes one more character whenever the rest
     // of the pattern does not match.
     let mut retry = None;
@@ -77,8 +78,9 @@ fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
 
 /// Rewrites a pattern so that backslash is its escape character.
 fn with_escape(call: &Call<'_>) -> Result<Value> {
-    let (mut out, mut chars, mut escapes) =
-        (String::new(), call[0].text().chars(), call[1].text().chars());
+    let mut out = String::new();
+    let mut chars = call[0].text().chars();
+    let mut escapes = call[1].text().chars();
     let (escape, None) = (escapes.next(), escapes.next()) else {
         return fail(SqlState::INVALID_ESCAPE_SEQUENCE, "invalid escape string");
     };
@@ -117,12 +119,14 @@ fn with_extents(
 }
 
 fn substring(call: &Call<'_>, regex: &mut Regex) -> Result<Value> {
-    let (text, group) = (call[0].text(), usize::from(regex.has_groups()));
+    let text = call[0].text();
+    let group = usize::from(regex.has_groups());
     ok(regex.find(text, 0)?.map(|groups| &text[groups.get(group)]))
 }
 
 fn replace(call: &Call<'_>, regex: &mut Regex) -> Result<Value> {
-    let (text, flags) = (call[0].text(), call[3].text());
+    let text = call[0].text();
+    let flags = call[3].text();
     if flags.contains(|flag| flag != 'g' && flag != 'i')
         || (flags.contains('g') && regex.is_match("")?)
     {
@@ -131,7 +135,9 @@ fn replace(call: &Call<'_>, regex: &mut Regex) -> Result<Value> {
              string",
         );
     }
-    let (mut out, mut end, mut reserved) = (String::new(), 0, text.len());
+    let mut out = String::new();
+    let mut end = 0;
+    let mut reserved = text.len();
     while let Some(groups) = regex.find(text, end)? {
         out += &text[end..groups.get(0).start];
         end = groups.get(0).end;

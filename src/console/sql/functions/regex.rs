@@ -39,7 +39,8 @@ pub(super) fn with_regex<T>(
     case: Case,
     search: impl FnOnce(&mut Regex) -> Result<T>,
 ) -> Result<T> {
-    let (pattern, mut cache) = (call[1].text(), call.caller.patterns.0.lock());
+    let pattern = call[1].text();
+    let mut cache = call.caller.patterns.0.lock();
     if pattern.len() > SQL_PATTERN_BYTES_MAX {
         return invalid("pattern is too long");
     }
@@ -54,7 +55,8 @@ pub(super) fn with_regex<T>(
 }
 
 fn compile(pattern: &str, case: Case) -> Result<Regex> {
-    let (translated, mut compiler) = (translate(pattern)?, Compiler::new());
+    let translated = translate(pattern)?;
+    let mut compiler = Compiler::new();
     // An escape may stand for a class with hundreds of ranges.
     account::hold(256 * pattern.len() + (8 << 10) * pattern.matches('\\').count())?;
     let syntax = syntax::Config::new().case_insensitive(case == Case::Insensitive);
@@ -75,8 +77,10 @@ fn translate(pattern: &str) -> Result<String> {
     if pattern.replace("(?:", "").contains("(?") || pattern.starts_with("***") {
         return unsupported("options and look-around in regular expressions");
     }
-    let (mut out, mut chars) = (String::new(), pattern.chars().peekable());
-    let (mut has_operand, mut captures) = (false, 0);
+    let mut out = String::new();
+    let mut chars = pattern.chars().peekable();
+    let mut has_operand = false;
+    let mut captures = 0;
     while let Some(c) = chars.next() {
         let is_bound = c == '{' && chars.peek().is_some_and(char::is_ascii_digit);
         if is_bound || matches!(c, '*' | '+' | '?') {

@@ -75,8 +75,8 @@ impl Overload {
             ANYARRAY | ANYELEMENT | ANYENUM => Some((*name, concrete(*ty)?)),
             ty => Some((*name, ty)),
         });
-        let (parameters, results) =
-            (parameters.collect::<Option<_>>()?, results.collect::<Option<_>>()?);
+        let parameters = parameters.collect::<Option<_>>()?;
+        let results = results.collect::<Option<_>>()?;
         Some(Resolved { overload: self, parameters, results })
     }
 }

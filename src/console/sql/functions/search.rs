@@ -32,7 +32,8 @@ impl Groups {
 
 impl Regex {
     pub(super) fn new(nfa: NFA) -> Result<Self> {
-        let (states, mut budget) = (nfa.states().len(), account::budget());
+        let states = nfa.states().len();
+        let mut budget = account::budget();
         // `find` may have each state in two lists, which grow by doubling.
         let bytes = nfa.memory_usage() + SQL_PATTERN_CACHE_BYTES + 5 * size_of::<Groups>() * states;
         budget.as_mut().map_or(Ok(()), |budget| budget.add(bytes))?;
@@ -70,9 +71,12 @@ impl Regex {
 
     /// Returns the first match at or after `from`, by following all paths through the NFA at once.
     pub(super) fn find(&mut self, text: &str, from: usize) -> Result<Option<Groups>> {
-        let (nfa, text, mut found) = (self.dfa.get_nfa(), text.as_bytes(), None);
+        let nfa = self.dfa.get_nfa();
+        let text = text.as_bytes();
+        let mut found = None;
         // The preferred path is the last of `paths`, and the first of `next`.
-        let (mut paths, mut next) = (vec![(nfa.start_unanchored(), Groups::default())], Vec::new());
+        let mut paths = vec![(nfa.start_unanchored(), Groups::default())];
+        let mut next = Vec::new();
         for at in from..=text.len() {
             self.step += 1;
             while let Some((id, mut groups)) = paths.pop() {

@@ -19,10 +19,8 @@ pub(super) const ENTRIES: &[Entry] = &[
 
 impl Caller {
     pub fn next_value(&self, sequence: &Sequence) -> Result<Value> {
-        let (database, taken) = (
-            self.context.database()?,
-            self.nextval_calls.fetch_add(1, std::sync::atomic::Ordering::Relaxed),
-        );
+        let database = self.context.database()?;
+        let taken = self.nextval_calls.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         ok(self.worker.block_on_runtime(self.sequences.next(&*database, sequence, taken))?)
     }
 }
@@ -60,8 +58,8 @@ fn set(call: &Call<'_>) -> Result<Value> {
     if call.values.iter().any(Value::is_null) {
         return Ok(Value::Null);
     }
-    let (Caller { context, worker, sequences, .. }, sequence) =
-        (call.caller, named_sequence(call)?);
+    let Caller { context, worker, sequences, .. } = call.caller;
+    let sequence = named_sequence(call)?;
     let is_called = call[2].is_null() || call[2].is_true();
     worker.block_on_runtime(sequences.set(
         &*context.database()?,

@@ -146,7 +146,9 @@ fn position(call: &Call<'_>) -> Result<Value> {
 }
 
 fn replace(call: &Call<'_>) -> Result<Value> {
-    let (text, old, new) = (call[0].text(), call[1].text(), call[2].text());
+    let text = call[0].text();
+    let old = call[1].text();
+    let new = call[2].text();
     if old.is_empty() {
         return ok(text);
     }
@@ -165,7 +167,9 @@ fn translate(call: &Call<'_>) -> Result<Value> {
 }
 
 fn split_part(call: &Call<'_>) -> Result<Value> {
-    let (text, separator, field) = (call[0].text(), call[1].text(), call[2].int());
+    let text = call[0].text();
+    let separator = call[1].text();
+    let field = call[2].int();
     if field == 0 {
         return fail(SqlState::INVALID_PARAMETER_VALUE, "field position must not be zero");
     }
@@ -199,8 +203,9 @@ fn literal(text: &str) -> Result<String> {
 }
 
 fn format(call: &Call<'_>) -> Result<Value> {
-    let (mut out, mut chars, mut arguments) =
-        (String::new(), call[0].text().chars(), call.typed_values().skip(1));
+    let mut out = String::new();
+    let mut chars = call[0].text().chars();
+    let mut arguments = call.typed_values().skip(1);
     while let Some(c) = chars.next() {
         let kind = if c == '%' { chars.next() } else { Some('%') };
         if kind == Some('%') {

@@ -143,7 +143,8 @@ fn divide(call: &Call<'_>) -> Result<Value> {
 }
 
 fn extract(call: &Call<'_>) -> Result<Value> {
-    let (unit, utc_offset) = (unit(call[0].text()), call.zone_of(1).utc_offset(call[1].int()));
+    let unit = unit(call[0].text());
+    let utc_offset = call.zone_of(1).utc_offset(call[1].int());
     match (call.type_of(1), unit.as_str()) {
         (TIMESTAMPTZ, "timezone") => {
             ok((!is_infinite(call[1].int())).then(|| Numeric::integer(utc_offset / SECOND)))
@@ -245,7 +246,8 @@ fn interval_field(unit: &str, interval: Interval) -> Option<Numeric> {
 }
 
 fn truncate(call: &Call<'_>) -> Result<Value> {
-    let (unit, time) = (unit(call[0].text()), call[1].int());
+    let unit = unit(call[0].text());
+    let time = call[1].int();
     if is_infinite(time) {
         return ok(time);
     }
@@ -273,7 +275,9 @@ fn truncate(call: &Call<'_>) -> Result<Value> {
 }
 
 fn bin(call: &Call<'_>) -> Result<Value> {
-    let (stride, time, origin) = (call[0].interval(), call[1].int(), call[2].int());
+    let stride = call[0].interval();
+    let time = call[1].int();
+    let origin = call[2].int();
     if is_infinite(time) {
         return ok(time);
     }
@@ -317,7 +321,8 @@ fn from_epoch(call: &Call<'_>) -> Result<Value> {
 }
 
 fn make_date(call: &Call<'_>) -> Result<Value> {
-    let (year, era) = (call[0].int().abs(), if call[0].int() < 0 { " BC" } else { "" });
+    let year = call[0].int().abs();
+    let era = if call[0].int() < 0 { " BC" } else { "" };
     let text = format!("{year:04}-{:02}-{:02}{era}", call[1].int(), call[2].int());
     ok(calendar::parse(DATE, &text).map_err(|_| overflow("date field value"))?)
 }
@@ -325,8 +330,10 @@ fn make_date(call: &Call<'_>) -> Result<Value> {
 /// Subtracts field by field, borrowing days from the month of the earlier timestamp.
 fn age(call: &Call<'_>) -> Result<Value> {
     let sign = difference(call)?.signum();
-    let (early, late) = (call[0].int().min(call[1].int()), call[0].int().max(call[1].int()));
-    let (early, late) = (call.zone_of(0).to_local(early), call.zone_of(0).to_local(late));
+    let early = call[0].int().min(call[1].int());
+    let late = call[0].int().max(call[1].int());
+    let early = call.zone_of(0).to_local(early);
+    let late = call.zone_of(0).to_local(late);
     let (early_year, early_month, early_day) = calendar::civil(early.div_euclid(DAY));
     let (late_year, late_month, late_day) = calendar::civil(late.div_euclid(DAY));
     let micros = late.rem_euclid(DAY) - early.rem_euclid(DAY);
@@ -344,7 +351,9 @@ fn age(call: &Call<'_>) -> Result<Value> {
 }
 
 fn series(call: &Call<'_>) -> Result<Rows> {
-    let (end, step, zone) = (call[1].int(), call[2].interval(), call.zone_of(0));
+    let end = call[1].int();
+    let step = call[2].interval();
+    let zone = call.zone_of(0);
     if step.length() == 0 {
         return super::arithmetic::zero_step();
     }

@@ -111,7 +111,8 @@ impl State {
         if !row.satisfies(aggregate.filter.as_slice())? {
             return Ok(());
         }
-        let (values, had_extra) = (row.values(&aggregate.args)?, self.extra.is_some());
+        let values = row.values(&aggregate.args)?;
+        let had_extra = self.extra.is_some();
         if aggregate.is_distinct {
             let key =
                 aggregate.args.iter().zip(&values).map(|(arg, value)| order::key(arg.ty, value));
@@ -156,7 +157,8 @@ impl State {
             return Ok(0);
         }
         self.count += 1;
-        let (arg_type, before) = (aggregate.args[0].ty, self.value.bytes());
+        let arg_type = aggregate.args[0].ty;
+        let before = self.value.bytes();
         match (aggregate.kind, value) {
             (AggregateKind::Count | AggregateKind::Percentile { .. }, _) => {}
             (AggregateKind::Sum | AggregateKind::Average, Value::Int(number)) => {
@@ -196,7 +198,8 @@ impl State {
         let value =
             if let Value::Int(number) = value { &Numeric::integer(*number).into() } else { value };
         increase(&mut self.value, value, ty)?;
-        let (count, sum) = (self.count as f64, self.value.float());
+        let count = self.count as f64;
+        let sum = self.value.float();
         let square: Value = match value {
             // The Youngs-Cramer algorithm sums squared deviations, which loses less precision.
             Value::Float(number) if count > 1.0 => {
@@ -263,7 +266,8 @@ impl State {
                 if self.value.float().is_finite() { squares / degrees as f64 } else { f64::NAN };
             return Ok(if is_stddev { variance.sqrt() } else { variance }.into());
         }
-        let (count, sum) = (Numeric::integer(self.count), self.value.numeric());
+        let count = Numeric::integer(self.count);
+        let sum = self.value.numeric();
         let numerator = count.times(squares.numeric())?.plus(&sum.times(sum)?.negated())?;
         if numerator.sign() == 0 || numerator.scale().is_none() {
             return Ok(numerator.scale().map_or(Numeric::NaN, |_| Numeric::integer(0)).into());
@@ -296,6 +300,7 @@ fn percentile(sorted: &[(Vec<Value>, Arguments)], is_continuous: bool) -> Result
         return Ok(at((fraction * sorted.len() as f64).ceil() - 1.0).clone());
     }
     let position = fraction * (sorted.len() - 1) as f64;
-    let (low, high) = (at(position.floor()).float(), at(position.ceil()).float());
+    let low = at(position.floor()).float();
+    let high = at(position.ceil()).float();
     Ok(if position.fract() == 0.0 { low } else { low + (high - low) * position.fract() }.into())
 }

@@ -62,7 +62,8 @@ pub fn accumulate(
     states: &mut [State],
     state_of: impl Fn(usize) -> usize,
 ) -> Vec<usize> {
-    let (all, array) = (0..chunk.rows, aggregate.args.first().map(|arg| column(chunk, arg)));
+    let all = 0..chunk.rows;
+    let array = aggregate.args.first().map(|arg| column(chunk, arg));
     if aggregate.filter.is_some() || aggregate.is_distinct || !aggregate.order.is_empty() {
         return all.collect();
     }

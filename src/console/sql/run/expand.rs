@@ -67,7 +67,9 @@ impl Expansion {
             let Some(chunk) = self.input.next().transpose()? else { return Ok(None) };
             (self.max_repeats, self.next_row, self.chunk) = (chunk.max_repeats(), 0, chunk);
         }
-        let (mut sources, mut values, mut budget) = (Vec::new(), Vec::new(), self.env.budget());
+        let mut sources = Vec::new();
+        let mut values = Vec::new();
+        let mut budget = self.env.budget();
         while sources.len() < self.max_repeats {
             let before = values.len();
             if self.advance(&mut values)? {
@@ -97,7 +99,8 @@ impl Expansion {
     /// Appends the next row of each call (NULL for exhausted calls) and the ordinality. Returns
     /// false, and appends nothing, if all calls are exhausted.
     fn advance(&mut self, values: &mut Vec<Value>) -> Result<bool> {
-        let (before, mut has_row) = (values.len(), false);
+        let before = values.len();
+        let mut has_row = false;
         for (rows, call) in self.running.iter_mut().zip(&self.calls) {
             let row = rows.next().transpose()?;
             has_row |= row.is_some();

@@ -49,9 +49,11 @@ pub fn group(
         groups.read(input, keys, needed)?
     };
     let columns: Vec<_> = aggregates.iter().map(|(column, _)| *column).collect();
-    let (mut done, zone) = (0, env.execution.caller.zone);
+    let mut done = 0;
+    let zone = env.execution.caller.zone;
     Ok(Box::new(first_rows.map(move |chunk| {
-        let (chunk, start) = (chunk?, done);
+        let chunk = chunk?;
+        let start = done;
         done += chunk.rows;
         chunk.with_columns(&columns, &mut groups.env.budget(), &mut |_, index, row| {
             let (column, aggregate) = &groups.aggregates[index];
@@ -80,7 +82,8 @@ impl Groups {
             .filter(|it| self.aggregates.iter().all(|(column, _)| column != *it))
             .copied()
             .collect();
-        let (mut first_rows, mut ids) = (ChunkBuffer::new(self.env.budget()), Vec::new());
+        let mut first_rows = ChunkBuffer::new(self.env.budget());
+        let mut ids = Vec::new();
         for chunk in input {
             let chunk = chunk?;
             indexes.values.intern(&self.env.arrays(&chunk, keys)?, &mut ids).map_err(internal)?;

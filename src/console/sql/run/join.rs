@@ -25,8 +25,8 @@ use std::sync::Arc;
 /// Reads both sides in step until one ends, because tables have no statistics. That side is the
 /// smaller one, and goes into the hash table.
 fn find_smaller_side(env: &Env, sides: &mut [Chunks; 2]) -> Result<(usize, [ChunkBuffer; 2])> {
-    let (mut read, mut bytes) =
-        ([ChunkBuffer::new(env.budget()), ChunkBuffer::new(env.budget())], [0, 0]);
+    let mut read = [ChunkBuffer::new(env.budget()), ChunkBuffer::new(env.budget())];
+    let mut bytes = [0, 0];
     loop {
         let side = usize::from(bytes[1] <= bytes[0]);
         let Some(chunk) = sides[side].next().transpose()? else { return Ok((side, read)) };
@@ -44,7 +44,8 @@ pub fn hash_join(env: &Env, plan: &Plan, join: &Join) -> Result<Chunks> {
         .any(|chunk| chunk.max_repeats() < SQL_CHUNK_ROWS);
     read.rotate_left(small);
     sides.rotate_left(small);
-    let ([built, probed], [_, rest]) = (read, sides);
+    let [built, probed] = read;
+    let [_, rest] = sides;
     // Rows that only now turn out to be wide may be repeated as often as a chunk has rows, so check
     // that this fits in memory.
     let rest = env.map_chunks(rest, move |env, it| {
@@ -94,8 +95,8 @@ fn filter(
     conditions.first()?;
     conditions.iter().for_each(|condition| condition.add_reads(&mut reads));
     // A record batch needs at least one column, even if the conditions read none.
-    let (mut indexes, mut columns) =
-        (vec![ColumnIndex { index: 0, side: JoinSide::Left }], Vec::new());
+    let mut indexes = vec![ColumnIndex { index: 0, side: JoinSide::Left }];
+    let mut columns = Vec::new();
     for (side, all) in [JoinSide::Left, JoinSide::Right].into_iter().zip(sides) {
         for (index, column) in
             (keys.len()..).zip(all).filter(|(_, column)| reads.contains(&column.id))
@@ -184,7 +185,9 @@ impl std::hash::Hash for Conditions {
 
 /// Runs a lateral join. The optimizer has already pushed its conditions into the right side.
 pub fn lateral(env: &Env, plan: &Plan, kind: JoinKind) -> Result<Chunks> {
-    let (lefts, env, right) = (env.run(&plan.inputs[0])?, env.clone(), plan.inputs[1].clone());
+    let lefts = env.run(&plan.inputs[0])?;
+    let env = env.clone();
+    let right = plan.inputs[1].clone();
     let outer_refs = right.outer_refs();
     let rows = lefts
         .flat_map(|chunk| or_error(chunk.map(|chunk| Box::new(chunk.slices(1).map(Ok)) as Chunks)));

@@ -90,7 +90,8 @@ impl Env {
     fn run_limited(&self, plan: &Arc<Plan>, max_rows: Option<usize>) -> Result<Chunks> {
         self.tick()?;
         let mut chunks = account::scoped(|| self.start(plan, max_rows))?;
-        let (env, plan) = (self.clone(), plan.clone());
+        let env = self.clone();
+        let plan = plan.clone();
         let next = move || {
             env.set_in_flight(&plan, None)?;
             while let Some(chunk) = account::scoped(|| chunks.next().transpose())? {

@@ -58,7 +58,9 @@ impl PartitionStream for Feed {
     }
 
     fn execute(&self, _: Arc<TaskContext>) -> SendableRecordBatchStream {
-        let (env, schema, keys) = (self.env.clone(), self.schema.clone(), self.keys.clone());
+        let env = self.env.clone();
+        let schema = self.schema.clone();
+        let keys = self.keys.clone();
         let batch = move |chunk: Chunk| {
             let mut arrays = env.arrays(&chunk, &keys)?;
             arrays.extend(chunk.columns.into_iter().map(|(_, array)| array));
@@ -126,10 +128,9 @@ impl Env {
         task: &Arc<TaskContext>,
         columns: Vec<(usize, Column)>,
     ) -> Result<Chunks> {
-        let (env, mut batches) = (
-            self.clone(),
-            operator.execute(0, task.clone()).map_err(|error| self.unwrap_error(error))?,
-        );
+        let env = self.clone();
+        let mut batches =
+            operator.execute(0, task.clone()).map_err(|error| self.unwrap_error(error))?;
         Ok(Box::new(std::iter::from_fn(move || {
             let batch = env.execution.caller.worker.block_on(batches.next()).transpose()?;
             Some(

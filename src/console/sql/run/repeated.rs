@@ -105,7 +105,8 @@ impl Env {
         for row in 0..index.rows.rows {
             let key = account::scoped(|| Row::new(self, &index.rows, row).values(&keys))?;
             if !key.iter().any(Value::is_null) {
-                let (bytes, rows) = (key_bytes(&key), index.by_key.entry(key).or_default());
+                let bytes = key_bytes(&key);
+                let rows = index.by_key.entry(key).or_default();
                 index.budget.add(8 + if rows.is_empty() { bytes } else { 0 })?;
                 rows.push(row as u32);
             }

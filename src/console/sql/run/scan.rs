@@ -65,7 +65,9 @@ fn project(rows: &[Values], indexes: &[usize]) -> Page {
 pub fn scan(env: &Env, scan: &Scan, needed: &[Column]) -> Result<Chunks> {
     let (indexes, columns): (Vec<_>, Vec<_>) =
         scan.columns.iter().enumerate().filter(|(_, it)| needed.contains(it)).unzip();
-    let (caller, row_key, env) = (&env.execution.caller, scan.row_key, env.clone());
+    let caller = &env.execution.caller;
+    let row_key = scan.row_key;
+    let env = env.clone();
     let page = match (&scan.origin, &scan.key) {
         (Origin::Table(table), None) => return full_scan(env, table, &indexes, columns, row_key),
         (Origin::Table(table), Some(key)) => {

@@ -85,7 +85,8 @@ impl WindowEvaluator {
     }
 
     fn frame(&self, index: usize) -> Range<usize> {
-        let (frame, partition) = (self.window.frame, &self.partition);
+        let frame = self.window.frame;
+        let partition = &self.partition;
         let current = if frame.with_peers { self.peers.clone() } else { index..index + 1 };
         let moved = |from: usize, by: i64| {
             from.saturating_add_signed(by as isize).clamp(partition.start, partition.end)
@@ -100,7 +101,8 @@ impl WindowEvaluator {
             (self.state, self.accumulated) =
                 ((State::default(), self.env.budget()), frame.start..frame.start);
         }
-        let (Window { call, column, .. }, (state, budget)) = (&self.window, &mut self.state);
+        let Window { call, column, .. } = &self.window;
+        let (state, budget) = &mut self.state;
         for index in self.accumulated.end..frame.end {
             state.add(call, column.ty, Row::new(&self.env, &self.rows, index), budget)?;
         }
@@ -109,8 +111,9 @@ impl WindowEvaluator {
     }
 
     fn evaluate(&self, function: WindowFunction, index: usize) -> Result<Value> {
-        let (args, start, size) =
-            (&self.window.call.args, self.partition.start, self.partition.len());
+        let args = &self.window.call.args;
+        let start = self.partition.start;
+        let size = self.partition.len();
         let argument = |position: usize, row: usize| {
             args.get(position).map_or(Ok(Value::Null), |arg| self.row(row).value(arg))
         };
@@ -151,7 +154,8 @@ fn ntile(tiles: &Value, row: i64, rows: i64) -> Result<Value> {
             "argument of ntile must be greater than zero",
         ),
         Value::Int(tiles) => {
-            let (size, larger) = (rows / tiles, rows % tiles);
+            let size = rows / tiles;
+            let larger = rows % tiles;
             Ok((1 + if row < larger * (size + 1) {
                 row / (size + 1)
             } else {

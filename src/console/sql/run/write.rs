@@ -37,13 +37,15 @@ pub fn write(
     change: &Change,
     returning: &[Expr],
 ) -> Result<(String, Vec<Values>, Budget)> {
-    let (worker, transaction) = (&env.execution.caller.worker, env.transaction()?);
+    let worker = &env.execution.caller.worker;
+    let transaction = env.transaction()?;
     if !change.table.is_local {
         // Let the database report why the table is not writable, even if no row matches.
         worker.block_on_runtime(transaction.write(&change.table, Vec::new()))?;
     }
     let mut writer = Writer { env, change, touched: HashSet::new(), budget: env.budget() };
-    let (mut changes, mut returned) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut returned = Vec::new();
     let mut returned_budget = env.budget();
     for chunk in env.run(plan)? {
         let chunk = chunk?;
@@ -103,7 +105,8 @@ impl Writer<'_> {
         if !self.touch([key.clone()].into_iter().collect())? {
             return Ok(None);
         }
-        let (key, values) = (row_key(key.text()), row.values(&self.change.values)?);
+        let key = row_key(key.text());
+        let values = row.values(&self.change.values)?;
         Ok(Some(match self.change.verb {
             Verb::Update => (database::Change::Update(key, self.texts(&values)), values),
             _ => (database::Change::Delete(key), values),

@@ -111,7 +111,8 @@ impl SourceCatalog {
         let found: Vec<_> = found.filter(|it| it.type_name == column.type_name).collect();
         let ty = match Type::named(&column.type_name) {
             Some(ty) if found.iter().any(|it| !it.is_deterministic) => {
-                let (name, kind) = (ty.to_string(), UserKind::Collated(ty));
+                let name = ty.to_string();
+                let kind = UserKind::Collated(ty);
                 Some(UserType { schema: String::new(), name, kind }.intern())
             }
             _ => agreed(found.iter().filter_map(|it| it.user_type)),
@@ -160,7 +161,8 @@ impl SourceCatalog {
         schema: &str,
         name: &str,
     ) -> Result<Option<Family>> {
-        let (name, mut family) = (table_name(schema, name), Family::default());
+        let name = table_name(schema, name);
+        let mut family = Family::default();
         for server in self.servers() {
             let Some(parent) = server.parents.get(&name) else { continue };
             server.add_members(*parent, database, &mut family, &mut BTreeSet::new());

@@ -62,9 +62,11 @@ pub(super) async fn server(config: &PostgresTabletConfig) -> Result<Server, Stri
 }
 
 async fn read(sql: &mut Sql, config: &PostgresTabletConfig) -> Result<Server, Failure> {
-    let (mut types, mut types_by_oid) = (BTreeMap::new(), BTreeMap::<u32, Type>::new());
+    let mut types = BTreeMap::new();
+    let mut types_by_oid = BTreeMap::<u32, Type>::new();
     for row in sql.query(TYPES, &[]).await? {
-        let (schema, name): (String, String) = (row.try_get(1)?, row.try_get(2)?);
+        let schema: String = row.try_get(1)?;
+        let name: String = row.try_get(2)?;
         let kind = match row.try_get(3)? {
             "e" => UserKind::Enum(row.try_get::<_, Vec<_>>(4)?.into_iter().zip(1..).collect()),
             "c" => UserKind::Composite,
@@ -85,7 +87,8 @@ async fn read(sql: &mut Sql, config: &PostgresTabletConfig) -> Result<Server, Fa
     let mut columns = BTreeMap::new();
     for row in column_rows {
         let Some(table) = config.tables.name_of(row.try_get(0)?, row.try_get(1)?) else { continue };
-        let (oid, collation): (u32, _) = (row.try_get(3)?, collations.get(&row.try_get(5)?));
+        let oid: u32 = row.try_get(3)?;
+        let collation = collations.get(&row.try_get(5)?);
         let is_builtin = tokio_postgres::types::Type::from_oid(oid).is_some();
         let column = SourceColumn {
             type_name: row.try_get(4)?,
@@ -95,9 +98,12 @@ async fn read(sql: &mut Sql, config: &PostgresTabletConfig) -> Result<Server, Fa
         };
         columns.insert((table, row.try_get(2)?), column);
     }
-    let (mut relatives, mut parents) = (BTreeMap::new(), BTreeMap::new());
+    let mut relatives = BTreeMap::new();
+    let mut parents = BTreeMap::new();
     for row in sql.query(RELATIVES, &[]).await? {
-        let (oid, schema, name) = (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
+        let oid = row.try_get(0)?;
+        let schema = row.try_get(1)?;
+        let name = row.try_get(2)?;
         let name = config.tables.name_of(schema, name).unwrap_or_else(|| table_name(schema, name));
         let relative = Relative { name, children: row.try_get(3)?, partitioned: row.try_get(4)? };
         if !relative.children.is_empty() {

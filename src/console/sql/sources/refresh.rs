@@ -102,10 +102,12 @@ impl Sources {
                 return;
             }
         }
-        let (began, old) = (Instant::now(), self.known());
+        let began = Instant::now();
+        let old = self.known();
         let reads =
             self.servers.iter().map(|server| timeout(SQL_CATALOG_TIMEOUT, read::server(server)));
-        let (mut new, mut failure) = (old.0.clone(), None);
+        let mut new = old.0.clone();
+        let mut failure = None;
         for ((name, server), read) in new.iter_mut().zip(futures::future::join_all(reads).await) {
             match read.unwrap_or_else(|_| Err("timed out".into())) {
                 Ok(read) => *server = Some(Arc::new(read)),

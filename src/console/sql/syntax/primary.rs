@@ -46,7 +46,8 @@ impl Parser<'_> {
     }
 
     fn keyword(&mut self) -> Result<Option<Term>> {
-        let (word, is_called) = (self.advance(), self.is_at("("));
+        let word = self.advance();
+        let is_called = self.is_at("(");
         Ok(Some(match word.as_str() {
             "null" => Term::Null,
             "true" | "false" => Term::Bool(word == "true"),
@@ -256,7 +257,8 @@ impl Parser<'_> {
 
     fn substring(&mut self) -> Result<Term> {
         let mut arguments = self.separated(",", Self::term)?;
-        let (from, length) = (self.after("from", Self::term)?, self.after("for", Self::term)?);
+        let from = self.after("from", Self::term)?;
+        let length = self.after("for", Self::term)?;
         arguments.extend(from.or_else(|| length.is_some().then(|| Term::Number("1".into()))));
         arguments.extend(length);
         Ok(call("substring", arguments))

@@ -211,7 +211,8 @@ impl Parser<'_> {
             self.peek(0),
             "join" | "inner" | "left" | "right" | "full" | "cross" | "natural"
         ) {
-            let (is_cross, is_natural) = (self.eat("cross"), self.eat("natural"));
+            let is_cross = self.eat("cross");
+            let is_natural = self.eat("natural");
             let kinds =
                 [("left", JoinKind::Left), ("right", JoinKind::Right), ("full", JoinKind::Full)];
             let kind = kinds

@@ -45,7 +45,8 @@ impl Parser<'_> {
             return self.create().map(Parsed::Definition);
         }
         if self.eat("drop table") {
-            let (if_exists, tables) = (self.eat("if exists"), self.separated(",", Self::name)?);
+            let if_exists = self.eat("if exists");
+            let tables = self.separated(",", Self::name)?;
             let _nothing_depends = self.eat("cascade") || self.eat("restrict");
             return Ok(Parsed::Definition(Definition::Drop { tables, if_exists }));
         }
@@ -112,8 +113,8 @@ impl Parser<'_> {
     }
 
     fn conflict(&mut self) -> Result<Conflict> {
-        let (columns, constraint) =
-            (self.column_names()?, self.after("on constraint", Self::identifier)?);
+        let columns = self.column_names()?;
+        let constraint = self.after("on constraint", Self::identifier)?;
         if self.eat("do nothing") {
             return Ok(Conflict { columns, constraint, assignments: Vec::new(), filter: None });
         }
@@ -154,11 +155,13 @@ impl Parser<'_> {
     }
 
     fn create(&mut self) -> Result<Definition> {
-        let (if_not_exists, table) = (self.eat("if not exists"), self.name()?);
+        let if_not_exists = self.eat("if not exists");
+        let table = self.name()?;
         if self.is_at("as") {
             return unsupported("CREATE TABLE AS; create the table, then INSERT … SELECT");
         }
-        let (mut columns, mut keys) = (Vec::new(), Vec::new());
+        let mut columns = Vec::new();
+        let mut keys = Vec::new();
         self.expect("(")?;
         loop {
             self.after("constraint", Self::identifier)?;
@@ -192,7 +195,8 @@ impl Parser<'_> {
     }
 
     fn column(&mut self, keys: &mut Vec<Vec<String>>) -> Result<ColumnDefinition> {
-        let (name, mut type_name) = (self.identifier()?, self.type_name()?);
+        let name = self.identifier()?;
+        let mut type_name = self.type_name()?;
         let serial = SERIALS.iter().find(|(names, _)| names.contains(&type_name.name.as_str()));
         serial.iter().for_each(|(_, integer)| type_name.name = (*integer).to_owned());
         let numbering = serial.map(|_| Numbering::Serial);

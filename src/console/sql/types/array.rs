@@ -67,7 +67,8 @@ impl Array {
         lower: i64,
         values: &mut dyn Iterator<Item = Result<Value>>,
     ) -> Result<Self> {
-        let (mut array, mut bytes) = (Self { element, lower, values: Vec::new() }, 0);
+        let mut array = Self { element, lower, values: Vec::new() };
+        let mut bytes = 0;
         for value in values {
             let value = value?;
             bytes += value.bytes();
@@ -121,7 +122,8 @@ pub fn canonical(
 }
 
 pub fn print_element(ty: Type, value: &Value) -> Result<String> {
-    let (mut out, text) = (String::new(), (!value.is_null()).then(|| print(ty, value)));
+    let mut out = String::new();
+    let text = (!value.is_null()).then(|| print(ty, value));
     account::hold(2 * text.as_ref().map_or(4, |text| escaped_bytes(text.as_bytes())))?;
     array::print_element(text.as_deref(), &mut out);
     Ok(out)

@@ -38,7 +38,8 @@ impl SqlInterval for Interval {
     }
 
     fn plus(self, other: Self) -> Result<Self> {
-        let (left, right) = (parts(self), parts(other));
+        let left = parts(self);
+        let right = parts(other);
         Self::new(left[0] + right[0], left[1] + right[1], left[2] + right[2])
     }
 
@@ -49,7 +50,8 @@ impl SqlInterval for Interval {
 
     fn scaled(self, scale: impl Fn(f64) -> f64) -> Result<Self> {
         let to_micros = |number: f64| (number * 1e6).round_ties_even() / 1e6;
-        let (months, days) = (scale(self.months.into()), scale(self.days.into()));
+        let months = scale(self.months.into());
+        let days = scale(self.days.into());
         let more_days = to_micros(months.fract() * 30.0);
         let seconds = to_micros((days.fract() + more_days - more_days.trunc()) * 86_400.0);
         let carried = (seconds / 86_400.0).trunc();
@@ -71,7 +73,8 @@ impl SqlInterval for Interval {
         }
         let (year, month, day) = calendar::civil(time.div_euclid(DAY));
         let months = year * 12 + month - 1 + i64::from(self.months);
-        let (year, month) = (months.div_euclid(12), months.rem_euclid(12) + 1);
+        let year = months.div_euclid(12);
+        let month = months.rem_euclid(12) + 1;
         let day = calendar::days(year, month, day.min(calendar::days_in_month(year, month)))
             + i64::from(self.days);
         calendar::timestamp(day + self.micros / DAY, time.rem_euclid(DAY) + self.micros % DAY)

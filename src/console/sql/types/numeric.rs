@@ -40,7 +40,8 @@ fn shifted(digits: &BigInt, places: u32) -> BigInt {
 }
 
 fn quotient(dividend: &BigInt, divisor: &BigInt, rounding: Rounding) -> BigInt {
-    let (truncated, rest) = (dividend / divisor, dividend % divisor);
+    let truncated = dividend / divisor;
+    let rest = dividend % divisor;
     let sign = rest.sign() * divisor.sign();
     let is_away = match rounding {
         Rounding::HalfAway => rest.magnitude() * 2_u32 >= *divisor.magnitude(),
@@ -84,7 +85,8 @@ impl Numeric {
     #[inline]
     pub fn parse_short(text: &str) -> Option<(i64, u32)> {
         let unsigned = text.strip_prefix('-').unwrap_or(text);
-        let (mut digits, mut scale) = (0_i64, None);
+        let mut digits = 0_i64;
+        let mut scale = None;
         for (index, byte) in unsigned.bytes().enumerate() {
             match byte {
                 b'0'..=b'9' if index < 18 => digits = digits * 10 + i64::from(byte - b'0'),
@@ -192,7 +194,8 @@ impl Numeric {
         let (Finite(left, left_scale), Finite(right, right_scale)) = (self, other) else {
             return Ok(Self::infinity(self.sign() * other.sign()));
         };
-        let (product, scale) = (left * right, left_scale + right_scale);
+        let product = left * right;
+        let scale = left_scale + right_scale;
         match i64::from(scale) > SCALE_MAX {
             true => Finite(product, scale).rounded(SCALE_MAX, Rounding::HalfAway),
             false => Finite(product, scale).checked(),
@@ -323,8 +326,8 @@ impl Numeric {
             return self.rank().to_string();
         };
         let text = digits.magnitude().to_string();
-        let (exponent, digits) =
-            (text.len() as i64 - i64::from(*scale), text.trim_end_matches('0'));
+        let exponent = text.len() as i64 - i64::from(*scale);
+        let digits = text.trim_end_matches('0');
         if self.sign() > 0 {
             return format!("3{}{digits}", 500_000 + exponent);
         }
@@ -341,13 +344,14 @@ impl std::fmt::Display for Numeric {
             Infinity => out.write_str("Infinity"),
             NaN => out.write_str("NaN"),
             Finite(digits, scale) => {
-                let (magnitude, scale) = (digits.magnitude(), *scale as usize);
+                let magnitude = digits.magnitude();
+                let scale = *scale as usize;
                 let text = u64::try_from(magnitude)
                     .map_or_else(|_| magnitude.to_string(), |small| small.to_string());
                 let text = "0".repeat((scale + 1).saturating_sub(text.len())) + &text;
                 let (integer_part, fraction) = text.split_at(text.len() - scale);
-                let (sign, point) =
-                    (if self.sign() < 0 { "-" } else { "" }, if scale > 0 { "." } else { "" });
+                let sign = if self.sign() < 0 { "-" } else { "" };
+                let point = if scale > 0 { "." } else { "" };
                 write!(out, "{sign}{integer_part}{point}{fraction}")
             }
         }

@@ -97,7 +97,8 @@ impl Zone {
         if is_infinite(local) {
             return Ok(local);
         }
-        let (before, after) = (self.utc_offset(local - DAY), self.utc_offset(local + DAY));
+        let before = self.utc_offset(local - DAY);
+        let after = self.utc_offset(local + DAY);
         calendar::timestamp(
             0,
             local
@@ -115,7 +116,8 @@ impl Zone {
         utc: i64,
         Interval { months, days, micros }: Interval,
     ) -> Result<i64> {
-        let (none, mut utc) = (Interval::default(), utc);
+        let none = Interval::default();
+        let mut utc = utc;
         for step in [Interval { months, ..none }, Interval { days, ..none }]
             .into_iter()
             .filter(|step| *step != none)

@@ -154,7 +154,8 @@ fn has_same_owner(old: &str, new: &str) -> bool {
 /// `SET UNLOGGED` replaces the TOAST table, whereas `VACUUM FULL` and `TRUNCATE` keep it. Without a
 /// TOAST table, only `TRUNCATE` can be distinguished from it, because it resets the row count.
 fn may_have_been_unlogged(old: &str, new: &str) -> bool {
-    let (old, new): (Vec<_>, Vec<_>) = (old.split('.').collect(), new.split('.').collect());
+    let old: Vec<_> = old.split('.').collect();
+    let new: Vec<_> = new.split('.').collect();
     match (&old[..], &new[..]) {
         (["0", old_file, _], [_, new_file, counted])
         | ([_, old_file, _], ["0", new_file, counted]) => old_file != new_file && *counted == "t",
@@ -170,7 +171,8 @@ fn have_rows_moved(old: &str, new: &str) -> bool {
             .map(|partition| (partition.trim_end_matches('+'), partition.ends_with('+')))
             .collect()
     }
-    let (old, new) = (partitions(old), partitions(new));
+    let old = partitions(old);
+    let new = partitions(new);
     old.keys().any(|partition| !new.contains_key(partition))
         || new.iter().any(|(partition, has_rows)| *has_rows && !old.contains_key(partition))
 }

@@ -46,7 +46,8 @@ impl Coordinator {
         &self,
         bounds: &ByStream<CutBounds>,
     ) -> Option<(ByStream<StreamCut>, Vec<String>)> {
-        let (state, retained) = (self.state(), self.state().agenda.evicted.retained()?);
+        let state = self.state();
+        let retained = self.state().agenda.evicted.retained()?;
         let all = retained.two_phase.iter().chain(state.transactions.iter());
         let cut = lowest_cut(
             &all.filter(|t| t.commit.is_some() && t.branches.len() > 1).collect::<Vec<_>>(),
@@ -85,7 +86,8 @@ fn lowest_cut(committed: &[&Transaction], bounds: &ByStream<CutBounds>) -> ByStr
         branch.ended
             && cut.get(&branch.stream).is_none_or(|cut| branch.last_position.term <= cut.position)
     };
-    let (mut outside, mut prepared) = (committed.to_vec(), Vec::new());
+    let mut outside = committed.to_vec();
+    let mut prepared = Vec::new();
     loop {
         let inside: Vec<_> =
             outside.extract_if(.., |t| t.branches.iter().any(|b| has_committed(&cut, b))).collect();

@@ -198,7 +198,8 @@ impl Coordinator {
         copy: &ReadyCopy,
         ready: &[ReadyCopy],
     ) -> Option<&StreamRecord> {
-        let (state, table) = (self.state(), &copy.table);
+        let state = self.state();
+        let table = &copy.table;
         let (_, snapshot) = state
             .table_copy(copy.stream, table)
             .filter(|own| state.safe.is_some() && !was_visible(own))?

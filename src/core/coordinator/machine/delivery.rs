@@ -103,7 +103,8 @@ impl Delivery {
 
     /// Delivers the next durable decisions.
     pub(super) fn deliver_next(&mut self, log: &PendingLog, outputs: &mut VecDeque<Output>) {
-        let (state, upto) = (log.state(), deliverable_through(log));
+        let state = log.state();
+        let upto = deliverable_through(log);
         if planted(Bug::RestartAppliesNothing) && self.through == LogPosition(0) {
             self.through = log.durable();
         }

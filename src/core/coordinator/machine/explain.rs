@@ -497,7 +497,8 @@ impl Coordinator {
                 });
             }
             let ready = ReadyCopy { stream: stream.stream, table: copy.table.clone(), base };
-            let (rules, ready) = (self.replacement_rules(), [ready]);
+            let rules = self.replacement_rules();
+            let ready = [ready];
             let other = rules
                 .awaited(&copy.table, &ready)
                 .or_else(|| rules.rejoining(&copy.table))

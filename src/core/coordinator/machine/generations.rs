@@ -43,7 +43,8 @@ impl Coordinator {
         subscription: Subscription,
     ) {
         let Subscription { start, since, identity } = subscription;
-        let (state, generation) = (self.state(), &self.state().generation);
+        let state = self.state();
+        let generation = &self.state().generation;
         let slot = Item::Slot { stream, start, identity };
         if self.copy_wait_reason().is_none() {
             if since.max(generation.copied_at) == HybridTime::MIN {
@@ -74,7 +75,8 @@ impl Coordinator {
 
     /// Chooses the copy's time, or makes the copy visible, if either is due.
     pub(super) fn advance_source_copy(&mut self, now: HybridTime) {
-        let (state, generation) = (self.state(), &self.state().generation);
+        let state = self.state();
+        let generation = &self.state().generation;
         let safe = state.safe.map_or(HybridTime::MIN, |(_, safe)| safe);
         match (&generation.copy, generation.joining) {
             (None, Some(joining))
@@ -122,7 +124,8 @@ impl Coordinator {
         time: HybridTime,
         tables: &[String],
     ) -> Vec<String> {
-        let (state, generation) = (self.state(), &self.state().generation);
+        let state = self.state();
+        let generation = &self.state().generation;
         let Some(copy) = generation.copy.as_ref().filter(|copy| copy.time == time) else {
             return Vec::new();
         };
@@ -134,7 +137,8 @@ impl Coordinator {
                 state.stream(stream).into_iter().flat_map(|s| &s.copies).map(|part| &part.table),
             );
         }
-        let (mut items, mut to_copy) = (Vec::new(), Vec::new());
+        let mut items = Vec::new();
+        let mut to_copy = Vec::new();
         for table in requested {
             match state.table_copy(stream, table).map(|part| part.state) {
                 Some(CopyState::Done { base, .. }) if base == time => continue,

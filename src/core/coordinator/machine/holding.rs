@@ -30,7 +30,8 @@ impl Coordinator {
             return;
         }
         self.check_drop_notes(now);
-        let (state, hold) = (self.log.state(), self.log.state().holds.current());
+        let state = self.log.state();
+        let hold = self.log.state().holds.current();
         let is_active = hold.is_some() || !state.holds.awaited.is_empty();
         let is_disabled = !self.settings.holds && hold.is_some_and(|hold| !hold.is_rebuild);
         // The schema sorts last.

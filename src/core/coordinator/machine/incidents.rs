@@ -59,8 +59,8 @@ impl Coordinator {
     /// an operator acts.
     #[must_use]
     pub fn rewound(&self, stream: SourceTabletId) -> Option<Problem> {
-        let (message, name) =
-            (self.state().incidents.rewound.get(&stream)?, self.state().stream_name(stream));
+        let message = self.state().incidents.rewound.get(&stream)?;
+        let name = self.state().stream_name(stream);
         let problem = Server::named(name).problem(Kind::SourceRewound, message);
         Some(
             problem.with_remedy(

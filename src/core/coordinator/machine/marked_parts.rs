@@ -153,7 +153,8 @@ impl Coordinator {
         if !self.expects_markers() {
             return;
         }
-        let (state, timer) = (self.log.state(), &mut self.queries.parts);
+        let state = self.log.state();
+        let timer = &mut self.queries.parts;
         timer.tick(
             now,
             ObservedCounts::now(state),
@@ -215,7 +216,8 @@ impl Coordinator {
         if !self.expects_markers() {
             return false;
         }
-        let (state, timer) = (self.log.state(), &self.queries.parts);
+        let state = self.log.state();
+        let timer = &self.queries.parts;
         let mut live =
             timer.passed_round.iter().filter(|(stream, _)| state.head(*stream).is_some());
         timer.passed_slots < ObservedCounts::now(state).slots

@@ -45,8 +45,9 @@ impl Pullers {
             else {
                 continue;
             };
-            let (puller, at, acknowledged) =
-                (record.puller, record.checkpoint, record.acknowledged);
+            let puller = record.puller;
+            let at = record.checkpoint;
+            let acknowledged = record.acknowledged;
             let report = Report {
                 stream,
                 puller,
@@ -130,7 +131,8 @@ impl Coordinator {
         else {
             return Err(Refused::UnknownStream(name.to_owned()));
         };
-        let (stream, puller) = (record.stream, Epoch(record.puller.0 + 1));
+        let stream = record.stream;
+        let puller = Epoch(record.puller.0 + 1);
         self.pullers.stopped.remove(&stream);
         self.log.add(now, Item::PullerOpened { stream, epoch: puller });
         let state = self.log.state();

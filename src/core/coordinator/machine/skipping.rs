@@ -21,8 +21,8 @@ pub struct SkipResult {
 /// Describes the remedies for a transaction that its service does not correct.
 #[must_use]
 pub fn dispute_remedies(stream: &str, transaction: &SourceTransactionId) -> String {
-    let (recopy, skip) =
-        (command("recopy --server", stream), command("skip", &transaction.to_string()));
+    let recopy = command("recopy --server", stream);
+    let skip = command("skip", &transaction.to_string());
     format!("copy the source again (`{recopy}`), or skip the transaction (`{skip}`)")
 }
 
@@ -59,7 +59,8 @@ impl Coordinator {
     #[must_use]
     pub fn overdue(&self) -> Option<(SourceTabletId, Problem)> {
         let (transaction, stream) = self.state().overdue()?;
-        let (record, source) = (self.state().stream(stream)?, &transaction.source);
+        let record = self.state().stream(stream)?;
+        let source = &transaction.source;
         let cause = format!(
             "stream {} has promised by SafeTime (at or before {}) that all of transaction \
              {source} has arrived, but writes or its Applying record are missing",

@@ -382,7 +382,8 @@ impl State {
                 self.assign_branch(source, BranchId { stream, opened }, prepared_at, None)
             })
         };
-        let (commit_order, position) = (self.commit_order, self.position);
+        let commit_order = self.commit_order;
+        let position = self.position;
         let Some(found) = self.transactions.get_mut(id) else { return };
         let decision = found.decision;
         let complete =
@@ -401,7 +402,8 @@ impl State {
         branch.prepared_at = branch.prepared_at.max(prepared_at);
         branch.add_writes(records, tablets, after);
         let is_complete = applying.is_some_and(|applying| branch.complete(applying));
-        let (branch_id, all_tablets) = (branch.id(), branch.tablets.clone());
+        let branch_id = branch.id();
+        let all_tablets = branch.tablets.clone();
         match decision.map(|d| d.outcome) {
             None if commit_order == CommitOrder::Atomic => {
                 self.by_branch.insert(branch_id, id);
@@ -592,7 +594,8 @@ impl State {
 
     /// Applies a decision. Returns whether it creates work for the replica tablets.
     pub(super) fn decide(&mut self, id: TransactionId, outcome: Outcome) -> bool {
-        let (position, commit_order) = (self.position, self.commit_order);
+        let position = self.position;
+        let commit_order = self.commit_order;
         if matches!(outcome, Outcome::Commit(_)) {
             self.split_off_joining_branches(id);
         }

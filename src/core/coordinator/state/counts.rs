@@ -32,7 +32,8 @@ impl<'a> Counts<'a> {
     /// Checks one tablet's count. For a tablet that was split, it may be the tablet's own count or
     /// the sum with its children's.
     pub(super) fn tally(&self, involved: &InvolvedStream, listed: &[InvolvedStream]) -> Tally {
-        let (all, tablet) = (self.with_children(involved.stream), involved.stream);
+        let all = self.with_children(involved.stream);
+        let tablet = involved.stream;
         let has_ended = !self.state.children(tablet).is_empty();
         match involved.records {
             // Like an Applying record, its Split record means that nothing more will arrive.
@@ -69,7 +70,8 @@ impl<'a> Counts<'a> {
     /// Returns the totals including descendants. They are complete when the tablet's own Applying
     /// record has arrived, or those of all its children.
     fn with_children(&self, tablet: SourceTabletId) -> Carried {
-        let (mut carried, children) = (self.own(tablet), self.state.children(tablet));
+        let mut carried = self.own(tablet);
+        let children = self.state.children(tablet);
         let mut all = !children.is_empty();
         for child in children {
             let child = self.with_children(*child);

@@ -133,7 +133,8 @@ impl State {
         {
             (next.at, next.time) = (oldest.at, oldest.time);
         }
-        let (at, time) = (LogPosition(self.position.0.saturating_sub(1)), self.last_time);
+        let at = LogPosition(self.position.0.saturating_sub(1));
+        let time = self.last_time;
         all.push_back(Hold { at, time, end: None, read_directly, is_rebuild: false });
         self.holds.readable = readable;
         HoldChange::Begin

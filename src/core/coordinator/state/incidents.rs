@@ -150,8 +150,8 @@ impl State {
     /// Records or ends a restriction incident before a table gets a new scope. A publication that
     /// has omitted changes from the start is assumed to do so intentionally.
     pub(super) fn record_restriction(&mut self, stream: SourceTabletId, table: &str, scope: &str) {
-        let (before, omitted) =
-            (self.scope(stream, table), Scope::parse(scope).omitted_operations());
+        let before = self.scope(stream, table);
+        let omitted = Scope::parse(scope).omitted_operations();
         if omitted == 0 {
             self.incidents.end(stream, table, |event| *event == TableEvent::Restricted);
         } else if !Scope::parse(before).since.is_empty()

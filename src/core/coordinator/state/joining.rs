@@ -138,7 +138,8 @@ impl State {
         is_lost: impl Fn(&Branch) -> bool,
         is_final: bool,
     ) {
-        let (position, is_reported) = (self.position, is_final && self.joins_late());
+        let position = self.position;
+        let is_reported = is_final && self.joins_late();
         let Some(record) = self.stream_mut(stream) else { return };
         record.left = true;
         record.joining = None;
@@ -200,7 +201,8 @@ impl State {
         time: HybridTime,
     ) {
         self.last_time = self.last_time.max(time);
-        let (table_id, position) = (self.tables.get_or_assign_id(table), self.position);
+        let table_id = self.tables.get_or_assign_id(table);
+        let position = self.position;
         if let Some(copy) = self.table_copy_mut(stream, table) {
             (copy.visible_base, copy.visible_at) = (Some(base), position);
             self.push_switch(stream, table_id, TableSwitch::Visible { base, time });

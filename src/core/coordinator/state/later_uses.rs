@@ -127,7 +127,8 @@ impl LaterUses {
         all: &'t Transactions,
         id: TransactionId,
     ) -> Option<&'t Transaction> {
-        let (from, to) = (self.bookmarks.ended, self.index_of(id).unwrap_or(self.ids.len()));
+        let from = self.bookmarks.ended;
+        let to = self.index_of(id).unwrap_or(self.ids.len());
         debug_assert!(self.ids.range(..from).all(|id| unended(all, *id).is_none()));
         self.ids.range(from.min(to)..to).find_map(|id| unended(all, *id))
     }

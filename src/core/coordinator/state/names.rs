@@ -44,7 +44,8 @@ impl State {
             if names.len() == OPEN_NAMES_MAX {
                 names.pop_front();
             }
-            let (transaction, opened) = (aborted.source.clone(), branch.opened);
+            let transaction = aborted.source.clone();
+            let opened = branch.opened;
             names.push_back(OpenBranchName { transaction, opened, until });
         }
     }

@@ -332,7 +332,8 @@ mod tests {
         (9, |state| state.apply_cdc(&CdcItem::GivenUp { transaction: source("skipped") })),
         (9, |state| {
             let marker = Marker::Part { id: "m".into(), number: 1, of: 2 };
-            let (transaction, at) = (TransactionId(13), OpId::new(14, 15));
+            let transaction = TransactionId(13);
+            let at = OpId::new(14, 15);
             let part = MarkedPart { number: 0, transaction, stream: STREAM, at };
             state.markers.add_part(&marker, part, &mut state.agenda);
         }),

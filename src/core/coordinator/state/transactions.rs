@@ -97,7 +97,8 @@ impl Transactions {
     }
 
     fn insert(&mut self, transaction: Transaction) {
-        let (id, source) = (hash(&transaction.id.0), hash(&transaction.source));
+        let id = hash(&transaction.id.0);
+        let source = hash(&transaction.source);
         let at = self.free.pop().unwrap_or_else(|| {
             if self.chunks.last().is_none_or(|chunk| chunk.len() == CHUNK) {
                 self.chunks.push(Vec::with_capacity(CHUNK));

@@ -63,8 +63,9 @@ impl State {
         prepared_at: HybridTime,
         after: Option<TransactionId>,
     ) -> TransactionId {
-        let (all, skew_micros, first) =
-            (&self.transactions, self.clock_skew_micros, self.first_use(source));
+        let all = &self.transactions;
+        let skew_micros = self.clock_skew_micros;
+        let first = self.first_use(source);
         let accepts_at =
             |id, at| all.get(id).is_some_and(|t| accepts_branch(t, branch.stream, at, skew_micros));
         let accepts = |id: &TransactionId| accepts_at(*id, prepared_at);
@@ -201,7 +202,9 @@ impl State {
         if let Some(owner) = self.by_branch.get_mut(&branch.id()) {
             *owner = to;
         }
-        let (stream, opened, last_position) = (branch.stream, branch.opened, branch.last_position);
+        let stream = branch.stream;
+        let opened = branch.opened;
+        let last_position = branch.last_position;
         if let Some(transaction) = self.transactions.get_mut(to) {
             transaction.branches.push(Branch { unacknowledged: false, ..branch });
         }

@@ -33,7 +33,8 @@ pub(super) struct RoutedBranch {
 
 impl RoutedBranch {
     pub(super) fn at(opened: OpId) -> Self {
-        let (tablets, locations) = (SmallVec::new(), SmallVec::new());
+        let tablets = SmallVec::new();
+        let locations = SmallVec::new();
         Self {
             opened,
             xid: 0,

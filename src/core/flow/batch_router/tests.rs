@@ -422,7 +422,8 @@ fn a_schema_goes_to_every_tablet_with_the_run_that_carries_it() {
     let parts = assembler.take().unwrap().parts;
     assert_eq!(parts.len(), 2);
     assert!(parts.iter().all(|(_, part)| part.schemas == std::slice::from_ref(&schema)));
-    let (schemas, writes) = (vec![schema.clone()], vec![put(1, 1)]);
+    let schemas = vec![schema.clone()];
+    let writes = vec![put(1, 1)];
     let chunk = StagedChunk {
         connection: 1,
         xid: 1,

@@ -159,8 +159,8 @@ impl ConnectReport {
     /// Reports an error that would stop a stream or make it wait.
     fn add_stream_error(&mut self, key: &str, error: SourceError, origin: StreamOrigin) {
         let problem = error.into_problem();
-        let (what, remedy) =
-            (problem.description(), problem.remedy.as_deref().unwrap_or("fix the service"));
+        let what = problem.description();
+        let remedy = problem.remedy.as_deref().unwrap_or("fix the service");
         match problem.kind {
             Kind::SourceCertificate => self.faults.push(&format!("{key}.tls"), what, remedy),
             Kind::SourceUnavailable => self.faults.push(

@@ -207,7 +207,8 @@ impl DryRun {
         let (mut router, resume) = self.resume(opened);
         let (mut stream, background_task) = source.open(resume, Arc::clone(self) as _).await?;
         let read = async {
-            let (started_at, mut bytes) = (Instant::now(), 0);
+            let started_at = Instant::now();
+            let mut bytes = 0;
             while bytes < READ_BYTES
                 && started_at.elapsed()
                     < if sample.safe_time.is_some() { READ_FOR } else { RESPONSE_TIMEOUT }

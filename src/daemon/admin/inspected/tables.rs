@@ -49,8 +49,8 @@ impl Evidence<'_> {
     }
 
     fn state(&self, table: &str, unfinished: Option<&TableCopy>) -> (TableState, Option<&Problem>) {
-        let (copying, check) =
-            (&self.progress.copy, self.check.and_then(|check| check.tables.get(table)));
+        let copying = &self.progress.copy;
+        let check = self.check.and_then(|check| check.tables.get(table));
         let state = match (unfinished.map(|copy| copy.state), self.incidents.get(table), check) {
             (Some(_), ..)
                 if copying.interrupted.iter().any(|failed| failed == table)

@@ -21,7 +21,8 @@ pub(super) async fn run(
     // Run the reads first, so that none of them sees a write whose commit may still fail.
     let (reads, writes): (Vec<_>, Vec<_>) =
         operations.into_iter().enumerate().partition(|(_, operation)| is_read(operation));
-    let (mut written, mut bytes) = (Vec::new(), 0);
+    let mut written = Vec::new();
+    let mut bytes = 0;
     for (index, operation) in reads.into_iter().chain(writes) {
         let is_write = !is_read(&operation);
         let result =

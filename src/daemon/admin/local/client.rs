@@ -170,7 +170,8 @@ impl RemoteTransaction {
         below: &[&str],
         limit: u64,
     ) -> Result<Vec<TextRow>, LocalError> {
-        let (from, below) = (Some(key(from)), Some(key(below)));
+        let from = Some(key(from));
+        let below = Some(key(below));
         let request = pb::ScanRequest {
             transaction: self.id.clone(),
             table: table.into(),
@@ -178,8 +179,8 @@ impl RemoteTransaction {
             below,
             limit,
         };
-        let (mut pages, mut rows) =
-            (or_unavailable(self.client.clone().scan(request).await)?, Vec::new());
+        let mut pages = or_unavailable(self.client.clone().scan(request).await)?;
+        let mut rows = Vec::new();
         while let Some(page) =
             pages.message().await.map_err(|status| from_status(&status, Reason::Unavailable))?
         {

@@ -114,12 +114,12 @@ impl LocalService for LocalHandler {
     }
 
     async fn begin(&self, request: Request<pb::BeginRequest>) -> RpcResult<pb::BeginResponse> {
-        let (tables, as_of) =
-            (self.tables().map_err(to_status)?, request.get_ref().as_of.map(HybridTime::from_u64));
+        let tables = self.tables().map_err(to_status)?;
+        let as_of = request.get_ref().as_of.map(HybridTime::from_u64);
         let transaction =
             tables.begin(as_of.map_or(ScanAt::Safe, ScanAt::Time)).map_err(to_status)?;
-        let (id, snapshot) =
-            (transaction.id().await.map_err(to_status)?, transaction.snapshot().to_u64());
+        let id = transaction.id().await.map_err(to_status)?;
+        let snapshot = transaction.snapshot().to_u64();
         self.registry.add(id.clone(), transaction);
         let duration_ms = u64::try_from(tables.settings().max_transaction_duration.as_millis())
             .unwrap_or(u64::MAX);

@@ -20,7 +20,8 @@ impl Inspect for Fake {
         tablet: Option<&str>,
         table: Option<&str>,
     ) -> Result<Vec<(String, String)>, RecopyError> {
-        let (tablet, table) = (tablet.unwrap_or("shard-a"), table.unwrap_or("public.t"));
+        let tablet = tablet.unwrap_or("shard-a");
+        let table = table.unwrap_or("public.t");
         if tablet == "nowhere" {
             return Err(RecopyError::Refused("no such source tablet".into()));
         }

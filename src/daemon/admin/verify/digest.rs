@@ -179,7 +179,8 @@ impl Sums {
     /// least one, and the range to continue from.
     #[must_use]
     pub fn differing(&self, from: usize, rows: u64) -> (Vec<usize>, Option<usize>) {
-        let (mut found, mut row_count) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut row_count = 0;
         for (range, _) in self.sums.iter().enumerate().skip(from).filter(|(_, sum)| **sum != 0) {
             if row_count >= rows && !found.is_empty() {
                 return (found, Some(range));
@@ -215,7 +216,8 @@ mod tests {
 
     #[test]
     fn rows_of_different_schemas_are_compared_by_name() {
-        let (old, new) = (columns(&["a", "b"]), columns(&["b", "c", "a"]));
+        let old = columns(&["a", "b"]);
+        let new = columns(&["b", "c", "a"]);
         let digest_of =
             |columns: &Columns, cells: &[Cell]| SECRET.digest(&key("k"), columns, cells);
         let row = digest_of(&old, &[text("1"), text("2")]);

@@ -44,7 +44,8 @@ impl RowCount {
     /// Returns how many more copies the server has than the replica can account for. Negative if it
     /// has fewer.
     fn surplus(self) -> i64 {
-        let (min, max) = (self.replica - self.inserted, self.replica + self.deleted);
+        let min = self.replica - self.inserted;
+        let max = self.replica + self.deleted;
         (self.source - max).max(0) + (self.source - min).min(0)
     }
 
@@ -108,7 +109,8 @@ pub(super) async fn narrow(
             );
             Mutex::new(RowCounts { sums, ranges, rows: HashMap::new(), reporter })
         };
-        let (first, now) = (new_counts(), new_counts());
+        let first = new_counts();
+        let now = new_counts();
         let before = table.servers.safe()?;
         if !has_versions {
             table.read_replica(before, &first).await?;
@@ -121,7 +123,8 @@ pub(super) async fn narrow(
             continue;
         }
         let rows = |counts: Mutex<RowCounts<'_>>| counts.into_inner().rows;
-        let (first, mut now) = (rows(first), rows(now));
+        let first = rows(first);
+        let mut now = rows(now);
         if !has_versions {
             for key in first.keys() {
                 now.entry(key.clone()).or_default();

@@ -115,8 +115,9 @@ impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key: Vec<String> =
             self.key.iter().map(|(column, value)| format!("{column} {value}")).collect();
-        let (key, servers, columns) =
-            (key.join(", "), self.servers.join(", "), self.columns.join(", "));
+        let key = key.join(", ");
+        let servers = self.servers.join(", ");
+        let columns = self.columns.join(", ");
         let on = if servers.is_empty() { String::new() } else { format!(" ({servers})") };
         match self.kind {
             DifferenceKind::Missing => {

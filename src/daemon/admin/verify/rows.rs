@@ -46,7 +46,8 @@ fn history_from_snapshots(
         };
         VersionedRow { position, ..snapshot.get(key).cloned().unwrap_or_else(absent) }
     };
-    let (first, last) = (at(first, before.position), at(last, before.position.next()));
+    let first = at(first, before.position);
+    let last = at(last, before.position.next());
     if first.row == last.row { vec![first] } else { vec![last, first] }
 }
 

@@ -139,7 +139,8 @@ impl Verifier {
             at: at.time,
             ..TableResult::default()
         };
-        let (mut from, total) = (Some(0), Some(result.source_rows));
+        let mut from = Some(0);
+        let total = Some(result.source_rows);
         while let Some(start) = from {
             let (ranges, next) = sums.differing(start, VERIFY_SLICE_ROWS);
             if ranges.is_empty() {

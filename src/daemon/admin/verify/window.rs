@@ -44,7 +44,8 @@ impl ComparedServers {
     /// Returns the stream, if any, that is copying this table or rejoining with a part of it. Its
     /// rows are not visible in the meantime.
     pub(super) async fn copying_stream(&self, table: &str) -> Result<Option<String>, VerifyError> {
-        let (table, position) = (table.to_owned(), self.safe()?.position);
+        let table = table.to_owned();
+        let position = self.safe()?.position;
         let copied = move |coordinator: &Coordinator, _| {
             let state = coordinator.state();
             let running = |copy: &TableCopy| copy.table == table && !copy.is_complete();

@@ -58,7 +58,8 @@ impl ConfigBuilder<'_> {
         name: &str,
         has_tls: bool,
     ) -> Option<SocketAddr> {
-        let (key, text) = (section.key(name), section.text(name)?);
+        let key = section.key(name);
+        let text = section.text(name)?;
         let address = self.address(&key, text)?;
         if !address.ip().is_loopback() && !has_tls && !section.flag("insecure") {
             let remedy = "listen on 127.0.0.1, add [console.tls] and [[console.access]], or set \
@@ -102,7 +103,8 @@ impl ConfigBuilder<'_> {
     }
 
     fn console_grants(&mut self, section: &Section<'_>, has_identities: bool) -> Vec<Grant> {
-        let (key, access) = (section.key("access"), section.tables("access"));
+        let key = section.key("access");
+        let access = section.tables("access");
         if !has_identities && !access.is_empty() {
             let message = "requires [console.tls] or console.users_file to identify clients";
             self.errors.push(&key, message, "add one, or remove the entries");

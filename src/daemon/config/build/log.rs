@@ -135,7 +135,8 @@ impl ConfigBuilder<'_> {
     }
 
     fn log_kind(&mut self, section: &Section<'_>) -> Option<&'static str> {
-        let (key, configured) = (section.key("kind"), section.text("kind").unwrap_or("sled"));
+        let key = section.key("kind");
+        let configured = section.text("kind").unwrap_or("sled");
         let Some((kind, is_built)) = KINDS.into_iter().find(|(kind, _)| *kind == configured) else {
             let remedy = format!("use {}", alternatives(&KINDS.map(|(kind, _)| kind)));
             self.errors.push(
@@ -272,7 +273,8 @@ impl ConfigBuilder<'_> {
         let form = format!(
             "use the form {plain}host:port or {secure}host:port, with commas between servers"
         );
-        let (key, url) = (section.key("url"), self.required(section, "url", &form));
+        let key = section.key("url");
+        let url = self.required(section, "url", &form);
         let scheme = if url.starts_with(secure) { secure } else { plain };
         let server =
             |text: &str| text.trim().trim_start_matches(scheme).trim_end_matches('/').to_owned();

@@ -297,7 +297,8 @@ impl ConfigBuilder<'_> {
         name: &str,
         remedy: &str,
     ) -> Vec<String> {
-        let (key, names) = (section.key(name), section.names(name).unwrap_or_default());
+        let key = section.key(name);
+        let names = section.names(name).unwrap_or_default();
         if names.is_empty() && !self.errors.has(&key) {
             let message = if section.get(name).is_some() { "is empty" } else { "is missing" };
             self.errors.push(&key, message, remedy);

@@ -11,7 +11,8 @@ const ROLES: &str = "use \"viewer\", \"reader\", \"operator\" or \"admin\"";
 impl ConfigBuilder<'_> {
     /// Reads a listener section's `tls` and `access`.
     pub(super) fn listen_tls(&mut self, section: &Section<'_>) -> Option<ListenTls> {
-        let (tls, access) = (section.section("tls"), section.tables("access"));
+        let tls = section.section("tls");
+        let access = section.tables("access");
         if tls.table.is_none() {
             if !access.is_empty() {
                 let message = format!(

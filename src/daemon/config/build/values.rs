@@ -43,7 +43,8 @@ impl ConfigBuilder<'_> {
             (None, Some(_)) => "tablets",
             (Some(_), None) => "servers",
             (Some(_), Some(_)) => {
-                let (one, other) = (section.key("servers"), section.key("tablets"));
+                let one = section.key("servers");
+                let other = section.key("tablets");
                 let message = format!("is an alias of {one}, and both are set");
                 self.errors.push(&other, message, format!("define all entries as [[{one}]]"));
                 "servers"
@@ -167,8 +168,9 @@ impl ConfigBuilder<'_> {
         let address = self.listen_address(section, default);
         let has_tls = section.section("tls").table.is_some();
         if !address.ip().is_loopback() && !has_tls && !section.flag("insecure") {
-            let (tls, access, insecure) =
-                (section.key("tls"), section.key("access"), section.key("insecure"));
+            let tls = section.key("tls");
+            let access = section.key("access");
+            let insecure = section.key("insecure");
             let remedy = format!(
                 "listen on 127.0.0.1, add [{tls}] and [[{access}]], or set {insecure} = true"
             );
@@ -258,7 +260,8 @@ impl ConfigBuilder<'_> {
                 "use http://host:port, or https://host:port with tls",
             ),
             Ok(host) if !tls && !value::is_loopback(&host) && !section.flag("insecure") => {
-                let (tls, insecure) = (section.key("tls"), section.key("insecure"));
+                let tls = section.key("tls");
+                let insecure = section.key("insecure");
                 let remedy = format!(
                     "use https:// and {tls} with ca, cert and key, or set {insecure} = true"
                 );

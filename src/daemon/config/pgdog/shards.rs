@@ -26,7 +26,8 @@ pub fn database<'a>(
             .map(|entry| entry.name.as_str())
             .collect()
     };
-    let (all, sharded) = (names(0), names(1));
+    let all = names(0);
+    let sharded = names(1);
     if all.is_empty() {
         return Err(ConfigErrors::one(
             file,
@@ -58,7 +59,9 @@ pub fn shards(pgdog: &PgDog, database: &str, file: &str) -> Result<Vec<Shard>, C
     let mut report = |number, message: &str, remedy: &str| {
         errors.push(file, format!("shard {number} of database {database:?} {message}"), remedy);
     };
-    let (mut shards, mut seen, mut next) = (Vec::new(), BTreeMap::new(), 0);
+    let mut shards = Vec::new();
+    let mut seen = BTreeMap::new();
+    let mut next = 0;
     for (number, entries) in entries {
         if number > next {
             report(

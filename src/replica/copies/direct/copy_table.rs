@@ -314,7 +314,9 @@ impl CopyTable {
         if keys.is_empty() {
             return Ok(HashMap::new());
         }
-        let (name, key, columns) = (&self.name, self.key(), self.location_and_size());
+        let name = &self.name;
+        let key = self.key();
+        let columns = self.location_and_size();
         if !std::mem::replace(&mut self.are_keys_located, true) {
             scan(
                 sql,

@@ -54,7 +54,8 @@ impl<S: Store> PostgresReplica<S> {
         transfer: &Transfer,
         only: Option<SourceTabletId>,
     ) -> Result<Vec<Part>> {
-        let (table, mut parts) = (transfer.table, Vec::new());
+        let table = transfer.table;
+        let mut parts = Vec::new();
         for stream in only.map_or_else(|| self.staging.streams_of(table), |only| vec![only]) {
             let request =
                 ReadRequest { key: Some(placeholder::key(stream)), ..transfer.request(None) };

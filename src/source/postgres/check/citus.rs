@@ -24,7 +24,8 @@ impl CitusMember {
     /// error and a remedy for each.
     #[must_use]
     pub fn compare(servers: &[(&str, &Self)]) -> Vec<(String, &'static str)> {
-        let (mut errors, mut reported) = (Vec::new(), BTreeSet::new());
+        let mut errors = Vec::new();
+        let mut reported = BTreeSet::new();
         for (_, member) in servers {
             for (table, group) in member
                 .tables

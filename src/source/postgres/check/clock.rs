@@ -21,7 +21,8 @@ impl ServerClock {
     pub(super) async fn measure(sql: &mut Sql) -> Result<Self, Failure> {
         let mut best = Self { offset: 0, uncertainty: i64::MAX };
         for _ in 0..SAMPLES {
-            let (sent_at, timer) = (SystemTime::now(), Instant::now());
+            let sent_at = SystemTime::now();
+            let timer = Instant::now();
             let time = "SELECT (EXTRACT(EPOCH FROM clock_timestamp()) * 1000000)::int8::text";
             let server_time =
                 sql.text(time).await?.and_then(|text| text.parse::<i64>().ok()).unwrap_or_default();

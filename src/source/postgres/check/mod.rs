@@ -133,8 +133,9 @@ impl PostgresSource {
         findings: &mut Findings,
         checked: &mut SourceCheck,
     ) -> Result<(), Failure> {
-        let (target, publication, slot) =
-            (&self.target, &self.options.publication, &self.options.slot);
+        let target = &self.target;
+        let publication = &self.options.publication;
+        let slot = &self.options.slot;
         let server = inspect::inspect(sql, publication, slot).await?;
         if server.version < VERSION_MIN {
             findings.error(server.unsupported_version(), "");

@@ -111,7 +111,8 @@ async fn check_identity(
     if let Some(problem) = &relation.unreadable {
         let changes =
             "SELECT FROM pg_catalog.pg_publication WHERE pubname = $1 AND (pubupdate OR pubdelete)";
-        let (cause, fix) = (&problem.message, problem.sql.clone().unwrap_or_default());
+        let cause = &problem.message;
+        let fix = problem.sql.clone().unwrap_or_default();
         if sql.query(changes, &[&publication]).await?.is_empty() {
             let text =
                 format!("table {name} has no published key: {cause}; duplicate rows are kept");

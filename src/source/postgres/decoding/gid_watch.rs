@@ -130,7 +130,8 @@ mod tests {
 
     #[test]
     fn ungrouped_similar_gids_cause_a_warning() {
-        let (watch, pattern) = (GidWatch::default(), GidPattern::default());
+        let watch = GidWatch::default();
+        let pattern = GidPattern::default();
         watch.observe(&pattern, "a", "move-17-0");
         assert_eq!(watch.warning(), None);
         watch.observe(&pattern, "b", "move-17-1");
@@ -144,12 +145,13 @@ mod tests {
         watch.observe(&pattern, "a", "order-3");
         watch.observe(&pattern, "b", "order-3");
         assert_eq!(watch.warning(), None);
-        let (watch, pattern) = (GidWatch::default(), GidPattern::default());
+        let watch = GidWatch::default();
+        let pattern = GidPattern::default();
         watch.observe(&pattern, "a", "_sa_00f3a8d1c2b3a4958677869504132231");
         watch.observe(&pattern, "b", "_sa_91b0c8d1c2b3a4958677869504132231");
         assert!(watch.warning().unwrap().contains("begin_twophase(xid)"));
-        let (watch, pattern) =
-            (GidWatch::default(), GidPattern::parse(r"^(?<txn>.+)-\d+$").unwrap());
+        let watch = GidWatch::default();
+        let pattern = GidPattern::parse(r"^(?<txn>.+)-\d+$").unwrap();
         watch.observe(&pattern, "a", "move-17-0");
         watch.observe(&pattern, "b", "move-17-1");
         assert_eq!(watch.warning(), None);

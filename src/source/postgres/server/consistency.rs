@@ -86,10 +86,8 @@ mod tests {
     fn is_consistent(notices: &[[&str; 3]], then_at: u64) -> bool {
         let mut watch = ConsistencyWatch::after(0x200);
         let mut receive = |[routine, message, detail]: &[&str; 3]| {
-            let (mut notice, file) = (
-                ServerMessage::default(),
-                if routine.starts_with("Snap") { "snapbuild.c" } else { "logical.c" },
-            );
+            let mut notice = ServerMessage::default();
+            let file = if routine.starts_with("Snap") { "snapbuild.c" } else { "logical.c" };
             [(b'R', routine), (b'M', message), (b'D', detail), (b'F', &file)]
                 .into_iter()
                 .for_each(|(k, v)| notice.set_field(k, v));

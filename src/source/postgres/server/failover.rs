@@ -52,8 +52,11 @@ impl ServerIdentity {
         let mut number =
             || numbers.next().and_then(|number| number.parse::<u64>().ok()).unwrap_or(0);
         let mut small = || u32::try_from(number()).unwrap_or(0);
-        let (timeline, version, database_oid) = (small(), small(), small());
-        let (system, database) = (system.to_owned(), database.to_owned());
+        let timeline = small();
+        let version = small();
+        let database_oid = small();
+        let system = system.to_owned();
+        let database = database.to_owned();
         Self { system, timeline, database, database_oid, version, xmin: number() }
     }
 

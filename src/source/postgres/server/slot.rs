@@ -181,8 +181,10 @@ pub async fn prepared(sql: &mut Sql) -> Result<Vec<PreparedTransaction>, Failure
         )
         .await?;
     let describe = |row: &tokio_postgres::Row| {
-        let (gid, database, age, is_in_this_database): (String, String, f64, bool) =
-            (row.get(0), row.get(1), row.get(2), row.get(3));
+        let gid: String = row.get(0);
+        let database: String = row.get(1);
+        let age: f64 = row.get(2);
+        let is_in_this_database: bool = row.get(3);
         let text = format!("prepared transaction {gid:?} of database {database:?}, {age:.0} s old");
         let gid = literal(&gid);
         let elsewhere = if is_in_this_database {
@@ -218,7 +220,8 @@ async fn blockers(sql: &mut Sql, waited: Duration) -> Result<String, Failure> {
         )
         .await?;
     let describe = |row: &tokio_postgres::Row| {
-        let (pid, age): (i32, Option<f64>) = (row.get(0), row.get(1));
+        let pid: i32 = row.get(0);
+        let age: Option<f64> = row.get(1);
         // Without pg_read_all_stats, only the existence of other users' transactions is visible.
         let age = age.map_or_else(String::new, |age| format!(", {age:.0} s old"));
         format!("the transaction of process {pid}{age}")
@@ -292,7 +295,8 @@ impl SlotReadOptions {
     pub fn block_query(&self, copy: &str, upto: u64) -> String {
         let options =
             self.options().map(|(name, value)| format!("'{name}', {}", literal(&value))).join(", ");
-        let (copy, upto) = (literal(copy), lsn(upto));
+        let copy = literal(copy);
+        let upto = lsn(upto);
         format!(
             "SELECT * FROM pg_catalog.pg_logical_slot_get_binary_changes({copy}, '{upto}', NULL, \
              {options})"
@@ -316,7 +320,8 @@ impl SlotReadOptions {
         let options = Self { in_binary: true, ..self.clone() }.options();
         let options =
             options.map(|(name, value)| format!("'{name}', {}", literal(&value))).join(", ");
-        let (slot, upto) = (literal(&self.slot), lsn(upto));
+        let slot = literal(&self.slot);
+        let upto = lsn(upto);
         format!("pg_catalog.pg_logical_slot_peek_binary_changes({slot}, '{upto}', NULL, {options})")
     }
 

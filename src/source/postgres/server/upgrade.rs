@@ -161,7 +161,8 @@ mod tests {
     use super::*;
 
     fn server(system: &str, version: u32) -> ServerIdentity {
-        let (system, database) = (system.to_owned(), "app".to_owned());
+        let system = system.to_owned();
+        let database = "app".to_owned();
         ServerIdentity { system, timeline: 1, database, database_oid: 5, version, xmin: 740 }
     }
 
@@ -193,7 +194,9 @@ mod tests {
 
     #[test]
     fn an_upgraded_server_continues_if_nothing_can_be_missing() {
-        let (old, slot, alone) = (server("1", 17), slot(), Evidence::default());
+        let old = server("1", 17);
+        let slot = slot();
+        let alone = Evidence::default();
         assert_eq!(check(&old, Some(&slot), NOTHING_SINCE, alone), Ok(()));
         assert_eq!(
             check(&old, Some(&slot), SOME_SINCE, alone),
@@ -214,7 +217,8 @@ mod tests {
 
     #[test]
     fn a_slot_that_was_not_migrated_needs_an_operator() {
-        let (slot, read) = (slot(), Evidence { has_read_old_server: true, ..Evidence::default() });
+        let slot = slot();
+        let read = Evidence { has_read_old_server: true, ..Evidence::default() };
         assert_eq!(check(&server("1", 15), None, NOTHING_SINCE, read), Err(UpgradeError::NoSlot));
         assert_eq!(
             check(&server("1", 15), Some(&slot), NOTHING_SINCE, read),

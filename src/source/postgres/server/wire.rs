@@ -44,8 +44,8 @@ impl Session for ReplicationSession {
     }
 
     async fn log_in(wire: Wire, login: &Login) -> Result<Self, Failure> {
-        let (input, consistency) =
-            (BytesMut::with_capacity(READ_BYTES), ConsistencyWatch::default());
+        let input = BytesMut::with_capacity(READ_BYTES);
+        let consistency = ConsistencyWatch::default();
         let mut session = Self {
             socket: wire,
             input,
@@ -81,7 +81,8 @@ impl ReplicationSession {
     /// Runs a replication command and returns the first row of its result.
     pub async fn command(&mut self, sql: &str) -> Result<Vec<Option<String>>, Failure> {
         self.send_query(sql).await?;
-        let (mut first, mut failure) = (None, None);
+        let mut first = None;
+        let mut failure = None;
         loop {
             match self.message().await? {
                 Message::DataRow(row) if first.is_none() => {
@@ -354,8 +355,8 @@ impl ReplicationSession {
     /// Removes one complete frame from the input, and returns its tag and body.
     fn frame(&mut self) -> Result<Option<(u8, BytesMut)>, Failure> {
         let Some(header) = self.input.get(..5) else { return Ok(None) };
-        let (tag, length) =
-            (header[0], u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize);
+        let tag = header[0];
+        let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
         if !(4..=FRAME_BYTES_MAX).contains(&length) {
             return Err(Failure::connection(format!("invalid frame length {length}")));
         }

@@ -251,7 +251,8 @@ impl BlockReader<'_> {
         let mut progress = self.progress().await?;
         let from = progress.map_or(0, |progress| progress.confirmed);
         self.released_upto = from;
-        let (mut bytes, mut empty) = (BLOCK_BYTES_MIN, 0);
+        let mut bytes = BLOCK_BYTES_MIN;
+        let mut empty = 0;
         let mut next =
             self.request(progress.and_then(|progress| progress.next_block(from, bytes))).await?;
         while let Some(block) = next {
@@ -314,7 +315,8 @@ impl BlockReader<'_> {
 
     /// Delivers the oldest requested block, and returns its size in bytes.
     async fn deliver(&mut self, block: Block) -> Result<u64, SourceError> {
-        let (started_at, mut brought) = (Instant::now(), 0);
+        let started_at = Instant::now();
+        let mut brought = 0;
         let mut last_received_at = started_at;
         loop {
             self.confirm_stored().await;
@@ -345,7 +347,8 @@ impl BlockReader<'_> {
                 return Err(self.connection.source_error(&stalled));
             };
             if ended || sent.is_err() {
-                let (wal, ms) = (block.upto - block.after, started_at.elapsed().as_millis());
+                let wal = block.upto - block.after;
+                let ms = started_at.elapsed().as_millis();
                 tracing::debug!(wal, brought, ms, "read a block");
                 return Ok(brought);
             }

@@ -363,7 +363,8 @@ impl Feed {
     fn on_read(&mut self, group: Vec<Bytes>) -> bool {
         self.got_response = true;
         self.last_received_at = Instant::now();
-        let (mut reply_requested, before) = (false, self.connection.received);
+        let mut reply_requested = false;
+        let before = self.connection.received;
         for frame in &group {
             let header = frame::header(frame);
             reply_requested |= header.reply_requested;

@@ -57,14 +57,16 @@ impl VisibilityWait {
         sql: &mut Sql,
         transaction: SentTransaction,
     ) -> Result<bool, Failure> {
-        let (xid, started_at) = (transaction.xid.to_string(), self.started_at(transaction));
+        let xid = transaction.xid.to_string();
+        let started_at = self.started_at(transaction);
         let has_ended = loop {
             if self.has_ended(transaction.xid) {
                 break true;
             }
             let locks = sql.query_cached(XID_LOCK, &[&xid]).await?;
             let Some(lock) = locks.first() else { break true };
-            let (is_prepared, clients): (bool, Vec<&str>) = (lock.get(0), lock.get(2));
+            let is_prepared: bool = lock.get(0);
+            let clients: Vec<&str> = lock.get(2);
             match transaction.phase {
                 Phase::InProgress => break false,
                 Phase::Prepared if is_prepared => break false,

@@ -60,7 +60,8 @@ pub(super) async fn read_error(
     table: &PublishedRelation,
     failure: Failure,
 ) -> SourceError {
-    let (label, name) = (target.label(), table.relation.quoted());
+    let label = target.label();
+    let name = table.relation.quoted();
     // Undefined table, schema or column: the retry reads the publication again and finds its
     // current tables.
     if matches!(
@@ -115,8 +116,9 @@ async fn copy_source(
     let names: Vec<&str> = table.relation.columns.iter().map(|column| &*column.name).collect();
     let rows = sql.query_cached(PLANNING, &[&oids, &names]).await?;
     let Some(row) = rows.first() else { return Ok(format!("({query})")) };
-    let (has_generated, own_path, planning_path): (bool, &str, Option<&str>) =
-        (row.get(0), row.get(1), row.get(2));
+    let has_generated: bool = row.get(0);
+    let own_path: &str = row.get(1);
+    let planning_path: Option<&str> = row.get(2);
     if let [(_, name)] = &stored_in[..]
         && bookmark.is_none()
         && !only_keys
@@ -358,7 +360,8 @@ impl TableReader {
     /// Returns the error for a value that is too long for the text format. It names the row, if
     /// value lengths reveal it.
     async fn long_value_error(&mut self, failure: &Failure) -> SourceError {
-        let (label, relation) = (self.target.label(), &self.table.relation);
+        let label = self.target.label();
+        let relation = &self.table.relation;
         let key: Vec<String> =
             relation.columns.iter().filter(|c| c.key).map(|c| quote(&c.name)).collect();
         let bytes = |column: &&RelationColumn| column.type_id == Type::BYTEA.oid();
@@ -391,7 +394,8 @@ impl TableReader {
     /// Handles text that the server cannot convert to UTF-8: the next attempt reads text
     /// unconverted.
     fn on_unencodable(&self, failure: &Failure) -> SourceError {
-        let (label, table) = (self.target.label(), self.table.relation.quoted());
+        let label = self.target.label();
+        let table = self.table.relation.quoted();
         if self.target.enable_raw_text() {
             return transient(
                 &label,

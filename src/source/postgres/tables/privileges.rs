@@ -42,8 +42,10 @@ impl Privileges {
 
     /// Returns why the table cannot be copied: each cause with the SQL that fixes it.
     pub fn missing(&self, target: &Target, table: &PublishedRelation) -> Vec<(String, String)> {
-        let (name, user) = (table.relation.quoted(), quote(target.user()));
-        let (mut missing, mut grants) = (Vec::new(), Vec::new());
+        let name = table.relation.quoted();
+        let user = quote(target.user());
+        let mut missing = Vec::new();
+        let mut grants = Vec::new();
         if !self.usage {
             grants.push(format!(
                 "GRANT USAGE ON SCHEMA {} TO {user};",

@@ -110,7 +110,8 @@ impl PostgresSnapshot {
         };
         let format = format_of(table, exact_types);
         let count = sessions.len() as i64;
-        let (mut schema, mut ranges) = (None, Vec::<Box<dyn RawReader>>::new());
+        let mut schema = None;
+        let mut ranges = Vec::<Box<dyn RawReader>>::new();
         for (index, sql) in (0..).zip(sessions) {
             let range = range_of(table, blocks, index, count);
             let mut reader = self.reader(sql, range, catalog).await?;

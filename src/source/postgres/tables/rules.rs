@@ -103,7 +103,8 @@ impl Rename {
     pub fn parse(text: &str) -> Result<Self, String> {
         let (from, to) =
             text.split_once("->").ok_or("is not of the form schema.table -> schema.table")?;
-        let (from, to) = (Pattern::parse(from.trim())?, Pattern::parse(to.trim())?);
+        let from = Pattern::parse(from.trim())?;
+        let to = Pattern::parse(to.trim())?;
         let parts = [(&from.schema, &to.schema), (&from.table, &to.table)];
         if parts.iter().any(|(from, to)| to.has_star() && !from.has_star()) {
             return Err("has a `*` on the right where there is none on the left".into());
@@ -112,7 +113,8 @@ impl Rename {
     }
 
     fn apply(&self, schema: &str, table: &str) -> Option<(String, String)> {
-        let (schema, table) = (self.from.schema.capture(schema)?, self.from.table.capture(table)?);
+        let schema = self.from.schema.capture(schema)?;
+        let table = self.from.table.capture(table)?;
         Some((self.to.schema.substitute(schema), self.to.table.substitute(table)))
     }
 }

@@ -88,9 +88,11 @@ impl DistributedTable {
         numbered: &HashMap<i64, Vec<NodeTable>>,
     ) -> Option<Self> {
         let (shell, hashed_by) = rows.first().map(|row| (NodeTable::from_row(row), row.get(3)))?;
-        let (mut placement, mut identity) =
-            (crc32fast::Hasher::new(), crc32fast::Hasher::new_with_initial(shell.id));
-        let (mut groups, mut shards, mut missing) = (BTreeSet::new(), Vec::new(), None);
+        let mut placement = crc32fast::Hasher::new();
+        let mut identity = crc32fast::Hasher::new_with_initial(shell.id);
+        let mut groups = BTreeSet::new();
+        let mut shards = Vec::new();
+        let mut missing = None;
         for row in rows {
             let (Some(shard), shard_group) =
                 (row.get::<_, Option<i64>>(4), row.get::<_, Option<u32>>(7))
@@ -132,7 +134,8 @@ impl DistributedTable {
 
     /// Returns the error message for a missing shard, if there is one.
     pub fn missing_shard(&self) -> Option<String> {
-        let (shard, table) = (self.missing?, self.shell.quoted());
+        let shard = self.missing?;
+        let table = self.shell.quoted();
         Some(format!(
             "shard {shard} of table {table} is missing: it is not on this node, and \
              pg_dist_placement lists no other; restore it, or exclude the table"

@@ -37,9 +37,11 @@ pub async fn absences(
         unqualified = names.iter().map(|name| Some(split_table_name(name)?.1)).collect();
     }
     for row in sql.query_cached(TABLES, &[&publication, &unqualified]).await? {
-        let (schema, table): (&str, &str) = (row.get(0), row.get(1));
-        let (is_unlogged, is_sent, is_covered): (bool, bool, bool) =
-            (row.get(2), row.get(3), row.get(4));
+        let schema: &str = row.get(0);
+        let table: &str = row.get(1);
+        let is_unlogged: bool = row.get(2);
+        let is_sent: bool = row.get(3);
+        let is_covered: bool = row.get(4);
         let replicated = rules.name_of(schema, table);
         let name = replicated.clone().unwrap_or_else(|| table_name(schema, table));
         let Some(absence) = found.get_mut(&name) else { continue };

@@ -339,7 +339,8 @@ impl<S: Store> TabletState<S> {
         applying: &mut ApplyContext<'_>,
         write: &StoredWrite<'_>,
     ) -> Result<Option<Vec<u8>>> {
-        let (stream, time) = (applying.branch.stream, applying.time);
+        let stream = applying.branch.stream;
+        let time = applying.time;
         if self.lookup().is_in_copy((write.table, stream), (time, applying.xid)) {
             return Ok(None);
         }

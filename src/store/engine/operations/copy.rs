@@ -39,7 +39,9 @@ impl<S: Store> TabletState<S> {
 
     /// Records which transactions a copy's snapshot includes, when its first rows arrive.
     fn record_snapshot(&self, batch: &mut StoreBatch, copy: &CopyBatch) -> Result {
-        let (table, stream, base) = (copy.schema.table, copy.stream, copy.base);
+        let table = copy.schema.table;
+        let stream = copy.stream;
+        let base = copy.base;
         if self.shared.truncations().snapshot(table, stream, base).is_some() {
             return Ok(());
         }

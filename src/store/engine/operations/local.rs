@@ -58,7 +58,8 @@ impl<S: Store> TabletState<S> {
             )));
         }
         let stored: Vec<_> = writes.iter().map(stored_write).collect();
-        let (writes, record) = (stored.len() as u64, ProvisionalRecord::Writes(stored));
+        let writes = stored.len() as u64;
+        let record = ProvisionalRecord::Writes(stored);
         let may_share = last && follows == 0 && self.shared.runs().can_start_at(id);
         let bytes = match if may_share { self.local_run.try_add(id.opened, &record)? } else { None }
         {

@@ -43,7 +43,8 @@ impl<S: Store> TabletState<S> {
             return Ok(None);
         }
         self.write_step(step)?;
-        let (lookup, part) = (self.lookup(), (table, stream));
+        let lookup = self.lookup();
+        let part = (table, stream);
         let view = lookup.view(part);
         let Some(EarlierRow { row, xid, .. }) = lookup.newest_write(view, time, None, part, key)?
         else {

@@ -35,7 +35,9 @@ impl<S: Store> TabletState<S> {
         applying: &mut ApplyContext<'_>,
         write: &StoredWrite<'_>,
     ) -> Result<Option<Vec<u8>>> {
-        let (table, stream, content) = (write.table, applying.branch.stream, write.key.0);
+        let table = write.table;
+        let stream = applying.branch.stream;
+        let content = write.key.0;
         let xid = applying.xid;
         if self.lookup().is_in_copy((table, stream), (applying.time, xid)) {
             return Ok(None);
@@ -90,7 +92,8 @@ impl<S: Store> TabletState<S> {
         if planted(Bug::RemovedTwice) {
             return Ok(());
         }
-        let (table, content) = (write.table, write.key.0);
+        let table = write.table;
+        let content = write.key.0;
         let (from, below) = keys::content_versions(table, content);
         let store = self.store.clone();
         for entry in store.scan(Space::Versions, &from, &below) {

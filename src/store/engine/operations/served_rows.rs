@@ -35,7 +35,9 @@ impl<S: Store> TabletState<S> {
                 "the tablet is applying a large transaction".into(),
             ));
         }
-        let (mut start, mut since, safe) = (OpId::ZERO, HybridTime::MIN, self.received.safe_time);
+        let mut start = OpId::ZERO;
+        let mut since = HybridTime::MIN;
+        let safe = self.received.safe_time;
         if self.needs_copy() || self.wal.trimmed() > 0 {
             start = OpId::new(TERM, self.wal.last());
             since =
@@ -59,7 +61,8 @@ impl<S: Store> TabletState<S> {
     }
 
     pub(crate) fn plan_rows(&mut self, request: GetRowsRequest) -> Result<RowsPlan> {
-        let (time, safe) = (HybridTime::from_u64(request.hybrid_time), self.received.safe_time);
+        let time = HybridTime::from_u64(request.hybrid_time);
+        let safe = self.received.safe_time;
         self.local_gc.pin(time);
         if time > safe {
             return Err(TabletError::Indeterminate(

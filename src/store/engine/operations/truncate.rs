@@ -44,8 +44,11 @@ impl<S: Store> TabletState<S> {
         truncation: Truncation,
     ) -> Result {
         self.write_step(applying.step)?;
-        let (view, mut truncations) = (self.store.view(), self.shared.truncations());
-        let (table, stream, time) = (write.table, applying.branch.stream, applying.time);
+        let view = self.store.view();
+        let mut truncations = self.shared.truncations();
+        let table = write.table;
+        let stream = applying.branch.stream;
+        let time = applying.time;
         // The truncation may already be stored, if a crash interrupted this transaction.
         Arc::make_mut(&mut truncations).remove(table, stream, truncation);
         let mut row_by_row = !applying.one_writer;
@@ -112,7 +115,9 @@ impl<S: Store> TabletState<S> {
         applying: &ApplyContext<'_>,
         write: &StoredWrite<'_>,
     ) -> bool {
-        let (table, stream, time) = (write.table, applying.branch.stream, applying.time);
+        let table = write.table;
+        let stream = applying.branch.stream;
+        let time = applying.time;
         let mut unwritten = applying.step.truncations.iter();
         unwritten.any(|&(truncated, by, truncation)| {
             truncated == table && by == stream && truncation.time > time
@@ -209,7 +214,8 @@ fn each_row<V: Read>(
             continue;
         };
         let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
-        let (time, stream) = (parsed.time, parsed.stream);
+        let time = parsed.time;
+        let stream = parsed.stream;
         if chain.offer(&version.stamp(time, stream)) == Offer::Best {
             live.stream = stream;
         }

@@ -41,7 +41,9 @@ impl<S: Store> TabletState<S> {
         write: &StoredWrite<'_>,
     ) -> Result {
         let StoredOp::Fill { row, from } = write.op else { return Ok(()) };
-        let (table, stream, time) = (write.table, applying.branch.stream, applying.time);
+        let table = write.table;
+        let stream = applying.branch.stream;
+        let time = applying.time;
         let part = (table, stream);
         if !self.copies.is_partial(part) && self.lookup().view(part) == LookupView::Copy {
             return Ok(());
@@ -206,8 +208,8 @@ impl<S: Store> TabletState<S> {
     pub(crate) fn resolve_pending_fills(&mut self, step: &mut Step, part: TablePart) -> Result {
         let (table, stream) = part;
         let (from, below) = keys::pending_fill_bounds(table, stream);
-        let (store, is_visible) =
-            (self.store.clone(), self.lookup().view(part) == LookupView::Visible);
+        let store = self.store.clone();
+        let is_visible = self.lookup().view(part) == LookupView::Visible;
         for entry in store.scan(Space::Undecided, &from, &below) {
             let (pending_key, value) = entry?;
             let pending: PendingFill<'_> = decode("a pending fill", value.as_ref())?;

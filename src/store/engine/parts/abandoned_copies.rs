@@ -99,8 +99,9 @@ mod tests {
         safe: Option<u64>,
         work: Vec<Decided>,
     ) {
-        let (owner, follows, through) =
-            (Epoch(1), LogPosition(position - 1), LogPosition(position));
+        let owner = Epoch(1);
+        let follows = LogPosition(position - 1);
+        let through = LogPosition(position);
         let safe =
             safe.map(|time| ReadPoint { position: through, time: HybridTime::from_micros(time) });
         tablet
@@ -124,7 +125,9 @@ mod tests {
 
     /// Sends the final, empty batch of an attempt.
     async fn complete(tablet: &dyn TabletLeader, base: HybridTime) {
-        let (owner, seen, schema) = (Epoch(1), XidSnapshot::default(), schema());
+        let owner = Epoch(1);
+        let seen = XidSnapshot::default();
+        let schema = schema();
         let all = CopyBatch {
             stream: S1,
             owner,

@@ -117,7 +117,8 @@ impl<S: Store> Lookup<'_, S> {
         write: &StoredWrite<'_>,
     ) -> Result<Option<FilledRow>> {
         let StoredOp::Fill { row, from } = write.op else { return Ok(None) };
-        let (table, key) = (write.table, from.unwrap_or(write.key).0);
+        let table = write.table;
+        let key = from.unwrap_or(write.key).0;
         let part = (table, stream);
         let rows =
             [self.direct_row(time, part, key)?, self.newest_write(view, time, filling, part, key)?];

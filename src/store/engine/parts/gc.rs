@@ -167,15 +167,16 @@ impl GcState {
         if self.round.horizon.is_none() {
             (self.round.horizon, self.round.expired) = (Some(horizon), self.expired);
         }
-        let (start, below) =
-            (KeyKind::Version.single_key(), keys::table_versions(TableId::FIRST_LOCAL).0);
+        let start = KeyKind::Version.single_key();
+        let below = keys::table_versions(TableId::FIRST_LOCAL).0;
         let steps_before_seek = STEPS_BEFORE_SEEK.max(self.keep_versions);
         let mut from =
             if self.cursor.is_empty() { start } else { std::mem::take(&mut self.cursor) };
         let mut versions = KeyVersions::default();
         let truncations = shared.truncations();
         let context = (&*truncations, copies);
-        let (mut scanned, mut bytes) = (0, 0);
+        let mut scanned = 0;
+        let mut bytes = 0;
         'search: loop {
             for entry in shared.store.scan(Space::Versions, &from, &below) {
                 let (key, value) = entry?;
@@ -341,7 +342,8 @@ impl<S: Store> GarbageCollector<'_, S> {
         let idle_micros = u64::try_from(idle.as_micros()).unwrap_or(u64::MAX);
         let now = self.safe_time.micros().saturating_add(idle_micros);
         let current = self.shared.horizon();
-        let (pinned, safe) = (&mut self.gc.pinned, self.safe_time.micros());
+        let pinned = &mut self.gc.pinned;
+        let safe = self.safe_time.micros();
         pinned.retain(|_, requested_at| requested_at.micros().saturating_add(keep_micros) >= safe);
         let oldest = pinned
             .keys()

@@ -100,7 +100,9 @@ impl CopyLoader {
     /// Buffers a batch's rows. Ignores a duplicate batch, and rejects a batch that follows missing
     /// rows.
     pub(crate) fn add(&mut self, copy: &CopyBatch, rows: EncodedRows) -> Result {
-        let (table, stream, base) = (copy.schema.table, copy.stream, copy.base);
+        let table = copy.schema.table;
+        let stream = copy.stream;
+        let base = copy.base;
         let is_restart = copy.at_source_time && copy.follows == Some(0);
         let rows_so_far = self
             .copies

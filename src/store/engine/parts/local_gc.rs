@@ -192,7 +192,9 @@ impl LocalGcState {
         from: &[u8],
         count_all: bool,
     ) -> Result<(SweepStats, Option<Vec<u8>>)> {
-        let (store, batch, swept) = (&shared.store, StoreBatch::default(), SweepStats::default());
+        let store = &shared.store;
+        let batch = StoreBatch::default();
+        let swept = SweepStats::default();
         let mut sweep = Sweep { store, retention, floor: HybridTime::MIN, count_all, batch, swept };
         {
             let mut limits = shared.local_limits.write();
@@ -246,8 +248,10 @@ impl<S: Store> Sweep<'_, S> {
         mut from: Vec<u8>,
         dropped: &BTreeMap<TableId, HybridTime>,
     ) -> Result<Option<Vec<u8>>> {
-        let (store, below) = (self.store, KeyKind::Version.bounds().1);
-        let (mut chain, mut bytes) = (KeyChain::default(), 0);
+        let store = self.store;
+        let below = KeyKind::Version.bounds().1;
+        let mut chain = KeyChain::default();
+        let mut bytes = 0;
         'search: loop {
             for entry in store.scan(Space::Versions, &from, &below) {
                 let (key, value) = entry?;
@@ -304,8 +308,8 @@ impl<S: Store> Sweep<'_, S> {
             || decode::<StoredVersion<'_>>("a version", value).map(|version| version.row.is_none());
         let ended =
             if chain.replaced.is_none() && is_delete()? { Some(time) } else { chain.replaced };
-        let (outcome, trimmed) =
-            (self.retention.status(chain.newer, ended), &mut self.swept.trimmed);
+        let outcome = self.retention.status(chain.newer, ended);
+        let trimmed = &mut self.swept.trimmed;
         match outcome {
             LocalVersionStatus::Current => {}
             LocalVersionStatus::Recent => trimmed.recent += 1,

@@ -65,7 +65,8 @@ pub(crate) fn read<S: Store>(
     match rows {
         LocalRows::Keys { keys, with_rows } => {
             let steps = shared.rows.lock().steps();
-            let (reader, mut page) = (open()?, PackedRows::default());
+            let reader = open()?;
+            let mut page = PackedRows::default();
             for key in keys {
                 let version = reader.version(&key.0, &shared.rows, steps)?;
                 version.inspect(|version| page.push(version.packed(key, *with_rows)));
@@ -110,8 +111,8 @@ pub(crate) fn cached<S>(
         .check(*table, at.time)
         .ok()
         .filter(|()| keys.len() <= CACHED_KEYS_MAX)?;
-    let (cache, mut page) =
-        (shared.rows.lock(), PackedRows::with_capacity(keys.len(), keys.len() * USUAL_ROW_BYTES));
+    let cache = shared.rows.lock();
+    let mut page = PackedRows::with_capacity(keys.len(), keys.len() * USUAL_ROW_BYTES);
     for key in keys {
         page.push(
             cache

@@ -213,7 +213,8 @@ impl PageCache {
     /// Returns the row of one key (or no row), if a cached page is current for that key. Does not
     /// block.
     pub(crate) fn row(&self, scan: &Scan, key: &[u8]) -> Option<PackedRows> {
-        let (pages, key) = (self.pages.try_lock()?, ByteView::from(key));
+        let pages = self.pages.try_lock()?;
+        let key = ByteView::from(key);
         let (_, page) = pages.tables.get(&scan.table)?.range::<ByteView, _>(..&key).next_back()?;
         let cached = page
             .cached
@@ -361,7 +362,8 @@ fn read_range(
     range: &Range,
     max_bytes: usize,
 ) -> Result<ScanOutput> {
-    let ((from, below), mut found) = (range.versions(table), ScanOutput::up_to(max_bytes));
+    let (from, below) = range.versions(table);
+    let mut found = ScanOutput::up_to(max_bytes);
     reader.rows(from, &below, &mut found).map(|()| found)
 }
 
@@ -398,7 +400,8 @@ fn patched(
     before: &PackedRows,
     changed: &ChangedKeys,
 ) -> Result<ScanOutput> {
-    let (mut found, mut before) = (ScanOutput::up_to(usize::MAX), before.iter().peekable());
+    let mut found = ScanOutput::up_to(usize::MAX);
+    let mut before = before.iter().peekable();
     for key in &changed.keys {
         while let Some(row) = before.next_if(|row| row.key < &key[..]) {
             found.rows.push(row);

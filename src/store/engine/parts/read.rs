@@ -33,7 +33,8 @@ pub(crate) fn page<S: Store>(
         return Ok(ReadPage::from(&packed(shared, request)?));
     }
     let reader = VersionReader::open(shared, request, shared.truncations(), only)?;
-    let ((from, below), mut page) = (bounds(request), PageBuilder::up_to(request.max_bytes));
+    let (from, below) = bounds(request);
+    let mut page = PageBuilder::up_to(request.max_bytes);
     if request.history {
         read_history::read(&reader, (&from, &below), request.key.is_some(), &mut page)?;
     } else {
@@ -49,8 +50,10 @@ pub(crate) fn page_of_each_stream<S: Store>(
 ) -> Result<ReadPage> {
     let VersionReader { view, table, at, truncations, .. } =
         VersionReader::open(shared, request, shared.truncations(), None)?;
-    let ((from, below), mut page) = (bounds(request), PageBuilder::up_to(request.max_bytes));
-    let (mut current, mut finished_streams) = (Vec::new(), Vec::new());
+    let (from, below) = bounds(request);
+    let mut page = PageBuilder::up_to(request.max_bytes);
+    let mut current = Vec::new();
+    let mut finished_streams = Vec::new();
     for entry in view.scan(Space::Versions, &from, &below) {
         let (key, value) = entry?;
         let VersionKey { row: key, time, stream, .. } = version_key(key.as_ref())?;
@@ -62,7 +65,8 @@ pub(crate) fn page_of_each_stream<S: Store>(
             finished_streams.clear();
         }
         let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
-        let (stamp, mut chain) = (version.stamp(time, stream), Chain::new(table, at, &truncations));
+        let stamp = version.stamp(time, stream);
+        let mut chain = Chain::new(table, at, &truncations);
         if !finished_streams.contains(&stream) && chain.offer(&stamp) == Offer::Best {
             finished_streams.push(stream);
             if let Some(row) = version.row.filter(|_| chain.has_row()) {
@@ -87,20 +91,22 @@ pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Res
         let rows = key.map_or(range, |key| LocalRows::Keys { keys: vec![key], with_rows: true });
         return local_read::read(shared, &LocalRead { table, at, rows });
     }
-    let (scan, max_bytes) =
-        (Scan { table, at, truncations: shared.truncations() }, max_bytes.min(PAGE_BYTES));
+    let scan = Scan { table, at, truncations: shared.truncations() };
+    let max_bytes = max_bytes.min(PAGE_BYTES);
     let open = || VersionReader::open(shared, request, Arc::clone(&scan.truncations), None);
     if key.is_none() && scan.truncations.are_all_visible(table, at) {
         return shared.store.pages.read(&scan, &after.unwrap_or_default().0, max_bytes, open);
     }
-    let ((from, below), mut found) = (bounds(request), ScanOutput::up_to(max_bytes));
+    let (from, below) = bounds(request);
+    let mut found = ScanOutput::up_to(max_bytes);
     open()?.rows(from, &below, &mut found).map(|()| found.rows)
 }
 
 /// Like [`packed`], but returns `None` unless the request is for one key that the page cache has.
 /// Does not block.
 pub(crate) fn cached<S>(shared: &Shared<S>, request: &ReadRequest) -> Option<PackedRows> {
-    let (&ReadRequest { table, at, .. }, horizon) = (request, shared.horizon());
+    let &ReadRequest { table, at, .. } = request;
+    let horizon = shared.horizon();
     let key = request
         .key
         .as_ref()
@@ -178,7 +184,8 @@ impl Sink for PageBuilder {
         row: &[u8],
     ) -> Result<bool> {
         self.bytes += key.len() + row.len();
-        let (key, row) = (Key(Bytes::copy_from_slice(key)), Some(decode_row(row)?));
+        let key = Key(Bytes::copy_from_slice(key));
+        let row = Some(decode_row(row)?);
         self.page.rows.push(VersionedRow { key, row, time, position, stream });
         Ok(self.is_full())
     }
@@ -225,11 +232,14 @@ impl<V: Read> VersionReader<V> {
 
     /// Passes each key's visible row to the sink.
     fn each_row(&self, mut from: Vec<u8>, below: &[u8], sink: &mut impl Sink) -> Result {
-        let (table, at, truncations) = (self.table, self.at, &*self.truncations);
+        let table = self.table;
+        let at = self.at;
+        let truncations = &*self.truncations;
         let mut row: Vec<u8> = Vec::new();
         let mut chain: Option<Chain<'_>> = None;
         let mut best: Option<Best<V::Slice>> = None;
-        let (mut step_limit, mut did_seek) = (STEPS_BEFORE_SEEK, false);
+        let mut step_limit = STEPS_BEFORE_SEEK;
+        let mut did_seek = false;
         'search: loop {
             let mut steps = 0;
             for entry in self.view.scan(Space::Versions, &from, below) {
@@ -262,8 +272,8 @@ impl<V: Read> VersionReader<V> {
                     continue;
                 }
                 let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
-                let (stamp, row_bytes) =
-                    (version.stamp(time, stream), version.row.map_or(0, |row| row.0.len()));
+                let stamp = version.stamp(time, stream);
+                let row_bytes = version.row.map_or(0, |row| row.0.len());
                 match chain.offer(&stamp) {
                     Offer::Best => best = Some(Best { value, row_bytes, stamp }),
                     Offer::Skipped if stamp.position > at.position => sink.changes_later(&row),

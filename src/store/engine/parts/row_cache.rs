@@ -37,8 +37,8 @@ pub(crate) struct RowCache {
 
 impl RowCache {
     pub(crate) fn new(capacity_bytes: usize) -> Self {
-        let (entries, lifecycle) =
-            (capacity_bytes / (2 * ENTRY_OVERHEAD_BYTES), DefaultLifecycle::default());
+        let entries = capacity_bytes / (2 * ENTRY_OVERHEAD_BYTES);
+        let lifecycle = DefaultLifecycle::default();
         Self {
             rows: Cache::with(entries, capacity_bytes as u64, ByBytes, FxBuildHasher, lifecycle),
             steps: 0,

@@ -342,8 +342,10 @@ impl RunBuilder {
     ) -> Result<Vec<(BranchId, Run)>> {
         // The branches were added in the order in which their transactions ended.
         self.branches.sort_unstable_by_key(|(opened, _)| *opened);
-        let (mut runs, last) = (Vec::new(), self.branches.last().map(|(opened, _)| *opened));
-        let (mut branches, mut records) = (Vec::new(), Vec::new());
+        let mut runs = Vec::new();
+        let last = self.branches.last().map(|(opened, _)| *opened);
+        let mut branches = Vec::new();
+        let mut records = Vec::new();
         for (opened, record) in self.branches {
             records.extend_from_slice(&self.records[record]);
             branches.push((opened, records.len() as u32));
@@ -424,8 +426,8 @@ mod tests {
     fn branches(term: u64, count: u64) -> ProvisionalBatch {
         let branch = |index: u64| {
             let name = format!("{term}-{index}");
-            let (key, cells) =
-                (Key::from_columns([name.as_bytes()]), vec![Cell::Text(name.into()), Cell::Null]);
+            let key = Key::from_columns([name.as_bytes()]);
+            let cells = vec![Cell::Text(name.into()), Cell::Null];
             let op = WriteOp::Put {
                 row: Row { schema_version: 1, cells },
                 fill_from: None,
@@ -454,7 +456,8 @@ mod tests {
     }
 
     async fn commit(tablet: &dyn TabletLeader, position: u64, branch: BranchId) {
-        let (transaction, time) = (TransactionId(position), HybridTime::from_u64(position));
+        let transaction = TransactionId(position);
+        let time = HybridTime::from_u64(position);
         decide(
             tablet,
             position,

@@ -76,7 +76,8 @@ impl Schemas {
         on_missing: MissingColumn,
     ) -> Result {
         let columns = |version: u32| self.get(table, Some(version)).map(|schema| &schema.columns);
-        let (new, old) = (columns(row.schema_version), columns(base.schema_version));
+        let new = columns(row.schema_version);
+        let old = columns(base.schema_version);
         let same_schema = row.schema_version == base.schema_version;
         for (index, cell) in row.cells.iter_mut().enumerate() {
             if *cell != Cell::Unchanged {

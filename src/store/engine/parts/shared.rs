@@ -168,7 +168,8 @@ fn recover_truncations<S: Store>(store: &S) -> Result<Truncations> {
         let (key, value) = entry?;
         let ((table, stream), mut rest) = parse_part(key.as_ref())?;
         let (time, position) = rest.u64().zip(rest.u64()).ok_or_else(|| damaged("truncation"))?;
-        let (time, position) = (HybridTime::from_u64(time), LogPosition(position));
+        let time = HybridTime::from_u64(time);
+        let position = LogPosition(position);
         // Most truncations have no XID.
         let xid = if value.as_ref().is_empty() {
             0

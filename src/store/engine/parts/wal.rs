@@ -120,7 +120,8 @@ pub(crate) fn key_record(schema: &TableSchema, key: &Key, row: Option<&Row>) -> 
 }
 
 fn newest_commit<S: Store>(store: &S) -> Result<HybridTime> {
-    let ((from, below), mut newest) = (KeyKind::Wal.bounds(), 0);
+    let (from, below) = KeyKind::Wal.bounds();
+    let mut newest = 0;
     for entry in store.scan(Space::Wal, &from, &below) {
         if let Some(Record::Commit(commit)) = stored_record(entry?.1.as_ref())?.0.record {
             newest = commit.commit_hybrid_time.max(newest);
@@ -331,7 +332,8 @@ impl TabletWal {
         // Finds the first index, starting at `from`, up to which the WAL has at least `bytes`
         // bytes.
         let first = |from: u64, bytes: u64| {
-            let (mut from, mut above) = (from, self.end.index);
+            let mut from = from;
+            let mut above = self.end.index;
             while from < above {
                 let middle = from.midpoint(above);
                 if bytes_through(middle)? < bytes {
@@ -369,7 +371,8 @@ impl TabletWal {
     /// Trims up to `limit` more records from a WAL that is no longer written. Returns whether there
     /// were any.
     pub(crate) fn trim_rest(&mut self, batch: &mut StoreBatch, limit: u64) -> bool {
-        let (from, upto) = (self.trimmed.index + 1, self.end.index.min(self.trimmed.index + limit));
+        let from = self.trimmed.index + 1;
+        let upto = self.end.index.min(self.trimmed.index + limit);
         (from..=upto).for_each(|index| batch.delete(Space::Wal, keys::wal(index)));
         // No reader can use the remaining records, so their bytes are not counted.
         self.trimmed = WalPosition { index: upto, bytes: self.end.bytes };

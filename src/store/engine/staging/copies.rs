@@ -264,7 +264,8 @@ mod tests {
         let store = MemoryStore::default();
         let tablet = running(store.clone());
         tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
-        let (base, time) = (HybridTime::from_u64(1), HybridTime::from_u64(2));
+        let base = HybridTime::from_u64(1);
+        let time = HybridTime::from_u64(2);
         let switched = |position, switch| {
             vec![Decided {
                 position: LogPosition(position),
@@ -277,7 +278,10 @@ mod tests {
             (Key::from_columns([&number.to_be_bytes()[..]]), Row { schema_version: 1, cells })
         };
         let rows = (0..10_000).map(row).collect();
-        let (stream, owner, seen, schema) = (S1, Epoch(1), XidSnapshot::default(), schema());
+        let stream = S1;
+        let owner = Epoch(1);
+        let seen = XidSnapshot::default();
+        let schema = schema();
         let copy = CopyBatch {
             stream,
             owner,
@@ -292,7 +296,8 @@ mod tests {
         tablet.copy_rows(copy).await.unwrap();
         tablet.apply_to_copies(switched(2, TableSwitch::Visible { base, time })).await.unwrap();
         let dropped_through = async |through| {
-            let (mut batches, mut from) = (1, Vec::new());
+            let mut batches = 1;
+            let mut from = Vec::new();
             while let Some(next) =
                 tablet.drop_copied(TABLE, LogPosition(through), from).await.unwrap()
             {

@@ -67,12 +67,14 @@ impl<S: Store> Engine<S> {
         position: LogPosition,
         after: Option<Vec<u8>>,
     ) -> Result<Vec<Vec<u8>>> {
-        let (shared, at) =
-            (Arc::clone(&self.shared), ReadPoint { position, time: HybridTime::MAX });
+        let shared = Arc::clone(&self.shared);
+        let at = ReadPoint { position, time: HybridTime::MAX };
         let (first, below) = keys::table_versions(table);
         let from = after.map_or(first, |key| keys::past_row(table, &key));
         let read = move || {
-            let (truncations, mut changed, mut bytes) = (shared.truncations(), Vec::new(), 0);
+            let truncations = shared.truncations();
+            let mut changed = Vec::new();
+            let mut bytes = 0;
             for entry in shared.store.scan(Space::Versions, &from, &below) {
                 let (key, value) = entry?;
                 let key = version_key(key.as_ref())?;

@@ -72,7 +72,8 @@ impl<S: Store> Engine<S> {
     /// Records that the server has been reset for a rebuild, and so has applied nothing.
     pub async fn record_reset(&self) -> Result<HoldState> {
         let record = |tablet: &mut TabletState<S>| {
-            let (mut batch, nothing) = (StoreBatch::default(), encode(&LogPosition::default())?);
+            let mut batch = StoreBatch::default();
+            let nothing = encode(&LogPosition::default())?;
             batch.put(Space::Undecided, KeyKind::AppliedAtServer.single_key(), nothing);
             tablet.change_hold(batch, |hold| hold.needs_reset = false)
         };
@@ -146,7 +147,8 @@ pub(super) fn read_items<S: Store>(
     end: usize,
     max_bytes: usize,
 ) -> Result<StagedItems<S::Slice>> {
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut bytes = 0;
     while at.decision < end && bytes < max_bytes {
         let value = match work.get(at.decision) {
             Some(Decided { position, work: Work::Commit { transaction, .. } }) => {
@@ -161,7 +163,8 @@ pub(super) fn read_items<S: Store>(
         };
         bytes += value.as_ref().len();
         // The stream is part of the value.
-        let (decision, stream) = (at.decision, SourceTabletId::default());
+        let decision = at.decision;
+        let stream = SourceTabletId::default();
         items.push(StagedItem { decision, stream, stored: StagedValue::Held(value) });
         at.record += 1;
     }
@@ -223,7 +226,8 @@ impl<S: Store> TabletState<S> {
 
     fn queue_writes(&self, decided: &Decided, batch: &mut StoreBatch) -> Result {
         let Work::Commit { transaction, .. } = decided.work else { return Ok(()) };
-        let (mut at, mut number) = (Cursor::at(0), 0);
+        let mut at = Cursor::at(0);
+        let mut number = 0;
         while at.decision == 0 {
             let items;
             (items, at) =
@@ -241,9 +245,12 @@ impl<S: Store> TabletState<S> {
     }
 
     fn drop_held(&self, through: LogPosition, from: &[u8]) -> Result<Option<Vec<u8>>> {
-        let (mut batch, mut bytes, mut next) = (StoreBatch::default(), 0, None);
+        let mut batch = StoreBatch::default();
+        let mut bytes = 0;
+        let mut next = None;
         'kinds: for kind in [KeyKind::HeldDecision, KeyKind::HeldWrites] {
-            let (first, below) = (kind.single_key(), keys::held_from(kind, through.next()));
+            let first = kind.single_key();
+            let below = keys::held_from(kind, through.next());
             if from >= &below[..] {
                 continue;
             }

@@ -42,7 +42,9 @@ impl<S: Store> Engine<S> {
         self.queue
             .read(move || {
                 let key = |number| keys::chunk(stream, connection, xid, number);
-                let (mut values, mut bytes, mut progress) = (Vec::new(), 0, before);
+                let mut values = Vec::new();
+                let mut bytes = 0;
+                let mut progress = before;
                 for number in before.through + 1..=newest {
                     progress.through = number;
                     if let Some(value) = shared.store.get(Space::Undecided, &key(number))? {

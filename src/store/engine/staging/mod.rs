@@ -299,7 +299,8 @@ fn read_items<S: Store>(
     end: usize,
     max_bytes: usize,
 ) -> Result<StagedItems<S::Slice>> {
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut bytes = 0;
     let mut at = from;
     while at.decision < end {
         let branches: &[BranchId] = match work.get(at.decision).map(|decided| &decided.work) {
@@ -315,7 +316,8 @@ fn read_items<S: Store>(
             | None => &[],
         };
         while let Some(&branch) = branches.get(at.branch) {
-            let (decision, stream) = (at.decision, branch.stream);
+            let decision = at.decision;
+            let stream = branch.stream;
             while let Some(record) = shared.probe_record(branch, at.record)? {
                 if let ProvisionalRecord::Adopted { connection, xid, chunks } = record.read()? {
                     while let Some(&number) = chunks.get(at.chunk) {

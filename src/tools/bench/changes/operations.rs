@@ -107,7 +107,8 @@ impl Site {
                 .await?;
         }
         reset_peak(self.daemon.pid());
-        let (started_at, ChangesArgs { rows, transactions, .. }) = (Instant::now(), args);
+        let started_at = Instant::now();
+        let ChangesArgs { rows, transactions, .. } = args;
         self.source.run("SET synchronous_commit = off").await?;
         let updates = format!(
             "DO $$ BEGIN FOR t IN 1..{transactions} LOOP UPDATE items SET n = t WHERE id = 1 + t % {rows}; COMMIT; END LOOP; END $$"

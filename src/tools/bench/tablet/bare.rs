@@ -31,7 +31,8 @@ impl BareStore {
         (0..rows)
             .try_for_each(|key| keyspace_of(&keyspaces, key).insert(key.to_be_bytes(), VALUE))
             .map_err(io::Error::other)?;
-        let ((commits, waiting), written) = (mpsc::channel(), keyspaces.clone());
+        let (commits, waiting) = mpsc::channel();
+        let written = keyspaces.clone();
         // On failure the reply channels are dropped, which notifies the waiting clients.
         std::thread::Builder::new()
             .name("bare".into())

@@ -30,8 +30,9 @@ impl KeySampler {
         if self.distribution == KeyDistribution::Uniform {
             return rng.random_range(0..self.rows);
         }
-        let (rows, first_two, drawn) =
-            (self.rows as f64, 1.0 + 0.5_f64.powf(SKEW), rng.random::<f64>());
+        let rows = self.rows as f64;
+        let first_two = 1.0 + 0.5_f64.powf(SKEW);
+        let drawn = rng.random::<f64>();
         if drawn * self.zeta < first_two {
             return u64::from(drawn * self.zeta >= 1.0);
         }

@@ -40,7 +40,8 @@ impl LocalTableBench {
         replica_tablets: u16,
         spawn: impl Fn(Worker) -> io::Result<()>,
     ) -> io::Result<Self> {
-        let (source, source_tablets) = ((Ipv4Addr::LOCALHOST, 0).into(), Vec::new());
+        let source = (Ipv4Addr::LOCALHOST, 0).into();
+        let source_tablets = Vec::new();
         let plan =
             Plan { data_dir: dir.to_owned(), source, source_tablets, replica_tablets, gate: true };
         let pipeline = Pipeline::start(plan, spawn).await.map_err(io::Error::other)?;
@@ -57,12 +58,14 @@ impl LocalTableBench {
                 .await
                 .map(AnyTable::Local)
         };
-        let (table, side_table) = (create("rows").await?, create("beside").await?);
+        let table = create("rows").await?;
+        let side_table = create("beside").await?;
         Ok(Self { pipeline, tables, table, side_table })
     }
 
     pub(super) async fn open_transaction_bytes(&self) -> io::Result<u64> {
-        let (before, mut open) = (memory_bytes(std::process::id()), Vec::new());
+        let before = memory_bytes(std::process::id());
+        let mut open = Vec::new();
         for _ in 0..OPEN_TRANSACTIONS {
             let transaction = self.tables.begin(ScanAt::Safe)?;
             open.push((transaction.id().await?, transaction));
@@ -73,8 +76,10 @@ impl LocalTableBench {
     /// Writes all rows in one transaction. Returns the seconds until they are readable, and the
     /// latency of the slowest concurrent small transaction.
     pub(super) async fn fill(&self, rows: u64) -> io::Result<(f64, Duration)> {
-        let (started_at, mut slowest) = (Instant::now(), Duration::ZERO);
-        let (tables, table) = (self.tables.clone(), self.table.clone());
+        let started_at = Instant::now();
+        let mut slowest = Duration::ZERO;
+        let tables = self.tables.clone();
+        let table = self.table.clone();
         let large = tokio::spawn(async move {
             let transaction = tables.begin(ScanAt::Safe)?;
             for first in (0..rows).step_by(FILL_BATCH_ROWS as usize) {
@@ -127,8 +132,9 @@ impl Contender for LocalTableBench {
     }
 
     async fn scan(self: Arc<Self>) -> io::Result<u64> {
-        let (mut scan, mut rows) =
-            (self.tables.begin(ScanAt::Safe)?.scan(&self.table, KeyRange::default(), None)?, 0);
+        let mut scan =
+            self.tables.begin(ScanAt::Safe)?.scan(&self.table, KeyRange::default(), None)?;
+        let mut rows = 0;
         while let Some(page) = scan.next().await? {
             rows += page
                 .iter()

@@ -133,11 +133,13 @@ async fn load(
     clients: u64,
     duration: Duration,
 ) -> io::Result<Load> {
-    let (started_at, mut tasks) = (Instant::now(), JoinSet::new());
+    let started_at = Instant::now();
+    let mut tasks = JoinSet::new();
     for client in 0..clients {
         let side = Arc::clone(side);
         tasks.spawn(async move {
-            let (mut rng, mut load) = (SmallRng::seed_from_u64(client), Load::default());
+            let mut rng = SmallRng::seed_from_u64(client);
+            let mut load = Load::default();
             while started_at.elapsed() < duration {
                 let attempt_start = Instant::now();
                 if side.transact(std::array::from_fn(|_| keys.key(&mut rng))).await? {
@@ -164,7 +166,8 @@ async fn load(
 async fn scan_rates(side: &Arc<impl Contender>, rows: u64) -> io::Result<[f64; 2]> {
     let mut rates = [0.0; SCANS];
     for rate in &mut rates {
-        let (started_at, scanned) = (Instant::now(), Arc::clone(side).scan().await?);
+        let started_at = Instant::now();
+        let scanned = Arc::clone(side).scan().await?;
         if scanned != rows {
             return Err(io::Error::other(format!("a scan returned {scanned} of {rows} rows")));
         }
@@ -219,8 +222,8 @@ pub async fn tablet(
     for (tablets, keys) in args.tablets.iter().flat_map(|tablets| {
         [KeyDistribution::Uniform, KeyDistribution::Zipf].map(|keys| (*tablets, keys))
     }) {
-        let (sampler, point) =
-            (KeySampler::new(keys, args.rows), dir.path.join(format!("{tablets}-{keys:?}")));
+        let sampler = KeySampler::new(keys, args.rows);
+        let point = dir.path.join(format!("{tablets}-{keys:?}"));
         let local = Arc::new(LocalTableBench::start(&point.join("untorn"), tablets, &spawn).await?);
         // Measured only once, because reused memory does not increase the process size.
         let open_transaction_bytes =

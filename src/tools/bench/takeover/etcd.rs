@@ -108,8 +108,8 @@ impl EtcdCluster {
 }
 
 async fn health(port: u16) -> io::Result<String> {
-    let (mut socket, mut response) =
-        (TcpStream::connect(("127.0.0.1", port)).await?, String::new());
+    let mut socket = TcpStream::connect(("127.0.0.1", port)).await?;
+    let mut response = String::new();
     socket.write_all(b"GET /health HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n").await?;
     socket.read_to_string(&mut response).await?;
     Ok(response)

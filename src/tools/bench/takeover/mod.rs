@@ -123,7 +123,8 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
         .map(std::fs::read_to_string)
         .transpose()?
         .or(cluster.as_ref().map(Cluster::section));
-    let (mut server, mut replica) = (None, None);
+    let mut server = None;
+    let mut replica = None;
     if log.is_none() || args.postgres_replica {
         let server =
             server.insert(BenchServer::start(&args.pg_bin, &dir.path.join("server"), &[]).await?);
@@ -144,8 +145,9 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
     if args.open_transaction {
         idle.run("BEGIN; SELECT pg_logical_emit_message(true, 'open', '')").await?;
     }
-    let (pause, transferred, reads) =
-        (Cell::new(Duration::from_millis(args.rest_ms)), Cell::new(0), Cell::new(0));
+    let pause = Cell::new(Duration::from_millis(args.rest_ms));
+    let transferred = Cell::new(0);
+    let reads = Cell::new(0);
     let after_pause = async || {
         if !pause.get().is_zero() {
             sleep(pause.get()).await;
@@ -160,8 +162,8 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
         spurious = Box::pin(bench.run(args, &pause)) => spurious,
     }?;
     for (fault, seconds) in &mut bench.seconds {
-        let ([p50, p99, max], times) =
-            ([0.5, 0.99, 1.0].map(|fraction| percentile(seconds, fraction)), seconds.len());
+        let [p50, p99, max] = [0.5, 0.99, 1.0].map(|fraction| percentile(seconds, fraction));
+        let times = seconds.len();
         let line = serde_json::json!({
             "fault": fault,
             "times": times,
@@ -179,7 +181,9 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
             )?,
         }
     }
-    let (transferred, reads, steady) = (transferred.get(), reads.get(), args.steady_seconds);
+    let transferred = transferred.get();
+    let reads = reads.get();
+    let steady = args.steady_seconds;
     match args.output.format {
         Format::Json => writeln!(
             out,

@@ -41,7 +41,9 @@ impl PostgresPair {
         };
         let hosts = [host().await?, host().await?];
         let primary = BenchServer::start_on(hosts[0].port, pg_bin, &dir.join("0"), &[]).await?;
-        let (pg_bin, dir, frozen) = (pg_bin.to_owned(), dir.to_owned(), Vec::new());
+        let pg_bin = pg_bin.to_owned();
+        let dir = dir.to_owned();
+        let frozen = Vec::new();
         let mut pair =
             Self { pg_bin, dir, hosts, turn: 0, primary, other: None, has_standby: false, frozen };
         pair.repair().await?;

@@ -202,7 +202,8 @@ impl Broker {
             if state.has_sent_message() {
                 let request = Writer::default().bytes(&message);
                 let mut response = self.call(SASL_AUTHENTICATE, &request.0).await?;
-                let (code, reason) = (response.try_get_i16()?, response.string()?);
+                let code = response.try_get_i16()?;
+                let reason = response.string()?;
                 if code != 0 {
                     return Err(failed(reason).into());
                 }
@@ -230,8 +231,10 @@ impl Broker {
         let _throttle_time = response.bytes_of(since(3, 4))?;
         let mut addresses = BTreeMap::new();
         for _ in 0..response.try_get_i32()? {
-            let (id, host) = (response.try_get_i32()?, response.string()?);
-            let (port, _rack) = (response.try_get_i32()?, response.string()?);
+            let id = response.try_get_i32()?;
+            let host = response.string()?;
+            let port = response.try_get_i32()?;
+            let _rack = response.string()?;
             let host = if host.contains(':') { format!("[{host}]") } else { host };
             addresses.insert(id, format!("{host}:{port}"));
         }
@@ -242,8 +245,10 @@ impl Broker {
              with the settings in docs/transaction-log.md"
         );
         for _ in 0..response.try_get_i32()? {
-            let (code, name) = (response.try_get_i16()?, response.string()?);
-            let (_is_internal, mut leaders) = (response.try_get_i8()?, Vec::new());
+            let code = response.try_get_i16()?;
+            let name = response.string()?;
+            let _is_internal = response.try_get_i8()?;
+            let mut leaders = Vec::new();
             for _ in 0..response.try_get_i32()? {
                 let _code_and_index = response.bytes_of(6)?;
                 let leader = response.try_get_i32()?;

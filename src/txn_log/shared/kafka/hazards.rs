@@ -8,7 +8,8 @@ use untorn_api::txn_log::LogError;
 
 /// Checks one topic. Heartbeats may be lost, so most settings matter only if it `holds_log`.
 pub(super) async fn find(topic: &mut Topic, holds_log: bool) -> Result<Vec<Hazard>, LogError> {
-    let (name, mut found) = (topic.name.clone(), Vec::new());
+    let name = topic.name.clone();
+    let mut found = Vec::new();
     let description = topic.description().await?;
     if description.is_read_only {
         found.push(Hazard::error(format!("the user cannot write to topic {name}"), GRANT_REMEDY));

@@ -116,7 +116,8 @@ impl KafkaStore {
         }
         // If the topic has been truncated, read it again from the start.
         self.log.next.take_if(|next| *next > own_offset);
-        let (mut outcome, mut at_end) = (None, false);
+        let mut outcome = None;
+        let mut at_end = false;
         while outcome.is_none() && !at_end {
             let end = self
                 .replay_next(|offset, accepted| {

@@ -53,7 +53,8 @@ impl Topic {
     pub(super) fn new(kafka: &KafkaConfig, name: String, config: &SharedConfig) -> Self {
         let brokers =
             Brokers { config: kafka.clone(), topic: name.clone(), leader_epoch: 0.into() };
-        let (connection, observed) = (Connection::new(brokers, config), config.observed.clone());
+        let connection = Connection::new(brokers, config);
+        let observed = config.observed.clone();
         Self { name, connection, observed, throttled_until: None, next: None }
     }
 
@@ -74,14 +75,16 @@ impl Topic {
             request.partition(&self.name).bytes(&encode_batch(key.map(str::as_bytes), value));
         self.request(PRODUCE, request, |response| {
             partition_result(response)?;
-            let (offset, _append_time) = (response.try_get_i64()?, response.try_get_i64()?);
+            let offset = response.try_get_i64()?;
+            let _append_time = response.try_get_i64()?;
             Ok((response.try_get_i32()?, offset))
         })
         .await
     }
 
     pub(super) async fn fetch(&mut self) -> Result<Fetched, LogError> {
-        let (mut next, mut bytes) = (self.next, FETCH_BYTES);
+        let mut next = self.next;
+        let mut bytes = FETCH_BYTES;
         for _ in 0..LOG_RACE_ATTEMPTS {
             let from = match next {
                 Some(next) => next,
@@ -157,7 +160,8 @@ impl Topic {
         // All settings, without synonyms.
         let request = Writer::default().i32(1).i8(TOPIC).string(&self.name).i32(-1).i8(0);
         self.request(DESCRIBE_CONFIGS, request, |response| {
-            let (throttle_ms, _count) = (response.try_get_i32()?, response.try_get_i32()?);
+            let throttle_ms = response.try_get_i32()?;
+            let _count = response.try_get_i32()?;
             check(response.try_get_i16()?)?;
             let _message_and_resource =
                 (response.string()?, response.try_get_i8()?, response.string()?);
@@ -221,7 +225,8 @@ fn parse_fetch(response: &mut Bytes) -> Result<(i32, FetchResponse), AttemptErro
         OFFSET_OUT_OF_RANGE => return Ok((throttle_ms, FetchResponse::OutOfRange)),
         code => check(code)?,
     }
-    let (end, _last_stable) = (response.try_get_i64()?, response.try_get_i64()?);
+    let end = response.try_get_i64()?;
+    let _last_stable = response.try_get_i64()?;
     // Aborted transactions.
     response.skip_array(16)?;
     Ok((throttle_ms, FetchResponse::Records(decode_batches(response.sized()?)?, end)))

@@ -142,7 +142,8 @@ pub(super) fn encode_batch(key: Option<&[u8]>, value: Option<&[u8]>) -> Vec<u8> 
 pub(super) fn decode_batches(mut bytes: Bytes) -> Result<Vec<Record>, AttemptError> {
     let mut records = Vec::new();
     while let (Ok(first), Ok(mut batch)) = (bytes.try_get_i64(), bytes.sized()) {
-        let (_leader_epoch, magic) = (batch.try_get_i32()?, batch.try_get_i8()?);
+        let _leader_epoch = batch.try_get_i32()?;
+        let magic = batch.try_get_i8()?;
         if magic != MAGIC || batch.try_get_u32()? != crc32c::crc32c(&batch) {
             return Err(AttemptError::Transient(format!(
                 "the record at offset {first} is corrupt"
@@ -157,9 +158,11 @@ pub(super) fn decode_batches(mut bytes: Bytes) -> Result<Vec<Record>, AttemptErr
         batch.bytes_of(38)?;
         while attributes & CONTROL_BIT == 0 && batch.has_remaining() {
             let mut record = varbytes(&mut batch)?.ok_or_else(malformed)?;
-            let (_attributes, _time) = (record.try_get_i8()?, varint(&mut record)?);
+            let _attributes = record.try_get_i8()?;
+            let _time = varint(&mut record)?;
             let offset = first.wrapping_add(varint(&mut record)?);
-            let (key, value) = (varbytes(&mut record)?, varbytes(&mut record)?);
+            let key = varbytes(&mut record)?;
+            let value = varbytes(&mut record)?;
             records.push(Record { offset, key, value });
         }
     }

@@ -141,7 +141,9 @@ impl Bucket {
         bytes: Bytes,
     ) -> Result<bool, LogError> {
         let put = self.request(|client| {
-            let (path, bytes, mode) = (Path::from(name.as_str()), bytes.clone(), mode.clone());
+            let path = Path::from(name.as_str());
+            let bytes = bytes.clone();
+            let mode = mode.clone();
             async move {
                 match client.put_opts(&path, bytes.into(), mode.into()).await {
                     Err(Error::AlreadyExists { .. }) => Ok(false),

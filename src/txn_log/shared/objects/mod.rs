@@ -196,8 +196,9 @@ impl LogStore for BucketStore {
     }
 
     async fn sweep(&mut self, manifest: &Manifest) -> Result<(), LogError> {
-        let (roots, entries, parts) =
-            (self.roots().await?, self.stored_entries().await?, self.bucket.list("part").await?);
+        let roots = self.roots().await?;
+        let entries = self.stored_entries().await?;
+        let parts = self.bucket.list("part").await?;
         let obsolete = manifest.obsolete_parts();
         let mut names = Vec::from_iter(
             roots

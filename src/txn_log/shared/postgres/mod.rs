@@ -68,7 +68,8 @@ impl PostgresStore {
     pub(super) fn new(log: &PostgresLogConfig, config: &SharedConfig) -> Result<Self, LogError> {
         let target = Target::parse("log", log.url.expose(), log.password_file.clone());
         let target = target.map_err(|message| LogError::Unusable(format!("log.url: {message}")))?;
-        let (targets, schema) = (Vec::from_iter(target.each_host()), log.schema.clone());
+        let targets = Vec::from_iter(target.each_host());
+        let schema = log.schema.clone();
         let has_several_hosts = targets.len() > 1;
         let hosts = Hosts { targets, schema: schema.clone(), observed: config.observed.clone() };
         let connection = Connection::new(hosts, config);
@@ -185,7 +186,9 @@ impl LogStore for PostgresStore {
     }
 
     async fn swap(&mut self, old: &Manifest, new: &Manifest) -> Result<bool, LogError> {
-        let (epoch, before, after) = (new.epoch.0.cast_signed(), encode(old)?, encode(new)?);
+        let epoch = new.epoch.0.cast_signed();
+        let before = encode(old)?;
+        let after = encode(new)?;
         if old.is_empty() {
             self.create_tables().await?;
             let insert =
@@ -207,8 +210,9 @@ impl LogStore for PostgresStore {
         position: LogPosition,
         value: Bytes,
     ) -> Result<bool, LogError> {
-        let (position, trimmed, owned) =
-            (position.0.cast_signed(), manifest.trimmed.0.cast_signed(), encode(manifest)?);
+        let position = position.0.cast_signed();
+        let trimmed = manifest.trimmed.0.cast_signed();
+        let owned = encode(manifest)?;
         self.write(APPEND, &[&position, &&value[..], &&owned[..], &trimmed]).await
     }
 

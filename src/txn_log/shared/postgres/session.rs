@@ -41,7 +41,8 @@ impl Connector for Hosts {
     }
 
     async fn connect(&self, index: usize) -> Result<LogSession, AttemptError> {
-        let (path, lock) = (quote(&self.schema), LOG_LOCK_MS.to_string());
+        let path = quote(&self.schema);
+        let lock = LOG_LOCK_MS.to_string();
         let statement = LOG_REQUEST_MAX.as_millis().to_string();
         let settings = [
             ("search_path", path.as_str()),

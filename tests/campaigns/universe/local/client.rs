@@ -74,7 +74,8 @@ impl<'a> Session<'a> {
     async fn begin(cluster: &'a Cluster, at: ScanAt) -> LocalResult<Self> {
         let (tables, node) = cluster.leader().await;
         let transaction = tables.begin(at)?;
-        let (snapshot, is_past) = (transaction.snapshot(), at != ScanAt::Safe);
+        let snapshot = transaction.snapshot();
+        let is_past = at != ScanAt::Safe;
         let attempt = Attempt {
             started_at: Instant::now(),
             snapshot,
@@ -103,8 +104,8 @@ impl<'a> Session<'a> {
 
     async fn scan(&mut self, table_index: usize) -> LocalResult {
         let table = self.transaction.table(TABLES[table_index])?;
-        let (mut scan, mut rows) =
-            (self.transaction.scan(&table, KeyRange::default(), None)?, Vec::new());
+        let mut scan = self.transaction.scan(&table, KeyRange::default(), None)?;
+        let mut rows = Vec::new();
         while let Some(page) = scan.next().await? {
             let text = |cell: Option<&[u8]>| String::from_utf8_lossy(cell.unwrap()).into_owned();
             rows.extend(

@@ -14,7 +14,8 @@ pub(super) type Commits = BTreeMap<(u64, u64), HybridTime>;
 type CheckResult = Result<(), String>;
 
 pub(super) async fn commits(mut log: MemoryLog) -> Commits {
-    let (mut commits, mut from) = (Commits::new(), LogPosition(1));
+    let mut commits = Commits::new();
+    let mut from = LogPosition(1);
     loop {
         let records = log.read(from, 1 << 20).await.unwrap();
         let Some(last) = records.last() else { return commits };

@@ -160,8 +160,8 @@ impl Cluster {
                 ..Default::default()
             };
             loop {
-                let ((tables, node), columns) =
-                    (self.leader().await, vec![column("id", "int"), column("value", "text")]);
+                let (tables, node) = self.leader().await;
+                let columns = vec![column("id", "int"), column("value", "text")];
                 match call_leader(&node, tables.create_table(table, columns)).await {
                     Err(error) if error.reason != Reason::TableExists => {
                         sleep(Duration::from_millis(100)).await
@@ -260,7 +260,8 @@ impl Cluster {
     }
 
     fn host(&self) -> Host {
-        let (world, behind) = (self.world.clone(), Arc::clone(&self.clock_behind_micros));
+        let world = self.world.clone();
+        let behind = Arc::clone(&self.clock_behind_micros);
         let clock = Clock::new(move || {
             HybridTime::from_micros(world.now().micros() - behind.load(Relaxed))
         });
@@ -269,7 +270,8 @@ impl Cluster {
     }
 
     fn components(&self, node: &Arc<Node>) -> Components {
-        let (world, watch) = (self.world.clone(), Arc::clone(&self.watch));
+        let world = self.world.clone();
+        let watch = Arc::clone(&self.watch);
         let log =
             SimLog { world, engine: self.log.clone(), watch, node: Arc::clone(node), delay_ms: 20 };
         let tablet = |(number, process): (usize, &Arc<TabletProcess>)| {
@@ -309,16 +311,14 @@ impl Cluster {
         if retained != [0; 3] {
             self.world.report_violation(format!("idle: the leader retains {retained:?}"));
         }
-        let (from, below) =
-            (keys::table_versions(TableId::FIRST_LOCAL).0, KeyKind::Version.bounds().1);
+        let from = keys::table_versions(TableId::FIRST_LOCAL).0;
+        let below = KeyKind::Version.bounds().1;
         let versions = self
             .tablets
             .iter()
             .map(|tablet| tablet.disk().scan(Space::Versions, &from, &below).count());
-        let (versions, rows) = (
-            versions.sum::<usize>(),
-            self.history.lock().unwrap().last().map_or(0, Attempt::rows_seen),
-        );
+        let versions = versions.sum::<usize>();
+        let rows = self.history.lock().unwrap().last().map_or(0, Attempt::rows_seen);
         if versions != rows {
             self.world
                 .report_violation(format!("idle: {versions} versions of {rows} rows are left"));

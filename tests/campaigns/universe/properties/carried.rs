@@ -29,7 +29,9 @@ impl ReplicaWals {
         let wals = TabletWals::new(vec![tablet]);
         for name in wals.tablets().await? {
             let mut open: Vec<(u64, Write)> = Vec::new();
-            let (mut after, mut safe_time, mut newest) = (OpId::ZERO, 0, 0);
+            let mut after = OpId::ZERO;
+            let mut safe_time = 0;
+            let mut newest = 0;
             loop {
                 let request = ReadChanges {
                     tablet: name.clone(),
@@ -108,7 +110,8 @@ impl ReplicaWals {
             .keys()
             .chain(expected.keys())
             .find(|key| actual.get(*key) != expected.get(*key))?;
-        let (actual, expected) = (actual.get(key), expected.get(key));
+        let actual = actual.get(key);
+        let expected = expected.get(key);
         Some(format!("carried: {key:?} is {actual:?} at {time}, expected {expected:?}"))
     }
 }

@@ -57,7 +57,8 @@ impl LogWatch {
         (time, visible): (HybridTime, bool),
     ) {
         let Some((name, _, _)) = self.streams.get(&stream) else { return };
-        let (last, label) = (self.last, if visible { "visible" } else { "hidden" });
+        let last = self.last;
+        let label = if visible { "visible" } else { "hidden" };
         world.event((last, time, visible), || {
             format!("{table} of {stream} {name} is {label} as of {last} and {time}")
         });

@@ -112,7 +112,8 @@ fn truncations(
     let truncation = |entry: Result<_, _>| {
         let (key, _): (Bytes, Bytes) = entry?;
         let mut parts = KeyReader(&key[1..]);
-        let (table, stream) = (TableId(parts.u32().unwrap()), SourceTabletId(parts.u32().unwrap()));
+        let table = TableId(parts.u32().unwrap());
+        let stream = SourceTabletId(parts.u32().unwrap());
         Ok((table, stream, HybridTime::from_u64(parts.u64().unwrap())))
     };
     store.scan(KeyKind::Truncation.space(), &from, &below).map(truncation).collect()
@@ -167,7 +168,8 @@ async fn sweep(
     versions: usize,
 ) -> Result<LogPosition, TabletError> {
     let (table, stream, _) = FILLER;
-    let (owner, through) = (Epoch(1), LogPosition(received.0 + 1));
+    let owner = Epoch(1);
+    let through = LogPosition(received.0 + 1);
     let column = Column { name: "k".into(), type_name: "text".into(), key: true };
     let write = |index: u64| {
         let name = index.to_be_bytes();
@@ -195,7 +197,8 @@ async fn sweep(
             report_conflicts: false,
         })
         .await?;
-    let (transaction, tablets) = (TransactionId(through.0), vec![ReplicaTabletId(1)]);
+    let transaction = TransactionId(through.0);
+    let tablets = vec![ReplicaTabletId(1)];
     let work = Work::Commit { transaction, time: LATER, branches: vec![branch], tablets };
     let work = vec![Decided { position: through, work }];
     let safe = Some(ReadPoint { position: through, time: LATER });

@@ -29,7 +29,8 @@ fn add(draw: &mut Draw, definition: &str) -> Event {
 }
 
 fn drop_column(draw: &mut Draw) -> Event {
-    let (table, column) = (draw.table(), draw.pick(&["note", "tag"]));
+    let table = draw.table();
+    let column = draw.pick(&["note", "tag"]);
     let sql = format!("ALTER TABLE {table} DROP IF EXISTS {column}");
     let mut event = draw.roll_out(table, sql.clone());
     if draw.coin() {

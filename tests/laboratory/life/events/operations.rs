@@ -35,7 +35,8 @@ fn behind(draw: &mut Draw) -> Event {
 
 /// Restores a source from an image of its disk, which includes the slot.
 fn restore(draw: &mut Draw) -> Event {
-    let (source, table) = (draw.source(), draw.table());
+    let source = draw.source();
+    let table = draw.table();
     let on = On::One(source);
     // With a promotion on both sides of the restore, two histories have the same timeline number.
     let (promoted_before, promoted_after) =
@@ -69,7 +70,8 @@ fn lose_slot(draw: &mut Draw) -> Event {
 
 /// A two-phase transaction stays prepared on all sources but one while other things happen.
 fn open_transfer(draw: &mut Draw) -> Event {
-    let (gid, first) = (draw.name("open"), draw.source());
+    let gid = draw.name("open");
+    let first = draw.source();
     let prepare = format!("BEGIN; SELECT lab.insert('ledger', 1); PREPARE TRANSACTION '{gid}'");
     let commit = |on| Migrate(on, format!("COMMIT PREPARED '{gid}'"));
     event(

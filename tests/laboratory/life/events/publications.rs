@@ -34,15 +34,14 @@ fn unpublish(draw: &mut Draw) -> Event {
 fn set_schema(draw: &mut Draw) -> Event {
     let table = draw.table();
     let moved = format!("attic.{table}");
-    let (change, revert) = (
-        format!("ALTER TABLE {table} SET SCHEMA attic"),
-        format!("ALTER TABLE {moved} SET SCHEMA public"),
-    );
+    let change = format!("ALTER TABLE {table} SET SCHEMA attic");
+    let revert = format!("ALTER TABLE {moved} SET SCHEMA public");
     draw.change_and_revert(table, change, &moved, revert)
 }
 
 fn rename(draw: &mut Draw) -> Event {
-    let (table, other) = (draw.table(), draw.name("renamed"));
+    let table = draw.table();
+    let other = draw.name("renamed");
     let rename = |from: &str, to: &str| format!("ALTER TABLE {from} RENAME TO {to}");
     draw.change_and_revert(table, rename(table, &other), &other, rename(&other, table))
 }
@@ -79,7 +78,8 @@ fn unreadable(draw: &mut Draw, table: &str, sql: String) -> Event {
 }
 
 fn revoke_at_replica(draw: &mut Draw) -> Event {
-    let (table, privilege) = (draw.table(), draw.pick(&["INSERT", "UPDATE", "DELETE", "ALL"]));
+    let table = draw.table();
+    let privilege = draw.pick(&["INSERT", "UPDATE", "DELETE", "ALL"]);
     event(
         table,
         [

@@ -22,7 +22,8 @@ pub const KINDS: &[Kind] = &[
 ];
 
 fn new_table(draw: &mut Draw) -> Event {
-    let (table, on) = (draw.name("busy"), draw.one_or_all());
+    let table = draw.name("busy");
+    let on = draw.one_or_all();
     let mut event = create(draw, on, &table, COLUMNS);
     event.now.push(write(on, &table));
     event
@@ -42,7 +43,8 @@ fn create(draw: &mut Draw, on: On, table: &str, columns: &str) -> Event {
 
 /// Creates a table, then drops it and creates it again with another key.
 fn table_twice(draw: &mut Draw) -> Event {
-    let (table, on) = (draw.name("draft"), draw.one_or_all());
+    let table = draw.name("draft");
+    let on = draw.one_or_all();
     let filled = format!("{}; {}", draw.publish(&table), write_sql(&table));
     let first = format!("CREATE TABLE {table} ({COLUMNS}){filled}");
     let columns = "id bigint, tenant int, n int, PRIMARY KEY (id, tenant)";
@@ -56,7 +58,8 @@ fn table_twice(draw: &mut Draw) -> Event {
 
 /// The source does not send a generated column, so an update does not identify its row.
 fn generated_key(draw: &mut Draw) -> Event {
-    let (table, on) = (draw.name("paths"), draw.one_or_all());
+    let table = draw.name("paths");
+    let on = draw.one_or_all();
     let columns =
         "id bigint, level int GENERATED ALWAYS AS (id % 3) STORED, n int, PRIMARY KEY (level, id)";
     let sql = format!("CREATE TABLE {table} ({columns})");
@@ -70,7 +73,9 @@ fn generated_key(draw: &mut Draw) -> Event {
 
 /// Planning a query of the table inlines the function, which fails under an empty `search_path`.
 fn function_index(draw: &mut Draw) -> Event {
-    let (table, inner, outer) = (draw.name("places"), draw.name("half"), draw.name("zone"));
+    let table = draw.name("places");
+    let inner = draw.name("half");
+    let outer = draw.name("zone");
     let function = |name: &str, body: &str| {
         format!(
             "CREATE FUNCTION {name}(bigint) RETURNS bigint IMMUTABLE LANGUAGE sql AS 'SELECT \
@@ -90,7 +95,9 @@ fn function_index(draw: &mut Draw) -> Event {
 
 /// A row of one table is valid only after a row of another, whose name sorts later.
 fn check_function(draw: &mut Draw) -> Event {
-    let (units, amounts, known) = (draw.name("units"), draw.name("amounts"), draw.name("is_unit"));
+    let units = draw.name("units");
+    let amounts = draw.name("amounts");
+    let known = draw.name("is_unit");
     let first = format!("CREATE TABLE {units} ({COLUMNS})");
     let second = format!(
         "CREATE FUNCTION {known}(bigint) RETURNS bool STABLE LANGUAGE sql \
@@ -112,7 +119,8 @@ fn check_function(draw: &mut Draw) -> Event {
 }
 
 fn new_partition(draw: &mut Draw) -> Event {
-    let (partition, month) = (draw.name("events"), draw.number);
+    let partition = draw.name("events");
+    let month = draw.number;
     let sql = format!("CREATE TABLE {partition} PARTITION OF events FOR VALUES IN ({month})");
     let at_replica = draw.coin().then(|| draw.create_at_replica(&partition, &sql));
     let mut event = draw
@@ -124,7 +132,8 @@ fn new_partition(draw: &mut Draw) -> Event {
 
 /// Creates a table or a partition, to which transfers then write beside the old one.
 fn new_legs(draw: &mut Draw) -> Event {
-    let (table, on) = (draw.name("legs"), draw.one_or_all());
+    let table = draw.name("legs");
+    let on = draw.one_or_all();
     if draw.coin() {
         return create(draw, on, &table, legs::COLUMNS);
     }
@@ -136,7 +145,9 @@ fn new_legs(draw: &mut Draw) -> Event {
 
 /// Replaces a table with a copy, and forgets to update a publication that lists its tables.
 fn swap(draw: &mut Draw) -> Event {
-    let (table, shadow, on) = (draw.table(), draw.name("shadow"), draw.one_or_all());
+    let table = draw.table();
+    let shadow = draw.name("shadow");
+    let on = draw.one_or_all();
     let sql = format!(
         "LOCK {table}; CREATE TABLE {shadow} (LIKE {table} INCLUDING ALL); INSERT INTO {shadow} \
          TABLE {table}; DROP TABLE {table}; ALTER TABLE {shadow} RENAME TO {table}"

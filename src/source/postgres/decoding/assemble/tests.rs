@@ -87,7 +87,9 @@ impl Harness {
             assert!(batch.upto >= self.upto, "{} follows {}", batch.upto, self.upto);
             let mut last = self.upto;
             for origin in &batch.adopted {
-                let (connection, xid, records) = (origin.connection, origin.xid, origin.records);
+                let connection = origin.connection;
+                let xid = origin.xid;
+                let records = origin.records;
                 assert_eq!(connection, 9);
                 output.push(format!(
                     "{} adopts {records} of {xid} without {:?}",
@@ -202,8 +204,12 @@ fn commit_prepared(end_lsn: u64, gid: &str) -> Message {
 }
 
 fn rollback_prepared(rollback_end_lsn: u64, gid: &str) -> Message {
-    let (prepare_timestamp, rollback_timestamp) = (0, 0);
-    let (flags, prepare_end_lsn, xid, gid) = (0, 0, 1, gid.into());
+    let prepare_timestamp = 0;
+    let rollback_timestamp = 0;
+    let flags = 0;
+    let prepare_end_lsn = 0;
+    let xid = 1;
+    let gid = gid.into();
     Message::RollbackPrepared {
         flags,
         prepare_end_lsn,
@@ -721,7 +727,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 /// The messages of a history, with the end position of each transaction's last one.
 fn history(steps: &[Step]) -> Vec<(u64, Vec<Message>)> {
-    let (mut open, mut sent, mut end): (Vec<String>, _, _) = (Vec::new(), Vec::new(), 100);
+    let mut open: Vec<String> = Vec::new();
+    let mut sent = Vec::new();
+    let mut end = 100;
     for step in steps {
         end += 10;
         match step {

@@ -83,11 +83,13 @@ impl Writer {
 
 #[test]
 fn cached_scans_match_the_store_and_read_far_less() {
-    let (cached, plain, mut single_rows) = (Cell::new(0), Cell::new(0), 0);
+    let cached = Cell::new(0);
+    let plain = Cell::new(0);
+    let mut single_rows = 0;
     for seed in 0..60 {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let (cache, mut truncations) =
-            (PageCache::new(if seed % 4 == 0 { 3_000 } else { 1 << 20 }), Arc::default());
+        let cache = PageCache::new(if seed % 4 == 0 { 3_000 } else { 1 << 20 });
+        let mut truncations = Arc::default();
         let writer = RefCell::new(Writer {
             rng: rng.clone(),
             versions: Versions::new(),
@@ -114,7 +116,8 @@ fn cached_scans_match_the_store_and_read_far_less() {
                 writer.borrow_mut().steps(&cache);
                 Ok(view)
             };
-            let (mut collected, mut more) = (ScanOutput::up_to(usize::MAX).rows, true);
+            let mut collected = ScanOutput::up_to(usize::MAX).rows;
+            let mut more = true;
             while more {
                 let after = collected.last().map_or(&[][..], |last| last.key);
                 let page = cache.read(&scan, after, rng.random_range(1..200), open).unwrap();
@@ -122,8 +125,8 @@ fn cached_scans_match_the_store_and_read_far_less() {
                 page.iter().for_each(|row| collected.push(row));
                 more = page.more;
             }
-            let ((from, below), mut stored) =
-                (keys::table_versions(TABLE), ScanOutput::up_to(usize::MAX));
+            let (from, below) = keys::table_versions(TABLE);
+            let mut stored = ScanOutput::up_to(usize::MAX);
             view(&plain).rows(from, &below, &mut stored).unwrap();
             assert_eq!(collected, stored.rows, "seed {seed}");
             writer.borrow_mut().steps(&cache);
@@ -133,10 +136,8 @@ fn cached_scans_match_the_store_and_read_far_less() {
             };
             let key = Key::from_columns([&[rng.random_range(0..KEYS)][..]]);
             if let Some(row) = cache.row(&later, &key.0) {
-                let ((from, below), mut stored) = (
-                    keys::row_versions(TABLE, &key.0, later.at.time),
-                    ScanOutput::up_to(usize::MAX),
-                );
+                let (from, below) = keys::row_versions(TABLE, &key.0, later.at.time);
+                let mut stored = ScanOutput::up_to(usize::MAX);
                 View { at: later.at.time, ..view(&plain) }.rows(from, &below, &mut stored).unwrap();
                 assert_eq!(row, stored.rows, "seed {seed}");
                 single_rows += 1;
