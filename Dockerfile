@@ -6,7 +6,7 @@
 #   docker run -v ./untorn.toml:/etc/untorn/untorn.toml:ro -v untorn:/var/lib/untorn \
 #       --read-only --cap-drop ALL untorn
 #
-# See docs/install.md for what the image contains. tests/image builds and tests it.
+# See docs/getting-started/install.md for what the image contains. tests/image builds and tests it.
 
 ARG RUST=1.95
 # Any Debian image with rustup, CARGO_HOME and a C compiler will do.

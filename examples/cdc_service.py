@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""An in-memory bank that serves untorn's CDC protocol. See docs/cdc-source.md.
+"""An in-memory bank that serves untorn's CDC protocol. See docs/guides/cdc-source.md.
 
     pip install grpcio grpcio-tools
     examples/cdc_service.py 50051 > bank.toml &

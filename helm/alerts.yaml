@@ -1,5 +1,5 @@
 # untorn's alerting rules, in Prometheus format. The chart builds its PrometheusRule from this file.
-# Each alert has a section in docs/runbook.md, and test cases in tests/helm/alerts.test.yaml.
+# Each alert has a section in docs/guides/runbook.md, and test cases in tests/helm/alerts.test.yaml.
 groups:
   - name: untorn
     rules:

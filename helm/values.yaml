@@ -21,7 +21,7 @@ sidecar:
   # Default: the release's name.
   statefulSet: ""
 
-# The image is not published. Build it, and push it to your own registry (docs/install.md).
+# The image is not published. Build it, and push it to your own registry (docs/getting-started/install.md).
 image:
   repository: untorn
   # Default: the chart's appVersion.
@@ -59,7 +59,7 @@ serviceAccount:
   name: ""
   annotations: {}
 
-# The keys of untorn.toml (docs/configuration.md), which override those of the chart and `init`. `tablet`
+# The keys of untorn.toml (docs/reference/configuration.md), which override those of the chart and `init`. `tablet`
 # is for the tablet servers, whose `tablet.names` are their pods' names. Passwords are not accepted
 # here: each PostgreSQL server refers to a Secret instead. The default of `local.memory` is a quarter
 # of the memory limit.
@@ -99,7 +99,7 @@ config:
   log:
     kind: sled
     # With `shape: tablets` or `replica.staging: log`, the transaction log can be on a server,
-    # which allows a second applier as a standby (docs/standby.md):
+    # which allows a second applier as a standby (docs/guides/standby.md):
     # kind: etcd                                      # or postgres, object-store, kafka
     # url: https://etcd-0.etcd:2379,etcd-1.etcd:2379,etcd-2.etcd:2379
     # caSecret: { name: etcd-client, key: ca.crt }
@@ -204,7 +204,7 @@ tls:
     # NetworkPolicy peers that may connect. Default: every pod in this namespace.
     from: []
 
-# Access by psql and other PostgreSQL clients, HTTP and WebSocket (docs/console.md). By default the
+# Access by psql and other PostgreSQL clients, HTTP and WebSocket (docs/reference/console.md). By default the
 # console requires no authentication and listens only on the pod's loopback interface: use `kubectl
 # port-forward POD 5433`.
 console:
@@ -272,7 +272,7 @@ metrics:
     labels: {}
     # The names of alerts to omit.
     disabled: []
-    # The URL where you serve docs/runbook.md. Each alert then links to its section.
+    # The URL where you serve docs/guides/runbook.md. Each alert then links to its section.
     runbook: ""
   # ConfigMaps for Grafana's dashboard sidecar.
   dashboards:

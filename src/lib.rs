@@ -6,7 +6,7 @@
 //! local tables, [`admin::local::LocalClient`], and the modules that define the types in the client's
 //! signatures. It has no other code, because every commit recompiles it.
 //!
-//! **Uses** every other crate. `docs/architecture.md` describes them in dependency order, with the
+//! **Uses** every other crate. `docs/internals/architecture.md` describes them in dependency order, with the
 //! rules, the terminology and the path of one record.
 
 pub use untorn_api::{access, proto, tablet};

@@ -21,7 +21,7 @@
 {{- include "untorn.bytes" (dig "resources" "limits" "memory" "0" (include "untorn.applier" . | fromJson)) -}}
 {{- end -}}
 
-{{/* The bytes that the applier uses when every budget is exhausted (docs/operations.md#sizing). */}}
+{{/* The bytes that the applier uses when every budget is exhausted (docs/guides/operations.md#sizing). */}}
 {{- define "untorn.memoryNeeded" -}}
 {{- $config := include "untorn.applier.settings" . | fromJson -}}
 {{- $budgets := list "300M" ($config.memory_budget | default "512MiB") -}}

@@ -76,7 +76,7 @@ pub(super) async fn check_briefly(
                 findings.errors.push(
                     "way_back",
                     error.to_string(),
-                    "see docs/disaster-recovery.md",
+                    "see docs/guides/disaster-recovery.md",
                 );
             }
             // A container for `untorn init` has neither the daemon's ports nor its locks.
@@ -300,7 +300,9 @@ impl CheckFindings {
             }
             // Reading the log has failed for the same reason.
             Err(_) if self.errors.has("log") => {}
-            Err(error) => self.errors.push("log", error.to_string(), "see docs/transaction-log.md"),
+            Err(error) => {
+                self.errors.push("log", error.to_string(), "see docs/reference/transaction-log.md")
+            }
         }
     }
 

@@ -65,7 +65,7 @@ const SYSTEM_CONFIG_FILE: &str = "/etc/untorn/untorn.toml";
 
 const FIRST_STEPS: &str =
     "To get started: untorn init SOURCE_URL... --to REPLICA_URL, then untorn run.
-The manual is in the docs directory of untorn's source code; start with quickstart.md.";
+The manual is in the docs directory of untorn's source code; start with README.md.";
 
 /// Replicates PostgreSQL servers into one consistent replica, where every transaction becomes
 /// visible atomically.

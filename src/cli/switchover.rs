@@ -199,7 +199,7 @@ async fn resume(
             return Err(CommandError::of(format!(
                 "{new} has been promoted, and lacks transactions of {old}, which are in untorn.missing. \
                  `untorn rejoin` removes them at {old} too; to keep that as the primary, see \"After an \
-                 interruption\" in docs/disaster-recovery.md"
+                 interruption\" in docs/guides/disaster-recovery.md"
             )));
         }
     }

@@ -446,7 +446,7 @@ def every_key(chart):
         inner = node.get("items") if path[0] == "[]" else node.get("properties", {}).get(path[0])
         return accepts(inner, path[1:]) or any(accepts(node.get(branch), path) for branch in ("then", "else"))
 
-    keys = re.findall(r"^\| `([^`]+)` \|", (Path(chart).parent / "docs/configuration.md").read_text(), re.M)
+    keys = re.findall(r"^\| `([^`]+)` \|", (Path(chart).parent / "docs/reference/configuration.md").read_text(), re.M)
     missing = [key for key in keys if not accepts(schema, ["config", *key.replace("[]", ".[]").split(".")])]
     assert len(keys) > 100 and missing == ["tablet.names"], missing
 
@@ -597,7 +597,7 @@ def documented(chart, untorn):
         lints(chart, values)
         kinds = check_rendering(helm.Chart.load(chart).render(values, name="untorn", namespace="n"), untorn)
     pod = f"{kinds['StatefulSet'][0]['metadata']['name']}-0"
-    for text in (page, (Path(chart).parent / "docs/install.md").read_text()):
+    for text in (page, (Path(chart).parent / "docs/getting-started/install.md").read_text()):
         assert f"kubectl exec {pod} -- /untorn status" in text, f"the page does not use pod {pod}"
     # Every value in the README's table must exist in the chart.
     has = yaml.safe_load((Path(chart) / "values.yaml").read_text())

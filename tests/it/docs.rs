@@ -1,6 +1,6 @@
 //! The documentation agrees with the code.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use untorn_api::metrics;
 use untorn_daemon::config::keys;
 
@@ -28,8 +28,8 @@ fn assert_up_to_date(file: &str, name: &str, generated: &str) {
 
 #[test]
 fn the_tables_of_keys_and_metrics_are_those_of_the_code() {
-    assert_up_to_date("docs/configuration.md", "keys", &keys::markdown());
-    assert_up_to_date("docs/metrics.md", "metrics", &metrics::markdown());
+    assert_up_to_date("docs/reference/configuration.md", "keys", &keys::markdown());
+    assert_up_to_date("docs/reference/metrics.md", "metrics", &metrics::markdown());
 }
 
 /// Every step of a record's path names a function that exists in the given file, and every rule
@@ -37,7 +37,7 @@ fn the_tables_of_keys_and_metrics_are_those_of_the_code() {
 #[test]
 fn the_page_on_architecture_follows_the_code() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
-    let page = std::fs::read_to_string(root.join("docs/architecture.md")).unwrap();
+    let page = std::fs::read_to_string(root.join("docs/internals/architecture.md")).unwrap();
     let rows = page
         .lines()
         .filter_map(|line| line.strip_prefix("| "))
@@ -99,13 +99,35 @@ fn anchor(heading: &str) -> String {
         .collect()
 }
 
+/// Returns the Markdown files in `directory` and its subdirectories.
+fn pages_below(directory: &Path) -> Vec<PathBuf> {
+    let mut pages = Vec::new();
+    for entry in std::fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            pages.extend(pages_below(&path));
+        } else if path.extension().is_some_and(|extension| extension == "md") {
+            pages.push(path);
+        }
+    }
+    pages
+}
+
+#[test]
+fn the_index_lists_every_page() {
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
+    let index = std::fs::read_to_string(docs.join("README.md")).unwrap();
+    for page in pages_below(&docs) {
+        let name = page.strip_prefix(&docs).unwrap().to_str().unwrap();
+        assert!(name == "README.md" || index.contains(&format!("]({name})")), "{name} is missing");
+    }
+}
+
 /// Links between pages point to existing files and headings.
 #[test]
 fn links_between_the_pages_lead_somewhere() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
-    let pages = std::fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    let mut pages: Vec<_> =
-        pages.filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect();
+    let mut pages = pages_below(&root.join("docs"));
     pages.extend(
         ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "helm/README.md"]
             .map(|page| root.join(page)),

@@ -16,7 +16,7 @@ use untorn_support::script::{Action, Script};
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The shorter timeout for cases in which a difference is expected.
 const SHORT_CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(8);
-const PAGE: &str = "docs/features.md";
+const PAGE: &str = "docs/reference/features.md";
 
 #[derive(Debug, Default)]
 struct Feature {

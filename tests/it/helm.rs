@@ -84,7 +84,7 @@ fn every_alert_fires_and_is_silent_as_its_cases_say() {
     run_ok(promtool().args(["test", "rules"]).arg(root().join("tests/helm/alerts.test.yaml")));
     let alerts = std::fs::read_to_string(root().join("helm/alerts.yaml")).unwrap();
     let cases = std::fs::read_to_string(root().join("tests/helm/alerts.test.yaml")).unwrap();
-    let runbook = std::fs::read_to_string(root().join("docs/runbook.md")).unwrap();
+    let runbook = std::fs::read_to_string(root().join("docs/guides/runbook.md")).unwrap();
     let names = alerts.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     let names: Vec<_> = names.collect();
     assert!(names.len() >= 9, "{names:?}");

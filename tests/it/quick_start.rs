@@ -1,10 +1,10 @@
-//! Runs all commands of `docs/quickstart.md` as one script.
+//! Runs all commands of `docs/getting-started/quickstart.md` as one script.
 
 use std::process::Command;
 use untorn_support::daemon::{binary_path, free_port};
 use untorn_support::postgres::{as_server, chown_to_server};
 
-const PAGE: &str = include_str!("../../docs/quickstart.md");
+const PAGE: &str = include_str!("../../docs/getting-started/quickstart.md");
 
 /// Returns the contents of the fenced code blocks in the language `kind`.
 fn blocks(kind: &str) -> Vec<&'static str> {

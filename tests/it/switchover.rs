@@ -10,7 +10,7 @@ use untorn_support::daemon::{Daemon, source_tablet};
 use untorn_support::postgres::Postgres;
 use untorn_support::replica::{by_hand, until_equal, until_equal_over};
 
-const PAGE: &str = include_str!("../../docs/disaster-recovery.md");
+const PAGE: &str = include_str!("../../docs/guides/disaster-recovery.md");
 const TABLES: &[&str] = &["accounts", "visits"];
 const SCHEMA: &str = "CREATE TABLE accounts (id int8 PRIMARY KEY, balance int);
     CREATE TABLE visits (page text); ALTER TABLE visits REPLICA IDENTITY FULL;

@@ -63,7 +63,7 @@ async fn run_seed(seed: u64, variant: Variant, faults: u64, counts: &mut Counts)
         // kind of link.
         let link = match kind {
             // A session at a PostgreSQL replica relies on TCP keepalives, which the proxy answers. It
-            // would wait forever: see docs/limitations.md.
+            // would wait forever: see docs/reference/limitations.md.
             "half_open" if replica.is_some() => seed as usize % bank.len(),
             "half_open" => seed as usize % links.len(),
             _ => rng.random_range(0..links.len()),

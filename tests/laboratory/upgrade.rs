@@ -70,7 +70,7 @@ async fn run_seed(seed: u64, variant: Variant, old: &Path, counts: &mut Counts) 
     }
     let_run(&daemon).await;
     daemon.kill();
-    // As docs/operations.md says, upgrade the tablet servers before the applier.
+    // As docs/guides/operations.md says, upgrade the tablet servers before the applier.
     if let Some((server, _)) = &mut tablets {
         server.kill();
         server.set_program(&binary_path());

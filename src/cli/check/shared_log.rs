@@ -27,9 +27,11 @@ pub(super) async fn read(
         Err(FollowError::Mismatch(Mismatch { what, remedy })) => {
             Err(ConfigErrors::one("log", what, remedy))
         }
-        Err(FollowError::Unreadable(error)) => {
-            Err(ConfigErrors::one("log", error.to_string(), "see docs/transaction-log.md"))
-        }
+        Err(FollowError::Unreadable(error)) => Err(ConfigErrors::one(
+            "log",
+            error.to_string(),
+            "see docs/reference/transaction-log.md",
+        )),
     }
 }
 

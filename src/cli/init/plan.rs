@@ -126,7 +126,7 @@ impl Plan {
             && !installed.map_or(self.log.is_some(), Installed::stages_in_log)
         {
             report.obstacles.push(
-                "a way back needs the transaction log and the staged rows on this server; see docs/transaction-log.md".to_owned(),
+                "a way back needs the transaction log and the staged rows on this server; see docs/reference/transaction-log.md".to_owned(),
             );
             return Err(replica.server.error(&report.obstacles.join("\n")));
         }

@@ -56,7 +56,7 @@ pub(super) async fn reopen(args: &ReversalArgs, out: &mut impl Write) -> Result<
     Ok(writeln!(
         out,
         "warning: keep applications away from the replica when it returns. If `untorn status` then says that it was \
-         promoted, do not rejoin: see \"After an interruption\" in docs/disaster-recovery.md"
+         promoted, do not rejoin: see \"After an interruption\" in docs/guides/disaster-recovery.md"
     )?)
 }
 

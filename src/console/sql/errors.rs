@@ -12,7 +12,7 @@ pub fn fail<T>(code: SqlState, message: impl Into<String>) -> Result<T> {
 /// identical results.
 pub fn unsupported_error(what: impl Display) -> SqlError {
     SqlError::new(SqlState::FEATURE_NOT_SUPPORTED, format!("the console does not support {what}"))
-        .with_hint("See docs/sql.md for the supported features.")
+        .with_hint("See docs/reference/sql.md for the supported features.")
 }
 
 pub fn unsupported<T>(what: impl Display) -> Result<T> {

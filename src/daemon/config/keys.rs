@@ -289,14 +289,14 @@ pub const KEYS: &[ConfigKey] = &[
         "replica.cancel_readers_after",
         Text,
         "never",
-        "How long readers may [block replication](application-impact.md#locks-at-the-replica) (postgres)",
+        "How long readers may [block replication](../concepts/application-impact.md#locks-at-the-replica) (postgres)",
     ),
     key(
         "replica.staging",
         Word,
         "directory",
         "Where rows wait until they are applied: `directory`, or \
-         [beside the `log`](standby.md#without-a-data-directory) (postgres)",
+         [beside the `log`](../guides/standby.md#without-a-data-directory) (postgres)",
     ),
     key(
         "replica.source_column",

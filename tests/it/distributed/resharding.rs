@@ -1,4 +1,4 @@
-//! Follows `docs/resharding.md` while an application writes.
+//! Follows `docs/guides/resharding.md` while an application writes.
 
 use super::{Cluster, assert_placed, sorted_rows};
 use std::collections::BTreeMap;
@@ -58,7 +58,7 @@ impl Application {
 /// Runs one of the guide's commands.
 fn follow(cluster: &Cluster, command: &str) -> String {
     assert!(
-        include_str!("../../../docs/resharding.md").contains(&format!("untorn {command}\n")),
+        include_str!("../../../docs/guides/resharding.md").contains(&format!("untorn {command}\n")),
         "{command}"
     );
     let mut arguments: Vec<&str> = command.split(' ').collect();

@@ -8,7 +8,7 @@ use untorn_harness::server::DELAY_COPIES;
 use untorn_support::installation::Variant;
 use untorn_support::replica::until_equal;
 
-const PAGE: &str = include_str!("../../../docs/disaster-recovery.md");
+const PAGE: &str = include_str!("../../../docs/guides/disaster-recovery.md");
 const TABLES: &str = "CREATE TABLE accounts (id serial PRIMARY KEY, balance int, note text);
     ALTER TABLE accounts ALTER note SET STORAGE EXTERNAL;
     CREATE TABLE visits (page json, is_new bool); ALTER TABLE visits REPLICA IDENTITY FULL;

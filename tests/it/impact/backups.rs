@@ -5,7 +5,7 @@ use crate::green::until_true;
 use std::process::Command;
 use untorn_support::postgres::{Postgres, client_programs};
 
-const PAGE: &str = include_str!("../../../docs/application-impact.md");
+const PAGE: &str = include_str!("../../../docs/concepts/application-impact.md");
 const MAY_READ: &str = "has_table_privilege('app', 'untorn.displaced_rows', 'SELECT')";
 
 fn url(server: &Postgres, role: &str, database: &str) -> String {

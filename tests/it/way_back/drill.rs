@@ -9,7 +9,7 @@ use untorn_harness::process::Process;
 use untorn_support::daemon::binary_path;
 use untorn_support::postgres::{Postgres, client_programs};
 
-const GUIDE: &str = include_str!("../../../docs/failover-drill.md");
+const GUIDE: &str = include_str!("../../../docs/guides/failover-drill.md");
 
 fn block<'a>(step: &'a str, language: &str) -> &'a str {
     let start = step.split_once(&format!("```{language}\n"));

@@ -199,7 +199,7 @@ impl World {
         self.reconfigure().await;
     }
 
-    /// Removes a source, following the steps in docs/operations.md.
+    /// Removes a source, following the steps in docs/guides/operations.md.
     async fn remove_server(&mut self, source: usize) {
         if self.sources.len() == 1 {
             return;

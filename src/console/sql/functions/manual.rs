@@ -45,7 +45,7 @@ fn table() -> String {
 
 #[test]
 fn the_manual_lists_the_functions_of_the_code() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/sql.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/sql.md");
     let page = std::fs::read_to_string(path).unwrap();
     let (before, rest) = page.split_once("<!-- functions -->\n").unwrap();
     let (_, after) = rest.split_once("<!-- end -->").unwrap();
@@ -53,6 +53,9 @@ fn the_manual_lists_the_functions_of_the_code() {
     if std::env::var_os("UNTORN_BLESS").is_some() {
         std::fs::write(path, generated).unwrap();
     } else {
-        assert!(page == generated, "docs/sql.md is out of date: run this test with UNTORN_BLESS=1");
+        assert!(
+            page == generated,
+            "docs/reference/sql.md is out of date: run this test with UNTORN_BLESS=1"
+        );
     }
 }

@@ -159,7 +159,7 @@ fn unique_candidate(
         (false, _) => format!("function {name}({}) {problem}", types().join(", ")),
     };
     Err(SqlError::new(code, message).with_hint(
-        "You might need to add explicit type casts. See docs/sql.md for the supported functions.",
+        "You might need to add explicit type casts. See docs/reference/sql.md for the supported functions.",
     ))
 }
 

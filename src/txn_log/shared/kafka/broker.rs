@@ -242,7 +242,7 @@ impl Broker {
         let _controller = response.try_get_i32()?;
         let create = format!(
             "kafka-topics.sh --create --topic {topic} --partitions 1 --config retention.ms=-1, \
-             with the settings in docs/transaction-log.md"
+             with the settings in docs/reference/transaction-log.md"
         );
         for _ in 0..response.try_get_i32()? {
             let code = response.try_get_i16()?;

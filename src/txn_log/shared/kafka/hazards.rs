@@ -33,7 +33,7 @@ pub(super) async fn find(topic: &mut Topic, holds_log: bool) -> Result<Vec<Hazar
             .extend(settings.iter().filter_map(|(key, value)| judge(&name, key, value, holds_log))),
         Err(error) => found.push(Hazard::warning(
             format!("could not read the settings of topic {name} ({error})"),
-            "compare them with docs/transaction-log.md yourself",
+            "compare them with docs/reference/transaction-log.md yourself",
         )),
     }
     Ok(found)
