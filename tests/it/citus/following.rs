@@ -41,6 +41,7 @@ const MIGRATIONS: [&str; 9] = [
 #[ignore = "needs UNTORN_CITUS"]
 async fn tables_are_distributed_and_follow_their_migrations() {
     let cluster = Cluster::start().await;
+    assert!(cluster.is_real, "set UNTORN_CITUS: the imitation cannot distribute tables");
     let coordinator = &cluster.nodes[0];
     let sources = [Postgres::start().await, Postgres::start().await];
     let numbered =
