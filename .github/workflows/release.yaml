@@ -12,7 +12,10 @@ permissions:
   contents: write
   packages: write
 jobs:
+  advisories:
+    uses: ./.github/workflows/advisories.yaml
   release:
+    needs: advisories
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     env:
