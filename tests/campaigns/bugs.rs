@@ -29,11 +29,10 @@ pub fn run(options: &Options) -> Report {
     let control_failures = Mutex::new(Vec::new());
     on_all_cores(bugs.len() as u64, |number| {
         let bug = bugs[number as usize];
-        let conditions = circumstances::for_bug(bug);
         let config = |attempt: u64| RunConfig {
             tracing: options.trace,
             ..if attempt < likely {
-                conditions.config(options.seed + attempt)
+                circumstances::for_bug(bug, options.seed + attempt)
             } else {
                 sim::config(options.seed + attempt - likely)
             }

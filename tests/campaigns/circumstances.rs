@@ -3,23 +3,13 @@
 
 use super::universe::RunConfig;
 use super::universe::faults::FaultKind::{self, *};
-use untorn_core::coordinator::CommitOrder::{self, *};
+use untorn_core::coordinator::CommitOrder::{Atomic, CommonClock, Ordered};
 use untorn_core::planted::Bug;
 
-/// The faults that are active in addition to the randomly drawn ones, and the commit order (`None`
-/// draws it from the seed).
-pub struct Conditions(pub &'static [FaultKind], pub Option<CommitOrder>);
-
-impl Conditions {
-    /// Returns the configuration of a run under these conditions. Everything else is drawn from the
-    /// seed.
-    pub fn config(&self, seed: u64) -> RunConfig {
-        RunConfig { extra_faults: self.0, commit_order: self.1, ..RunConfig::from_seed(seed) }
-    }
-}
-
-/// Returns the conditions that are most likely to expose `bug`.
-pub fn for_bug(bug: Bug) -> Conditions {
+/// Returns the configuration of a run that is likely to expose `bug`. For most bugs, it adds some
+/// faults to those that are drawn from the seed, and may fix the commit order.
+pub fn for_bug(bug: Bug, seed: u64) -> RunConfig {
+    let drawn = RunConfig::from_seed(seed);
     let (kinds, commit_order): (&[FaultKind], _) = match bug {
         Bug::GateIgnoresOneStream | Bug::SafeTimeIsLargest => {
             (&[ReorderStreams], Some(CommonClock))
@@ -37,13 +27,33 @@ pub fn for_bug(bug: Bug) -> Conditions {
         Bug::NoDiscovery | Bug::RoundProvesTooMuch | Bug::RoundPassedByOne => {
             (&[ReorderStreams, SilentServer], Some(Ordered))
         }
-        Bug::RoundProvesItself => (&[ReorderStreams, Delay], Some(Ordered)),
+        // A transaction must fit between two readings of one round, and both streams must stall.
+        // Other faults and more servers make that rare.
+        Bug::RoundProvesItself => {
+            return RunConfig {
+                only_faults: Some(&[Delay, ReorderStreams]),
+                commit_order: Some(Ordered),
+                source_tablets: Some(2),
+                ..drawn
+            };
+        }
+        // A reader must arrive during the first discovery round, which only delays make long. That
+        // round happens once in a run, so the runs are short.
+        Bug::ReadersBeforeFirstCut => {
+            return RunConfig {
+                only_faults: Some(&[Delay, ReorderStreams, LateBranch]),
+                commit_order: Some(Ordered),
+                source_tablets: Some(3),
+                transactions: Some(150),
+                ..drawn
+            };
+        }
         Bug::SnapshotWithoutUnproved => (&[CrashLeader, LeaderChange, SilentServer], Some(Ordered)),
         Bug::LostChunksUnnoticed => (&[CrashTablet, ReorderStreams], Some(Ordered)),
         Bug::CutWithoutPrepares | Bug::SourceClocksTrusted => {
             (&[ReorderStreams, ManagerDies], Some(Ordered))
         }
-        Bug::StartFenceSkipped | Bug::FenceWithoutPrepared | Bug::ReadersBeforeFirstCut => {
+        Bug::StartFenceSkipped | Bug::FenceWithoutPrepared => {
             (&[LateBranch, SilentServer, ReorderStreams], Some(Ordered))
         }
         Bug::WritersReordered => (&[ReorderStreams, ManagerDies], Some(Atomic)),
@@ -119,5 +129,5 @@ pub fn for_bug(bug: Bug) -> Conditions {
         | Bug::SnapshotCollected
         | Bug::CollectedIsAbsent => (&[], None),
     };
-    Conditions(kinds, commit_order)
+    RunConfig { extra_faults: kinds, commit_order, ..drawn }
 }

@@ -20,7 +20,7 @@ pub fn config(seed: u64) -> RunConfig {
     let base = match seed % 4 {
         0 => RunConfig::from_seed(seed),
         2 => RunConfig { extra_faults: &TABLE_FAULTS, ..RunConfig::from_seed(seed) },
-        _ => circumstances::for_bug(Bug::ALL[(seed / 2) as usize % Bug::ALL.len()]).config(seed),
+        _ => circumstances::for_bug(Bug::ALL[(seed / 2) as usize % Bug::ALL.len()], seed),
     };
     let mode = if seed % 8 == 7 { Mode::Liveness } else { Mode::Safety };
     RunConfig { mode, ..base }

@@ -86,6 +86,10 @@ pub struct RunConfig {
     pub extra_faults: &'static [FaultKind],
     /// If set, overrides the commit order drawn from the seed.
     pub commit_order: Option<CommitOrder>,
+    /// If set, overrides the number of source tablets drawn from the seed.
+    pub source_tablets: Option<usize>,
+    /// If set, overrides the number of transactions drawn from the seed.
+    pub transactions: Option<u64>,
     /// Whether to record a human-readable trace.
     pub tracing: bool,
 }
@@ -99,6 +103,8 @@ impl RunConfig {
             only_faults: None,
             extra_faults: &[],
             commit_order: None,
+            source_tablets: None,
+            transactions: None,
             tracing: false,
         }
     }
@@ -225,6 +231,12 @@ impl Universe {
         let world = World::new(config);
         let mut plan = world.with_rng(|rng| Plan::draw(rng, Windows::draw(config.seed)));
         plan.commit_order = config.commit_order.unwrap_or(plan.commit_order);
+        plan.source_tablets = config.source_tablets.unwrap_or(plan.source_tablets);
+        if let Some(transactions) = config.transactions {
+            plan.transactions = transactions;
+            // This is the average pace of the plans that are drawn.
+            plan.seconds = transactions * 3 / 10;
+        }
         world.set_clock_micros(plan.clock_micros);
         if world.is_active(FaultKind::LostAbort) {
             // Only the leader's own pullers ask the source about transactions whose abort record
