@@ -1,5 +1,6 @@
 //! Changes that only touch a source's catalog, and that a replica whose schema follows makes
-//! without a copy: renamed tables, columns and enum labels, and new columns with a constant default.
+//! without a copy: renamed tables, columns and enum labels, and new columns with a constant
+//! default.
 //!
 //! A source identifies a table by its OID and a column by its attribute number, but rows name
 //! them. Rows that are still on their way, and rows of servers that have yet to migrate, have the
@@ -70,14 +71,16 @@ pub struct Bindings {
     pub source_names: BTreeMap<SourceTabletId, String>,
     /// The replica's name for each other name that a column has had.
     pub aliases: BTreeMap<String, String>,
-    /// Oldest first. These take precedence over the aliases.
+    /// The names that have passed to other columns, oldest first. These take precedence over the
+    /// aliases.
     pub reused: Vec<ReusedName>,
-    /// By the replica's name of the column.
+    /// The values for rows that lack a column, by the replica's name of the column.
     pub fills: BTreeMap<String, Fill>,
     /// Set if a label that its columns use was renamed since its last copy.
     pub labels: Option<Labels>,
     pub key: Option<ChangedKey>,
-    /// These apply before a server's columns are logged, so no stored row depends on them.
+    /// The names that some servers still use for other columns. They are translated before a
+    /// server's columns are logged, so no stored row depends on them.
     pub lagging: Vec<LaggingName>,
 }
 
@@ -101,8 +104,8 @@ impl Bindings {
         former.map_or_else(|| self.column(name), |former| &former.column)
     }
 
-    /// Returns the names in the transaction log for the columns of a server's table, or `None` if two of them
-    /// would have the same. That server has then migrated.
+    /// Returns the names in the transaction log for the columns of a server's table, or `None` if
+    /// two of them would have the same. That server has then migrated.
     #[must_use]
     pub fn logged_names<'a>(
         &self,
@@ -120,7 +123,8 @@ impl Bindings {
         (BTreeSet::from_iter(&logged).len() == logged.len()).then_some(logged)
     }
 
-    /// Gives a server's columns their [`Self::logged_names`], and returns whether that was possible.
+    /// Gives a server's columns their [`Self::logged_names`], and returns whether that was
+    /// possible.
     pub fn rename_lagging(&self, stream: SourceTabletId, columns: &mut [Column]) -> bool {
         let Some(names) = self.logged_names(stream, columns.iter().map(|column| &column.name))
         else {
@@ -184,6 +188,7 @@ impl Bindings {
         bound
     }
 
+    /// Whether any row may rely on these bindings for the name or the value of a column.
     pub(crate) fn binds_columns(&self) -> bool {
         !self.aliases.is_empty() || !self.fills.is_empty() || !self.lagging.is_empty()
     }
@@ -233,8 +238,8 @@ pub enum Step {
         name: String,
         sql_type: String,
     },
-    /// The stream's copy that the same entry makes visible has the keys of its old rows. It replaces
-    /// those, and the other streams' rows stay.
+    /// The stream's copy that the same entry makes visible has the keys of its old rows. It
+    /// replaces those, and the other streams' rows stay.
     Upsert {
         stream: SourceTabletId,
         /// The names of the key's columns, in order.
@@ -259,8 +264,8 @@ pub enum Step {
     },
     /// The rows until the end of the hold may have other keys before [`Bindings::key`].
     ChangeKey,
-    /// These streams' copies, which the same entry makes visible, have only keys. Their rows stay, and all
-    /// others are deleted.
+    /// These streams' copies, which the same entry makes visible, have only keys. Their rows stay,
+    /// and all others are deleted.
     KeepKeys {
         streams: Vec<SourceTabletId>,
         /// The names of the key's columns, in order.
@@ -312,7 +317,8 @@ pub struct ColumnHistory {
     pub dropped: BTreeSet<i16>,
     /// Whether a name does not identify a column among them, so that rows are attributed by number.
     pub is_numbered: bool,
-    /// The stream's notes about dropped columns, by attribute number. `None` if a column has several.
+    /// The stream's notes about dropped columns, by attribute number. `None` if a column has
+    /// several.
     pub drop_notes: BTreeMap<i16, Option<DropNote>>,
     /// The names that uncommitted transactions have sent, and that no reading has shown.
     pub unexplained: BTreeSet<String>,
@@ -321,8 +327,8 @@ pub struct ColumnHistory {
     /// Whether the table got a new file that was assumed to have the same rows. A note about a
     /// rewrite counts only then, so that a forged or rolled-back one causes no copy.
     pub has_new_file: bool,
-    /// Set while the part is copied without the other servers' parts, or without its values. Any other
-    /// request for its copy clears it.
+    /// Set while the part is copied without the other servers' parts, or without its values. Any
+    /// other request for its copy clears it.
     pub upsert: Option<KeptKeys>,
 }
 
@@ -343,16 +349,13 @@ impl DropNote {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
-        Some(Self {
-            relation: words.next()?.parse().ok()?,
-            number: words
-                .next()?
-                .parse()
-                .ok()
-                .filter(|number| (1..=ATTRIBUTES_MAX).contains(number))?,
-            had_expression: words.next()? != "f",
-            end: 0,
-        })
+        let relation = words.next()?.parse().ok()?;
+        let number = words.next()?.parse().ok()?;
+        let had_expression = words.next()? != "f";
+        if !(1..=ATTRIBUTES_MAX).contains(&number) {
+            return None;
+        }
+        Some(Self { relation, number, had_expression, end: 0 })
     }
 }
 
@@ -366,6 +369,7 @@ pub enum KeptKeys {
     OnlyKeys,
 }
 
+/// A log item about a change that is followed without a copy.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum BindingItem {
     /// The replica makes these changes in order, in one transaction.

@@ -16,13 +16,13 @@ pub struct Distribution {
 }
 
 impl Distribution {
+    /// Parses the placement, the group and the shard groups, which are separated by dots.
     pub(super) fn parse(part: &str) -> Option<Self> {
-        let mut numbers = part.split('.').map(|number| number.parse().ok());
-        Some(Self {
-            placement: numbers.next()??,
-            group: numbers.next()??,
-            shard_groups: numbers.collect::<Option<_>>()?,
-        })
+        let mut numbers = part.split('.');
+        let placement = numbers.next()?.parse().ok()?;
+        let group = numbers.next()?.parse().ok()?;
+        let shard_groups = numbers.map(|number| number.parse().ok()).collect::<Option<_>>()?;
+        Some(Self { placement, group, shard_groups })
     }
 }
 

@@ -1,8 +1,9 @@
-//! Renamed labels of enums. Rows that were written before a rename have the old name, and may arrive
-//! after it. A table's [`Labels`] translate them.
+//! Renamed labels of enums. Rows that were written before a rename have the old name, and may
+//! arrive after it. A table's [`Labels`] translate them.
 //!
-//! A translation must be right for older and newer rows alike, so a name never passes from one label to
-//! another. A row with a name that is not translated is rejected by the replica, which then gets a copy.
+//! A translation must be right for older and newer rows alike, so a name never passes from one
+//! label to another. A row with a name that is not translated is rejected by the replica, which
+//! then gets a copy.
 
 use super::Scope;
 use crate::pg_text::array::TextArray;
@@ -43,9 +44,10 @@ impl Shape {
 /// The names that one enum's labels no longer have.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct FormerNames {
-    /// Each with its label's current name.
+    /// Every former name, with its label's current name.
     pub(crate) all: BTreeMap<String, String>,
-    /// Those of the label that was changed last. That change may have used any other name for a while.
+    /// The former names of the label that was changed last. That change may have used any other
+    /// name for a while.
     pub(crate) translated: BTreeSet<String>,
 }
 
@@ -70,9 +72,9 @@ impl FormerNames {
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct Labels {
     pub stream: SourceTabletId,
-    /// By the replica's name of the column.
+    /// Where labels occur in the values, by the replica's name of the column.
     pub shapes: BTreeMap<String, Shape>,
-    /// By the enum's OID at the source.
+    /// The former names of each enum's labels, by the enum's OID at the source.
     pub(crate) former: BTreeMap<u32, FormerNames>,
 }
 
@@ -117,7 +119,7 @@ impl Labels {
         }
     }
 
-    /// Returns whether any value has changed.
+    /// Translates the values in place, and returns whether any has changed.
     fn translate_each<'a>(
         &self,
         shapes: impl Iterator<Item = Option<&'a Shape>>,
@@ -125,8 +127,9 @@ impl Labels {
     ) -> bool {
         let mut has_changed = false;
         for (shape, value) in shapes.zip(values) {
-            let both = shape.zip(value.as_deref());
-            if let Some(translated) = both.and_then(|(shape, text)| self.translate_as(shape, text))
+            if let Some(shape) = shape
+                && let Some(text) = value.as_deref()
+                && let Some(translated) = self.translate_as(shape, text)
             {
                 *value = Some(translated);
                 has_changed = true;
@@ -149,8 +152,8 @@ fn is_part_of(part: &str, id: u32) -> bool {
     part.split([':', '.']).next().is_some_and(|number| number.parse() == Ok(id))
 }
 
-/// An enum has three parts in a scope: `ID:e` with hashes of its labels, `ID.SERVER:` with their writers,
-/// and `ID.l:l` with their names in hex, unless those are too long.
+/// An enum has three parts in a scope: `ID:e` with hashes of its labels, `ID.SERVER:` with their
+/// writers, and `ID.l:l` with their names in hex, unless those are too long.
 impl<'a> Scope<'a> {
     /// Returns the OIDs of the enums that the table's columns use.
     pub(crate) fn enums(&self) -> impl Iterator<Item = u32> {
@@ -165,17 +168,21 @@ impl<'a> Scope<'a> {
     pub(crate) fn labels(&self, id: u32) -> Option<Vec<Label<'a>>> {
         let value = |is_suffix: fn(&str) -> bool| {
             self.parts_of(id).find_map(|part| {
-                let (suffix, value) = part.split_once('.')?.1.split_once(':')?;
+                let (_id, rest) = part.split_once('.')?;
+                let (suffix, value) = rest.split_once(':')?;
                 is_suffix(suffix).then_some(value)
             })
         };
         let names = value(|suffix| suffix == "l")?.strip_prefix('l')?;
         let writers = value(|suffix| suffix != "l")?;
-        let label = |(index, name): (usize, &str)| {
-            let name = String::from_utf8(from_hex(name)?).ok()?;
-            Some(Label { name, writer: writers.get(4 * index..4 * index + 4)? })
-        };
-        names.split_terminator('.').enumerate().map(label).collect()
+        let mut labels = Vec::new();
+        for (index, hex_name) in names.split_terminator('.').enumerate() {
+            let name = String::from_utf8(from_hex(hex_name)?).ok()?;
+            // The writers have four characters each, and no separator.
+            let writer = writers.get(4 * index..4 * index + 4)?;
+            labels.push(Label { name, writer });
+        }
+        Some(labels)
     }
 
     /// Returns this scope with some enums as `newer` describes them.

@@ -33,8 +33,8 @@ pub struct PublishedTable {
     /// 3 entries lack this field.
     #[serde(skip)]
     pub scope: String,
-    /// Whether the stream will carry every row that the table ever had, so that its copy is empty. Not
-    /// stored in the log.
+    /// Whether the stream will carry every row that the table ever had, so that its copy is empty.
+    /// Not stored in the log.
     #[serde(skip)]
     pub is_new: bool,
     /// By attribute number, or `None` if the source has none. Not stored in the log.
@@ -73,7 +73,8 @@ impl PublishedTable {
     }
 
     /// Whether the log's scope of this table says the same as its own. The log does not store which
-    /// transactions were running, and they matter only while it waits for [some](super::Scope::stored_successor).
+    /// transactions were running, and they matter only while it waits for
+    /// [some](super::Scope::stored_successor).
     #[must_use]
     pub fn has_scope(&self, logged: &str) -> bool {
         if logged == self.scope {
@@ -105,17 +106,20 @@ impl PublishedTable {
     /// under `newer`.
     #[must_use]
     pub fn needs_copy_for(&self, newer: &[PublishedColumn]) -> bool {
-        !self.columns.is_empty()
-            && newer.iter().any(|column| {
-                match self.columns.iter().find(|known| known.number == column.number) {
-                    Some(known) => (&known.name, known.type_id) != (&column.name, column.type_id),
-                    // A new column with the name of a dropped one: the copied rows contain the
-                    // dropped column's values.
-                    None => {
-                        column.filled || self.columns.iter().any(|known| known.name == column.name)
-                    }
-                }
-            })
+        // There are no columns before the first publication check.
+        if self.columns.is_empty() {
+            return false;
+        }
+        newer.iter().any(|column| self.lacks_values_of(column))
+    }
+
+    /// Whether rows with these columns lack the values of a newer column, under its name and type.
+    fn lacks_values_of(&self, column: &PublishedColumn) -> bool {
+        if let Some(known) = self.columns.iter().find(|known| known.number == column.number) {
+            return known.name != column.name || known.type_id != column.type_id;
+        }
+        // If a new column has the name of a dropped one, the rows contain the dropped one's values.
+        column.filled || self.columns.iter().any(|known| known.name == column.name)
     }
 
     /// Whether a row written with these columns has different content under `newer`, so that it can
@@ -126,7 +130,7 @@ impl PublishedTable {
         let is_same = |known: &PublishedColumn, column: &PublishedColumn| {
             let same_number =
                 known.number == column.number || known.number == 0 || column.number == 0;
-            same_number && (&column.name, column.type_id) == (&known.name, known.type_id)
+            same_number && column.name == known.name && column.type_id == known.type_id
         };
         let is_retained =
             |known: &PublishedColumn| newer.iter().any(|column| is_same(known, column));
@@ -150,15 +154,17 @@ pub struct RelationInfo {
     pub content: Vec<PublishedColumn>,
     /// Whether the publication was reported after the changes' transaction had committed.
     pub is_read: bool,
-    /// Whether such a report had been made before the stream arrived here, so that it need not wait for one.
+    /// Whether such a report had been made before the stream arrived here, so that it need not wait
+    /// for one.
     pub is_reported: bool,
-    /// Whether the stream says which columns are the key. Otherwise the catalog does, which may be ahead.
+    /// Whether the stream says which columns are the key. Otherwise the catalog does, which may be
+    /// ahead.
     pub is_key_sent: bool,
     pub passed_drops: PassedDrops,
 }
 
 impl RelationInfo {
-    /// For a stream that knows nothing about migrations.
+    /// Returns the description from a stream that knows nothing about migrations.
     #[must_use]
     pub fn new(relation: u32, content: Vec<PublishedColumn>) -> Self {
         Self {

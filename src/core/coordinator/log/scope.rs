@@ -4,6 +4,18 @@
 //! table is copied again, when more of it is published than before, when it was unpublished for a
 //! while, or when it was rewritten in place (as by `ALTER TABLE … TYPE`): the source sends nothing
 //! for any of these.
+//!
+//! # Format
+//!
+//! The fields of a [`Scope`] are stored in one string:
+//!
+//! ```text
+//! #PUBLICATION SINCE COLUMNS/TYPES FILE SENT
+//! #7 1.t 9/16400:e01a2,key:1 3:5 rows (a > 0)
+//! ```
+//!
+//! `TYPES` is a list of `key:value` parts. Besides types, it has the [`Traces`] and the parts whose
+//! keys are the constants below.
 
 use super::distribution::{Distribution, SHARDS};
 use super::traces::{self, Traces};
@@ -101,10 +113,13 @@ impl<'a> Scope<'a> {
         }
     }
 
+    /// Whether the table may have been outside the publication between this scope and `newer`.
     fn was_unpublished(&self, newer: &Self) -> bool {
-        self.publication == newer.publication
-            && (self.since != newer.since
-                || self.types != newer.types && self.traces().indicate_gap(&newer.traces()))
+        if self.publication != newer.publication {
+            return false;
+        }
+        self.since != newer.since
+            || (self.types != newer.types && self.traces().indicate_gap(&newer.traces()))
     }
 
     /// Returns why the table may have other keys under `newer` than its stream has sent, apart from
@@ -132,14 +147,18 @@ impl<'a> Scope<'a> {
     #[must_use]
     pub fn have_values_changed(&self, newer: &Self) -> bool {
         let is_known = !self.publication.is_empty() && !newer.publication.is_empty();
-        let rewritten = self.are_columns_altered(newer)
-            && match (self.file.split_once(':'), newer.file.split_once(':')) {
-                (Some((table, file)), Some((same, newer))) => table == same && file != newer,
-                _ => false,
-            };
+        let has_new_file = match (self.file.split_once(':'), newer.file.split_once(':')) {
+            (Some((table, file)), Some((newer_table, newer_file))) => {
+                table == newer_table && file != newer_file
+            }
+            _ => false,
+        };
+        // A new file alone comes from VACUUM FULL or TRUNCATE, which change no value.
+        let rewritten = has_new_file && self.are_columns_altered(newer);
         is_known && (rewritten || self.is_text_form_changed(newer))
     }
 
+    /// Whether the columns' catalog rows have changed in a way that `VACUUM FULL` does not explain.
     fn are_columns_altered(&self, newer: &Self) -> bool {
         if self.columns == newer.columns {
             return false;
@@ -225,20 +244,25 @@ impl<'a> Scope<'a> {
     /// to store it unchanged.
     #[must_use]
     pub fn stored_successor(&self, newer: &Self) -> Option<String> {
-        let (oldest, next) = newer.now()?;
-        let is_open = |next: &u64| oldest < *next;
+        let (oldest_running, next_xid) = newer.now()?;
         let is_text_changed = !self.publication.is_empty() && self.is_text_form_changed(newer);
-        let next = if is_text_changed { Some(next) } else { self.open() };
-        let parts = newer
+        let open_below = if is_text_changed { Some(next_xid) } else { self.open() };
+
+        let mut parts: Vec<String> = newer
             .types
             .split(',')
             .filter(|part| !part.starts_with(NOW) && !part.is_empty())
-            .map(str::to_owned);
-        let open = next.filter(is_open).map(|next| format!("{OPEN}:{next}"));
-        let types = parts.chain(open).collect::<Vec<_>>().join(",");
-        Some(Scope { types: &types, ..*newer }.to_string())
+            .map(str::to_owned)
+            .collect();
+        if let Some(bound) = open_below
+            && oldest_running < bound
+        {
+            parts.push(format!("{OPEN}:{bound}"));
+        }
+        Some(Scope { types: &parts.join(","), ..*newer }.to_string())
     }
 
+    /// Returns the value that [`Self::types`] has for a key.
     fn part(&self, key: &str) -> Option<&'a str> {
         self.types
             .split(',')
@@ -247,6 +271,7 @@ impl<'a> Scope<'a> {
             .map(|(_, part)| part)
     }
 
+    /// Returns the xids of the oldest running transaction and of the next one.
     fn now(&self) -> Option<(u64, u64)> {
         let (oldest, next) = self.part(NOW)?.split_once('.')?;
         oldest.parse().ok().zip(next.parse().ok())
@@ -287,25 +312,33 @@ impl<'a> Scope<'a> {
 
     /// Whether the same values have different text forms under `newer`.
     pub(crate) fn is_text_form_changed(&self, newer: &Self) -> bool {
-        let parts = newer.types.split(',').filter_map(|part| part.split_once(':'));
-        let renamed = self
+        let was_label_renamed = self
             .part(RENAMES)
             .zip(newer.part(RENAMES))
             .is_some_and(|(known, newer)| known != newer);
-        parts
-            .filter(|(id, _)| {
-                ![KEY, GENERATED, RENAMES, NOW, SHARDS].contains(id)
-                    && !id.starts_with(traces::PREFIX)
-            })
-            .any(|(id, parts)| match self.part(id) {
-                Some(before) if before == parts => false,
-                Some(before) if id.starts_with(NAMES) && id != NAMES => is_renamed(before, parts),
+
+        for part in newer.types.split(',') {
+            let Some((id, value)) = part.split_once(':') else { continue };
+            if [KEY, GENERATED, RENAMES, NOW, SHARDS].contains(&id)
+                || id.starts_with(traces::PREFIX)
+            {
+                continue;
+            }
+            let is_enum = value.starts_with('e');
+            let is_changed = match self.part(id) {
+                Some(before) if before == value => false,
+                Some(before) if id.starts_with(NAMES) && id != NAMES => is_renamed(before, value),
                 // Rows may have arrived with a new label before it was renamed.
-                Some(before) => !parts.starts_with(before) || renamed && parts.starts_with('e'),
+                Some(before) => !value.starts_with(before) || (is_enum && was_label_renamed),
                 // Earlier versions of untorn did not record this, and stored table and type names
                 // without their schemas.
                 None => id == NAMES && self.key().is_none(),
-            })
+            };
+            if is_changed {
+                return true;
+            }
+        }
+        false
     }
 }
 
@@ -386,6 +419,7 @@ mod tests {
             !other("7:e01,renames:3", "7:e0102,renames:3")
                 && !other("7:e01,renames:3", "7:e01,renames:4")
         );
+
         // Transactions that were running during the rename may still send the old name.
         let before = Scope { types: "7:e01,now:5.6", ..known };
         let renamed = before.stored_successor(&Scope { types: "7:e02,now:7.9", ..known }).unwrap();

@@ -117,8 +117,8 @@ impl<'a> Traces<'a> {
     }
 
     pub(super) fn may_have_been_unlogged(&self, newer: &Self) -> bool {
-        let mut both = self.storage.zip(newer.storage).into_iter();
-        both.any(|(old, new)| old != new && may_have_been_unlogged(old, new))
+        let Some((old, new)) = self.storage.zip(newer.storage) else { return false };
+        old != new && may_have_been_unlogged(old, new)
     }
 
     /// Returns by how much `VACUUM FULL` or `CLUSTER` has raised the sum of the columns' `xmin`.
@@ -146,11 +146,14 @@ impl<'a> Traces<'a> {
     }
 }
 
-/// A new owner explains a new `xmin`.
+/// Whether two values of the form `owner.xmin` have the same owner. A new owner would explain a new
+/// `xmin`.
 fn has_same_owner(old: &str, new: &str) -> bool {
     old.split('.').next() == new.split('.').next()
 }
 
+/// Whether two values of [`Traces::storage`] allow that the table was unlogged in between.
+///
 /// `SET UNLOGGED` replaces the TOAST table, whereas `VACUUM FULL` and `TRUNCATE` keep it. Without a
 /// TOAST table, only `TRUNCATE` can be distinguished from it, because it resets the row count.
 fn may_have_been_unlogged(old: &str, new: &str) -> bool {
@@ -180,10 +183,12 @@ fn have_rows_moved(old: &str, new: &str) -> bool {
 impl fmt::Display for Traces<'_> {
     /// Writes each part with a leading comma.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let values = self.values();
-        let mut known =
-            Self::NAMES.iter().zip(values).filter_map(|(name, value)| Some((name, value?)));
-        known.try_for_each(|(name, value)| write!(f, ",{PREFIX}{name}:{value}"))
+        for (name, value) in Self::NAMES.iter().zip(self.values()) {
+            if let Some(value) = value {
+                write!(f, ",{PREFIX}{name}:{value}")?;
+            }
+        }
+        Ok(())
     }
 }
 
