@@ -44,7 +44,9 @@ impl Agenda {
     /// Schedules the transactions that wait for this one.
     pub(super) fn wake_waiters(&mut self, id: TransactionId) {
         let woken = self.waiters.remove(&id).unwrap_or_default();
-        woken.into_iter().for_each(|id| self.push(id));
+        for id in woken {
+            self.push(id);
+        }
     }
 
     /// Returns the number of transactions that others wait for.

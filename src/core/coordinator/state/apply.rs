@@ -1,17 +1,18 @@
 //! Applying log items to the state. This never fails, whatever the log contains, because an item
 //! that could do harm is rejected before it is appended (`check`).
+//!
+//! The leader applies each item when it adds it to an entry, and recovery applies the same items
+//! again. The result must therefore depend on nothing but the log. `apply_facts` handles the
+//! contents of reports.
 
 use super::{
-    Branch, CommitRecord, CutEvent, Decision, Joining, OpenFence, StartPhase, State, StreamRecord,
-    TableEvent, TableSwitch, UnprovedCommit, WorkItem,
+    Branch, Decision, Joining, OpenFence, StartPhase, State, StreamRecord, TableEvent, TableSwitch,
+    WorkItem,
 };
-use crate::coordinator::log::{
-    ApplyingFact, CommitOrder, CopyState, Entry, Fact, Involvement, Item, Outcome, Report,
-};
+use crate::coordinator::log::{CommitOrder, CopyState, Entry, Item, Outcome, Report};
 use crate::planted::{Bug, planted};
 use crate::record::{
-    BranchId, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
-    TransactionId,
+    BranchId, HybridTime, LogPosition, OpId, SourceTabletId, SourceTransactionId, TransactionId,
 };
 use smallvec::SmallVec;
 
@@ -26,11 +27,16 @@ impl State {
 
     /// Records that a stream now sends a table with another version of its columns. That version
     /// becomes current, unless the stream merely lags behind another.
-    fn apply_columns(&mut self, name: &str, before: u32, version: u32) {
+    fn apply_columns(&mut self, stream: SourceTabletId, name: &str, relation: u32, version: u32) {
+        let mut before = 0;
+        if let Some(copy) = self.table_copy_mut(stream, name) {
+            before = copy.sent_version();
+            copy.relation_version = (relation, version);
+        }
         let Some((table, _)) = self.tables.find(name) else { return };
         let mut copies =
             self.streams.iter().flat_map(|stream| &stream.copies).filter(|copy| copy.table == name);
-        let is_first = before == 0 && copies.all(|copy| copy.relation_version.1 <= version);
+        let is_first = before == 0 && copies.all(|copy| copy.sent_version() <= version);
         self.tables.observe_version(table, version, is_first || version < before);
         self.agenda.schema_changed(table);
     }
@@ -48,35 +54,12 @@ impl State {
                 self.epoch = *epoch;
                 self.clock_skew_micros = *clock_skew_micros;
             }
-            Item::Created { release: commit_order } => {
-                self.commit_order = *commit_order;
-                // The safe time of a log without a source does not apply to a source that is added
-                // now.
-                self.safe = None;
-                self.last_time = self.last_time.max(self.local.last().time);
-                self.start = if *commit_order == CommitOrder::CommonClock {
-                    StartPhase::Complete
-                } else {
-                    StartPhase::Slots
-                };
-            }
+            Item::Created { release } => self.apply_created(*release),
             Item::Map(map) => {
                 self.work.add_tablets(map.tablets.iter().map(|tablet| tablet.id));
                 self.map = map.clone();
             }
-            Item::StreamJoined { stream, name, at } => {
-                debug_assert_eq!(
-                    stream.0 as usize,
-                    self.streams.len(),
-                    "streams are numbered in the order they join"
-                );
-                self.removals.kept_rows.retain(|(_, server)| server != name);
-                let joining = self.joins_late().then_some(Joining::Copying);
-                self.streams.push(StreamRecord {
-                    joining,
-                    ..StreamRecord::new(*stream, name.clone(), *at)
-                });
-            }
+            Item::StreamJoined { stream, name, at } => self.apply_joined(*stream, name, *at),
             Item::StreamLeft { stream } => self.apply_left(*stream),
             Item::PullerOpened { stream, epoch } => {
                 if let Some(record) = self.stream_mut(*stream) {
@@ -87,58 +70,23 @@ impl State {
                 self.tables.add_version(*table, name, columns);
                 self.agenda.schema_changed(*table);
             }
-            Item::Slot { stream, start, identity } => {
-                if self.commit_order != CommitOrder::CommonClock {
-                    self.inherit_unpublished(*stream);
-                }
-                if let Some(head) = self
-                    .stream(*stream)
-                    .filter(|record| record.is_taken_over_by(identity))
-                    .map(|record| record.head)
-                {
-                    self.discovery.withdraw_beyond(*stream, head);
-                }
-                if let Some(record) = self.stream_mut(*stream) {
-                    record.slot = Some(*start);
-                    record.identity.clone_from(identity);
-                    record.checkpoint = record.checkpoint.max(*start);
-                    record.head = record.head.max(*start);
-                    record.acknowledged = record.acknowledged.max(*start);
-                }
-            }
+            Item::Slot { stream, start, identity } => self.apply_slot(*stream, *start, identity),
             Item::Copy { stream, table, state } => self.apply_copy(*stream, table, *state),
             Item::CopyAsked { stream, table, after } => {
-                self.note_created(table);
-                self.forget_column_history(*stream, table);
-                self.incidents.end(*stream, table, |event| matches!(event, TableEvent::Skipped(_)));
-                if let Some(copy) = self.table_copy_mut(*stream, table) {
-                    (copy.state, copy.after) = (CopyState::Pending, *after);
-                }
+                self.apply_copy_request(*stream, table, *after)
             }
             Item::Published { stream, table } => {
-                // Not on a copy request, because a lagging stream also requests copies of tables
-                // that have since left the publication.
+                // The table is back in the publication. A copy request does not show that, because
+                // a lagging stream also requests copies of tables that have since left the
+                // publication.
                 self.incidents.end(*stream, &table.name, TableEvent::is_left);
                 if let Some(copy) = self.table_copy_mut(*stream, &table.name) {
                     copy.published = table.clone();
                 }
             }
-            Item::Scoped { stream, table, scope } => {
-                self.record_restriction(*stream, table, scope);
-                let scopes = self.scopes.entry(*stream).or_default();
-                if scope.is_empty() {
-                    scopes.remove(table);
-                } else {
-                    scopes.insert(table.clone(), scope.clone());
-                }
-            }
+            Item::Scoped { stream, table, scope } => self.apply_scope(*stream, table, scope),
             Item::Spoken { stream, table, relation, version } => {
-                let mut before = 0;
-                if let Some(copy) = self.table_copy_mut(*stream, table) {
-                    (_, before) = copy.relation_version;
-                    copy.relation_version = (*relation, *version);
-                }
-                self.apply_columns(table, before, *version);
+                self.apply_columns(*stream, table, *relation, *version)
             }
             Item::CopyHidden { stream, table, time, gone } => {
                 self.apply_hidden(*stream, table, *time, *gone)
@@ -158,8 +106,9 @@ impl State {
                 self.advance_start();
             }
             Item::FenceResolved { stream, transactions, position } => {
-                self.open_fences_mut()
-                    .for_each(|fence| fence.resolve_at(*stream, transactions, *position));
+                for fence in self.open_fences_mut() {
+                    fence.resolve_at(*stream, transactions, *position);
+                }
                 self.advance_start();
                 self.advance_joins();
             }
@@ -168,17 +117,11 @@ impl State {
                 self.discovery.add_round(*begun_after, positions.clone());
                 self.pass_rounds();
             }
-            Item::Discovered(transaction) => {
-                self.mark_discovered(*transaction);
-                let listed: usize =
-                    self.discovery.rounds.iter().map(|round| round.waiting.len()).sum();
-                if listed > 2 * self.transactions.len() {
-                    self.discovery.retain(|id| self.transactions.undiscovered(*id).is_some());
-                }
-            }
+            Item::Discovered(transaction) => self.apply_discovered(*transaction),
             Item::Report(report) => self.apply_report(report),
             Item::Decision { transaction, outcome } => {
-                if self.decide(*transaction, *outcome) {
+                let has_work = self.decide(*transaction, *outcome);
+                if has_work {
                     self.work.push(self.position, WorkItem::Decided(*transaction));
                 }
             }
@@ -200,14 +143,105 @@ impl State {
                 self.tables.observe_version(*table, *version, true);
                 self.agenda.schema_changed(*table);
             }
-            Item::SafeTime { time } => {
-                self.safe = Some((self.position, *time));
-                self.last_time = self.last_time.max(*time);
-                while let Some(&(at, id)) = self.above_safe.first().filter(|(at, _)| at <= time) {
-                    self.above_safe.remove(&(at, id));
-                    self.evict_if_finished(id);
-                }
-            }
+            Item::SafeTime { time } => self.apply_safe_time(*time),
+        }
+    }
+
+    fn apply_created(&mut self, commit_order: CommitOrder) {
+        self.commit_order = commit_order;
+        // The safe time of a log without a source does not apply to a source that is added now.
+        self.safe = None;
+        self.last_time = self.last_time.max(self.local.last().time);
+        self.start = match commit_order {
+            CommitOrder::CommonClock => StartPhase::Complete,
+            CommitOrder::Ordered | CommitOrder::Atomic => StartPhase::Slots,
+        };
+    }
+
+    fn apply_joined(&mut self, stream: SourceTabletId, name: &str, at: HybridTime) {
+        debug_assert_eq!(
+            stream.0 as usize,
+            self.streams.len(),
+            "streams are numbered in the order they join"
+        );
+        // A removed server that returns replaces the rows that it left behind.
+        self.removals.kept_rows.retain(|(_, server)| server != name);
+
+        let mut record = StreamRecord::new(stream, name.to_owned(), at);
+        if self.joins_late() {
+            record.joining = Some(Joining::Copying);
+        }
+        self.streams.push(record);
+    }
+
+    fn apply_slot(&mut self, stream: SourceTabletId, start: OpId, identity: &str) {
+        if self.commit_order != CommitOrder::CommonClock {
+            self.inherit_unpublished(stream);
+        }
+
+        // A promoted standby reuses the positions that it had not received, so the rounds that read
+        // them on the old primary prove nothing.
+        if let Some(record) = self.stream(stream)
+            && record.is_taken_over_by(identity)
+        {
+            let head = record.head;
+            self.discovery.withdraw_beyond(stream, head);
+        }
+
+        if let Some(record) = self.stream_mut(stream) {
+            record.slot = Some(start);
+            identity.clone_into(&mut record.identity);
+            record.checkpoint = record.checkpoint.max(start);
+            record.head = record.head.max(start);
+            record.acknowledged = record.acknowledged.max(start);
+        }
+    }
+
+    fn apply_scope(&mut self, stream: SourceTabletId, table: &str, scope: &str) {
+        // This call compares the new scope with the stored one, so it comes first.
+        self.record_restriction(stream, table, scope);
+        let scopes = self.scopes.entry(stream).or_default();
+        if scope.is_empty() {
+            scopes.remove(table);
+        } else {
+            scopes.insert(table.to_owned(), scope.to_owned());
+        }
+    }
+
+    /// Completes a transaction's discovery although its round has not been passed.
+    fn apply_discovered(&mut self, id: TransactionId) {
+        self.mark_discovered(id);
+
+        // The round still lists the transaction. Removing it takes a scan of all rounds, so that is
+        // put off until most of their IDs are stale.
+        let listed: usize = self.discovery.rounds.iter().map(|round| round.waiting.len()).sum();
+        if listed > 2 * self.transactions.len() {
+            self.discovery.retain(|id| self.transactions.undiscovered(*id).is_some());
+        }
+    }
+
+    fn apply_safe_time(&mut self, time: HybridTime) {
+        self.safe = Some((self.position, time));
+        self.last_time = self.last_time.max(time);
+
+        // A Commit record at or before safe time is recognized as a repeat by its time alone, so
+        // these transactions are no longer needed.
+        while let Some(&(committed_at, id)) = self.above_safe.first()
+            && committed_at <= time
+        {
+            self.above_safe.remove(&(committed_at, id));
+            self.evict_if_finished(id);
+        }
+    }
+
+    fn apply_copy_request(&mut self, stream: SourceTabletId, table: &str, after: OpId) {
+        self.note_created(table);
+        self.forget_column_history(stream, table);
+        // The copy will contain the writes of a transaction that the replica has skipped.
+        self.incidents.end(stream, table, |event| matches!(event, TableEvent::Skipped(_)));
+        if let Some(copy) = self.table_copy_mut(stream, table) {
+            copy.state = CopyState::Pending;
+            copy.after = after;
         }
     }
 
@@ -236,24 +270,32 @@ impl State {
         if let Some(copy) = self.table_copy_mut(stream, table) {
             copy.visible_base = None;
         }
+        if is_removed {
+            self.remove_part(stream, table, time);
+        }
+    }
+
+    /// Forgets a stream's part of a table, and records as an incident that it has left.
+    fn remove_part(&mut self, stream: SourceTabletId, table: &str, time: HybridTime) {
         let copy = self.table_copy(stream, table);
         let was_visible = copy.is_some_and(|copy| copy.visible_at > LogPosition(0));
         // A lagging stream also mentions tables that the publication no longer listed.
         let was_listed = was_visible || copy.is_some_and(|copy| !copy.published.columns.is_empty());
-        if is_removed && was_listed && self.commit_order != CommitOrder::CommonClock {
+        if was_listed && self.commit_order != CommitOrder::CommonClock {
             self.incidents.record(stream, table, TableEvent::Left { was_visible }, self.position);
         }
-        if let Some(record) = self.stream_mut(stream).filter(|_| is_removed) {
+        if let Some(record) = self.stream_mut(stream) {
             record.copies.retain(|copy| copy.table != table);
         }
-        if let Some(scopes) = self.scopes.get_mut(&stream).filter(|_| is_removed) {
+        if let Some(scopes) = self.scopes.get_mut(&stream) {
             scopes.remove(table);
         }
-        if is_removed && self.commit_order != CommitOrder::CommonClock {
+        if self.commit_order != CommitOrder::CommonClock {
             self.note_dropped(table, time);
         }
     }
 
+    /// Applies a report's facts, and advances its stream's positions.
     fn apply_report(&mut self, report: &Report) {
         for fact in &report.facts {
             if self.disputes.is_skipped(fact) {
@@ -262,6 +304,7 @@ impl State {
                 self.apply_fact(report, fact);
             }
         }
+
         self.disputes.close_passed(report.stream, report.upto);
         let Some(record) = self.stream_mut(report.stream) else { return };
         record.checkpoint = report.upto;
@@ -269,298 +312,17 @@ impl State {
         for &(tablet, at) in &report.stored {
             record.record_stored(tablet, at);
         }
+
         self.apply_acknowledged(report.stream, report.acknowledged);
+
+        // Rounds and fences wait for the streams' heads, and this one may have moved.
         self.pass_rounds();
         self.advance_start();
         self.advance_joins();
     }
 
-    /// Applies a fact of a skipped transaction. Only its writes matter, and they are discarded.
-    fn apply_skipped(&mut self, report: &Report, fact: &Fact) {
-        let Fact::Branch { transaction, opened, tablets, .. } = fact else { return };
-        let branch = BranchId { stream: report.stream, opened: *opened };
-        // A transaction that was committed before it was skipped stays intact: its decision reaches
-        // every tablet first.
-        if !tablets.is_empty() {
-            self.work
-                .push(self.position, WorkItem::Discarded { branch, tablets: tablets[..].into() });
-        }
-        self.doom_by_source(transaction);
-    }
-
-    fn apply_fact(&mut self, report: &Report, fact: &Fact) {
-        let stream = report.stream;
-        match fact {
-            Fact::Created { transaction, at } => {
-                let id = self.find_or_create(transaction);
-                self.record_position(id, stream, None, *at);
-                let found = self.transactions.get_mut(id);
-                if let Some(branch) =
-                    found.and_then(|t| t.branches.iter_mut().find(|b| b.stream == stream))
-                {
-                    branch.carrier = true;
-                }
-            }
-            Fact::Pending { transaction } => {
-                let id = self.transactions.find(transaction);
-                if let Some(found) = id.and_then(|id| self.transactions.get_mut(id)) {
-                    found.pending = true;
-                }
-            }
-            Fact::Branch { transaction, opened, records, tablets, after, applying } => {
-                self.apply_branch(
-                    report,
-                    transaction,
-                    *opened,
-                    *records,
-                    (tablets, after),
-                    applying.as_ref(),
-                );
-            }
-            Fact::Commit { transaction, branch, at, time, involved } => {
-                self.apply_commit(stream, transaction, *branch, *at, *time, involved);
-            }
-            Fact::Aborted { transaction, branch: None, at } => {
-                if let Some(id) = self.transactions.find(transaction) {
-                    self.record_position(id, stream, None, *at);
-                    self.doom(id);
-                }
-            }
-            Fact::Aborted { transaction, branch: Some(opened), at } => {
-                self.apply_rolled_back(stream, transaction, *opened, *at);
-            }
-            Fact::SafeTime { time } => {
-                if let Some(record) = self.stream_mut(stream) {
-                    record.safe_time = record.safe_time.max(*time);
-                    record.has_safe_time = true;
-                }
-                self.drop_branch_names(stream, *time);
-            }
-            Fact::NotRunning { transactions } => {
-                for id in transactions
-                    .iter()
-                    .filter_map(|t| self.transactions.find(t))
-                    .collect::<Vec<_>>()
-                {
-                    self.apply_not_running(stream, id);
-                }
-            }
-            Fact::LastCommit(commit) => drop(self.incidents.last_commits.insert(stream, *commit)),
-            Fact::Split { children, at: _ } => self.apply_split(stream, children),
-            Fact::Marked { transaction, at, marker } => {
-                self.apply_marked(stream, transaction, *at, marker)
-            }
-        }
-    }
-
-    fn apply_branch(
-        &mut self,
-        report: &Report,
-        source: &SourceTransactionId,
-        opened: OpId,
-        records: u64,
-        (tablets, after): (&[ReplicaTabletId], &[BranchId]),
-        applying: Option<&ApplyingFact>,
-    ) {
-        let stream = report.stream;
-        let common_clock = self.commit_order == CommitOrder::CommonClock;
-        let prepared_at = applying.map_or(HybridTime::MIN, |a| a.prepared_at);
-        let known = self.transactions.find(source).and_then(|id| self.transactions.get(id));
-        let received = records + known.map_or(0, |t| t.carried_by(stream).records);
-        let is_miscounted =
-            common_clock && applying.and_then(|a| a.records).is_some_and(|all| all != received);
-        if is_miscounted && records == 0 && known.is_none() {
-            // An Applying record whose writes were not received is ignored. It repeats a record of
-            // an evicted transaction (rule "any order"); if it does not, the transaction waits for
-            // this stream, and is never partially visible.
-            return;
-        }
-        let id = if common_clock {
-            self.find_or_create(source)
-        } else {
-            self.find_by_branch(source, stream, opened).unwrap_or_else(|| {
-                self.assign_branch(source, BranchId { stream, opened }, prepared_at, None)
-            })
-        };
-        let commit_order = self.commit_order;
-        let position = self.position;
-        let Some(found) = self.transactions.get_mut(id) else { return };
-        let decision = found.decision;
-        let complete =
-            found.branches.iter().find(|b| b.stream == stream && b.applying && common_clock);
-        if let Some(opened) = complete.map(|branch| branch.opened) {
-            // A repeated Applying record, perhaps from a puller that does not know where the branch
-            // opened.
-            self.record_position(id, stream, Some(opened), applying.map_or(report.upto, |a| a.at));
-            return;
-        }
-        let at = applying.map_or(report.upto, |a| a.at);
-        let has_ended = common_clock && applying.is_some();
-        let applying = applying.filter(|_| !is_miscounted);
-        let branch = found.branch_or_new(stream, opened);
-        branch.ended |= has_ended;
-        branch.prepared_at = branch.prepared_at.max(prepared_at);
-        branch.add_writes(records, tablets, after);
-        let is_complete = applying.is_some_and(|applying| branch.complete(applying));
-        let branch_id = branch.id();
-        let all_tablets = branch.tablets.clone();
-        match decision.map(|d| d.outcome) {
-            None if commit_order == CommitOrder::Atomic => {
-                self.by_branch.insert(branch_id, id);
-            }
-            _ if tablets.is_empty() => {}
-            None => {}
-            Some(Outcome::Abort) => self
-                .work
-                .push(position, WorkItem::Discarded { branch: branch_id, tablets: all_tablets }),
-            Some(Outcome::Commit(_)) => {
-                self.work.push(position, WorkItem::Late { transaction: id, branch: branch_id })
-            }
-        }
-        self.record_position(id, stream, Some(opened), at);
-        if is_complete {
-            self.apply_branch_complete(id, branch_id);
-        }
-    }
-
-    /// Records that a stream has carried all of its branch.
-    fn apply_branch_complete(&mut self, id: TransactionId, BranchId { stream, opened }: BranchId) {
-        if self.commit_order == CommitOrder::Ordered {
-            if let Some(record) = self.stream_mut(stream) {
-                record.cut_queue.push_back(CutEvent::Prepare { transaction: id, opened });
-            }
-            self.advance_cut(stream);
-        }
-        self.agenda.push(id);
-        // The first records of a large branch arrived without the time of its PREPARE.
-        let committed_at =
-            self.transactions.get(id).and_then(|t| t.commit.as_ref()).map(|commit| commit.time);
-        if let Some(committed_at) = committed_at {
-            self.split_off_later_use(id, committed_at, None);
-        }
-    }
-
-    fn apply_commit(
-        &mut self,
-        stream: SourceTabletId,
-        source: &SourceTransactionId,
-        branch: Option<OpId>,
-        at: OpId,
-        time: HybridTime,
-        involved: &Involvement,
-    ) {
-        let id = match branch {
-            Some(opened) => self.find_by_branch(source, stream, opened),
-            None if self.is_repeated_commit(source, time) => {
-                return self.disputes.record_repeat(source, time);
-            }
-            None => Some(self.find_or_create(source)),
-        };
-        let Some(id) = id else { return };
-        self.record_position(id, stream, branch, at);
-        let listed = self.listed(stream, involved).map(Vec::into_boxed_slice);
-        let Some(found) = self.transactions.get_mut(id) else { return };
-        let mut was_prepared = true;
-        if let Some(branch) = branch.and_then(|opened| found.branch_mut(stream, opened)) {
-            branch.ended = true;
-            was_prepared = branch.opened.term != at.term || branch.prepared_at != HybridTime::MIN;
-            // A PREPARE at the position of its COMMIT PREPARED was sent late: it was prepared
-            // before the slot existed, and so precedes everything in the stream. Ordering it by its
-            // position would create a cycle of waits.
-            branch.inside_cut |= was_prepared
-                && *involved == Involvement::Discovered
-                && branch.opened.term == at.term;
-        }
-        if *involved == Involvement::Discovered {
-            self.split_off_later_use(id, time, branch.map(|opened| BranchId { stream, opened }));
-        }
-        let Some(found) = self.transactions.get_mut(id) else { return };
-        if found.commit.is_none() && found.decision.is_none() {
-            let discovered = *involved != Involvement::Discovered;
-            found.commit = Some(CommitRecord { time, listed, discovered });
-            self.undecided.insert((time, id));
-            if *involved == Involvement::Discovered {
-                self.discovery.add_commit(UnprovedCommit {
-                    transaction: id,
-                    stream,
-                    at,
-                    logged_at: self.position,
-                });
-                self.pass_rounds();
-            }
-        } else if let (Some(commit), None, Some(_)) = (&mut found.commit, found.decision, &listed) {
-            commit.listed = listed;
-        }
-        if was_prepared {
-            self.open_fences_mut().for_each(|fence| fence.resolve(stream, source, at));
-        }
-        if self.commit_order == CommitOrder::Ordered {
-            if let Some(record) = self.stream_mut(stream) {
-                record.cut_queue.push_back(CutEvent::Commit { transaction: id });
-            }
-            self.advance_cut(stream);
-        }
-        self.agenda.push(id);
-        self.wake_waiters(id);
-        self.evict_if_finished(id);
-    }
-
-    fn apply_rolled_back(
-        &mut self,
-        stream: SourceTabletId,
-        source: &SourceTransactionId,
-        opened: OpId,
-        at: OpId,
-    ) {
-        self.open_fences_mut().for_each(|fence| fence.resolve(stream, source, at));
-        let Some(id) = self.find_by_branch(source, stream, opened) else { return };
-        self.record_position(id, stream, Some(opened), at);
-        let position = self.position;
-        let Some(found) = self.transactions.get_mut(id) else { return };
-        if found.branches.len() == 1 {
-            found.branches[0].ended = true;
-            self.doom(id);
-            return;
-        }
-        // The "Rolled back" rule in `uses`: the branch leaves its transaction, which continues with
-        // the other branches.
-        let mut index =
-            found.branches.iter().position(|b| b.stream == stream && b.opened == opened);
-        if planted(Bug::RolledBackBranchStays) {
-            index = None;
-        }
-        if let Some(index) = index {
-            let branch = found.branches.remove(index);
-            self.by_branch.remove(&branch.id());
-            self.work.push(
-                position,
-                WorkItem::Discarded { branch: branch.id(), tablets: branch.tablets },
-            );
-        }
-        self.agenda.push(id);
-        self.wake_waiters(id);
-    }
-
-    /// Records that the Commit record can no longer arrive on this stream. If no other stream could
-    /// carry it, the transaction is aborted (rule "aborts are facts").
-    fn apply_not_running(&mut self, stream: SourceTabletId, id: TransactionId) {
-        let Some(found) = self.transactions.get(id) else { return };
-        if found.commit.is_some() || found.decision.is_some() {
-            return;
-        }
-        let cannot_commit = match self.carrier(found) {
-            Some(carrier) => carrier == stream,
-            None => {
-                let passed = self.not_running.entry(id).or_default();
-                passed.insert(stream);
-                self.streams.iter().filter(|s| !s.left).all(|s| passed.contains(&s.stream))
-            }
-        };
-        if cannot_commit {
-            self.doom(id);
-        }
-    }
-
+    /// Ends a stream whose tablet was split. Its children inherit its safe time, and any doubt
+    /// about its history.
     pub(super) fn apply_split(&mut self, parent: SourceTabletId, children: &[SourceTabletId]) {
         let Some(record) = self.stream_mut(parent) else { return };
         record.left = true;
@@ -574,8 +336,10 @@ impl State {
         if self.generation.doubted.remove(&parent).is_some() {
             self.doubt(children);
         }
-        let waiting: Vec<_> = self.undecided.iter().map(|(_, id)| *id).collect();
-        waiting.into_iter().for_each(|id| self.agenda.push(id));
+        // Like an Applying record, the end of a stream can open a gate (see `counts`).
+        for (_, id) in &self.undecided {
+            self.agenda.push(*id);
+        }
         self.pass_rounds();
     }
 
@@ -585,6 +349,7 @@ impl State {
         }
     }
 
+    /// Marks an undecided transaction as one that will never commit. The machine then aborts it.
     pub(super) fn doom(&mut self, id: TransactionId) {
         if let Some(found) = self.transactions.get_mut(id).filter(|t| t.decision.is_none()) {
             found.doomed = true;
@@ -599,16 +364,18 @@ impl State {
         if matches!(outcome, Outcome::Commit(_)) {
             self.split_off_joining_branches(id);
         }
+
         let Some(found) = self.transactions.get_mut(id).filter(|t| t.decision.is_none()) else {
             return false;
         };
         found.decision = Some(Decision { outcome, position });
         let time = found.commit.as_ref().map(|c| c.time);
         let in_first_cut = found.in_first_cut;
-        let streams: SmallVec<[BranchId; 4]> = found.branches.iter().map(Branch::id).collect();
+        let branches: SmallVec<[BranchId; 4]> = found.branches.iter().map(Branch::id).collect();
         if let Some(time) = time {
             self.undecided.remove(&(time, id));
         }
+
         if let Outcome::Commit(time) = outcome {
             self.last_time = self.last_time.max(time);
         }
@@ -617,15 +384,18 @@ impl State {
         match commit_order {
             CommitOrder::CommonClock => {}
             CommitOrder::Ordered => {
-                streams.iter().for_each(|branch| self.advance_cut(branch.stream))
+                for branch in &branches {
+                    self.advance_cut(branch.stream);
+                }
             }
             CommitOrder::Atomic => {
-                for branch in &streams {
+                for branch in &branches {
                     self.by_branch.remove(branch);
                 }
                 self.markers.remove_decided(id, &mut self.agenda);
             }
         }
+
         self.wake_waiters(id);
         if in_first_cut && let StartPhase::FirstCut { undecided, .. } = &mut self.start {
             *undecided -= 1;
@@ -633,6 +403,8 @@ impl State {
                 self.start = StartPhase::Complete;
             }
         }
+
+        // No tablet is sent a transaction without writes, so none would report it as applied.
         if !wrote {
             self.mark_applied(id);
         }
@@ -673,6 +445,7 @@ impl State {
         if planted(Bug::StartFenceSkipped) {
             is_passed = true;
         }
+
         if !is_passed {
             return;
         }
@@ -694,6 +467,7 @@ impl State {
             }
             self.agenda.push(id);
         }
+
         self.start = match waiting.len() as u64 {
             0 => StartPhase::Complete,
             undecided => StartPhase::FirstCut { fence, undecided },

@@ -1,4 +1,5 @@
-//! Applying markers to the state.
+//! Applies the log items about marked transactions (rule "markers"): a part has arrived, missing
+//! parts are abandoned, or a group commits. `markers` keeps track of the parts.
 
 use super::{MarkedPart, MarkerError, State, WorkItem};
 use crate::coordinator::log::Outcome;
@@ -20,6 +21,7 @@ impl State {
             // From now on, waits between transactions may form cycles.
             self.wake_all();
         }
+
         let part = MarkedPart { number: 0, transaction, stream, at };
         if let Some((error, message)) = self.markers.add_part(marker, part, &mut self.agenda) {
             self.agenda
@@ -46,16 +48,21 @@ impl State {
         }
     }
 
+    /// Commits a group. Its members share one work item, so that the replica applies them as one.
     pub(super) fn apply_committed_together(
         &mut self,
         transactions: &[TransactionId],
         time: HybridTime,
     ) {
-        let wrote =
-            transactions.iter().copied().filter(|id| self.decide(*id, Outcome::Commit(time)));
-        let wrote: Box<[TransactionId]> = wrote.collect();
-        if !wrote.is_empty() {
-            self.work.push(self.position, WorkItem::Together(wrote));
+        let mut with_writes = Vec::new();
+        for &id in transactions {
+            let has_work = self.decide(id, Outcome::Commit(time));
+            if has_work {
+                with_writes.push(id);
+            }
+        }
+        if !with_writes.is_empty() {
+            self.work.push(self.position, WorkItem::Together(with_writes.into_boxed_slice()));
         }
     }
 }

@@ -17,7 +17,7 @@ pub struct BoundTables {
     tables: BTreeMap<String, (Arc<Bindings>, LogPosition)>,
 }
 
-/// By stream and table name.
+/// The history of each table part's columns, by stream and table name.
 pub(super) type ColumnHistories = BTreeMap<(SourceTabletId, String), ColumnHistory>;
 
 /// The name under which a stream has one history for all the tables that have left its publication.
@@ -80,6 +80,7 @@ impl BoundTables {
         if !definitions.iter().any(is_changed) {
             return Arc::clone(definitions);
         }
+
         let bind = |definition: &TableDefinition| match bindings_of(definition) {
             Some(bindings) => bindings.bind_definition(stream, definition),
             None => definition.clone(),
@@ -144,6 +145,7 @@ impl State {
             let position =
                 |name: &str| record.copies.binary_search_by(|copy| (*copy.table).cmp(name));
             if let Ok(index) = position(&from) {
+                // The parts are sorted by name, so this one has to move.
                 let mut copy = record.copies.remove(index);
                 to.clone_into(&mut copy.table);
                 to.clone_into(&mut copy.published.name);
@@ -158,13 +160,14 @@ impl State {
             if let Some(history) = self.column_histories.remove(&(stream, from.clone())) {
                 self.column_histories.insert((stream, to.to_owned()), history);
             }
-            // Only a dropped table that makes room for another can have one.
+            // Only a dropped table that makes room for another can have an incident.
             self.incidents.tables.remove(&(stream, from.clone()));
         }
         self.holds.rename_table(&from, to);
     }
 
-    /// A copy makes the history of a part's columns irrelevant, and so does its removal.
+    /// Forgets the history of a part's columns, which a copy or the part's removal makes
+    /// irrelevant.
     pub(super) fn forget_column_history(&mut self, stream: SourceTabletId, table: &str) {
         if !self.column_histories.is_empty() {
             self.discard_key_copy(stream, table);
@@ -179,7 +182,7 @@ impl State {
                 == Some(KeptKeys::OnlyKeys)
     }
 
-    /// Returns those parts.
+    /// Returns the parts that wait for a copy that has only their keys.
     pub(crate) fn key_copies(&self) -> impl Iterator<Item = (SourceTabletId, &TableCopy)> {
         let histories = self.column_histories.iter();
         let marked = histories.filter(|(_, history)| history.upsert == Some(KeptKeys::OnlyKeys));
@@ -188,7 +191,8 @@ impl State {
         parts.filter(|(_, copy)| !copy.is_complete())
     }
 
-    /// Must precede the removal of a part's mark, without which its keys would be taken for rows.
+    /// Restarts a copy that has only keys. This must precede the removal of the part's mark,
+    /// without which those keys would be taken for rows.
     fn discard_key_copy(&mut self, stream: SourceTabletId, table: &str) {
         if self.copies_only_keys(stream, table)
             && let Some(copy) = self.table_copy_mut(stream, table)
@@ -226,7 +230,8 @@ impl State {
         self.undecided_upto(stream, until) != Undecided::None
     }
 
-    /// Whether a transaction may be undecided that has written to a table which has since been dropped.
+    /// Whether a transaction may be undecided that has written to a table which has since been
+    /// dropped.
     pub(crate) fn is_drop_undecided(&self) -> bool {
         self.live_streams()
             .any(|record| self.is_alteration_undecided(record.stream, DROPPED_TABLES))

@@ -2,6 +2,7 @@
 //! report is rejected as a whole, so that its stream stops before the inconsistency rather than
 //! after it.
 
+use super::contradiction::Contradiction;
 use super::counts::{Counts, Tally, lists};
 use super::{Carried, Refused, State, StreamRecord, Transaction};
 use crate::coordinator::log::{
@@ -29,6 +30,7 @@ struct ReportSoFar<'r> {
     safe_time: HybridTime,
 }
 
+/// What the report has said about one branch so far.
 #[derive(Clone, Copy, Default)]
 struct ReportedBranch {
     records: u64,
@@ -37,6 +39,20 @@ struct ReportedBranch {
     miscounted: bool,
     committed: bool,
     rolled_back: bool,
+}
+
+/// Returns a stream whose Applying record had a wrong count, in the log or in `stream`'s report.
+fn miscounted_stream(
+    known: Option<&Transaction>,
+    stream: SourceTabletId,
+    reported: ReportedBranch,
+) -> Option<SourceTabletId> {
+    if let Some(known) = known
+        && let Some(branch) = known.branches.iter().find(|branch| branch.is_miscounted())
+    {
+        return Some(branch.stream);
+    }
+    reported.miscounted.then_some(stream)
 }
 
 impl State {
@@ -66,6 +82,7 @@ impl State {
         if is_fenced {
             return Err(Refused::Fenced { held: stream.puller });
         }
+
         if is_out_of_order {
             return Err(Refused::OutOfOrder { held: stream.checkpoint, follows: report.follows });
         }
@@ -76,24 +93,29 @@ impl State {
                 stream.name, report.follows, report.upto
             )));
         }
+
+        // The state changes only once the whole report is accepted, so the effects of its earlier
+        // facts are tracked separately.
         let mut so_far = ReportSoFar::default();
         for fact in report.facts.iter().filter(|fact| !self.disputes.is_skipped(fact)) {
-            self.check_fact(report, fact, &mut so_far).map_err(|cause| {
-                match self.dispute(report, fact) {
+            if let Err(contradiction) = self.check_fact(report, fact, &mut so_far) {
+                let cause = contradiction.to_string();
+                return Err(match self.dispute(report, fact) {
                     Some(dispute) => Refused::Disputed(cause, Box::new(dispute)),
                     None => Refused::Inconsistent(cause),
-                }
-            })?;
+                });
+            }
         }
         Ok(stream)
     }
 
+    /// Checks one fact against the log and the report's earlier facts, and adds it to `so_far`.
     fn check_fact<'r>(
         &self,
         report: &Report,
         fact: &'r Fact,
         so_far: &mut ReportSoFar<'r>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Contradiction> {
         let stream = report.stream;
         match fact {
             Fact::Branch { transaction, opened, records, applying, .. } => {
@@ -110,11 +132,10 @@ impl State {
                 if known.is_some_and(|t| t.commit.is_some())
                     || so_far.commits.contains_key(transaction)
                 {
-                    return Err(format!(
-                        "stream {} aborts transaction {transaction}, which its source had \
-                         committed",
-                        self.stream_name(stream)
-                    ));
+                    return Err(Contradiction::AbortAfterCommit {
+                        stream: self.stream_name(stream).to_owned(),
+                        transaction: transaction.clone(),
+                    });
                 }
                 so_far.aborted.push(transaction);
                 Ok(())
@@ -135,6 +156,7 @@ impl State {
         }
     }
 
+    /// Checks a branch's new writes and, if it has arrived, its Applying record.
     fn check_branch<'r>(
         &self,
         report: &Report,
@@ -143,7 +165,7 @@ impl State {
         records: u64,
         applying: Option<&ApplyingFact>,
         so_far: &mut ReportSoFar<'r>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Contradiction> {
         let &Report { stream, follows, .. } = report;
         let expected = applying.and_then(|applying| applying.records);
         let applying = applying.is_some();
@@ -152,18 +174,22 @@ impl State {
         let logged = known.map_or(Carried::default(), |t| self.carried_so_far(t, stream, opened));
         let before = so_far.branches.entry((transaction, self.branch_key(opened))).or_default();
         if (logged.complete || before.applying) && records > 0 {
-            return Err(format!(
-                "stream {name} carries a write of transaction {transaction} after its Applying \
-                 record"
-            ));
+            return Err(Contradiction::WriteAfterApplying {
+                stream: name.to_owned(),
+                transaction: transaction.clone(),
+            });
         }
-        if let Some(time) = self.disputes.repeated_at(transaction).filter(|_| records > 0) {
-            return Err(format!(
-                "stream {name} carries a write of transaction {transaction}, which commits at \
-                 {time}, although its SafeTime record promised that nothing more would commit at \
-                 that time"
-            ));
+
+        if let Some(time) = self.disputes.repeated_at(transaction)
+            && records > 0
+        {
+            return Err(Contradiction::WriteBeforeSafeTime {
+                stream: name.to_owned(),
+                transaction: transaction.clone(),
+                time,
+            });
         }
+
         before.records += records;
         before.applying |= applying;
         let here = Carried {
@@ -171,13 +197,18 @@ impl State {
             complete: logged.complete || before.applying,
         };
         let stored = self.disputes.find(stream, transaction).and_then(|dispute| dispute.stored);
-        if let Some(stored) = stored.filter(|stored| applying && *stored != here.records) {
-            return Err(format!(
-                "stream {name} now carries {} writes of transaction {transaction}, but it carried \
-                 {stored} before, which are already stored",
-                here.records
-            ));
+        if let Some(stored) = stored
+            && applying
+            && stored != here.records
+        {
+            return Err(Contradiction::ChangedWrites {
+                stream: name.to_owned(),
+                transaction: transaction.clone(),
+                received: here.records,
+                stored,
+            });
         }
+
         let began_earlier = opened <= follows || here.records == 0;
         if began_earlier && logged.is_empty() && self.commit_order == CommitOrder::CommonClock {
             // Its earlier writes were either evicted with the transaction, because it was aborted
@@ -185,7 +216,9 @@ impl State {
             // record waits for the writes (see `apply_branch`).
             return Ok(());
         }
-        if let Some(expected) = expected.filter(|expected| *expected != here.records) {
+        if let Some(expected) = expected
+            && expected != here.records
+        {
             let is_committed = known.is_some_and(|t| t.commit.is_some())
                 || so_far.commits.contains_key(transaction);
             if !is_committed
@@ -195,16 +228,19 @@ impl State {
                 before.miscounted = true;
                 return Ok(());
             }
-            return Err(format!(
-                "stream {name} reports that it carried {expected} writes of transaction \
-                 {transaction}, but {} were received",
-                here.records
-            ));
+            return Err(Contradiction::WrongApplyingCount {
+                stream: name.to_owned(),
+                transaction: transaction.clone(),
+                expected,
+                received: here.records,
+            });
         }
+
         let Some(known) = known else { return Ok(()) };
         let Some(listed) = known.commit.as_ref().and_then(|commit| commit.listed.as_deref()) else {
             return Ok(());
         };
+
         // A transaction that was decided on the parent tablet's count alone cannot accept a child's
         // write.
         let is_listed = || {
@@ -215,11 +251,12 @@ impl State {
             }
         };
         if records > 0 && !is_listed() {
-            return Err(format!(
-                "stream {name} carries a write of transaction {transaction}, whose Commit record \
-                 does not list that stream"
-            ));
+            return Err(Contradiction::WriteOfUnlistedStream {
+                stream: name.to_owned(),
+                transaction: transaction.clone(),
+            });
         }
+
         if applying {
             self.check_counts(transaction, Some(known), listed, (stream, here))
         } else {
@@ -247,6 +284,7 @@ impl State {
             && !report.facts.iter().any(created)
     }
 
+    /// Checks a Commit record that applies to the whole transaction.
     fn check_commit<'r>(
         &self,
         stream: SourceTabletId,
@@ -254,110 +292,140 @@ impl State {
         time: HybridTime,
         involved: &Involvement,
         so_far: &mut ReportSoFar<'r>,
-    ) -> Result<(), String> {
-        let here = so_far.branches.get(&(transaction, None));
-        let is_new =
-            so_far.commits.contains_key(transaction) || here.is_some_and(|here| here.records > 0);
-        if !is_new
-            && !so_far.aborted.contains(&transaction)
-            && self.is_repeated_commit(transaction, time)
-        {
+    ) -> Result<(), Contradiction> {
+        let reported = so_far.branches.get(&(transaction, None)).copied().unwrap_or_default();
+        let is_new = so_far.commits.contains_key(transaction) || reported.records > 0;
+        let is_aborted_in_report = so_far.aborted.contains(&transaction);
+        if !is_new && !is_aborted_in_report && self.is_repeated_commit(transaction, time) {
             return Ok(());
         }
+
         let name = self.stream_name(stream);
         let known = self.known(transaction);
-        let listed = self.listed(stream, involved);
-        let aborted = known
-            .is_some_and(|t| t.doomed || t.decision.is_some_and(|d| d.outcome == Outcome::Abort));
-        if aborted || so_far.aborted.contains(&transaction) {
-            return Err(format!(
-                "stream {name} commits transaction {transaction}, which its source had aborted"
-            ));
+        let is_aborted_in_log = known.is_some_and(|known| {
+            known.doomed
+                || known.decision.is_some_and(|decision| decision.outcome == Outcome::Abort)
+        });
+        if is_aborted_in_log || is_aborted_in_report {
+            return Err(Contradiction::CommitAfterAbort {
+                stream: name.to_owned(),
+                transaction: transaction.clone(),
+            });
         }
-        let logged = known
-            .and_then(|t| t.commit.as_ref())
-            .map(|commit| CommitContent { time: commit.time, listed: commit.listed.as_deref() });
-        let earlier = so_far
-            .commits
-            .get(transaction)
-            .map(|(time, listed)| CommitContent { time: *time, listed: listed.as_deref() })
-            .or(logged);
+
+        // A second Commit record must repeat the first, or correct it (rule "any order").
+        let listed = self.listed(stream, involved);
+        let earlier = match so_far.commits.get(transaction) {
+            Some((time, listed)) => Some(CommitContent { time: *time, listed: listed.as_deref() }),
+            None => known.and_then(|known| known.commit.as_ref()).map(|commit| CommitContent {
+                time: commit.time,
+                listed: commit.listed.as_deref(),
+            }),
+        };
         if let Some(earlier) = earlier {
             let later = CommitContent { time, listed: listed.as_deref() };
             if earlier == later {
                 return Ok(());
             }
-            let is_undecided = known.is_none_or(|known| known.decision.is_none());
-            if !(is_undecided && self.corrects(earlier, later)) {
-                let other = if earlier.time == time {
-                    "lists different tablets or counts".into()
-                } else {
-                    format!("has the time {}", earlier.time)
-                };
-                return Err(format!(
-                    "stream {name} commits transaction {transaction} at {time}, but an earlier \
-                     Commit record {other}"
-                ));
-            }
+            self.check_correction(stream, transaction, earlier, later)?;
         }
-        let miscounted = known
-            .into_iter()
-            .flat_map(|t| &t.branches)
-            .find(|b| b.is_miscounted())
-            .map(|b| b.stream);
-        if let Some(other) = miscounted.or(here.filter(|branch| branch.miscounted).map(|_| stream))
-        {
-            return Err(format!(
-                "stream {name} commits transaction {transaction}, but the count in the Applying \
-                 record of stream {} does not match the writes received",
-                self.stream_name(other)
-            ));
+
+        if let Some(other) = miscounted_stream(known, stream, reported) {
+            return Err(Contradiction::MiscountedBranch {
+                stream: name.to_owned(),
+                transaction: transaction.clone(),
+                other: self.stream_name(other).to_owned(),
+            });
         }
-        let promised = self
-            .stream(stream)
-            .map_or(HybridTime::MIN, |record| record.safe_time)
-            .max(so_far.safe_time);
-        let promised = self.safe.map_or(promised, |(_, safe)| promised.max(safe));
+
+        let promised = self.promised_time(stream).max(so_far.safe_time);
         if time <= promised && earlier.is_none() {
-            return Err(format!(
-                "stream {name} commits transaction {transaction} at {time}, although its SafeTime \
-                 record promised that nothing more would commit at or before {promised}"
-            ));
+            return Err(Contradiction::CommitBeforeSafeTime {
+                stream: name.to_owned(),
+                transaction: transaction.clone(),
+                time,
+                promised,
+            });
         }
+
         if let Some(listed) = listed.as_deref() {
-            let written = known
-                .into_iter()
-                .flat_map(|t| &t.branches)
-                .filter(|b| b.records > 0)
-                .map(|b| b.stream);
-            let written_here = here.filter(|branch| branch.records > 0).map(|_| stream);
-            if let Some(other) =
-                written.chain(written_here).find(|other| !self.covers(listed, *other))
-            {
-                return Err(format!(
-                    "stream {name} commits transaction {transaction} but does not list {}, which \
-                     carries some of its writes",
-                    self.stream_name(other)
-                ));
-            }
-            let carried =
-                known.map_or(Carried::default(), |t| self.carried_so_far(t, stream, OpId::ZERO));
-            let here = here.copied().unwrap_or_default();
-            let here = Carried {
-                records: carried.records + here.records,
-                complete: carried.complete || here.applying,
-            };
-            self.check_counts(transaction, known, listed, (stream, here))?;
+            self.check_listed(stream, transaction, known, listed, reported)?;
         }
         so_far.commits.insert(transaction, (time, listed));
         Ok(())
+    }
+
+    /// Returns the time up to which the stream may report no new commit, according to the log.
+    fn promised_time(&self, stream: SourceTabletId) -> HybridTime {
+        let own = self.stream(stream).map_or(HybridTime::MIN, |record| record.safe_time);
+        self.safe.map_or(own, |(_, safe)| own.max(safe))
+    }
+
+    /// Checks that a Commit record lists every stream that has carried writes, with the right
+    /// count.
+    fn check_listed(
+        &self,
+        stream: SourceTabletId,
+        transaction: &SourceTransactionId,
+        known: Option<&Transaction>,
+        listed: &[InvolvedStream],
+        reported: ReportedBranch,
+    ) -> Result<(), Contradiction> {
+        let unlisted = |writer| Contradiction::UnlistedWriter {
+            stream: self.stream_name(stream).to_owned(),
+            transaction: transaction.clone(),
+            other: self.stream_name(writer).to_owned(),
+        };
+        for branch in known.into_iter().flat_map(|known| &known.branches) {
+            if branch.records > 0 && !self.covers(listed, branch.stream) {
+                return Err(unlisted(branch.stream));
+            }
+        }
+
+        if reported.records > 0 && !self.covers(listed, stream) {
+            return Err(unlisted(stream));
+        }
+
+        let logged = match known {
+            Some(known) => self.carried_so_far(known, stream, OpId::ZERO),
+            None => Carried::default(),
+        };
+        let carried = Carried {
+            records: logged.records + reported.records,
+            complete: logged.complete || reported.applying,
+        };
+        self.check_counts(transaction, known, listed, (stream, carried))
+    }
+
+    /// Checks a Commit record that differs from an earlier one of the same transaction.
+    fn check_correction(
+        &self,
+        stream: SourceTabletId,
+        transaction: &SourceTransactionId,
+        earlier: CommitContent<'_>,
+        later: CommitContent<'_>,
+    ) -> Result<(), Contradiction> {
+        let is_undecided = self.known(transaction).is_none_or(|known| known.decision.is_none());
+        if is_undecided && self.corrects(earlier, later) {
+            return Ok(());
+        }
+
+        let stream = self.stream_name(stream).to_owned();
+        let transaction = transaction.clone();
+        let time = later.time;
+        if earlier.time == time {
+            Err(Contradiction::OtherCommitList { stream, transaction, time })
+        } else {
+            Err(Contradiction::OtherCommitTime { stream, transaction, time, earlier: earlier.time })
+        }
     }
 
     /// Whether a Commit record may replace an earlier one. It may omit a tablet only once that
     /// tablet has promised to carry nothing more of the transaction, so that nothing is torn even
     /// if it is the wrong one of the two.
     fn corrects(&self, earlier: CommitContent<'_>, later: CommitContent<'_>) -> bool {
-        let (Some(before), Some(after)) = (earlier.listed, later.listed) else { return false };
+        let Some(before) = earlier.listed else { return false };
+        let Some(after) = later.listed else { return false };
         let has_passed = |stream| {
             self.stream(stream)
                 .is_some_and(|record| record.left || record.safe_time >= earlier.time)
@@ -368,89 +436,90 @@ impl State {
                 .all(|involved| lists(after, involved.stream) || has_passed(involved.stream))
     }
 
+    /// Checks the commit of one branch, which its stream must have carried and not rolled back.
     fn check_branch_commit<'r>(
         &self,
         stream: SourceTabletId,
         transaction: &'r SourceTransactionId,
         opened: OpId,
         so_far: &mut ReportSoFar<'r>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Contradiction> {
         let name = self.stream_name(stream);
         let known = self.branch_transaction(transaction, stream, opened);
         let branch = known.and_then(|t| t.branch(stream, opened));
         let before = so_far.branches.get_mut(&(transaction, self.branch_key(opened)));
         if branch.is_none() && before.is_none() {
-            return Err(format!(
-                "stream {name} commits transaction {transaction}, whose PREPARE at {opened} it \
-                 never carried"
-            ));
+            return Err(Contradiction::CommitWithoutPrepare {
+                stream: name.to_owned(),
+                transaction: transaction.clone(),
+                opened,
+            });
         }
+
         let doomed = known.is_some_and(|t| t.doomed) && branch.is_some_and(|b| b.ended);
         if doomed || before.as_ref().is_some_and(|before| before.rolled_back) {
-            return Err(format!(
-                "stream {name} commits a branch of transaction {transaction} that it had rolled \
-                 back"
-            ));
+            return Err(Contradiction::CommitAfterRollback {
+                stream: name.to_owned(),
+                transaction: transaction.clone(),
+            });
         }
         so_far.branches.entry((transaction, self.branch_key(opened))).or_default().committed = true;
         Ok(())
     }
 
+    /// Checks the rollback of one branch. Neither the branch nor its transaction may be committed.
     fn check_rolled_back<'r>(
         &self,
         stream: SourceTabletId,
         transaction: &'r SourceTransactionId,
         opened: OpId,
         so_far: &mut ReportSoFar<'r>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Contradiction> {
         let name = self.stream_name(stream);
         let known = self.branch_transaction(transaction, stream, opened);
         if known.is_some_and(|t| matches!(t.decision.map(|d| d.outcome), Some(Outcome::Commit(_))))
         {
-            return Err(format!(
-                "stream {name} rolls back its branch of transaction {transaction}, which is \
-                 committed: another server committed it and this one did not"
-            ));
+            return Err(Contradiction::MixedOutcomes {
+                stream: name.to_owned(),
+                transaction: transaction.clone(),
+            });
         }
+
         let ended =
             known.is_some_and(|t| !t.doomed && t.branch(stream, opened).is_some_and(|b| b.ended));
         let before = so_far.branches.entry((transaction, self.branch_key(opened))).or_default();
         if ended || before.committed {
-            return Err(format!(
-                "stream {name} rolls back a branch of transaction {transaction} that it had \
-                 committed"
-            ));
+            return Err(Contradiction::RollbackAfterCommit {
+                stream: name.to_owned(),
+                transaction: transaction.clone(),
+            });
         }
         before.rolled_back = true;
         Ok(())
     }
 
-    /// A tablet may be split only into tablets that are active or have been split themselves, and
-    /// never into one of its ancestors.
+    /// Checks a Split record. A tablet may be split only into tablets that are active or have been
+    /// split themselves, and never into one of its ancestors.
     fn check_split(
         &self,
         stream: SourceTabletId,
         children: &[SourceTabletId],
-    ) -> Result<(), String> {
+    ) -> Result<(), Contradiction> {
         let is_valid = |child: &SourceTabletId| {
             !self.is_self_or_ancestor_of(*child, stream)
                 && self.stream(*child).is_some_and(|record| !record.is_removed())
         };
         if children.is_empty() || !children.iter().all(is_valid) {
-            return Err(format!(
-                "stream {} reports that its tablet was split into {}, which are not valid \
-                 successor streams",
-                self.stream_name(stream),
-                children
-                    .iter()
-                    .map(|child| self.stream_name(*child))
-                    .collect::<Vec<_>>()
-                    .join(", ")
-            ));
+            let names: Vec<&str> = children.iter().map(|child| self.stream_name(*child)).collect();
+            return Err(Contradiction::InvalidSplit {
+                stream: self.stream_name(stream).to_owned(),
+                children: names.join(", "),
+            });
         }
         Ok(())
     }
 
+    /// Returns the transaction with exactly this source ID and incarnation, unless it was evicted.
     pub(crate) fn known(&self, source: &SourceTransactionId) -> Option<&Transaction> {
         self.transactions.find(source).and_then(|id| self.transactions.get(id))
     }
@@ -523,17 +592,18 @@ impl State {
         known: Option<&Transaction>,
         listed: &[InvolvedStream],
         here: (SourceTabletId, Carried),
-    ) -> Result<(), String> {
+    ) -> Result<(), Contradiction> {
         let counts = Counts { state: self, transaction: known, reported: Some(here) };
         for involved in listed {
-            if let (Some(expected), Tally::Mismatch(received)) =
-                (involved.records, counts.tally(involved, listed))
+            if let Some(expected) = involved.records
+                && let Tally::Mismatch(received) = counts.tally(involved, listed)
             {
-                return Err(format!(
-                    "the Commit record of transaction {source} says that stream {} carries \
-                     {expected} of its writes, but {received} were received",
-                    self.stream_name(involved.stream),
-                ));
+                return Err(Contradiction::WrongCommitCount {
+                    stream: self.stream_name(involved.stream).to_owned(),
+                    transaction: source.clone(),
+                    expected,
+                    received,
+                });
             }
         }
         Ok(())

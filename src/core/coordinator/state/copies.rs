@@ -77,6 +77,16 @@ impl TableCopy {
         }
     }
 
+    /// Returns the OID under which the stream last sent the table, or zero if it has not sent it.
+    pub(crate) fn sent_relation(&self) -> u32 {
+        self.relation_version.0
+    }
+
+    /// Returns the version of the columns with which the stream last sent the table, or zero.
+    pub(crate) fn sent_version(&self) -> u32 {
+        self.relation_version.1
+    }
+
     /// Returns the base and snapshot position of a copy whose rows are all durable, but not yet
     /// visible.
     #[must_use]
@@ -159,6 +169,7 @@ impl State {
             let before = self.streams.iter().filter(|stream| stream.left && stream.name == name);
             before.flat_map(|stream| &stream.copies).any(|copy| copy.table == table)
         };
+
         // A stream that has finished joining is visible only from some entry on, and these readers
         // may be before that entry.
         let is_missed = |stream: &&StreamRecord| {
@@ -171,13 +182,17 @@ impl State {
         if let Some(stream) = rejoining.find(is_missed) {
             return Some(stream.stream);
         }
+
         let live = self.live_streams().map(|stream| stream.stream);
         let parts = live.filter_map(|stream| Some((stream, self.table_copy(stream, table)?)));
         let parts: Vec<_> = parts.collect();
         let is_visible = parts
             .iter()
             .any(|(_, copy)| copy.visible_base.is_some() && copy.visible_at <= position);
-        parts.first().filter(|_| !is_visible).map(|(stream, _)| *stream)
+        if is_visible {
+            return None;
+        }
+        parts.first().map(|(stream, _)| *stream)
     }
 
     /// Whether readers at this position miss rows of any table that were visible before, and will
@@ -249,7 +264,8 @@ mod tests {
             record.joining = None;
             record.left = number == 1;
             let mut copy = TableCopy::new("public.t");
-            (copy.visible_base, copy.visible_at) = (Some(HybridTime::MIN), LogPosition(visible_at));
+            copy.visible_base = Some(HybridTime::MIN);
+            copy.visible_at = LogPosition(visible_at);
             record.copies.push(copy);
             state.streams.push(record);
         }

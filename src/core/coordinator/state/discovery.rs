@@ -41,6 +41,7 @@ impl Round {
         self.positions.iter().find(|(s, _)| *s == stream).map(|(_, at)| *at)
     }
 
+    /// Whether the commit's server had flushed it when this round read that server's position.
     fn covers(&self, commit: &UnprovedCommit) -> bool {
         self.position(commit.stream).is_some_and(|flushed| commit.at <= flushed)
     }
@@ -85,14 +86,18 @@ impl Discovery {
 
     /// Removes the transactions that no longer wait for their round.
     pub(crate) fn retain(&mut self, waits: impl Fn(&TransactionId) -> bool) {
-        self.rounds.iter_mut().for_each(|round| round.waiting.retain(&waits));
+        for round in &mut self.rounds {
+            round.waiting.retain(&waits);
+        }
     }
 
     /// Reassigns a commit that turned out to belong to another transaction.
     pub(crate) fn reassign(&mut self, from: TransactionId, to: TransactionId) {
         let unproved = self.unproved.iter_mut().map(|commit| &mut commit.transaction);
         let waiting = self.rounds.iter_mut().flat_map(|round| &mut round.waiting);
-        unproved.chain(waiting).filter(|id| **id == from).for_each(|id| *id = to);
+        for id in unproved.chain(waiting).filter(|id| **id == from) {
+            *id = to;
+        }
     }
 
     /// Adds a completed round.
@@ -123,9 +128,11 @@ impl Discovery {
     pub(crate) fn withdraw_beyond(&mut self, stream: SourceTabletId, head: OpId) {
         let beyond =
             self.rounds.iter().position(|round| round.position(stream).is_some_and(|at| at > head));
-        for Round { begun_after, waiting, .. } in
-            self.rounds.split_off(beyond.unwrap_or(self.rounds.len())).into_iter().rev()
-        {
+        let Some(first_withdrawn) = beyond else { return };
+        let withdrawn = self.rounds.split_off(first_withdrawn);
+
+        // The commits go to the front of the queue, so the last one goes first to keep their order.
+        for Round { begun_after, waiting, .. } in withdrawn.into_iter().rev() {
             for transaction in waiting.into_iter().rev() {
                 // The commit's position is no longer known, but it happened before that round
                 // started.

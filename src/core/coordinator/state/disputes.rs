@@ -71,6 +71,7 @@ impl Disputes {
         self.skipped.insert(transaction.clone());
     }
 
+    /// Closes the disputes whose rejected records the stream has now passed.
     pub(super) fn close_passed(&mut self, stream: SourceTabletId, checkpoint: OpId) {
         self.open.retain(|dispute| dispute.stream != stream || dispute.at > checkpoint);
     }
@@ -79,8 +80,12 @@ impl Disputes {
 impl State {
     /// Returns the dispute that results from rejecting this fact of the report.
     pub(super) fn dispute(&self, report: &Report, refused: &Fact) -> Option<Dispute> {
-        let (transaction, at) =
-            refused.subject().filter(|_| self.commit_order == CommitOrder::CommonClock)?;
+        if self.commit_order != CommitOrder::CommonClock {
+            return None;
+        }
+        let (transaction, at) = refused.subject()?;
+
+        // The tablets have stored all writes of the report, although the log will not get it.
         let mut carried = self
             .known(transaction)
             .map(|known| known.carried_by(report.stream))
@@ -101,8 +106,10 @@ impl State {
     /// that nothing more of it will arrive.
     #[must_use]
     pub fn overdue(&self) -> Option<(&Transaction, SourceTabletId)> {
-        let (time, id) =
-            self.undecided.first().filter(|_| self.commit_order == CommitOrder::CommonClock)?;
+        if self.commit_order != CommitOrder::CommonClock {
+            return None;
+        }
+        let (time, id) = self.undecided.first()?;
         let transaction = self.transactions.get(*id)?;
         let Missing::Applying(stream) = self.missing(transaction)? else { return None };
         (self.stream(stream)?.safe_time >= *time).then_some((transaction, stream))

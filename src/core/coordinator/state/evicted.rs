@@ -7,7 +7,9 @@ use crate::limits::CUT_TRANSACTIONS_MAX;
 
 /// The retained transactions; `None` while no cut is being taken, or once there were too many.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct EvictedTransactions(Option<RetainedForCut>);
+pub(crate) struct EvictedTransactions {
+    retained: Option<RetainedForCut>,
+}
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RetainedForCut {
@@ -17,11 +19,14 @@ pub(crate) struct RetainedForCut {
 
 impl EvictedTransactions {
     pub(crate) fn set_retaining(&mut self, keep: bool) {
-        self.0 = keep.then(RetainedForCut::default);
+        self.retained = keep.then(RetainedForCut::default);
     }
 
+    /// Retains a transaction if it has several branches, because only then can a cut split it.
     pub(super) fn push(&mut self, transaction: &Transaction) {
-        if let Some(retained) = self.within_limit().filter(|_| transaction.branches.len() > 1) {
+        if let Some(retained) = self.within_limit()
+            && transaction.branches.len() > 1
+        {
             retained.two_phase.push(transaction.clone());
         }
     }
@@ -32,14 +37,15 @@ impl EvictedTransactions {
         }
     }
 
+    /// Returns the retained transactions, or gives all of them up if they have reached the limit.
     fn within_limit(&mut self) -> Option<&mut RetainedForCut> {
-        self.0.take_if(|retained| {
+        self.retained.take_if(|retained| {
             retained.two_phase.len() + retained.marked.len() >= CUT_TRANSACTIONS_MAX
         });
-        self.0.as_mut()
+        self.retained.as_mut()
     }
 
     pub(crate) fn retained(&self) -> Option<&RetainedForCut> {
-        self.0.as_ref()
+        self.retained.as_ref()
     }
 }

@@ -20,7 +20,7 @@ impl State {
         source: &SourceTransactionId,
         time: HybridTime,
     ) -> bool {
-        let existing = self.transactions.find(source).and_then(|id| self.transactions.get(id));
+        let existing = self.known(source);
         self.safe.is_some_and(|(_, safe)| time <= safe) && existing.is_none_or(Transaction::is_bare)
     }
 
@@ -45,6 +45,7 @@ impl State {
         self.evict_if_finished(id);
     }
 
+    /// Records how far a stream has acknowledged, and evicts the transactions that waited for that.
     pub(super) fn apply_acknowledged(&mut self, stream: SourceTabletId, acknowledged: OpId) {
         let Some(record) = self.streams.get_mut(stream.0 as usize) else { return };
         record.acknowledged = record.acknowledged.max(acknowledged);
@@ -70,25 +71,30 @@ impl State {
         }
     }
 
+    /// Evicts a transaction if it is applied, and none of its records can arrive again.
     pub(super) fn evict_if_finished(&mut self, id: TransactionId) {
         let Some(found) = self.transactions.get(id) else { return };
         let Some(decision) = found.decision else { return };
         if !found.applied || !self.is_acknowledged(found) {
             return;
         }
-        if let (CommitOrder::CommonClock, Outcome::Commit(time)) =
-            (self.commit_order, decision.outcome)
+
+        // Another stream may repeat the Commit record until safe time has passed it.
+        if self.commit_order == CommitOrder::CommonClock
+            && let Outcome::Commit(time) = decision.outcome
             && self.safe.is_none_or(|(_, safe)| safe < time)
             && found.branches.first().is_none_or(|branch| branch.stream >= self.generation.first)
         {
             self.above_safe.insert((time, id));
             return;
         }
+
         let Some(found) = self.transactions.remove(id) else { return };
         self.agenda.evicted.push(&found);
         if self.commit_order == CommitOrder::CommonClock && decision.outcome == Outcome::Abort {
             self.retain_branch_names(&found);
         }
+
         let id_bytes = &found.source.id;
         if let Some(later) = self.reused.get_mut(id_bytes) {
             later.remove(id);

@@ -45,12 +45,11 @@ impl OpenFence {
         finished: &[SourceTransactionId],
         position: OpId,
     ) {
-        let is_finished =
-            |one: &&mut Outstanding| one.stream == stream && finished.contains(&one.transaction);
-        self.outstanding
-            .iter_mut()
-            .filter(is_finished)
-            .for_each(|one| one.resolved_at = Some(position));
+        for branch in &mut self.outstanding {
+            if branch.stream == stream && finished.contains(&branch.transaction) {
+                branch.resolved_at = Some(position);
+            }
+        }
     }
 
     /// Records that a branch has ended in its stream.
@@ -174,23 +173,23 @@ impl State {
         if let StartPhase::Fenced(fence) = &self.start {
             return fence.lagging_stream(self);
         }
-        let joining =
-            self.streams.iter().find_map(|record| record.open_fence()?.lagging_stream(self));
-        let waits = |record: &&StreamRecord| {
-            !record.left
-                && record
-                    .copies
-                    .iter()
-                    .filter_map(|copy| copy.waits_for())
-                    .any(|at| record.head < at)
-        };
-        let copied = || self.streams.iter().find(waits).map(|record| record.stream);
-        let mut streams = self.streams.iter().map(|record| record.stream);
-        let altered = || streams.find(|stream| self.is_behind_alteration(*stream));
-        self.discovery
-            .laggard(|stream| self.head(stream))
-            .or(joining)
-            .or_else(copied)
-            .or_else(altered)
+        if let Some(stream) = self.discovery.laggard(|stream| self.head(stream)) {
+            return Some(stream);
+        }
+        if let Some(stream) = self.open_fences().find_map(|fence| fence.lagging_stream(self)) {
+            return Some(stream);
+        }
+
+        for record in self.live_streams() {
+            let mut awaited = record.copies.iter().filter_map(|copy| copy.waits_for());
+            if awaited.any(|position| record.head < position) {
+                return Some(record.stream);
+            }
+        }
+
+        self.streams
+            .iter()
+            .map(|record| record.stream)
+            .find(|stream| self.is_behind_alteration(*stream))
     }
 }

@@ -89,6 +89,7 @@ impl State {
                 None => self.missing_for_fill(transaction, commit.time),
             };
         }
+
         if matches!(self.start, StartPhase::Slots | StartPhase::Fenced(_)) {
             return Some(Missing::StartFence(self.fence_laggard()));
         }
@@ -99,6 +100,7 @@ impl State {
         if !is_discovered {
             return Some(Missing::Discovery(self.discovery.laggard(|stream| self.head(stream))));
         }
+
         if let Some(branch) = transaction.branches.iter().find(|b| !b.applying) {
             return Some(Missing::Applying(branch.stream));
         }

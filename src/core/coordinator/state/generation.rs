@@ -92,7 +92,10 @@ impl Generation {
 
     /// Returns the time of the copy that the stream has not finished, if any.
     pub(crate) fn to_copy(&self, record: &StreamRecord) -> Option<HybridTime> {
-        let copy = self.copy.as_ref().filter(|_| !record.left)?;
+        if record.left {
+            return None;
+        }
+        let copy = self.copy.as_ref()?;
         let is_running =
             record.copies.iter().any(|part| matches!(part.state, CopyState::Running { .. }));
         (is_running || !copy.listed.contains(&record.stream)).then_some(copy.time)
@@ -151,11 +154,13 @@ impl State {
             }
             CdcItem::WriteLost => self.generation.is_write_lost = true,
             CdcItem::Adopted { name, adoption } => {
-                _ = self.adopted.insert(name.clone(), adoption.clone())
+                self.adopted.insert(name.clone(), adoption.clone());
             }
             CdcItem::Retired { stream, successors } => self.apply_split(*stream, successors),
             CdcItem::Doubted { streams } => self.doubt(streams),
-            CdcItem::Confirmed { stream } => _ = self.generation.doubted.remove(stream),
+            CdcItem::Confirmed { stream } => {
+                self.generation.doubted.remove(stream);
+            }
             CdcItem::Disputed(dispute) => self.disputes.open(dispute),
             CdcItem::GivenUp { transaction } => {
                 self.disputes.skip(transaction);
@@ -164,11 +169,14 @@ impl State {
         }
     }
 
+    /// Requires these streams, or the children of those that have left, to confirm their history.
     pub(super) fn doubt(&mut self, streams: &[SourceTabletId]) {
         for stream in streams {
             match self.stream(*stream) {
                 Some(record) if record.left => self.doubt(&record.children.clone()),
-                Some(record) => _ = self.generation.doubted.insert(*stream, record.puller),
+                Some(record) => {
+                    self.generation.doubted.insert(*stream, record.puller);
+                }
                 None => {}
             }
         }
@@ -180,9 +188,10 @@ impl State {
             // A safe time before the first generation comes from a log without a source, so reads
             // at it would lack this source's rows.
             let lacks_rows = first == SourceTabletId(0) && self.safe.is_some();
-            (self.generation.started_at, self.generation.is_write_lost) =
-                (self.position, lacks_rows);
+            self.generation.started_at = self.position;
+            self.generation.is_write_lost = lacks_rows;
         }
+
         let first_visible = self.generation.joining.map_or(before, |joining| joining.first_visible);
         self.generation.joining = Some(JoiningGeneration { since: HybridTime::MIN, first_visible });
         self.generation.copy = None;
@@ -190,13 +199,18 @@ impl State {
         self.tables.source_versions.clear();
         self.generation.doubted.clear();
         self.disputes = super::Disputes::default();
+
         // The new streams may carry the same transactions again, so all existing ones must be
         // removed.
         self.above_safe.clear();
         let mut ids: Vec<_> = self.transactions.iter().map(|transaction| transaction.id).collect();
         ids.sort_unstable();
-        ids.into_iter().for_each(|id| self.doom(id));
-        (before.0..first.0).for_each(|stream| self.apply_left(SourceTabletId(stream)));
+        for id in ids {
+            self.doom(id);
+        }
+        for stream in before.0..first.0 {
+            self.apply_left(SourceTabletId(stream));
+        }
     }
 
     fn apply_source_copy_visible(&mut self, time: HybridTime) {
@@ -206,16 +220,17 @@ impl State {
         let first = self.generation.first.0;
         let joining = self.generation.joining.take();
         for stream in (first..self.streams.len() as u32).map(SourceTabletId) {
-            let own = || {
-                self.stream(stream)
-                    .into_iter()
-                    .flat_map(|s| &s.copies)
-                    .map(|copy| copy.table.clone())
+            let copied = if joining.is_some() {
+                self.copies(stream).iter().map(|copy| copy.table.clone()).collect()
+            } else {
+                tables.clone()
             };
-            for table in if joining.is_some() { own().collect() } else { tables.clone() } {
+            for table in copied {
                 self.apply_copy_visible(stream, &table, base, time);
             }
         }
+
+        // The copy of a new generation replaces all rows of the earlier ones.
         let Some(JoiningGeneration { first_visible, .. }) = joining else { return };
         for stream in (first_visible.0..first).map(SourceTabletId) {
             for table in self.tables.all() {
@@ -225,10 +240,11 @@ impl State {
                 record.copies = Vec::new();
             }
         }
-        let intact_until = self
-            .safe
-            .filter(|_| !self.generation.is_write_lost)
-            .map_or(HybridTime::MIN, |(_, safe)| safe);
+
+        let intact_until = match self.safe {
+            Some((_, safe)) if !self.generation.is_write_lost => safe,
+            _ => HybridTime::MIN,
+        };
         self.generation.gaps.push((intact_until, time));
         self.generation.visible_at = self.position;
     }

@@ -14,6 +14,7 @@ use crate::record::{HybridTime, LogPosition, TransactionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+/// One period during which readers see no new decisions.
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
     /// The last entry that readers see during the hold.
@@ -26,6 +27,7 @@ pub struct Hold {
     pub is_rebuild: bool,
 }
 
+/// The recent holds, and what the current one waits for.
 #[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
 pub struct Holds {
     /// Also tracked if holds are disabled, so that status can say that reads may be incomplete.
@@ -96,14 +98,18 @@ impl State {
                 // The new copies contain whatever these transactions commit.
                 let mut all: Vec<TransactionId> = self.transactions.iter().map(|t| t.id).collect();
                 all.sort_unstable();
-                all.into_iter().for_each(|id| self.doom(id));
+                for id in all {
+                    self.doom(id);
+                }
                 self.removals.kept_rows.clear();
                 self.incidents.partial = None;
                 HoldChange::Rebuild
             }
             HoldItem::Ended => {
                 self.holds.awaited.clear();
-                self.removals.dropped.keys().for_each(|table| self.agenda.schema_changed(*table));
+                for table in self.removals.dropped.keys() {
+                    self.agenda.schema_changed(*table);
+                }
                 HoldChange::End
             }
         };
@@ -126,13 +132,17 @@ impl State {
             let since = readable.entry(copy.table.clone()).or_insert(copy.visible_at);
             *since = copy.visible_at.min(*since);
         }
-        let Holds { all, .. } = &mut self.holds;
+
+        let all = &mut self.holds.all;
         // Merging the two oldest rejects reads between them, which is safe.
         if all.len() >= HOLDS_KEPT
-            && let (Some(oldest), Some(next)) = (all.pop_front(), all.front_mut())
+            && let Some(oldest) = all.pop_front()
+            && let Some(next) = all.front_mut()
         {
-            (next.at, next.time) = (oldest.at, oldest.time);
+            next.at = oldest.at;
+            next.time = oldest.time;
         }
+
         let at = LogPosition(self.position.0.saturating_sub(1));
         let time = self.last_time;
         all.push_back(Hold { at, time, end: None, read_directly, is_rebuild: false });
@@ -142,23 +152,29 @@ impl State {
 
     /// Returns what is awaited and not visible yet.
     pub fn still_awaited(&self) -> impl Iterator<Item = &Awaited> {
-        let is_visible = |record: &StreamRecord| {
-            record.joining.is_none()
-                && self.start == StartPhase::Complete
-                && (self.safe.is_some() || record.copies.iter().all(TableCopy::is_complete))
-        };
-        self.holds.awaited.iter().filter(move |awaited| match awaited {
+        self.holds.awaited.iter().filter(|awaited| match awaited {
+            // The log does not record when the replica is ready (`machine/schema_hold.rs`).
             Awaited::Schema => true,
-            Awaited::Server(name) => {
-                self.live_streams().any(|record| record.name == *name && !is_visible(record))
-            }
-            Awaited::Table(table) => {
-                let mut joined = self.live_streams().filter(|record| record.joining.is_none());
-                joined.any(|&StreamRecord { stream, .. }| {
-                    self.table_copy(stream, table).is_some_and(|copy| !copy.is_complete())
-                        || self.is_alteration_undecided(stream, table)
-                })
-            }
+            Awaited::Server(name) => self
+                .live_streams()
+                .any(|record| record.name == *name && !self.is_stream_visible(record)),
+            Awaited::Table(table) => self.is_table_incomplete(table),
+        })
+    }
+
+    fn is_stream_visible(&self, record: &StreamRecord) -> bool {
+        record.joining.is_none()
+            && self.start == StartPhase::Complete
+            && (self.safe.is_some() || record.copies.iter().all(TableCopy::is_complete))
+    }
+
+    /// Whether a joined stream's part of the table waits for a copy, or for the decision on its
+    /// last alteration.
+    fn is_table_incomplete(&self, table: &str) -> bool {
+        let mut joined = self.live_streams().filter(|record| record.joining.is_none());
+        joined.any(|record| {
+            self.table_copy(record.stream, table).is_some_and(|copy| !copy.is_complete())
+                || self.is_alteration_undecided(record.stream, table)
         })
     }
 
@@ -175,7 +191,9 @@ impl State {
     /// Returns the entry of the last rebuild that the replica has not durably received.
     #[must_use]
     pub fn pending_rebuild(&self) -> Option<LogPosition> {
-        self.holds.all.iter().find(|hold| hold.is_rebuild)?;
+        if !self.holds.all.iter().any(|hold| hold.is_rebuild) {
+            return None;
+        }
         let is_rebuild = |(_, item): &&(_, WorkItem)| *item == WorkItem::Hold(HoldChange::Rebuild);
         self.work.all().iter().rfind(is_rebuild).map(|(position, _)| *position)
     }

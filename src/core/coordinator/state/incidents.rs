@@ -87,7 +87,8 @@ impl Incidents {
         self.tables.get(&(stream, table.to_owned())).map(|incident| &incident.event)
     }
 
-    /// A stream that will rejoin keeps its unpublished tables for [`State::inherit_unpublished`].
+    /// Forgets the incidents of a stream that leaves. One that will rejoin keeps its unpublished
+    /// tables for [`State::inherit_unpublished`].
     pub(super) fn remove_stream(&mut self, stream: SourceTabletId, will_rejoin: bool) {
         self.last_commits.remove(&stream);
         self.rewound.remove(&stream);
@@ -115,7 +116,7 @@ impl State {
         );
         for table in tables {
             if self.table_copy(stream, &table).is_none() {
-                // Without the column, the other servers' copies delete its rows.
+                // Unless the rows record their server, the other servers' copies delete its rows.
                 let event = TableEvent::Left { was_visible: self.removals.has_source_column };
                 self.incidents.record(stream, &table, event, self.position);
                 self.note_dropped(&table, self.last_time);
@@ -126,9 +127,11 @@ impl State {
     pub(super) fn apply_incident(&mut self, item: &IncidentItem) {
         match item {
             IncidentItem::Rewound { stream, message } => {
-                drop(self.incidents.rewound.insert(*stream, message.clone()))
+                self.incidents.rewound.insert(*stream, message.clone());
             }
-            IncidentItem::Resumed { stream } => drop(self.incidents.rewound.remove(stream)),
+            IncidentItem::Resumed { stream } => {
+                self.incidents.rewound.remove(stream);
+            }
             IncidentItem::Skipped { transaction, tables } => {
                 for record in self.streams.iter().filter(|record| !record.left) {
                     for copy in record.copies.iter().filter(|copy| tables.contains(&copy.table)) {
@@ -138,10 +141,9 @@ impl State {
                 }
             }
             IncidentItem::TableClosed { stream, table } => {
-                self.incidents
-                    .tables
-                    .entry((*stream, table.clone()))
-                    .and_modify(|incident| incident.is_open = false);
+                if let Some(incident) = self.incidents.tables.get_mut(&(*stream, table.clone())) {
+                    incident.is_open = false;
+                }
             }
             IncidentItem::PartialClosed => self.incidents.partial = None,
         }

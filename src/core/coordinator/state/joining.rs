@@ -4,7 +4,7 @@
 use super::{Branch, OpenFence, StartPhase, State, StreamRecord, TableSwitch, WorkItem};
 use crate::coordinator::log::{CommitOrder, Fence};
 use crate::planted::{Bug, planted};
-use crate::record::{HybridTime, OpId, SourceTabletId, TransactionId};
+use crate::record::{BranchId, HybridTime, OpId, SourceTabletId, TransactionId};
 use serde::{Deserialize, Serialize};
 
 /// The progress of a joining stream.
@@ -117,12 +117,15 @@ impl State {
             // The entry hid its copies at the log's newest time.
             self.absences.push(Absence { stream, from: self.last_time, until: HybridTime::MAX });
         }
+
         self.removals.leaving.remove(&stream);
         self.scopes.remove(&stream);
         self.incidents.remove_stream(stream, will_rejoin);
         // A stream that rejoins delivers its part of a transaction with its copy.
         self.detach(stream, |_| true, !will_rejoin);
-        // The branches of a doomed transaction will be discarded anyway, so they need not be retained.
+
+        // The branches of a doomed transaction will be discarded anyway, so they need not be
+        // retained.
         let undecided = self.transactions.iter().filter(|t| t.decision.is_none() && !t.doomed);
         let known = undecided.flat_map(|t| &t.branches).filter(|branch| branch.stream == stream);
         let mut retained: Vec<_> = known.map(Branch::id).collect();
@@ -138,26 +141,29 @@ impl State {
         is_lost: impl Fn(&Branch) -> bool,
         is_final: bool,
     ) {
-        let position = self.position;
         let is_reported = is_final && self.joins_late();
         let Some(record) = self.stream_mut(stream) else { return };
         record.left = true;
         record.joining = None;
         record.unacknowledged.clear();
         let name = record.name.clone();
-        self.open_fences_mut().for_each(|fence| fence.leave(stream));
+        for fence in self.open_fences_mut() {
+            fence.leave(stream);
+        }
+
         self.open_names.remove(&stream);
         let touched =
             self.transactions.iter().filter(|t| t.branches.iter().any(|b| b.stream == stream));
         let mut ids: Vec<TransactionId> = touched.map(|t| t.id).collect();
+
+        // The order of the records in memory is unspecified, and every replay must give the same
+        // state.
         ids.sort_unstable();
         for id in ids {
             let Some(found) = self.transactions.get_mut(id) else { continue };
-            found
-                .branches
-                .iter_mut()
-                .filter(|b| b.stream == stream)
-                .for_each(|b| b.unacknowledged = false);
+            for b in found.branches.iter_mut().filter(|b| b.stream == stream) {
+                b.unacknowledged = false;
+            }
             if found.decision.is_none() && self.commit_order != CommitOrder::CommonClock {
                 let open = found.branches.iter().filter(|b| b.stream == stream && !b.ended);
                 let lost: Vec<_> = open.filter(|b| is_lost(b)).map(Branch::id).collect();
@@ -170,18 +176,7 @@ impl State {
                     self.incidents.record_partial(found.source.to_string(), message);
                 }
                 for branch in lost {
-                    let Some(index) = found.branches.iter().position(|b| b.id() == branch) else {
-                        continue;
-                    };
-                    if found.branches.len() == 1 {
-                        found.branches[index].ended = true;
-                        found.doomed = true;
-                    } else {
-                        let branch = found.branches.remove(index);
-                        self.by_branch.remove(&branch.id());
-                        let (branch, tablets) = (branch.id(), branch.tablets);
-                        self.work.push(position, WorkItem::Discarded { branch, tablets });
-                    }
+                    self.discard_lost_branch(id, branch);
                 }
                 self.agenda.push(id);
             }
@@ -191,6 +186,23 @@ impl State {
         self.pass_rounds();
         self.advance_start();
         self.advance_joins();
+    }
+
+    /// Takes a branch that will never end out of its transaction. If it is the last one, the
+    /// transaction is aborted instead.
+    fn discard_lost_branch(&mut self, id: TransactionId, branch: BranchId) {
+        let Some(transaction) = self.transactions.get_mut(id) else { return };
+        let Some(index) = transaction.branches.iter().position(|b| b.id() == branch) else {
+            return;
+        };
+        if transaction.branches.len() == 1 {
+            transaction.branches[index].ended = true;
+            transaction.doomed = true;
+            return;
+        }
+        let tablets = transaction.branches.remove(index).tablets;
+        self.by_branch.remove(&branch);
+        self.work.push(self.position, WorkItem::Discarded { branch, tablets });
     }
 
     pub(super) fn apply_copy_visible(
@@ -204,22 +216,25 @@ impl State {
         let table_id = self.tables.get_or_assign_id(table);
         let position = self.position;
         if let Some(copy) = self.table_copy_mut(stream, table) {
-            (copy.visible_base, copy.visible_at) = (Some(base), position);
+            copy.visible_base = Some(base);
+            copy.visible_at = position;
             self.push_switch(stream, table_id, TableSwitch::Visible { base, time });
         }
     }
 
+    /// Completes a stream's join, which ends the absences of earlier streams of its name.
     pub(super) fn apply_stream_visible(&mut self, stream: SourceTabletId, time: HybridTime) {
         self.last_time = self.last_time.max(time);
         let Some(record) = self.stream_mut(stream) else { return };
         record.joining = None;
         let name = record.name.clone();
-        let streams = &self.streams;
-        let is_ended = |absence: &&mut Absence| {
-            let before = streams.get(absence.stream.0 as usize);
-            absence.until == HybridTime::MAX && before.is_some_and(|before| before.name == name)
-        };
-        self.absences.iter_mut().filter(is_ended).for_each(|absence| absence.until = time);
+        for absence in &mut self.absences {
+            let absent = self.streams.get(absence.stream.0 as usize);
+            if absence.until == HybridTime::MAX && absent.is_some_and(|absent| absent.name == name)
+            {
+                absence.until = time;
+            }
+        }
     }
 
     pub(super) fn push_switch(

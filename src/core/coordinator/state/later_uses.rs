@@ -43,6 +43,7 @@ impl LaterUses {
         id.and_then(|id| self.index_of(id)).map_or(0, |index| index + 1)
     }
 
+    /// Adds a use directly after another, or at the front if that is not one of the later uses.
     pub(super) fn insert(&mut self, id: TransactionId, after: Option<TransactionId>) {
         let index = self.index_after(after);
         if index < self.ids.len() {
@@ -56,11 +57,13 @@ impl LaterUses {
         let Some(index) = self.index_of(id) else { return };
         self.ids.remove(index);
         for count in self.bookmarks.closed.values_mut().chain([&mut self.bookmarks.ended]) {
-            *count -= usize::from(index < *count);
+            if index < *count {
+                *count -= 1;
+            }
         }
     }
 
-    /// Must be called when branches move between uses.
+    /// Forgets the bookmarks. It must be called when branches move between uses.
     pub(super) fn drop_bookmarks(&mut self) {
         self.bookmarks = Bookmarks::default();
     }
@@ -69,6 +72,8 @@ impl LaterUses {
         self.bookmarks.newest.and_then(|id| all.get(id)).or_else(|| all.get(self.iter().max()?))
     }
 
+    /// Returns the use that contains a branch. The bookmarks answer for the stream's last branch,
+    /// and for a new one.
     pub(super) fn find_by_branch(
         &self,
         all: &Transactions,
@@ -94,11 +99,21 @@ impl LaterUses {
     ) {
         let Some(index) = self.index_of(id) else { return };
         self.bookmarks.ended = self.bookmarks.ended.min(index);
-        let last = self.bookmarks.last_opened.entry(stream).or_insert_with(|| {
-            let branches = self.ids.iter().filter_map(|id| all.get(*id)).flat_map(|t| &t.branches);
-            (branches.filter(|b| b.stream == stream).map(|b| b.opened).max().unwrap_or(opened), id)
-        });
-        *last = (last.0.max(opened), id);
+        let (last_opened, last_use) =
+            self.bookmarks.last_opened.entry(stream).or_insert_with(|| {
+                let branches =
+                    self.ids.iter().filter_map(|id| all.get(*id)).flat_map(|t| &t.branches);
+                (
+                    branches
+                        .filter(|b| b.stream == stream)
+                        .map(|b| b.opened)
+                        .max()
+                        .unwrap_or(opened),
+                    id,
+                )
+            });
+        *last_opened = opened.max(*last_opened);
+        *last_use = id;
     }
 
     /// Returns the uses after `after`, skipping the leading ones that are permanently closed to the
@@ -116,6 +131,7 @@ impl LaterUses {
         self.ids.range(from.max(*closed)..).copied()
     }
 
+    /// Advances the bookmark past the leading uses that have ended in every stream.
     pub(super) fn skip_ended(&mut self, all: &Transactions) {
         let rest = self.ids.range(self.bookmarks.ended..);
         self.bookmarks.ended += rest.take_while(|id| unended(all, **id).is_none()).count();
@@ -134,6 +150,7 @@ impl LaterUses {
     }
 }
 
+/// Returns a transaction if one of its branches has not ended.
 pub(super) fn unended(all: &Transactions, id: TransactionId) -> Option<&Transaction> {
     all.get(id).filter(|found| found.branches.iter().any(|branch| !branch.ended))
 }

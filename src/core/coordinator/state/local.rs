@@ -96,10 +96,12 @@ impl State {
                 while let Some(first) =
                     local.committed.first_entry().filter(|first| first.key().time < horizon.aged)
                 {
-                    local.max_evicted = local.max_evicted.max(first.remove_entry().0);
+                    let (transaction, _) = first.remove_entry();
+                    local.max_evicted = local.max_evicted.max(transaction);
                 }
             }
         }
+
         // A tablet server that is too old for these items never receives one: it refuses before the
         // first table is created.
         if self.local.created > 0 {

@@ -47,7 +47,7 @@ impl Markers {
         self.open.keys().next().copied()
     }
 
-    /// Returns those that lack a part with their numbers, oldest first.
+    /// Returns the marked transactions that lack a part, with their numbers, oldest first.
     pub(crate) fn open(&self) -> impl Iterator<Item = (u64, &Marked)> {
         self.open.iter().map(|(number, marked)| (*number, marked))
     }
@@ -118,6 +118,7 @@ impl Markers {
         if marked.has_part(number) {
             return twice();
         }
+
         let is_count_valid = marked.expected_parts == of && (1..=of).contains(&number);
         marked.expected_parts = marked.expected_parts.max(of).max(number);
         let awaited = marked.expected_parts;
@@ -125,6 +126,7 @@ impl Markers {
         if is_count_valid {
             return None;
         }
+
         let what = format!(
             "is numbered inconsistently, so {awaited} parts are expected; number the parts from \
              1, all with the same \"of\""
@@ -132,13 +134,16 @@ impl Markers {
         report(MarkerError::Wrong, &what)
     }
 
+    /// Opens a marked transaction, and returns its number.
     fn begin(&mut self, id: Option<&String>, expected_parts: u32) -> u64 {
         self.last_number += 1;
         self.open.insert(
             self.last_number,
             Marked { id: id.cloned(), expected_parts, parts: SmallVec::new() },
         );
-        self.open_by_id.extend(id.map(|id| (id.clone(), self.last_number)));
+        if let Some(id) = id {
+            self.open_by_id.insert(id.clone(), self.last_number);
+        }
         self.last_number
     }
 
@@ -155,14 +160,23 @@ impl Markers {
 
     /// Closes the oldest open marked transaction, if its number is at most `upto`.
     pub(super) fn abandon_next(&mut self, upto: u64, agenda: &mut Agenda) -> Option<&Marked> {
-        self.close(self.oldest_open().filter(|oldest| *oldest <= upto)?, agenda)
+        let oldest = self.oldest_open()?;
+        if oldest > upto {
+            return None;
+        }
+        self.close(oldest, agenda)
     }
 
+    /// Stops waiting for further parts of a marked transaction, and schedules those that it has.
     fn close(&mut self, sequence: u64, agenda: &mut Agenda) -> Option<&Marked> {
         let marked = self.open.remove(&sequence)?;
         if let Some(id) = &marked.id {
             self.open_by_id.remove(id);
-            if marked.is_complete() { &mut self.completed } else { &mut self.abandoned }.push(id);
+            if marked.is_complete() {
+                self.completed.push(id);
+            } else {
+                self.abandoned.push(id);
+            }
         }
         for part in &marked.parts {
             self.by_part.entry(part.transaction).and_modify(|part_of| part_of.open -= 1);
@@ -174,8 +188,10 @@ impl Markers {
     /// Removes a decided transaction, and the marked transactions that it is a part of.
     pub(super) fn remove_decided(&mut self, id: TransactionId, agenda: &mut Agenda) {
         let Some(part_of) = self.by_part.remove(&id) else { return };
-        for marked in part_of.numbers.iter().filter_map(|number| self.closed.remove(number)) {
-            agenda.evicted.push_marked(marked);
+        for number in &part_of.numbers {
+            if let Some(marked) = self.closed.remove(number) {
+                agenda.evicted.push_marked(marked);
+            }
         }
     }
 }

@@ -2,12 +2,16 @@
 //!
 //! | subject | files |
 //! |---|---|
-//! | applying log items to the state; validating reports | `apply`, `check` (`refused`) |
-//! | transactions, their branches, and reused IDs | `transaction`, `transactions`, `uses`, `later_uses` |
-//! | what a transaction still lacks, and which streams are involved | `gate`, `counts`, `discovery`, `fence` |
+//! | applying log items to the state | `apply`, `apply_facts` |
+//! | validating reports | `check`, `contradiction`, `refused` |
+//! | transactions and their branches | `transaction`, `transactions` |
+//! | IDs that a source uses again | `uses`, `later_uses` |
+//! | what a transaction still lacks | `gate`, `counts` |
+//! | which streams are involved in it | `discovery`, `fence` |
 //! | marked transactions and their parts | `markers`, `marked`, `recent_ids`, `apply_markers` |
 //! | streams, their copies, and how they join | `stream`, `copies`, `joining` |
-//! | with a common clock: copies as of one time; records that contradict each other | `generation`; `disputes` |
+//! | with a common clock: copies as of one time | `generation` |
+//! | with a common clock: records that contradict each other | `disputes` |
 //! | tables and their columns; their other names; local tables | `tables`; `bindings`; `local` |
 //! | holds; removed servers and dropped tables | `hold`; `removal` |
 //! | problems that outlive a restart | `incidents` |
@@ -17,9 +21,11 @@
 
 mod agenda;
 mod apply;
+mod apply_facts;
 mod apply_markers;
 mod bindings;
 mod check;
+mod contradiction;
 mod copies;
 mod counts;
 mod decided;
@@ -147,7 +153,7 @@ pub struct State {
     #[serde(skip)]
     pub(super) scopes: BTreeMap<SourceTabletId, BTreeMap<String, String>>,
     /// With a common clock: the streams that started together. Serialized separately in a snapshot,
-    /// like the next five fields.
+    /// like all further fields except `agenda`.
     #[serde(skip)]
     pub generation: Generation,
     /// Streams that their service announced, and that are not in the configuration.
@@ -236,7 +242,9 @@ impl State {
         let undecided = self.transactions.iter().filter(|t| t.decision.is_none());
         let mut undecided: Vec<TransactionId> = undecided.map(|t| t.id).collect();
         undecided.sort_unstable();
-        undecided.into_iter().for_each(|id| self.agenda.push(id));
+        for id in undecided {
+            self.agenda.push(id);
+        }
     }
 
     /// Schedules the transactions that wait for this one's writes or ID for evaluation.
@@ -279,6 +287,7 @@ impl State {
         if branch.unacknowledged {
             return;
         }
+
         // A stream that has left acknowledges nothing; its branch may still turn out to belong to
         // another use of the ID.
         if let Some(record) = self.streams.get_mut(stream.0 as usize)

@@ -31,6 +31,7 @@ impl State {
         let until = HybridTime::from_micros(
             newest.unwrap_or_default().saturating_add(SAFE_TIME_INTERVAL_MICROS),
         );
+
         // The stream that carried the Created record has also carried the transaction's end.
         let open = aborted
             .branches

@@ -62,7 +62,9 @@ mod tests {
     #[test]
     fn the_oldest_id_is_evicted() {
         let mut ids = RecentIds::default();
-        (0..=MARKER_IDS_REMEMBERED).for_each(|n| ids.push(&n.to_string()));
+        for n in 0..=MARKER_IDS_REMEMBERED {
+            ids.push(&n.to_string());
+        }
         assert!(!ids.contains("0") && ids.contains("1"));
         assert_eq!(ids.all.len(), MARKER_IDS_REMEMBERED);
     }

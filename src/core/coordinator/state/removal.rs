@@ -12,6 +12,7 @@ use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId, TableId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A stream between the two steps of its removal.
 #[derive(Clone, Debug, Hash, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Leaving {
     since: LogPosition,
@@ -54,16 +55,12 @@ impl State {
     pub(super) fn apply_removal(&mut self, item: &RemovalItem) {
         match item {
             RemovalItem::Began { stream, keeps_rows } => {
-                let name = self.stream_name(*stream).to_owned();
-
-                let of_name =
-                    self.streams.iter().filter(|record| *keeps_rows && record.name == name);
-                let copies = of_name.flat_map(|record| &record.copies);
-                let visible = copies.filter(|copy| copy.visible_at > LogPosition(0));
-                self.removals
-                    .kept_rows
-                    .extend(visible.map(|copy| (copy.table.clone(), name.clone())));
+                if *keeps_rows {
+                    self.record_kept_rows(*stream);
+                }
                 self.removals.leaving.insert(*stream, Leaving { since: self.position, upto: None });
+                // A branch that has arrived completely stays, because another stream may still
+                // commit it.
                 self.detach(*stream, |branch| !branch.applying, true);
             }
             RemovalItem::SourceColumn(has) => self.removals.has_source_column = *has,
@@ -73,16 +70,34 @@ impl State {
         }
     }
 
-    /// Returns a table without a key, and a removed server whose rows in it a joining stream may have
-    /// copied again, because it is that server under another name. With a key, the replica would notice.
+    /// Records the tables in which a server has rows, from this stream or an earlier one of its
+    /// name.
+    fn record_kept_rows(&mut self, stream: SourceTabletId) {
+        let name = self.stream_name(stream).to_owned();
+        for record in self.streams.iter().filter(|record| record.name == name) {
+            for copy in &record.copies {
+                if copy.visible_at > LogPosition(0) {
+                    self.removals.kept_rows.insert((copy.table.clone(), name.clone()));
+                }
+            }
+        }
+    }
+
+    /// Returns a table without a key, and a removed server whose rows in it a joining stream may
+    /// have copied again, because it is that server under another name. With a key, the replica
+    /// would notice.
     #[must_use]
     pub fn may_duplicate_rows(&self, stream: SourceTabletId) -> Option<&(String, String)> {
         let database = self.stream(stream).filter(|record| record.joining.is_some())?.database()?;
+        let is_same_database = |server: &str| {
+            self.streams.iter().any(|old| old.name == server && old.database() == Some(database))
+        };
+        let lacks_key = |table: &str| {
+            let columns = self.tables.find(table).and_then(|(_, table)| table.newest());
+            columns.is_some_and(|columns| !columns.iter().any(|column| column.key))
+        };
         self.removals.kept_rows.iter().find(|(table, server)| {
-            self.streams.iter().any(|old| old.name == *server && old.database() == Some(database))
-                && self.table_copy(stream, table).is_some()
-                && (self.tables.find(table).and_then(|(_, table)| table.newest()))
-                    .is_some_and(|columns| !columns.iter().any(|column| column.key))
+            is_same_database(server) && self.table_copy(stream, table).is_some() && lacks_key(table)
         })
     }
 

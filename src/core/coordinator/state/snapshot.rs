@@ -217,9 +217,12 @@ impl State {
             _ => codec::decode::<Version13<'_>>(SNAPSHOT_VERSION, bytes)?.into_state(),
         };
         if planted(Bug::SnapshotWithoutUndecided) {
-            state.streams.iter_mut().for_each(|stream| stream.cut_queue.clear());
+            for stream in &mut state.streams {
+                stream.cut_queue.clear();
+            }
             state.undecided.clear();
         }
+
         if planted(Bug::SnapshotWithoutUnproved) {
             state.discovery.unproved.clear();
         }
@@ -420,7 +423,9 @@ mod tests {
     fn state_of(version: u8) -> State {
         let mut state = with_one_stream();
         let changes = CHANGES.iter().filter(|(since, _)| *since <= version);
-        changes.for_each(|(_, change)| change(&mut state));
+        for (_, change) in changes {
+            change(&mut state);
+        }
         state
     }
 

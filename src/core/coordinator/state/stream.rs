@@ -58,8 +58,8 @@ pub struct StreamRecord {
 }
 
 impl StreamRecord {
-    /// Returns the system identifier and database OID of a PostgreSQL server, whose identity has the form
-    /// `system@timeline.version.oid.xmin/database`. Clones of one server have the same.
+    /// Returns the system identifier and database OID of a PostgreSQL server, whose identity has
+    /// the form `system@timeline.version.oid.xmin/database`. Clones of one server have the same.
     pub(super) fn database(&self) -> Option<(&str, &str)> {
         let (system, numbers) = self.identity.split_once('@')?;
         Some((system, numbers.split('.').nth(2)?))
@@ -90,7 +90,10 @@ impl StreamRecord {
     /// Records the position stored at a tablet.
     pub(super) fn record_stored(&mut self, tablet: ReplicaTabletId, at: OpId) {
         match self.stored.binary_search_by_key(&tablet, |(t, _)| *t) {
-            Ok(found) => self.stored[found].1 = self.stored[found].1.max(at),
+            Ok(found) => {
+                let (_, stored) = &mut self.stored[found];
+                *stored = at.max(*stored);
+            }
             Err(index) => self.stored.insert(index, (tablet, at)),
         }
     }

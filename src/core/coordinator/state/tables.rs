@@ -113,6 +113,8 @@ impl Tables {
             columns: columns.clone(),
         };
         let mut schemas: Vec<_> = (1..).zip(versions).map(schema).collect();
+        // The sort is stable, so it only moves the version to which the table has reverted to the
+        // end.
         let current = self.reverted.get(&table);
         schemas.sort_by_key(|schema| Some(&schema.version) == current);
         schemas

@@ -101,6 +101,7 @@ pub struct Decision {
     pub position: LogPosition,
 }
 
+/// What the log knows about one source transaction, from its first record until it is evicted.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
     pub id: TransactionId,
@@ -204,18 +205,19 @@ impl Transaction {
     /// Returns the branch that opened at this position, creating it if needed. The stream's
     /// bystander entry, if any, becomes that branch.
     pub(super) fn branch_or_new(&mut self, stream: SourceTabletId, opened: OpId) -> &mut Branch {
-        let known = |b: &Branch| b.stream == stream && b.opened == opened && !b.bystander;
-        let index = self.branches.iter().position(known).unwrap_or_else(|| {
-            if let Some(index) =
-                self.branches.iter().position(|b| b.stream == stream && b.bystander)
-            {
-                let bystander = &mut self.branches[index];
-                (bystander.opened, bystander.bystander) = (opened, false);
-                return index;
-            }
-            self.branches.push(Branch::new(stream, opened));
-            self.branches.len() - 1
-        });
+        let is_known = |b: &Branch| b.stream == stream && b.opened == opened && !b.bystander;
+        if let Some(index) = self.branches.iter().position(is_known) {
+            return &mut self.branches[index];
+        }
+        if let Some(index) = self.branches.iter().position(|b| b.stream == stream && b.bystander) {
+            let branch = &mut self.branches[index];
+            branch.opened = opened;
+            branch.bystander = false;
+            return branch;
+        }
+
+        let index = self.branches.len();
+        self.branches.push(Branch::new(stream, opened));
         &mut self.branches[index]
     }
 

@@ -18,9 +18,12 @@ const CHUNK: usize = 1024;
 #[derive(Clone, Default)]
 pub struct Transactions {
     chunks: Vec<Vec<Option<Transaction>>>,
+    /// The numbers of the empty slots.
     free: Vec<u32>,
+    /// The indexes store only the numbers of slots, and find their keys in the records.
     by_id: HashTable<u32>,
     by_source: HashTable<u32>,
+    /// The last ID that was assigned.
     next: u64,
 }
 
@@ -96,17 +99,24 @@ impl Transactions {
         id
     }
 
+    /// Returns the number of an empty slot, and grows the arena if there is none.
+    fn take_empty_slot(&mut self) -> u32 {
+        if let Some(at) = self.free.pop() {
+            return at;
+        }
+        if self.chunks.last().is_none_or(|chunk| chunk.len() == CHUNK) {
+            self.chunks.push(Vec::with_capacity(CHUNK));
+        }
+        let last = self.chunks.len() - 1;
+        let at = last * CHUNK + self.chunks[last].len();
+        self.chunks[last].push(None);
+        at as u32
+    }
+
     fn insert(&mut self, transaction: Transaction) {
         let id = hash(&transaction.id.0);
         let source = hash(&transaction.source);
-        let at = self.free.pop().unwrap_or_else(|| {
-            if self.chunks.last().is_none_or(|chunk| chunk.len() == CHUNK) {
-                self.chunks.push(Vec::with_capacity(CHUNK));
-            }
-            let last = self.chunks.len() - 1;
-            self.chunks[last].push(None);
-            (last * CHUNK + self.chunks[last].len() - 1) as u32
-        });
+        let at = self.take_empty_slot();
         self.chunks[at as usize / CHUNK][at as usize % CHUNK] = Some(transaction);
         let chunks = &self.chunks;
         self.by_id.insert_unique(id, at, |&at| id_hash(chunks, at));

@@ -17,7 +17,7 @@
 //!   to end, the decision excludes that stream's open branches.
 
 use super::later_uses::unended;
-use super::{Branch, CutEvent, Joining, State, Transaction};
+use super::{Branch, CommitRecord, CutEvent, Joining, State, Transaction};
 use crate::planted::{Bug, planted};
 use crate::record::{
     BranchId, HybridTime, OpId, SourceTabletId, SourceTransactionId, TransactionId,
@@ -72,9 +72,21 @@ impl State {
         let later = self.reused.get_mut(&source.id);
         let last = later.as_ref().and_then(|later| later.iter().next_back());
         let is_closed = |id: &TransactionId| !accepts_at(*id, HybridTime::MIN);
-        let found = first.filter(|first| after.is_none() && accepts(first));
-        let found = found.or_else(|| later?.open_to(branch.stream, after, is_closed).find(accepts));
-        let id = found.unwrap_or_else(|| self.new_use(source, last.or(first)));
+        let mut found = None;
+        if after.is_none() {
+            found = first.filter(accepts);
+        }
+
+        if found.is_none()
+            && let Some(later) = later
+        {
+            found = later.open_to(branch.stream, after, is_closed).find(accepts);
+        }
+
+        let id = match found {
+            Some(id) => id,
+            None => self.new_use(source, last.or(first)),
+        };
         if let Some(later) = self.reused.get_mut(&source.id) {
             later.record_branch(&self.transactions, id, branch);
         }
@@ -89,8 +101,11 @@ impl State {
         after: Option<TransactionId>,
     ) -> TransactionId {
         let newest = self.reused.get(&source.id).and_then(|later| later.newest(&self.transactions));
-        let incarnation =
-            newest.map_or(u32::from(after.is_some()), |newest| newest.source.incarnation + 1);
+        let incarnation = match newest {
+            Some(newest) => newest.source.incarnation + 1,
+            None if after.is_some() => 1,
+            None => 0,
+        };
         let id = self
             .transactions
             .create(SourceTransactionId { id: source.id.clone(), incarnation }, self.time);
@@ -100,7 +115,7 @@ impl State {
         id
     }
 
-    /// Must be called after branches have moved from this use to another.
+    /// Invalidates what depended on a use's branches, after some have moved to another use.
     fn branches_moved(&mut self, id: TransactionId) {
         if let Some(later) =
             self.transactions.get(id).and_then(|found| self.reused.get_mut(&found.source.id))
@@ -132,28 +147,42 @@ impl State {
         if later.is_empty() {
             return;
         }
+
         found.branches.retain(|branch| !is_later(branch));
-        // The Commit record belongs to the later use, and arrived first. Its discovery needs every
-        // stream to pass a position read after it, and this branch ends before that position, so
-        // the transaction is not decided yet.
-        let commit = later.iter().any(|branch| branch.ended).then(|| found.commit.take()).flatten();
+        // If one of those branches has ended, the Commit record belongs to the later use, and
+        // arrived first. Its discovery needs every stream to pass a position read after it, and
+        // this branch ends before that position, so the transaction is not decided yet.
+        let has_committed = later.iter().any(|branch| branch.ended);
+        let commit = if has_committed { found.commit.take() } else { None };
         self.branches_moved(id);
-        let moved = commit.as_ref().map(|_| self.new_use(&source, Some(id)));
-        for branch in later {
-            let next = moved.unwrap_or_else(|| {
-                self.assign_branch(&source, branch.id(), branch.prepared_at, Some(id))
-            });
-            self.move_branch(branch, id, next);
-        }
-        if let (Some(next), Some(commit)) = (moved, commit) {
-            self.undecided.remove(&(commit.time, id));
-            self.undecided.insert((commit.time, next));
-            self.discovery.reassign(id, next);
-            let in_first_cut =
-                self.transactions.get_mut(id).is_some_and(|t| std::mem::take(&mut t.in_first_cut));
-            if let Some(found) = self.transactions.get_mut(next) {
-                (found.commit, found.in_first_cut) = (Some(commit), in_first_cut);
+
+        if let Some(commit) = commit {
+            let next = self.new_use(&source, Some(id));
+            for branch in later {
+                self.move_branch(branch, id, next);
             }
+            self.move_commit(commit, id, next);
+        } else {
+            for branch in later {
+                let next = self.assign_branch(&source, branch.id(), branch.prepared_at, Some(id));
+                self.move_branch(branch, id, next);
+            }
+        }
+    }
+
+    /// Gives a Commit record to another use, with its place in discovery and in the first cut.
+    fn move_commit(&mut self, commit: CommitRecord, from: TransactionId, to: TransactionId) {
+        self.undecided.remove(&(commit.time, from));
+        self.undecided.insert((commit.time, to));
+        self.discovery.reassign(from, to);
+
+        let mut in_first_cut = false;
+        if let Some(earlier) = self.transactions.get_mut(from) {
+            in_first_cut = std::mem::take(&mut earlier.in_first_cut);
+        }
+        if let Some(later) = self.transactions.get_mut(to) {
+            later.commit = Some(commit);
+            later.in_first_cut = in_first_cut;
         }
     }
 
@@ -175,6 +204,7 @@ impl State {
         if moved.is_empty() {
             return;
         }
+
         let source = found.source.clone();
         if let Some(found) = self.transactions.get_mut(id) {
             found.branches.retain(|branch| !moved.iter().any(|other| other.id() == branch.id()));
@@ -185,6 +215,7 @@ impl State {
         }
     }
 
+    /// Adds a branch that was taken from one use to another, and redirects what refers to it.
     fn move_branch(&mut self, branch: Branch, from: TransactionId, to: TransactionId) {
         if let Some(record) = self.stream_mut(branch.stream) {
             for event in &mut record.cut_queue {
@@ -199,6 +230,7 @@ impl State {
                 }
             }
         }
+
         if let Some(owner) = self.by_branch.get_mut(&branch.id()) {
             *owner = to;
         }
@@ -232,6 +264,7 @@ fn is_later(prepared_at: HybridTime, committed_at: HybridTime, skew_micros: u64)
     prepared_at.micros() > committed_at.micros().saturating_add(skew_micros)
 }
 
+/// Whether a new branch may belong to this use, by the rules "ended" and "prepared later".
 fn accepts_branch(
     transaction: &Transaction,
     stream: SourceTabletId,

@@ -82,7 +82,9 @@ pub struct ReplicaWork {
 impl ReplicaWork {
     /// Registers the replica's tablets.
     pub(super) fn add_tablets(&mut self, tablets: impl Iterator<Item = ReplicaTabletId>) {
-        tablets.for_each(|tablet| _ = self.applied.entry(tablet).or_default());
+        for tablet in tablets {
+            self.applied.entry(tablet).or_default();
+        }
     }
 
     pub(super) fn push(&mut self, position: LogPosition, item: WorkItem) {
@@ -169,26 +171,35 @@ impl State {
         if self.work.applied(tablet).is_some_and(|applied| applied >= position) {
             return None;
         }
-        let late = match work_item {
+        match work_item {
             WorkItem::Discarded { branch, tablets } => {
-                return tablets
-                    .contains(&tablet)
-                    .then(|| Work::Discard { branches: vec![*branch] });
+                tablets.contains(&tablet).then(|| Work::Discard { branches: vec![*branch] })
             }
             WorkItem::Switched { stream, table, switch } => {
-                return Some(Work::TableSwitch { stream: *stream, table: *table, switch: *switch });
+                Some(Work::TableSwitch { stream: *stream, table: *table, switch: *switch })
             }
             WorkItem::Left { stream, retained } => {
-                return Some(Work::Left { stream: *stream, retained: retained.clone() });
+                Some(Work::Left { stream: *stream, retained: retained.clone() })
             }
             WorkItem::Local(item) => {
-                return item.concerns(tablet).then(|| Work::Local(LocalItem::clone(item)));
+                item.concerns(tablet).then(|| Work::Local(LocalItem::clone(item)))
             }
-            WorkItem::Hold(change) => return Some(Work::Hold(*change)),
-            WorkItem::Alter(alterations) => return Some(Work::Alter(alterations.clone())),
-            WorkItem::Decided(_) | WorkItem::Together(_) => None,
-            WorkItem::Late { branch, .. } => Some(*branch),
-        };
+            WorkItem::Hold(change) => Some(Work::Hold(*change)),
+            WorkItem::Alter(alterations) => Some(Work::Alter(alterations.clone())),
+            WorkItem::Decided(_) | WorkItem::Together(_) => {
+                self.decision_for(work_item, tablet, None)
+            }
+            WorkItem::Late { branch, .. } => self.decision_for(work_item, tablet, Some(*branch)),
+        }
+    }
+
+    /// Returns the decision on the branches that wrote to a tablet, or only on the `late` one.
+    fn decision_for(
+        &self,
+        work_item: &WorkItem,
+        tablet: ReplicaTabletId,
+        late: Option<BranchId>,
+    ) -> Option<Work> {
         let transaction = self.transactions.get(work_item.transaction()?)?;
         let here =
             |b: &&Branch| b.tablets.contains(&tablet) && late.is_none_or(|late| b.id() == late);
@@ -197,6 +208,7 @@ impl State {
         if branches.is_empty() {
             return None;
         }
+
         branches.sort_unstable();
         Some(match transaction.decision?.outcome {
             Outcome::Abort => Work::Discard { branches },
@@ -240,7 +252,9 @@ impl State {
             if position > through || !self.is_done(position, &work_item) {
                 self.work.push(position, work_item);
             } else if !matches!(work_item, WorkItem::Late { .. }) {
-                work_item.transactions().iter().for_each(|id| self.mark_applied(*id));
+                for id in work_item.transactions() {
+                    self.mark_applied(*id);
+                }
             }
         }
     }
