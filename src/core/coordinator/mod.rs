@@ -55,11 +55,11 @@
 //!
 //! | [`TransactionStatus`] | set by | waits for |
 //! |---|---|---|
-//! | `CREATED_COMMENT` | a Created record or a first write | an Applying or Commit record |
+//! | `CREATED` | a Created record or a first write | an Applying or Commit record |
 //! | `PENDING` | a Pending record | the same |
-//! | `WAITING_TO_COMMIT` | the first Applying or Commit record | its gate; its cut if there is no common clock |
+//! | `WAITING_TO_COMMIT` | the first Applying or Commit record | its gate, and its cut if any |
 //! | `COMMITTED` | the decision | the replica tablets |
-//! | `APPLIED` | the last tablet to apply it durably | acknowledgement to the source, then it is evicted |
+//! | `APPLIED` | the last tablet to apply it durably | acknowledgement to the source, then eviction |
 //! | `ABORTED` | the decision to abort, as reported by the source | the same |
 //!
 //! # Order
@@ -67,7 +67,8 @@
 //! With a common clock ([`CommitOrder::CommonClock`]) a transaction is decided when its gate opens,
 //! at the source's commit time, and readers at **safe time** see a prefix of the source's history:
 //! safe time is the smallest SafeTime of all streams, and stays before every undecided commit.
-//! For a replica that keeps no row versions, the decisions themselves follow safe time (`machine/time_order.rs`).
+//! For a replica that keeps no row versions, the decisions themselves follow safe time
+//! (`machine/time_order.rs`).
 //!
 //! Without one, [`CommitOrder::Ordered`] decides the largest consistent **cut**. In a stream, a
 //! transaction spans from its PREPARE to its COMMIT PREPARED. Each stream queues these events
@@ -101,8 +102,8 @@
 //! time ([`Joining`]). If a transaction was decided without its branch on that server, because it
 //! committed before rounds included the server, that branch has ended before this entry: a reader
 //! who sees one half also sees the other. A stream that is no longer in the configuration
-//! **leaves**; see `state/removal.rs`. While a decided transaction may be incomplete without a copy,
-//! readers are **held** at the last consistent point (`state/hold.rs`).
+//! **leaves**; see `state/removal.rs`. While a decided transaction may be incomplete without a
+//! copy, readers are **held** at the last consistent point (`state/hold.rs`).
 //!
 //! With a common clock all tablets are copied as of one source time, and their streams join
 //! together ([`Generation`]). A tablet that the service announces is **adopted**: it holds back
@@ -148,8 +149,8 @@ pub use machine::{
     StreamTerms, StreamView, Subscription, TransactionView, Wait, dispute_remedies,
 };
 pub use machine::{
-    CreateTableError, CutBounds, LocalSettings, PullerTables, SourcePositions, StreamCut,
-    invariants,
+    ConfigMismatch, CreateTableError, CutBounds, LocalSettings, PullerTables, RecopyError,
+    SourcePositions, StreamCut, invariants,
 };
 pub use state::{
     Absence, Applied, Branch, BranchExtra, CommitRecord, CutEvent, Decided, Decision, Disputes,

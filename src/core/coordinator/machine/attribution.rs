@@ -1,12 +1,20 @@
 //! Finds the columns to which the values of a stream's rows belong.
 //!
-//! The stream names them as they were called when the rows were written, and the last reading of the catalog
-//! may be many migrations later. But a row has its table's columns in the order of their attribute numbers.
-//! So it is enough to know which ones had been dropped by then, and the event triggers write a note for each.
-//! The rows are then logged under the names of that reading.
+//! The stream names them as they were called when the rows were written, and the last reading of
+//! the catalog may be many migrations later. But a row has its table's columns in the order of
+//! their attribute numbers. So it is enough to know which ones had been dropped by then, and the
+//! event triggers write a note for each. The rows are then logged under the names of that reading.
 //!
-//! Any role can write such a note, but none can suppress the genuine one. So readers are held until the stream
-//! has passed the reading, and the table is copied unless each dropped column had exactly one note.
+//! Any role can write such a note, but none can suppress the genuine one. So readers are held until
+//! the stream has passed the reading, and the table is copied unless each dropped column had
+//! exactly one note.
+//!
+//! # Example
+//!
+//! A table has the columns `1 id, 2 price`. A migration drops `price` and adds it again, so the
+//! reading shows `1 id, 3 price`. The stream describes all rows as `(id, price)`. Before the note
+//! about column 2, a row's two values are those of columns 1 and 2. After it, they are those of
+//! columns 1 and 3.
 
 use super::binding::{all_parts, bindings_of, live_columns};
 use super::copy_requests::OldRows;
@@ -24,16 +32,18 @@ use std::collections::BTreeSet;
 pub(super) enum SentColumns {
     /// Their names identify them.
     Known,
-    /// The reading calls them so.
+    /// They were identified by their positions, and the reading has these names for them.
     Called(Vec<String>),
     /// These names are unknown. A later reading must explain them.
     Unexplained(Vec<String>),
+    /// A value could belong to several columns, so the table must be copied.
     Ambiguous,
 }
 
 /// The last reading of one server's table.
 pub(super) struct KnownColumns<'a> {
     pub(super) known: &'a [PublishedColumn],
+    /// The attribute numbers of the columns that exist in the reading.
     pub(super) live: &'a [i16],
     pub(super) bindings: &'a Bindings,
     /// The changes that the rows may predate.
@@ -43,35 +53,38 @@ pub(super) struct KnownColumns<'a> {
 }
 
 impl KnownColumns<'_> {
-    /// Returns the column of a name, unless it was dropped before the rows.
+    /// Returns the attribute number for a name, unless that column was dropped before the rows.
     fn number_of(&self, name: &str) -> Option<i16> {
         let name = self.bindings.column(name);
-        let found = self.known.iter().find(|known| self.bindings.column(&known.name) == name);
-        let is_present = |number: &i16| {
-            self.live.contains(number)
-                || self.history.dropped.contains(number) && !self.gone.contains(number)
-        };
-        found.map(|known| known.number).filter(is_present)
+        let column = self.known.iter().find(|known| self.bindings.column(&known.name) == name)?;
+        let number = column.number;
+        let is_dropped_later =
+            self.history.dropped.contains(&number) && !self.gone.contains(&number);
+        (self.live.contains(&number) || is_dropped_later).then_some(number)
     }
 
     /// Whether the rows follow a drop that the reading does not show.
     fn is_outdated(&self) -> bool {
-        let mut known = self
-            .known
-            .iter()
-            .map(|column| column.number)
-            .chain(self.history.dropped.iter().copied());
-        self.live.iter().any(|number| self.gone.contains(number))
-            || self.gone.last().is_some_and(|last| known.all(|number| number < *last))
+        if self.live.iter().any(|number| self.gone.contains(number)) {
+            return true;
+        }
+
+        // A column may also have been both added and dropped since the reading.
+        let Some(&highest_gone) = self.gone.last() else { return false };
+        self.known.iter().all(|column| column.number < highest_gone)
+            && self.history.dropped.iter().all(|number| *number < highest_gone)
     }
 
-    /// `is_read` says that the catalog was read after the rows' transaction had committed.
+    /// Matches the sent columns with the reading: by name if that is safe, and otherwise by
+    /// position. `is_read` says that the catalog was read after the rows' transaction had
+    /// committed.
     pub(super) fn classify(&self, sent: &[Column], is_read: bool) -> SentColumns {
         let ColumnHistory { has_new_names, highest_before, dropped, is_numbered, .. } =
             self.history;
         if *is_numbered {
             return self.by_position(sent, is_read);
         }
+
         let numbers: Vec<i16> =
             sent.iter().filter_map(|column| self.number_of(&column.name)).collect();
         let is_ordered = numbers.is_sorted_by(|one, next| one < next);
@@ -83,20 +96,26 @@ impl KnownColumns<'_> {
         if numbers.len() == sent.len() && is_ordered && is_complete {
             return SentColumns::Known;
         }
+
         if is_read && dropped.is_empty() {
             return self.by_position(sent, is_read);
         }
         // Between two readings, a column may have lent its name to one that has since been dropped.
         let is_known = |column: &Column| self.number_of(&column.name).is_some();
         let are_unknown_last = sent.iter().take(numbers.len()).all(is_known);
-        if *has_new_names || !is_ordered || !is_complete || !(is_current || are_unknown_last) {
+        let may_be_new_columns =
+            !has_new_names && is_ordered && is_complete && (is_current || are_unknown_last);
+        if !may_be_new_columns {
             return SentColumns::Ambiguous;
         }
         let unknown = sent.iter().filter(|column| !is_known(column));
         SentColumns::Unexplained(unknown.map(|column| column.name.clone()).collect())
     }
 
+    /// Matches the sent columns, in order, with the attribute numbers that had not been dropped
+    /// yet.
     fn by_position(&self, sent: &[Column], is_read: bool) -> SentColumns {
+        // Rows that precede the note of a drop also precede the reading that shows this drop.
         let mut numbers = &self.history.dropped - self.gone;
         let precedes_reading = is_read || !numbers.is_empty();
         numbers.extend(self.live);
@@ -120,7 +139,44 @@ pub(super) fn newly_dropped(known_scope: &str, table: &PublishedTable) -> BTreeS
     &Scope::parse(&table.scope).dropped_columns() - &Scope::parse(known_scope).dropped_columns()
 }
 
+/// Returns the columns whose drops the stream had passed when it sent this description.
+fn dropped_before_rows(history: &ColumnHistory, info: &RelationInfo) -> BTreeSet<i16> {
+    let mut gone = BTreeSet::new();
+    for (&number, note) in &history.drop_notes {
+        if note.is_none_or(|note| note.end <= info.passed_drops.through) {
+            gone.insert(number);
+        }
+    }
+    gone.extend(&info.passed_drops.unreported);
+    gone
+}
+
+/// Returns a description that also has columns of these names, without attribute numbers.
+fn with_unnumbered_columns(table: &PublishedTable, names: &[String]) -> PublishedTable {
+    let mut described = table.clone();
+    for name in names {
+        if described.columns.iter().all(|known| known.name != *name) {
+            described.columns.push(PublishedColumn {
+                number: 0,
+                name: name.clone(),
+                type_id: 0,
+                filled: false,
+            });
+        }
+    }
+    described
+}
+
+/// Whether a dropped column had exactly one note, and the rows before that note had the column.
+fn is_drop_proved(history: &ColumnHistory, table: &PublishedTable, number: i16) -> bool {
+    let Some(Some(note)) = history.drop_notes.get(&number) else { return false };
+    // A column that no reading has shown may have been generated, and then no row had it.
+    let was_read = table.columns.iter().any(|known| known.number == number);
+    was_read || !note.had_expression
+}
+
 impl Coordinator {
+    /// Logs the history of a part's columns, unless it is unchanged.
     pub(super) fn log_history(
         &mut self,
         now: HybridTime,
@@ -134,12 +190,13 @@ impl Coordinator {
         }
     }
 
-    /// Gives the columns with which a stream is about to send a table's rows names that the bindings know.
-    /// Returns whether their values can be attributed to the replica's columns.
+    /// Gives the columns with which a stream is about to send a table's rows names that the
+    /// bindings know. Returns whether their values can be attributed to the replica's columns.
     pub(super) fn attribute_columns(
         &mut self,
         now: HybridTime,
-        (stream, table): (SourceTabletId, &str),
+        stream: SourceTabletId,
+        table: &str,
         sent: &mut [Column],
         info: &RelationInfo,
     ) -> bool {
@@ -148,16 +205,9 @@ impl Coordinator {
         if copy.published.relation != info.relation || copy.published.columns.is_empty() {
             return true;
         }
+
         let mut history = self.current_history(stream, table);
-        let passed = history
-            .drop_notes
-            .iter()
-            .filter(|(_, note)| note.is_none_or(|note| note.end <= info.passed_drops.through));
-        let gone = passed
-            .map(|(number, _)| number)
-            .chain(&info.passed_drops.unreported)
-            .copied()
-            .collect();
+        let gone = dropped_before_rows(&history, info);
         let live: Vec<i16> =
             live_columns(state, stream, copy).map(|column| column.number).collect();
         let known = KnownColumns {
@@ -171,27 +221,20 @@ impl Coordinator {
         if !info.is_read && known.is_outdated() {
             unexplained.extend(sent.iter().map(|column| column.name.clone()));
         }
+
         match known.classify(sent, info.is_read) {
             SentColumns::Known => {}
             SentColumns::Called(names) if copy.is_complete() => {
-                sent.iter_mut().zip(names).for_each(|(column, name)| column.name = name);
+                for (column, name) in sent.iter_mut().zip(names) {
+                    column.name = name;
+                }
                 return true;
             }
             // The snapshot of a copy that is under way may have the same names.
             SentColumns::Called(_) | SentColumns::Ambiguous => return false,
             // The replica gets these columns with their rows, so their names are no longer free.
             SentColumns::Unexplained(names) if info.is_read || !history.dropped.is_empty() => {
-                let mut described = copy.published.clone();
-                for name in &names {
-                    if described.columns.iter().all(|known| known.name != *name) {
-                        described.columns.push(PublishedColumn {
-                            number: 0,
-                            name: name.clone(),
-                            type_id: 0,
-                            filled: false,
-                        });
-                    }
-                }
+                let described = with_unnumbered_columns(&copy.published, &names);
                 if described != copy.published {
                     self.log.add(now, Item::Published { stream, table: described });
                 }
@@ -201,6 +244,7 @@ impl Coordinator {
             }
             SentColumns::Unexplained(names) => unexplained.extend(names),
         }
+
         if !unexplained.is_empty() {
             history.unexplained.extend(unexplained);
             self.log_history(now, stream, table, history);
@@ -229,9 +273,12 @@ impl Coordinator {
             }
             let table = copy.table.clone();
             let mut history = self.current_history(stream, &table);
-            for notes in notes.chunk_by(|one, next| one.number == next.number) {
-                let known = history.drop_notes.entry(notes[0].number).or_insert(Some(notes[0]));
-                if known.as_slice() != notes {
+            for column_notes in notes.chunk_by(|one, next| one.number == next.number) {
+                let first = column_notes[0];
+                let known = history.drop_notes.entry(first.number).or_insert(Some(first));
+                // A column is dropped only once. If it has several notes, the genuine one is
+                // unknown.
+                if column_notes.len() > 1 || *known != Some(first) {
                     *known = None;
                 }
             }
@@ -240,12 +287,13 @@ impl Coordinator {
         self.log.promise(())
     }
 
-    /// Records that a stream may still send the columns that a reading shows as dropped, even if the
-    /// change was not followed. The log must still have the part's former scope.
+    /// Records that a stream may still send the columns that a reading shows as dropped, even if
+    /// the change was not followed. The log must still have the part's former scope.
     pub(super) fn note_dropped_columns(
         &mut self,
         now: HybridTime,
-        (stream, flushed): (SourceTabletId, OpId),
+        stream: SourceTabletId,
+        flushed: OpId,
         table: &PublishedTable,
     ) {
         let known_scope = self.state().scope(stream, &table.name);
@@ -255,6 +303,7 @@ impl Coordinator {
         {
             return;
         }
+
         let dropped = newly_dropped(known_scope, table);
         if !dropped.is_empty() {
             let mut history = self.current_history(stream, &table.name);
@@ -264,8 +313,8 @@ impl Coordinator {
         }
     }
 
-    /// Copies the parts whose rows were attributed by notes that have turned out to be missing or forged.
-    /// It must run before a hold ends, and before such a history is replaced.
+    /// Copies the parts whose rows were attributed by notes that have turned out to be missing or
+    /// forged. It must run before a hold ends, and before such a history is replaced.
     pub(super) fn check_drop_notes(&mut self, now: HybridTime) {
         let state = self.state();
         let mut unproved = Vec::new();
@@ -273,20 +322,20 @@ impl Coordinator {
             let Awaited::Table(table) = awaited else { continue };
             for (stream, copy) in all_parts(state, table) {
                 let Some(history) = state.column_history(stream, table) else { continue };
-                // A column that no reading has shown may have been generated, and then no row had it.
-                let is_proved = |number: &i16| {
-                    let was_read =
-                        copy.published.columns.iter().any(|known| known.number == *number);
-                    matches!(history.drop_notes.get(number), Some(Some(note)) if was_read || !note.had_expression)
-                };
-                if history.is_numbered
-                    && state.pending_history(stream, table).is_none()
-                    && !history.dropped.iter().all(is_proved)
+                // More notes may arrive until the stream has passed the reading.
+                if !history.is_numbered || state.pending_history(stream, table).is_some() {
+                    continue;
+                }
+                if !history
+                    .dropped
+                    .iter()
+                    .all(|number| is_drop_proved(history, &copy.published, *number))
                 {
                     unproved.push((stream, table.clone()));
                 }
             }
         }
+
         for (stream, table) in unproved {
             self.copy_reasons
                 .note(&table, "its stream does not show exactly when a column was dropped");

@@ -1,18 +1,18 @@
 //! Discovery within a backlog. After an outage the only round is at the backlog's end, and waiting
 //! for it would keep every transaction until there in memory.
 //!
-//! Later transactions can take its place. Suppose that T committed on server A before U was prepared
-//! there, and that U has committed on server B. All branches are prepared before any commits, so a
-//! branch of T on B precedes that commit in B's stream. In case U is really two transactions with
-//! one gid, the servers' clocks must confirm the order.
+//! Later transactions can take its place. Suppose that T committed on server A before U was
+//! prepared there, and that U has committed on server B. All branches are prepared before any
+//! commits, so a branch of T on B precedes that commit in B's stream. In case U is really two
+//! transactions with one gid, the servers' clocks must confirm the order.
 //!
-//! Two servers that share no transactions give no such evidence. So once memory is full, their clocks alone
-//! decide, with a margin. That assumes nothing new: a branch that was prepared later than a commit by those
-//! clocks belongs to another use of its gid anyway (`state/uses.rs`).
+//! Two servers that share no transactions give no such evidence. So once memory is full, their
+//! clocks alone decide, with a margin. That assumes nothing new: a branch that was prepared later
+//! than a commit by those clocks belongs to another use of its gid anyway (`state/uses.rs`).
 
 use super::Coordinator;
 use crate::coordinator::log::Item;
-use crate::coordinator::state::{CommitRecord, Round, StartPhase, State, Transaction};
+use crate::coordinator::state::{Round, StartPhase, State, Transaction};
 use crate::limits::CLOCKS_ALONE_MARGIN_MICROS;
 use crate::record::{HybridTime, OpId, SourceTabletId};
 use std::time::Duration;
@@ -24,9 +24,12 @@ pub(super) struct Progress {
     follows: Vec<OpId>,
     /// The latest time that the stream has carried, by its server's clock.
     time: HybridTime,
-    /// The position and time of its last branch. Unlike `time`, this recovers from a clock that has jumped.
+    /// The position and time of its last branch. Unlike `time`, this recovers from a clock that has
+    /// jumped.
     last: (OpId, HybridTime),
+    /// How many of its branches are in memory.
     branches: usize,
+    /// How many of those branches are undecided.
     undecided: usize,
 }
 
@@ -45,17 +48,29 @@ fn progress(state: &State) -> Vec<Progress> {
         for branch in branches {
             let progress = &mut all[branch.stream.0 as usize];
             progress.branches += 1;
-            progress.undecided += usize::from(decision.is_none());
-            let own = commit.as_ref().filter(|_| branch.ended && branches.len() == 1);
-            let time = own.map_or(branch.prepared_at, |commit| commit.time);
+            if decision.is_none() {
+                progress.undecided += 1;
+            }
+
+            // With several branches, the commit time may come from another server's clock.
+            let time = match commit {
+                Some(commit) if branch.ended && branches.len() == 1 => commit.time,
+                _ => branch.prepared_at,
+            };
             progress.time = progress.time.max(time);
             if time > HybridTime::MIN {
                 progress.last = progress.last.max((branch.opened, time));
             }
-            // A PREPARE from before the slot arrives at the position of its commit.
+            if !branch.ended || commit.is_none() {
+                continue;
+            }
+
+            // This branch has committed, so the stream follows every PREPARE of its transaction.
+            // Not all positions show that: a PREPARE from before the slot arrives at the position
+            // of its commit.
             let prepared =
                 branches.iter().filter(|b| !b.ended || b.opened.term < b.last_position.term);
-            for other in prepared.filter(|_| branch.ended && commit.is_some()) {
+            for other in prepared {
                 let follows = &mut progress.follows[other.stream.0 as usize];
                 *follows = other.opened.max(*follows);
             }
@@ -71,7 +86,8 @@ fn behind(state: &State, round: &Round) -> impl Iterator<Item = SourceTabletId> 
 }
 
 impl Progress {
-    /// Whether the clocks show that this stream has carried everything up to some time after another server's commit.
+    /// Whether the clocks show that this stream has carried everything up to some time after
+    /// another server's commit.
     pub(super) fn is_well_past(&self, commit: HybridTime, after: Duration, state: &State) -> bool {
         let (_, time) = self.last;
         let ahead = time.micros().saturating_sub(commit.micros());
@@ -91,14 +107,52 @@ impl Progress {
     }
 }
 
+/// The progress of all streams during one scan.
+struct Backlog<'a> {
+    state: &'a State,
+    progress: &'a [Progress],
+    /// Whether memory is full, so that the clocks alone count as proof.
+    is_full: bool,
+}
+
+impl Backlog<'_> {
+    fn progress(&self, stream: SourceTabletId) -> &Progress {
+        &self.progress[stream.0 as usize]
+    }
+
+    /// Whether a stream can bring no further branch of a committed transaction.
+    fn has_passed(&self, stream: SourceTabletId, transaction: &Transaction) -> bool {
+        let progress = self.progress(stream);
+        if progress.has_passed(stream, transaction, self.state) {
+            return true;
+        }
+        let Some(commit) = &transaction.commit else { return false };
+        self.is_full && progress.is_well_past(commit.time, Duration::ZERO, self.state)
+    }
+
+    /// Chooses the stream that must keep running for the oldest undiscovered transaction.
+    fn needed_stream(
+        &self,
+        round: &Round,
+        oldest: &Transaction,
+        share: usize,
+    ) -> Option<SourceTabletId> {
+        behind(self.state, round).min_by_key(|&stream| {
+            // The best one has not passed it, and its own transactions do not pile up.
+            let progress = self.progress(stream);
+            let is_preferred = progress.undecided <= share && !self.has_passed(stream, oldest);
+            (!is_preferred, progress.time)
+        })
+    }
+}
+
 impl Coordinator {
-    /// Decides what need not wait for the end of a backlog, and finds the streams that may pause. Scans every
-    /// transaction.
+    /// Decides what need not wait for the end of a backlog, and finds the streams that may pause.
+    /// Scans every transaction.
     pub(super) fn scan_backlog(&mut self, now: HybridTime) {
         let state = self.state();
-        if state.start != StartPhase::Complete
-            || state.discovery.rounds.is_empty() && state.markers.oldest_open().is_none()
-        {
+        let has_waits = !state.discovery.rounds.is_empty() || state.markers.oldest_open().is_some();
+        if state.start != StartPhase::Complete || !has_waits {
             return;
         }
         let progress = progress(state);
@@ -121,42 +175,42 @@ impl Coordinator {
         if state.discovery.rounds.is_empty() {
             return Vec::new();
         }
-        let of = |stream: &SourceTabletId| &progress[stream.0 as usize];
-        let has_passed = |stream: SourceTabletId, transaction: &Transaction| {
-            let is_well_past = |commit: &CommitRecord| {
-                of(&stream).is_well_past(commit.time, Duration::ZERO, state)
-            };
-            of(&stream).has_passed(stream, transaction, state)
-                || is_full && transaction.commit.as_ref().is_some_and(is_well_past)
-        };
+        let backlog = Backlog { state, progress, is_full };
+        let commit_time =
+            |transaction: &Transaction| transaction.commit.as_ref().map(|commit| commit.time);
         let mut discovered = Vec::new();
         let mut oldest = None;
         for round in &state.discovery.rounds {
-            for transaction in
-                round.waiting.iter().filter_map(|id| state.transactions.undiscovered(*id))
-            {
-                let time = |t: &Transaction| t.commit.as_ref().map(|commit| commit.time);
-                if behind(state, round).all(|stream| has_passed(stream, transaction)) {
-                    discovered.push(transaction.id);
-                } else if oldest.is_none_or(|(_, oldest)| time(transaction) < time(oldest)) {
+            for &id in &round.waiting {
+                let Some(transaction) = state.transactions.undiscovered(id) else { continue };
+                if behind(state, round).all(|stream| backlog.has_passed(stream, transaction)) {
+                    discovered.push(id);
+                } else if oldest
+                    .is_none_or(|(_, oldest)| commit_time(transaction) < commit_time(oldest))
+                {
                     oldest = Some((round, transaction));
                 }
             }
         }
+
         let share = self.settings.max_transactions / state.live_streams().count().max(1) / 2;
         // If most transactions are decided, they wait only for the replica.
-        let oldest = oldest.filter(|_| state.undecided.len() * 2 >= state.transactions.len());
-        let needed = oldest.and_then(|(round, oldest)| {
-            // Best is a missing stream whose own transactions do not pile up.
-            let is_cheap =
-                |stream: &_| of(stream).undecided <= share && !has_passed(*stream, oldest);
-            behind(state, round).min_by_key(|stream| (!is_cheap(stream), of(stream).time))
-        });
-        let streams = state.live_streams().map(|record| record.stream);
-        let ahead = streams
-            .filter(|stream| of(stream).branches > share && needed != Some(*stream))
+        let are_most_decided = state.undecided.len() * 2 < state.transactions.len();
+        let needed = match oldest {
+            Some((round, oldest)) if !are_most_decided => {
+                backlog.needed_stream(round, oldest, share)
+            }
+            _ => None,
+        };
+        let ahead = state
+            .live_streams()
+            .map(|record| record.stream)
+            .filter(|&stream| backlog.progress(stream).branches > share && needed != Some(stream))
             .collect();
-        discovered.into_iter().for_each(|id| self.log.add(now, Item::Discovered(id)));
+
+        for id in discovered {
+            self.log.add(now, Item::Discovered(id));
+        }
         ahead
     }
 }

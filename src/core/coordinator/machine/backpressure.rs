@@ -11,7 +11,7 @@ use super::source_queries::SourceQueries;
 use crate::coordinator::log::CommitOrder;
 use crate::coordinator::state::{StartPhase, State, StreamRecord};
 use crate::limits::BACKLOG_SCANNED_PER_TICK;
-use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId};
+use crate::record::{HybridTime, LogPosition, SourceTabletId};
 
 #[derive(Clone, Debug, Hash, PartialEq)]
 pub(super) struct Backpressure {
@@ -63,6 +63,7 @@ impl Backpressure {
     /// Counts a tick, and returns whether to scan the backlog now.
     pub(super) fn is_scan_due(&mut self, transactions: usize) -> bool {
         let is_large = transactions > self.limit / 2;
+        // A scan visits every transaction, so a larger backlog is scanned less often.
         let is_due = is_large && self.ticks >= transactions / BACKLOG_SCANNED_PER_TICK;
         if is_large && !is_due {
             self.ticks += 1;
@@ -79,11 +80,8 @@ impl Backpressure {
         let waiting = state.transactions.len().max(state.work.all().len());
         // If nothing is lagging, pausing would not help: the transactions in memory are those still
         // open at the source.
-        if waiting <= self.limit / 2
-            || self
-                .saturation
-                .is_some_and(|saturation| laggards.first(saturation, &self.scan).is_none())
-        {
+        let is_useless = |saturation| laggards.first(saturation, &self.scan).is_none();
+        if waiting <= self.limit / 2 || self.saturation.is_some_and(is_useless) {
             self.saturation = None;
         } else if waiting > self.limit && self.saturation.is_none() {
             let newest = state.undecided.last().map_or(HybridTime::MIN, |(time, _)| *time);
@@ -112,23 +110,22 @@ impl<'a> Laggards<'a> {
     /// stream that is needed.
     fn first(&self, saturation: Saturation, scan: &Scan) -> Option<&'a str> {
         let state = self.state;
-        let needed = || {
-            state
-                .streams
-                .iter()
-                .find(|record| !record.left && self.is_needed(record, saturation, scan))
-        };
-        let tablet = self.delivery.held_back().map(|tablet| state.map.name(tablet));
-        let unresponsive =
-            self.queries.has_unresponsive_server().then_some("an unresponsive source server");
+        if let Some(tablet) = self.delivery.held_back() {
+            return Some(state.map.name(tablet));
+        }
+        if let Some(needed) =
+            state.live_streams().find(|record| self.is_needed(record, saturation, scan))
+        {
+            return Some(&needed.name);
+        }
+        if self.queries.has_unresponsive_server() {
+            return Some("an unresponsive source server");
+        }
         let awaits_table = state.generation.copy.is_some() && !state.undecided.is_empty();
-        let copy = (state.generation.is_joining() || awaits_table).then_some("the copy");
-        let overdue = || state.overdue().map(|(_, stream)| state.stream_name(stream));
-        tablet
-            .or_else(|| needed().map(|record| record.name.as_str()))
-            .or(unresponsive)
-            .or(copy)
-            .or_else(overdue)
+        if state.generation.is_joining() || awaits_table {
+            return Some("the copy");
+        }
+        state.overdue().map(|(_, stream)| state.stream_name(stream))
     }
 
     /// Whether a transaction that was known when the limit was exceeded waits for this stream.
@@ -137,28 +134,40 @@ impl<'a> Laggards<'a> {
         if state.commit_order == CommitOrder::CommonClock {
             return !record.has_safe_time || record.safe_time < saturation.time;
         }
-        let behind = |at: Option<OpId>| at.is_some_and(|at| record.head < at);
+
         let blocks_start = match &state.start {
             StartPhase::Slots => record.slot.is_none(),
             StartPhase::Fenced(fence) => fence.needs(record.stream, record.head),
             StartPhase::FirstCut { .. } | StartPhase::Complete => false,
         };
+        if blocks_start {
+            return true;
+        }
+
         // No round is requested before every slot exists, so until then unproved commits do not
         // need any stream to continue.
         let are_rounds_running =
             matches!(state.start, StartPhase::FirstCut { .. } | StartPhase::Complete)
                 && !self.queries.has_unresponsive_server();
-        let unproved =
-            || state.discovery.unproved.iter().any(|commit| commit.logged_at <= saturation.at);
-        blocks_start
-            || are_rounds_running && unproved()
-            || scan.may_have_part.contains(&record.stream)
-                && !self.queries.has_unresponsive_server()
-            || !scan.ahead.contains(&record.stream)
-                && state
-                    .discovery
-                    .rounds
-                    .iter()
-                    .any(|r| r.begun_after <= saturation.at && behind(r.position(record.stream)))
+        if are_rounds_running
+            && state.discovery.unproved.iter().any(|commit| commit.logged_at <= saturation.at)
+        {
+            return true;
+        }
+
+        if scan.may_have_part.contains(&record.stream) && !self.queries.has_unresponsive_server() {
+            return true;
+        }
+        if scan.ahead.contains(&record.stream) {
+            return false;
+        }
+
+        state
+            .discovery
+            .rounds
+            .iter()
+            .filter(|round| round.begun_after <= saturation.at)
+            .filter_map(|round| round.position(record.stream))
+            .any(|position| record.head < position)
     }
 }

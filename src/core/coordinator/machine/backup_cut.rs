@@ -20,6 +20,7 @@ pub struct CutBounds {
     pub upto: u64,
 }
 
+/// Where one server is cut, and what must be committed after it is restored to there.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamCut {
     /// The end of the last WAL record inside the cut.
@@ -49,10 +50,9 @@ impl Coordinator {
         let state = self.state();
         let retained = self.state().agenda.evicted.retained()?;
         let all = retained.two_phase.iter().chain(state.transactions.iter());
-        let cut = lowest_cut(
-            &all.filter(|t| t.commit.is_some() && t.branches.len() > 1).collect::<Vec<_>>(),
-            bounds,
-        );
+        let committed: Vec<_> =
+            all.filter(|t| t.commit.is_some() && t.branches.len() > 1).collect();
+        let cut = lowest_cut(&committed, bounds);
         let partial = retained
             .marked
             .iter()
@@ -63,6 +63,7 @@ impl Coordinator {
     }
 }
 
+/// Whether the cut contains some parts of a marked transaction, but not all.
 fn is_partial(marked: &Marked, cut: &ByStream<StreamCut>) -> bool {
     let is_inside =
         |part: &MarkedPart| cut.get(&part.stream).is_none_or(|cut| part.at.term <= cut.position);
@@ -70,22 +71,32 @@ fn is_partial(marked: &Marked, cut: &ByStream<StreamCut>) -> bool {
         && !(marked.is_complete() && marked.parts.iter().all(is_inside))
 }
 
+/// Advances the cut of all databases of one server to at least this position.
+fn raise(cut: &mut ByStream<StreamCut>, bounds: &ByStream<CutBounds>, cluster: &str, to: u64) {
+    // Both maps have the same streams.
+    for (stream_cut, bound) in cut.values_mut().zip(bounds.values()) {
+        if bound.cluster == cluster {
+            stream_cut.position = stream_cut.position.max(to);
+        }
+    }
+}
+
+/// Whether a branch's commit is inside the cut. Everything carried by a stream that has since left
+/// counts as inside.
+fn has_committed(cut: &ByStream<StreamCut>, branch: &Branch) -> bool {
+    branch.ended
+        && cut.get(&branch.stream).is_none_or(|cut| branch.last_position.term <= cut.position)
+}
+
+/// Returns the earliest cut that has every PREPARE of each transaction with a commit inside it.
 fn lowest_cut(committed: &[&Transaction], bounds: &ByStream<CutBounds>) -> ByStream<StreamCut> {
     let mut cut: ByStream<StreamCut> =
         bounds.keys().map(|stream| (*stream, StreamCut::default())).collect();
-    let raise = |cut: &mut ByStream<StreamCut>, cluster: &str, to: u64| {
-        for (cut, _) in
-            cut.values_mut().zip(bounds.values()).filter(|(_, of)| of.cluster == cluster)
-        {
-            cut.position = cut.position.max(to);
-        }
-    };
-    bounds.values().for_each(|of| raise(&mut cut, &of.cluster, of.from));
-    // Everything carried by a stream that has since left counts as inside the cut.
-    let has_committed = |cut: &ByStream<StreamCut>, branch: &Branch| {
-        branch.ended
-            && cut.get(&branch.stream).is_none_or(|cut| branch.last_position.term <= cut.position)
-    };
+    for bound in bounds.values() {
+        raise(&mut cut, bounds, &bound.cluster, bound.from);
+    }
+
+    // Advancing to a PREPARE may include further commits, so this repeats until none is added.
     let mut outside = committed.to_vec();
     let mut prepared = Vec::new();
     loop {
@@ -94,17 +105,19 @@ fn lowest_cut(committed: &[&Transaction], bounds: &ByStream<CutBounds>) -> ByStr
         if inside.is_empty() {
             break;
         }
-        for (transaction, branch) in
-            inside.into_iter().flat_map(|t| t.branches.iter().map(move |b| (t, b)))
-        {
-            // A PREPARE beyond `upto` belongs to a later use of the gid.
-            let of = bounds.get(&branch.stream).filter(|of| branch.opened.term < of.upto);
-            if let Some(of) = of.filter(|_| !has_committed(&cut, branch)) {
-                raise(&mut cut, &of.cluster, branch.opened.term);
-                prepared.push((transaction, branch));
+        for transaction in inside {
+            for branch in &transaction.branches {
+                let Some(bound) = bounds.get(&branch.stream) else { continue };
+                // A PREPARE beyond `upto` belongs to a later use of the gid.
+                if branch.opened.term < bound.upto && !has_committed(&cut, branch) {
+                    raise(&mut cut, bounds, &bound.cluster, branch.opened.term);
+                    prepared.push((transaction, branch));
+                }
             }
         }
     }
+
+    // A later step may have included the commit of such a branch after all.
     prepared.retain(|(_, branch)| !has_committed(&cut, branch));
     for (transaction, branch) in prepared {
         let gid = branch

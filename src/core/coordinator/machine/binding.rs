@@ -3,6 +3,17 @@
 //!
 //! A reading of the catalog may be ahead of the stream. So readers are held from the entry that
 //! alters a table until the stream has passed that reading, and get the change with its rows.
+//!
+//! # Example
+//!
+//! Servers A and B share a table, and each runs `ALTER TABLE t RENAME name TO title`.
+//!
+//! 1. A reading of A shows the known attribute number under the new name. The log gets a step that
+//!    renames the replica's column, and the alias `name → title`.
+//! 2. B's rows, and A's rows from before the migration, still say `name`. The alias leads their
+//!    values to `title`.
+//! 3. A later reading of B shows the same change. Both names already mean `title`, so the replica
+//!    has nothing to do.
 
 use super::attribution::newly_dropped;
 use super::column_changes::{ColumnChange, Reason};
@@ -58,6 +69,7 @@ impl<'a> OtherColumns<'a> {
     }
 }
 
+/// Returns a copy of a table's bindings, which are empty if it has none.
 pub(super) fn bindings_of(state: &State, table: &str) -> Bindings {
     state.bound.get(table).cloned().unwrap_or_else(|| Bindings::new(table))
 }
@@ -73,7 +85,8 @@ pub(super) struct Changes {
     pub(super) items: Vec<Item>,
     /// The tables for which readers are held, besides those with steps.
     pub(super) held: Vec<String>,
-    /// The streams that must describe their tables again, so that their rows have the names of a later copy.
+    /// The streams that must describe their tables again, so that their rows have the names of a
+    /// later copy.
     pub(super) reopened: Vec<SourceTabletId>,
 }
 
@@ -87,6 +100,49 @@ impl Changes {
 
 /// The reasons why tables need a copy although their columns were examined, by table name.
 pub(super) type Unfollowed = BTreeMap<String, Reason>;
+
+/// What a reading shows about the migration of one table, besides its [`ColumnChange`].
+struct Migration<'a> {
+    stream: SourceTabletId,
+    /// The server's flush position after the reading.
+    flushed: OpId,
+    /// The attribute numbers of the newly dropped columns.
+    dropped: &'a BTreeSet<i16>,
+    has_new_key: bool,
+    /// The lagging names that the server no longer uses.
+    ended: &'a [LaggingName],
+}
+
+/// Follows a change as if the columns that had the freed names had been renamed before it. Returns
+/// all steps, and the new [`ColumnHistory::unadded`].
+fn follow_after_freeing(
+    change: ColumnChange<'_>,
+    freed: &FreedNames,
+    history: &ColumnHistory,
+    bindings: &mut Bindings,
+) -> Result<(Vec<Step>, BTreeSet<i16>), Reason> {
+    let mut known = change.known.to_vec();
+    freed.rename(&mut known);
+    let other_known = change.other_known.iter().map(|name| freed.name_of(name)).collect();
+    let other_live = change
+        .other_live
+        .iter()
+        .map(|name| freed.name_of(name))
+        .filter(|name| !name.starts_with(PROVISIONAL_PREFIX))
+        .collect();
+    let remaining = ColumnChange {
+        known: &known,
+        other_known: &other_known,
+        other_live: &other_live,
+        history,
+        ..change
+    };
+
+    let (remaining_steps, unadded) = remaining.follow(bindings)?;
+    let mut steps = freed.steps.clone();
+    steps.extend(remaining_steps);
+    Ok((steps, unadded))
+}
 
 impl Coordinator {
     /// Whether the replica can make changes without a copy.
@@ -102,7 +158,8 @@ impl Coordinator {
             .filter(|copy| self.alters_in_place() && copy.is_complete())
     }
 
-    /// Like [`Self::settled_part`], but its rows may still be on their way.
+    /// Returns a stream's part of a table, if its changes may be followed without a copy. Its copy
+    /// has begun but, unlike that of a [`Self::settled_part`], need not be complete.
     pub(super) fn followed_part(&self, stream: SourceTabletId, table: &str) -> Option<&TableCopy> {
         let Settings { follows_schema, holds, read_directly, .. } = self.settings;
         let state = self.state();
@@ -113,20 +170,22 @@ impl Coordinator {
             && scope.highest_column().is_some();
         let copy = state.table_copy(stream, table)?;
         let has_begun = copy.state != CopyState::Pending;
-        (follows_schema && holds && read_directly && has_joined && is_plain && has_begun)
-            .then_some(copy)
+        let can_alter_replica = follows_schema && holds && read_directly;
+        (can_alter_replica && has_joined && is_plain && has_begun).then_some(copy)
     }
 
     /// Returns the replica's names for the key columns in a version of a table.
     pub(super) fn bound_key(&self, table: TableId, version: u32) -> Option<Vec<&str>> {
         let logged = self.state().tables.get(table)?;
         let bindings = self.state().bound.get(&logged.name);
-        let key =
-            logged.columns(version)?.iter().filter(|column| column.key).map(|column| &*column.name);
-        Some(
-            key.map(|name| bindings.map_or(name, |bindings| bindings.column_in(version, name)))
-                .collect(),
-        )
+        let mut key = Vec::new();
+        for column in logged.columns(version)?.iter().filter(|column| column.key) {
+            key.push(match bindings {
+                Some(bindings) => bindings.column_in(version, &column.name),
+                None => &column.name,
+            });
+        }
+        Some(key)
     }
 
     /// Returns the replica's name for a source's column.
@@ -154,26 +213,37 @@ impl Coordinator {
         }
     }
 
+    /// Holds readers for the changed tables, and then logs the changes.
     pub(super) fn log_changes(&mut self, now: HybridTime, changes: Changes) {
         let Changes { dropped, alterations, items, held, reopened } = changes;
         for stream in reopened {
             *self.lost_bindings.entry(stream).or_default() += 1;
         }
-        held.into_iter().for_each(|table| self.log.hold_for(now, Awaited::Table(table)));
+        for table in held {
+            self.log.hold_for(now, Awaited::Table(table));
+        }
         if alterations.is_empty() {
-            items.into_iter().for_each(|item| self.log.add(now, item));
+            for item in items {
+                self.log.add(now, item);
+            }
             return;
         }
+
         // The state still has the old names, and moves what is awaited along with them.
         for Alteration { table, .. } in alterations.iter().filter(|one| !one.steps.is_empty()) {
             if let Some(name) = self.state().tables.get(*table).map(|table| table.name.clone()) {
                 self.log.hold_for(now, Awaited::Table(name));
             }
         }
+
         let time = self.log.next_time(now);
-        let hide = |(stream, table)| Item::CopyHidden { stream, table, time, gone: true };
-        let altered = Item::Binding(BindingItem::Altered(alterations));
-        self.log.add_together(now, dropped.into_iter().map(hide).chain([altered]).chain(items));
+        let mut entry = Vec::new();
+        for (stream, table) in dropped {
+            entry.push(Item::CopyHidden { stream, table, time, gone: true });
+        }
+        entry.push(Item::Binding(BindingItem::Altered(alterations)));
+        entry.extend(items);
+        self.log.add_together(now, entry);
     }
 
     /// Follows the changed columns in a reading of a stream's catalog. What is followed is logged
@@ -192,7 +262,8 @@ impl Coordinator {
         })
     }
 
-    /// Logs the changes that `follow` collects for the tables, and returns its reasons for the others.
+    /// Logs the changes that `follow` collects for the tables, and returns its reasons for the
+    /// others.
     pub(super) fn follow_each(
         &mut self,
         now: HybridTime,
@@ -210,6 +281,8 @@ impl Coordinator {
         unfollowed
     }
 
+    /// Adds the changes of one table's columns to `changes`. If the two descriptions cannot be
+    /// compared column by column, it adds nothing, and `publication` decides about a copy.
     fn follow_columns_of(
         &self,
         stream: SourceTabletId,
@@ -224,6 +297,7 @@ impl Coordinator {
         if table.has_scope(known_scope) {
             return Ok(());
         }
+
         let Some(copy) = self.followed_part(stream, name) else {
             return Ok(());
         };
@@ -239,6 +313,7 @@ impl Coordinator {
         if !is_comparable {
             return Ok(());
         }
+
         let others = OtherColumns::of(state, stream, name);
         let change = ColumnChange {
             known: &copy.published.columns,
@@ -248,28 +323,32 @@ impl Coordinator {
             other_known: &others.known,
             history: &self.current_history(stream, name),
         };
-        // The staging store matches a copy's rows with later changes by their contents and their columns' names.
+
+        // The staging store matches a copy's rows with later changes by their contents and their
+        // columns' names.
         let has_key = scope.key().is_some_and(|key| !key.is_empty());
-        if self.settled_part(stream, name).is_none()
-            && !(has_key && change.renamed().next().is_none())
-        {
+        let can_follow_during_copy = has_key && change.renamed().next().is_none();
+        if self.settled_part(stream, name).is_none() && !can_follow_during_copy {
             return Ok(());
         }
-        self.follow_change((stream, flushed), change, &dropped, rekeyed.is_some(), ended, changes)
+        let migration =
+            Migration { stream, flushed, dropped: &dropped, has_new_key: rekeyed.is_some(), ended };
+        self.follow_change(migration, change, changes)
     }
 
+    /// Adds a migration's steps, bindings, history and descriptions to `changes`.
     fn follow_change(
         &self,
-        (stream, flushed): (SourceTabletId, OpId),
+        migration: Migration<'_>,
         change: ColumnChange<'_>,
-        dropped: &BTreeSet<i16>,
-        has_new_key: bool,
-        ended: &[LaggingName],
         changes: &mut Changes,
     ) -> Result<(), Reason> {
+        let Migration { stream, flushed, dropped, has_new_key, ended } = migration;
         let state = self.state();
         let name = &*change.table.name;
         let Some((id, logged)) = state.tables.find(name) else { return Ok(()) };
+
+        // The stream may not have passed earlier migrations either, so the history adds them up.
         let mut history = change.history.clone();
         let has_new_names = change.has_new_names() || !ended.is_empty();
         history.has_new_names |= has_new_names;
@@ -279,7 +358,7 @@ impl Coordinator {
         let can_number =
             self.settled_part(stream, name).is_some() && change.can_number(&history.dropped);
         if history.is_numbered && !can_number {
-            return Err("its columns changed several times in a row".into());
+            return Err(Reason::SeveralChanges);
         }
 
         let before = bindings_of(state, name);
@@ -300,22 +379,14 @@ impl Coordinator {
                 flushed,
             );
         }
-        history.is_numbered |=
-            !freed.is_empty() || can_number && history.has_new_names && !history.dropped.is_empty();
 
-        let mut known = change.known.to_vec();
-        freed.rename(&mut known);
-        let other_known = &change.other_known.iter().map(|known| freed.name_of(known)).collect();
-        let other_live = &change
-            .other_live
-            .iter()
-            .map(|live| freed.name_of(live))
-            .filter(|live| !live.starts_with(PROVISIONAL_PREFIX))
-            .collect();
-        let remaining =
-            ColumnChange { known: &known, other_known, other_live, history: &history, ..change };
-        let (steps, unadded) = remaining.follow(&mut bindings)?;
-        let mut steps = [freed.steps.clone(), steps].concat();
+        // Names no longer identify columns if one has passed to another column, or may have.
+        let may_have_reused_name = history.has_new_names && !history.dropped.is_empty();
+        if !freed.is_empty() || (can_number && may_have_reused_name) {
+            history.is_numbered = true;
+        }
+
+        let (mut steps, unadded) = follow_after_freeing(change, &freed, &history, &mut bindings)?;
         freed.resolve(&bindings);
         changes.reopened.extend(self.add_lagging_names(stream, &freed, &mut bindings));
         if has_new_key {
@@ -327,6 +398,7 @@ impl Coordinator {
                 scope: change.known_scope.to_string(),
             });
         }
+
         // The first copy of a table gives it its columns.
         if state.safe.is_none() || !all_parts(state, name).any(|(_, copy)| was_visible(copy)) {
             steps.clear();
@@ -336,6 +408,7 @@ impl Coordinator {
             changes.alterations.push(Alteration { table: id, steps, bindings });
         }
         if has_new_names || has_new_key || !dropped.is_empty() {
+            // Attribution by number relies on notes, which are checked before readers see the rows.
             if history.is_numbered {
                 changes.held.push(name.to_owned());
             }
@@ -347,17 +420,29 @@ impl Coordinator {
                 history,
             }));
         }
-        for (part, copy) in all_parts(state, name) {
+        self.describe_parts(stream, change.table, &freed, changes);
+        Ok(())
+    }
+
+    /// Adds the new descriptions of a table's parts. The freed names change in all of them, and
+    /// this stream's part also gets the columns of the reading.
+    fn describe_parts(
+        &self,
+        stream: SourceTabletId,
+        table: &PublishedTable,
+        freed: &FreedNames,
+        changes: &mut Changes,
+    ) {
+        for (owner, copy) in all_parts(self.state(), &table.name) {
             let mut described = copy.published.clone();
             freed.rename(&mut described.columns);
-            if part == stream {
-                described = described.succeeded_by(change.table);
+            if owner == stream {
+                described = described.succeeded_by(table);
             }
             if described != copy.published {
-                changes.items.push(Item::Published { stream: part, table: described });
+                changes.items.push(Item::Published { stream: owner, table: described });
             }
         }
-        Ok(())
     }
 
     /// Returns the reason for a copy if a part has a new column that was not followed, while its
@@ -374,10 +459,7 @@ impl Coordinator {
                 && !known.is_empty()
                 && known.iter().all(|known| known.number != column.number)
         })?;
-        Some(format!(
-            "the servers' rows may have different values in the new column {}",
-            column.name
-        ))
+        Some(Reason::DoubtfulOldValues { column: column.name.clone() })
     }
 
     /// Drops the bindings of a table's columns if they no longer fit what the servers have.
@@ -394,15 +476,17 @@ impl Coordinator {
             has_duplicates |= distinct.len() < names.len();
             used.extend(names);
         }
-        if has_duplicates
-            || used.iter().any(|name| !used.contains(bindings.column(name)))
-            || !self.are_names_still_lagging(table, bindings)
-        {
-            return self.unbind_columns(now, table);
+
+        // The replica's name for a column must be one that some server uses.
+        let has_stale_alias = used.iter().any(|name| !used.contains(bindings.column(name)));
+        if has_duplicates || has_stale_alias || !self.are_names_still_lagging(table, bindings) {
+            self.unbind_columns(now, table);
+            return;
         }
         if bindings.fills.keys().all(|name| used.contains(&**name)) {
             return;
         }
+
         let Some((id, _)) = state.tables.find(table) else { return };
         let mut bindings = bindings.clone();
         bindings.fills.retain(|name, _| used.contains(&**name));
@@ -422,16 +506,14 @@ impl Coordinator {
             lagging: Vec::new(),
             ..bindings.clone()
         };
-        let requests = all_parts(state, table)
-            .filter(|(stream, copy)| {
-                copy.state != CopyState::Pending || state.copies_only_keys(*stream, table)
-            })
-            .map(|(stream, copy)| Item::CopyAsked {
-                stream,
-                table: table.to_owned(),
-                after: copy.after,
-            });
-        let items = requests.collect();
+        let mut items = Vec::new();
+        for (stream, copy) in all_parts(state, table) {
+            let awaits_full_copy =
+                copy.state == CopyState::Pending && !state.copies_only_keys(stream, table);
+            if !awaits_full_copy {
+                items.push(Item::CopyAsked { stream, table: table.to_owned(), after: copy.after });
+            }
+        }
         self.copy_reasons.note(table, "a name that its rows use now means another column");
         self.log.hold_for(now, Awaited::Table(table.to_owned()));
         self.log_changes(now, Changes { items, reopened, ..Changes::of_bindings(id, bindings) });

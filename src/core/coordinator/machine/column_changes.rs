@@ -4,6 +4,16 @@
 //! The catalog is read now and then, so it shows the sum of several migrations, and the stream may
 //! carry rows from between them. If their names could mean another column, and
 //! `attribution` cannot find their attribute numbers either, the table is copied.
+//!
+//! # Example
+//!
+//! The log knows the columns `1 id, 2 name`, and the next reading shows one of these:
+//!
+//! | reading | result |
+//! |---|---|
+//! | `1 id, 2 title` | the replica renames `name`, which stays as an alias |
+//! | `1 id, 2 name, 3 rank`, which is 0 in old rows | the replica adds `rank` with that value |
+//! | `1 id, 2 name, 3 rank`, with unknown values in old rows | the table is copied |
 
 use crate::coordinator::log::{
     Bindings, ColumnDetails, ColumnHistory, Fill, OldValue, PublishedColumn, PublishedTable, Scope,
@@ -15,14 +25,14 @@ use std::collections::BTreeSet;
 /// The OIDs of `text` and `varchar`, whose values are stored and printed alike.
 const STRING_TYPES: [u32; 2] = [25, 1043];
 
-/// The OIDs of the other types between which a column changes without a rewrite, and that read each other's
-/// text: `timestamp` and `timestamptz` in UTC, `cidr` to `inet`, and `bit` to `varbit`. `xml` is not
-/// one of them, because its output omits the declaration that it stores.
+/// The OIDs of the other types between which a column changes without a rewrite, and that read each
+/// other's text: `timestamp` and `timestamptz` in UTC, `cidr` to `inet`, and `bit` to `varbit`.
+/// `xml` is not one of them, because its output omits the declaration that it stores.
 const COERCIBLE_TYPES: [(u32, u32); 4] = [(1114, 1184), (1184, 1114), (650, 869), (1560, 1562)];
 const FIRST_USER_OID: u32 = 16384;
 
-/// Whether a change of type that needed no rewrite has kept the values. A user's type is then stored
-/// like a string, as `citext` is.
+/// Whether a change of type that needed no rewrite has kept the values. A user's type is then
+/// stored like a string, as `citext` is.
 fn is_coercible(before: u32, now: u32) -> bool {
     COERCIBLE_TYPES.contains(&(before, now))
         || STRING_TYPES.contains(&before.min(now)) && before.max(now) >= FIRST_USER_OID
@@ -48,7 +58,31 @@ pub(super) fn always_needs_copy(
 }
 
 /// Why the existing rows cannot be kept.
-pub(super) type Reason = String;
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Reason {
+    #[error("column {column} has another type")]
+    OtherType { column: String },
+    #[error("a column was dropped, and another added or renamed, at about the same time")]
+    DropAndNewName,
+    #[error("its columns changed several times in a row")]
+    SeveralChanges,
+    #[error("rows were written while a column was called {name}")]
+    UnexplainedName { name: String },
+    #[error("column {from} got the name of another column, {to}")]
+    RenamedToUsedName { from: String, to: String },
+    #[error("the new column {column} has a name that another column had")]
+    AddedWithUsedName { column: String },
+    #[error("the new column {column} has unknown values in old rows")]
+    UnknownOldValues { column: String },
+    #[error("the servers' rows have different values in the new column {column}")]
+    DifferentOldValues { column: String },
+    #[error("the servers' rows may have different values in the new column {column}")]
+    DoubtfulOldValues { column: String },
+    #[error("a name that its rows use now means another column")]
+    EndedLaggingName,
+    #[error("an enum label has a name that another label had")]
+    ReusedLabel,
+}
 
 /// One server's table in two readings of its catalog.
 #[derive(Clone, Copy)]
@@ -59,12 +93,13 @@ pub(super) struct ColumnChange<'a> {
     pub(super) table: &'a PublishedTable,
     /// The columns that the other servers have now.
     pub(super) other_live: &'a BTreeSet<&'a str>,
-    /// Those, and the ones that they have dropped.
+    /// The columns that the other servers have now, or have dropped.
     pub(super) other_known: &'a BTreeSet<&'a str>,
     pub(super) history: &'a ColumnHistory,
 }
 
 impl ColumnChange<'_> {
+    /// Returns the column that had this attribute number in the earlier reading.
     pub(super) fn known(&self, number: i16) -> Option<&PublishedColumn> {
         self.known.iter().find(|known| known.number == number)
     }
@@ -73,6 +108,7 @@ impl ColumnChange<'_> {
         self.known_scope.highest_column().unwrap_or_default()
     }
 
+    /// Returns the columns that only the later reading has.
     pub(super) fn added(&self) -> impl Iterator<Item = &PublishedColumn> {
         let highest = self.highest_before();
         let is_new = move |column: &&PublishedColumn| {
@@ -89,6 +125,7 @@ impl ColumnChange<'_> {
         })
     }
 
+    /// Returns the known columns that were dropped between the two readings.
     fn dropped(&self) -> impl Iterator<Item = &PublishedColumn> {
         let earlier = self.known_scope.dropped_columns();
         self.known.iter().filter(move |known| {
@@ -115,8 +152,8 @@ impl ColumnChange<'_> {
         self.added().next().is_some() || self.renamed().next().is_some()
     }
 
-    /// Whether the attribute numbers of all rows since the earlier reading are known. `dropped` has the
-    /// columns that such rows may or may not contain.
+    /// Whether the attribute numbers of all rows since the earlier reading are known. `dropped` has
+    /// the columns that such rows may or may not contain.
     pub(super) fn can_number(&self, dropped: &BTreeSet<i16>) -> bool {
         let has_notes = self.known_scope.has_notes(&Scope::parse(&self.table.scope));
         self.history.unexplained.is_empty()
@@ -139,15 +176,18 @@ impl ColumnChange<'_> {
         }
         let mut steps = Vec::new();
         let mut unadded = self.history.unadded.clone();
+
         // The replica may not have a column yet that is renamed soon after it was added.
         let is_renamed = |number: &i16| {
             self.known(*number)
                 .is_some_and(|known| self.renamed().any(|(from, _)| from == known.name))
         };
         if unadded.iter().any(is_renamed) {
-            let earlier = std::mem::take(&mut unadded).into_iter();
-            steps.extend(earlier.filter_map(|number| self.add_null(bindings, self.known, number)));
+            for number in std::mem::take(&mut unadded) {
+                steps.extend(self.add_null(bindings, self.known, number));
+            }
         }
+
         for (from, to) in self.renamed() {
             steps.extend(self.rename(bindings, from, to)?);
         }
@@ -159,18 +199,19 @@ impl ColumnChange<'_> {
                 unadded.insert(column.number);
             }
             // An ordinary ADD COLUMN would give the old rows the default of the column's domain.
-            if step.is_some() || is_null && scope.base_type(column.number).is_some() {
-                let earlier = std::mem::take(&mut unadded).into_iter();
-                steps.extend(
-                    earlier
-                        .filter_map(|number| self.add_null(bindings, &self.table.columns, number)),
-                );
+            let is_null_domain = is_null && scope.base_type(column.number).is_some();
+            if step.is_some() || is_null_domain {
+                // The NULL columns so far are added first, so that the columns keep their order.
+                for number in std::mem::take(&mut unadded) {
+                    steps.extend(self.add_null(bindings, &self.table.columns, number));
+                }
                 steps.extend(step);
             }
         }
         Ok((steps, unadded))
     }
 
+    /// Returns the step that adds a column as NULL, under the name that it has in `names`.
     fn add_null(
         &self,
         bindings: &Bindings,
@@ -182,6 +223,7 @@ impl ColumnChange<'_> {
         Some(Step::AddNullColumn { name: bindings.column(&column.name).to_owned(), sql_type })
     }
 
+    /// Refuses a change of a column's type after which the replica's values may be wrong.
     fn check_types(&self) -> Result<(), Reason> {
         let scope = Scope::parse(&self.table.scope);
         for column in &self.table.columns {
@@ -189,15 +231,16 @@ impl ColumnChange<'_> {
             let before = self.known_scope.base_type(known.number).unwrap_or(known.type_id);
             let now = scope.base_type(column.number).unwrap_or(column.type_id);
             let is_string = STRING_TYPES.contains(&before) && STRING_TYPES.contains(&now);
-            // The text or the equality of these values may change, so they must not be in a key. A row without
-            // a key is found by its values in the replica's types, one version of the columns at a time.
+            // The text or the equality of these values may change, so they must not be in a key. A
+            // row without a key is found by its values in the replica's types, one version of the
+            // columns at a time.
             let is_plain_value = scope.key().is_some_and(|key| !key.contains(&column.number));
             let is_kept = before == now
                 || is_string
                 || widens_integer(before, now)
                 || is_plain_value && is_coercible(before, now);
             if known.type_id != column.type_id && !is_kept {
-                return Err(format!("column {} has another type", column.name));
+                return Err(Reason::OtherType { column: column.name.clone() });
             }
         }
         Ok(())
@@ -214,16 +257,16 @@ impl ColumnChange<'_> {
             })
         };
         let has_renames = self.renamed().next().is_some();
-        if first_added.is_some() && self.has_unseen_column()
-            || self.dropped().any(|dropped| has_renames || precedes_added(dropped))
-        {
-            return Err(
-                "a column was dropped, and another added or renamed, at about the same time".into(),
-            );
+        let may_replace_unseen = first_added.is_some() && self.has_unseen_column();
+        let may_replace_dropped =
+            self.dropped().any(|dropped| has_renames || precedes_added(dropped));
+        if may_replace_unseen || may_replace_dropped {
+            return Err(Reason::DropAndNewName);
         }
         self.check_explained(bindings)
     }
 
+    /// Refuses the change if the stream has sent a name that neither reading shows.
     fn check_explained(&self, bindings: &Bindings) -> Result<(), Reason> {
         // The transaction that sent those names has the table locked, and may not have ended yet.
         if self.known_scope.columns == Scope::parse(&self.table.scope).columns {
@@ -234,7 +277,7 @@ impl ColumnChange<'_> {
                 || self.known.iter().chain(&self.table.columns).any(|column| column.name == **name)
         };
         match self.history.unexplained.iter().find(|name| !is_explained(name)) {
-            Some(name) => Err(format!("rows were written while a column was called {name}")),
+            Some(name) => Err(Reason::UnexplainedName { name: name.clone() }),
             None => Ok(()),
         }
     }
@@ -247,6 +290,8 @@ impl ColumnChange<'_> {
             && self.known.iter().all(|known| known.name != name)
     }
 
+    /// Follows a renamed column. Returns no step if the replica's column can keep its name, as when
+    /// another server has made the same change before.
     fn rename(
         &self,
         bindings: &mut Bindings,
@@ -260,12 +305,30 @@ impl ColumnChange<'_> {
                 return Ok(None);
             }
         } else if !self.is_free(bindings, to) {
-            return Err(format!("column {from} got the name of another column, {to}"));
+            return Err(Reason::RenamedToUsedName { from: from.to_owned(), to: to.to_owned() });
         }
         bindings.rename_column(&current, to);
         Ok(Some(Step::RenameColumn { from: current, to: to.to_owned() }))
     }
 
+    /// Returns the value that a new column has in the existing rows, or `None` for NULL.
+    fn old_value(&self, column: &PublishedColumn) -> Result<Option<Fill>, Reason> {
+        match self.table.details_of(column.number) {
+            Some(ColumnDetails { old_value: OldValue::Null, .. }) => Ok(None),
+            Some(ColumnDetails {
+                old_value: OldValue::Constant { type_name, value },
+                sql_type,
+                ..
+            }) => Ok(Some(Fill {
+                type_name: type_name.clone(),
+                sql_type: sql_type.clone(),
+                value: value.clone(),
+            })),
+            _ => Err(Reason::UnknownOldValues { column: column.name.clone() }),
+        }
+    }
+
+    /// Follows a new column. Returns a step if the replica must give its existing rows a value.
     fn add(
         &self,
         bindings: &mut Bindings,
@@ -278,32 +341,22 @@ impl ColumnChange<'_> {
         };
         let is_stale_alias = current != name && !self.other_live.contains(current);
         if is_stale_alias || self.known.iter().chain(&self.table.columns).any(|c| is_same(&c)) {
-            return Err(format!("the new column {name} has a name that another column had"));
+            return Err(Reason::AddedWithUsedName { column: name.clone() });
         }
-        let differs =
-            || format!("the servers' rows have different values in the new column {name}");
-        let fill = match self.table.details_of(*number) {
-            Some(ColumnDetails { old_value: OldValue::Null, .. }) => None,
-            Some(ColumnDetails {
-                old_value: OldValue::Constant { type_name, value },
-                sql_type,
-                ..
-            }) => Some(Fill {
-                type_name: type_name.clone(),
-                sql_type: sql_type.clone(),
-                value: value.clone(),
-            }),
-            _ => return Err(format!("the new column {name} has unknown values in old rows")),
-        };
+
+        let fill = self.old_value(column)?;
         if fill.as_ref() == bindings.fills.get(current) {
             return Ok(None);
         }
+
+        // The replica gives one value to the old rows of all servers, so only the first server that
+        // adds the column can choose it.
         let is_first = !bindings.fills.contains_key(current)
             && self.other_known.iter().all(|other| bindings.column(other) != current);
-        if !is_first {
-            return Err(differs());
-        }
-        let fill = fill.ok_or_else(differs)?;
+        let fill = match fill {
+            Some(fill) if is_first => fill,
+            _ => return Err(Reason::DifferentOldValues { column: name.clone() }),
+        };
         bindings.fills.insert(name.clone(), fill.clone());
         Ok(Some(Step::AddColumn { name: name.clone(), fill }))
     }

@@ -13,7 +13,8 @@ pub(super) struct CopyReasons {
 }
 
 impl CopyReasons {
-    /// Keeps the first reason, because later ones are often its consequences.
+    /// Records why a table is copied. The first reason stays, because later ones are often its
+    /// consequences.
     pub(super) fn note(&mut self, table: &str, reason: &str) {
         if !self.by_table.contains_key(table) {
             self.by_table.insert(table.to_owned(), reason.to_owned());
@@ -57,6 +58,7 @@ impl Coordinator {
         new.drain(..).filter_map(with_reason).collect()
     }
 
+    /// Forgets the reasons of the tables whose parts are all complete again.
     pub(super) fn forget_copy_reasons(&mut self) {
         let state = self.log.state();
         let CopyReasons { by_table, new } = &mut self.copy_reasons;

@@ -23,6 +23,7 @@ impl OldRows {
     }
 }
 
+/// The part of the machine that a request for a copy needs.
 pub(super) struct CopyRequests<'a> {
     pub(super) log: &'a mut PendingLog,
     /// See [`super::Settings::read_directly`].
@@ -51,7 +52,7 @@ impl CopyRequests<'_> {
     fn is_visible_without_key(&self, stream: SourceTabletId, table: &str) -> bool {
         let state = self.log.state();
         let Some(copy) = state.table_copy(stream, table) else { return false };
-        let (_, version) = copy.relation_version;
+        let version = copy.sent_version();
         let known = state.tables.find(table);
         let columns =
             known.and_then(|(_, known)| known.columns(version).or_else(|| known.newest()));
@@ -60,8 +61,8 @@ impl CopyRequests<'_> {
             && columns.is_some_and(|columns| columns.iter().all(|c| !c.key))
     }
 
-    /// Requests copies of all visible parts of a table, so that they replace the rows of a stream that
-    /// rejoins, and holds readers until then.
+    /// Requests copies of all visible parts of a table, so that they replace the rows of a stream
+    /// that rejoins, and holds readers until then.
     pub(super) fn request_all_parts(&mut self, now: HybridTime, table: &str) {
         self.log.hold_for(now, Awaited::Table(table.to_owned()));
         let replaces_all = self.read_directly && !self.log.state().removals.has_source_column;
@@ -73,11 +74,11 @@ impl CopyRequests<'_> {
     /// Requests copies of all parts of a table whose rows no copy is going to replace.
     pub(super) fn request_kept_parts(&mut self, now: HybridTime, table: &str) {
         let state = self.log.state();
-        let kept =
-            parts(state, table).filter(|(record, copy)| state.keeps_rows(record.stream, copy));
-        for (stream, after) in
-            kept.map(|(record, copy)| (record.stream, copy.after)).collect::<Vec<_>>()
-        {
+        let kept: Vec<_> = parts(state, table)
+            .filter(|(record, copy)| state.keeps_rows(record.stream, copy))
+            .map(|(record, copy)| (record.stream, copy.after))
+            .collect();
+        for (stream, after) in kept {
             self.request_copy(now, stream, table, after, OldRows::Keep);
         }
     }

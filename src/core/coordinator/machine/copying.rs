@@ -53,6 +53,7 @@ impl Coordinator {
             self.add_scope(now, stream, table);
             self.check_bindings(now, &table.name);
         }
+
         let names: Vec<_> = tables.iter().map(|table| table.name.clone()).collect();
         let base = self.begin_copies(now, stream, &names);
         if self.state().stream(stream).is_some_and(|record| record.is_taken_over_by(identity)) {
@@ -78,8 +79,8 @@ impl Coordinator {
         }
     }
 
-    /// Whether a stream's last report of its publication had exactly these tables. A scope changes with its
-    /// table's name and columns.
+    /// Whether a stream's last report of its publication had exactly these tables. A scope changes
+    /// with its table's name and columns.
     #[must_use]
     pub fn has_published(&self, stream: SourceTabletId, tables: &[PublishedTable]) -> bool {
         let state = self.state();
@@ -126,6 +127,7 @@ impl Coordinator {
         Ok(self.log.promise(base))
     }
 
+    /// Marks the copies as running, and returns their base, which is after every time in the log.
     fn begin_copies(
         &mut self,
         now: HybridTime,
@@ -171,28 +173,30 @@ impl Coordinator {
         Ok(self.log.promise(()))
     }
 
-    /// Returns the finished copies of joined streams whose snapshots contain only decided transactions.
+    /// Returns the finished copies of joined streams whose snapshots contain only decided
+    /// transactions.
     pub(super) fn ready_copies(&mut self) -> Vec<ReadyCopy> {
-        let live = self.state().streams.iter().filter(|s| !s.left && s.joining.is_none());
-        let done = live.flat_map(|s| s.copies.iter().map(move |copy| (s.stream, copy)));
-        let done = done.filter_map(|(stream, copy)| {
-            copy.as_ready().map(|ready| (stream, copy.table.clone(), ready))
-        });
+        let state = self.log.state();
         let mut ready = Vec::new();
-        for (stream, table, (base, snapshot)) in done.collect::<Vec<_>>() {
-            let mut is_ready = self.blockers.is_decided_upto(self.log.state(), stream, snapshot);
-            if planted(Bug::CopyVisibleTooEarly) {
-                is_ready = true;
-            }
-            if is_ready && !self.is_unusable_key_copy(stream, &table) {
-                ready.push(ReadyCopy { stream, table, base });
+        for record in state.live_streams().filter(|record| record.joining.is_none()) {
+            let stream = record.stream;
+            for copy in &record.copies {
+                let Some((base, snapshot)) = copy.as_ready() else { continue };
+                let mut is_ready = self.blockers.is_decided_upto(state, stream, snapshot);
+                if planted(Bug::CopyVisibleTooEarly) {
+                    is_ready = true;
+                }
+                if is_ready && !self.is_unusable_key_copy(stream, &copy.table) {
+                    ready.push(ReadyCopy { stream, table: copy.table.clone(), base });
+                }
             }
         }
         ready
     }
 
-    /// An added table appears in one step from all servers that have it. Returns a stream that the
-    /// first copy of a part waits for: its own part is not ready, or it is not known to have none.
+    /// Returns a stream that the first copy of a part waits for, because an added table appears in
+    /// one step from all servers that have it. That stream's own part is not ready, or it is not
+    /// known to have none.
     pub(super) fn awaited_first_part(
         &self,
         copy: &ReadyCopy,
@@ -200,14 +204,17 @@ impl Coordinator {
     ) -> Option<&StreamRecord> {
         let state = self.state();
         let table = &copy.table;
-        let (_, snapshot) = state
-            .table_copy(copy.stream, table)
-            .filter(|own| state.safe.is_some() && !was_visible(own))?
-            .as_ready()?;
+        let own = state.table_copy(copy.stream, table)?;
+        if state.safe.is_none() || was_visible(own) {
+            return None;
+        }
+
+        let (_, snapshot) = own.as_ready()?;
         let is_ready =
             |stream| ready.iter().any(|other| other.stream == stream && other.table == *table);
         let unready =
             parts(state, table).find(|(other, part)| !was_visible(part) && !is_ready(other.stream));
+
         // A table that was created empty is right with only this part.
         let is_unknown = |other: &&StreamRecord| {
             snapshot != OpId::ZERO
@@ -222,11 +229,14 @@ impl Coordinator {
     pub(super) fn make_copies_visible(&mut self, now: HybridTime) {
         if !self.copies_per_stream() {
             self.advance_source_copy(now);
-            return self.settle(now);
+            self.settle(now);
+            return;
         }
         if self.state().safe.is_none() && self.first_copies_wait_for_parts() {
-            return self.settle(now);
+            self.settle(now);
+            return;
         }
+
         self.give_up_key_copies(now);
         let mut ready = self.ready_copies();
         distributed::make_distributed_visible(&mut self.log, now, &mut ready);
@@ -244,30 +254,45 @@ impl Coordinator {
         if has_readers {
             eligible.sort_by_key(|copy| &copy.table);
         }
-        // A replica whose schema follows examines all of it for each entry. Readers wait for the last table anyway.
+
+        // A replica whose schema follows examines all of it for each entry. Readers wait for the
+        // last table anyway.
         let is_migration = self.settings.follows_schema && self.state().holds.current().is_some();
         if is_migration && self.state().is_copying_awaited() {
             eligible.retain(|copy| {
                 !self.state().holds.awaited.contains(&Awaited::Table(copy.table.clone()))
             });
         }
+
         for parts in eligible.chunk_by(|one, next| is_migration || one.table == next.table) {
-            let mut time = self.log.next_time(now);
-            let to_item = |copy: &&ReadyCopy| {
-                let item = copy.visible_from(time);
-                time = time.next();
-                item
-            };
-            let alterations =
-                [self.upsert_alterations(parts), self.key_copy_alterations(parts)].concat();
-            let altered = (!alterations.is_empty()).then_some(BindingItem::Altered(alterations));
-            let items = parts.iter().map(to_item).chain(altered.map(Item::Binding));
-            if self.replacement_rules().replaces_tables() || has_readers && parts.len() > 1 {
-                self.log.add_together(now, items);
-            } else {
-                items.for_each(|item| self.log.add(now, item));
-            }
+            self.log_visible(now, parts);
         }
         self.settle(now);
+    }
+
+    /// Makes these copies visible, with the alterations that tell the replica how to apply them.
+    fn log_visible(&mut self, now: HybridTime, parts: &[&ReadyCopy]) {
+        let mut items = Vec::new();
+        let mut time = self.log.next_time(now);
+        for part in parts {
+            items.push(part.visible_from(time));
+            time = time.next();
+        }
+
+        let mut alterations = self.upsert_alterations(parts);
+        alterations.extend(self.key_copy_alterations(parts));
+        if !alterations.is_empty() {
+            items.push(Item::Binding(BindingItem::Altered(alterations)));
+        }
+
+        // Readers must not see one part without the others.
+        let has_readers = self.state().safe.is_some();
+        if self.replacement_rules().replaces_tables() || (has_readers && parts.len() > 1) {
+            self.log.add_together(now, items);
+        } else {
+            for item in items {
+                self.log.add(now, item);
+            }
+        }
     }
 }

@@ -1,4 +1,8 @@
 //! Deciding the transactions that are ready, advancing safe time, and publishing read points.
+//!
+//! Applying an item puts the transactions whose gate may have opened on the agenda. `settle` asks
+//! `state/gate.rs` what each of them lacks, and logs a decision for those that lack nothing. A
+//! decision is an item too, so it may put further transactions on the agenda.
 
 use super::groups::{Groups, Readiness};
 use super::pending_log::PendingLog;
@@ -14,7 +18,9 @@ use std::collections::BTreeMap;
 /// For each stream, the transaction that last blocked a copy, and the position that was checked. It
 /// is checked first, to avoid scanning all transactions.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
-pub(super) struct Blockers(BTreeMap<SourceTabletId, (OpId, TransactionId)>);
+pub(super) struct Blockers {
+    by_stream: BTreeMap<SourceTabletId, (OpId, TransactionId)>,
+}
 
 impl Blockers {
     /// Whether every transaction that committed in the stream at or before the position is decided.
@@ -24,12 +30,15 @@ impl Blockers {
         stream: SourceTabletId,
         position: OpId,
     ) -> bool {
-        if self.0.get(&stream).is_some_and(|(at, id)| *at <= position && state.is_undecided(*id)) {
+        if let Some(&(checked_at, blocker)) = self.by_stream.get(&stream)
+            && checked_at <= position
+            && state.is_undecided(blocker)
+        {
             return false;
         }
         let found = state.undecided_upto(stream, position);
         if let Undecided::Transaction(id) = found {
-            self.0.insert(stream, (position, id));
+            self.by_stream.insert(stream, (position, id));
         }
         found == Undecided::None
     }
@@ -40,16 +49,15 @@ impl Coordinator {
     /// readers.
     pub(super) fn settle(&mut self, now: HybridTime) {
         let in_time_order = self.decides_in_time_order();
-        let Self { log, groups, read_points, settings, .. } = self;
-        Decider {
-            log,
-            groups,
-            read_points,
+        let mut decider = Decider {
+            log: &mut self.log,
+            groups: &mut self.groups,
+            read_points: &mut self.read_points,
             in_time_order,
-            has_gate: settings.gate,
-            is_without_source: settings.is_without_source,
-        }
-        .settle(now);
+            has_gate: self.settings.gate,
+            is_without_source: self.settings.is_without_source,
+        };
+        decider.settle(now);
         debug_assert_eq!(invariants::broken(self), None);
     }
 }
@@ -81,6 +89,7 @@ impl Decider<'_> {
             self.log.add(now, Item::SafeTime { time });
             self.read_points.establish(ReadPoint { position: self.log.state().position, time });
         }
+
         if self.may_serve_readers() {
             self.read_points.open_from(self.log.state().position);
         }
@@ -102,23 +111,32 @@ impl Decider<'_> {
             must_abort = false;
         }
         if must_abort {
-            return self.abort(now, id);
+            self.abort(now, id);
+            return;
         }
+
         if self.in_time_order {
             return;
         }
+        // Once there are markers, transactions can wait for each other in cycles, and so are
+        // decided in groups (rule "markers").
         if state.markers.total() > 0 {
-            return match self.groups.examine(state, id) {
+            match self.groups.examine(state, id) {
                 Readiness::Ready(members) => self.commit_together(now, &members),
                 Readiness::Needs(need) => self.log.agenda().await_earlier(need, id),
                 Readiness::Lacks(member, missing) => self.await_other(member, missing),
-            };
+            }
+            return;
         }
-        let blocks = |missing: &Missing| self.has_gate || !matches!(missing, Missing::Applying(_));
-        let mut missing = state.missing(transaction).filter(blocks);
+
+        let mut missing = state.missing(transaction);
+        if !self.has_gate && matches!(missing, Some(Missing::Applying(_))) {
+            missing = None;
+        }
         if planted(Bug::AbortIsCommit) && transaction.doomed {
             missing = None;
         }
+
         match missing {
             None => self.decide(now, id, Outcome::Commit(self.commit_time(transaction, now))),
             Some(missing) => self.await_other(id, missing),
@@ -150,13 +168,15 @@ impl Decider<'_> {
 
     fn abort(&mut self, now: HybridTime, id: TransactionId) {
         self.decide(now, id, Outcome::Abort);
-        // Happens only if its Commit record turned out to belong to another use of its gid.
+        // A member of a group is aborted only if its Commit record turned out to belong to another
+        // use of its gid.
         if self.groups.contains(id) {
             *self.groups = Groups::default();
             self.log.wake_all();
         }
     }
 
+    /// Commits a group in one item, at the latest of its members' commit times.
     fn commit_together(&mut self, now: HybridTime, members: &[TransactionId]) {
         let all = members.iter().filter_map(|id| self.log.state().transactions.get(*id));
         let Some(time) = all.map(|member| self.commit_time(member, now)).max() else { return };
@@ -216,13 +236,24 @@ impl Decider<'_> {
             return self.local_safe_time(now);
         }
         if state.commit_order != CommitOrder::CommonClock {
-            let nothing_yet = state.last_time == HybridTime::MIN;
-            let time = if nothing_yet { now } else { state.last_time };
-            return (self.may_serve_readers() && !state.streams.is_empty()).then_some(time);
+            if !self.may_serve_readers() || state.streams.is_empty() {
+                return None;
+            }
+            return Some(if state.last_time == HybridTime::MIN { now } else { state.last_time });
         }
+        self.common_clock_safe_time()
+    }
+
+    /// Returns the smallest SafeTime of all streams, limited to just before the oldest undecided
+    /// commit.
+    fn common_clock_safe_time(&self) -> Option<HybridTime> {
+        let state = self.log.state();
+        // A joining generation lacks its copy, and a doubted stream may have delivered transactions
+        // that its source has lost (`state/generation.rs`).
         if state.generation.is_joining() || !state.generation.doubted.is_empty() {
             return None;
         }
+
         // A stream that has reported nothing gives `None`, which is less than any time.
         let by_stream = || state.live_streams().map(|s| s.has_safe_time.then_some(s.safe_time));
         let mut reported = by_stream().min()?;
@@ -241,10 +272,14 @@ impl Decider<'_> {
     /// one that advances even while nothing commits.
     fn local_safe_time(&self, now: HybridTime) -> Option<HybridTime> {
         let state = self.log.state();
-        let is_stale = |(_, safe): (_, HybridTime)| {
-            safe.seconds_behind(now) >= LOCAL_HORIZON_EVERY.as_secs_f64()
-        };
-        let idle = if state.safe.is_none_or(is_stale) { now } else { HybridTime::MIN };
-        (state.local.created > 0).then(|| state.local.last().time.max(idle))
+        if state.local.created == 0 {
+            return None;
+        }
+
+        let last_commit = state.local.last().time;
+        let is_stale = state
+            .safe
+            .is_none_or(|(_, safe)| safe.seconds_behind(now) >= LOCAL_HORIZON_EVERY.as_secs_f64());
+        Some(if is_stale { last_commit.max(now) } else { last_commit })
     }
 }

@@ -94,7 +94,8 @@ impl Delivery {
 
     /// Records the tablets' progress in the log.
     pub(super) fn add_applied(&self, log: &mut PendingLog, now: HybridTime) {
-        for (&tablet, &DeliveryWindow { applied: through, .. }) in &self.tablets {
+        for (&tablet, window) in &self.tablets {
+            let through = window.applied;
             if log.state().work.applied(tablet).is_some_and(|known| known < through) {
                 log.add(now, Item::Applied { tablet, through });
             }
@@ -108,14 +109,19 @@ impl Delivery {
         if planted(Bug::RestartAppliesNothing) && self.through == LogPosition(0) {
             self.through = log.durable();
         }
+
         self.catch_up(state, outputs);
         while outputs.is_empty() {
-            let next = state.work.after(self.through).next().map(|(position, _)| *position);
-            self.through = next.filter(|next| *next <= upto).unwrap_or(upto);
-            if next.is_none_or(|next| next > upto) {
-                break;
+            match state.work.after(self.through).next() {
+                Some(&(position, _)) if position <= upto => {
+                    self.through = position;
+                    self.deliver_entry(state, outputs);
+                }
+                _ => {
+                    self.through = upto;
+                    break;
+                }
             }
-            self.deliver_entry(state, outputs);
         }
     }
 
@@ -129,6 +135,7 @@ impl Delivery {
                 }
             }
         }
+        // A tablet gets all of an entry's decisions or none, so the windows are checked only now.
         for window in self.tablets.values_mut() {
             if window.held_back_at.is_none() && window.outstanding.len() >= self.window_size {
                 window.held_back_at = Some(self.through);
@@ -140,12 +147,12 @@ impl Delivery {
     /// their window.
     fn catch_up(&mut self, state: &State, outputs: &mut VecDeque<Output>) {
         for (&tablet, window) in &mut self.tablets {
-            let Some(mut reached) =
-                window.held_back_at.filter(|_| window.outstanding.len() <= self.window_size / 2)
-            else {
+            let Some(mut reached) = window.held_back_at else { continue };
+            if window.outstanding.len() > self.window_size / 2 {
                 continue;
-            };
+            }
             for work @ (position, _) in state.work.after(reached) {
+                // Even a full window takes the rest of an entry that it has begun.
                 let is_full = window.outstanding.len() >= self.window_size && *position > reached;
                 if is_full || *position > self.through {
                     break;
@@ -195,6 +202,7 @@ impl Coordinator {
                     .extend(state.work_for(position, item, tablet).iter().flat_map(Work::streams));
             }
         }
+
         // The decisions of a hold are applied at its end, when the log has forgotten their streams.
         if streams.is_empty() && self.settings.read_directly && state.holds.last().is_some() {
             streams.extend(state.live_streams().map(|record| record.stream));
@@ -205,7 +213,9 @@ impl Coordinator {
 
     /// Forgets the rejections of a replica that was promoted, and so needs no more decisions.
     pub fn handle_promoted(&mut self) -> Promise<()> {
-        self.delivery.tablets.values_mut().for_each(|window| window.refusal = None);
+        for window in self.delivery.tablets.values_mut() {
+            window.refusal = None;
+        }
         self.log.promise(())
     }
 
@@ -216,6 +226,7 @@ impl Coordinator {
         self.rewound(stream).or_else(|| self.refusal_of(stream).cloned())
     }
 
+    /// Returns why a replica tablet rejects something that this stream has carried, if one does.
     pub(super) fn refusal_of(&self, stream: SourceTabletId) -> Option<&Problem> {
         let mut refusals =
             self.delivery.tablets.values().filter_map(|window| window.refusal.as_ref());
@@ -234,13 +245,13 @@ impl Coordinator {
     /// Returns the first replica tablet that was sent an entry's decisions although its window was
     /// already full, and the number of decisions in flight to it.
     pub(crate) fn overfull(&self) -> Option<(ReplicaTabletId, usize)> {
-        let in_flight =
-            self.delivery.tablets.iter().map(|(tablet, window)| (*tablet, &window.outstanding));
-        let mut overfull = in_flight.filter(|(_, outstanding)| {
-            let newest = outstanding.back().copied().unwrap_or_default();
-            outstanding.partition_point(|position| *position < newest)
-                >= self.delivery.window_size.max(1)
-        });
-        overfull.next().map(|(tablet, outstanding)| (tablet, outstanding.len()))
+        for (&tablet, window) in &self.delivery.tablets {
+            let newest = window.outstanding.back().copied().unwrap_or_default();
+            let before_newest = window.outstanding.partition_point(|position| *position < newest);
+            if before_newest >= self.delivery.window_size.max(1) {
+                return Some((tablet, window.outstanding.len()));
+            }
+        }
+        None
     }
 }

@@ -21,6 +21,7 @@ pub(super) fn distribution(
     Scope::parse(state.scope(stream, table)).distribution()
 }
 
+/// Whether any live stream reports the table as distributed.
 pub(super) fn is_distributed(state: &State, table: &str) -> bool {
     state
         .streams
@@ -32,8 +33,8 @@ pub(super) fn is_distributed(state: &State, table: &str) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Hide {
     UntilCopied,
-    /// Until it is copied, without a hold: the part already lacks rows at the point where a hold would
-    /// keep readers.
+    /// Until it is copied, without a hold: the part already lacks rows at the point where a hold
+    /// would keep readers.
     AsIncomplete,
     /// The part is removed, so readers do not wait for it to return.
     Permanently,
@@ -52,6 +53,7 @@ pub(super) fn hide(
     if is_visible && how == Hide::UntilCopied {
         log.hold_for(now, Awaited::Table(table.to_owned()));
     }
+
     let time = log.next_time(now);
     let hidden = |stream, how| Item::CopyHidden {
         stream,
@@ -60,12 +62,15 @@ pub(super) fn hide(
         gone: how == Hide::Permanently,
     };
     if !is_visible || !is_distributed(log.state(), table) {
-        return log.add(now, hidden(stream, how));
+        log.add(now, hidden(stream, how));
+        return;
     }
+
     let mut items = vec![hidden(stream, how)];
-    for (other, _) in replacing::parts(log.state(), table)
-        .filter(|(other, copy)| other.stream != stream && copy.visible_base.is_some())
-    {
+    for (other, copy) in replacing::parts(log.state(), table) {
+        if other.stream == stream || copy.visible_base.is_none() {
+            continue;
+        }
         // The next check of that stream's publication sets the position that it must reach first.
         let request =
             Item::CopyAsked { stream: other.stream, table: table.to_owned(), after: OpId::MAX };
@@ -85,8 +90,8 @@ pub(super) fn hide_tables_with_shards_on(
             .is_some_and(|of| of.shard_groups.contains(&of.group))
     };
     let copies = log.state().copies(stream);
-    for table in copies.iter().map(|copy| copy.table.clone()).filter(has_shards).collect::<Vec<_>>()
-    {
+    let tables: Vec<_> = copies.iter().map(|copy| copy.table.clone()).filter(has_shards).collect();
+    for table in tables {
         hide(log, now, stream, &table, Hide::UntilCopied);
     }
 }
@@ -104,10 +109,8 @@ pub(super) fn make_distributed_visible(
         let is_ready = |record: &StreamRecord, _: &TableCopy| {
             parts.iter().any(|part| part.stream == record.stream)
         };
-        if parts
-            .first()
-            .is_some_and(|part| why_incomplete(log.state(), &part.table, is_ready).is_none())
-        {
+        let Some(first) = parts.first() else { continue };
+        if why_incomplete(log.state(), &first.table, is_ready).is_none() {
             let time = log.next_time(now);
             log.add_together(now, parts.iter().map(|part| part.visible_from(time)));
         }
@@ -126,9 +129,10 @@ pub(super) fn why_incomplete(
         let name = record.name.as_str();
         // A publication check from before a move may have arrived after the stream reported the
         // move.
-        let (relation, _) = copy.relation_version;
-        let is_current = [0, copy.published.relation].contains(&relation);
-        if !(copy.is_complete() || is_current && is_ready(record, copy)) {
+        let relation = copy.sent_relation();
+        let is_current = relation == 0 || relation == copy.published.relation;
+        let is_usable = copy.is_complete() || (is_current && is_ready(record, copy));
+        if !is_usable {
             return Some(replacing::waiting_message(table, name));
         }
         let agrees =
@@ -149,6 +153,7 @@ pub(super) fn why_incomplete(
         }
         parts.push((name, own));
     }
+
     let (_, first) = parts.first()?;
     let missing = first
         .shard_groups

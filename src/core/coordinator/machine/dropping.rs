@@ -1,8 +1,11 @@
-//! A table that one of several servers has dropped.
+//! Removes the rows of a table that one of several servers has dropped.
 //!
-//! Unless the rows record their server, the replica needs the other servers' keys to find that one's rows.
-//! The transaction may have moved them to another table, so readers wait for those keys. If
-//! they do record it, the replica deletes them in the transaction that ends the hold.
+//! If the rows record their server, the replica deletes them in the transaction that ends the hold.
+//! Otherwise it needs the other servers' keys to find them (`key_copies`). Readers wait for those
+//! keys, because the source's transaction may have moved the rows to another table.
+//!
+//! For example, server A copies its rows from `orders` to `archive` and drops `orders`, which
+//! server B still has. Without the hold, readers would see A's rows in both tables.
 
 use super::binding::{Changes, bindings_of};
 use super::replacing::parts;
@@ -13,30 +16,34 @@ use crate::coordinator::state::TableEvent;
 use crate::record::{HybridTime, LogPosition, SourceTabletId};
 use std::collections::BTreeSet;
 
-/// What is known about the parts that have left their publications. Not logged: a new leader examines
-/// them again, and assumes that they had rows.
+/// What is known about the parts that have left their publications. Not logged: a new leader
+/// examines them again, and assumes that they had rows.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
 pub(super) struct Departures {
-    /// Those whose servers have said why.
+    /// The parts whose servers have said whether they were dropped or only unpublished.
     examined: BTreeSet<(SourceTabletId, String)>,
-    /// Those of which the replica has no row.
+    /// The parts of which the replica has no row.
     empty: BTreeSet<(SourceTabletId, String)>,
 }
 
 impl Coordinator {
-    /// Must be called before a part that has left its publication is hidden.
+    /// Remembers whether a part that has left its publication is empty. It must be called before
+    /// the part is hidden, which removes its state.
     pub(super) fn note_leaving_part(&mut self, stream: SourceTabletId, table: &str) {
         let state = self.log.state();
         let Departures { examined, empty } = &mut self.departures;
         let is_open = |part: &(SourceTabletId, String)| {
-            (part.0, &*part.1) != (stream, table)
+            let (other_stream, other_table) = part;
+            let is_leaving_again = *other_stream == stream && other_table == table;
+            !is_leaving_again
                 && state.incidents.tables.get(part).is_some_and(|incident| incident.is_open)
         };
         examined.retain(is_open);
         empty.retain(is_open);
         let Some(copy) = state.table_copy(stream, table) else { return };
+
         // A stream describes a table before it sends the first change to it.
-        let is_unwritten = copy.relation_version.0 == 0;
+        let is_unwritten = copy.sent_relation() == 0;
         if is_unwritten
             && copy.is_complete()
             && matches!(copy.state, CopyState::Done { rows: 0, .. })
@@ -59,23 +66,25 @@ impl Coordinator {
                 && !self.departures.examined.contains(part)
                 && incident.position > hold.at
                 && incident.event == TableEvent::Left { was_visible: true };
-            let is_left_over = || {
-                if state.removals.has_source_column {
-                    self.alters_in_place()
-                        && state.bound.altered_at(table) <= incident.position
-                        && parts(state, table).next().is_some()
-                } else {
-                    self.has_removable_rows(table)
-                }
+            if !has_left {
+                continue;
+            }
+            let is_left_over = if state.removals.has_source_column {
+                self.alters_in_place()
+                    && state.bound.altered_at(table) <= incident.position
+                    && parts(state, table).next().is_some()
+            } else {
+                self.has_removable_rows(table)
             };
-            if has_left && is_left_over() {
+            if is_left_over {
                 leftover.push((*stream, table.clone()));
             }
         }
         leftover
     }
 
-    /// Whether a copy of a table's remaining parts is the way to remove the rows of one that has left.
+    /// Whether a copy of a table's remaining parts is the way to remove the rows of one that has
+    /// left.
     pub(super) fn has_removable_rows(&self, table: &str) -> bool {
         let state = self.state();
         // That copy would also delete the rows of a removed server, which needs an operator.
@@ -84,14 +93,15 @@ impl Coordinator {
             && parts(state, table).any(|(_, copy)| copy.visible_at > LogPosition(0))
     }
 
-    /// Records that one of the tables of [`Self::leftover_parts`] still exists, and so keeps its rows.
+    /// Records that one of the tables of [`Self::leftover_parts`] still exists, and so keeps its
+    /// rows.
     pub fn handle_unpublished_part(&mut self, stream: SourceTabletId, table: &str) -> Promise<()> {
         self.departures.examined.insert((stream, table.to_owned()));
         self.log.promise(())
     }
 
-    /// Records that a server has dropped a table that others still have. Returns whether its rows are gone,
-    /// or leave with the current hold.
+    /// Records that a server has dropped a table that others still have. Returns whether its rows
+    /// are gone, or leave with the current hold.
     pub fn handle_dropped_part(
         &mut self,
         now: HybridTime,
@@ -116,10 +126,12 @@ impl Coordinator {
         } else if parts(self.state(), table)
             .any(|(_, copy)| copy.is_complete() && copy.visible_at <= left_at)
         {
+            // No copy has replaced the table since the part left, so its rows are still there.
             self.log.hold_for(now, Awaited::Table(table.to_owned()));
             self.copy_reasons.note(table, "one of the servers that share it dropped it");
             self.request_other_keys(now, stream, table);
         } else if parts(self.state(), table).any(|(_, copy)| !copy.is_complete()) {
+            // The copy that is under way will remove the rows.
             self.log.hold_for(now, Awaited::Table(table.to_owned()));
         }
         self.departures.examined.insert(part);
@@ -127,8 +139,9 @@ impl Coordinator {
         self.log.promise(is_handled)
     }
 
-    /// Lets the replica delete the rows that a server has left behind in a table that it dropped. They must
-    /// record their server, or be the table's only ones. Returns the position at which they are gone.
+    /// Lets the replica delete the rows that a server has left behind in a table that it dropped.
+    /// They must record their server, or be the table's only ones. Returns the position at which
+    /// they are gone.
     pub fn delete_dropped_rows(
         &mut self,
         now: HybridTime,
@@ -148,6 +161,7 @@ impl Coordinator {
         self.log_changes(now, Changes { alterations: vec![alteration], ..Changes::default() });
     }
 
+    /// Holds readers, and copies the parts that a table still has, which removes all other rows.
     pub(super) fn copy_remaining_parts(&mut self, now: HybridTime, table: &str, reason: &str) {
         self.log.hold_for(now, Awaited::Table(table.to_owned()));
         self.copy_reasons.note(table, reason);

@@ -1,16 +1,14 @@
-//! The views behind `explain` and `status`, which report what something is waiting for
+//! The views behind `untorn explain`, which report what a transaction is waiting for
 //! (rule "say why").
+//!
+//! The answer comes from the same check as the decisions do (`state/gate.rs`). This module follows
+//! it to the stream that causes the wait, and puts it into words.
 
+use super::Coordinator;
 use super::naming::find_by_name;
-use super::replacing::{self, ReadyCopy};
-use super::{Coordinator, distributed};
 use crate::coordinator::log::{CommitOrder, Outcome};
-use crate::coordinator::state::{
-    CutEvent, Missing, State, StreamRecord, TableCopy, Transaction, TransactionStatus,
-};
-use crate::record::{
-    HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, TransactionId,
-};
+use crate::coordinator::state::{CutEvent, Missing, State, Transaction, TransactionStatus};
+use crate::record::{HybridTime, OpId, ReplicaTabletId, SourceTabletId, TransactionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -135,44 +133,6 @@ pub struct TransactionView {
     pub blocked_count: u64,
 }
 
-/// The log's information about a stream, for `status`. The rest comes from its puller.
-#[derive(Clone, PartialEq, Debug)]
-pub struct StreamView {
-    pub stream: SourceTabletId,
-    pub name: String,
-    /// The position that the stream is known to have reached.
-    pub received: OpId,
-    /// The checkpoint: everything up to here is durable at the replica and in the log.
-    pub durable: OpId,
-    /// The position acknowledged to the source.
-    pub checkpointed: OpId,
-    /// The progress of each table's copy.
-    pub copies: Vec<TableCopy>,
-    /// Why tables are being copied again, by table name.
-    pub copy_reasons: std::collections::BTreeMap<String, String>,
-    /// A human-readable description of what a finished copy needs from other streams.
-    pub copy_awaited: Option<String>,
-    /// Whether the stream has finished joining. Until then nothing of it is visible.
-    pub has_joined: bool,
-    /// Whether its slot exists and its tables are known.
-    pub has_slot: bool,
-    /// With a common clock: whether no SafeTime record has arrived yet.
-    pub lacks_safe_time: bool,
-}
-
-/// Transaction counts by status.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct CountsView {
-    /// `CREATED_COMMENT` or `PENDING`.
-    pub pending: u64,
-    /// `WAITING_TO_COMMIT`.
-    pub waiting_to_commit: u64,
-    /// `COMMITTED`.
-    pub committed_not_applied: u64,
-    /// When the oldest transaction waiting to commit first appeared in the log.
-    pub oldest_waiting: Option<HybridTime>,
-}
-
 /// The maximum number of links followed in a chain of waits. Waits form no cycles, but a chain may
 /// be long.
 const CHAIN_MAX: usize = 64;
@@ -215,24 +175,16 @@ impl Coordinator {
         let state = self.state();
         let waits_for = self.wait(transaction);
         let mut status = transaction.status();
+        // The state runs ahead of the log, and a decision counts only once it is durable.
         if waits_for == Some(Wait::Log) {
             status = TransactionStatus::WaitingToCommit;
         }
+
         let commit = transaction.commit.as_ref();
-        let listed = commit.and_then(|c| c.listed.as_deref()).unwrap_or_default();
-        let mut streams: BTreeSet<SourceTabletId> = listed.iter().map(|i| i.stream).collect();
-        streams.extend(transaction.branches.iter().filter(|b| !b.bystander).map(|b| b.stream));
-        let involved = streams.into_iter().map(|stream| {
-            let parts =
-                || transaction.branches.iter().filter(move |b| b.stream == stream && !b.bystander);
-            InvolvedView {
-                stream,
-                applying: parts().next().is_some() && parts().all(|b| b.applying),
-                records: parts().map(|b| b.records).sum(),
-                expected: listed.iter().find(|i| i.stream == stream).and_then(|i| i.records),
-                position: parts().map(|b| b.last_position).max().unwrap_or(OpId::ZERO),
-            }
-        });
+        let text = match waits_for {
+            Some(wait) => self.describe(transaction, wait),
+            None => "it is not waiting for anything".to_owned(),
+        };
         let decided = transaction.decision.and_then(|d| match d.outcome {
             Outcome::Commit(time) => Some(time),
             Outcome::Abort => None,
@@ -244,16 +196,14 @@ impl Coordinator {
             since: transaction.since,
             commit_time: decided.or(commit.map(|c| c.time)),
             commit_known: commit.is_some(),
-            involved: involved.collect(),
-            text: waits_for.map_or_else(
-                || "it is not waiting for anything".to_owned(),
-                |wait| self.describe(transaction, wait),
-            ),
+            involved: involved_views(transaction),
+            text,
             waits_for,
             blocked_count: count_blocked(state, transaction),
         }
     }
 
+    /// Returns what a transaction waits for, or `None` if it is ready or finished.
     fn wait(&self, transaction: &Transaction) -> Option<Wait> {
         let state = self.state();
         if let Some(decision) = transaction.decision {
@@ -268,22 +218,21 @@ impl Coordinator {
             };
             return transaction.tablets().into_iter().find(behind).map(Wait::Apply);
         }
+
         let missing = match state.commit_laggard(transaction) {
             Some(stream) => Missing::Commit(Some(stream)),
             None => self.root_cause(transaction, self.missing(transaction)?, CHAIN_MAX),
         };
-        match missing.stream() {
-            Some(stream) if self.pullers.why_stopped(stream).is_some() => {
-                Some(Wait::StoppedStream(stream))
+        if let Some(stream) = missing.stream() {
+            if self.pullers.why_stopped(stream).is_some() {
+                return Some(Wait::StoppedStream(stream));
             }
-            Some(stream)
-                if matches!(missing, Missing::StartFence(_))
-                    && state.stream(stream).is_some_and(|s| s.slot.is_none()) =>
-            {
-                Some(Wait::Copy(stream))
+            let lacks_slot = state.stream(stream).is_some_and(|record| record.slot.is_none());
+            if lacks_slot && matches!(missing, Missing::StartFence(_)) {
+                return Some(Wait::Copy(stream));
             }
-            _ => Some(Wait::Gate(missing)),
         }
+        Some(Wait::Gate(missing))
     }
 
     /// Follows a chain of waits for the cut to the stream that blocks it, which is the root cause.
@@ -306,35 +255,21 @@ impl Coordinator {
         }
     }
 
+    /// Explains a wait in one sentence, whose subject "it" is the transaction.
     fn describe(&self, transaction: &Transaction, wait: Wait) -> String {
         let state = self.state();
         let name = |stream: SourceTabletId| state.stream_name(stream);
-        let other = |id: TransactionId| {
-            state.transactions.get(id).map_or_else(|| id.to_string(), |t| t.source.to_string())
-        };
-        let lacking = |prefix: &str| {
-            let marked = state.markers.open_of(self.groups.root(state, transaction.id));
-            let suffix = if self.queries.has_unresponsive_server() {
-                "; no part is abandoned while a server is not responding"
-            } else {
-                ""
-            };
-            marked.map_or_else(String::new, |marked| {
-                format!("{prefix}{}{suffix}", marked.describe_missing())
-            })
-        };
         match wait {
             Wait::Log => "the transaction log is storing its decision".into(),
             Wait::Apply(tablet) => {
                 let name = self.map().name(tablet);
-                let before = |at: LogPosition| {
-                    transaction.decision.is_some_and(|decision| decision.position < at)
-                };
+                let is_decided_before =
+                    |at| transaction.decision.is_some_and(|decision| decision.position < at);
                 match self.delivery.refusal(tablet) {
                     None => {
                         format!("it is committed, and replica tablet {name} is still applying it")
                     }
-                    Some((at, cause)) if before(at) => format!(
+                    Some((at, cause)) if is_decided_before(at) => format!(
                         "it is committed, and counts as applied once replica tablet {name} \
                          continues; the tablet rejects a later transaction: {cause}"
                     ),
@@ -355,97 +290,121 @@ impl Coordinator {
                     self.pullers.why_stopped(stream).map(ToString::to_string).unwrap_or_default();
                 format!("the stream of {} has stopped: {cause}", name(stream))
             }
-            Wait::Gate(missing) => match missing {
-                Missing::Commit(None) => "its Commit record has not arrived".into(),
-                Missing::Commit(Some(stream)) if state.commit_laggard(transaction).is_some() => {
-                    format!(
-                        "its Commit record has not arrived; of the streams that may carry it, {} \
+            Wait::Gate(missing) => self.describe_gate(transaction, missing),
+        }
+    }
+
+    /// Describes the missing part of a marked transaction for which this one ultimately waits.
+    /// Returns nothing, not even the prefix, if there is none.
+    fn describe_missing_part(&self, transaction: &Transaction, prefix: &str) -> String {
+        let state = self.state();
+        let root = self.groups.root(state, transaction.id);
+        let Some(marked) = state.markers.open_of(root) else { return String::new() };
+        let mut text = format!("{prefix}{}", marked.describe_missing());
+        if self.queries.has_unresponsive_server() {
+            text.push_str("; no part is abandoned while a server is not responding");
+        }
+        text
+    }
+
+    /// Explains why a transaction's gate is closed.
+    fn describe_gate(&self, transaction: &Transaction, missing: Missing) -> String {
+        let state = self.state();
+        let name = |stream: SourceTabletId| state.stream_name(stream);
+        let other = |id: TransactionId| match state.transactions.get(id) {
+            Some(other) => other.source.to_string(),
+            None => id.to_string(),
+        };
+        let lacking = |prefix| self.describe_missing_part(transaction, prefix);
+        match missing {
+            Missing::Commit(None) => "its Commit record has not arrived".into(),
+            Missing::Commit(Some(stream)) if state.commit_laggard(transaction).is_some() => {
+                format!(
+                    "its Commit record has not arrived; of the streams that may carry it, {} \
                          is farthest behind",
-                        name(stream)
-                    )
-                }
-                Missing::Commit(Some(stream))
-                    if transaction.branches.iter().all(|b| b.applying || b.bystander) =>
-                {
-                    format!(
-                        "all of its writes have arrived, but the source has not committed it ({} \
+                    name(stream)
+                )
+            }
+            Missing::Commit(Some(stream))
+                if transaction.branches.iter().all(|b| b.applying || b.bystander) =>
+            {
+                format!(
+                    "all of its writes have arrived, but the source has not committed it ({} \
                          will carry its Commit record)",
-                        name(stream)
-                    )
-                }
-                Missing::Commit(Some(stream)) => {
-                    format!(
-                        "the source has not committed it, and {} is still sending its writes",
-                        name(stream)
-                    )
-                }
-                Missing::Applying(stream) => {
-                    let is_overdue =
-                        state.overdue().is_some_and(|(overdue, _)| overdue.id == transaction.id);
-                    match self.overdue().filter(|_| is_overdue) {
-                        Some((_, cause)) => cause.to_string(),
-                        None => {
-                            format!(
-                                "{} has not sent all of its writes: the Applying record is missing",
-                                name(stream)
-                            )
-                        }
+                    name(stream)
+                )
+            }
+            Missing::Commit(Some(stream)) => {
+                format!(
+                    "the source has not committed it, and {} is still sending its writes",
+                    name(stream)
+                )
+            }
+            Missing::Applying(stream) => {
+                let is_overdue =
+                    state.overdue().is_some_and(|(overdue, _)| overdue.id == transaction.id);
+                match self.overdue() {
+                    Some((_, cause)) if is_overdue => cause.to_string(),
+                    _ => {
+                        format!(
+                            "{} has not sent all of its writes: the Applying record is missing",
+                            name(stream)
+                        )
                     }
                 }
-                Missing::StartFence(None) => {
-                    "a server has no slot yet, and nothing is visible until every server has one"
-                        .into()
-                }
-                Missing::StartFence(Some(stream)) => format!(
-                    "transactions that were prepared while the slots were created must end \
+            }
+            Missing::StartFence(None) => {
+                "a server has no slot yet, and nothing is visible until every server has one".into()
+            }
+            Missing::StartFence(Some(stream)) => format!(
+                "transactions that were prepared while the slots were created must end \
                      first: {} has not passed this start fence",
-                    name(stream)
-                ),
-                Missing::Discovery(None) => {
-                    "untorn is asking the other servers whether they hold a part of it".into()
-                }
-                Missing::Discovery(Some(stream)) => {
-                    format!(
-                        "{} may hold a part of it, and its stream has not advanced far enough to \
+                name(stream)
+            ),
+            Missing::Discovery(None) => {
+                "untorn is asking the other servers whether they hold a part of it".into()
+            }
+            Missing::Discovery(Some(stream)) => {
+                format!(
+                    "{} may hold a part of it, and its stream has not advanced far enough to \
                          tell",
-                        name(stream)
-                    )
-                }
-                Missing::GidInUse(stream) => {
-                    format!(
-                        "an earlier transaction with the same gid has not ended on {}",
-                        name(stream)
-                    )
-                }
-                Missing::Cut(stream, Some(first)) => {
-                    format!(
-                        "it must not overtake transaction {}, which {} holds back",
-                        other(first),
-                        name(stream)
-                    )
-                }
-                Missing::Cut(stream, None) => {
-                    format!(
-                        "the stream of {} has not advanced far enough for a consistent cut",
-                        name(stream)
-                    )
-                }
-                Missing::EarlierWrite(earlier) => {
-                    format!(
-                        "transaction {} wrote one of its rows earlier, and is not decided{}",
-                        other(earlier),
-                        lacking(": ")
-                    )
-                }
-                Missing::Part => lacking(""),
-                Missing::OtherPart(part) => {
-                    format!(
-                        "it becomes visible together with transaction {}, which is waiting{}",
-                        other(part),
-                        lacking(": ")
-                    )
-                }
-            },
+                    name(stream)
+                )
+            }
+            Missing::GidInUse(stream) => {
+                format!(
+                    "an earlier transaction with the same gid has not ended on {}",
+                    name(stream)
+                )
+            }
+            Missing::Cut(stream, Some(first)) => {
+                format!(
+                    "it must not overtake transaction {}, which {} holds back",
+                    other(first),
+                    name(stream)
+                )
+            }
+            Missing::Cut(stream, None) => {
+                format!(
+                    "the stream of {} has not advanced far enough for a consistent cut",
+                    name(stream)
+                )
+            }
+            Missing::EarlierWrite(earlier) => {
+                format!(
+                    "transaction {} wrote one of its rows earlier, and is not decided{}",
+                    other(earlier),
+                    lacking(": ")
+                )
+            }
+            Missing::Part => lacking(""),
+            Missing::OtherPart(part) => {
+                format!(
+                    "it becomes visible together with transaction {}, which is waiting{}",
+                    other(part),
+                    lacking(": ")
+                )
+            }
         }
     }
 
@@ -464,92 +423,29 @@ impl Coordinator {
         let live = state.live_streams();
         live.min_by_key(|s| (s.has_safe_time, s.safe_time)).map(|s| s.stream)
     }
+}
 
-    /// Returns the log's information about every stream that has not left.
-    #[must_use]
-    pub fn streams(&self) -> Vec<StreamView> {
-        let live = self.state().live_streams();
-        live.map(|s| StreamView {
-            stream: s.stream,
-            name: s.name.clone(),
-            received: s.head,
-            durable: s.checkpoint,
-            checkpointed: s.acknowledged,
-            copies: s.copies.clone(),
-            copy_reasons: self.copy_reasons().clone(),
-            copy_awaited: self.copy_awaited(s),
-            has_joined: s.joining.is_none(),
-            has_slot: s.slot.is_some()
-                && !(self.state().generation.is_joining() && s.copies.is_empty()),
-            lacks_safe_time: self.state().commit_order == CommitOrder::CommonClock
-                && !s.has_safe_time,
-        })
-        .collect()
-    }
+/// Describes each stream that the Commit record lists, or that has carried a branch.
+fn involved_views(transaction: &Transaction) -> Vec<InvolvedView> {
+    let commit = transaction.commit.as_ref();
+    let listed = commit.and_then(|commit| commit.listed.as_deref()).unwrap_or_default();
+    let branches = || transaction.branches.iter().filter(|branch| !branch.bystander);
+    let mut streams: BTreeSet<_> = listed.iter().map(|involved| involved.stream).collect();
+    streams.extend(branches().map(|branch| branch.stream));
 
-    /// Describes what a finished copy of the stream needs from other streams.
-    fn copy_awaited(&self, stream: &StreamRecord) -> Option<String> {
-        stream.copies.iter().find_map(|copy| {
-            let (base, _) = copy.as_ready()?;
-            if distributed::is_distributed(self.state(), &copy.table) {
-                return distributed::why_incomplete(self.state(), &copy.table, |_, copy| {
-                    copy.as_ready().is_some()
-                });
-            }
-            let ready = ReadyCopy { stream: stream.stream, table: copy.table.clone(), base };
-            let rules = self.replacement_rules();
-            let ready = [ready];
-            let other = rules
-                .awaited(&copy.table, &ready)
-                .or_else(|| rules.rejoining(&copy.table))
-                .or_else(|| self.awaited_first_part(&ready[0], &ready))?;
-            (other.stream != stream.stream)
-                .then(|| replacing::waiting_message(&copy.table, &other.name))
-        })
+    let mut views = Vec::new();
+    for stream in streams {
+        let own: Vec<_> = branches().filter(|branch| branch.stream == stream).collect();
+        let involved = listed.iter().find(|involved| involved.stream == stream);
+        views.push(InvolvedView {
+            stream,
+            applying: !own.is_empty() && own.iter().all(|branch| branch.applying),
+            records: own.iter().map(|branch| branch.records).sum(),
+            expected: involved.and_then(|involved| involved.records),
+            position: own.iter().map(|branch| branch.last_position).max().unwrap_or(OpId::ZERO),
+        });
     }
-
-    /// Returns when the oldest undecided transaction first appeared in the log, which bounds the
-    /// age of provisional records.
-    #[must_use]
-    pub fn oldest_undecided(&self) -> Option<HybridTime> {
-        self.state().transactions.iter().filter(|t| t.decision.is_none()).map(|t| t.since).min()
-    }
-
-    /// Counts transactions by status. Scans all of them.
-    #[must_use]
-    pub fn transaction_counts(&self) -> CountsView {
-        let mut counts = CountsView::default();
-        for transaction in self.state().transactions.iter() {
-            match transaction.status() {
-                TransactionStatus::Created | TransactionStatus::Pending => counts.pending += 1,
-                TransactionStatus::WaitingToCommit => {
-                    counts.waiting_to_commit += 1;
-                    counts.oldest_waiting = Some(
-                        counts
-                            .oldest_waiting
-                            .map_or(transaction.since, |oldest| oldest.min(transaction.since)),
-                    );
-                }
-                TransactionStatus::Committed => counts.committed_not_applied += 1,
-                TransactionStatus::Applied | TransactionStatus::Aborted => {}
-            }
-        }
-        counts
-    }
-
-    /// Returns the time of the oldest commit that readers at safe time do not see. For a replica
-    /// that is read directly, this includes commits that are not applied yet; other readers wait
-    /// for those.
-    #[must_use]
-    pub fn oldest_invisible(&self) -> Option<HybridTime> {
-        let state = self.state();
-        let undecided = state.undecided.first().map(|(time, _)| *time);
-        let commit = |id: TransactionId| Some(state.transactions.get(id)?.commit.as_ref()?.time);
-        let unapplied =
-            || state.work.all().iter().find_map(|(_, item)| item.transaction().and_then(commit));
-        let unapplied = self.is_read_directly().then(unapplied).flatten();
-        undecided.into_iter().chain(unapplied).min()
-    }
+    views
 }
 
 /// Returns how many transactions this one blocks. With a common clock, these are the later commits,
@@ -560,9 +456,10 @@ fn count_blocked(state: &State, transaction: &Transaction) -> u64 {
     }
     if state.commit_order == CommitOrder::CommonClock {
         let Some(commit) = &transaction.commit else { return 0 };
-        return state.undecided.range((commit.time, TransactionId(transaction.id.0 + 1))..).count()
-            as u64;
+        let first_later = (commit.time, TransactionId(transaction.id.0 + 1));
+        return state.undecided.range(first_later..).count() as u64;
     }
+
     let mut blocked = BTreeSet::new();
     for branch in &transaction.branches {
         let events = state.stream(branch.stream).into_iter().flat_map(|s| &s.cut_queue);

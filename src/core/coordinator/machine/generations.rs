@@ -1,7 +1,7 @@
 //! Copies of a source with a common clock: subscribe, choose the copy's time, list the tables, make
 //! the copy visible. `state/generation.rs` has the rule and its reasons.
 
-use super::recopying::RecopiedTables;
+use super::recopying::{RecopiedTables, RecopyError};
 use super::{Coordinator, Subscription};
 use crate::coordinator::log::{CdcItem, CopyState, HoldItem, Item};
 use crate::coordinator::state::ReadPoint;
@@ -15,7 +15,8 @@ impl Coordinator {
         self.rejoin_all(now, self.decides_in_time_order() && self.state().safe.is_some());
     }
 
-    /// With `is_rebuild`, a replica that is read directly keeps its rows until the new copy replaces them.
+    /// Replaces every stream with a new one of the same name. With `is_rebuild`, a replica that is
+    /// read directly keeps its rows until the new copy replaces them.
     pub(super) fn rejoin_all(&mut self, now: HybridTime, is_rebuild: bool) {
         let first = self.state().streams.len() as u32;
         let joined =
@@ -36,6 +37,8 @@ impl Coordinator {
         self.settle(now);
     }
 
+    /// Records where a stream starts. If it lacks earlier transactions, a generation begins, so
+    /// that they are copied.
     pub(super) fn subscribe(
         &mut self,
         now: HybridTime,
@@ -48,11 +51,13 @@ impl Coordinator {
         let slot = Item::Slot { stream, start, identity };
         if self.copy_wait_reason().is_none() {
             if since.max(generation.copied_at) == HybridTime::MIN {
-                return self.log.add(now, slot);
+                self.log.add(now, slot);
+                return;
             }
             if state.streams.iter().any(|record| record.slot.is_some()) {
                 // The other streams are already being read, and this one cannot start without them.
-                return self.begin_generation(now);
+                self.begin_generation(now);
+                return;
             }
             self.log.add(now, Item::Cdc(CdcItem::GenerationBegun { first: SourceTabletId(0) }));
         }
@@ -61,49 +66,47 @@ impl Coordinator {
 
     /// Describes what a joining generation waits for before its copy's time can be chosen.
     pub(super) fn copy_wait_reason(&self) -> Option<String> {
-        let generation = &self.state().generation;
-        (generation.is_joining() && generation.copy.is_none()).then(|| {
-            match self.state().live_streams().find(|record| record.slot.is_none()) {
-                Some(record) => format!("the copy begins when {} has subscribed", record.name),
-                None => {
-                    "the copy begins when the replica tablets have applied all earlier decisions"
-                        .to_owned()
-                }
-            }
-        })
+        let state = self.state();
+        if !state.generation.is_joining() || state.generation.copy.is_some() {
+            return None;
+        }
+        if let Some(record) = state.live_streams().find(|record| record.slot.is_none()) {
+            return Some(format!("the copy begins when {} has subscribed", record.name));
+        }
+        let reason = "the copy begins when the replica tablets have applied all earlier decisions";
+        Some(reason.to_owned())
     }
 
     /// Chooses the copy's time, or makes the copy visible, if either is due.
     pub(super) fn advance_source_copy(&mut self, now: HybridTime) {
         let state = self.state();
-        let generation = &self.state().generation;
+        let generation = &state.generation;
         let safe = state.safe.map_or(HybridTime::MIN, |(_, safe)| safe);
-        match (&generation.copy, generation.joining) {
-            (None, Some(joining))
-                if state.transactions.is_empty()
-                    && self.state().live_streams().all(|s| s.slot.is_some()) =>
+        let Some(copy) = &generation.copy else {
+            if let Some(joining) = generation.joining
+                && state.transactions.is_empty()
+                && state.live_streams().all(|record| record.slot.is_some())
             {
                 let time = joining.since.max(safe);
                 self.log.add(now, Item::Cdc(CdcItem::CopyNamed { time, tables: Vec::new() }));
             }
-            _ if !generation.doubted.is_empty() => {}
-            (Some(copy), _)
-                if self
-                    .state()
-                    .live_streams()
-                    .all(|s| generation.to_copy(s).is_none() && s.safe_time >= copy.time) =>
-            {
-                let time = copy.time.max(safe);
-                let mut items =
-                    vec![Item::Cdc(CdcItem::CopyShown { time }), Item::SafeTime { time }];
-                if state.holds.current().is_some() {
-                    items.push(Item::Hold(HoldItem::Ended));
-                }
-                self.log.add_together(now, items);
-                self.read_points.establish(ReadPoint { position: self.state().position, time });
-            }
-            _ => {}
+            return;
+        };
+
+        let is_finished = state
+            .live_streams()
+            .all(|record| generation.to_copy(record).is_none() && record.safe_time >= copy.time);
+        if !is_finished || !generation.doubted.is_empty() {
+            return;
         }
+
+        let time = copy.time.max(safe);
+        let mut items = vec![Item::Cdc(CdcItem::CopyShown { time }), Item::SafeTime { time }];
+        if state.holds.current().is_some() {
+            items.push(Item::Hold(HoldItem::Ended));
+        }
+        self.log.add_together(now, items);
+        self.read_points.establish(ReadPoint { position: self.state().position, time });
     }
 
     /// Notifies the replica tablets of a table's copy before anything else from the stream, so that
@@ -112,7 +115,9 @@ impl Coordinator {
         let Some(copy) = &self.state().generation.copy else { return };
         let items: Vec<_> =
             copy.tables.iter().map(|table| running(stream, table, copy.time)).collect();
-        items.into_iter().for_each(|item| self.log.add(now, item));
+        for item in items {
+            self.log.add(now, item);
+        }
     }
 
     /// Records that the stream's tablet has these tables at `time`. Returns those that it must
@@ -137,6 +142,7 @@ impl Coordinator {
                 state.stream(stream).into_iter().flat_map(|s| &s.copies).map(|part| &part.table),
             );
         }
+
         let mut items = Vec::new();
         let mut to_copy = Vec::new();
         for table in requested {
@@ -152,8 +158,11 @@ impl Coordinator {
                 items.push(Item::Copy { stream, table: table.clone(), state });
             }
         }
+
         items.push(Item::Cdc(CdcItem::CopyListed { stream }));
-        items.into_iter().for_each(|item| self.log.add(now, item));
+        for item in items {
+            self.log.add(now, item);
+        }
         to_copy
     }
 
@@ -163,51 +172,62 @@ impl Coordinator {
         now: HybridTime,
         stream: Option<&str>,
         table: Option<&str>,
-    ) -> Result<RecopiedTables, String> {
+    ) -> Result<RecopiedTables, RecopyError> {
         let state = self.state();
         if let Some(name) = stream.filter(|name| state.stream_named(name).is_none()) {
-            return Err(format!("source tablet {name:?} does not exist"));
+            return Err(RecopyError::UnknownStream { stream: name.to_owned() });
         }
         let known = state.tables.all().filter_map(|id| Some(state.tables.get(id)?.name.clone()));
         let mut tables: Vec<String> =
             known.filter(|known| table.is_none_or(|name| matches_table(name, known))).collect();
-        // A skipped transaction may have committed after safe time.
+        if let Some(table) = table
+            && tables.is_empty()
+        {
+            return Err(RecopyError::UnknownTable {
+                table: table.to_owned(),
+                stream: None,
+                similar: None,
+            });
+        }
+
+        // One table is copied as of safe time, and a skipped transaction may have committed later.
         let is_intact = !state.generation.is_joining() && state.disputes.skipped().is_empty();
-        match (table, state.safe.filter(|_| is_intact)) {
-            (Some(table), _) if tables.is_empty() => {
-                return Err(format!("table {table} is not replicated"));
-            }
-            (Some(_), Some((_, safe))) => self.start_table_copy(now, safe, tables.clone())?,
-            _ => {
-                tables = vec!["every table".to_owned()];
-                self.begin_generation(now);
+        if table.is_some()
+            && is_intact
+            && let Some((_, safe)) = state.safe
+        {
+            self.start_table_copy(now, safe, tables.clone())?;
+        } else {
+            tables = vec!["every table".to_owned()];
+            self.begin_generation(now);
+        }
+
+        let mut recopied = Vec::new();
+        for record in self.state().live_streams() {
+            for table in &tables {
+                recopied.push((record.name.clone(), table.clone()));
             }
         }
-        Ok(self
-            .state()
-            .live_streams()
-            .flat_map(|record| tables.iter().map(|table| (record.name.clone(), table.clone())))
-            .collect())
+        Ok(recopied)
     }
 
+    /// Starts a copy of these tables as of `time`. The tables of a running copy start again with
+    /// it.
     fn start_table_copy(
         &mut self,
         now: HybridTime,
         time: HybridTime,
         mut tables: Vec<String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), RecopyError> {
         if let Some(part) = self
             .state()
             .live_streams()
             .flat_map(|record| &record.copies)
             .find(|part| part.visible_base == Some(time) && tables.contains(&part.table))
         {
-            return Err(format!(
-                "{} was already copied at the source's latest safe time, and nothing has arrived \
-                 since",
-                part.table
-            ));
+            return Err(RecopyError::AlreadyCopied { table: part.table.clone() });
         }
+
         tables.extend(self.state().generation.copy.iter().flat_map(|copy| copy.tables.clone()));
         tables.sort_unstable();
         tables.dedup();
@@ -215,10 +235,12 @@ impl Coordinator {
         let mut streams: BTreeSet<SourceTabletId> =
             state.live_streams().map(|record| record.stream).collect();
         if self.decides_in_time_order() {
-            // Only the writes to a running copy are added to it, and a tablet that was split may still have some.
+            // Only the writes to a running copy are added to it, and a tablet that was split may
+            // still have some.
             let undecided = state.transactions.iter().filter(|found| found.decision.is_none());
             streams.extend(undecided.flat_map(|found| &found.branches).map(|branch| branch.stream));
         }
+
         let started = streams
             .iter()
             .flat_map(|stream| tables.iter().map(|table| running(*stream, table, time)));

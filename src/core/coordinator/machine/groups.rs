@@ -80,6 +80,7 @@ impl Groups {
                 group.awaited = Some(AwaitedNeed { need, root });
                 break Readiness::Needs(need);
             }
+            // The chain of waits leads back to this group, so waiting would be a deadlock.
             name = self.merge_cycle(name, &mut group, need);
         };
         self.waiting.insert(name, group);
@@ -103,6 +104,7 @@ impl Groups {
         self.names.get(&id).copied().unwrap_or(id)
     }
 
+    /// Returns the dependency that a group waits for, unless that has been decided.
     fn awaited(&self, state: &State, name: TransactionId) -> Option<AwaitedNeed> {
         self.waiting.get(&name)?.awaited.filter(|awaited| state.is_undecided(awaited.need))
     }
@@ -114,6 +116,7 @@ impl Groups {
         Some(self.name(if state.is_undecided(root) { root } else { need }))
     }
 
+    /// Caches the root in every group on the way to it.
     fn compress_path(&mut self, state: &State, from: TransactionId, root: TransactionId) {
         let mut name = self.name(from);
         while let Some(next) = self.next(state, name) {
@@ -137,6 +140,7 @@ impl Groups {
             next.and_then(|next| self.waiting.remove_entry(&self.name(next)))
         {
             next = other.awaited.take().map(|awaited| awaited.need);
+            // Only the members of the smaller group need a new name.
             if other.members.len() > group.members.len() {
                 std::mem::swap(group, &mut other);
                 name = other_name;
@@ -148,8 +152,11 @@ impl Groups {
         name
     }
 
+    /// Forgets a group that is ready, and returns its members in the order of their IDs.
     fn dissolve(&mut self, mut members: Members) -> Readiness {
-        members.iter().for_each(|member| _ = self.names.remove(member));
+        for member in &members {
+            self.names.remove(member);
+        }
         members.sort_unstable();
         Readiness::Ready(members)
     }
@@ -172,17 +179,20 @@ impl Groups {
                 return Err(Readiness::Lacks(member.id, missing));
             }
             needs.extend(state.markers.other_parts(member.id).filter(is_outside));
-            let branches = member.branches.iter().filter(|branch| !branch.inside_cut);
-            for (branch, &after) in
-                branches.flat_map(|branch| branch.after().iter().map(move |after| (branch, after)))
-            {
-                if after != BranchId::every_earlier(branch.stream) {
-                    needs.extend(state.writers(after, branch).filter(is_outside));
-                } else if last.get(&branch.stream).is_none_or(|last| last.opened < branch.opened) {
-                    last.insert(branch.stream, branch);
+            for branch in member.branches.iter().filter(|branch| !branch.inside_cut) {
+                for &after in branch.after() {
+                    if after != BranchId::every_earlier(branch.stream) {
+                        needs.extend(state.writers(after, branch).filter(is_outside));
+                    } else if last
+                        .get(&branch.stream)
+                        .is_none_or(|last| last.opened < branch.opened)
+                    {
+                        last.insert(branch.stream, branch);
+                    }
                 }
             }
         }
+
         for (stream, branch) in last {
             let earlier = state.writers(BranchId::every_earlier(stream), branch).rev();
             needs.extend(earlier.filter(is_outside).take(members.len()));

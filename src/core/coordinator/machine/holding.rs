@@ -1,7 +1,7 @@
 //! Ending holds, and beginning those for joining servers and rebuilds. `state/hold.rs` has the
 //! rule. Holds for tables begin where their parts are hidden or requested.
 
-use super::recopying::RecopiedTables;
+use super::recopying::{RecopiedTables, RecopyError};
 use super::{Coordinator, Promise};
 use crate::coordinator::{Awaited, CommitOrder, Fact, HoldItem, Involvement, Item, Report};
 use crate::record::{Epoch, HybridTime};
@@ -19,14 +19,16 @@ impl Coordinator {
             )
         };
         if !names.is_empty() && report.facts.iter().any(spans_servers) {
-            names.into_iter().for_each(|name| self.log.hold_for(now, Awaited::Server(name)));
+            for name in names {
+                self.log.hold_for(now, Awaited::Server(name));
+            }
         }
     }
 
     /// Ends the hold once everything that it awaits is visible, or holds have been disabled.
     pub(super) fn end_hold(&mut self, now: HybridTime) {
         if self.decides_in_time_order() {
-            // That hold ends with its generation's copy.
+            // In time order, a hold ends with its generation's copy.
             return;
         }
         self.check_drop_notes(now);
@@ -34,10 +36,15 @@ impl Coordinator {
         let hold = self.log.state().holds.current();
         let is_active = hold.is_some() || !state.holds.awaited.is_empty();
         let is_disabled = !self.settings.holds && hold.is_some_and(|hold| !hold.is_rebuild);
-        // The schema sorts last.
+
+        // `Awaited::Schema` sorts last, so it is first only if nothing else is awaited.
         let first = state.still_awaited().next();
         let awaits_schema = first == Some(&Awaited::Schema) && !state.is_drop_undecided();
-        let is_over = first.is_none() || awaits_schema && self.schema_hold.is_over(now);
+        if awaits_schema {
+            self.schema_hold.since.get_or_insert(now);
+        }
+
+        let is_over = first.is_none() || (awaits_schema && self.schema_hold.is_ready());
         if is_over || !awaits_schema {
             self.schema_hold.since = None;
         }
@@ -51,24 +58,30 @@ impl Coordinator {
     ///
     /// # Errors
     /// There is no source.
-    pub fn handle_rebuild(&mut self, now: HybridTime) -> Result<Promise<RecopiedTables>, String> {
+    pub fn handle_rebuild(
+        &mut self,
+        now: HybridTime,
+    ) -> Result<Promise<RecopiedTables>, RecopyError> {
         let streams: Vec<_> =
             self.state().live_streams().map(|s| (s.stream, s.name.clone())).collect();
         let Some((_, first)) = streams.first() else {
-            return Err("no source server is configured".to_owned());
+            return Err(RecopyError::NoSource);
         };
         if self.decides_in_time_order() {
             self.rejoin_all(now, true);
             let tables = streams.into_iter().map(|(_, name)| (name, "every table".to_owned()));
             return Ok(self.log.promise(tables.collect()));
         }
+
         if self.state().commit_order == CommitOrder::CommonClock {
             return self.handle_recopy(now, Some(first), None);
         }
         self.log.begin_hold(now);
-        for stream in self.state().removals.leaving.keys().copied().collect::<Vec<_>>() {
+        let leaving: Vec<_> = self.state().removals.leaving.keys().copied().collect();
+        for stream in leaving {
             self.finish_removal(now, stream);
         }
+
         let mut tables = Vec::new();
         for (stream, name) in streams {
             let copies = self.state().copies(stream);
@@ -80,8 +93,9 @@ impl Coordinator {
             }
             self.rejoin(now, stream);
         }
-        // Last, because the items above may span several entries, and a crash between them must
-        // not make the replica replace its rows with only some servers' copies.
+
+        // The rebuild is logged last, because the items above may span several entries, and a crash
+        // between them must not make the replica replace its rows with only some servers' copies.
         let column = self.source_column_change();
         self.log.add_together(now, [Item::Hold(HoldItem::Rebuild)].into_iter().chain(column));
         self.settle(now);

@@ -6,12 +6,14 @@ use crate::problem::{Kind, Problem, Server};
 use crate::record::{HybridTime, SourceTabletId, TransactionId, matches_table};
 
 impl Coordinator {
+    /// Logs an item that opens or closes an incident.
     pub fn handle_incident(&mut self, now: HybridTime, item: IncidentItem) -> Promise<()> {
         self.log.add(now, Item::Incident(item));
         self.log.promise(())
     }
 
-    /// Records that the replica omits a transaction which it has rejected, and which wrote to these tables.
+    /// Records that the replica omits a transaction which it has rejected, and which wrote to these
+    /// tables.
     pub fn handle_skipped_at_replica(
         &mut self,
         now: HybridTime,
@@ -71,7 +73,8 @@ impl Coordinator {
 
     /// Handles an operator's retry: the histories of rewound servers are checked again.
     pub fn handle_retry(&mut self, now: HybridTime) -> Promise<()> {
-        for stream in self.state().incidents.rewound.keys().copied().collect::<Vec<_>>() {
+        let rewound: Vec<_> = self.state().incidents.rewound.keys().copied().collect();
+        for stream in rewound {
             self.handle_incident(now, IncidentItem::Resumed { stream });
         }
         self.log.promise(())

@@ -74,17 +74,21 @@ pub fn work(state: &State) -> Option<String> {
 pub fn gate(state: &State) -> Option<String> {
     let committed =
         |t: &&Transaction| matches!(t.decision.map(|d| d.outcome), Some(Outcome::Commit(_)));
-    let bad = state.transactions.iter().filter(committed).find(|t| {
-        let Some(commit) = &t.commit else { return true };
-        match &commit.listed {
-            Some(listed) => listed.iter().any(|involved| {
-                let split = state.stream(involved.stream).is_some_and(|s| !s.children.is_empty());
-                !split && !t.branches.iter().any(|b| b.stream == involved.stream && b.applying)
-            }),
-            None => !commit.discovered || t.branches.iter().any(|b| !b.applying && !b.bystander),
-        }
-    })?;
+    let bad = state.transactions.iter().filter(committed).find(|t| !has_all_records(state, t))?;
     Some(format!("I4: {} ({}) is committed although its gate is not open", bad.id, bad.source))
+}
+
+/// Whether a transaction has its Commit record and the Applying record of every involved stream.
+fn has_all_records(state: &State, transaction: &Transaction) -> bool {
+    let Some(commit) = &transaction.commit else { return false };
+    let branches = &transaction.branches;
+    let Some(listed) = &commit.listed else {
+        return commit.discovered && branches.iter().all(|b| b.applying || b.bystander);
+    };
+    listed.iter().all(|involved| {
+        let is_split = state.stream(involved.stream).is_some_and(|s| !s.children.is_empty());
+        is_split || branches.iter().any(|b| b.stream == involved.stream && b.applying)
+    })
 }
 
 /// I5: `undecided` contains exactly the transactions with a Commit record and no decision.
@@ -130,6 +134,7 @@ pub fn indexes(state: &State) -> Option<String> {
     if let Some(id) = reused {
         return bad("reused IDs", &id);
     }
+
     if let Some(id) = state.by_branch.values().find(|id| !state.is_undecided(**id)) {
         return bad("undecided branches", id);
     }
@@ -138,6 +143,7 @@ pub fn indexes(state: &State) -> Option<String> {
     {
         return bad("finished transactions above safe time", id);
     }
+
     let mut parts = state.markers.undecided().flat_map(|marked| &marked.parts);
     if let Some(part) = parts.find(|part| !state.is_undecided(part.transaction)) {
         return bad("undecided marked transactions", &part.transaction);
@@ -158,11 +164,12 @@ pub fn windows(coordinator: &Coordinator) -> Option<String> {
 /// it is held.
 #[must_use]
 pub fn latest(coordinator: &Coordinator) -> Option<String> {
-    let latest = coordinator.latest().filter(|_| {
-        !coordinator.is_between_generations()
-            && coordinator.state().holds.at(coordinator.durable()).is_none()
-    });
-    let latest = latest.filter(|latest| latest.position != coordinator.durable())?;
+    let latest = coordinator.latest()?;
+    let is_held = coordinator.is_between_generations()
+        || coordinator.state().holds.at(coordinator.durable()).is_some();
+    if is_held || latest.position == coordinator.durable() {
+        return None;
+    }
     Some(format!(
         "I9: latest is {}, but the transaction log is durable up to {}",
         latest.position,

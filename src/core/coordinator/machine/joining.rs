@@ -49,7 +49,9 @@ impl Coordinator {
         distributed::hide_tables_with_shards_on(&mut self.log, now, stream);
         self.remove_stream(now, stream, how);
         self.handle_stream_joined(now, &name);
-        tables.iter().for_each(|table| self.copy_requests().request_all_parts(now, table));
+        for table in &tables {
+            self.copy_requests().request_all_parts(now, table);
+        }
     }
 
     /// Whether any rows of a source tablet were ever visible. If not, no reader can miss them.
@@ -62,9 +64,10 @@ impl Coordinator {
     pub(super) fn remove_stream(&mut self, now: HybridTime, stream: SourceTabletId, how: Hide) {
         let time = self.log.next_time(now);
         let copies = self.state().copies(stream);
-        for table in copies.iter().map(|copy| copy.table.clone()).collect::<Vec<_>>() {
-            self.log
-                .add(now, Item::CopyHidden { stream, table, time, gone: how == Hide::Permanently });
+        let tables: Vec<_> = copies.iter().map(|copy| copy.table.clone()).collect();
+        let gone = how == Hide::Permanently;
+        for table in tables {
+            self.log.add(now, Item::CopyHidden { stream, table, time, gone });
         }
         self.log.add(now, Item::StreamLeft { stream });
     }
@@ -125,6 +128,7 @@ impl Coordinator {
         {
             return false;
         }
+
         if planted(Bug::JoinVisibleTooEarly) {
             return true;
         }
@@ -132,31 +136,38 @@ impl Coordinator {
             .all(|(stream, at)| self.blockers.is_decided_upto(self.log.state(), stream, at))
     }
 
-    /// `others` are the ready copies of the other streams. Those that replace a table together with this
-    /// stream's part become visible with it.
+    /// Makes all tables of a joining stream visible in one entry. `others` are the ready copies of
+    /// the other streams. Those that replace a table together with this stream's part become
+    /// visible with it.
     fn make_stream_visible(
         &mut self,
         now: HybridTime,
         stream: SourceTabletId,
         others: &[ReadyCopy],
     ) {
+        let state = self.state();
         let time = self.log.next_time(now);
-        let copies = self.state().copies(stream);
-        let to_item = |copy: &TableCopy| {
-            let (base, _) = copy.as_ready()?;
-            Some(Item::CopyShown { stream, table: copy.table.clone(), base, time })
-        };
-        // Its part of a distributed table becomes visible later, together with the other parts.
-        let copies =
-            copies.iter().filter(|copy| !distributed::is_distributed(self.state(), &copy.table));
-        let replacing = others.iter().filter(|other| {
-            self.replacement_rules().replaces_tables()
-                && self.state().table_copy(stream, &other.table).is_some()
-                && !distributed::is_distributed(self.state(), &other.table)
-        });
-        let items =
-            replacing.map(|other| other.visible_from(time)).chain(copies.filter_map(to_item));
-        let items: Vec<_> = items.chain([Item::StreamShown { stream, time }]).collect();
+        // The parts of a distributed table become visible later, all together.
+        let is_distributed = |table: &str| distributed::is_distributed(state, table);
+
+        let mut items = Vec::new();
+        if self.replacement_rules().replaces_tables() {
+            for other in others {
+                if state.table_copy(stream, &other.table).is_some() && !is_distributed(&other.table)
+                {
+                    items.push(other.visible_from(time));
+                }
+            }
+        }
+
+        for copy in state.copies(stream) {
+            if let Some((base, _)) = copy.as_ready()
+                && !is_distributed(&copy.table)
+            {
+                items.push(Item::CopyShown { stream, table: copy.table.clone(), base, time });
+            }
+        }
+        items.push(Item::StreamShown { stream, time });
         self.log.add_together(now, items);
     }
 }

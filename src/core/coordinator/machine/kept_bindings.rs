@@ -1,7 +1,12 @@
 //! Decides whether a table's bindings survive the copy of one server's part with other columns.
 //!
-//! The other servers' rows rely on the bindings, so dropping those means copying all servers. In all
-//! functions, the log must still have the part's former description.
+//! The other servers' rows rely on the bindings, so dropping those means copying all servers. In
+//! all functions, the log must still have the part's former description.
+//!
+//! For example, servers A and B have renamed `name` to `title`, so `name` is an alias. If A's part
+//! is copied because `price` has another type, the alias stays. If it is copied with a new column
+//! called `name`, the alias would lead that column's values to `title`. The bindings are then
+//! dropped, and B's part is copied too.
 
 use super::Coordinator;
 use super::binding::{Changes, OtherColumns, all_parts, bindings_of, live_columns};
@@ -54,6 +59,8 @@ impl Coordinator {
         }
     }
 
+    /// Whether a shared table's new and renamed columns only have names that no alias or fill
+    /// mentions.
     fn changes_only_unbound_names(&self, stream: SourceTabletId, table: &PublishedTable) -> bool {
         let state = self.state();
         let Some(copy) = state.table_copy(stream, &table.name) else { return false };
@@ -93,8 +100,8 @@ impl Coordinator {
         types
     }
 
-    /// Whether the value for the rows that lack a column, if there is one, can stay when its type changes.
-    /// It fits the replica's column for as long as some server has the old type.
+    /// Whether the value for the rows that lack a column, if there is one, can stay when its type
+    /// changes. It fits the replica's column for as long as some server has the old type.
     fn keeps_fill(
         &self,
         stream: SourceTabletId,
@@ -108,16 +115,19 @@ impl Coordinator {
         if !has_fill || prints_alike(known, newer) {
             return true;
         }
-        let expected = [Some(known.type_id), Some(newer.type_id)];
-        always_needs_copy(table, known, newer)
-            && self
-                .other_types(stream, &table.name, &newer.name)
-                .iter()
-                .all(|found| expected.contains(found))
+        if !always_needs_copy(table, known, newer) {
+            return false;
+        }
+
+        let other_types = self.other_types(stream, &table.name, &newer.name);
+        other_types
+            .iter()
+            .all(|&other| other == Some(known.type_id) || other == Some(newer.type_id))
     }
 
-    /// Drops that value when the last server changes the type. Every part has then been copied with the column,
-    /// or readers are held until it is, so no row without the column will be applied.
+    /// Drops the value for the rows that lack a column, when the last server changes that column's
+    /// type. Every part has then been copied with the column, or readers are held until it is, so
+    /// no row without the column will be applied.
     fn drop_outdated_fills(
         &mut self,
         now: HybridTime,
@@ -131,12 +141,12 @@ impl Coordinator {
         let mut bindings = before.clone();
         for newer in &table.columns {
             let Some(known) = column(&copy.published, newer.number) else { continue };
-            if always_needs_copy(table, known, newer)
-                && self
-                    .other_types(stream, &table.name, &newer.name)
-                    .iter()
-                    .all(|found| *found == Some(newer.type_id))
-            {
+            if !always_needs_copy(table, known, newer) {
+                continue;
+            }
+            let other_types = self.other_types(stream, &table.name, &newer.name);
+            let is_last_server = other_types.iter().all(|&other| other == Some(newer.type_id));
+            if is_last_server {
                 bindings.fills.remove(before.column(&newer.name));
             }
         }

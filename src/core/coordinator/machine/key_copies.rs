@@ -1,11 +1,18 @@
 //! Copies of only the keys of a table whose rows do not record their server.
 //!
-//! When one server drops, replaces, truncates or rewrites such a table, the other servers' rows stay valid. The replica
-//! only has to find them, and deletes the rest ([`Step::KeepKeys`]). So their parts are copied as usual, but
-//! without the values outside the key, and the replica goes on applying their streams' changes.
+//! When one server drops, replaces, truncates or rewrites such a table, the other servers' rows
+//! stay valid. The replica only has to find them, and deletes the rest ([`Step::KeepKeys`]). So
+//! their parts are copied as usual, but without the values outside the key, and the replica goes on
+//! applying their streams' changes.
 //!
-//! Such a part is marked ([`KeptKeys::OnlyKeys`]). Any other request for its copy removes the mark and starts
-//! again. Its old rows are then deleted too, and the complete copy replaces them.
+//! Such a part is marked ([`KeptKeys::OnlyKeys`]). Any other request for its copy removes the mark
+//! and starts again. Its old rows are then deleted too, and the complete copy replaces them.
+//!
+//! # Example
+//!
+//! The replica has the rows 1 and 2 from server A, and 3 and 4 from server B. A truncates the
+//! table. Its new copy is empty, and B's has only the keys 3 and 4. The replica keeps those two
+//! rows, and deletes 1 and 2.
 
 use super::Coordinator;
 use super::binding::{bindings_of, live_columns};
@@ -40,6 +47,7 @@ impl Coordinator {
             self.note_all_servers(stream, table, cause);
             return self.copy_requests().request_other_parts(now, stream, table);
         }
+
         self.log.hold_for(now, Awaited::Table(table.to_owned()));
         self.copy_reasons.extend(table, "only the keys are read from the other servers");
         for stream in others {
@@ -51,11 +59,13 @@ impl Coordinator {
             };
             let request = Item::CopyAsked { stream, table: table.to_owned(), after };
             let mark = BindingItem::History { stream, table: table.to_owned(), history };
+            // A request clears the part's mark, so the mark must follow it.
             self.log.add_together(now, [request, Item::Binding(mark)]);
         }
     }
 
-    /// Like [`Self::request_other_keys`], for a part whose copy cannot find its old rows by their keys.
+    /// Requests the other servers' keys or rows, for a rewritten part whose copy cannot find its
+    /// old rows by their keys.
     pub(super) fn request_keys_for_rewrite(
         &mut self,
         now: HybridTime,
@@ -63,18 +73,19 @@ impl Coordinator {
         table: &str,
         cause: Cause,
     ) {
-        if self.alters_in_place() && self.has_complete_others(stream, table) {
+        if !self.alters_in_place() {
+            self.copy_requests().request_other_parts(now, stream, table);
+            return;
+        }
+        if self.has_complete_others(stream, table) {
             self.copy_reasons
                 .extend(table, &format!("its old rows must be found, because {cause}"));
         }
-        if self.alters_in_place() {
-            self.request_other_keys(now, stream, table);
-        } else {
-            self.copy_requests().request_other_parts(now, stream, table);
-        }
+        self.request_other_keys(now, stream, table);
     }
 
-    /// Copies the rows of the other parts whose keys are being read, because a further migration concerns them too.
+    /// Copies the rows of the other parts whose keys are being read, because a further migration
+    /// concerns them too.
     pub(super) fn give_up_other_keys(
         &mut self,
         now: HybridTime,
@@ -89,7 +100,8 @@ impl Coordinator {
         }
     }
 
-    /// Checks that the replica has the rows of all other parts as they are, and can find them by one key.
+    /// Checks that the replica has the rows of all other parts as they are, and can find them by
+    /// one key.
     fn check_other_keys(&self, stream: SourceTabletId, table: &str) -> Result<(), Cause> {
         let state = self.state();
         self.check_replica_keeps_rows()?;
@@ -115,7 +127,9 @@ impl Coordinator {
             }
             keys.push(self.copied_key(other, table));
         }
-        if keys.contains(&None) || keys.iter().min() != keys.iter().max() {
+
+        let have_one_key = keys.iter().all(|key| key.is_some() && Some(key) == keys.first());
+        if !have_one_key {
             return Err("the servers have different keys");
         }
         if state.bound.get(table).is_some_and(|bindings| bindings.labels.is_some()) {
@@ -124,6 +138,7 @@ impl Coordinator {
         Ok(())
     }
 
+    /// Checks that the replica can keep some of a table's rows when copies of it become visible.
     fn check_replica_keeps_rows(&self) -> Result<(), Cause> {
         if !self.alters_in_place() {
             return Err("holds are disabled, or the schema is not followed");
@@ -147,10 +162,12 @@ impl Coordinator {
         self.copies_only_keys(stream, table) && self.check_replica_keeps_rows().is_err()
     }
 
+    /// Replaces the copy of a part's keys with a copy of its rows.
     fn copy_rows_instead(
         &mut self,
         now: HybridTime,
-        (stream, table): (SourceTabletId, &str),
+        stream: SourceTabletId,
+        table: &str,
         after: OpId,
         cause: Cause,
     ) {
@@ -158,12 +175,13 @@ impl Coordinator {
         self.copy_requests().request_copy(now, stream, table, after, OldRows::Keep);
     }
 
-    /// Requests the rows of a marked part if a reading shows that it was altered. Changes are followed without a
-    /// copy only in complete parts.
+    /// Requests the rows of a marked part if a reading shows that it was altered. Changes are
+    /// followed without a copy only in complete parts.
     pub(super) fn check_key_copy(
         &mut self,
         now: HybridTime,
-        (stream, flushed): (SourceTabletId, OpId),
+        stream: SourceTabletId,
+        flushed: OpId,
         table: &PublishedTable,
     ) {
         let name = &*table.name;
@@ -172,7 +190,9 @@ impl Coordinator {
         }
         let known = Scope::parse(self.state().scope(stream, name));
         let newer = Scope::parse(&table.scope);
-        // A scope also has traces that mean nothing by themselves, such as that of the first ANALYZE.
+
+        // A scope also has traces that mean nothing by themselves, such as that of the first
+        // ANALYZE.
         let is_unaltered = known.keeps_values(&newer)
             && known.columns == newer.columns
             && known.dropped_columns() == newer.dropped_columns();
@@ -181,15 +201,17 @@ impl Coordinator {
                 && table.columns.iter().all(|column| copy.published.columns.contains(column))
         };
         if !is_unaltered || !self.state().table_copy(stream, name).is_some_and(is_same) {
-            self.copy_rows_instead(now, (stream, name), flushed, CHANGED);
+            self.copy_rows_instead(now, stream, name, flushed, CHANGED);
         }
     }
 
-    /// Does the same if its stream is about to send other columns than the last reading has.
+    /// Requests the rows of a marked part if its stream is about to send other columns than the
+    /// last reading has.
     pub(super) fn check_key_copy_columns(
         &mut self,
         now: HybridTime,
-        (stream, table): (SourceTabletId, &str),
+        stream: SourceTabletId,
+        table: &str,
         sent: &[Column],
     ) {
         let state = self.state();
@@ -199,7 +221,7 @@ impl Coordinator {
         }
         let known = live_columns(state, stream, copy).map(|column| &column.name);
         if known.ne(sent.iter().map(|column| &column.name)) {
-            self.copy_rows_instead(now, (stream, table), OpId::MAX, CHANGED);
+            self.copy_rows_instead(now, stream, table, OpId::MAX, CHANGED);
         }
     }
 
@@ -216,13 +238,13 @@ impl Coordinator {
             }
         }
         for (stream, table, after, cause) in given_up {
-            self.copy_rows_instead(now, (stream, &table), after, cause);
+            self.copy_rows_instead(now, stream, &table, after, cause);
             self.copy_requests().request_other_parts(now, stream, &table);
         }
     }
 
-    /// Returns the alterations that tell the replica which of these copies have only keys. They belong in
-    /// the entry that makes them visible.
+    /// Returns the alterations that tell the replica which of these copies have only keys. They
+    /// belong in the entry that makes them visible.
     pub(super) fn key_copy_alterations(&self, ready: &[&ReadyCopy]) -> Vec<Alteration> {
         let state = self.state();
         let mut by_table: BTreeMap<&str, Vec<SourceTabletId>> = BTreeMap::new();
@@ -231,14 +253,17 @@ impl Coordinator {
                 by_table.entry(table).or_default().push(*stream);
             }
         }
-        let alteration = |(table, streams): (&str, Vec<SourceTabletId>)| {
+
+        let mut alterations = Vec::new();
+        for (table, streams) in by_table {
+            let Some(&first) = streams.first() else { continue };
+            let Some((id, _)) = state.tables.find(table) else { continue };
             // Without a key, the replica asks for the rows.
-            let key = self.copied_key(*streams.first()?, table).unwrap_or_default();
+            let key = self.copied_key(first, table).unwrap_or_default();
             let key = key.into_iter().map(str::to_owned).collect();
-            let (id, _) = state.tables.find(table)?;
             let steps = vec![Step::KeepKeys { streams, key }];
-            Some(Alteration { table: id, steps, bindings: bindings_of(state, table) })
-        };
-        by_table.into_iter().filter_map(alteration).collect()
+            alterations.push(Alteration { table: id, steps, bindings: bindings_of(state, table) });
+        }
+        alterations
     }
 }

@@ -1,12 +1,25 @@
-//! Follows a migration that passes a column's name to another column, while other servers have yet to run it.
+//! Follows a migration that passes a column's name to another column, while other servers have yet
+//! to run it.
 //!
-//! `RENAME id TO id_old; ADD id bigint` and a swap of two names are the usual ways to change a table that is too
-//! large to rewrite. The replica makes the change with the first server. For the others, `id` still means the old
-//! column, so each gets a [`LaggingName`]. Everything that such a server reports is translated on arrival, and the
-//! rest of the machine sees a server that has renamed the column too.
+//! `RENAME id TO id_old; ADD id bigint` and a swap of two names are the usual ways to change a
+//! table that is too large to rewrite. The replica makes the change with the first server. For the
+//! others, `id` still means the old column, so each gets a [`LaggingName`]. Everything that such a
+//! server reports is translated on arrival, and the rest of the machine sees a server that has
+//! renamed the column too.
 //!
-//! The translation ends with the reading that shows the server's own migration. Its rows are then attributed by their
-//! attribute numbers until the stream has passed that reading. If that is not possible, the table is copied.
+//! The translation ends with the reading that shows the server's own migration. Its rows are then
+//! attributed by their attribute numbers until the stream has passed that reading. If that is not
+//! possible, the table is copied.
+//!
+//! # Example
+//!
+//! Servers A and B run the migration above, one after the other:
+//!
+//! | migrated | the replica has | B sends | B's rows are logged with |
+//! |---|---|---|---|
+//! | neither | `id` | `id` | `id` |
+//! | A | `id_old, id` | `id` | `id_old` |
+//! | both | `id_old, id` | `id_old, id` | `id_old, id` |
 
 use super::Coordinator;
 use super::binding::{Changes, all_parts, bindings_of, live_columns};
@@ -27,8 +40,8 @@ impl Coordinator {
         all.filter(|lagging| lagging.stream == stream).cloned().collect()
     }
 
-    /// Returns the names that a change may give to other columns although other servers use them. The columns
-    /// that have them must survive the change.
+    /// Returns the names that a change may give to other columns although other servers use them.
+    /// The columns that have them must survive the change.
     pub(super) fn transferable_names<'a>(
         &self,
         stream: SourceTabletId,
@@ -47,6 +60,7 @@ impl Coordinator {
         if !all_parts(state, table).all(|(other, _)| other == stream || can_translate(other)) {
             return BTreeSet::new();
         }
+
         let is_transferable = |name: &&str| {
             let mut known = change.known.iter();
             let Some(old) =
@@ -57,7 +71,8 @@ impl Coordinator {
             let Some(new) = change.table.columns.iter().find(|new| new.name == *name) else {
                 return false;
             };
-            // Only the types show whether another server has yet to migrate, or did so before it was copied.
+            // Only the types show whether another server has yet to migrate, or did so before it
+            // was copied.
             let is_distinct = new.type_id != old.type_id;
             let mut other_types = self.other_types(stream, table, name).into_iter().flatten();
             column(change.table, old.number).is_some()
@@ -103,30 +118,38 @@ impl Coordinator {
         streams
     }
 
-    /// Whether each lagging name still means a column of another type at some server that has migrated. Otherwise
-    /// that migration was undone, or the servers have come to agree in another way.
+    /// Whether each lagging name still means a column of another type at some server that has
+    /// migrated. Otherwise that migration was undone, or the servers have come to agree in another
+    /// way.
     pub(super) fn are_names_still_lagging(&self, table: &str, bindings: &Bindings) -> bool {
-        let state = self.state();
-        bindings.lagging.iter().all(|lagging| {
-            let Some((_, own)) =
-                all_parts(state, table).find(|(stream, _)| *stream == lagging.stream)
-            else {
-                return true;
-            };
-            let own_type = column(&own.published, lagging.number).map(|column| column.type_id);
-            all_parts(state, table).any(|(other, copy)| {
-                let lags_too = bindings
-                    .lagging
-                    .iter()
-                    .any(|found| found.stream == other && found.name == lagging.name);
-                !lags_too
-                    && live_columns(state, other, copy)
-                        .any(|live| live.name == lagging.name && Some(live.type_id) != own_type)
-            })
-        })
+        bindings.lagging.iter().all(|lagging| self.is_still_lagging(table, bindings, lagging))
     }
 
-    /// Translates a reading of a server's tables.
+    fn is_still_lagging(&self, table: &str, bindings: &Bindings, lagging: &LaggingName) -> bool {
+        let state = self.state();
+        let own_part = all_parts(state, table).find(|(stream, _)| *stream == lagging.stream);
+        let Some((_, own_copy)) = own_part else { return true };
+        let own_type = column(&own_copy.published, lagging.number).map(|column| column.type_id);
+
+        for (other, copy) in all_parts(state, table) {
+            let lags_too = bindings
+                .lagging
+                .iter()
+                .any(|known| known.stream == other && known.name == lagging.name);
+            if lags_too {
+                continue;
+            }
+            let mut columns = live_columns(state, other, copy);
+            if columns.any(|column| column.name == lagging.name && Some(column.type_id) != own_type)
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Replaces the lagging names in a reading of a server's tables with the log's names. Returns
+    /// those that the server no longer uses.
     pub(super) fn translate_tables(
         &self,
         stream: SourceTabletId,
@@ -151,6 +174,7 @@ impl Coordinator {
                         column.name = name;
                     }
                 }
+                // Two columns would get the same name, which shows that the server has migrated.
                 None => ended.extend(bindings.lagging),
             }
             if !ended.is_empty() {
@@ -173,12 +197,14 @@ impl Coordinator {
         }
     }
 
-    /// Translates the columns with which a stream is about to send rows, and then attributes them. Returns whether
-    /// that was possible. Otherwise they keep their names, and the caller must request a copy.
+    /// Translates the columns with which a stream is about to send rows, and then attributes them.
+    /// Returns whether that was possible. Otherwise they keep their names, and the caller must
+    /// request a copy.
     pub(super) fn translate_and_attribute(
         &mut self,
         now: HybridTime,
-        (stream, table): (SourceTabletId, &str),
+        stream: SourceTabletId,
+        table: &str,
         sent: &mut [Column],
         info: &mut RelationInfo,
     ) -> bool {
@@ -189,8 +215,9 @@ impl Coordinator {
         if !bindings.rename_lagging(stream, &mut translated) {
             return false;
         }
-        self.check_key_copy_columns(now, (stream, table), &translated);
-        if !self.attribute_columns(now, (stream, table), &mut translated, info) {
+
+        self.check_key_copy_columns(now, stream, table, &translated);
+        if !self.attribute_columns(now, stream, table, &mut translated, info) {
             return false;
         }
         sent.clone_from_slice(&translated);
@@ -211,7 +238,8 @@ impl Coordinator {
         self.lagging_names(stream, table).iter().any(|lagging| ended.contains(lagging))
     }
 
-    /// Ends a server's lagging names. A copy of its part must have been requested, which will have its own names.
+    /// Ends a server's lagging names. A copy of its part must have been requested, which will have
+    /// its own names.
     pub(super) fn drop_lagging_names(
         &mut self,
         now: HybridTime,

@@ -75,9 +75,16 @@ impl Coordinator {
         if state.local.tables.values().any(|table| table.name == name) {
             return Err(CreateTableError::Exists);
         }
-        let id = TableId::FIRST_LOCAL.0.checked_add(state.local.created);
-        let id = id.filter(|_| state.local.tables.len() < LOCAL_TABLES_MAX);
-        let table = LocalTable { id: TableId(id.ok_or(CreateTableError::TooMany)?), name, columns };
+        if state.local.tables.len() >= LOCAL_TABLES_MAX {
+            return Err(CreateTableError::TooMany);
+        }
+
+        // Dropped tables count too, so an ID is never used again.
+        let id = TableId::FIRST_LOCAL
+            .0
+            .checked_add(state.local.created)
+            .ok_or(CreateTableError::TooMany)?;
+        let table = LocalTable { id: TableId(id), name, columns };
         self.log.add(now, Item::Local(LocalItem::Created(table.clone())));
         Ok(self.log.promise(table))
     }
@@ -104,7 +111,9 @@ impl Coordinator {
         earliest: HybridTime,
         table: TableId,
     ) -> Option<ReadPoint> {
-        self.state().local.tables.get(&table)?;
+        if !self.state().local.tables.contains_key(&table) {
+            return None;
+        }
         let tablets = self.map().tablets.iter().map(|tablet| tablet.id).collect();
         let time = self.local_time(earliest);
         Some(self.decide_local(now, LocalItem::Dropped { table, time, tablets }))

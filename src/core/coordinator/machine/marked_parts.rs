@@ -5,8 +5,9 @@
 //! first part arrived. Once every stream has passed that round, a part that has not arrived was not
 //! committed in time. The timer restarts while a server does not respond, and in a new leader.
 //!
-//! In a long backlog, that round is at the end, and everything that waits for the part would stay in memory until
-//! there. So once memory is full, a stream also counts as past the deadline if its own commit times are.
+//! In a long backlog, that round is at the end, and everything that waits for the part would stay
+//! in memory until there. So once memory is full, a stream also counts as past the deadline if its
+//! own commit times are.
 //!
 //! A server's first copy may contain a part whose marker no stream carries. So the copy becomes
 //! visible only once everything is decided up to such a round, taken `parts_within` after the
@@ -64,20 +65,21 @@ pub(super) struct PartsTimer {
     passed_round: RoundPositions,
     /// Whether a server failed to respond to the last round.
     is_stopped: bool,
-    /// When all servers last responded again. An application may have had to wait until then to commit a part.
+    /// When all servers last responded again. An application may have had to wait until then to
+    /// commit a part.
     recovered_at: HybridTime,
 }
 
 impl PartsTimer {
+    /// Advances the timer, and makes the observations that are older than `within` due.
     fn tick(&mut self, now: HybridTime, observed: ObservedCounts, within: Duration) {
         let micros = self
             .last_tick
             .replace(now)
             .map_or(0, |then| now.micros().saturating_sub(then.micros()));
         self.elapsed += Duration::from_micros(micros).min(TICK_MAX);
-        if !self.is_stopped
-            && observed != self.recent.back().map_or(self.due, |(_, newest)| *newest)
-        {
+        let newest = self.recent.back().map_or(self.due, |(_, newest)| *newest);
+        if !self.is_stopped && observed != newest {
             self.recent.push_back((self.elapsed, observed));
         }
         while let Some((_, expired)) =
@@ -87,11 +89,14 @@ impl PartsTimer {
         }
     }
 
+    /// Whether a round is needed to confirm that a deadline has passed, or to restart the timer.
     pub(super) fn needs_round(&self, state: &State) -> bool {
+        if self.is_stopped {
+            return true;
+        }
         let lacks_parts =
-            || state.markers.oldest_open().is_some_and(|oldest| oldest <= self.due.marked);
-        self.is_stopped
-            || self.completed.is_none() && (self.due.slots > self.passed_slots || lacks_parts())
+            state.markers.oldest_open().is_some_and(|oldest| oldest <= self.due.marked);
+        self.completed.is_none() && (self.due.slots > self.passed_slots || lacks_parts)
     }
 
     pub(super) fn round_requested(&mut self, state: &State) {
@@ -99,7 +104,8 @@ impl PartsTimer {
     }
 
     pub(super) fn round_completed(&mut self, positions: &[(SourceTabletId, OpId)]) {
-        if std::mem::take(&mut self.is_stopped) {
+        if self.is_stopped {
+            self.is_stopped = false;
             self.recovered_at = self.last_tick.unwrap_or(HybridTime::MIN);
         }
         if let Some(requested) = self.requested.take() {
@@ -107,13 +113,16 @@ impl PartsTimer {
         }
     }
 
+    /// Stops the timer, because a server has not responded. Every deadline starts again afterward.
     pub(super) fn round_failed(&mut self) {
         self.is_stopped = self.last_tick.is_some();
-        (self.due, self.requested) = Default::default();
+        self.due = ObservedCounts::default();
+        self.requested = None;
         self.recent.clear();
     }
 
-    /// Whether a stream has passed a round that began after the deadline of this marked transaction.
+    /// Whether a stream has passed a round that began after the deadline of this marked
+    /// transaction.
     fn is_past_deadline(&self, number: u64, stream: SourceTabletId, state: &State) -> bool {
         let Some((observed, positions)) = &self.completed else { return false };
         number <= observed.marked
@@ -160,15 +169,15 @@ impl Coordinator {
             ObservedCounts::now(state),
             self.settings.parts_within.unwrap_or(PARTS_WITHIN),
         );
-        if let Some(upto) = timer
-            .take_timed_out(state)
-            .filter(|upto| state.markers.oldest_open().is_some_and(|oldest| oldest <= *upto))
+        if let Some(upto) = timer.take_timed_out(state)
+            && state.markers.oldest_open().is_some_and(|oldest| oldest <= upto)
         {
             self.log.add(now, Item::PartsGivenUp { upto });
         }
     }
 
-    /// Abandons the parts whose deadline every stream has passed. Returns the streams that have not passed the next one.
+    /// Abandons the parts whose deadline every stream has passed. Returns the streams that have not
+    /// passed the next one.
     pub(super) fn abandon_parts_in_backlog(
         &mut self,
         now: HybridTime,
@@ -179,6 +188,7 @@ impl Coordinator {
         if state.undecided.len() * 2 < state.transactions.len() || self.queries.parts.is_stopped {
             return Vec::new();
         }
+
         let within = self.settings.parts_within.unwrap_or(PARTS_WITHIN);
         let timer = &mut self.queries.parts;
         let mut overdue = None;
@@ -191,19 +201,21 @@ impl Coordinator {
             else {
                 break;
             };
-            behind.extend(state.counted_streams().filter(|stream| {
-                !progress[stream.0 as usize].is_well_past(
-                    committed_at.max(timer.recovered_at),
-                    within,
-                    state,
-                ) && !timer.is_past_deadline(number, *stream, state)
-            }));
+            let waiting_since = committed_at.max(timer.recovered_at);
+            for stream in state.counted_streams() {
+                let is_past_by_clock =
+                    progress[stream.0 as usize].is_well_past(waiting_since, within, state);
+                if !is_past_by_clock && !timer.is_past_deadline(number, stream, state) {
+                    behind.push(stream);
+                }
+            }
             if !behind.is_empty() {
                 timer.discard_round_before(number);
                 break;
             }
             overdue = Some(number);
         }
+
         if let Some(upto) = overdue {
             self.log.add(now, Item::PartsGivenUp { upto });
         }

@@ -5,21 +5,26 @@
 //! |---|---|
 //! | opening the log; periodic work | `opening`, `ticking` |
 //! | pullers and their reports | `pulling` |
-//! | decisions, safe time, and what is visible to readers | `deciding`, `reading`, `source_positions` |
-//! | marked transactions: which are decided together, and when a part is abandoned | `groups`, `marked_parts` |
+//! | decisions and safe time | `deciding`, `time_order`, `promoting` |
+//! | what is visible to readers | `reading`, `source_positions` |
+//! | marked transactions | `groups`, `marked_parts` |
 //! | delivering decisions to the replica tablets | `delivery`, `joint_commits` |
-//! | tables and their copies | `tables`, `copying`, `copy_requests`, `replacing`, `upserts`, `recopying`, `dropping` |
-//! | changes that need no copy; why the others do | `binding`, `renaming`, `column_changes`, `relabeling`, `rewrites`; `copy_reasons` |
+//! | tables, as streams and publications describe them | `tables`, `publication`, `rewrites` |
+//! | copies | `copying`, `copy_requests`, `copy_reasons`, `recopying` |
+//! | tables that several servers share | `replacing`, `upserts`, `key_copies`, `dropping` |
+//! | changes of columns that need no copy | `binding`, `column_changes`, `kept_bindings` |
+//! | names that pass between columns | `attribution`, `reused_names`, `lagging_names` |
+//! | other changes that need no copy | `renaming`, `relabeling`, `rekeying` |
 //! | tables that a cluster distributes over its nodes | `distributed` |
 //! | streams that join and leave; changes that a source cannot send | `joining`, `omitted_changes` |
-//! | holds and rebuilds; removed servers | `holding`; `removing` |
-//! | CDC services: new tablets, copies as of one time, skipped transactions | `notices`, `generations`, `skipping` |
+//! | holds and rebuilds; removed servers | `holding`, `schema_hold`; `removing` |
+//! | CDC services | `notices`, `generations`, `skipping` |
 //! | local tables | `local` |
 //! | queries to the source servers | `source_queries` |
 //! | problems that outlive a restart | `incidents` |
 //! | which streams must pause; discovery after an outage | `backpressure`; `backlog` |
 //! | a consistent point to restore the source servers to | `backup_cut` |
-//! | why something waits; looking up transactions by name | `explain`, `naming` |
+//! | why something waits; looking up transactions by name | `explain`, `status`; `naming` |
 //! | what must hold after every input | `invariants` |
 //! | the log's next entries | `pending_log` |
 //! | actions for the applier, and responses that wait for the log | `output` |
@@ -57,6 +62,7 @@ mod opening;
 mod output;
 mod pending_log;
 mod promoting;
+mod publication;
 mod pulling;
 mod reading;
 mod recopying;
@@ -71,20 +77,24 @@ mod schema_hold;
 mod skipping;
 mod source_positions;
 mod source_queries;
+mod status;
 mod tables;
 mod ticking;
 mod time_order;
 mod upserts;
 
 pub use backup_cut::{CutBounds, StreamCut};
-pub use explain::{Cause, CountsView, InvolvedView, StreamView, TransactionView, Wait};
+pub use explain::{Cause, InvolvedView, TransactionView, Wait};
 pub use local::{CreateTableError, LocalSettings};
 pub use notices::{NewTablets, Notice, NoticeResult, StreamLifecycle, StreamTerms, Subscription};
+pub use opening::ConfigMismatch;
 pub use output::{OpenBranchView, Output, Promise, StreamOpening};
+pub use publication::PullerTables;
+pub use recopying::RecopyError;
 pub use rewrites::{Rewrite, RewriteNote};
 pub use skipping::{SkipResult, dispute_remedies};
 pub use source_positions::SourcePositions;
-pub use tables::PullerTables;
+pub use status::{CountsView, StreamView};
 
 use crate::coordinator::log::{CommitOrder, Entry, TabletMap};
 use crate::coordinator::state::{Refused, State};
@@ -131,8 +141,8 @@ pub struct Settings {
     /// Whether the rows of such a replica should record their source server. A change takes effect
     /// with the next rebuild.
     pub source_column: bool,
-    /// Whether readers stay at the last consistent point while a copy is needed to reach the next one.
-    /// Otherwise they see new transactions, possibly incomplete.
+    /// Whether readers stay at the last consistent point while a copy is needed to reach the next
+    /// one. Otherwise they see new transactions, possibly incomplete.
     pub holds: bool,
     /// Whether the replica's schema follows the sources'.
     pub follows_schema: bool,
@@ -216,10 +226,10 @@ impl Coordinator {
         settings: Settings,
         snapshot: Option<(LogPosition, &[u8])>,
     ) -> Result<Self, CodecError> {
-        let state = snapshot.map_or_else(
-            || Ok(State::default()),
-            |(position, bytes)| State::restore(position, bytes),
-        )?;
+        let state = match snapshot {
+            Some((position, bytes)) => State::restore(position, bytes)?,
+            None => State::default(),
+        };
         Ok(Self {
             delivery: Delivery::new(settings.apply_window),
             backpressure: Backpressure::new(settings.max_transactions),
@@ -301,8 +311,8 @@ impl Coordinator {
     }
 
     /// Returns the tables whose schemas changed since the last call (all tables on the first call),
-    /// each with every version of its schema. The current version is last. Changes during a hold are
-    /// returned after it.
+    /// each with every version of its schema. The current version is last. Changes during a hold
+    /// are returned after it.
     pub fn take_changed_schemas(&mut self) -> Vec<(TableId, Vec<TableSchema>)> {
         let is_held =
             self.state().holds.current().or(self.state().holds.at(self.durable())).is_some();
@@ -323,6 +333,7 @@ impl Coordinator {
             && self.state().removals.dropped.get(&table).is_some_and(|(at, _)| *at <= position)
     }
 
+    /// Refuses any puller but the last one that has opened the stream (rule "fencing").
     fn check_puller(&self, stream: SourceTabletId, puller: Epoch) -> Result<(), Refused> {
         let record = self.state().active_stream(stream)?;
         if record.puller == puller { Ok(()) } else { Err(Refused::Fenced { held: record.puller }) }

@@ -116,24 +116,11 @@ impl Coordinator {
                 "this transaction log is for PostgreSQL sources, not for a CDC service".into(),
             ));
         }
+
         let mut result = NoticeResult::default();
         match notice {
             Notice::Subscribed(subscription, tablets) => {
-                let all = self.adopt(now, tablets, None)?.into_iter().map(|(_, stream)| stream);
-                let successors: Vec<_> = all
-                    .filter(|other| self.state().head(*other).is_some() && *other != stream)
-                    .collect();
-                match subscription {
-                    Some(subscription) => self.subscribe(now, stream, subscription),
-                    None if successors.is_empty() => {
-                        return Err(Refused::Inconsistent(
-                            "the CDC service lists only tablets that have ended in `all_tablets`; \
-                             fix the service"
-                                .into(),
-                        ));
-                    }
-                    None => self.log.add(now, Item::Cdc(CdcItem::Retired { stream, successors })),
-                }
+                self.handle_subscribed(now, stream, subscription, tablets)?;
             }
             Notice::Children(identity, tablets) => {
                 result.streams = self.adopt(now, tablets, Some(&identity))?
@@ -153,13 +140,10 @@ impl Coordinator {
                 self.log.add_together(now, [Item::Cdc(CdcItem::Doubted { streams }), slot]);
             }
             Notice::Confirmed => {
-                if self
-                    .state()
-                    .generation
-                    .doubted
-                    .get(&stream)
-                    .is_some_and(|doubted| *doubted < puller)
-                {
+                // A puller that was running when the doubt arose may have asked before the
+                // failover.
+                let doubted_puller = self.state().generation.doubted.get(&stream);
+                if doubted_puller.is_some_and(|doubted| *doubted < puller) {
                     self.log.add(now, Item::Cdc(CdcItem::Confirmed { stream }));
                     self.settle(now);
                 }
@@ -171,6 +155,37 @@ impl Coordinator {
         }
         self.make_copies_visible(now);
         Ok(self.log.promise(result))
+    }
+
+    /// Adopts the tablets that the service lists. The stream then starts or, if it has no
+    /// subscription, is retired in favor of them.
+    fn handle_subscribed(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        subscription: Option<Subscription>,
+        tablets: NewTablets,
+    ) -> Result<(), Refused> {
+        let listed = self.adopt(now, tablets, None)?;
+        if let Some(subscription) = subscription {
+            self.subscribe(now, stream, subscription);
+            return Ok(());
+        }
+
+        let successors: Vec<_> = listed
+            .into_iter()
+            .map(|(_, other)| other)
+            .filter(|&other| other != stream && self.state().head(other).is_some())
+            .collect();
+        if successors.is_empty() {
+            return Err(Refused::Inconsistent(
+                "the CDC service lists only tablets that have ended in `all_tablets`; fix the \
+                 service"
+                    .into(),
+            ));
+        }
+        self.log.add(now, Item::Cdc(CdcItem::Retired { stream, successors }));
+        Ok(())
     }
 
     /// Joins the streams that are new. Children are read from their first record under `identity`;
@@ -191,25 +206,40 @@ impl Coordinator {
                  the limit of {STREAMS_MAX}; make the service carry several tablets in one stream"
             )));
         }
-        let mut stream_id = |name: &String| {
-            *known.entry(name.clone()).or_insert_with(|| {
-                let stream = SourceTabletId(self.state().streams.len() as u32);
-                let adoption = Adoption { root: root.clone(), child: identity.map(|_| stream) };
-                let joined = [
-                    Item::StreamJoined { stream, name: name.clone(), at: HybridTime::MIN },
-                    Item::Cdc(CdcItem::Adopted { name: name.clone(), adoption }),
-                ];
-                let slot = identity.map(|identity| Item::Slot {
-                    stream,
-                    start: OpId::ZERO,
-                    identity: identity.into(),
-                });
-                self.log.add_together(now, joined.into_iter().chain(slot));
-                self.begin_source_copy(now, stream);
-                stream
-            })
-        };
-        Ok(names.iter().map(|name| (name.clone(), stream_id(name))).collect())
+
+        let mut streams = Vec::new();
+        for name in names {
+            let stream = match known.get(&name) {
+                Some(&stream) => stream,
+                None => self.join_adopted(now, &name, &root, identity),
+            };
+            known.insert(name.clone(), stream);
+            streams.push((name, stream));
+        }
+        Ok(streams)
+    }
+
+    /// Adds one announced tablet to the log, and returns its stream.
+    fn join_adopted(
+        &mut self,
+        now: HybridTime,
+        name: &str,
+        root: &str,
+        identity: Option<&str>,
+    ) -> SourceTabletId {
+        let stream = SourceTabletId(self.state().streams.len() as u32);
+        let adoption =
+            Adoption { root: root.to_owned(), child: identity.is_some().then_some(stream) };
+        let mut items = vec![
+            Item::StreamJoined { stream, name: name.to_owned(), at: HybridTime::MIN },
+            Item::Cdc(CdcItem::Adopted { name: name.to_owned(), adoption }),
+        ];
+        if let Some(identity) = identity {
+            items.push(Item::Slot { stream, start: OpId::ZERO, identity: identity.to_owned() });
+        }
+        self.log.add_together(now, items);
+        self.begin_source_copy(now, stream);
+        stream
     }
 
     /// Returns the terms that the stream's puller must follow.
@@ -224,6 +254,7 @@ impl Coordinator {
                 if is_replaced { StreamLifecycle::Replaced } else { StreamLifecycle::Running };
             return StreamTerms { phase, ..StreamTerms::default() };
         }
+
         let adopted = state
             .adopted
             .iter()
@@ -249,6 +280,7 @@ impl Coordinator {
         }
     }
 
+    /// Whether a stream has left, and has nothing more to acknowledge.
     fn is_finished(&self, record: &StreamRecord) -> bool {
         record.left
             && (record.acknowledged >= record.checkpoint || !self.state().is_current(record))

@@ -24,8 +24,8 @@ impl Coordinator {
         self.copies_begin_after.extend(pending.map(|copy| ((stream, copy.table.clone()), flushed)));
     }
 
-    /// Returns a position up to which a finished copy contains all commits. That of its snapshot is only
-    /// an upper bound, because commits do not become visible in their order.
+    /// Returns a position up to which a finished copy contains all commits. That of its snapshot is
+    /// only an upper bound, because commits do not become visible in their order.
     fn copied_through(&self, stream: SourceTabletId, table: &str) -> OpId {
         let requested = self.state().table_copy(stream, table).map(|copy| copy.after);
         let reported = self.copies_begin_after.get(&(stream, table.to_owned())).copied();
@@ -73,6 +73,7 @@ impl Coordinator {
                 )));
             }
         }
+
         if let Some(copy) = copy.filter(|copy| copy.visible_base.is_some() && !copy.is_complete()) {
             // Hiding a part discards all of its older data, including a copy that is waiting to
             // become visible.
@@ -97,25 +98,31 @@ impl Coordinator {
         stream: SourceTabletId,
         table: TableId,
     ) -> Promise<LogPosition> {
-        let name = self.state().tables.get(table).map(|table| table.name.clone());
-        let copy = name.as_ref().and_then(|name| self.state().table_copy(stream, name));
         if !self.copies_per_stream() {
             self.log.add(now, Item::Cdc(CdcItem::WriteLost));
-        } else if let (Some(name), Some(copy)) = (&name, copy)
-            && (copy.visible_base.is_some() || copy.is_complete())
-            && (!self.replacement_rules().replaces_tables()
-                || copy.state != CopyState::Pending
-                || self.copies_only_keys(stream, name))
-        {
-            let after = copy.after;
-            if !self.replacement_rules().replaces_tables() {
-                distributed::hide(&mut self.log, now, stream, name, Hide::AsIncomplete);
-            }
-            self.copy_requests().request_copy(now, stream, name, after, OldRows::Keep);
-            self.copy_requests().request_other_parts(now, stream, name);
-            self.settle(now);
+        } else if let Some(table) = self.state().tables.get(table) {
+            let name = table.name.clone();
+            self.copy_incomplete_part(now, stream, &name);
         }
-        let promise = self.log.promise(());
-        self.log.promise(promise.after)
+        self.log.promise(self.state().position)
+    }
+
+    /// Requests a copy of a visible part that lacks a row.
+    fn copy_incomplete_part(&mut self, now: HybridTime, stream: SourceTabletId, table: &str) {
+        let Some(copy) = self.state().table_copy(stream, table) else { return };
+        if copy.visible_base.is_none() {
+            return;
+        }
+
+        let after = copy.after;
+        if !self.replacement_rules().replaces_tables() {
+            distributed::hide(&mut self.log, now, stream, table, Hide::AsIncomplete);
+        } else if copy.state == CopyState::Pending && !self.copies_only_keys(stream, table) {
+            // The requested copy has not taken its snapshot yet, so it will contain the row.
+            return;
+        }
+        self.copy_requests().request_copy(now, stream, table, after, OldRows::Keep);
+        self.copy_requests().request_other_parts(now, stream, table);
+        self.settle(now);
     }
 }

@@ -6,6 +6,31 @@ use crate::coordinator::log::{CommitOrder, Item, MappedTablet, TabletMap};
 use crate::coordinator::state::ReadPoint;
 use crate::record::{Epoch, HybridTime, LogPosition, ReplicaTabletId};
 
+/// A difference between the configuration and the transaction log that prevents a start.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigMismatch {
+    /// The log has streams whose transactions were decided in another order.
+    #[error(
+        "this transaction log was created for {}, but the configuration has {}: restore the \
+         previous source.kind and replica.release, or start with an empty data_dir and \
+         transaction log (this deletes all local tables)",
+        as_configured(*.logged),
+        as_configured(*.configured)
+    )]
+    CommitOrder { logged: CommitOrder, configured: CommitOrder },
+    /// The replica tablets, which are given by their names, differ in name or key range.
+    #[error(
+        "the transaction log has {} replica tablets ({}), but the configuration has {} ({}): rows \
+         would be routed elsewhere; restore the previous replica.tablet_count or \
+         [[replica.tablets]]",
+        .logged.len(),
+        .logged.join(", "),
+        .configured.len(),
+        .configured.join(", ")
+    )]
+    Tablets { logged: Vec<String>, configured: Vec<String> },
+}
+
 impl Coordinator {
     /// Starts deciding, after the log has been replayed and acquired under this epoch. `tablets`
     /// gives each tablet's name and, if the map is partitioned by key range, its first key.
@@ -19,13 +44,14 @@ impl Coordinator {
         epoch: Epoch,
         owner: &str,
         tablets: &[(String, Option<Vec<u8>>)],
-    ) -> Result<(), String> {
-        if let Some(mismatch) = self.config_mismatches(tablets).into_iter().next() {
+    ) -> Result<(), ConfigMismatch> {
+        if let Some(mismatch) = self.find_mismatches(tablets).into_iter().next() {
             return Err(mismatch);
         }
         if self.state().position == LogPosition(0) || self.is_commit_order_changed() {
             self.log.add(now, Item::Created { release: self.settings.commit_order });
         }
+
         let clock_skew_micros = self.settings.clock_skew_micros;
         self.log.open(epoch);
         self.log.add(now, Item::Opened { epoch, owner: owner.to_owned(), clock_skew_micros });
@@ -37,11 +63,14 @@ impl Coordinator {
             });
             self.log.add(now, Item::Map(TabletMap { version: 1, tablets: mapped.collect() }));
         }
+
         if self.state().safe.is_none()
             && let Some(item) = self.source_column_change()
         {
             self.log.add(now, item);
         }
+
+        // The agenda is not logged, so any undecided transaction may be ready.
         self.log.wake_all();
         if self.decides_in_time_order() {
             self.read_points.keep_recent();
@@ -62,31 +91,30 @@ impl Coordinator {
     /// different commit order, or a different set of replica tablets.
     #[must_use]
     pub fn config_mismatches(&self, tablets: &[(String, Option<Vec<u8>>)]) -> Vec<String> {
+        self.find_mismatches(tablets).iter().map(ToString::to_string).collect()
+    }
+
+    fn find_mismatches(&self, tablets: &[(String, Option<Vec<u8>>)]) -> Vec<ConfigMismatch> {
+        let state = self.state();
         let mut mismatches = Vec::new();
-        if self.is_commit_order_changed() && !self.state().streams.is_empty() {
-            mismatches.push(format!(
-                "this transaction log was created for {}, but the configuration has {}: restore \
-                 the previous source.kind and replica.release, or start with an empty data_dir \
-                 and transaction log (this deletes all local tables)",
-                as_configured(self.state().commit_order),
-                as_configured(self.settings.commit_order)
-            ));
+        if self.is_commit_order_changed() && !state.streams.is_empty() {
+            mismatches.push(ConfigMismatch::CommitOrder {
+                logged: state.commit_order,
+                configured: self.settings.commit_order,
+            });
         }
-        let known: Vec<_> =
-            self.state().map.tablets.iter().map(|t| (t.name.clone(), t.from_key.clone())).collect();
-        if !known.is_empty() && known != tablets {
-            let names = |all: &[(String, Option<Vec<u8>>)]| {
-                all.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
-            };
-            mismatches.push(format!(
-                "the transaction log has {} replica tablets ({}), but the configuration has {} \
-                 ({}): rows would be routed elsewhere; restore the previous replica.tablet_count \
-                 or [[replica.tablets]]",
-                known.len(),
-                names(&known),
-                tablets.len(),
-                names(tablets)
-            ));
+
+        let logged: Vec<_> = state
+            .map
+            .tablets
+            .iter()
+            .map(|tablet| (tablet.name.clone(), tablet.from_key.clone()))
+            .collect();
+        if !logged.is_empty() && logged != tablets {
+            mismatches.push(ConfigMismatch::Tablets {
+                logged: logged.into_iter().map(|(name, _)| name).collect(),
+                configured: tablets.iter().map(|(name, _)| name.clone()).collect(),
+            });
         }
         mismatches
     }
@@ -116,13 +144,15 @@ mod tests {
         let mut log = Vec::new();
         let mut open = |settings: Settings, stream: Option<&str>| {
             let mut machine = Coordinator::restore(settings, None).unwrap();
-            log.iter().for_each(|entry| machine.handle_replayed(entry).unwrap());
+            for entry in &log {
+                machine.handle_replayed(entry).unwrap();
+            }
             machine.handle_opened(now, Epoch(log.len() as u64 + 1), "leader", &[])?;
             if let Some(name) = stream {
                 machine.handle_stream_joined(now, name);
             }
             log.extend(std::iter::from_fn(|| machine.poll_entry()));
-            Ok::<_, String>(machine.state().commit_order)
+            Ok::<_, ConfigMismatch>(machine.state().commit_order)
         };
         assert_eq!(open(with(CommitOrder::CommonClock, true), None), Ok(CommitOrder::CommonClock));
         assert_eq!(open(with(CommitOrder::Ordered, false), Some("a")), Ok(CommitOrder::Ordered));
@@ -134,6 +164,7 @@ mod tests {
         assert!(
             open(with(CommitOrder::CommonClock, false), None)
                 .unwrap_err()
+                .to_string()
                 .contains("release = \"ordered\"")
         );
     }

@@ -98,12 +98,14 @@ impl PendingLog {
 
     /// Like [`Self::add_together`], but the items may share the open entry.
     pub(super) fn add_unsplit(&mut self, now: HybridTime, items: impl IntoIterator<Item = Item>) {
-        items.into_iter().for_each(|item| self.put(now, item));
+        for item in items {
+            self.put(now, item);
+        }
         self.close_entry_if_full();
     }
 
-    /// Keeps readers where they are until `awaited` is visible. Must be called before the change that
-    /// makes the replica inconsistent.
+    /// Keeps readers where they are until `awaited` is visible. Must be called before the change
+    /// that makes the replica inconsistent.
     pub(super) fn hold_for(&mut self, now: HybridTime, awaited: Awaited) {
         // The first cut waits for all tables anyway, but not for a server that joins late.
         let is_needed = self.state.safe.is_some() || matches!(awaited, Awaited::Server(_));
@@ -118,6 +120,8 @@ impl PendingLog {
         }
     }
 
+    /// Begins a hold, unless one is in progress. It starts a new entry, because readers stay at the
+    /// previous one.
     pub(super) fn begin_hold(&mut self, now: HybridTime) {
         if self.state.holds.current().is_none() {
             self.close_entry();
@@ -131,6 +135,7 @@ impl PendingLog {
         }
     }
 
+    /// Applies an item and adds it to the open entry, which stays open however large it is.
     fn put(&mut self, now: HybridTime, item: Item) {
         if self.open.items.is_empty() {
             let position = self.state.position.next();
@@ -155,6 +160,8 @@ impl PendingLog {
         }
     }
 
+    /// Returns the next entry to append. The open entry keeps collecting items until it is the
+    /// next.
     pub(super) fn poll_entry(&mut self) -> Option<Entry> {
         if self.closed.is_empty() {
             self.close_entry();

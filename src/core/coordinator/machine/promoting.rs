@@ -14,8 +14,9 @@ impl Coordinator {
         committed.filter(waits).map(|t| t.id).collect()
     }
 
-    /// Completes discovery without a round. The servers in `passed` were read to the end of their WAL
-    /// after these transactions had committed. Every other server must already have sent its branch.
+    /// Completes discovery without a round. The servers in `passed` were read to the end of their
+    /// WAL after these transactions had committed. Every other server must already have sent its
+    /// branch.
     pub fn handle_last_round(
         &mut self,
         now: HybridTime,
@@ -23,20 +24,24 @@ impl Coordinator {
         passed: &[String],
     ) -> Promise<()> {
         let state = self.state();
-        let is_complete = |t: &Transaction| {
-            let mut unread = state.live_streams().filter(|record| !passed.contains(&record.name));
-            // A gid is unique on its server, but branches with gids of their own may be several.
-            unread.all(|record| {
-                t.branches
-                    .iter()
-                    .any(|b| b.stream == record.stream && b.applying && b.label().is_none())
+        // A gid is unique on its server, but branches with gids of their own may be several.
+        let has_only_branch = |transaction: &Transaction, stream| {
+            transaction.branches.iter().any(|branch| {
+                branch.stream == stream && branch.applying && branch.label().is_none()
+            })
+        };
+        let is_complete = |transaction: &Transaction| {
+            state.live_streams().all(|record| {
+                passed.contains(&record.name) || has_only_branch(transaction, record.stream)
             })
         };
         committed.retain(|id| {
             state.start == StartPhase::Complete
                 && state.transactions.get(*id).is_some_and(is_complete)
         });
-        committed.into_iter().for_each(|id| self.log.add(now, Item::Discovered(id)));
+        for id in committed {
+            self.log.add(now, Item::Discovered(id));
+        }
         self.settle(now);
         self.log.promise(())
     }

@@ -1,10 +1,15 @@
 //! Inputs from pullers: opening a stream, and reporting its progress.
+//!
+//! A puller reports a run of records once their writes are durable on the replica. The report is
+//! checked, logged together with the stream's new checkpoint, and followed by the decisions that it
+//! allows. A report that only advances the stream's head is logged only if something waits for that
+//! head, so that idle streams do not fill the log.
 
 use super::pending_log::PendingLog;
 use super::{Coordinator, OpenBranchView, Promise, StreamOpening};
 use crate::coordinator::Awaited;
 use crate::coordinator::log::{CopyState, Item, Report};
-use crate::coordinator::state::{ForeignSlot, Refused, StartPhase, StreamRecord, TableCopy};
+use crate::coordinator::state::{ForeignSlot, Refused, StartPhase, State, StreamRecord, TableCopy};
 use crate::problem::Problem;
 use crate::record::{Epoch, HybridTime, OpId, SourceTabletId};
 use std::collections::BTreeMap;
@@ -17,20 +22,28 @@ pub(super) struct Pullers {
     heads: BTreeMap<SourceTabletId, OpId>,
     /// Streams whose pullers stopped, and why.
     stopped: BTreeMap<SourceTabletId, Problem>,
-    /// The log's newest time at each stream's last two publication reports, the older one first.
-    publications: BTreeMap<SourceTabletId, [HybridTime; 2]>,
+    publications: BTreeMap<SourceTabletId, PublicationTimes>,
+}
+
+/// The log's newest time at a stream's last two reports of its publication.
+#[derive(Clone, Debug, Default, Hash, PartialEq)]
+struct PublicationTimes {
+    previous: HybridTime,
+    last: HybridTime,
 }
 
 impl Pullers {
+    /// Records that a stream has reported its publication when the log had reached this time.
     pub(super) fn note_publication(&mut self, stream: SourceTabletId, time: HybridTime) {
         let times = self.publications.entry(stream).or_default();
-        *times = [times[1], time];
+        times.previous = times.last;
+        times.last = time;
     }
 
-    /// Whether the stream's publication was read after the log had reached this time. Only a read that
-    /// follows a later report is known to have begun after it.
+    /// Whether the stream's publication was read after the log had reached this time. Only a read
+    /// that follows a later report is known to have begun after it.
     pub(super) fn has_read_publication(&self, stream: SourceTabletId, after: HybridTime) -> bool {
-        self.publications.get(&stream).is_some_and(|[previous, _]| *previous >= after)
+        self.publications.get(&stream).is_some_and(|times| times.previous >= after)
     }
 
     /// Returns why the stream's puller stopped, if it did.
@@ -45,16 +58,13 @@ impl Pullers {
             else {
                 continue;
             };
-            let puller = record.puller;
-            let at = record.checkpoint;
-            let acknowledged = record.acknowledged;
             let report = Report {
                 stream,
-                puller,
-                follows: at,
-                upto: at,
+                puller: record.puller,
+                follows: record.checkpoint,
+                upto: record.checkpoint,
                 head,
-                acknowledged,
+                acknowledged: record.acknowledged,
                 ..Report::default()
             };
             log.add(now, Item::Report(report));
@@ -65,28 +75,38 @@ impl Pullers {
 impl Coordinator {
     /// Returns the ID of a configured stream, joining it first if the log does not know it.
     pub fn handle_stream_joined(&mut self, now: HybridTime, name: &str) -> SourceTabletId {
-        // A stream that was split keeps its ID: it may still have something to acknowledge.
-        if let Some(known) = self.state().stream_named(name).filter(|known| !known.is_removed()) {
-            return known.stream;
+        if let Some(known) = self.state().stream_named(name) {
+            let stream = known.stream;
+            // A stream that was split keeps its ID: it may still have something to acknowledge.
+            if !known.is_removed() {
+                return stream;
+            }
+            if self.state().removals.leaving.contains_key(&stream) {
+                self.finish_removal(now, stream);
+            }
         }
-        let before = self.state().stream_named(name).map(|known| known.stream);
-        if let Some(before) =
-            before.filter(|known| self.state().removals.leaving.contains_key(known))
-        {
-            self.finish_removal(now, before);
-        }
+
         // A server that returns replaces the rows that it left behind.
-        let kept = self.state().removals.kept_rows.iter().filter(|(_, server)| server == name);
-        let kept: Vec<_> = kept.map(|(table, _)| table.clone()).collect();
-        kept.iter().for_each(|table| self.copy_requests().request_all_parts(now, table));
-        let stream = SourceTabletId(self.state().streams.len() as u32);
-        let at = self.state().safe.map_or(HybridTime::MIN, |(_, time)| time);
-        let is_late = self.state().joins_late();
-        if is_late
-            && (!kept.is_empty()
-                || !self.state().undecided.is_empty()
-                || self.state().safe.is_none())
-        {
+        let tables_with_rows: Vec<String> = self
+            .state()
+            .removals
+            .kept_rows
+            .iter()
+            .filter(|(_, server)| server == name)
+            .map(|(table, _)| table.clone())
+            .collect();
+        for table in &tables_with_rows {
+            self.copy_requests().request_all_parts(now, table);
+        }
+
+        let state = self.state();
+        let stream = SourceTabletId(state.streams.len() as u32);
+        let at = state.safe.map_or(HybridTime::MIN, |(_, time)| time);
+        // An undecided transaction may have a branch on the new server. For those that commit
+        // later, `hold_for_joining` begins the hold.
+        let needs_hold =
+            !tables_with_rows.is_empty() || !state.undecided.is_empty() || state.safe.is_none();
+        if state.joins_late() && needs_hold {
             self.log.hold_for(now, Awaited::Server(name.to_owned()));
         }
         self.log.add(now, Item::StreamJoined { stream, name: name.to_owned(), at });
@@ -132,42 +152,13 @@ impl Coordinator {
             return Err(Refused::UnknownStream(name.to_owned()));
         };
         let stream = record.stream;
+
+        // The new epoch fences the stream's previous puller (rule "fencing").
         let puller = Epoch(record.puller.0 + 1);
         self.pullers.stopped.remove(&stream);
         self.log.add(now, Item::PullerOpened { stream, epoch: puller });
         let state = self.log.state();
-        let branches = state
-            .transactions
-            .iter()
-            .flat_map(|t| t.branches.iter().map(move |branch| (t, branch)));
-        let open = branches
-            .filter(|(_, branch)| branch.stream == stream && !branch.ended && !branch.bystander);
-        let open = open.map(|(transaction, branch)| OpenBranchView {
-            transaction: transaction.source.clone(),
-            label: branch.label().map(str::to_owned),
-            opened: branch.opened,
-            records: branch.records,
-            applying: branch.applying,
-        });
-        let evicted =
-            state.open_names.get(&stream).into_iter().flatten().map(|name| OpenBranchView {
-                transaction: name.transaction.clone(),
-                label: None,
-                opened: name.opened,
-                records: 0,
-                applying: false,
-            });
-        let mut open_branches: Vec<_> = open.chain(evicted).collect();
-        open_branches.sort_by_key(|branch| branch.opened);
-        // If an evicted branch has arrived again since, the entry from its transaction is the one
-        // to keep.
-        open_branches.dedup_by_key(|branch| branch.opened);
         let record = &state.streams[stream.0 as usize];
-        let before = state.streams[..state.generation.first.0 as usize]
-            .iter()
-            .filter(|before| before.name == name);
-        let identified =
-            before.chain([record]).rfind(|record| !record.identity.is_empty()).unwrap_or(record);
         let opening = StreamOpening {
             stream,
             puller,
@@ -175,9 +166,9 @@ impl Coordinator {
             last_commit: state.incidents.last_commits.get(&stream).copied(),
             relied_on: state.relied_on(record),
             stored: record.stored.clone(),
-            open_branches,
+            open_branches: open_branches(state, stream),
             slot: record.slot,
-            identity: identified.identity.clone(),
+            identity: last_identity(state, record).to_owned(),
             terms: self.terms(stream),
         };
         Ok(self.log.promise(opening))
@@ -201,6 +192,7 @@ impl Coordinator {
                 record.name, report.acknowledged
             )));
         }
+
         let is_empty = report.facts.is_empty()
             && upto == report.follows
             && report.acknowledged <= record.acknowledged;
@@ -208,7 +200,9 @@ impl Coordinator {
             // The checkpoint that the report repeats may be in an entry that is still in flight.
             return Ok(self.log.promise(upto));
         }
+
         self.drop_ignored_markers(&mut report);
+        // The hold must be in the log before any decision that this report leads to.
         self.hold_for_joining(now, &report);
         self.log.add(now, Item::Report(report));
         self.settle(now);
@@ -239,17 +233,16 @@ impl Coordinator {
     /// Whether a copy, or a joining stream, waits for this stream to advance before it can start or
     /// become visible.
     fn copies_wait_for(&self, stream: SourceTabletId, head: OpId) -> bool {
-        let mut fences = self.state().live_streams().filter_map(StreamRecord::open_fence);
-        let waits = fences.any(|fence| fence.waits_for_head(stream, head));
-        let copies = self.state().copies(stream);
-        let blocks_start = |copy: &TableCopy| {
-            copy.state == CopyState::Pending && copy.after < OpId::MAX && head < copy.after
-        };
-        waits
-            || self.state().is_behind_alteration(stream)
-            || copies.iter().any(|copy| {
-                blocks_start(copy) || copy.as_ready().is_some_and(|(_, snapshot)| head < snapshot)
-            })
+        let state = self.state();
+        let mut fences = state.live_streams().filter_map(StreamRecord::open_fence);
+        let mut awaited_positions = state
+            .copies(stream)
+            .iter()
+            .filter(|copy| !matches!(copy.state, CopyState::Running { .. }))
+            .filter_map(TableCopy::waits_for);
+        fences.any(|fence| fence.waits_for_head(stream, head))
+            || state.is_behind_alteration(stream)
+            || awaited_positions.any(|position| head < position)
     }
 
     /// Returns the position that a stream is known to have reached, whether or not it was logged.
@@ -257,12 +250,10 @@ impl Coordinator {
     #[must_use]
     pub fn head(&self, name: &str) -> Option<OpId> {
         let record = self.state().stream_named(name)?;
-        Some(
-            self.pullers
-                .heads
-                .get(&record.stream)
-                .map_or(record.head, |reported| record.head.max(*reported)),
-        )
+        match self.pullers.heads.get(&record.stream) {
+            Some(&reported) => Some(reported.max(record.head)),
+            None => Some(record.head),
+        }
     }
 
     /// Records that the stream's puller stopped (or resumed), so that `explain` can report it for
@@ -273,6 +264,55 @@ impl Coordinator {
             None => self.pullers.stopped.remove(&stream),
         };
     }
+}
+
+/// Returns the branches that a stream has reported and not ended, in the order in which they
+/// opened.
+fn open_branches(state: &State, stream: SourceTabletId) -> Vec<OpenBranchView> {
+    let mut views = Vec::new();
+    for transaction in state.transactions.iter() {
+        for branch in &transaction.branches {
+            if branch.stream == stream && !branch.ended && !branch.bystander {
+                views.push(OpenBranchView {
+                    transaction: transaction.source.clone(),
+                    label: branch.label().map(str::to_owned),
+                    opened: branch.opened,
+                    records: branch.records,
+                    applying: branch.applying,
+                });
+            }
+        }
+    }
+
+    // The new puller must also continue the branches of evicted transactions (`state/names.rs`).
+    for name in state.open_names.get(&stream).into_iter().flatten() {
+        views.push(OpenBranchView {
+            transaction: name.transaction.clone(),
+            label: None,
+            opened: name.opened,
+            records: 0,
+            applying: false,
+        });
+    }
+
+    // If an evicted branch has arrived again since, the stable sort keeps the view from its
+    // transaction.
+    views.sort_by_key(|view| view.opened);
+    views.dedup_by_key(|view| view.opened);
+    views
+}
+
+/// Returns the identity of a stream's server, or else the last one that an earlier generation has
+/// recorded under the same name. It is empty if there is none.
+fn last_identity<'a>(state: &'a State, record: &'a StreamRecord) -> &'a str {
+    if !record.identity.is_empty() {
+        return &record.identity;
+    }
+    let earlier_streams = &state.streams[..state.generation.first.0 as usize];
+    earlier_streams
+        .iter()
+        .rfind(|earlier| earlier.name == record.name && !earlier.identity.is_empty())
+        .map_or("", |earlier| &earlier.identity)
 }
 
 #[cfg(test)]
@@ -296,6 +336,7 @@ mod tests {
         );
         machine.handle_open_stream(now, "shard-a").unwrap();
         assert_eq!(machine.check_slot_owner("shard-a", "slot \"a\""), Ok(()));
+
         // The stream leaves and joins again: the existing slot still belongs to this log.
         machine.handle_configured(now, &[]);
         machine.handle_configured(now, &["shard-a"]);

@@ -1,4 +1,8 @@
 //! Read points: how far readers may read.
+//!
+//! `latest` is the durable end of the log, or the entry before the current hold. `safe` is the last
+//! durable safe time. The state runs ahead of the log, so a new safe point waits here until its
+//! entry is durable (rule "durable first").
 
 use super::Coordinator;
 use crate::coordinator::state::ReadPoint;
@@ -31,6 +35,7 @@ impl ReadPoints {
         self.pending.push_back(point);
     }
 
+    /// Offers the safe points up to this position to readers.
     pub(super) fn handle_durable(&mut self, position: LogPosition) {
         while let Some(&point) = self.pending.front().filter(|point| point.position <= position) {
             self.safe = Some(point);
@@ -60,15 +65,7 @@ impl Coordinator {
     #[must_use]
     pub fn latest(&self) -> Option<ReadPoint> {
         if self.is_between_generations() {
-            let generation = &self.state().generation;
-            let is_overtaken = self.durable() < generation.visible_at
-                && generation.visible_at < generation.started_at;
-            let is_intact =
-                self.read_points.safe.is_some() && !generation.is_write_lost && !is_overtaken;
-            return is_intact.then_some(ReadPoint {
-                position: generation.started_at.min(self.durable()),
-                time: HybridTime::MAX,
-            });
+            return self.end_of_previous_generation();
         }
         let is_open = self.read_points.readable_from.is_some_and(|from| from <= self.durable());
         let mut position =
@@ -78,6 +75,21 @@ impl Coordinator {
         }
         (self.state().streams.is_empty() || is_open)
             .then_some(ReadPoint { position, time: HybridTime::MAX })
+    }
+
+    /// Returns the point at which readers stay while a generation joins, if its rows are intact.
+    fn end_of_previous_generation(&self) -> Option<ReadPoint> {
+        let generation = &self.state().generation;
+        // Another generation has begun before the entry that shows the last one is durable.
+        let is_overtaken =
+            self.durable() < generation.visible_at && generation.visible_at < generation.started_at;
+        if self.read_points.safe.is_none() || generation.is_write_lost || is_overtaken {
+            return None;
+        }
+        Some(ReadPoint {
+            position: generation.started_at.min(self.durable()),
+            time: HybridTime::MAX,
+        })
     }
 
     /// Whether new decisions apply on top of a copy that is not visible yet.
@@ -96,7 +108,8 @@ impl Coordinator {
         }
     }
 
-    /// With a common clock: returns the source's time that a replica without row versions shows at a recent position.
+    /// With a common clock: returns the source's time that a replica without row versions shows at
+    /// a recent position.
     #[must_use]
     pub fn safe_time_at(&self, position: LogPosition) -> Option<HybridTime> {
         let recent = self.read_points.recent.as_ref()?;

@@ -5,10 +5,39 @@ use super::replacing::parts;
 use super::{Coordinator, Promise};
 use crate::coordinator::log::CommitOrder;
 use crate::coordinator::state::StreamRecord;
+use crate::problem::Problem;
 use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId, matches_table};
 
 /// Pairs of source tablet name and table name.
 pub(super) type RecopiedTables = Vec<(String, String)>;
+
+/// Why a request for new copies is refused.
+#[derive(Debug, thiserror::Error)]
+pub enum RecopyError {
+    #[error("no source server is configured")]
+    NoSource,
+    #[error("source tablet {stream:?} does not exist")]
+    UnknownStream { stream: String },
+    #[error("source tablet {stream:?} does not exist, or has no tables")]
+    NoTables { stream: String },
+    /// `similar` is a replicated table of the same name in another schema.
+    #[error("table {table}{} is not replicated{}", of_stream(.stream), suggestion(.similar))]
+    UnknownTable { table: String, stream: Option<String>, similar: Option<String> },
+    #[error("source tablet {stream:?} does not need another slot: {cause}")]
+    SlotIsIntact { stream: String, cause: Problem },
+    #[error(
+        "{table} was already copied at the source's latest safe time, and nothing has arrived since"
+    )]
+    AlreadyCopied { table: String },
+}
+
+fn of_stream(stream: &Option<String>) -> String {
+    stream.as_ref().map(|stream| format!(" of source tablet {stream:?}")).unwrap_or_default()
+}
+
+fn suggestion(table: &Option<String>) -> String {
+    table.as_ref().map(|table| format!("; did you mean {table}?")).unwrap_or_default()
+}
 
 impl Coordinator {
     /// Requests new copies of a stream, of a table, or of one stream's part of a table, and returns
@@ -22,27 +51,27 @@ impl Coordinator {
         now: HybridTime,
         stream: Option<&str>,
         table: Option<&str>,
-    ) -> Result<Promise<RecopiedTables>, String> {
+    ) -> Result<Promise<RecopiedTables>, RecopyError> {
         if self.state().commit_order == CommitOrder::CommonClock {
             return self.recopy_source(now, stream, table).map(|tables| self.log.promise(tables));
         }
-        let live = self
-            .state()
-            .streams
-            .iter()
-            .filter(|s| !s.left && stream.is_none_or(|name| name == s.name));
-        let is_stopped =
-            |stream| self.pullers.why_stopped(stream).is_some() || self.rewound(stream).is_some();
-        let stopped =
-            |s: &&StreamRecord| stream.is_some() && table.is_none() && is_stopped(s.stream);
-        if let Some(to_rejoin) = live.clone().find(stopped).map(|record| record.stream) {
-            return self.rejoin_stopped(now, to_rejoin);
+        let is_whole_stream = stream.is_some() && table.is_none();
+        let is_selected = |record: &&StreamRecord| stream.is_none_or(|name| name == record.name);
+        let selected: Vec<_> =
+            self.state().live_streams().filter(is_selected).map(|record| record.stream).collect();
+        let mut requested = Vec::new();
+        for id in selected {
+            let is_stopped = self.pullers.why_stopped(id).is_some() || self.rewound(id).is_some();
+            if is_whole_stream && is_stopped {
+                return self.rejoin_stopped(now, id);
+            }
+            for copy in self.state().copies(id) {
+                if table.is_none_or(|name| matches_table(name, &copy.table)) {
+                    requested.push((id, copy.table.clone()));
+                }
+            }
         }
-        let copies = live.flat_map(|s| s.copies.iter().map(move |copy| (s, copy)));
-        let requested =
-            copies.filter(|(_, copy)| table.is_none_or(|name| matches_table(name, &copy.table)));
-        let mut requested: Vec<_> =
-            requested.map(|(s, copy)| (s.stream, copy.table.clone())).collect();
+
         if requested.is_empty() {
             return Err(self.describe_unknown(stream, table));
         }
@@ -50,6 +79,7 @@ impl Coordinator {
             let others = self.replacement_rules().copied_with(stream, &table);
             requested.extend(others.into_iter().map(|other| (other, table.clone())));
         }
+
         requested.sort_unstable();
         requested.dedup();
         for (stream, table) in &requested {
@@ -73,11 +103,11 @@ impl Coordinator {
         table: &str,
         position: LogPosition,
     ) -> Promise<()> {
-        let lost = parts(self.state(), table)
-            .filter(|(_, copy)| copy.is_complete() && copy.visible_at <= position);
-        for (stream, after) in
-            lost.map(|(record, copy)| (record.stream, copy.after)).collect::<Vec<_>>()
-        {
+        let lost: Vec<_> = parts(self.state(), table)
+            .filter(|(_, copy)| copy.is_complete() && copy.visible_at <= position)
+            .map(|(record, copy)| (record.stream, copy.after))
+            .collect();
+        for (stream, after) in lost {
             self.copy_reasons.note(table, "the replica could not make its last change visible");
             self.copy_requests().request_other_parts(now, stream, table);
             self.copy_requests().request_copy(now, stream, table, after, OldRows::Keep);
@@ -86,19 +116,20 @@ impl Coordinator {
         self.log.promise(())
     }
 
-    /// Returns the error message for a request that matches no table part.
-    fn describe_unknown(&self, stream: Option<&str>, table: Option<&str>) -> String {
+    /// Returns the error for a request that matches no table part.
+    fn describe_unknown(&self, stream: Option<&str>, table: Option<&str>) -> RecopyError {
         let Some(table) = table else {
-            let stream = stream.unwrap_or_default();
-            return format!("source tablet {stream:?} does not exist, or has no tables");
+            return RecopyError::NoTables { stream: stream.unwrap_or_default().to_owned() };
         };
         let names = self.state().live_streams().flat_map(|s| &s.copies).map(|copy| &copy.table);
         let similar = names
             .filter(|name| *name != table)
             .find(|name| name.rsplit('.').next() == table.rsplit('.').next());
-        let hint = similar.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
-        let of = stream.map(|stream| format!(" of source tablet {stream:?}")).unwrap_or_default();
-        format!("table {table}{of} is not replicated{hint}")
+        RecopyError::UnknownTable {
+            table: table.to_owned(),
+            stream: stream.map(str::to_owned),
+            similar: similar.cloned(),
+        }
     }
 
     /// Rejoins a stopped stream, with a new slot.
@@ -106,11 +137,11 @@ impl Coordinator {
         &mut self,
         now: HybridTime,
         stream: SourceTabletId,
-    ) -> Result<Promise<RecopiedTables>, String> {
+    ) -> Result<Promise<RecopiedTables>, RecopyError> {
         let name = self.state().stream_name(stream).to_owned();
         if let Some(cause) = self.refusal_of(stream) {
             // Its slot still exists, so it resumes from its checkpoint once the cause is fixed.
-            return Err(format!("source tablet {name:?} does not need another slot: {cause}"));
+            return Err(RecopyError::SlotIsIntact { stream: name, cause: cause.clone() });
         }
 
         let copies = self.state().copies(stream);

@@ -1,8 +1,13 @@
 //! Follows a change of a table's key without a copy.
 //!
-//! Readers are held until the stream has passed the reading that shows the new key. All rows with earlier
-//! keys are therefore in one transaction of the replica, which applies them first (`replica/follow/keys.rs`).
-//! That would reorder them with other servers' rows, so a table of several servers is copied.
+//! Readers are held until the stream has passed the reading that shows the new key. All rows with
+//! earlier keys are therefore in one transaction of the replica, which applies them first
+//! (`replica/follow/keys.rs`). That would reorder them with other servers' rows, so a table of
+//! several servers is copied.
+//!
+//! For example, the primary key changes from `(id)` to `(tenant, id)`. Earlier deletes name only
+//! `id`, and later inserts may repeat an `id`. So the replica applies the earlier rows, drops the
+//! index of the old key, and then applies the later rows (rule "one key at a time").
 
 use super::Coordinator;
 use super::binding::all_parts;
@@ -44,8 +49,8 @@ impl Coordinator {
         })
     }
 
-    /// Returns whether the replica can apply rows with this version's key, or `None` unless the part's
-    /// key has changed since its copy.
+    /// Returns whether the replica can apply rows with this version's key, or `None` unless the
+    /// part's key has changed since its copy.
     pub(super) fn accepts_key(
         &self,
         stream: SourceTabletId,
@@ -60,14 +65,14 @@ impl Coordinator {
         {
             return None;
         }
+
         let is_current = self.bound_key(table, version) == self.copied_key(stream, name);
         let is_changing =
             state.pending_history(stream, name).is_some_and(|history| history.has_new_key);
+        if !is_changing {
+            return Some(is_current);
+        }
         // Rows that were committed after the reading might be decided after the hold.
-        Some(if is_changing {
-            info.is_key_sent && (is_current || info.is_read)
-        } else {
-            is_current
-        })
+        Some(info.is_key_sent && (is_current || info.is_read))
     }
 }

@@ -1,8 +1,12 @@
-//! Follows a renamed enum label without a copy, if there is one source server. `log/labels.rs` explains
-//! how rows with the old name are translated.
+//! Follows a renamed enum label without a copy, if there is one source server. `log/labels.rs`
+//! explains how rows with the old name are translated.
 //!
-//! A reading of the catalog does not show which names a label had in between. If it is the only label of
-//! its enum that changed, none of those was another label's, so the replica rejects them.
+//! A reading of the catalog does not show which names a label had in between. If it is the only
+//! label of its enum that changed, none of those was another label's, so the replica rejects them.
+//!
+//! For example, after `ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'` the replica renames its label,
+//! and `sad` becomes `blue` in the rows that are still on their way. If a new label is later called
+//! `sad`, a row could mean either, and the table is copied.
 
 use super::Coordinator;
 use super::binding::{Changes, Unfollowed, bindings_of};
@@ -25,25 +29,21 @@ fn single_rename(known: &Scope<'_>, newer: &Scope<'_>, id: u32) -> Option<(Strin
     (changed.next().is_none() && from.name != to.name).then_some((from.name, to.name))
 }
 
-fn reused_name() -> Reason {
-    "an enum label has a name that another label had".to_owned()
-}
-
 /// Refuses a label that has a former name, because rows with that name could mean either label.
 fn check_unused(labels: &Labels, scope: &Scope<'_>) -> Result<(), Reason> {
     for id in scope.enums() {
         let Some(former) = labels.former.get(&id) else { continue };
-        let current = scope.labels(id).ok_or_else(reused_name)?;
+        let current = scope.labels(id).ok_or(Reason::ReusedLabel)?;
         if current.iter().any(|label| former.all.contains_key(&label.name)) {
-            return Err(reused_name());
+            return Err(Reason::ReusedLabel);
         }
     }
     Ok(())
 }
 
 impl Coordinator {
-    /// Follows the renamed labels in a reading of a stream's catalog. What is followed is logged in the
-    /// part's scope, so that comparing the two afterward finds no reason for a copy.
+    /// Follows the renamed labels in a reading of a stream's catalog. What is followed is logged in
+    /// the part's scope, so that comparing the two afterward finds no reason for a copy.
     pub(super) fn follow_labels(
         &mut self,
         now: HybridTime,
@@ -56,6 +56,7 @@ impl Coordinator {
         })
     }
 
+    /// Adds the renamed labels that one table uses to `changes`.
     fn follow_labels_of(
         &self,
         stream: SourceTabletId,
@@ -69,6 +70,7 @@ impl Coordinator {
         if table.has_scope(known) {
             return Ok(());
         }
+
         let known = Scope::parse(known);
         let newer = Scope::parse(&table.scope);
         let is_changed = |id: &u32| known.parts_of(*id).ne(newer.parts_of(*id));
@@ -76,6 +78,7 @@ impl Coordinator {
         if changed.is_empty() {
             return Ok(());
         }
+
         let Some((table_id, _)) = state.tables.find(name) else { return Ok(()) };
         let before = bindings_of(state, name);
         let mut bindings = before.clone();
@@ -83,29 +86,30 @@ impl Coordinator {
         if labels.stream != stream {
             return Ok(());
         }
+
         let shapes = self.translatable_shapes(stream, table, &bindings).unwrap_or_default();
         let mut steps = Vec::new();
         let mut followed = Vec::new();
         for id in changed {
             let type_name = shapes.iter().find_map(|(_, shape)| shape.name_of(id));
-            match type_name.zip(single_rename(&known, &newer, id)) {
-                Some((type_name, (from, to))) => {
-                    if !labels.former.entry(id).or_default().rename(&from, &to) {
-                        return Err(reused_name());
-                    }
-                    steps.push(Step::RenameLabel { id, type_name: type_name.to_owned(), from, to });
-                    followed.push(id);
+            if let Some(type_name) = type_name
+                && let Some((from, to)) = single_rename(&known, &newer, id)
+            {
+                let is_renamed = labels.former.entry(id).or_default().rename(&from, &to);
+                if !is_renamed {
+                    return Err(Reason::ReusedLabel);
                 }
-                None => {
-                    if let Some(former) = labels.former.get_mut(&id) {
-                        former.translated.clear();
-                    }
-                }
+                steps.push(Step::RenameLabel { id, type_name: type_name.to_owned(), from, to });
+                followed.push(id);
+            } else if let Some(former) = labels.former.get_mut(&id) {
+                former.translated.clear();
             }
         }
+
         check_unused(&labels, &newer)?;
         if !followed.is_empty() {
             labels.shapes.extend(shapes);
+            // The value for rows that lack a column may contain the renamed label too.
             for (column, fill) in &mut bindings.fills {
                 if let Some(value) = labels.translate(column, &fill.value) {
                     fill.value = value;
@@ -118,6 +122,7 @@ impl Coordinator {
                 Item::Binding(BindingItem::History { stream, table: name.to_owned(), history }),
             ]);
         }
+
         if !labels.former.is_empty() {
             bindings.labels = Some(labels);
         }
@@ -127,7 +132,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Returns the columns that contain labels, by the replica's names, if a rename may be followed.
+    /// Returns the columns that contain labels, by the replica's names, if a rename may be
+    /// followed.
     fn translatable_shapes(
         &self,
         stream: SourceTabletId,
@@ -137,7 +143,7 @@ impl Coordinator {
         let state = self.state();
         let known = &self.settled_part(stream, &table.name)?.published;
         let scope = Scope::parse(state.scope(stream, &table.name));
-        // The notes keep readers from rows that are ahead of this reading. The other order of decisions
+        // The notes keep readers from rows that are ahead of this reading. The atomic commit order
         // tells keys apart by their text.
         let is_possible = state.live_streams().count() == 1
             && state.commit_order == CommitOrder::Ordered
@@ -146,6 +152,7 @@ impl Coordinator {
         if !is_possible {
             return None;
         }
+
         let mut shapes = Vec::new();
         for column in &table.columns {
             let Some(shape) = &table.details_of(column.number)?.shape else { continue };
@@ -157,7 +164,8 @@ impl Coordinator {
         Some(shapes)
     }
 
-    /// Stops translating a part's rows, because it is about to be copied and may have other types then.
+    /// Stops translating a part's rows, because it is about to be copied and may have other types
+    /// then.
     pub(super) fn forget_labels(&mut self, now: HybridTime, stream: SourceTabletId, table: &str) {
         let state = self.state();
         let Some(bindings) = state.bound.get(table) else { return };

@@ -2,6 +2,7 @@
 //! the rule.
 
 use super::Coordinator;
+use super::binding::all_parts;
 use super::distributed::{self, Hide};
 use crate::coordinator::{Item, RemovalItem};
 use crate::problem::{Kind, Problem, REBUILD, command};
@@ -9,6 +10,8 @@ use crate::record::{HybridTime, SourceTabletId, matches_table};
 use std::collections::BTreeMap;
 
 impl Coordinator {
+    /// Stops waiting for a stream. It leaves at once, unless its prepared branches may still
+    /// commit.
     pub(super) fn begin_removal(&mut self, now: HybridTime, stream: SourceTabletId) {
         let has_joined = self.state().stream(stream).is_some_and(|record| record.joining.is_none());
         distributed::hide_tables_with_shards_on(&mut self.log, now, stream);
@@ -20,8 +23,10 @@ impl Coordinator {
         }
     }
 
+    /// Lets the removed streams leave that no transaction needs any more.
     pub(super) fn finish_removals(&mut self, now: HybridTime) {
-        for stream in self.state().removals.leaving.keys().copied().collect::<Vec<_>>() {
+        let leaving: Vec<_> = self.state().removals.leaving.keys().copied().collect();
+        for stream in leaving {
             if self.state().delays_removal(stream).is_none() {
                 self.finish_removal(now, stream);
             }
@@ -57,49 +62,40 @@ impl Coordinator {
     #[must_use]
     pub fn removal_problems(&self) -> Vec<Problem> {
         let state = self.state();
-        let leaving = state.removals.leaving.keys().map(|stream| {
-            let name = state.stream_name(*stream);
-            let problem =
-                Problem::new(Kind::ServerRemoval, format!("source server {name} is being removed"));
-            let Some(transaction) = state.delays_removal(*stream) else { return problem };
-            let id = transaction.source.to_string();
-            let message = format!("{}, but transaction {id} has a part on it", problem.message);
-            let remedy = format!(
-                "wait until the other servers have ended it; `{}` shows which",
-                command("explain", &id)
-            );
-            problem.with_message(message).with_remedy(remedy)
-        });
-        let blocked = state.removals.kept_rows.iter().filter(|(table, _)| {
-            self.replacement_rules().would_delete_kept_rows(table)
-                && state
-                    .live_streams()
-                    .any(|record| state.table_copy(record.stream, table).is_some())
-        });
-        let blocked = blocked.map(|(table, server)| {
-            let message = format!(
-                "table {table} needs a new copy, which would delete the rows of the removed source \
-                 server {server}"
-            );
-            Problem::new(Kind::ServerRemoval, message)
-                .with_table(table)
-                .with_remedy("save the rows that you need in another table, then allow it")
-                .with_command(command("skip --table", table))
-        });
-        let renamed = state.live_streams().filter_map(|record| {
-            let (table, removed) = state.may_duplicate_rows(record.stream)?;
-            let message = format!(
-                "source server {} is the removed server {removed} or a clone of it, so its copy may \
-                 duplicate the rows that remain in {table}",
-                record.name
-            );
-            let remedy = format!(
-                "if it has other rows, run `{}`, after which a later copy may delete the old ones; \
-                 otherwise rebuild, which deletes the rows of all removed servers",
-                command("skip --table", table));
-            Some(Problem::new(Kind::ServerRemoval, message).with_remedy(remedy).with_command(REBUILD.into()))
-        });
-        leaving.chain(blocked).chain(renamed).collect()
+        let mut problems = Vec::new();
+        for &stream in state.removals.leaving.keys() {
+            problems.push(self.unfinished_removal(stream));
+        }
+
+        for (table, server) in &state.removals.kept_rows {
+            if self.replacement_rules().would_delete_kept_rows(table)
+                && all_parts(state, table).next().is_some()
+            {
+                problems.push(copy_would_delete(table, server));
+            }
+        }
+
+        for record in state.live_streams() {
+            if let Some((table, removed)) = state.may_duplicate_rows(record.stream) {
+                problems.push(copy_may_duplicate(&record.name, removed, table));
+            }
+        }
+        problems
+    }
+
+    fn unfinished_removal(&self, stream: SourceTabletId) -> Problem {
+        let name = self.state().stream_name(stream);
+        let problem =
+            Problem::new(Kind::ServerRemoval, format!("source server {name} is being removed"));
+        let Some(transaction) = self.state().delays_removal(stream) else { return problem };
+
+        let id = transaction.source.to_string();
+        let message = format!("{}, but transaction {id} has a part on it", problem.message);
+        let remedy = format!(
+            "wait until the other servers have ended it; `{}` shows which",
+            command("explain", &id)
+        );
+        problem.with_message(message).with_remedy(remedy)
     }
 
     /// Returns a warning for each removed server whose rows remain, and for a setting
@@ -110,27 +106,59 @@ impl Coordinator {
         for (table, server) in &self.state().removals.kept_rows {
             tables.entry(server).or_default().push(table);
         }
-        let warning = |(server, tables): (&str, Vec<&str>)| {
-            let tables = match tables[..] {
-                [table] => table.to_owned(),
-                _ => format!("{} tables", tables.len()),
-            };
-            if self.state().removals.has_source_column {
-                return format!(
-                    "the rows of the removed source server {server} remain in {tables}, until you \
-                     delete them by their untorn_source or run `{REBUILD}`; `untorn skip --table '*'` \
-                     ends this warning"
-                );
-            }
+        let mut warnings = Vec::new();
+        for (server, tables) in tables {
+            warnings.push(self.kept_rows_warning(server, &tables));
+        }
+        if self.source_column_change().is_some() {
+            warnings.push(format!(
+                "the new value of replica.source_column takes effect with `{REBUILD}`"
+            ));
+        }
+        warnings
+    }
+
+    fn kept_rows_warning(&self, server: &str, tables: &[&str]) -> String {
+        let tables = match *tables {
+            [table] => table.to_owned(),
+            _ => format!("{} tables", tables.len()),
+        };
+        if self.state().removals.has_source_column {
+            format!(
+                "the rows of the removed source server {server} remain in {tables}, until you \
+                 delete them by their untorn_source or run `{REBUILD}`; `untorn skip --table '*'` \
+                 ends this warning"
+            )
+        } else {
             format!(
                 "the rows of the removed source server {server} remain in {tables}; `untorn \
                  recopy` deletes them, and automatic copies wait until `untorn skip --table '*'` \
                  allows that"
             )
-        };
-        let pending = self.source_column_change().map(|_| {
-            format!("the new value of replica.source_column takes effect with `{REBUILD}`")
-        });
-        tables.into_iter().map(warning).chain(pending).collect()
+        }
     }
+}
+
+fn copy_would_delete(table: &str, server: &str) -> Problem {
+    let message = format!(
+        "table {table} needs a new copy, which would delete the rows of the removed source \
+         server {server}"
+    );
+    Problem::new(Kind::ServerRemoval, message)
+        .with_table(table)
+        .with_remedy("save the rows that you need in another table, then allow it")
+        .with_command(command("skip --table", table))
+}
+
+fn copy_may_duplicate(server: &str, removed: &str, table: &str) -> Problem {
+    let message = format!(
+        "source server {server} is the removed server {removed} or a clone of it, so its copy may \
+         duplicate the rows that remain in {table}"
+    );
+    let remedy = format!(
+        "if it has other rows, run `{}`, after which a later copy may delete the old ones; \
+         otherwise rebuild, which deletes the rows of all removed servers",
+        command("skip --table", table)
+    );
+    Problem::new(Kind::ServerRemoval, message).with_remedy(remedy).with_command(REBUILD.into())
 }

@@ -1,5 +1,14 @@
 //! Follows renamed tables without a copy. A table of the log is bound to each server's table by
 //! its OID. It gets a new name with the first server, and the others stay bound to it.
+//!
+//! # Example
+//!
+//! Servers A and B each run `ALTER TABLE orders RENAME TO purchases`.
+//!
+//! 1. A's reading shows the known OID under the new name. The log and the replica rename the table,
+//!    and its bindings record that B calls it `orders` (`rename_table`).
+//! 2. B's readings and rows still say `orders`, and are treated as `purchases` (`keep_name`).
+//! 3. Once B has migrated too, its own name is forgotten (`forget_source_names`).
 
 use super::Coordinator;
 use super::binding::{Changes, all_parts, bindings_of};
@@ -24,16 +33,16 @@ impl Coordinator {
     /// Returns the log's name for the table that a stream calls `name`.
     pub(super) fn bound_name(&self, stream: SourceTabletId, name: &str, relation: u32) -> String {
         let state = self.state();
-        let is_same = |copy: &&TableCopy| copy.published.relation == relation;
-        let found = match state.table_copy(stream, name).filter(is_same) {
-            None if self.settings.follows_schema => state.copies(stream).iter().find(is_same),
-            found => found,
-        };
-        let is_bound = |copy: &&TableCopy| {
-            state.bound.get(&copy.table).is_some()
-                || self.settled_part(stream, &copy.table).is_some()
-        };
-        found.filter(is_bound).map_or(name, |copy| &copy.table).to_owned()
+        let has_same_oid = |copy: &&TableCopy| copy.published.relation == relation;
+        let mut part = state.table_copy(stream, name).filter(has_same_oid);
+        if part.is_none() && self.settings.follows_schema {
+            part = state.copies(stream).iter().find(has_same_oid);
+        }
+        let Some(part) = part else { return name.to_owned() };
+
+        let is_bound = state.bound.get(&part.table).is_some()
+            || self.settled_part(stream, &part.table).is_some();
+        if is_bound { part.table.clone() } else { name.to_owned() }
     }
 
     /// Returns how often a stream's table has lost its binding to a table of the log. The stream
@@ -56,16 +65,10 @@ impl Coordinator {
             self.forget_source_names(now, stream, tables, &BTreeSet::new());
             return Cow::Borrowed(tables);
         }
-        let copies = self.state().copies(stream);
-        let known: BTreeMap<u32, &str> =
-            copies.iter().map(|copy| (copy.published.relation, &*copy.table)).collect();
-        let renamed = tables.iter().enumerate().filter_map(|(index, table)| {
-            let name = known.get(&table.relation).filter(|name| **name != table.name)?;
-            Some((index, (*name).to_owned()))
-        });
-        let mut renamed: Vec<(usize, String)> = renamed.collect();
+        let mut renamed = self.renamed_tables(stream, tables);
         let mut bound = Cow::Borrowed(tables);
         let mut lagging = BTreeSet::new();
+
         // One rename may free the name that another needs, so they are logged in rounds.
         while !renamed.is_empty() {
             let reading = Reading {
@@ -76,26 +79,51 @@ impl Coordinator {
             };
             let mut changes = Changes::default();
             let count = renamed.len();
-            renamed.retain(|(index, name)| {
-                let table = &tables[*index];
-                if self.keep_name(&reading, name, table, &mut changes) {
-                    bound.to_mut()[*index].name.clone_from(name);
-                    lagging.insert(name.clone());
-                    return false;
+            for (index, name) in std::mem::take(&mut renamed) {
+                let table = &tables[index];
+                if self.keep_name(&reading, &name, table, &mut changes) {
+                    bound.to_mut()[index].name.clone_from(&name);
+                    lagging.insert(name);
+                    continue;
                 }
-                !self.rename_table(&reading, name, table, &mut changes)
-            });
+                let is_followed = self.rename_table(&reading, &name, table, &mut changes);
+                if !is_followed {
+                    renamed.push((index, name));
+                }
+            }
             self.log_changes(now, changes);
             if renamed.len() == count {
                 break;
             }
         }
+
+        // The remaining tables are copied under their new names, where the stream must then write.
         if !renamed.is_empty() && self.replacement_rules().replaces_tables() {
             *self.lost_bindings.entry(stream).or_default() += 1;
         }
         self.catch_up_names(now, stream, flushed, tables);
         self.forget_source_names(now, stream, tables, &lagging);
         bound
+    }
+
+    /// Returns the index and the log's name of each table whose OID the log has under another name.
+    fn renamed_tables(
+        &self,
+        stream: SourceTabletId,
+        tables: &[PublishedTable],
+    ) -> Vec<(usize, String)> {
+        let copies = self.state().copies(stream);
+        let logged_names: BTreeMap<u32, &str> =
+            copies.iter().map(|copy| (copy.published.relation, copy.table.as_str())).collect();
+        let mut renamed = Vec::new();
+        for (index, table) in tables.iter().enumerate() {
+            if let Some(&name) = logged_names.get(&table.relation)
+                && name != table.name
+            {
+                renamed.push((index, name.to_owned()));
+            }
+        }
+        renamed
     }
 
     /// Keeps a server's table bound to a table of the log that another server calls by its name.
@@ -117,6 +145,7 @@ impl Coordinator {
         if !is_in_use || is_taken || !bindings.former_names.contains(&table.name) {
             return false;
         }
+
         if bindings.source_names.get(&stream) == Some(&table.name) {
             return true;
         }
@@ -141,6 +170,7 @@ impl Coordinator {
         if !self.can_give_up(reading, name) || !self.can_take(reading, &table.name) {
             return false;
         }
+
         let Some((id, _)) = state.tables.find(name) else { return false };
 
         let mut bindings = bindings_of(state, name);
@@ -157,6 +187,8 @@ impl Coordinator {
             to: table.name.clone(),
             with_schema: namespace == Scope::parse(&table.scope).namespace(),
         };
+
+        // If a part has the new name, `can_take` has found that the server dropped that table.
         if state.table_copy(stream, &table.name).is_some() {
             changes.dropped.push((stream, table.name.clone()));
         }
@@ -240,7 +272,8 @@ impl Coordinator {
             let relation = state.table_copy(stream, name).map(|copy| copy.published.relation);
             let is_listed = |table: &PublishedTable| {
                 Some(table.relation) == relation
-                    || [name, names.at_source(name)].contains(&&*table.name)
+                    || table.name == name
+                    || table.name == names.at_source(name)
             };
             (relation.is_some() || self.needs_attention(name)) && !tables.iter().any(is_listed)
         };

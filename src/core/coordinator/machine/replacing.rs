@@ -4,8 +4,8 @@
 //! one table depend on each other:
 //!
 //! - when one stream's part of a table needs a copy, every other part that is present is copied
-//!   too, unless the rows record their source server, or the part has kept its keys (`upserts`). Their
-//!   keys may be enough (`key_copies`);
+//!   too, unless the rows record their source server, or the part has kept its keys (`upserts`).
+//!   Their keys may be enough (`key_copies`);
 //! - none becomes visible until all copies that replace existing rows are ready, and then all
 //!   become visible in one entry. So a part that is copied for the first time is not discarded by
 //!   another part's copy, and does not block it either.
@@ -71,9 +71,9 @@ impl<'a> ReplacementRules<'a> {
         // The rows of a server that has dropped the table stay until the next copy is visible.
         let may_have_rows = |other: &StreamRecord| {
             let event = state.incidents.event(other.stream, table);
-            other.stream != stream
-                && (event == Some(&TableEvent::Left { was_visible: true })
-                    || own.visible_base.is_some() && !own.is_complete())
+            let has_dropped = event == Some(&TableEvent::Left { was_visible: true });
+            let is_being_replaced = own.visible_base.is_some() && !own.is_complete();
+            other.stream != stream && (has_dropped || is_being_replaced)
         };
         self.replaces_tables()
             && !state.removals.has_source_column
@@ -96,8 +96,8 @@ impl<'a> ReplacementRules<'a> {
         }
     }
 
-    /// Whether the next copy of a table would delete rows of a removed server that an operator has not
-    /// given up, or that may still be written to.
+    /// Whether the next copy of a table would delete rows of a removed server that an operator has
+    /// not given up, or that may still be written to.
     pub(super) fn would_delete_kept_rows(&self, table: &str) -> bool {
         let removals = &self.state.removals;
         let is_kept = removals.servers_with_rows(table).next().is_some()
@@ -120,24 +120,31 @@ impl<'a> ReplacementRules<'a> {
     /// visible with it, because they would delete those rows.
     pub(super) fn rejoining(&self, table: &str) -> Option<&'a StreamRecord> {
         let state = self.state;
+        if !self.replaces_tables() {
+            return None;
+        }
         let had_rows = |name: &str| {
             let mut before =
                 state.streams.iter().filter(|record| record.left && record.name == name);
             before.any(|record| state.table_copy(record.stream, table).is_some_and(was_visible))
         };
         let mut joining = state.live_streams().filter(|record| record.joining.is_some());
-        joining.find(|record| self.replaces_tables() && had_rows(&record.name))
+        joining.find(|record| had_rows(&record.name))
     }
 
     /// Returns a stream whose copy of the table all others must wait for: it replaces existing
     /// rows, and is not in `ready`.
     pub(super) fn awaited(&self, table: &str, ready: &[ReadyCopy]) -> Option<&'a StreamRecord> {
+        if !self.replaces_tables() {
+            return None;
+        }
         let is_ready =
             |stream| ready.iter().any(|copy| copy.stream == stream && copy.table == table);
-        let awaited = |(stream, copy): &(&StreamRecord, &TableCopy)| {
-            was_visible(copy) && !copy.is_complete() && !is_ready(stream.stream)
-        };
-        let found = parts(self.state, table).find(awaited).map(|(stream, _)| stream);
-        found.filter(|_| self.replaces_tables())
+        for (record, copy) in parts(self.state, table) {
+            if was_visible(copy) && !copy.is_complete() && !is_ready(record.stream) {
+                return Some(record);
+            }
+        }
+        None
     }
 }

@@ -1,9 +1,9 @@
 //! Rewrites that only the stream reveals.
 //!
-//! In the catalog, `VACUUM FULL` can look like `SET LOGGED` or `ALTER TYPE … USING`. An event trigger
-//! writes a note for the latter two. So while it fires, a table with a new file keeps its rows until
-//! the stream carries such a note. The note also says which columns may have other values, which
-//! `upserts` needs to know.
+//! In the catalog, `VACUUM FULL` can look like `SET LOGGED` or `ALTER TYPE … USING`. An event
+//! trigger writes a note for the latter two. So while it fires, a table with a new file keeps its
+//! rows until the stream carries such a note. The note also says which columns may have other
+//! values, which `upserts` needs to know.
 
 use super::copy_requests::OldRows;
 use super::upserts::MAY_HAVE_OTHER_ROWS;
@@ -31,14 +31,14 @@ pub struct RewriteNote {
     /// The attribute numbers of the existing columns that may have other values. `None` if anything
     /// may have changed, even which rows there are.
     pub columns: Option<BTreeSet<i16>>,
-    /// Whether the statement has only cast columns to their new types. Those types then show whether a
-    /// value has changed.
+    /// Whether the statement has only cast columns to their new types. Those types then show
+    /// whether a value has changed.
     pub is_cast: bool,
 }
 
 impl RewriteNote {
-    /// Parses an OID, which may be followed by ` only` or ` cast`, and attribute numbers. If these cannot
-    /// be read, the note says nothing about the columns.
+    /// Parses an OID, which may be followed by ` only` or ` cast`, and attribute numbers. If these
+    /// cannot be read, the note says nothing about the columns.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
@@ -94,17 +94,18 @@ impl Coordinator {
         let relations: BTreeSet<u32> = notes.iter().map(|note| note.relation).collect();
         let mut rewritten = Vec::new();
         for copy in state.copies(stream) {
-            let is_unnoticed = || {
-                state
-                    .column_history(stream, &copy.table)
-                    .is_some_and(|history| history.has_new_file)
-            };
-            if relations.contains(&copy.published.relation)
-                && (rewrite != Rewrite::Reported || is_unnoticed())
-            {
+            if !relations.contains(&copy.published.relation) {
+                continue;
+            }
+            // A reading since the commit has already requested the copy, unless it took the table's
+            // new file for harmless.
+            let history = state.column_history(stream, &copy.table);
+            let is_unnoticed = history.is_some_and(|history| history.has_new_file);
+            if rewrite != Rewrite::Reported || is_unnoticed {
                 rewritten.push((copy.table.clone(), copy.visible_base.is_some()));
             }
         }
+
         self.check_upserts(now, stream, notes);
         for (table, is_visible) in rewritten {
             if is_visible {

@@ -1,9 +1,9 @@
 //! Holds readers before a transaction that changes the schema, until the replica is ready to apply
 //! the new definitions together with the rows.
 //!
-//! Most rows are complete without those definitions, so this hold alone may be given up after a time. That
-//! time begins once the streams have passed the drops of tables. The replica knows whether the definitions
-//! remove or move rows, so the applier decides.
+//! Most rows are complete without those definitions, so this hold alone may be given up after a
+//! time. That time begins once the streams have passed the drops of tables. The replica knows
+//! whether the definitions remove or move rows, so the applier decides.
 
 use super::{Coordinator, Promise};
 use crate::coordinator::state::DROPPED_TABLES;
@@ -11,19 +11,20 @@ use crate::coordinator::{Awaited, ColumnHistory};
 use crate::limits::SCHEMA_HOLD_MAX;
 use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId};
 
-/// Not logged: a new leader waits again.
+/// The progress of the wait for new definitions. It is not logged, so a new leader waits again.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
 pub(super) struct SchemaHold {
-    /// The number of changes that were reported, and the number for which the replica is ready.
+    /// The number of changes that were reported.
     changes: u64,
+    /// The number of changes for which the replica is ready.
     ready_for: Option<u64>,
     /// Since when nothing else has been awaited.
     pub(super) since: Option<HybridTime>,
 }
 
 impl SchemaHold {
-    pub(super) fn is_over(&mut self, now: HybridTime) -> bool {
-        self.since.get_or_insert(now);
+    /// Whether the replica is ready for every change that was reported.
+    pub(super) fn is_ready(&self) -> bool {
         self.ready_for == Some(self.changes)
     }
 }
@@ -39,9 +40,10 @@ impl Coordinator {
         self.log.promise(self.state().position)
     }
 
-    /// Holds readers until a stream has passed a reading that no longer shows one of its tables. That table's
-    /// last changes are not applied, so their transactions are incomplete until it is dropped. Its rows leave in
-    /// the transaction that ends the hold, even if the stream has passed that reading already.
+    /// Holds readers until a stream has passed a reading that no longer shows one of its tables.
+    /// That table's last changes are not applied, so their transactions are incomplete until it is
+    /// dropped. Its rows leave in the transaction that ends the hold, even if the stream has passed
+    /// that reading already.
     pub(super) fn hold_for_dropped_table(
         &mut self,
         now: HybridTime,
@@ -65,8 +67,9 @@ impl Coordinator {
     /// Whether readers have waited too long for nothing but definitions.
     #[must_use]
     pub fn is_schema_overdue(&self, now: HybridTime) -> bool {
-        let waited = self.schema_hold.since.map(|since| since.seconds_behind(now));
-        waited >= Some(SCHEMA_HOLD_MAX.as_secs_f64()) && self.leftover_parts().is_empty()
+        let Some(since) = self.schema_hold.since else { return false };
+        since.seconds_behind(now) >= SCHEMA_HOLD_MAX.as_secs_f64()
+            && self.leftover_parts().is_empty()
     }
 
     /// Stops holding readers for a schema that is overdue, whatever has changed meanwhile.

@@ -85,25 +85,29 @@ impl Coordinator {
             // seen which.
             candidates = SourceTransactionId::named(name).collect();
         }
+
         candidates.retain(|source| self.is_blocking(source));
         let skipped = candidates.first().map(|source| SkipResult {
             id: self.state().transactions.find(source),
             omitted: self.describe_omitted(source),
             source: source.clone(),
         });
-        candidates
-            .into_iter()
-            .for_each(|transaction| self.log.add(now, Item::Cdc(CdcItem::GivenUp { transaction })));
+        for transaction in candidates {
+            self.log.add(now, Item::Cdc(CdcItem::GivenUp { transaction }));
+        }
         self.settle(now);
         self.log.promise(skipped)
     }
 
-    /// A committed transaction cannot be skipped, because its applied writes would remain.
+    /// Whether a transaction is committed. It then cannot be skipped, because its applied writes
+    /// would remain.
     fn is_committed(&self, source: &SourceTransactionId) -> bool {
         let decision = self.state().known(source).and_then(|known| known.decision);
         decision.is_some_and(|decision| decision.outcome != Outcome::Abort)
     }
 
+    /// Whether a transaction that is not committed stops a stream, or holds back safe time for
+    /// good.
     fn is_blocking(&self, source: &SourceTransactionId) -> bool {
         let state = self.state();
         let is_overdue = state.overdue().is_some_and(|(overdue, _)| overdue.source == *source);
@@ -122,6 +126,7 @@ impl Coordinator {
         })
     }
 
+    /// Describes the writes that the replica lacks if a transaction is skipped, by stream.
     fn describe_omitted(&self, source: &SourceTransactionId) -> Vec<String> {
         let state = self.state();
         let known = state.known(source).filter(|known| known.decision.is_none());
@@ -132,6 +137,8 @@ impl Coordinator {
         let named = listed.iter().map(|involved| involved.stream).chain(unreported);
         let checkpoint =
             |stream| state.stream(stream).map(|record| record.checkpoint).unwrap_or_default();
+
+        // Each of the following steps knows more, and replaces a stream's earlier description.
         let mut parts: BTreeMap<_, _> =
             named.map(|s| (s, format!("its writes after {}", checkpoint(s)))).collect();
         let writes =
@@ -144,11 +151,13 @@ impl Coordinator {
                 format!("{} from {} on", writes(branch.records), branch.opened),
             );
         }
+
         for dispute in state.disputes.all().filter(|dispute| dispute.transaction == *source) {
             if let Some(stored) = dispute.stored {
                 parts.insert(dispute.stream, format!("{} before {}", writes(stored), dispute.at));
             }
         }
+
         parts
             .into_iter()
             .map(|(stream, what)| format!("{}: {what}", state.stream_name(stream)))

@@ -3,6 +3,7 @@
 
 use super::Coordinator;
 use crate::coordinator::state::{ReadPoint, StreamRecord};
+use crate::record::OpId;
 use std::collections::BTreeMap;
 
 /// A WAL position per server: every commit that ends at or before it is visible. 0 for a server
@@ -24,11 +25,15 @@ impl Coordinator {
     pub fn decided_positions(&self) -> SourcePositions {
         let state = self.state();
         let reached = |record: &StreamRecord| {
-            let head =
-                self.head(&record.name).filter(|_| record.joining.is_none()).unwrap_or_default();
+            let head = match record.joining {
+                None => self.head(&record.name).unwrap_or_default(),
+                Some(_) => OpId::default(),
+            };
             head.last_complete_term()
         };
         let mut visible: Vec<u64> = state.streams.iter().map(reached).collect();
+
+        // A stream is visible only up to just before its first undecided commit.
         let undecided = state.undecided.iter().filter_map(|(_, id)| state.transactions.get(*id));
         for branch in
             undecided.flat_map(|transaction| &transaction.branches).filter(|branch| branch.ended)

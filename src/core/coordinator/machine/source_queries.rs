@@ -75,6 +75,7 @@ impl SourceQueries {
             self.prepared = QueryState::InFlight;
             outputs.push_back(Output::CheckPrepared { stream, transactions });
         }
+
         let is_due = millis_since(self.orphans_checked_at, now) >= ORPHAN_CHECK_AFTER_MS;
         if state.commit_order == CommitOrder::CommonClock && is_due {
             self.orphans_checked_at = now;
@@ -86,12 +87,12 @@ impl SourceQueries {
     /// flight.
     pub(super) fn next_query(&mut self, log: &mut PendingLog) -> Option<Output> {
         let state = log.state();
-        if (!state.discovery.unproved.is_empty()
+        let needs_round = !state.discovery.unproved.is_empty()
             || self.parts.needs_round(state)
-            || state.removals.needs_round())
-            && self.round == QueryState::Idle
-            && matches!(state.start, StartPhase::FirstCut { .. } | StartPhase::Complete)
-        {
+            || state.removals.needs_round();
+        let is_fence_passed =
+            matches!(state.start, StartPhase::FirstCut { .. } | StartPhase::Complete);
+        if needs_round && is_fence_passed && self.round == QueryState::Idle {
             self.round = QueryState::InFlight;
             self.parts.round_requested(state);
             // Commits that arrive from now on go into a later entry, because this round does not
@@ -103,10 +104,12 @@ impl SourceQueries {
                 streams: state.counted_streams().collect(),
             });
         }
+
         let mut live = state.live_streams().peekable();
         let is_ready_to_start = state.start == StartPhase::Slots
             && live.peek().is_some()
             && live.all(|s| s.slot.is_some());
+
         // Every round that excludes the joining stream started before this point: one still in
         // flight now lists too few streams.
         if self.fence == QueryState::Idle
@@ -137,9 +140,11 @@ impl Coordinator {
     /// will be retried.
     pub fn handle_fence(&mut self, now: HybridTime, fence: Option<Fence>) {
         self.queries.has_unresponsive_server = fence.is_none();
-        let Some(fence) = fence.and_then(|fence| {
-            Some(Fence { positions: self.counted_positions(fence.positions)?, ..fence })
-        }) else {
+        let complete = fence.and_then(|fence| {
+            let positions = self.counted_positions(fence.positions)?;
+            Some(Fence { positions, ..fence })
+        });
+        let Some(fence) = complete else {
             self.queries.fence = QueryState::Failed;
             return;
         };
@@ -185,16 +190,16 @@ impl Coordinator {
         }
     }
 
-    /// The least time between the beginnings of two rounds. Each asks all servers, so without a pause their
-    /// cost would grow with the number of servers times the number of transactions.
+    /// The least time between the beginnings of two rounds. Each asks all servers, so without a
+    /// pause their cost would grow with the number of servers times the number of transactions.
     #[must_use]
     pub fn discovery_interval(&self) -> Duration {
         let servers = u32::try_from(self.state().counted_streams().count()).unwrap_or(u32::MAX);
         self.settings.discovery_interval.unwrap_or(DISCOVERY_INTERVAL_PER_SERVER * servers)
     }
 
-    /// Returns a new `begun_after` for a requested round that has asked no server yet. That round then also
-    /// proves the commits that have arrived since the request.
+    /// Returns a new `begun_after` for a requested round that has asked no server yet. That round
+    /// then also proves the commits that have arrived since the request.
     pub fn begin_delayed_round(&mut self) -> Promise<LogPosition> {
         self.log.close_entry();
         // The round's result follows this position in the log, so it need not be durable first.
@@ -210,9 +215,12 @@ impl Coordinator {
         positions: Option<Vec<(SourceTabletId, OpId)>>,
     ) {
         self.queries.has_unresponsive_server = positions.is_none();
-        let positions = positions.filter(|_| self.queries.round != QueryState::Outdated);
-        let Some(positions) = positions.and_then(|positions| self.counted_positions(positions))
-        else {
+        let is_outdated = self.queries.round == QueryState::Outdated;
+        let usable = match positions {
+            Some(positions) if !is_outdated => self.counted_positions(positions),
+            _ => None,
+        };
+        let Some(positions) = usable else {
             self.queries.round = QueryState::Failed;
             self.queries.parts.round_failed();
             return;
@@ -220,6 +228,7 @@ impl Coordinator {
         self.queries.round = QueryState::Idle;
         self.queries.parts.round_completed(&positions);
         self.log.add(now, Item::Round { begun_after, positions });
+        // A stream may have passed the round already, in a report that was not worth logging.
         self.pullers.flush_heads(&mut self.log, now);
         self.settle(now);
     }
@@ -240,14 +249,18 @@ fn check_orphans(state: &State, now: HybridTime, outputs: &mut VecDeque<Output>)
         // are queried.
         let passed = state.not_running.get(&transaction.id);
         let carrier = state.carrier(transaction);
-        let carries = |stream: SourceTabletId| carrier.is_none_or(|carrier| carrier == stream);
-        let live = state.live_streams().map(|s| s.stream);
-        for stream in
-            live.filter(|s| carries(*s) && !passed.is_some_and(|passed| passed.contains(s)))
-        {
-            by_stream.entry(stream).or_default().push((transaction.id, transaction.source.clone()));
+        for stream in state.live_streams().map(|record| record.stream) {
+            let may_carry = carrier.is_none_or(|carrier| carrier == stream);
+            let has_answered = passed.is_some_and(|passed| passed.contains(&stream));
+            if may_carry && !has_answered {
+                by_stream
+                    .entry(stream)
+                    .or_default()
+                    .push((transaction.id, transaction.source.clone()));
+            }
         }
     }
+
     for (stream, mut transactions) in by_stream {
         transactions.sort_unstable_by_key(|(id, _)| *id);
         transactions.truncate(ORPHAN_CHECK_MAX);

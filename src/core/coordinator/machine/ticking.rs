@@ -14,7 +14,10 @@ impl Coordinator {
         if self.backpressure.is_scan_due(self.state().transactions.len()) {
             self.scan_backlog(now);
         }
+
         self.settle(now);
+        // Copies and joins wait for decisions, and a hold waits for copies and joins. Safe time can
+        // advance again once the hold has ended.
         self.make_copies_visible(now);
         self.admit_streams(now);
         self.finish_removals(now);

@@ -1,8 +1,10 @@
-//! Decides the transactions of a source with a common clock for a replica that keeps no row versions.
+//! Decides the transactions of a source with a common clock for a replica that keeps no row
+//! versions.
 //!
-//! Its readers cannot choose a safe time: they see whatever has been applied. So a transaction is decided only when every
-//! stream's SafeTime has reached it, and after all that committed earlier (rule "time order"). Each log entry with such
-//! decisions also has the safe time that they lead to, and a replica never splits an entry.
+//! Its readers cannot choose a safe time: they see whatever has been applied. So a transaction is
+//! decided only when every stream's SafeTime has reached it, and after all that committed earlier
+//! (rule "time order"). Each log entry with such decisions also has the safe time that they lead
+//! to, and a replica never splits an entry.
 
 use super::Coordinator;
 use super::pending_log::PendingLog;
@@ -50,6 +52,7 @@ fn next_commits(
             .get(id)
             .is_some_and(|found| !found.doomed && missing_records(state, found).is_none());
         if is_full || !is_ready {
+            // No safe time separates transactions with the same commit time, so they wait together.
             commits.retain(|(earlier, _)| *earlier < time);
             return (commits, time.previous());
         }
@@ -72,9 +75,11 @@ pub(super) fn decide(log: &mut PendingLog, read_points: &mut ReadPoints, now: Hy
             transaction,
             outcome: Outcome::Commit(time),
         });
-        log.add_unsplit(now, decisions.chain(is_visible.then_some(Item::SafeTime { time })));
         if is_visible {
+            log.add_unsplit(now, decisions.chain([Item::SafeTime { time }]));
             read_points.establish(ReadPoint { position: log.state().position, time });
+        } else {
+            log.add_unsplit(now, decisions);
         }
         if is_full {
             log.close_entry();
@@ -83,6 +88,7 @@ pub(super) fn decide(log: &mut PendingLog, read_points: &mut ReadPoints, now: Hy
 }
 
 impl Coordinator {
+    /// Whether the source has a common clock, and the replica keeps no row versions.
     pub(super) fn decides_in_time_order(&self) -> bool {
         self.settings.read_directly && self.state().commit_order == CommitOrder::CommonClock
     }

@@ -2,11 +2,19 @@
 //!
 //! The replica cannot tell which rows such a copy replaces, unless they have the same keys. That is
 //! so if the stream has sent every insert and delete, and the migration has left the values of the
-//! key's columns alone. The catalog shows the first, and the event trigger's note about each rewrite
-//! the second. Those notes precede the copy's snapshot, so all have arrived when it is ready.
+//! key's columns alone. The catalog shows the first, and the event trigger's note about each
+//! rewrite the second. Those notes precede the copy's snapshot, so all have arrived when it is
+//! ready.
 //!
-//! The part is marked ([`ColumnHistory::upsert`]) until then. In any doubt the mark is removed, and the
-//! old rows are found by the other servers' keys instead (`key_copies`).
+//! The part is marked ([`ColumnHistory::upsert`]) until then. In any doubt the mark is removed, and
+//! the old rows are found by the other servers' keys instead (`key_copies`).
+//!
+//! # Example
+//!
+//! Server A rewrites a table with the key `id` by `ALTER price TYPE numeric USING price / 100`. Its
+//! part is requested with the mark [`KeptKeys::AwaitingNote`]. The note names only `price`, so the
+//! mark becomes [`KeptKeys::Proved`]. Each copied row then replaces the row with its `id`, and
+//! nothing is read from the other servers.
 
 use super::Coordinator;
 use super::binding::{all_parts, bindings_of};
@@ -26,11 +34,13 @@ pub(super) const MAY_HAVE_OTHER_ROWS: &str = "rows may have been added or delete
 /// Why a copy may have other keys than the rows that it replaces.
 type Cause = &'static str;
 
+/// Whether equal values have the same text in a column's old and new type.
 pub(super) fn prints_alike(known: &PublishedColumn, newer: &PublishedColumn) -> bool {
     known.type_id == newer.type_id
         || INTEGER_TYPES.contains(&known.type_id) && INTEGER_TYPES.contains(&newer.type_id)
 }
 
+/// Returns the column with this attribute number.
 pub(super) fn column(table: &PublishedTable, number: i16) -> Option<&PublishedColumn> {
     table.columns.iter().find(|column| column.number == number)
 }
@@ -45,6 +55,7 @@ impl Coordinator {
         state.column_history(stream, table)?.upsert
     }
 
+    /// Whether an ordinary copy of this part would need copies of other, complete parts.
     pub(super) fn has_complete_others(&self, stream: SourceTabletId, table: &str) -> bool {
         !self.replacement_rules().copied_with(stream, table).is_empty()
     }
@@ -70,6 +81,7 @@ impl Coordinator {
         Some(self.check_keys(stream, copy, table).map(|()| kept))
     }
 
+    /// Checks that, as far as the catalog shows, a new copy has the keys of the part's old rows.
     fn check_keys(
         &self,
         stream: SourceTabletId,
@@ -88,12 +100,14 @@ impl Coordinator {
         if state.incidents.event(stream, name).is_some() {
             return Err("the replica lacks some of its changes");
         }
+
         for number in scope.key().unwrap_or_default() {
             let both = column(&copy.published, number).zip(column(table, number));
             if !both.is_some_and(|(known, newer)| prints_alike(known, newer)) {
                 return Err("its key has another type");
             }
         }
+
         let key = self.copied_key(stream, name);
         if all_parts(state, name).any(|(other, _)| self.copied_key(other, name) != key) {
             return Err("the servers have different keys");
@@ -116,9 +130,11 @@ impl Coordinator {
         let history = ColumnHistory { upsert: Some(kept), ..ColumnHistory::default() };
         let request = Item::CopyAsked { stream, table: table.to_owned(), after };
         let mark = Item::Binding(BindingItem::History { stream, table: table.to_owned(), history });
+        // A request clears the part's mark, so the mark must follow it.
         self.log.add_together(now, [request, mark]);
     }
 
+    /// Changes or removes the mark of a part that is being copied alone.
     fn mark(&mut self, now: HybridTime, stream: SourceTabletId, table: &str, to: Option<KeptKeys>) {
         let known = self.state().column_history(stream, table);
         let Some(known) = known.filter(|known| known.upsert != to) else { return };
@@ -126,13 +142,15 @@ impl Coordinator {
         self.log_history(now, stream, table, history);
     }
 
-    /// Records why the other parts of a table are about to be copied with this one, if there are any.
+    /// Records why the other parts of a table are about to be copied with this one, if there are
+    /// any.
     pub(super) fn note_all_servers(&mut self, stream: SourceTabletId, table: &str, cause: Cause) {
         if self.alters_in_place() && self.has_complete_others(stream, table) {
             self.copy_reasons.note_all_servers(table, cause);
         }
     }
 
+    /// Stops copying a part alone, and requests what is needed from the other servers.
     fn give_up_upsert(
         &mut self,
         now: HybridTime,
@@ -174,7 +192,8 @@ impl Coordinator {
         }
     }
 
-    /// Requests the other parts for each ready copy that would replace rows without that proof.
+    /// Requests the other parts for each ready copy that would replace rows without proof that it
+    /// has their keys.
     pub(super) fn give_up_unproved_upserts(&mut self, now: HybridTime, ready: &[ReadyCopy]) {
         for ReadyCopy { stream, table, .. } in ready {
             if self.copies_only_keys(*stream, table) {
@@ -196,21 +215,22 @@ impl Coordinator {
         }
     }
 
-    /// Returns the alterations that tell the replica which of these copies replace rows by their keys. They
-    /// belong in the entry that makes them visible.
+    /// Returns the alterations that tell the replica which of these copies replace rows by their
+    /// keys. They belong in the entry that makes them visible.
     pub(super) fn upsert_alterations(&self, parts: &[&ReadyCopy]) -> Vec<Alteration> {
         let state = self.state();
-        let alteration = |ReadyCopy { stream, table, .. }: &ReadyCopy| {
-            if self.upsert_of(*stream, table)? != KeptKeys::Proved
-                || !self.has_complete_others(*stream, table)
-            {
-                return None;
+        let mut alterations = Vec::new();
+        for ReadyCopy { stream, table, .. } in parts {
+            let is_proved = self.upsert_of(*stream, table) == Some(KeptKeys::Proved);
+            if !is_proved || !self.has_complete_others(*stream, table) {
+                continue;
             }
-            let key = self.copied_key(*stream, table)?.into_iter().map(str::to_owned).collect();
+            let Some(key) = self.copied_key(*stream, table) else { continue };
+            let Some((id, _)) = state.tables.find(table) else { continue };
+            let key = key.into_iter().map(str::to_owned).collect();
             let steps = vec![Step::Upsert { stream: *stream, key }];
-            let (id, _) = state.tables.find(table)?;
-            Some(Alteration { table: id, steps, bindings: bindings_of(state, table) })
-        };
-        parts.iter().copied().filter_map(alteration).collect()
+            alterations.push(Alteration { table: id, steps, bindings: bindings_of(state, table) });
+        }
+        alterations
     }
 }

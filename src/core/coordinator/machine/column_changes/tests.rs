@@ -87,7 +87,8 @@ fn later_servers_need_no_steps_if_they_do_the_same() {
     assert_eq!(follow(&mut Bindings::default(), "id", "id c=1", "id c"), None);
 }
 
-/// Classifies rows against the reading `id - b c`, in which `b` was called `a` and `old` was dropped.
+/// Classifies rows against the reading `id - b c`, in which `b` was called `a` and `old` was
+/// dropped.
 fn classify(sent: &str, history: &ColumnHistory, gone: &[i16], is_read: bool) -> SentColumns {
     let mut bindings = Bindings::default();
     bindings.rename_column("a", "b");
