@@ -23,6 +23,9 @@ type Update =
 /// The channel for a command's reply.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, LeaderError>>;
 
+/// The stream and the name of each table that will be copied, or the coordinator's refusal.
+pub(crate) type RecopyResult = Result<Vec<(String, String)>, String>;
+
 /// A read-only query on the coordinator.
 pub(crate) type Query = Box<dyn FnOnce(&Coordinator, HybridTime) + Send>;
 
@@ -33,15 +36,18 @@ pub struct LeaderHandle(mpsc::Sender<LeaderCommand>);
 
 /// An input of the leader's task.
 pub(crate) enum LeaderCommand {
+    /// Gives a puller ownership of a stream.
     OpenStream {
         name: String,
         request: OpenStreamRequest,
         reply: Reply<StreamOpened>,
     },
+    /// Reports a run that the replica tablets have stored.
     Report {
         report: Report,
         reply: Reply<Reported>,
     },
+    /// Requests the schema of a table with these columns.
     Table {
         stream: SourceTabletId,
         name: String,
@@ -49,11 +55,13 @@ pub(crate) enum LeaderCommand {
         relation_info: Option<(SourceTabletId, RelationInfo)>,
         reply: Reply<TableSchema>,
     },
+    /// Records a stream's new slot, or a new identity of its server.
     Slot {
         puller: PullerId,
         slot: CreatedSlot,
         reply: Reply<HybridTime>,
     },
+    /// Reports a stream's published tables. The reply lists those that may be copied now.
     Published {
         puller: PullerId,
         flushed: OpId,
@@ -62,16 +70,19 @@ pub(crate) enum LeaderCommand {
         is_newest: bool,
         reply: Reply<Vec<String>>,
     },
+    /// Begins copies of these tables. The reply is the base time of their rows.
     CopyStarted {
         puller: PullerId,
         tables: Vec<String>,
         reply: Reply<HybridTime>,
     },
+    /// Reports that a table's copy is durable.
     Copied {
         puller: PullerId,
         copied: CopyFinished,
         reply: Reply<()>,
     },
+    /// Asks to omit changes that a copy will contain.
     LeaveOut {
         puller: PullerId,
         left_out: LeftOut,
@@ -84,43 +95,51 @@ pub(crate) enum LeaderCommand {
         table: TableId,
         reply: Reply<LogPosition>,
     },
+    /// Passes on a CDC service's notice.
     Notify {
         puller: PullerId,
         notice: Notice,
         reply: Reply<NoticeResult>,
     },
+    /// Skips a CDC service's transaction for an operator.
     Skip {
         transaction: String,
         reply: Reply<Option<SkipResult>>,
     },
     /// Modifies the coordinator. The reply is sent once the change is durable.
     Update(Update),
-    /// The reply lists the requested tables by stream and name, or says why there are none.
+    /// Requests new copies of a stream's tables, of a table, or of a table part.
     Recopy {
         stream: Option<String>,
         table: Option<String>,
-        reply: Reply<Result<Vec<(String, String)>, String>>,
+        reply: Reply<RecopyResult>,
     },
+    /// A puller's heartbeat.
     State {
         stream: SourceTabletId,
         puller: Epoch,
         state: StreamState,
         reply: Reply<Directives>,
     },
+    /// The result of reading the start fence, or `None` if that failed.
     Fence(Option<Fence>),
+    /// These transactions are no longer prepared, and their records precede `position`.
     FenceResolved {
         stream: SourceTabletId,
         transactions: Vec<SourceTransactionId>,
         position: OpId,
     },
+    /// The result of a discovery round, without positions if it failed.
     Round {
         started_after: LogPosition,
         positions: Option<Vec<(SourceTabletId, OpId)>>,
     },
+    /// Reports a replica tablet's progress.
     Applied {
         tablet: ReplicaTabletId,
         applied: Applied,
     },
+    /// Reports that a replica tablet refuses a decision.
     Refused {
         tablet: ReplicaTabletId,
         position: LogPosition,
@@ -191,7 +210,12 @@ impl LeaderHandle {
         self.request(|reply| {
             LeaderCommand::Update(Box::new(move |coordinator, now| {
                 let Promise { after, value } = update(coordinator, now);
-                Promise { after, value: Box::new(move || drop(reply.send(Ok(value)))) }
+                Promise {
+                    after,
+                    value: Box::new(move || {
+                        reply.send(Ok(value)).ok();
+                    }),
+                }
             }))
         })
         .await

@@ -1,4 +1,8 @@
 //! Implements the transaction leader's trait for this process's leader by sending it commands.
+//!
+//! `request` sends a command that the leader's task has a handler for. `update` runs a closure on
+//! the coordinator and waits until its effect is durable. `query` only reads, and does not wait for
+//! the transaction log.
 
 use super::handle::{LeaderCommand, LeaderHandle};
 use async_trait::async_trait;
@@ -205,14 +209,19 @@ fn record(coordinator: &Coordinator, id: TransactionId) -> Option<TransactionRec
         // The decision is not durable yet, so it must not be revealed.
         status = TransactionStatus::WaitingToCommit;
     }
+
     let name = |stream: SourceTabletId| state.stream_name(stream).to_owned();
     let listed =
         found.commit.as_ref().and_then(|commit| commit.listed.as_deref()).unwrap_or_default();
     let branches = || found.branches.iter().filter(|branch| !branch.bystander);
-    let involved: BTreeSet<_> =
-        listed.iter().map(|i| i.stream).chain(branches().map(|b| b.stream)).collect();
+    let involved: BTreeSet<_> = listed
+        .iter()
+        .map(|listed| listed.stream)
+        .chain(branches().map(|branch| branch.stream))
+        .collect();
     let applying: BTreeSet<_> =
         branches().filter(|branch| branch.applying).map(|branch| branch.stream).collect();
+
     let time = match found.decision.map(|decision| decision.outcome) {
         Some(Outcome::Commit(time)) => Some(time),
         Some(Outcome::Abort) => None,

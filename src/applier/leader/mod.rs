@@ -10,4 +10,4 @@ mod in_process;
 mod joint_commits;
 
 pub use handle::LeaderHandle;
-pub(crate) use handle::{LeaderCommand, Reply};
+pub(crate) use handle::{LeaderCommand, RecopyResult, Reply};

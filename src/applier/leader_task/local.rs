@@ -10,6 +10,7 @@ use untorn_core::planted::{Bug, planted};
 use untorn_core::record::{LocalColumn, LocalTransactionId, LogPosition};
 
 impl LeaderTask {
+    /// Advances the lock table's time, and logs a new horizon if one is due.
     pub(super) fn tick_local(&mut self) {
         let now = self.local.now();
         let is_due = {
@@ -25,8 +26,12 @@ impl LeaderTask {
     pub(super) fn handle_local(&mut self, command: LocalCommand) {
         match command {
             LocalCommand::Commit(commit, reply) => match self.commit_local(*commit) {
-                Ok(at) => self.publish_when_durable(at, move || drop(reply.send(Ok(at.time)))),
-                Err(error) => drop(reply.send(Err(error))),
+                Ok(at) => self.publish_when_durable(at, move || {
+                    reply.send(Ok(at.time)).ok();
+                }),
+                Err(error) => {
+                    reply.send(Err(error)).ok();
+                }
             },
             LocalCommand::Create { name, columns, reply } => {
                 self.create_local(name, columns, reply)
@@ -34,18 +39,21 @@ impl LeaderTask {
             LocalCommand::Drop(layout, reply) => self.drop_local(layout, reply),
             LocalCommand::Horizon(reply) => {
                 let position = self.add_horizon();
-                self.when_durable(position, move || drop(reply.send(Ok(position))));
+                self.when_durable(position, move || {
+                    reply.send(Ok(position)).ok();
+                });
             }
             LocalCommand::Outcome(id, reply) => {
                 // Even "not committed" is certain only once this owner's entries are durable.
                 let outcome = self.local_outcome(id);
                 self.when_durable(self.coordinator.state().position, move || {
-                    drop(reply.send(outcome))
+                    reply.send(outcome).ok();
                 });
             }
         }
     }
 
+    /// Logs a horizon, and returns its position. The lock table may use it once it is durable.
     fn add_horizon(&mut self) -> LogPosition {
         let shared = Arc::clone(&self.local);
         let now = self.local.now();
@@ -55,8 +63,8 @@ impl LeaderTask {
         position
     }
 
-    /// The lock table stays locked throughout, so the transaction either expires before this or not
-    /// at all.
+    /// Decides a commit. The lock table stays locked throughout, so the transaction either expires
+    /// before the decision or not at all.
     fn commit_local(
         &mut self,
         Commit { ticket, id, tables, records, writes }: Commit,
@@ -108,31 +116,39 @@ impl LeaderTask {
                  local.schema"
             )),
         });
+
         let shared = Arc::clone(&self.local);
         let layout = created.and_then(|Promise { value, .. }| LocalLayout::of(value)).map(Arc::new);
         self.when_durable(after, move || {
-            drop(reply.send(layout.inspect(|layout| shared.add_table(layout))))
+            if let Ok(layout) = &layout {
+                shared.add_table(layout);
+            }
+            reply.send(layout).ok();
         });
     }
 
     fn drop_local(&mut self, layout: Arc<LocalLayout>, reply: LocalReply<()>) {
         let shared = Arc::clone(&self.local);
         let now = self.local.now();
-        let at = {
-            let mut lock_table = shared.lock_table();
-            self.coordinator
-                .handle_local_dropped(now.wall, lock_table.time(now), layout.id())
-                .inspect(|at| lock_table.dropped(*at))
+        let mut lock_table = shared.lock_table();
+        let time = lock_table.time(now);
+        let dropped_at = self.coordinator.handle_local_dropped(now.wall, time, layout.id());
+        if let Some(at) = dropped_at {
+            lock_table.dropped(at);
+        }
+        drop(lock_table);
+
+        let Some(at) = dropped_at else {
+            let message = format!("table {} was dropped concurrently", layout.table.name);
+            reply.send(Err(Reason::UnknownTable.error(message))).ok();
+            return;
         };
-        let Some(at) = at else {
-            return drop(
-                reply.send(Err(Reason::UnknownTable
-                    .error(format!("table {} was dropped concurrently", layout.table.name)))),
-            );
-        };
+
         // Remove the table from the catalog first, so that no later snapshot has it.
         self.when_durable(at.position, move || shared.remove_table(&layout));
-        self.publish_when_durable(at, move || drop(reply.send(Ok(()))));
+        self.publish_when_durable(at, move || {
+            reply.send(Ok(())).ok();
+        });
     }
 
     fn local_outcome(&self, id: LocalTransactionId) -> Result<TransactionOutcome, LocalError> {

@@ -64,13 +64,16 @@ pub(crate) async fn run(
                 .map(|()| LogEvent::SnapshotStored),
         };
         stall.end();
-        let is_last = event.is_err();
-        if events.send(event.unwrap_or_else(LogEvent::Exited)).await.is_err() || is_last {
+        let is_log_lost = event.is_err();
+        let sent = events.send(event.unwrap_or_else(LogEvent::Exited)).await;
+        if sent.is_err() || is_log_lost {
             return;
         }
-        // Only when the need arises: commands that were queued before the snapshot must not each
-        // request another one.
-        let needed_before = std::mem::replace(&mut needs_snapshot, log.needs_snapshot());
+
+        // A snapshot is requested only when the need arises. Commands that were queued before the
+        // snapshot must not each request another one.
+        let needed_before = needs_snapshot;
+        needs_snapshot = log.needs_snapshot();
         if needs_snapshot && !needed_before {
             events.send(LogEvent::SnapshotNeeded).await.ok();
         }
@@ -78,7 +81,8 @@ pub(crate) async fn run(
 }
 
 fn log_backoff(epoch: Epoch) -> Backoff {
-    let [first, last] = [RETRY_FIRST_MS, LOG_RETRY_LAST_MS].map(Duration::from_millis);
+    let first = Duration::from_millis(RETRY_FIRST_MS);
+    let last = Duration::from_millis(LOG_RETRY_LAST_MS);
     Backoff::new(first, last, epoch.0)
 }
 
@@ -107,15 +111,8 @@ async fn append(
             return Ok(());
         }
         stall.record_error(&error);
-        match &error {
-            LogError::Conflict { .. } => counter!(LOG_CONFLICTS).increment(1),
-            LogError::Fenced { .. } => counter!(LOG_FENCED).increment(1),
-            LogError::Indeterminate(_) => counter!(LOG_INDETERMINATE).increment(1),
-            LogError::Unavailable(_)
-            | LogError::Damaged(_)
-            | LogError::Poisoned(_)
-            | LogError::Unusable(_) => {}
-        }
+        count_error(&error);
+
         // The position may contain this same entry, from an earlier attempt that got no response.
         if matches!(error, LogError::Conflict { .. } | LogError::Indeterminate(_)) {
             match read_back(log, position, epoch, &entry).await {
@@ -133,6 +130,7 @@ async fn append(
                 Err(read_error) => error = read_error,
             }
         }
+
         match ExitReason::from_log_error(&error) {
             Some(exit) => return Err(exit),
             None => warn!(%position, %error, "could not append to the transaction log; retrying"),
@@ -141,6 +139,19 @@ async fn append(
     }
 }
 
+fn count_error(error: &LogError) {
+    match error {
+        LogError::Conflict { .. } => counter!(LOG_CONFLICTS).increment(1),
+        LogError::Fenced { .. } => counter!(LOG_FENCED).increment(1),
+        LogError::Indeterminate(_) => counter!(LOG_INDETERMINATE).increment(1),
+        LogError::Unavailable(_)
+        | LogError::Damaged(_)
+        | LogError::Poisoned(_)
+        | LogError::Unusable(_) => {}
+    }
+}
+
+/// Stores a snapshot and trims the entries that it covers. Repeats both after a transient error.
 async fn store_snapshot(
     log: &mut dyn TransactionLog,
     epoch: Epoch,

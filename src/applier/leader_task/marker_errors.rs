@@ -7,18 +7,35 @@ use tokio::time::Instant;
 use untorn_api::metrics::{CAUSE, MARKER_FAULTS};
 use untorn_core::coordinator::MarkerError;
 
-/// For each kind of marker error: when its current minute started, and the count since then.
+/// The period to which the rate limit applies.
+const WINDOW: Duration = Duration::from_secs(60);
+
+/// Limits the log lines for each kind of marker error separately.
 #[derive(Default)]
-pub(super) struct MarkerErrorLog(BTreeMap<MarkerError, (Instant, u32)>);
+pub(super) struct MarkerErrorLog {
+    windows: BTreeMap<MarkerError, Window>,
+}
+
+/// The errors of one kind in the current period.
+struct Window {
+    started_at: Instant,
+    count: u32,
+}
 
 impl MarkerErrorLog {
     pub(super) fn record(&mut self, error: MarkerError, message: &str) {
         ::metrics::counter!(MARKER_FAULTS, CAUSE => error.to_string()).increment(1);
-        self.0.retain(|_, (started_at, _)| started_at.elapsed() < Duration::from_secs(60));
-        let (_, count) = self.0.entry(error).or_insert_with(|| (Instant::now(), 0));
-        *count += 1;
+
+        self.windows.retain(|_, window| window.started_at.elapsed() < WINDOW);
+        let window = self
+            .windows
+            .entry(error)
+            .or_insert_with(|| Window { started_at: Instant::now(), count: 0 });
+        window.count += 1;
+
         // All ignored markers produce the same message.
-        if *count <= if error == MarkerError::Ignored { 1 } else { MARKER_ERRORS_LOGGED } {
+        let limit = if error == MarkerError::Ignored { 1 } else { MARKER_ERRORS_LOGGED };
+        if window.count <= limit {
             tracing::warn!(cause = %error, "{message}");
         }
     }

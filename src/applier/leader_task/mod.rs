@@ -11,6 +11,7 @@ mod marker_errors;
 mod moved_entry;
 mod open_context;
 mod probes;
+mod pullers;
 mod recovery;
 mod replay;
 mod snapshots;

@@ -25,8 +25,9 @@ impl MovedEntry {
 
     /// Returns `None` for any other kind of entry.
     pub(super) fn decode(entry: &[u8]) -> Result<Option<Self>, CodecError> {
-        (entry.first() == Some(&MOVED_VERSION))
-            .then(|| codec::decode(MOVED_VERSION, entry))
-            .transpose()
+        if entry.first() != Some(&MOVED_VERSION) {
+            return Ok(None);
+        }
+        codec::decode(MOVED_VERSION, entry).map(Some)
     }
 }

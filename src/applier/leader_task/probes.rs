@@ -1,8 +1,9 @@
-//! The transaction leader's queries to the source servers.
+//! The transaction leader's queries to the source servers: discovery rounds, the start fence, and
+//! nudges. The coordinator requests them as outputs, and receives their results as commands.
 
 use crate::leader::{LeaderCommand, LeaderHandle};
 use crate::pull::{StreamContext, probe_source, with_probe_timeout};
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::task::{AbortHandle, JoinSet};
@@ -19,7 +20,8 @@ pub(crate) struct Probes {
     running: JoinSet<()>,
     /// The earliest time for the next discovery round.
     next_round_at: Instant,
-    /// The last nudge of each stream. They are requested more often than a distant server can answer.
+    /// The last nudge of each stream. They are requested more often than a distant server can
+    /// answer.
     nudges: BTreeMap<SourceTabletId, AbortHandle>,
 }
 
@@ -39,38 +41,49 @@ impl Probes {
     /// transaction log, because another process may pull the stream and this one may never have
     /// opened it.
     pub(crate) fn run(&mut self, output: Output, coordinator: &Coordinator) {
+        // A `JoinSet` keeps finished tasks until they are joined.
         while self.running.try_join_next().is_some() {}
+
         let inputs = self.inputs.clone();
-        let streams = |of: &[SourceTabletId]| -> Streams {
-            let context = |stream: &SourceTabletId| {
-                let record = coordinator.state().stream(*stream)?;
-                let context = self.streams.iter().find(|context| context.name == record.name)?;
-                context.source.set_expected_identity(&record.identity);
-                let head = coordinator.head(&context.name).unwrap_or_default();
-                Some((*stream, Probed { context: Arc::clone(context), head }))
-            };
-            of.iter().filter_map(context).collect()
-        };
-        let probe: BoxFuture<'static, ()> = match output {
-            Output::TakeRound { begun_after, streams: of } => {
+        match output {
+            Output::TakeRound { begun_after, streams } => {
                 let due_at = self.next_round_at.max(Instant::now());
                 self.next_round_at = due_at + coordinator.discovery_interval();
-                Box::pin(take_round(streams(&of), inputs, begun_after, due_at))
+                let streams = self.prepare(&streams, coordinator);
+                self.running.spawn(take_round(streams, inputs, begun_after, due_at));
             }
-            Output::TakeFence { streams: of } => Box::pin(take_fence(streams(&of), inputs)),
+            Output::TakeFence { streams } => {
+                let streams = self.prepare(&streams, coordinator);
+                self.running.spawn(take_fence(streams, inputs));
+            }
             Output::CheckPrepared { stream, transactions } => {
-                Box::pin(check_prepared(streams(&[stream]), inputs, stream, transactions))
+                let streams = self.prepare(&[stream], coordinator);
+                self.running.spawn(check_prepared(streams, inputs, stream, transactions));
             }
             Output::Nudge { stream } => {
                 if self.nudges.get(&stream).is_none_or(AbortHandle::is_finished) {
-                    self.nudges
-                        .insert(stream, self.running.spawn(nudge(streams(&[stream]), stream)));
+                    let streams = self.prepare(&[stream], coordinator);
+                    let task = self.running.spawn(nudge(streams, stream));
+                    self.nudges.insert(stream, task);
                 }
-                return;
             }
-            Output::Apply { .. } | Output::CheckRunning { .. } => return,
-        };
-        self.running.spawn(probe);
+            Output::Apply { .. } | Output::CheckRunning { .. } => {}
+        }
+    }
+
+    /// Finds the sources of these streams, and tells each which server to expect.
+    fn prepare(&self, ids: &[SourceTabletId], coordinator: &Coordinator) -> Streams {
+        let mut streams = Streams::new();
+        for &id in ids {
+            let Some(record) = coordinator.state().stream(id) else { continue };
+            let context = self.streams.iter().find(|context| context.name == record.name);
+            let Some(context) = context else { continue };
+
+            context.source.set_expected_identity(&record.identity);
+            let head = coordinator.head(&context.name).unwrap_or_default();
+            streams.insert(id, Probed { context: Arc::clone(context), head });
+        }
+        streams
     }
 }
 
@@ -84,18 +97,23 @@ struct Probed {
 }
 
 /// Reads every server's flush position concurrently. Sources with a common clock have none.
+/// Returns `None` if a server does not respond, or has gone back in time.
 async fn flushed(streams: &Streams) -> Option<Vec<(SourceTabletId, OpId)>> {
     let requests = streams.iter().map(|(&stream, Probed { context, head })| async move {
         let position = probe_source(context, "flush position", context.source.flushed()).await?;
         // Only a server that went back in time is behind its stream. The stream would seem to have
         // passed its new branches.
         let is_rewound = position.is_some_and(|flushed| flushed.term < head.term);
-        (!is_rewound).then(|| position.map(|position| (stream, position)))
+        if is_rewound {
+            return None;
+        }
+        Some(position.map(|position| (stream, position)))
     });
     let results: Option<Vec<_>> = join_all(requests).await.into_iter().collect();
     Some(results?.into_iter().flatten().collect())
 }
 
+/// Takes a discovery round, no earlier than `due_at`.
 async fn take_round(
     streams: Streams,
     inputs: LeaderHandle,
@@ -133,6 +151,7 @@ async fn fence(streams: &Streams) -> Option<Fence> {
     Some(Fence { before, prepared, positions: flushed(streams).await? })
 }
 
+/// Tells the leader which of these transactions are no longer prepared on a stream's server.
 async fn check_prepared(
     streams: Streams,
     inputs: LeaderHandle,
@@ -146,13 +165,14 @@ async fn check_prepared(
         let is_resolved =
             |t: &SourceTransactionId| !prepared.iter().any(|prepared| prepared.transaction == *t);
         let resolved: Vec<_> = transactions.into_iter().filter(is_resolved).collect();
+
         // The position is read after the transactions were resolved, so all their records are
         // before it.
-        Some((
-            resolved,
-            flushed(&streams).await?.pop().map_or(OpId::ZERO, |(_, position)| position),
-        ))
+        let mut positions = flushed(&streams).await?;
+        let position = positions.pop().map_or(OpId::ZERO, |(_, position)| position);
+        Some((resolved, position))
     };
+
     // An empty result must be sent too, so that the coordinator asks again.
     let (transactions, position) = request.await.unwrap_or((Vec::new(), OpId::ZERO));
     inputs.send(LeaderCommand::FenceResolved { stream, transactions, position }).await;

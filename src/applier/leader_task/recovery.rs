@@ -25,12 +25,7 @@ pub async fn recover(
         Some(succession) => log.open_after(owner, succession.after).await?,
         None => log.open(owner).await?,
     };
-    Box::pin(ReplayedLog::replay(
-        log,
-        opened,
-        &settings,
-        succession.and_then(|succession| succession.replayed),
-    ))
-    .await?
-    .check_not_moved()
+    let earlier = succession.and_then(|succession| succession.replayed);
+    let replayed = Box::pin(ReplayedLog::replay(log, opened, &settings, earlier)).await?;
+    replayed.check_not_moved()
 }

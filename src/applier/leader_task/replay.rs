@@ -61,6 +61,7 @@ impl ReplayedLog {
                 Self { opened, ..earlier }
             }
             stale => {
+                // The stale state is freed first, so that two are never in memory together.
                 drop(stale);
                 Self::from_snapshot(log, opened, settings).await?
             }
@@ -77,8 +78,8 @@ impl ReplayedLog {
     ) -> Result<Self, RecoveryError> {
         let snapshot = log.read_snapshot().await?;
         let state = snapshot.as_ref().map(|snapshot| (snapshot.position, &snapshot.state[..]));
-        let (base, snapshot_bytes) =
-            state.map_or((LogPosition(0), 0), |(position, bytes)| (position, bytes.len()));
+        let base = snapshot.as_ref().map_or(LogPosition(0), |snapshot| snapshot.position);
+        let snapshot_bytes = snapshot.as_ref().map_or(0, |snapshot| snapshot.state.len());
         let coordinator = Coordinator::restore(settings.clone(), state)
             .map_err(|error| RecoveryError::Codec { at: base, error })?;
         Ok(Self { coordinator, opened, base, snapshot_bytes, bytes: 0, moved: None, last: None })
@@ -107,6 +108,7 @@ impl ReplayedLog {
             if page.as_slice().is_empty() {
                 page = log.read(at, ENTRY_BYTES).await.map_err(RecoveryError::from)?.into_iter();
             }
+
             let record = page.next().filter(|record| record.position == at);
             let record = record.ok_or(RecoveryError::Missing { at, last: self.opened.last })?;
             let codec = |error| RecoveryError::Codec { at, error };
@@ -142,6 +144,7 @@ impl ReplayedLog {
             return Ok(false);
         }
         let is_same = async {
+            // This read fails with a conflict if the first replayed entry has been trimmed.
             log.read(self.base.next(), 1).await?;
             let Some(last) = &self.last else { return Ok(true) };
             Ok(log.read(last.position, 1).await?.first() == Some(last))

@@ -23,8 +23,8 @@ pub(crate) struct SnapshotSchedule {
 
 impl SnapshotSchedule {
     pub(super) fn new(after_bytes: usize, entry_overhead: usize, replayed: &ReplayedLog) -> Self {
-        let appended =
-            replayed.bytes + entry_overhead * (replayed.position().0 - replayed.base.0) as usize;
+        let entries = (replayed.position().0 - replayed.base.0) as usize;
+        let appended = replayed.bytes + entry_overhead * entries;
         Self {
             after_bytes,
             appended,
@@ -46,7 +46,8 @@ impl SnapshotSchedule {
     }
 
     pub(super) fn is_due(&self) -> bool {
-        !self.in_flight && (self.is_needed || self.appended >= self.after_bytes.max(self.last_size))
+        let has_enough_entries = self.appended >= self.after_bytes.max(self.last_size);
+        !self.in_flight && (self.is_needed || has_enough_entries)
     }
 
     pub(super) fn begin(&mut self, snapshot: Snapshot) {

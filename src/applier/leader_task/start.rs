@@ -7,7 +7,7 @@ use super::probes::Probes;
 use super::recovery::{self, Succession};
 use super::replay::{RecoveryError, ReplayedLog};
 use super::snapshots::SnapshotSchedule;
-use super::task::LeaderTask;
+use super::task::{LeaderTask, Outbox};
 use super::wait_meter::WaitMeter;
 use crate::exit::ExitReason;
 use crate::host::Host;
@@ -29,7 +29,7 @@ use tracing::{Instrument, warn};
 use untorn_api::direct_copy::LostCopies;
 use untorn_api::tablet::TabletLeader;
 use untorn_api::txn_log::{Opened, TransactionLog};
-use untorn_core::coordinator::{Coordinator, Settings};
+use untorn_core::coordinator::{Coordinator, LocalSettings, Settings};
 use untorn_core::record::HybridTime;
 use untorn_core::router::Router;
 
@@ -60,6 +60,7 @@ pub enum StartError {
     Thread(#[from] std::io::Error),
 }
 
+/// The tasks of a transaction leader that runs in this process. Dropping it aborts them.
 pub(crate) struct LocalLeader {
     pub(crate) view: LeaderView,
     pub(crate) executors: JoinSet<Result<(), ExitReason>>,
@@ -87,30 +88,28 @@ impl LocalLeader {
             take_over(host, log, settings, succession, owner, &mut background).await?;
         let snapshots =
             SnapshotSchedule::new(host.snapshot_after_bytes, entry_overhead, &recovered);
+
         let ReplayedLog { mut coordinator, opened: Opened { epoch, log_id, .. }, .. } = recovered;
         let now = host.clock.now();
         coordinator
             .handle_opened(now, epoch, owner, &tablets.partitioning())
             .map_err(StartError::Configuration)?;
         remove_unconfigured_streams(&mut coordinator, streams, now);
+
         let (sender, inputs) = mpsc::channel(LEADER_INPUTS);
         let leader = LeaderHandle::new(sender);
         let mut executors = JoinSet::new();
-        let mut queues = BTreeMap::new();
+        let mut outboxes = BTreeMap::new();
         let mapped = tablets
             .resolve(coordinator.map())
             .map_err(|problem| StartError::Configuration(problem.to_string()))?;
-        let local_shared =
-            LocalShared::open(local_settings, coordinator.state(), &log_id, &host.clock);
-        let local_shared = Arc::new(local_shared.map_err(|error| {
-            StartError::Configuration(format!(
-                "{error}; run the newer version of untorn that created it"
-            ))
-        })?);
+        let local_shared = open_local_tables(local_settings, &coordinator, &log_id, host)?;
         let router = Router::new(coordinator.map().clone());
+
         for (index, tablet) in mapped.iter().cloned().enumerate() {
             let span = tablet.span();
             prepare_tablet(&tablet, &leader, &mut background);
+            // Clients of a PostgreSQL replica wait for their writes there, not at the daemon.
             if coordinator.is_read_directly() {
                 let publish = positions::publish(
                     Arc::clone(&tablet.leader),
@@ -119,13 +118,16 @@ impl LocalLeader {
                 );
                 background.spawn(publish.instrument(span.clone()));
             }
+
             let queue = Arc::new(ApplyQueue::default());
-            queues.insert(tablet.id, (Arc::clone(&queue), Vec::new()));
+            outboxes.insert(tablet.id, Outbox { queue: Arc::clone(&queue), decisions: Vec::new() });
             let executor =
                 Executor::new(tablet, queue, leader.clone(), &coordinator, &log_id, epoch, host);
             executors.spawn(executor.run(host.seed(index)).instrument(span));
         }
-        let all_queues: Vec<_> = queues.values().map(|(queue, _)| Arc::clone(queue)).collect();
+
+        let all_queues: Vec<_> =
+            outboxes.values().map(|outbox| Arc::clone(&outbox.queue)).collect();
         let (read_state_sender, read_state) = watch::channel(ReadState::default());
         let (pullers, pullers_view) = watch::channel(pullers_at_start(&coordinator, now));
         let finished = Arc::new(FinishedCounts::default());
@@ -133,21 +135,21 @@ impl LocalLeader {
             inputs,
             log: commands,
             log_events: events,
-            queues,
+            outboxes,
             probes: Probes::new(streams.to_vec(), leader.clone()),
             read_state: read_state_sender,
             pullers,
             clock: host.clock.clone(),
             owner: epoch,
             log_id,
-            // Taken from the log, because a configuration without sources does not determine it.
+            // The log has the commit order, which a configuration without sources lacks.
             commit_order: coordinator.state().commit_order,
             is_a_source: !coordinator.is_read_directly(),
             coordinator,
             local: Arc::clone(&local_shared),
             accepts_new_streams: streams.is_empty(),
             waiting: BTreeMap::new(),
-            in_flight: None,
+            appending_bytes: None,
             snapshots,
             wait_meter: WaitMeter::new(),
             marker_errors: Default::default(),
@@ -155,8 +157,10 @@ impl LocalLeader {
             to_check: BTreeMap::new(),
             finished: Arc::clone(&finished),
         };
+
         let mut task = JoinSet::new();
         task.spawn(leader_task.run());
+
         let reader = Reader { read_state, tablets: tablets.clone(), queues: all_queues[..].into() };
         let view = LeaderView {
             local: LocalTables::new(local_shared, leader.clone(), reader.clone(), router, mapped),
@@ -170,6 +174,21 @@ impl LocalLeader {
             cut_lock: Arc::default(),
         };
         Ok(Self { view, executors, task, background })
+    }
+}
+
+/// Builds the state of the local tables, which fails if one has a type that is unknown here.
+fn open_local_tables(
+    settings: LocalSettings,
+    coordinator: &Coordinator,
+    log_id: &str,
+    host: &Host,
+) -> Result<Arc<LocalShared>, StartError> {
+    match LocalShared::open(settings, coordinator.state(), log_id, &host.clock) {
+        Ok(shared) => Ok(Arc::new(shared)),
+        Err(error) => Err(StartError::Configuration(format!(
+            "{error}; run the newer version of untorn that created it"
+        ))),
     }
 }
 
@@ -198,15 +217,16 @@ async fn take_over(
     let listener = events_out.clone();
     let stall = Arc::new(LogStall::default());
     let thread_stall = Arc::clone(&stall);
+
     let own_log = async move {
         let result = recovery::recover(log.as_mut(), &owner, settings, succession).await;
         let epoch = result.as_ref().map(|recovered| recovered.opened.epoch).ok();
-        if reply.send(result).is_ok()
-            && let Some(epoch) = epoch
-        {
+        let is_awaited = reply.send(result).is_ok();
+        if is_awaited && let Some(epoch) = epoch {
             log_thread::run(log, epoch, next_commands, events_out, &thread_stall).await;
         }
     };
+
     // Stop when the applier is gone. Otherwise a process that outlives its applier would retry an
     // unresponsive log forever.
     let work = async move {
@@ -222,6 +242,7 @@ async fn take_over(
     } else {
         background.spawn(work);
     }
+
     let recovered =
         recovered.await.map_err(|_| std::io::Error::other("it exited before opening the log"))?;
     Ok(OwnedLog { recovered: recovered?, commands, events, stall })
@@ -244,11 +265,17 @@ fn remove_unconfigured_streams(
     } else {
         "are no longer visible"
     };
+
     for (stream, name) in coordinator.unconfigured(&names) {
         for transaction in coordinator.state().may_lack_branch(stream).take(DOUBTFUL_LISTED) {
-            warn!(stream = name, transaction = %transaction.source, "a transaction is applied without any part that the removed server has not sent");
+            warn!(
+                stream = name,
+                transaction = %transaction.source,
+                "a transaction is applied without any part that the removed server has not sent"
+            );
         }
     }
+
     for removed in coordinator.handle_configured(now, &names) {
         warn!(
             stream = removed,
@@ -281,36 +308,39 @@ fn pullers_at_start(coordinator: &Coordinator, now: HybridTime) -> PullerStates 
 /// Requests new copies of tables that a crash of the replica server emptied. Runs for as long as it
 /// is polled.
 async fn copy_emptied(tablet: Arc<dyn TabletLeader>, leader: LeaderHandle) {
-    let unlogged = async {
-        let mut known = Vec::new();
-        loop {
-            let emptied = tablet.wait_for_emptied_change(&known).await;
-            for table in emptied.iter().filter(|table| !known.contains(table)) {
-                recopy(&leader, table).await;
-            }
-            known = emptied;
+    tokio::join!(recopy_unlogged_tables(&*tablet, &leader), repeat_lost_copies(&*tablet, &leader));
+}
+
+/// Requests one copy of each UNLOGGED table that the replica reports as emptied.
+async fn recopy_unlogged_tables(tablet: &dyn TabletLeader, leader: &LeaderHandle) {
+    let mut known = Vec::new();
+    loop {
+        let emptied = tablet.wait_for_emptied_change(&known).await;
+        for table in emptied.iter().filter(|table| !known.contains(table)) {
+            recopy(leader, table).await;
         }
-    };
-    let direct = async {
-        let Some(mut lost) = tablet.direct_copies().map(|direct| direct.lost()) else { return };
-        let mut known = LostCopies::new();
-        while let Ok(now) = lost.wait_for(|now| *now != known).await.map(|now| now.clone()) {
-            for (table, position) in now.difference(&known).cloned() {
-                warn!(
-                    table,
-                    "a crash of the replica server discarded a copy, or the table could not be altered; copying it again"
-                );
-                leader
-                    .update(move |coordinator, now| {
-                        coordinator.handle_lost_copy(now, &table, position)
-                    })
-                    .await
-                    .ok();
-            }
-            known = now;
+        known = emptied;
+    }
+}
+
+/// Tells the leader once about each direct copy that the replica has lost.
+async fn repeat_lost_copies(tablet: &dyn TabletLeader, leader: &LeaderHandle) {
+    let Some(mut updates) = tablet.direct_copies().map(|direct| direct.lost()) else { return };
+    let mut known = LostCopies::new();
+    while let Ok(lost) = updates.wait_for(|lost| *lost != known).await.map(|lost| lost.clone()) {
+        for (table, position) in lost.difference(&known).cloned() {
+            warn!(
+                table,
+                "a crash of the replica server discarded a copy, or the table could not be \
+                 altered; copying it again"
+            );
+            leader
+                .update(move |coordinator, now| coordinator.handle_lost_copy(now, &table, position))
+                .await
+                .ok();
         }
-    };
-    tokio::join!(unlogged, direct);
+        known = lost;
+    }
 }
 
 async fn recopy(leader: &LeaderHandle, table: &str) {

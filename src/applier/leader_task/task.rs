@@ -1,14 +1,17 @@
-//! The task that owns the coordinator.
+//! The main loop of the transaction leader, which connects the pure coordinator to the other tasks.
+//!
+//! Commands arrive from pullers, executors and the admin API. The entries that result from them go
+//! to the log thread. Once an entry is durable, its replies are sent and its decisions are queued
+//! for the replica tablets. `pullers` and `local` have the handlers of the longer commands.
 
 use super::log_thread::{LogCommand, LogEvent};
 use super::marker_errors::MarkerErrorLog;
-use super::open_context::OpenContext;
 use super::probes::Probes;
 use super::snapshots::SnapshotSchedule;
 use super::wait_meter::WaitMeter;
 use crate::exit::ExitReason;
 use crate::host::Clock;
-use crate::leader::{LeaderCommand, Reply};
+use crate::leader::{LeaderCommand, RecopyResult, Reply};
 use crate::limits::{COUNTED_TRANSACTIONS, TICK_MS};
 use crate::local::LocalShared;
 use crate::read_state::{FinishedCounts, PullerStates, ReadState};
@@ -21,22 +24,26 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::MissedTickBehavior;
-use tracing::{debug, info, warn};
-use untorn_api::leader::{
-    CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId,
-    Reported, StreamOpened, StreamState,
-};
+use tracing::{debug, info};
+use untorn_api::leader::{CopyFinished, CreatedSlot, PullerId, StreamState};
 use untorn_api::metrics::{CAUSE, STATUS, STREAM, TRANSACTIONS_FINISHED, WAITED};
 use untorn_api::txn_log::Snapshot;
 use untorn_core::coordinator::{
-    CommitOrder, Coordinator, Decided, MarkerError, Output, Promise, PullerTables, Refused, Report,
-    Work,
+    CommitOrder, Coordinator, Decided, MarkerError, Output, Promise, PullerTables, Refused, Work,
 };
 use untorn_core::planted::{Bug, planted};
-use untorn_core::problem::Problem;
 use untorn_core::record::{
     Epoch, HybridTime, LogPosition, ReplicaTabletId, SourceTabletId, SourceTransactionId,
 };
+
+/// How many commands are handled before the task looks at the transaction log again.
+const COMMANDS_AT_ONCE: usize = 64;
+
+/// Collects a replica tablet's decisions, so that its queue is locked once for all of them.
+pub(crate) struct Outbox {
+    pub(crate) queue: Arc<ApplyQueue>,
+    pub(crate) decisions: Vec<Decided>,
+}
 
 /// The task that owns the coordinator. It drains inputs, appends one entry at a time, replies once
 /// entries are durable, and executes outputs. Facts accumulate while an append is in flight, which
@@ -47,7 +54,7 @@ pub(crate) struct LeaderTask {
     pub(crate) inputs: mpsc::Receiver<LeaderCommand>,
     pub(crate) log: mpsc::Sender<LogCommand>,
     pub(crate) log_events: mpsc::Receiver<LogEvent>,
-    pub(crate) queues: BTreeMap<ReplicaTabletId, (Arc<ApplyQueue>, Vec<Decided>)>,
+    pub(crate) outboxes: BTreeMap<ReplicaTabletId, Outbox>,
     pub(crate) probes: Probes,
     pub(crate) read_state: watch::Sender<ReadState>,
     pub(crate) pullers: watch::Sender<PullerStates>,
@@ -61,8 +68,8 @@ pub(crate) struct LeaderTask {
     pub(crate) is_a_source: bool,
     /// Replies that wait for the log to be durable up to a position.
     pub(crate) waiting: BTreeMap<LogPosition, Vec<Box<dyn FnOnce() + Send>>>,
-    /// The position and size of the append in flight.
-    pub(crate) in_flight: Option<(LogPosition, usize)>,
+    /// The size of the entry that is being appended, if there is one.
+    pub(crate) appending_bytes: Option<usize>,
     pub(crate) snapshots: SnapshotSchedule,
     pub(crate) wait_meter: WaitMeter,
     pub(super) marker_errors: MarkerErrorLog,
@@ -88,14 +95,19 @@ impl LeaderTask {
             if let Err(exit) = self.advance().await {
                 return exit;
             }
-            if self.in_flight.is_none() {
-                self.flush_waiters.drain(..).for_each(|reply| {
-                    reply.send(()).ok();
-                });
+
+            // `advance` has started an append if anything was left, so without one, the effects
+            // of all commands so far are durable.
+            if self.appending_bytes.is_none() {
+                for waiter in self.flush_waiters.drain(..) {
+                    waiter.send(()).ok();
+                }
+                if stopping && !self.snapshots.in_flight {
+                    return ExitReason::Drained;
+                }
             }
-            if stopping && self.in_flight.is_none() && !self.snapshots.in_flight {
-                return ExitReason::Drained;
-            }
+
+            // Commands come last, so that a flood of them cannot delay decisions or ticks.
             tokio::select! {
                 biased;
                 event = self.log_events.recv() => match event {
@@ -112,12 +124,15 @@ impl LeaderTask {
                         self.count_waiting();
                     }
                 }
-                count = self.inputs.recv_many(&mut batch, 64) => {
+                count = self.inputs.recv_many(&mut batch, COMMANDS_AT_ONCE) => {
+                    // The count is zero only if every handle has been dropped.
                     if count == 0 {
                         return ExitReason::Drained;
                     }
                     for input in batch.drain(..) {
-                        stopping |= matches!(input, LeaderCommand::Stop);
+                        if matches!(input, LeaderCommand::Stop) {
+                            stopping = true;
+                        }
                         self.handle(input);
                     }
                 }
@@ -127,42 +142,59 @@ impl LeaderTask {
 
     /// Starts the next append if none is in flight, and executes all outputs.
     async fn advance(&mut self) -> Result<(), ExitReason> {
-        if self.in_flight.is_none() {
+        if self.appending_bytes.is_none() {
             self.snapshot_if_due().await?;
-            if let Some(entry) = self.coordinator.poll_entry() {
-                let position = entry.position;
-                let bytes = entry.encode().map_err(|error| {
-                    ExitReason::Failed(format!("could not encode entry {position}: {error}"))
-                })?;
-                self.in_flight = Some((position, bytes.len()));
-                self.command(LogCommand::Append { position, entry: Bytes::from(bytes) }).await?;
-            }
+            self.append_next_entry().await?;
         }
+
+        self.log_marker_errors();
+        while let Some(output) = self.coordinator.poll_output() {
+            self.run_output(output);
+        }
+        self.hand_over_decisions();
+        Ok(())
+    }
+
+    /// Sends the coordinator's next entry to the log thread, if there is one.
+    async fn append_next_entry(&mut self) -> Result<(), ExitReason> {
+        let Some(entry) = self.coordinator.poll_entry() else { return Ok(()) };
+        let position = entry.position;
+        let bytes = entry.encode().map_err(|error| {
+            ExitReason::Failed(format!("could not encode entry {position}: {error}"))
+        })?;
+        self.appending_bytes = Some(bytes.len());
+        self.send_to_log(LogCommand::Append { position, entry: Bytes::from(bytes) }).await
+    }
+
+    /// Logs new marker errors, and keeps the first one about ignored markers for the status.
+    fn log_marker_errors(&mut self) {
         while let Some((kind, message)) = self.coordinator.poll_marker_error() {
             self.marker_errors.record(kind, &message);
             if kind == MarkerError::Ignored && self.pullers.borrow().ignored_markers.is_none() {
                 self.pullers.send_modify(|pullers| pullers.ignored_markers = Some(message));
             }
         }
-        while let Some(output) = self.coordinator.poll_output() {
-            self.run_output(output);
-        }
-        for (tablet, (queue, work)) in &mut self.queues {
-            // A downstream replica must not treat a state as complete that local readers are not
-            // allowed to read.
-            let state = self.coordinator.state();
-            let is_partial =
-                |position| state.generation.is_joining() || state.misses_rows(position);
-            let safe = self
-                .coordinator
-                .delivered_safe(*tablet)
-                .filter(|safe| !(self.is_a_source && is_partial(safe.position)));
-            queue.hand_over(work, self.coordinator.delivered_through(*tablet), safe);
-        }
-        Ok(())
     }
 
-    async fn command(&mut self, command: LogCommand) -> Result<(), ExitReason> {
+    /// Moves the collected decisions to the replica tablets' queues.
+    fn hand_over_decisions(&mut self) {
+        let state = self.coordinator.state();
+        let is_partial = |position| state.generation.is_joining() || state.misses_rows(position);
+
+        for (&tablet, outbox) in &mut self.outboxes {
+            let mut safe = self.coordinator.delivered_safe(tablet);
+            // A downstream replica must not treat a state as complete that local readers are not
+            // allowed to read.
+            if self.is_a_source && safe.is_some_and(|safe| is_partial(safe.position)) {
+                safe = None;
+            }
+            let through = self.coordinator.delivered_through(tablet);
+            outbox.queue.hand_over(&mut outbox.decisions, through, safe);
+        }
+    }
+
+    /// Sends a command to the log thread, or returns why that thread has exited.
+    async fn send_to_log(&mut self, command: LogCommand) -> Result<(), ExitReason> {
         if self.log.send(command).await.is_ok() {
             return Ok(());
         }
@@ -185,18 +217,17 @@ impl LeaderTask {
             })?;
             self.snapshots.begin(Snapshot { position, state: state.into() });
         }
-        match self
-            .snapshots
-            .pending
-            .take_if(|snapshot| snapshot.position <= self.coordinator.durable())
-        {
-            Some(snapshot) => self.command(LogCommand::Snapshot(snapshot)).await,
-            None => Ok(()),
+
+        let durable = self.coordinator.durable();
+        let ready = self.snapshots.pending.take_if(|snapshot| snapshot.position <= durable);
+        if let Some(snapshot) = ready {
+            self.send_to_log(LogCommand::Snapshot(snapshot)).await?;
         }
+        Ok(())
     }
 
     /// Counts a decision in the metrics, once per transaction: at its first replica tablet.
-    fn count(&self, tablet: ReplicaTabletId, decided: &Decided) {
+    fn count_decision(&self, tablet: ReplicaTabletId, decided: &Decided) {
         match &decided.work {
             Work::Commit { tablets, .. } if tablets.first() == Some(&tablet) => {
                 counter!(TRANSACTIONS_FINISHED, STATUS => "committed").increment(1);
@@ -229,18 +260,17 @@ impl LeaderTask {
             .stream()
             .map_or("", |stream| self.coordinator.state().stream_name(stream))
             .to_owned();
-        let waited = self.wait_meter.take_whole_seconds(
-            seconds * self.coordinator.transaction_counts().waiting_to_commit as f64,
-        );
+        let waiting = self.coordinator.transaction_counts().waiting_to_commit;
+        let waited = self.wait_meter.take_whole_seconds(seconds * waiting as f64);
         counter!(WAITED, CAUSE => wait.cause().to_string(), STREAM => stream).increment(waited);
     }
 
     fn run_output(&mut self, output: Output) {
         match output {
             Output::Apply { tablet, decided } => {
-                self.count(tablet, &decided);
-                if let Some((_, work)) = self.queues.get_mut(&tablet) {
-                    work.push(decided);
+                self.count_decision(tablet, &decided);
+                if let Some(outbox) = self.outboxes.get_mut(&tablet) {
+                    outbox.decisions.push(decided);
                 }
             }
             Output::CheckRunning { stream, transactions } => {
@@ -251,230 +281,43 @@ impl LeaderTask {
         }
     }
 
+    /// Handles the end of an append, and sends the replies that waited for it.
     fn on_durable(&mut self, position: LogPosition) {
-        if let Some((_, bytes)) = self.in_flight.take() {
+        if let Some(bytes) = self.appending_bytes.take() {
             self.snapshots.count_entry(bytes);
         }
         self.coordinator.handle_durable(position);
+
+        // The read state comes first, so that whoever has a reply can also read its effect.
         self.publish_read_state();
+
         let later = self.waiting.split_off(&position.next());
-        for replies in std::mem::replace(&mut self.waiting, later).into_values() {
-            replies.into_iter().for_each(|respond| respond());
+        let due = std::mem::replace(&mut self.waiting, later);
+        for respond in due.into_values().flatten() {
+            respond();
         }
-    }
-
-    /// Handles a puller's heartbeat, whether or not its state changed, and returns the directives
-    /// for it.
-    fn on_puller_state(
-        &mut self,
-        now: HybridTime,
-        stream: SourceTabletId,
-        puller: Epoch,
-        state: StreamState,
-    ) -> Result<Directives, LeaderError> {
-        let current_epoch = self.coordinator.state().stream(stream).map(|record| record.puller);
-        if current_epoch != Some(puller) {
-            return Err(LeaderError::Fenced(self.fenced_by(stream)));
-        }
-        let changed = self.pullers.borrow().states.get(&stream) != Some(&state);
-        // Tell the coordinator even if the state is unchanged, because it assumes that a reopened
-        // stream is running.
-        let cause = match &state {
-            StreamState::Stopped { cause } => Some(cause.clone()),
-            _ => None,
-        };
-        cause
-            .iter()
-            .for_each(|problem| self.coordinator.handle_stream_problem(now, stream, problem));
-        self.coordinator.handle_stream_stopped(stream, cause);
-        self.pullers.send_if_modified(|pullers| {
-            pullers.record_state(stream, &state, now);
-            if changed {
-                pullers.states.insert(stream, state);
-            }
-            changed
-        });
-        if let Some(cause) = self.coordinator.must_stop(stream) {
-            return Err(LeaderError::Refused(cause));
-        }
-        Ok(Directives {
-            terms: self.coordinator.terms(stream),
-            pause_for: self.coordinator.must_pause(stream).map(str::to_owned),
-            check_running: self.to_check.remove(&stream).unwrap_or_default(),
-        })
-    }
-
-    /// Gives a puller ownership of a stream.
-    fn open_stream(
-        &mut self,
-        now: HybridTime,
-        name: &str,
-        request: OpenStreamRequest,
-        reply: Reply<StreamOpened>,
-    ) {
-        let OpenStreamRequest { puller, previous_epoch, existing_slot } = request;
-        if let Err(error) = self.check_may_take(name, previous_epoch, now) {
-            reply.send(Err(error)).ok();
-            return;
-        }
-        if self.accepts_new_streams {
-            self.coordinator.handle_stream_joined(now, name);
-        }
-        if let Err(error) = self.check_slot_owner(now, name, existing_slot) {
-            reply.send(Err(error)).ok();
-            return;
-        }
-        let promised = self.coordinator.handle_open_stream(now, name);
-        if let Ok(promise) = &promised {
-            let stream = promise.value.stream;
-            // The current owner reopens the stream at every retry, so log only the first time.
-            if previous_epoch.is_none() {
-                info!(
-                    stream = %name,
-                    %puller,
-                    epoch = %promise.value.puller,
-                    "a puller acquired the stream"
-                );
-            }
-            self.pullers.send_modify(|pullers| {
-                pullers.heartbeat_at.insert(stream, now);
-                pullers.responded_at.entry(stream).or_insert(now);
-                pullers.names.insert(stream, puller);
-            });
-        }
-        let context = OpenContext {
-            owner: self.owner,
-            log_id: self.log_id.clone(),
-            map: self.coordinator.map().clone(),
-            streams: self.coordinator.state().current_streams(),
-            commit_order: self.commit_order,
-        };
-        self.reply_when_durable(promised, reply, |opening| context.opened(opening));
-    }
-
-    fn report(&mut self, now: HybridTime, report: Report, reply: Reply<Reported>) {
-        if let Some(cause) = self.coordinator.must_stop(report.stream) {
-            reply.send(Err(LeaderError::Refused(cause))).ok();
-            return;
-        }
-        match self.coordinator.handle_report(now, report) {
-            Err(Refused::Disputed(cause, dispute)) => {
-                let Promise { after, value } =
-                    self.coordinator.handle_disputed(now, &cause, *dispute);
-                self.when_durable(after, move || drop(reply.send(Err(LeaderError::Stop(value)))));
-            }
-            promised => {
-                self.reply_when_durable(promised, reply, |checkpoint| Reported {
-                    checkpoint,
-                    acknowledge: checkpoint,
-                });
-            }
-        }
-    }
-
-    /// Handles a stream's request to omit changes that its source cannot send, because a copy will
-    /// contain them.
-    fn leave_out(
-        &mut self,
-        now: HybridTime,
-        puller: PullerId,
-        left_out: LeftOut,
-        reply: Reply<()>,
-    ) {
-        let LeftOut { table, end, requests_copy, .. } = &left_out;
-        let promised = self.coordinator.handle_omitted_changes(
-            now,
-            (puller.stream, puller.epoch),
-            *end,
-            table,
-            *requests_copy,
-        );
-        if promised.is_ok() && *requests_copy {
-            warn!(cause = %left_out.cause, "omitting changes to a table until it is copied");
-        }
-        match promised {
-            Err(Refused::Inconsistent(_)) => {
-                drop(reply.send(Err(LeaderError::Stop(left_out.cause))))
-            }
-            promised => self.reply_when_durable(promised, reply, |()| ()),
-        }
-    }
-
-    /// Checks that the slot found for a stream may belong to this log. If not, the error becomes
-    /// the stream's state, even if no puller has opened the stream yet.
-    fn check_slot_owner(
-        &mut self,
-        now: HybridTime,
-        name: &str,
-        existing_slot: Result<Option<String>, Problem>,
-    ) -> Result<(), LeaderError> {
-        let (error, state) = match existing_slot {
-            Ok(None) => return Ok(()),
-            Ok(Some(existing_slot)) => {
-                let Err(Refused::ForeignSlot(slot)) =
-                    self.coordinator.check_slot_owner(name, &existing_slot)
-                else {
-                    return Ok(());
-                };
-                (LeaderError::Stop(slot.problem()), StreamState::Stopped { cause: slot.problem() })
-            }
-            Err(_) if self.coordinator.may_have_slot(name) => return Ok(()),
-            Err(cause) => {
-                (LeaderError::Unavailable(cause.to_string()), StreamState::Waiting { cause })
-            }
-        };
-        if let Some((stream, puller)) =
-            self.coordinator.state().stream_named(name).map(|s| (s.stream, s.puller))
-        {
-            self.on_puller_state(now, stream, puller, state).ok();
-        }
-        Err(error)
-    }
-
-    /// Checks whether a puller that owned the stream under this epoch may take it again.
-    fn check_may_take(
-        &self,
-        name: &str,
-        previous_epoch: Option<Epoch>,
-        now: HybridTime,
-    ) -> Result<(), LeaderError> {
-        let Some(record) = self.coordinator.state().stream_named(name) else { return Ok(()) };
-        if let Some(cause) = self.coordinator.must_stop(record.stream) {
-            return Err(LeaderError::Refused(cause));
-        }
-        if previous_epoch.is_some_and(|previous| previous < record.puller)
-            && self.pullers.borrow().is_alive(record.stream, now)
-        {
-            return Err(LeaderError::Fenced(self.fenced_by(record.stream)));
-        }
-        Ok(())
-    }
-
-    fn fenced_by(&self, stream: SourceTabletId) -> String {
-        let pullers = self.pullers.borrow();
-        let puller = pullers.names.get(&stream).map_or("another process", String::as_str);
-        format!("{puller} is now pulling stream {}", self.coordinator.state().stream_name(stream))
     }
 
     /// Publishes the current read points, schemas and map to readers.
-    fn publish_read_state(&mut self) {
+    pub(super) fn publish_read_state(&mut self) {
         let latest = self.coordinator.latest();
         let safe = self.coordinator.safe();
         for (table, reason) in self.coordinator.take_copy_reasons() {
             info!(parent: None, table, reason, "a table needs a new copy");
         }
+
         let changed_schemas = self.coordinator.take_changed_schemas();
         let map = self.coordinator.map();
         // Readers of a PostgreSQL replica are served only once its servers have applied the first
         // cut.
-        if safe.is_some()
-            && self.read_state.borrow().safe.is_none()
-            && !self.coordinator.is_read_directly()
-        {
+        let is_first_safe_point = safe.is_some() && self.read_state.borrow().safe.is_none();
+        if is_first_safe_point && !self.coordinator.is_read_directly() {
             info!("ready: serving reads");
         }
+
         self.read_state.send_modify(|state| {
-            (state.latest, state.safe) = (latest, safe);
+            state.latest = latest;
+            state.safe = safe;
             if !changed_schemas.is_empty() {
                 Arc::make_mut(&mut state.tables)
                     .update(changed_schemas, |table| self.coordinator.is_dropped(table));
@@ -486,7 +329,16 @@ impl LeaderTask {
     }
 
     /// Replies once the log is durable up to the position that the reply depends on.
-    fn reply_when_durable<T: Send + 'static, U: Send + 'static>(
+    pub(super) fn reply_when_durable<T: Send + 'static>(
+        &mut self,
+        promised: Result<Promise<T>, Refused>,
+        reply: Reply<T>,
+    ) {
+        self.map_reply_when_durable(promised, reply, |value| value);
+    }
+
+    /// Like [`Self::reply_when_durable`], but converts the promised value with `into_reply`.
+    pub(super) fn map_reply_when_durable<T: Send + 'static, U: Send + 'static>(
         &mut self,
         promised: Result<Promise<T>, Refused>,
         reply: Reply<U>,
@@ -496,12 +348,13 @@ impl LeaderTask {
             Err(refused) => {
                 reply.send(Err(refused.into())).ok();
             }
-            Ok(Promise { after, value }) => {
-                self.when_durable(after, move || drop(reply.send(Ok(into_reply(value)))))
-            }
+            Ok(Promise { after, value }) => self.when_durable(after, move || {
+                reply.send(Ok(into_reply(value))).ok();
+            }),
         }
     }
 
+    /// Calls `respond` once the log is durable up to `after`, which may be at once.
     pub(super) fn when_durable(
         &mut self,
         after: LogPosition,
@@ -517,6 +370,7 @@ impl LeaderTask {
         }
     }
 
+    /// Passes a command to the coordinator, and arranges for its reply.
     fn handle(&mut self, input: LeaderCommand) {
         let now = self.clock.now();
         match input {
@@ -524,11 +378,11 @@ impl LeaderTask {
             LeaderCommand::Notify { puller, notice, reply } => {
                 let promised =
                     self.coordinator.handle_notice(now, (puller.stream, puller.epoch), notice);
-                self.reply_when_durable(promised, reply, |result| result);
+                self.reply_when_durable(promised, reply);
             }
             LeaderCommand::Skip { transaction, reply } => {
                 let promise = self.coordinator.handle_skip(now, &transaction);
-                self.reply_when_durable(Ok(promise), reply, |skipped| skipped);
+                self.reply_when_durable(Ok(promise), reply);
             }
             LeaderCommand::Refused { tablet, position, transaction, cause } => {
                 // This happens at every attempt. The executor has already logged it once, as a
@@ -545,34 +399,24 @@ impl LeaderTask {
             }
             LeaderCommand::Prepared { tablet, joint_commit, through, reply } => {
                 let promise = self.coordinator.handle_prepared(now, tablet, joint_commit, through);
-                self.reply_when_durable(Ok(promise), reply, |()| ());
+                self.reply_when_durable(Ok(promise), reply);
             }
             LeaderCommand::LastJointCommit { tablet, reply } => {
                 let promise = self.coordinator.last_joint_commit(tablet);
-                self.reply_when_durable(Ok(promise), reply, |last| last);
+                self.reply_when_durable(Ok(promise), reply);
             }
             LeaderCommand::OpenStream { name, request, reply } => {
                 self.open_stream(now, &name, request, reply)
             }
             LeaderCommand::Local(command) => self.handle_local(command),
-            LeaderCommand::Table { stream, name, mut columns, relation_info, reply } => {
-                if let Some(cause) = self.coordinator.local_schema_conflict(&name) {
-                    return drop(reply.send(Err(LeaderError::Refused(cause.into()))));
-                }
-                if relation_info.is_none() {
-                    self.coordinator.translate_copied_columns(stream, &name, &mut columns);
-                }
-                let promise = self.coordinator.handle_table(now, &name, columns, relation_info);
-                if promise.after <= self.coordinator.durable() {
-                    self.publish_read_state();
-                }
-                self.reply_when_durable(Ok(promise), reply, |schema| schema);
+            LeaderCommand::Table { stream, name, columns, relation_info, reply } => {
+                self.register_table(now, stream, &name, columns, relation_info, reply);
             }
             LeaderCommand::Slot { puller: PullerId { stream, epoch }, slot, reply } => {
                 let CreatedSlot { start, identity, tables } = slot;
                 let promised =
                     self.coordinator.handle_slot(now, stream, epoch, start, &identity, &tables);
-                self.reply_when_durable(promised, reply, |base| base);
+                self.reply_when_durable(promised, reply);
             }
             LeaderCommand::Published {
                 puller: PullerId { stream, epoch },
@@ -583,18 +427,11 @@ impl LeaderTask {
             } => {
                 let tables =
                     PullerTables { stream, puller: epoch, flushed, tables: &tables, is_newest };
-                let promised = self.coordinator.handle_tables(now, tables);
-                if promised.is_ok() {
-                    self.pullers.send_modify(|pullers| {
-                        pullers.published.insert(stream, now);
-                        pullers.flushed.insert(stream, flushed);
-                    });
-                }
-                self.reply_when_durable(promised, reply, |tables| tables);
+                self.on_published(now, tables, reply);
             }
             LeaderCommand::CopyStarted { puller: PullerId { stream, epoch }, tables, reply } => {
                 let promised = self.coordinator.handle_copy_started(now, stream, epoch, &tables);
-                self.reply_when_durable(promised, reply, |base| base);
+                self.reply_when_durable(promised, reply);
             }
             LeaderCommand::Copied { puller: PullerId { stream, epoch }, copied, reply } => {
                 let CopyFinished { table, base, snapshot, rows } = copied;
@@ -605,33 +442,21 @@ impl LeaderTask {
                     &table,
                     (base, snapshot, rows),
                 );
-                self.reply_when_durable(promised, reply, |()| ());
+                self.reply_when_durable(promised, reply);
             }
             LeaderCommand::LeaveOut { puller, left_out, reply } => {
                 self.leave_out(now, puller, left_out, reply)
             }
             LeaderCommand::LacksRow { stream, table, reply } => {
                 let promise = self.coordinator.handle_missing_row(now, stream, table);
-                self.reply_when_durable(Ok(promise), reply, |position| position);
+                self.reply_when_durable(Ok(promise), reply);
             }
             LeaderCommand::Update(update) => {
                 let Promise { after, value } = update(&mut self.coordinator, now);
                 self.when_durable(after, value);
             }
             LeaderCommand::Recopy { stream, table, reply } => {
-                // The coordinator assumes that a stream that is being reopened is running, so tell
-                // it which ones are stopped.
-                for (stream, state) in &self.pullers.borrow().states {
-                    if let StreamState::Stopped { cause } = state {
-                        self.coordinator.handle_stream_stopped(*stream, Some(cause.clone()));
-                    }
-                }
-                match self.coordinator.handle_recopy(now, stream.as_deref(), table.as_deref()) {
-                    Ok(promise) => self.reply_when_durable(Ok(promise), reply, Ok),
-                    Err(refusal) => {
-                        reply.send(Ok(Err(refusal))).ok();
-                    }
-                }
+                self.recopy(now, stream.as_deref(), table.as_deref(), reply);
             }
             LeaderCommand::State { stream, puller, state, reply } => {
                 reply.send(self.on_puller_state(now, stream, puller, state)).ok();
@@ -646,7 +471,32 @@ impl LeaderTask {
             LeaderCommand::Flush { reply } => self.flush_waiters.push(reply),
             LeaderCommand::Query(query) => query(&self.coordinator, now),
             LeaderCommand::RetainFinished(keep) => self.coordinator.retain_evicted(keep),
+            // `run` handles this command.
             LeaderCommand::Stop => {}
+        }
+    }
+
+    /// Handles a request for new copies of a stream's tables, of a table, or of a table part.
+    fn recopy(
+        &mut self,
+        now: HybridTime,
+        stream: Option<&str>,
+        table: Option<&str>,
+        reply: Reply<RecopyResult>,
+    ) {
+        // The coordinator assumes that a stream that is being reopened is running, so tell it which
+        // ones are stopped.
+        for (stream, state) in &self.pullers.borrow().states {
+            if let StreamState::Stopped { cause } = state {
+                self.coordinator.handle_stream_stopped(*stream, Some(cause.clone()));
+            }
+        }
+
+        match self.coordinator.handle_recopy(now, stream, table) {
+            Ok(promise) => self.map_reply_when_durable(Ok(promise), reply, Ok),
+            Err(refusal) => {
+                reply.send(Ok(Err(refusal.to_string()))).ok();
+            }
         }
     }
 }

@@ -1,10 +1,12 @@
-//! The byte budget that all streams share.
+//! The byte budget that all streams share. A stream acquires bytes when it receives records, and
+//! releases them once they are durable (rule "bounded").
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 use untorn_core::flow::Budget;
 
+/// A [`Budget`] that tasks can share and wait for. Streams are identified by their index.
 #[derive(Debug)]
 pub(crate) struct SharedBudget {
     budget: Mutex<Budget>,

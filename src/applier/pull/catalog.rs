@@ -1,4 +1,8 @@
 //! The table catalog that a stream queries, which is the transaction leader's.
+//!
+//! A stream calls it while decoding, and so waits for each call. That is how the leader and the
+//! replica learn of a schema change before they get the rows that follow it. The calls run inside
+//! the puller's `select!`, so any of them may be canceled and repeated.
 
 use super::context::StreamContext;
 use crate::tablets::Tablet;
@@ -21,9 +25,17 @@ pub(crate) struct LeaderCatalog {
     context: Arc<StreamContext>,
     /// The tablet of a PostgreSQL replica.
     replica: Option<Arc<dyn TabletLeader>>,
-    /// The end of the last schema change that the replica has received, and what its notes said.
-    /// The stream's calls are canceled and repeated.
-    announced: Mutex<Option<(Option<u64>, Option<NotedChange>)>>,
+    /// The last schema change that the replica has received, so that a repeated call does not
+    /// announce it twice.
+    announced: Mutex<Option<AnnouncedChange>>,
+}
+
+#[derive(Clone, Copy)]
+struct AnnouncedChange {
+    /// The WAL position at which the change ends.
+    end: Option<u64>,
+    /// What its notes describe, or `None` if the replica's schema does not follow.
+    noted: Option<NotedChange>,
 }
 
 impl LeaderCatalog {
@@ -37,7 +49,7 @@ impl LeaderCatalog {
         Self { leader, puller, context, replica: None, announced: Mutex::default() }
     }
 
-    /// Makes it pass on the notes of a stream that is being opened after this position.
+    /// Makes the catalog pass notes to the replica, for a stream that resumes at `after`.
     pub(crate) async fn with_notes_for(
         mut self,
         tablets: &[Tablet],
@@ -55,20 +67,23 @@ impl LeaderCatalog {
         if pending == Some(NotedChange::Tables) && !has_tables {
             notes.require_report(reports.require());
         }
-        notes.close(false);
+
+        // The previous session may have ended in the middle of an announcement.
+        notes.close();
         if pending.is_some() {
             notes.examine_again();
         }
         Ok(self)
     }
 
-    /// Call it before the transaction log lets the stream skip transactions.
+    /// Has the replica discard the stream's notes. This must happen before the transaction log lets
+    /// the stream skip transactions, whose notes would be missing.
     pub(crate) async fn forget_notes(&self, cause: &str) -> Result<(), SourceError> {
         let Some(follower) = self.follower() else { return Ok(()) };
         follower.forget_notes(&self.context.name, cause).await.map_err(not_stored)
     }
 
-    /// Call it once the stream is open.
+    /// Tells the replica whether it can rely on the notes of the stream, which is now open.
     pub(crate) async fn resume_notes(&self, are_reliable: bool) -> Result<(), SourceError> {
         let Some(follower) = self.follower() else { return Ok(()) };
         follower.resume_notes(&self.context.name, are_reliable).await.map_err(not_stored)
@@ -78,12 +93,37 @@ impl LeaderCatalog {
         self.replica.as_ref()?.schema()?.follower()
     }
 
-    /// Returns whether the leader has received a report of the publication that was read after this call.
+    /// Returns whether the leader has received a report of the publication that was read after this
+    /// call.
     async fn wait_for_report(&self) -> bool {
-        self.context.progress().publication_error.is_none()
-            && self.context.reports.wait_for_new().await
+        if self.context.progress().publication_error.is_some() {
+            return false;
+        }
+        self.context.reports.wait_for_new().await
     }
 
+    /// Announces changes to the leader and the replica, unless a canceled call has done so. Returns
+    /// what their notes describe.
+    async fn announce_once(
+        &self,
+        changes: &[SchemaChange],
+    ) -> Result<Option<NotedChange>, SourceError> {
+        let end = changes.last().map(|change| change.end);
+        let last = *self.announced.lock();
+        if let Some(last) = last
+            && last.end == end
+        {
+            return Ok(last.noted);
+        }
+
+        let position = self.begin_schema_change().await?;
+        let name = &self.context.name;
+        let noted = self.follower().map(|follower| follower.add_notes(name, position, changes));
+        *self.announced.lock() = Some(AnnouncedChange { end, noted });
+        Ok(noted)
+    }
+
+    /// Opens an announcement, and tells the leader that the schema is changing.
     async fn begin_schema_change(&self) -> Result<LogPosition, SourceError> {
         self.context.notes.open().await;
         self.leader.schema_changed().await.map_err(to_source_error)
@@ -105,8 +145,11 @@ impl Catalog for LeaderCatalog {
             // A column that replaces the last one of its table leaves the description as it was.
             let needs_report = !info.passed_drops.unreported.is_empty()
                 || reports.is_unknown(name, info.relation, &columns);
-            is_reported = needs_report && (info.is_reported || self.wait_for_report().await);
+            if needs_report {
+                is_reported = info.is_reported || self.wait_for_report().await;
+            }
         }
+
         // The leader finds a stream's table by its OID, which a copy does not pass.
         let names = reports.names();
         let name = match &mut relation_info {
@@ -116,6 +159,7 @@ impl Catalog for LeaderCatalog {
             }
             None => names.in_log(name),
         };
+
         let schema = self.leader.table(self.puller.stream, name, columns, relation_info).await;
         if is_streamed {
             reports.end_wait();
@@ -134,27 +178,20 @@ impl Catalog for LeaderCatalog {
         are_visible: bool,
     ) -> Result<bool, SourceError> {
         let StreamContext { name, notes, reports, source, .. } = &*self.context;
-        let end = changes.last().map(|change| change.end);
-        let known = self.announced.lock().filter(|(announced, _)| *announced == end);
-        let noted = match known {
-            Some((_, noted)) => noted,
-            None => {
-                let position = self.begin_schema_change().await?;
-                let follower = self.follower();
-                let noted = follower.map(|follower| follower.add_notes(name, position, changes));
-                *self.announced.lock() = Some((end, noted));
-                noted
-            }
-        };
+        let noted = self.announce_once(changes).await?;
         if let Some(follower) = self.follower() {
             follower.save_notes().await.map_err(not_stored)?;
             self.context.note_stored_definitions();
         }
+
         let is_reported = |change: &SchemaChange| {
             source
                 .tables()
                 .is_some_and(|tables| tables.publication().is_reported(change.xid, change.end))
         };
+
+        // Whatever the notes do not describe needs a report of the publication. The text only tells
+        // the daemon's log where the definitions come from.
         let definitions = match noted {
             None => "not followed",
             Some(NotedChange::Definitions) => "from the stream",
@@ -177,11 +214,24 @@ impl Catalog for LeaderCatalog {
                 "from the catalog"
             }
         };
+
         if !is_changing {
-            notes.close(matches!(noted, Some(NotedChange::Definitions | NotedChange::Tables)));
+            match noted {
+                Some(NotedChange::Definitions | NotedChange::Tables) => {
+                    notes.close_with_definitions()
+                }
+                Some(NotedChange::Undescribed) | None => notes.close(),
+            }
         }
+
         for SchemaChange { xid, .. } in changes {
-            tracing::info!(parent: None, stream = name, xid, definitions, "a transaction changed the schema");
+            tracing::info!(
+                parent: None,
+                stream = name,
+                xid,
+                definitions,
+                "a transaction changed the schema"
+            );
         }
         Ok(true)
     }

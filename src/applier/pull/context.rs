@@ -1,4 +1,7 @@
 //! The per-stream state that the applier's tasks share.
+//!
+//! The puller, its heartbeats and the copier communicate only through this state. The leader's
+//! probes and the admin API also use it to reach a stream's source and progress.
 
 use super::noted_tables::NotedTables;
 use super::notes::Announcements;
@@ -23,10 +26,11 @@ pub(crate) struct StreamContext {
     pub(super) reports: PublicationReports,
     pub(super) noted_tables: NotedTables,
     pub(crate) notes: Announcements,
-    /// Locked while the source's sequences are read and recorded, so that older values never replace newer ones.
+    /// Locked while the source's sequences are read and recorded, so that older values never
+    /// replace newer ones.
     pub(crate) sequence_turn: tokio::sync::Mutex<()>,
     progress: Mutex<StreamProgress>,
-    not_running: Mutex<Vec<(OpId, Vec<SourceTransactionId>)>>,
+    not_running: Mutex<Vec<NotRunning>>,
     reply: Mutex<LeaderReply>,
     /// The leader's latest terms for a CDC service's stream.
     pub(crate) terms: watch::Sender<StreamTerms>,
@@ -37,14 +41,24 @@ pub(crate) struct StreamContext {
     snapshot: Mutex<Option<(HybridTime, Box<dyn SourceSnapshot>)>>,
     /// Signals that there may be something to copy.
     to_copy: Notify,
+    /// Signals the puller that a response from the leader or the source needs handling.
     wake: Notify,
+    /// Ends the puller's wait between two sessions.
     retry: Notify,
     checks_requested: AtomicU64,
+    /// Whether the stream is being pulled, so that a drain must wait for its records.
     pulled: AtomicBool,
     /// Whether the replica has stored definitions for the stream's next batch.
     has_stored_definitions: AtomicBool,
     /// Whether another process's puller owns the stream.
     elsewhere: AtomicBool,
+}
+
+/// Transactions that the source no longer knows.
+struct NotRunning {
+    /// The position that the stream must pass before they are reported.
+    passed_at: OpId,
+    transactions: Vec<SourceTransactionId>,
 }
 
 /// The transaction leader's latest directives for this process's puller.
@@ -97,8 +111,8 @@ impl StreamContext {
         update(&mut self.progress.lock());
     }
 
-    /// Records that the leader knows the publication at the stream's position, as of `now`. `read_at` is when the
-    /// reading began that it has just acted on.
+    /// Records that the leader knows the publication at the stream's position, as of `now`. If it
+    /// has just acted on a reading, `read_at` is when that reading began.
     pub(crate) fn record_publication(&self, now: HybridTime, read_at: Option<HybridTime>) {
         self.update_progress(|progress| {
             progress.publication_known_at = progress.publication_known_at.max(Some(now));
@@ -148,7 +162,8 @@ impl StreamContext {
         self.to_copy.notify_one();
     }
 
-    /// Has the publication read now. Unlike [`Self::wake_copier`], it does not repeat a failed copy.
+    /// Has the publication read now. Unlike [`Self::wake_copier`], it does not repeat a failed
+    /// copy.
     pub(crate) fn request_check(&self) {
         self.checks_requested.fetch_add(1, Ordering::AcqRel);
         self.reports.request();
@@ -208,6 +223,7 @@ impl StreamContext {
 
     /// Handles the leader's reply to a heartbeat.
     pub(crate) fn on_reply(&self, puller: PullerId, result: Result<Directives, LeaderError>) {
+        // A late reply to an earlier session must not change or end the current one.
         let is_current = self.last_state().is_some_and(|(current, _)| current == puller);
         let mut reply = self.reply();
         match result {
@@ -235,7 +251,8 @@ impl StreamContext {
             self.retry.notify_waiters();
         }
         let to_copy = terms.to_copy;
-        if self.terms.send_replace(terms).to_copy != to_copy {
+        let previous = self.terms.send_replace(terms);
+        if previous.to_copy != to_copy {
             self.to_copy.notify_one();
         }
     }
@@ -247,8 +264,10 @@ impl StreamContext {
 
     /// Turns `Running` into `Waiting` if the stream is open but its server does not respond.
     pub(crate) fn unless_silent(&self, state: StreamState) -> StreamState {
-        let silence = self.source.stall_reason().filter(|_| state == StreamState::Running);
-        silence.map_or(state, |cause| StreamState::Waiting { cause })
+        match self.source.stall_reason() {
+            Some(cause) if state == StreamState::Running => StreamState::Waiting { cause },
+            _ => state,
+        }
     }
 
     /// Returns the tablet or stream that this stream must pause for.
@@ -297,17 +316,15 @@ impl StreamContext {
         Some((puller_id(&opened), state))
     }
 
-    /// Records that a query to the source succeeded, or failed with this cause. Returns whether to
-    /// log the failure, which is only when the cause is new.
-    pub(crate) fn record_query_result(&self, query: &'static str, cause: Option<&String>) -> bool {
-        let mut query_errors = self.query_errors.lock();
-        match cause {
-            Some(cause) => query_errors.insert(query, cause.clone()).as_ref() != Some(cause),
-            None => {
-                query_errors.remove(query);
-                false
-            }
-        }
+    /// Records why a query to the source failed, and returns whether the cause is new.
+    pub(crate) fn record_query_error(&self, query: &'static str, cause: &str) -> bool {
+        let previous = self.query_errors.lock().insert(query, cause.to_owned());
+        previous.as_deref() != Some(cause)
+    }
+
+    /// Records that a query to the source succeeded.
+    pub(crate) fn clear_query_error(&self, query: &'static str) {
+        self.query_errors.lock().remove(query);
     }
 
     /// Records that the source does not know these transactions. They are reported once the stream
@@ -320,8 +337,8 @@ impl StreamContext {
         let mut waiting = self.not_running.lock();
         // A repeated check returns the same transactions with a later position. The earlier
         // position is enough.
-        if !waiting.iter().any(|(_, known)| *known == transactions) {
-            waiting.push((passed_at, transactions));
+        if !waiting.iter().any(|known| known.transactions == transactions) {
+            waiting.push(NotRunning { passed_at, transactions });
         }
         drop(waiting);
         self.wake.notify_one();
@@ -330,8 +347,8 @@ impl StreamContext {
     /// Takes the recorded transactions whose position the stream has passed.
     pub(crate) fn take_not_running(&self, passed: OpId) -> Vec<Vec<SourceTransactionId>> {
         let mut waiting = self.not_running.lock();
-        let taken = waiting.extract_if(.., |(at, _)| *at <= passed);
-        taken.map(|(_, transactions)| transactions).collect()
+        let taken = waiting.extract_if(.., |entry| entry.passed_at <= passed);
+        taken.map(|entry| entry.transactions).collect()
     }
 
     /// Sets whether records of this stream are in flight.

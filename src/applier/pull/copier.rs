@@ -1,36 +1,26 @@
 //! Copies a stream's tables concurrently with its puller: the initial copies from the slot's
-//! snapshot, and any that the transaction leader requests later. Small tables are read together,
-//! and the others in parallel. Only a table whose copy was interrupted is restarted.
+//! snapshot, and any that the transaction leader requests later. This module decides when to take
+//! a snapshot, and retries interrupted copies. `snapshot_copy` moves the rows.
 
-use super::catalog::LeaderCatalog;
 use super::context::StreamContext;
 use super::puller::{Puller, drain_requested, puller_id};
+use super::snapshot_copy::SnapshotCopy;
 use crate::exit::{ExitReason, SessionError};
 use crate::host::{Clock, retry_backoff};
-use crate::limits::{COPY_PAGES_AHEAD, PUBLICATION_POLL_MS, STOPPED_RETRY_MS};
-use crate::tablets::{Tablet, Tablets};
-use ::metrics::counter;
-use futures::future::{BoxFuture, FutureExt, join_all, try_join_all};
-use futures::stream::{self, StreamExt};
-use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use crate::limits::{PUBLICATION_POLL_MS, STOPPED_RETRY_MS};
+use crate::tablets::Tablets;
+use futures::future::{BoxFuture, FutureExt};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::time::{Instant, sleep};
-use tracing::{info, warn};
-use untorn_api::leader::{CopyFinished, LeaderError, PullerId, StreamOpened, TransactionLeader};
-use untorn_api::limits::{COPY_PAGE_BYTES, RETRY_FIRST_MS};
-use untorn_api::metrics::{STREAM, STREAM_COPIED_ROWS};
-use untorn_api::source::{CopyReader, SourceError, SourceSnapshot};
-use untorn_api::tablet::{CopyBatch, TabletError};
-use untorn_core::coordinator::{CommitOrder, Notice, StreamLifecycle, StreamTerms, TableNames};
-use untorn_core::flow::RateLimiter;
-use untorn_core::planted::{Bug, planted};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::warn;
+use untorn_api::leader::{LeaderError, PullerId, StreamOpened, TransactionLeader};
+use untorn_api::limits::RETRY_FIRST_MS;
+use untorn_api::source::SourceSnapshot;
+use untorn_core::coordinator::{CommitOrder, Notice, StreamLifecycle, StreamTerms};
 use untorn_core::problem::Problem;
-use untorn_core::record::{HybridTime, Key, OpId, Row, SourceTabletId, TableSchema};
-use untorn_core::router::Router;
+use untorn_core::record::{HybridTime, SourceTabletId};
 
 /// How copies are read.
 #[derive(Clone, Copy, Debug)]
@@ -41,17 +31,15 @@ pub struct CopyOptions {
     pub parallel: usize,
 }
 
+/// The task that copies one stream's tables.
 pub(crate) struct Copier {
     pub(super) context: Arc<StreamContext>,
     pub(super) leader: Arc<dyn TransactionLeader>,
     pub(super) tablets: Tablets,
-    options: CopyOptions,
+    pub(super) options: CopyOptions,
     draining: watch::Receiver<bool>,
     pub(super) clock: Clock,
 }
-
-/// Rows of a table and their approximate size on the wire; `None` after the last page.
-type CopiedPage = Option<(Vec<(Key, Row)>, usize)>;
 
 /// A pending call to the leader.
 type LeaderCall<T> = BoxFuture<'static, Result<T, LeaderError>>;
@@ -60,24 +48,6 @@ type LeaderCall<T> = BoxFuture<'static, Result<T, LeaderError>>;
 enum NextRound {
     Later,
     Never,
-}
-
-/// Tables that are copied from one snapshot.
-pub(super) struct SnapshotCopy<'a> {
-    copier: &'a Copier,
-    pub(super) snapshot: Box<dyn SourceSnapshot>,
-    /// The snapshot has the tables under the server's names.
-    pub(super) names: Arc<TableNames>,
-    /// The tables of which only the keys are read.
-    only_keys: Vec<String>,
-    base: HybridTime,
-    opened: Arc<StreamOpened>,
-    pub(super) tablets: Vec<Tablet>,
-    pub(super) parallel: usize,
-    pub(super) connections: Semaphore,
-    router: Router,
-    pace: Mutex<RateLimiter>,
-    started_at: Instant,
 }
 
 impl Copier {
@@ -118,6 +88,7 @@ impl Copier {
                     | SessionError::LacksRow(_, cause),
                 ) => (Some(cause), Duration::from_millis(STOPPED_RETRY_MS)),
             };
+
             self.log_cause(cause);
             tokio::select! {
                 () = sleep(wait) => {}
@@ -127,9 +98,11 @@ impl Copier {
     }
 
     /// Records why a copy is restarted, and logs the cause if it is new.
-    fn log_cause(&self, cause: Option<Problem>) {
+    pub(super) fn log_cause(&self, cause: Option<Problem>) {
         let mut progress = self.context.copy_progress();
-        if let Some(cause) = cause.as_ref().filter(|_| progress.cause != cause) {
+        if progress.cause != cause
+            && let Some(cause) = &cause
+        {
             warn!(
                 parent: None,
                 stream = %self.context.name,
@@ -143,6 +116,7 @@ impl Copier {
         progress.cause = cause;
     }
 
+    /// Makes the copies that are due now, all from one snapshot.
     async fn round(&self) -> Result<NextRound, SessionError> {
         let Some(opened) = self.context.opened() else { return Ok(NextRound::Later) };
         if let Some((base, snapshot)) = self.context.take_snapshot() {
@@ -158,12 +132,14 @@ impl Copier {
         if opened.commit_order == CommitOrder::CommonClock {
             return self.copy_at_common_time(opened).await;
         }
+
         let Some(requested) = self.report_publication(&opened).await? else {
             return Ok(NextRound::Never);
         };
         if requested.is_empty() {
             return Ok(NextRound::Later);
         }
+
         let base = self.call_leader(opened.stream, |leader, puller| {
             let tables = requested.clone();
             async move { leader.copy_begun(puller, tables).await }.boxed()
@@ -185,7 +161,11 @@ impl Copier {
         // A child tablet learns its history from its first records.
         let has_started = !matches!(opened.resume.terms.phase, StreamLifecycle::Waiting(_))
             && (!is_child || safe_time > HybridTime::MIN);
-        let Some(time) = to_copy.filter(|_| has_started) else { return Ok(NextRound::Later) };
+        if !has_started {
+            return Ok(NextRound::Later);
+        }
+
+        let Some(time) = to_copy else { return Ok(NextRound::Later) };
         let stream = opened.stream;
         let copy = async {
             let snapshot = self.context.source.snapshot_at(time).await?;
@@ -198,6 +178,7 @@ impl Copier {
             let requested = response.await?.tables;
             self.copy(opened, time, snapshot, requested).await
         };
+
         tokio::select! {
             biased;
             copied = copy => copied,
@@ -227,10 +208,13 @@ impl Copier {
                 return Err(SessionError::Retry("the stream has since rejoined".to_owned().into()));
             }
             let puller = puller_id(&opened);
-            match call(Arc::clone(&self.leader), puller).await {
-                Err(LeaderError::Fenced(_))
-                    if self.context.opened().is_none_or(|now| now.puller != opened.puller) => {}
-                result => return Ok(result?),
+            let result = call(Arc::clone(&self.leader), puller).await;
+
+            // This process's own puller fences the call if it reopens the stream meanwhile.
+            let was_reopened = matches!(result, Err(LeaderError::Fenced(_)))
+                && self.context.opened().is_none_or(|current| current.puller != opened.puller);
+            if !was_reopened {
+                return Ok(result?);
             }
         }
     }
@@ -241,307 +225,11 @@ impl Copier {
         &self,
         opened: Arc<StreamOpened>,
         base: HybridTime,
-        mut snapshot: Box<dyn SourceSnapshot>,
+        snapshot: Box<dyn SourceSnapshot>,
         tables: Vec<String>,
     ) -> Result<NextRound, SessionError> {
-        let parallel = self.options.parallel.max(1);
-        let names = self.context.reports.names();
-        let only_keys = self.leader.key_copies(opened.stream, tables.clone()).await?;
-        only_keys.iter().for_each(|table| snapshot.omit_values(names.at_source(table)));
-        let copy = SnapshotCopy {
-            parallel,
-            connections: Semaphore::new(parallel),
-            copier: self,
-            names,
-            only_keys,
-            base,
-            tablets: self.tablets.resolve(&opened.map).map_err(SessionError::Stop)?,
-            router: Router::new(opened.map.clone()),
-            pace: Mutex::new(RateLimiter::new(self.options.rate)),
-            started_at: Instant::now(),
-            snapshot,
-            opened,
-        };
-        let estimates: BTreeMap<&str, Option<u64>> = copy
-            .snapshot
-            .tables()
-            .iter()
-            .map(|table| (&*table.published.name, table.estimate))
-            .collect();
-        for table in &tables {
-            let estimate = estimates.get(copy.names.at_source(table)).copied().flatten();
-            let rows = if copy.has_only_keys(table) { Some(0) } else { estimate };
-            self.context.copy_progress().begin_table(table, rows);
-        }
-        self.context.copy_progress().interrupted.clear();
-        let is_logged = AtomicBool::new(false);
-        let table = async |table: &String, reader: Option<Box<dyn CopyReader>>| {
-            copy.table(table, reader).await.inspect_err(|error| {
-                self.context.copy_progress().interrupted.push(table.clone());
-                // Log it now, because the other copies may take hours.
-                if !is_logged.swap(true, Ordering::Relaxed) {
-                    self.log_cause(error.clone().into_cause().ok());
-                }
-            })
-        };
-        let mut results = Vec::new();
-        let mut finished = BTreeSet::new();
-        // A batch is read at full speed, and so would exceed a limit on the rate.
-        let batches = match self.options.rate {
-            None => copy.batches_of_small(&tables).await,
-            Some(_) => Vec::new(),
-        };
-        for batch in batches {
-            let at_source: Vec<&str> =
-                batch.iter().map(|name| copy.names.at_source(name)).collect();
-            let mut readers = copy.snapshot.read_small(&at_source, copy.catalog()).await;
-            let mut copies = Vec::new();
-            for name in batch {
-                if let Some(reader) = readers.remove(copy.names.at_source(name)) {
-                    finished.insert(name);
-                    copies.push(table(name, Some(reader)).boxed());
-                }
-            }
-            results.extend(join_all(copies).await);
-        }
-        let mut copies = Vec::new();
-        for name in &tables {
-            if !finished.contains(name) {
-                copies.push(table(name, None).boxed());
-            }
-        }
-        results.extend(stream::iter(copies).buffer_unordered(parallel).collect::<Vec<_>>().await);
-        let errors: Vec<SessionError> = results.into_iter().filter_map(Result::err).collect();
-        let is_fatal = |error: &SessionError| matches!(error, SessionError::Exit(_));
-        let first = errors.iter().find(|error| is_fatal(error)).or(errors.first());
-        first.map_or(Ok(NextRound::Later), |error| Err(error.clone()))
-    }
-}
-
-/// Reads the next rows of a table.
-async fn read_page(reader: &mut dyn CopyReader) -> Result<CopiedPage, SourceError> {
-    let page = reader.next().await;
-    if planted(Bug::InterruptedCopyCounts) {
-        return Ok(page.unwrap_or_default());
-    }
-    page
-}
-
-impl SnapshotCopy<'_> {
-    pub(super) fn catalog(&self) -> Arc<LeaderCatalog> {
-        let Copier { context, leader, .. } = self.copier;
-        Arc::new(LeaderCatalog::new(leader, puller_id(&self.opened), context))
-    }
-
-    pub(super) async fn throttle(&self, bytes: usize) {
-        let wait = self.pace.lock().consume(bytes, self.started_at.elapsed());
-        // Even a timer of zero waits for the next tick.
-        if !wait.is_zero() {
-            sleep(wait).await;
-        }
-    }
-
-    /// Sends a table's decoded rows to their tablets, and returns their number.
-    async fn copy_rows(
-        &self,
-        table: &str,
-        mut reader: Box<dyn CopyReader>,
-    ) -> Result<u64, SessionError> {
-        let schema = reader.schema().clone();
-        for other in reader.other_schemas().to_vec() {
-            try_join_all(
-                self.tablets.iter().map(|tablet| self.send(tablet, self.empty_batch(&other, 0))),
-            )
-            .await?;
-        }
-        // The next rows are read while the current ones are being stored.
-        let (ahead, mut pages) = mpsc::channel(COPY_PAGES_AHEAD);
-        let read = async move {
-            while let Some((rows, bytes)) = read_page(reader.as_mut()).await? {
-                self.throttle(bytes).await;
-                if ahead.send(rows).await.is_err() {
-                    break;
-                }
-                // After a large page, send an empty one. It is consumed once the large page is
-                // stored, and only then is the next page read.
-                if bytes >= COPY_PAGES_AHEAD * COPY_PAGE_BYTES
-                    && (ahead.send(Vec::new()).await.is_err()
-                        || ahead.reserve_many(COPY_PAGES_AHEAD).await.is_err())
-                {
-                    break;
-                }
-            }
-            Ok::<_, SessionError>(())
-        };
-        let store = async {
-            let mut sent = vec![0; self.tablets.len()];
-            while let Some(rows) = pages.recv().await {
-                self.add_rows(table, rows.len() as u64);
-                self.send_rows(&schema, rows, &mut sent).await?;
-            }
-            Ok(sent)
-        };
-        let ((), sent) = tokio::try_join!(read, store)?;
-        self.send_end(&schema, &sent).await?;
-        Ok(sent.iter().sum())
-    }
-
-    /// Returns once the leader would ignore this copy, because it has requested another.
-    async fn superseded(&self, table: &str) {
-        loop {
-            sleep(Duration::from_millis(PUBLICATION_POLL_MS)).await;
-            let is_needed =
-                self.copier.leader.needs_copy(self.opened.stream, table, self.base).await;
-            if matches!(is_needed, Ok(false)) {
-                return;
-            }
-        }
-    }
-
-    /// Copies a table and reports it. `reader` has its rows if they have been read already.
-    async fn table(
-        &self,
-        table: &str,
-        reader: Option<Box<dyn CopyReader>>,
-    ) -> Result<(), SessionError> {
-        let copy = async {
-            if let Some(reader) = reader {
-                return self.copy_rows(table, reader).await;
-            }
-            if let Some(rows) = self.copy_directly(table).await? {
-                return Ok(rows);
-            }
-            let _connection = self.connections.acquire().await;
-            let reader = self.snapshot.read(self.names.at_source(table), self.catalog()).await?;
-            self.copy_rows(table, reader).await
-        };
-        let copied = tokio::select! {
-            biased;
-            copied = copy => copied?,
-            () = self.superseded(table) => {
-                info!(parent: None, stream = %self.copier.context.name, table, "abandoned an outdated copy");
-                self.copier.context.wake_copier();
-                return Ok(());
-            }
-        };
-        let snapshot: OpId = self.snapshot.position();
-        let done =
-            CopyFinished { table: table.to_owned(), base: self.base, snapshot, rows: copied };
-        let reported = self.copier.call_leader(self.opened.stream, |leader, puller| {
-            let done = done.clone();
-            async move { leader.copied(puller, done).await }.boxed()
-        });
-        reported.await?;
-        let stream = &self.copier.context.name;
-        if self.has_only_keys(table) {
-            info!(parent: None, %stream, table, keys = copied, "finished reading a table's keys");
-        } else {
-            info!(parent: None, %stream, table, rows = copied, "finished copying a table");
-        }
-        Ok(())
-    }
-
-    fn has_only_keys(&self, table: &str) -> bool {
-        self.only_keys.iter().any(|name| name == table)
-    }
-
-    /// Counts copied rows of a table, and periodically logs the progress of all copies.
-    pub(super) fn add_rows(&self, table: &str, rows: u64) {
-        if self.has_only_keys(table) {
-            return;
-        }
-        let name = &self.copier.context.name;
-        counter!(STREAM_COPIED_ROWS, STREAM => name.clone()).increment(rows);
-        let mut progress = self.copier.context.copy_progress();
-        progress.add_rows(table, rows, self.started_at.elapsed());
-        if progress.take_log_due(self.started_at.elapsed()) {
-            let (rows, total) = progress.rows();
-            let rate = progress.rate;
-            let left = progress.seconds_left();
-            info!(
-                parent: None,
-                stream = %name,
-                rows,
-                about = total,
-                rows_per_second = rate,
-                seconds_left = left,
-                "copying tables"
-            );
-        }
-    }
-
-    /// Sends rows to their tablets. `sent` counts the rows sent to each tablet.
-    async fn send_rows(
-        &self,
-        schema: &TableSchema,
-        rows: Vec<(Key, Row)>,
-        sent: &mut [u64],
-    ) -> Result<(), SessionError> {
-        // Hashed keys are spread roughly evenly.
-        let per_tablet = rows.len() / self.tablets.len().max(1) * 5 / 4;
-        let mut routed: Vec<Vec<(Key, Row)>> =
-            self.tablets.iter().map(|_| Vec::with_capacity(per_tablet)).collect();
-        for (key, row) in rows {
-            let id = self.router.route(schema.table, &key);
-            let index = self.tablets.iter().position(|tablet| Some(tablet.id) == id);
-            let Some(index) = index else {
-                return Err(SessionError::Stop("the tablet map is empty".into()));
-            };
-            routed[index].push((key, row));
-        }
-        let parts =
-            self.tablets.iter().zip(routed).zip(sent).map(|((tablet, rows), sent)| async move {
-                if rows.is_empty() {
-                    return Ok(());
-                }
-                let follows = *sent;
-                *sent += rows.len() as u64;
-                self.send(tablet, CopyBatch { rows, ..self.empty_batch(schema, follows) }).await
-            });
-        try_join_all(parts).await.map(|_| ())
-    }
-
-    /// Notifies every tablet of the end of the copy, even if it received no rows.
-    async fn send_end(&self, schema: &TableSchema, sent: &[u64]) -> Result<(), SessionError> {
-        if planted(Bug::CopyEndNotSent) {
-            return Ok(());
-        }
-        let ends = self.tablets.iter().zip(sent).map(|(tablet, sent)| {
-            self.send(tablet, CopyBatch { last: true, ..self.empty_batch(schema, *sent) })
-        });
-        try_join_all(ends).await.map(|_| ())
-    }
-
-    /// Returns a batch without rows, for a tablet that has been sent `follows` rows.
-    pub(super) fn empty_batch(&self, schema: &TableSchema, follows: u64) -> CopyBatch {
-        CopyBatch {
-            stream: self.opened.stream,
-            owner: self.opened.owner,
-            base: self.base,
-            at_source_time: self.opened.commit_order == CommitOrder::CommonClock,
-            last: false,
-            follows: Some(follows),
-            seen: self.snapshot.visible_xids().clone(),
-            schema: schema.clone(),
-            rows: Vec::new(),
-        }
-    }
-
-    async fn send(&self, tablet: &Tablet, batch: CopyBatch) -> Result<(), SessionError> {
-        tablet.leader.copy_rows(batch).await.map_err(|error| self.tablet_error(tablet, &error))
-    }
-
-    pub(super) fn tablet_error(&self, tablet: &Tablet, error: &TabletError) -> SessionError {
-        let stream = self.opened.stream;
-        let is_same_stream = |now: Arc<StreamOpened>| now.stream == stream;
-        if matches!(error, TabletError::Fenced { .. })
-            && self.copier.context.opened().is_some_and(is_same_stream)
-        {
-            // A stream with nothing to store would not notice the new owner by itself. This
-            // does not apply to a stream that has left, or to another one that has since joined
-            // under its name.
-            self.copier.context.request_reopen(format!("replica tablet {}: {error}", tablet.name));
-        }
-        tablet.session_error(error)
+        let copy = SnapshotCopy::new(self, opened, base, snapshot, &tables).await?;
+        copy.run(&tables).await?;
+        Ok(NextRound::Later)
     }
 }

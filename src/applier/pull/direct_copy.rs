@@ -1,13 +1,14 @@
 //! Passes a table from the source's COPY to the replica's, in several ranges if it is large.
 
-use super::copier::SnapshotCopy;
+use super::snapshot_copy::SnapshotCopy;
 use crate::exit::SessionError;
 use crate::limits::COPY_RANGE_BYTES_MIN;
 use futures::future::try_join_all;
 use untorn_api::direct_copy::{RawCopy, RawReader, RawWriter};
 
 impl SnapshotCopy<'_> {
-    /// Returns the number of rows, or `None` if the table must be copied in the ordinary way.
+    /// Copies a table without decoding or staging it. Returns the number of rows, or `None` if the
+    /// table must be copied in the ordinary way.
     pub(super) async fn copy_directly(&self, table: &str) -> Result<Option<u64>, SessionError> {
         let Some(direct) = self.tablets.first().and_then(|only| only.leader.direct_copies()) else {
             return Ok(None);
@@ -16,6 +17,8 @@ impl SnapshotCopy<'_> {
         if !direct.accepts(table, bytes).await {
             return Ok(None);
         }
+
+        // Each range is read over its own connection.
         let count = (bytes / COPY_RANGE_BYTES_MIN).clamp(1, self.parallel as u64);
         let _connections = self.connections.acquire_many(count as u32).await;
         let raw =
@@ -29,6 +32,8 @@ impl SnapshotCopy<'_> {
         Ok(Some(rows))
     }
 
+    /// Copies one range, reading each page while the previous one is written. Returns its row
+    /// count.
     async fn copy_range(
         &self,
         table: &str,
@@ -42,7 +47,8 @@ impl SnapshotCopy<'_> {
             let (written, read) = tokio::join!(writer.write(page), range.next_raw());
             let rows = written.map_err(|error| self.tablet_error(&self.tablets[0], &error))?;
             self.add_rows(table, rows);
-            (total, next) = (total + rows, read?);
+            total += rows;
+            next = read?;
         }
         Ok(total)
     }

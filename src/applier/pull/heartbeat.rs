@@ -16,33 +16,48 @@ pub(super) async fn send_heartbeats(
     context: Arc<StreamContext>,
     leader: Arc<dyn TransactionLeader>,
 ) {
-    let mut checking: OptionFuture<BoxFuture<'_, ()>> = None.into();
-    let mut busy = false;
+    // The check runs between heartbeats, so that a slow source does not make the puller look dead.
+    let mut check: OptionFuture<BoxFuture<'_, ()>> = None.into();
+    let mut is_checking = false;
     let mut responded_at = Instant::now();
     loop {
         tokio::select! {
             biased;
-            Some(()) = &mut checking, if busy => busy = false,
+            Some(()) = &mut check, if is_checking => is_checking = false,
             () = tokio::time::sleep(Duration::from_millis(PULLER_HEARTBEAT_MS)) => {
-                if let Some((puller, state)) = context.last_state() {
-                    let result = leader.stream_state(puller.stream, puller.epoch, state).await;
-                    if !matches!(result, Err(LeaderError::Unavailable(_))) {
-                        responded_at = Instant::now();
-                    } else if context.pause_for().is_some()
-                        && responded_at.elapsed() > Duration::from_millis(PULLER_SILENT_MS)
-                    {
-                        // Another puller may own the stream by now. A paused puller would not
-                        // notice, and would keep the slot in use.
-                        context.request_reopen("the transaction leader is not responding".into());
-                    }
-                    context.on_reply(puller, result);
+                send_heartbeat(&context, &*leader, &mut responded_at).await;
+                if is_checking {
+                    continue;
                 }
-                let to_check = if busy { Vec::new() } else { context.take_to_check() };
+                let to_check = context.take_to_check();
                 if !to_check.is_empty() {
-                    checking = Some(check_running(&context, to_check)).into();
-                    busy = true;
+                    check = Some(check_running(&context, to_check)).into();
+                    is_checking = true;
                 }
             }
         }
     }
+}
+
+/// Sends one heartbeat, if the puller owns its stream. `responded_at` tracks when the leader last
+/// responded.
+async fn send_heartbeat(
+    context: &StreamContext,
+    leader: &dyn TransactionLeader,
+    responded_at: &mut Instant,
+) {
+    let Some((puller, state)) = context.last_state() else { return };
+    let result = leader.stream_state(puller.stream, puller.epoch, state).await;
+
+    if let Err(LeaderError::Unavailable(_)) = result {
+        // Another puller may own the stream by now. A paused puller would not notice, and would
+        // keep the slot in use.
+        let is_paused = context.pause_for().is_some();
+        if is_paused && responded_at.elapsed() > Duration::from_millis(PULLER_SILENT_MS) {
+            context.request_reopen("the transaction leader is not responding".into());
+        }
+    } else {
+        *responded_at = Instant::now();
+    }
+    context.on_reply(puller, result);
 }

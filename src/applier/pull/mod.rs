@@ -2,7 +2,9 @@
 //!
 //! A [`Puller`] opens and reopens its stream (`sessions`) and pulls it while it is open. `stream`
 //! has the main loop, `work` the writes in flight to the replica tablets, and `pacing` the delays.
-//! A [`Copier`] copies the stream's tables concurrently. These tasks share the stream's
+//!
+//! A [`Copier`] copies the stream's tables concurrently (`snapshot_copy`), and tells the leader
+//! which tables are published (`publication`, `noted_tables`). The two tasks share the stream's
 //! [`StreamContext`].
 
 mod backlog;
@@ -20,7 +22,9 @@ mod publication;
 mod puller;
 mod retention;
 mod sessions;
+mod slot;
 mod small_tables;
+mod snapshot_copy;
 mod source_queries;
 mod stream;
 mod streams;

@@ -1,6 +1,7 @@
 //! Reports what a stream's notes say about its published tables, and keeps that across restarts.
 //!
-//! The stream waits meanwhile, but its calls are canceled and repeated. So the copier's task does the work.
+//! The stream waits meanwhile, but its calls are canceled and repeated. So the copier's task does
+//! the work.
 
 use super::copier::Copier;
 use crate::exit::{ExitReason, SessionError};
@@ -12,10 +13,12 @@ use untorn_api::source::publication::Publication;
 use untorn_api::tablet::schema::{RecordKind, SchemaFollower};
 use untorn_core::record::{Epoch, SourceTabletId};
 
+/// The stream's requests to the copier, which are numbered from 1.
 #[derive(Default)]
 pub(super) struct NotedTables {
-    /// The number of requests, and how many of those have ended.
+    /// The number of the last request.
     requested: watch::Sender<u64>,
+    /// The number of the last request that has ended.
     served: watch::Sender<u64>,
     /// The stream and the leader for which the saved tables have been restored.
     restored_for: Mutex<Option<(SourceTabletId, Epoch)>>,
@@ -39,23 +42,32 @@ impl Copier {
         loop {
             requests.wait_for(|request| *request > last).await.ok();
             last = *requests.borrow();
-            if let Some((publication, _)) = self.noted_publication() {
-                let mut has_reported = false;
-                if let Some(opened) = self.context.opened() {
-                    match self.report_notes(&opened, publication).await {
-                        Ok(reported) => has_reported = reported,
-                        Err(SessionError::Exit(exit)) => return exit,
-                        Err(_) => publication.distrust_notes(),
-                    }
-                }
-                // Saved tables that differ from the log's are never used, so the stream need not wait for those.
-                if has_reported {
-                    served.send_replace(last);
-                }
-                self.save_tables().await;
+            if let Err(exit) = self.serve_noted_tables(last).await {
+                return exit;
             }
             served.send_replace(last);
         }
+    }
+
+    /// Reports and saves the tables for one request.
+    async fn serve_noted_tables(&self, request: u64) -> Result<(), ExitReason> {
+        let Some((publication, _)) = self.noted_publication() else { return Ok(()) };
+        let mut has_reported = false;
+        if let Some(opened) = self.context.opened() {
+            match self.report_notes(&opened, publication).await {
+                Ok(reported) => has_reported = reported,
+                Err(SessionError::Exit(exit)) => return Err(exit),
+                Err(_) => publication.distrust_notes(),
+            }
+        }
+
+        // After a report, the stream need not wait for the save. A crash would leave saved tables
+        // that differ from the log's, and those are never used.
+        if has_reported {
+            self.context.noted_tables.served.send_replace(request);
+        }
+        self.save_tables().await;
+        Ok(())
     }
 
     /// Returns the source's publication and the replica, if its schema follows.
@@ -64,7 +76,7 @@ impl Copier {
         Some((self.context.source.tables()?.publication(), follower))
     }
 
-    /// Returns whether notes had changed the tables.
+    /// Reports the tables as the notes have changed them. Returns whether it sent such a report.
     async fn report_notes(
         &self,
         opened: &StreamOpened,
@@ -75,6 +87,7 @@ impl Copier {
         if !publication.has_noted() {
             return Ok(false);
         }
+
         // A copy is read from a current snapshot, so the leader must know the catalog as it is now.
         if self.leader.has_unfinished_copies(opened.stream).await? {
             drop(lock);
@@ -84,14 +97,17 @@ impl Copier {
             }
             return Ok(false);
         }
+
         let Some(report) = publication.take_noted() else { return Ok(false) };
-        if !self.send_report(opened, report, None).await?.is_empty() {
+        let to_copy = self.send_report(opened, report, None).await?;
+        if !to_copy.is_empty() {
             self.context.wake_copier();
         }
         Ok(true)
     }
 
-    /// Gives the source the tables at its stream's position, unless it has followed the stream since then.
+    /// Gives the source the tables at its stream's position, unless it has followed the stream
+    /// since then.
     pub(super) async fn restore_tables(&self, opened: &StreamOpened) -> Result<(), SessionError> {
         let Some((publication, follower)) = self.noted_publication() else { return Ok(()) };
         let restored_for = &self.context.noted_tables.restored_for;
@@ -99,13 +115,18 @@ impl Copier {
         if *restored_for.lock() == Some((opened.stream, opened.owner)) {
             return Ok(());
         }
+
         let name = &self.context.name;
         let records =
             follower.load_records(name, RecordKind::Publication).await.unwrap_or_default();
         if let Some(tables) = publication.restore(&records) {
             let is_logged = self.leader.has_published(opened.stream, tables).await;
             if !matches!(is_logged, Ok(true)) {
-                info!(parent: None, stream = name, "the saved tables differ from the transaction log's; reading the publication");
+                info!(
+                    parent: None,
+                    stream = name,
+                    "the saved tables differ from the transaction log's; reading the publication"
+                );
                 publication.forget();
             }
         }
@@ -113,6 +134,7 @@ impl Copier {
         Ok(())
     }
 
+    /// Stores the changes to the reported tables at the replica, for [`Self::restore_tables`].
     pub(super) async fn save_tables(&self) {
         let Some((publication, follower)) = self.noted_publication() else { return };
         let _lock = self.context.reports.lock().await;
@@ -121,7 +143,12 @@ impl Copier {
             Ok(()) => publication.on_saved(),
             // The rows cannot be staged either, and the stream reports that.
             Err(error) => {
-                debug!(parent: None, stream = self.context.name, %error, "could not save the tables")
+                debug!(
+                    parent: None,
+                    stream = self.context.name,
+                    %error,
+                    "could not save the tables"
+                )
             }
         }
     }

@@ -1,10 +1,14 @@
-//! How far a stream has come in announcing its schema changes. `noted_changes` continues from there.
+//! Tracks the schema changes that a stream announces to the leader and the replica.
+//!
+//! The stream opens an announcement before it tells the leader, and closes it once the replica has
+//! the notes too. `noted_changes` then waits for the change to be decided, and ends its hold.
 
 use crate::limits::NOTED_CHANGE_WAIT;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 
+/// The announcements of one stream.
 #[derive(Default)]
 pub(crate) struct Announcements {
     state: Mutex<State>,
@@ -19,7 +23,8 @@ struct State {
     count: u64,
     /// Whether the leader may know of a change, and the replica not yet.
     is_open: bool,
-    /// The deadline of the wait before the next one. The stream's calls are canceled and repeated.
+    /// The deadline of the wait in [`Announcements::open`]. It is kept here so that a canceled and
+    /// repeated call does not extend the wait.
     waits_until: Option<Instant>,
     /// The request for a report of the publication that must be served before a change is applied.
     report: u64,
@@ -34,29 +39,35 @@ impl Announcements {
             if state.is_open {
                 return;
             }
-            (state.count, *state.waits_until.get_or_insert(Instant::now() + NOTED_CHANGE_WAIT))
+            let deadline = *state.waits_until.get_or_insert(Instant::now() + NOTED_CHANGE_WAIT);
+            (state.count, deadline)
         };
         let mut examined = self.examined.subscribe();
         timeout_at(deadline, examined.wait_for(|examined| *examined >= count)).await.ok();
         let state = &mut *self.state.lock();
-        (state.is_open, state.waits_until) = (true, None);
+        state.is_open = true;
+        state.waits_until = None;
     }
 
+    /// Keeps the announcement incomplete until the publication is reported for this request.
     pub(super) fn require_report(&self, request: u64) {
         self.state.lock().report = request;
     }
 
     /// Ends an announcement, if one is open.
-    pub(super) fn close(&self, has_definitions: bool) {
-        let mut state = self.state.lock();
-        state.is_open = false;
-        if has_definitions {
-            state.count += 1;
-            self.arrived.notify_one();
-        }
+    pub(super) fn close(&self) {
+        self.state.lock().is_open = false;
     }
 
-    /// Has the changes examined that were announced before the stream was opened again.
+    /// Ends an announcement whose notes have the definitions, and wakes `noted_changes`.
+    pub(super) fn close_with_definitions(&self) {
+        let mut state = self.state.lock();
+        state.is_open = false;
+        state.count += 1;
+        self.arrived.notify_one();
+    }
+
+    /// Wakes `noted_changes` for changes that were announced before the stream was reopened.
     pub(super) fn examine_again(&self) {
         self.arrived.notify_one();
     }
@@ -72,6 +83,7 @@ impl Announcements {
         self.state.lock().is_open
     }
 
+    /// Waits until there is a change with definitions to examine.
     pub(crate) async fn arrived(&self) {
         self.arrived.notified().await;
     }
@@ -80,6 +92,7 @@ impl Announcements {
         self.state.lock().count
     }
 
+    /// Records that the next announcement need not wait for the first `count` ones.
     pub(crate) fn set_examined(&self, count: u64) {
         self.examined.send_replace(count);
     }

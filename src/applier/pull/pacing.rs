@@ -11,8 +11,10 @@ use untorn_core::record::{OpId, SourceBatch};
 pub(crate) struct Pacing {
     started_at: Instant,
     pace: RateLimiter,
+    /// When the stream may pull again, if it is throttled.
     pub(crate) paced_until: Instant,
     linger: Linger,
+    /// When the accumulating run has waited long enough to be stored.
     pub(crate) linger_until: Instant,
 }
 
@@ -74,7 +76,9 @@ impl IdleReports {
     /// acknowledged position.
     pub(crate) fn take_due(&mut self, acknowledged: OpId) -> bool {
         self.until = after_ms(REPORT_IDLE_MS);
-        std::mem::take(&mut self.is_first) || acknowledged > self.acknowledged
+        let is_due = self.is_first || acknowledged > self.acknowledged;
+        self.is_first = false;
+        is_due
     }
 }
 

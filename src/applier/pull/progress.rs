@@ -34,8 +34,8 @@ pub struct StreamProgress {
     pub wal_retained: Option<u64>,
     /// The start time of the last publication read that the leader has acted on.
     pub publication_read_at: Option<HybridTime>,
-    /// The last time at which the leader was found to know the publication at the stream's position. While
-    /// the stream lags, its notes vouch for that, and newer reads are held back.
+    /// The last time at which the leader was found to know the publication at the stream's
+    /// position. While the stream lags, its notes vouch for that, and newer reads are held back.
     pub publication_known_at: Option<HybridTime>,
     /// Why the last read failed.
     pub publication_error: Option<Problem>,
@@ -59,7 +59,8 @@ impl StreamProgress {
     /// Returns the bytes of backlog WAL after this position, if there are any.
     #[must_use]
     pub fn backlog_bytes(&self, durable: OpId) -> Option<u64> {
-        Some(self.backlog_end.term.saturating_sub(durable.term)).filter(|bytes| *bytes > 0)
+        let bytes = self.backlog_end.term.saturating_sub(durable.term);
+        (bytes > 0).then_some(bytes)
     }
 }
 
@@ -97,7 +98,8 @@ impl CopyProgress {
         *copied += rows;
         self.window_rows += rows;
         let elapsed = now.saturating_sub(self.window_start);
-        if elapsed >= RATE_WINDOW || self.rate == 0 && elapsed > Duration::ZERO {
+        let is_first_rate = self.rate == 0 && elapsed > Duration::ZERO;
+        if elapsed >= RATE_WINDOW || is_first_rate {
             self.rate = (self.window_rows as f64 / elapsed.as_secs_f64()) as u64;
             self.window_start = now;
             self.window_rows = 0;
@@ -133,9 +135,14 @@ impl CopyProgress {
     /// Returns the rows copied so far, and the total if it is known for every table.
     #[must_use]
     pub fn rows(&self) -> (u64, Option<u64>) {
-        let total =
-            self.tables.values().map(|(rows, total)| total.map(|total| total.max(*rows))).sum();
-        (self.tables.values().map(|(rows, _)| rows).sum(), total)
+        let copied = self.tables.values().map(|(copied, _)| copied).sum();
+        // A table may turn out to have more rows than its estimate.
+        let total = self
+            .tables
+            .values()
+            .map(|(copied, estimate)| estimate.map(|estimate| estimate.max(*copied)))
+            .sum();
+        (copied, total)
     }
 }
 

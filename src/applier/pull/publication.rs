@@ -1,4 +1,5 @@
-//! Reports a stream's publication to the transaction leader, which responds with the tables to copy.
+//! Reports a stream's publication to the transaction leader, which responds with the tables to
+//! copy.
 //!
 //! That happens periodically, and before the stream sends changes that the last report does not
 //! explain. So a new table is visible before its first row arrives, and a hold begins before the
@@ -31,25 +32,41 @@ use untorn_core::record::{Column, HybridTime, OpId, XidSnapshot};
 /// What a stream and its copier share about these reports.
 #[derive(Default)]
 pub(super) struct PublicationReports {
-    /// Locked from the start of a reading until its report, so that an older one never follows a newer one.
+    /// Locked from the start of a reading until its report, so that an older one never follows a
+    /// newer one.
     reading: tokio::sync::Mutex<()>,
-    /// Locked during any report. One from notes need not wait for a distant server.
+    /// Locked during any report. It is separate from `reading`, so that a report from notes need
+    /// not wait for a distant server.
     lock: tokio::sync::Mutex<()>,
     last: Mutex<Reported>,
     /// The number of reports that have been requested, and how many of those have ended.
     requested: watch::Sender<u64>,
     served: watch::Sender<u64>,
-    /// The request that the stream waits for, and its deadline. The stream's calls are cancelled and
-    /// repeated, and must not request another report each time.
-    wait: Mutex<Option<(u64, Instant)>>,
+    /// The request that the stream waits for, and its deadline. The stream's calls are cancelled
+    /// and repeated, and must not request another report each time.
+    wait: Mutex<Option<AwaitedReport>>,
     /// The newest request for which the leader has received a report.
     reported: AtomicU64,
     /// The newest request whose reading must not be held back.
     required: AtomicU64,
     /// See [`untorn_api::leader::TransactionLeader::table_names`].
-    names: Mutex<(Arc<TableNames>, u64)>,
+    names: Mutex<KnownNames>,
 }
 
+#[derive(Clone, Copy)]
+struct AwaitedReport {
+    request: u64,
+    deadline: Instant,
+}
+
+#[derive(Default)]
+struct KnownNames {
+    tables: Arc<TableNames>,
+    /// How often a table of the stream has lost its binding to a table of the log.
+    lost_bindings: u64,
+}
+
+/// The time and the contents of the last report.
 #[derive(Default)]
 struct Reported {
     at: Option<Instant>,
@@ -59,14 +76,15 @@ struct Reported {
 }
 
 impl PublicationReports {
-    /// Whether the last report lacked the table as the stream describes it, when the stream's call began.
+    /// Whether the last report lacked the table as the stream describes it, when the stream's call
+    /// began.
     pub(super) fn is_unknown(&self, name: &str, relation: u32, columns: &[Column]) -> bool {
         self.wait.lock().is_some() || !self.last.lock().has(name, relation, columns)
     }
 
     /// Returns the tables that had another name in the last report than in the transaction log.
     pub(super) fn names(&self) -> Arc<TableNames> {
-        Arc::clone(&self.names.lock().0)
+        Arc::clone(&self.names.lock().tables)
     }
 
     /// Requests a report, and returns the number of the request.
@@ -90,15 +108,17 @@ impl PublicationReports {
         self.lock.lock().await
     }
 
-    /// Returns whether the leader has received a report that was read after this call.
+    /// Requests a report and waits for it, with a timeout. Returns whether the leader has received
+    /// it. Until [`Self::end_wait`], further calls wait for the same report.
     pub(super) async fn wait_for_new(&self) -> bool {
-        let (request, deadline) = *self
-            .wait
-            .lock()
-            .get_or_insert_with(|| (self.require(), Instant::now() + PUBLICATION_WAIT));
-        timeout_at(deadline, self.served.subscribe().wait_for(|served| *served >= request))
-            .await
-            .ok();
+        let begin_wait = || AwaitedReport {
+            request: self.require(),
+            deadline: Instant::now() + PUBLICATION_WAIT,
+        };
+        let AwaitedReport { request, deadline } = *self.wait.lock().get_or_insert_with(begin_wait);
+
+        let mut served = self.served.subscribe();
+        timeout_at(deadline, served.wait_for(|served| *served >= request)).await.ok();
         self.reported() >= request
     }
 
@@ -113,12 +133,44 @@ impl PublicationReports {
 }
 
 impl Reported {
+    /// Records the tables of a report. Their definitions are in the same order.
+    fn replace(&mut self, tables: &[PublishedTable], definitions: Arc<[TableDefinition]>) {
+        self.tables.clear();
+        for (index, (table, definition)) in tables.iter().zip(definitions.iter()).enumerate() {
+            if table.name == definition.name {
+                self.tables.insert(table.name.clone(), (table.relation, index));
+            }
+        }
+        self.definitions = definitions;
+    }
+
+    /// Whether the report has a table with this name, OID and columns.
     fn has(&self, name: &str, relation: u32, columns: &[Column]) -> bool {
-        let found = self.tables.get(name).filter(|(known, _)| *known == relation);
-        found
-            .and_then(|(_, index)| self.definitions.get(*index))
+        let Some(&(known_relation, index)) = self.tables.get(name) else { return false };
+        if known_relation != relation {
+            return false;
+        }
+        self.definitions
+            .get(index)
             .is_some_and(|definition| definition.logged_columns().eq(columns))
     }
+}
+
+/// Returns the definitions of those `requested` tables that the source reports as new.
+fn new_tables<'a>(
+    tables: &[PublishedTable],
+    definitions: &'a [TableDefinition],
+    requested: &[String],
+) -> Vec<&'a TableDefinition> {
+    // The search below is quadratic, and most reports have no new table.
+    if !tables.iter().any(|table| table.is_new) {
+        return Vec::new();
+    }
+    let is_new = |name: &str| tables.iter().any(|table| table.is_new && table.name == name);
+    definitions
+        .iter()
+        .filter(|definition| requested.contains(&definition.name) && is_new(&definition.name))
+        .collect()
 }
 
 impl Copier {
@@ -135,20 +187,12 @@ impl Copier {
             let opened = self.context.opened().filter(|opened| {
                 opened.slot_exists && opened.commit_order != CommitOrder::CommonClock
             });
-            if let Some(opened) = opened.filter(|_| is_requested || is_late) {
+
+            let is_due = is_requested || is_late;
+            if is_due && let Some(opened) = opened {
                 match self.report_publication(&opened).await {
                     Err(SessionError::Exit(exit)) => return exit,
-                    Ok(Some(tables)) => {
-                        let copy = self.context.progress().copy;
-                        let is_known = |table| {
-                            copy.tables.contains_key(table) || copy.interrupted.contains(table)
-                        };
-                        // A failed snapshot names no table, and is retried at its own pace.
-                        let lacks_snapshot = copy.cause.is_some() && copy.interrupted.is_empty();
-                        if !lacks_snapshot && !tables.iter().all(is_known) {
-                            self.context.wake_copier();
-                        }
-                    }
+                    Ok(Some(tables)) => self.wake_for_new_copies(&tables),
                     // The copier's next round reports the error.
                     Ok(None) | Err(_) => {}
                 }
@@ -157,7 +201,19 @@ impl Copier {
         }
     }
 
-    /// Returns the tables that may be copied now, or `None` if the source has no publication.
+    /// Starts a round of copies, unless all these tables are being copied or await a retry.
+    fn wake_for_new_copies(&self, tables: &[String]) {
+        let copy = self.context.progress().copy;
+        let is_known = |table| copy.tables.contains_key(table) || copy.interrupted.contains(table);
+        // A failed snapshot names no table, and is retried at its own pace.
+        let lacks_snapshot = copy.cause.is_some() && copy.interrupted.is_empty();
+        if !lacks_snapshot && !tables.iter().all(is_known) {
+            self.context.wake_copier();
+        }
+    }
+
+    /// Reads and reports the publication. Returns the tables that may be copied now, or `None` if
+    /// the source has no publication.
     pub(super) async fn report_publication(
         &self,
         opened: &StreamOpened,
@@ -170,18 +226,12 @@ impl Copier {
             let request = *reports.requested.borrow();
             let Some(publication) = self.context.source.tables().map(SourceTables::publication)
             else {
-                let (tables, until) = match self.context.source.publication().await {
-                    Ok(Some(published)) => published,
-                    Ok(None) => return Ok(None),
-                    Err(error) => return self.on_read_error(error),
-                };
-                self.context.update_progress(|progress| progress.publication_error = None);
-                let report = Report { tables, definitions: None, until, read_at: Some(read_at) };
-                return self.send_report(opened, report, Some(request)).await.map(Some);
+                return self.report_without_definitions(opened, read_at, request).await;
             };
             if let Err(error) = publication.read(read_at).await {
                 return self.on_read_error(error);
             }
+
             self.context.update_progress(|progress| progress.publication_error = None);
             if let Some(requested) =
                 self.report_reading(opened, publication, read_at, request).await?
@@ -192,8 +242,27 @@ impl Copier {
         }
     }
 
+    /// Does the work of [`Self::report_publication`] for a source that can only list its tables.
+    async fn report_without_definitions(
+        &self,
+        opened: &StreamOpened,
+        read_at: HybridTime,
+        request: u64,
+    ) -> Result<Option<Vec<String>>, SessionError> {
+        let (tables, until) = match self.context.source.publication().await {
+            Ok(Some(published)) => published,
+            Ok(None) => return Ok(None),
+            Err(error) => return self.on_read_error(error),
+        };
+        self.context.update_progress(|progress| progress.publication_error = None);
+
+        let report = Report { tables, definitions: None, until, read_at: Some(read_at) };
+        self.send_report(opened, report, Some(request)).await.map(Some)
+    }
+
+    /// Handles a failed reading. After a transient error, there is merely nothing to copy yet.
     fn on_read_error(&self, error: SourceError) -> Result<Option<Vec<String>>, SessionError> {
-        // For example, tables that cannot be told apart. The stream itself may continue.
+        // Such an error, for example about tables that cannot be told apart, stops only the copier.
         if let SourceError::Stop(_) = error {
             return Err(error.into());
         }
@@ -204,8 +273,8 @@ impl Copier {
         Ok(Some(Vec::new()))
     }
 
-    /// Reports the reading that has just ended, unless the stream has yet to pass it and takes long to do so.
-    /// Returns the tables that may be copied now, or `None` if a newer reading is needed.
+    /// Reports the reading that has just ended, unless the stream has yet to pass it and takes long
+    /// to do so. Returns the tables that may be copied now, or `None` if a newer reading is needed.
     async fn report_reading(
         &self,
         opened: &StreamOpened,
@@ -216,10 +285,14 @@ impl Copier {
         let reports = &self.context.reports;
         for attempt in 0..HELD_READING_ATTEMPTS {
             let lock = reports.lock().await;
-            // A copy is read from a current snapshot, and an operator may have changed the catalog to get a stream going.
+
+            // The reading is not held back if something needs it now. A copy is read from a current
+            // snapshot, and an operator may have changed the catalog to get a stream going.
             let is_required = reports.required.load(Ordering::Acquire) > reports.reported()
                 || matches!(self.context.progress().state, StreamState::Stopped { .. })
                 || self.leader.has_unfinished_copies(opened.stream).await?;
+
+            // The need arose while this reading was held back, so it may be too old.
             if is_required && attempt > 0 {
                 return Ok(None);
             }
@@ -237,8 +310,10 @@ impl Copier {
         Ok(Some(Vec::new()))
     }
 
-    /// Returns the tables that may be copied now. If the report has the newest reading, `request` is the last
-    /// one before that began.
+    /// Sends a report to the leader, and returns the tables that may be copied now.
+    ///
+    /// If the report has the newest reading, `request` is the last request made before that reading
+    /// began. Otherwise the report describes the tables at the stream's position.
     pub(super) async fn send_report(
         &self,
         opened: &StreamOpened,
@@ -248,9 +323,12 @@ impl Copier {
         let reports = &self.context.reports;
         let is_changed = |now: &Arc<[_]>| !Arc::ptr_eq(now, &reports.last.lock().definitions);
         let changed = definitions.clone().filter(is_changed);
-        for replica in self.tablets.named().iter().filter_map(|tablet| tablet.leader.schema()) {
-            changed.iter().for_each(|definitions| replica.define(definitions));
+        if let Some(changed) = &changed {
+            for replica in self.tablets.named().iter().filter_map(|tablet| tablet.leader.schema()) {
+                replica.define(changed);
+            }
         }
+
         let requested = self.call_leader(opened.stream, |leader, puller| {
             let tables = tables.clone();
             let report = async move {
@@ -261,31 +339,26 @@ impl Copier {
             };
             report.boxed()
         });
+
         let mut requested = requested.await?;
         self.update_names(opened).await?;
         if let Some(request) = request {
             reports.reported.store(request, Ordering::Release);
         }
-        let is_new = |definition: &&TableDefinition| {
-            requested.contains(&definition.name)
-                && tables.iter().any(|table| table.is_new && table.name == definition.name)
-        };
-        let has_new = tables.iter().any(|table| table.is_new);
-        let new: Vec<_> = definitions
-            .iter()
-            .filter(|_| has_new)
-            .flat_map(|all| all.iter())
-            .filter(is_new)
-            .collect();
+
+        let new = new_tables(&tables, definitions.as_deref().unwrap_or_default(), &requested);
         if !new.is_empty() {
             self.copy_empty(opened, &new).await?;
             let copied: HashSet<&String> = new.iter().map(|table| &table.name).collect();
             requested.retain(|table| !copied.contains(table));
         }
-        self.note_reported(&tables, changed);
+        if let Some(changed) = changed {
+            reports.last.lock().replace(&tables, changed);
+        }
         if let Some(source) = self.context.source.tables() {
             source.publication().on_reported();
         }
+
         if read_at.is_some() {
             reports.last.lock().at = Some(Instant::now());
         }
@@ -293,32 +366,22 @@ impl Copier {
         Ok(requested)
     }
 
+    /// Fetches from the leader which tables have another name at the server than in the log.
     pub(super) async fn update_names(&self, opened: &StreamOpened) -> Result<(), SessionError> {
-        let (names, lost) = self.leader.table_names(opened.stream).await?;
-        let known = &mut *self.context.reports.names.lock();
-        if lost > known.1 {
+        let (names, lost_bindings) = self.leader.table_names(opened.stream).await?;
+        let mut known = self.context.reports.names.lock();
+        // The stream must describe its tables again, or it would keep writing to the old one.
+        if lost_bindings > known.lost_bindings {
             self.context
                 .request_reopen("a table or column has another name at the replica now".into());
         }
-        *known = (Arc::new(names), lost);
+        *known = KnownNames { tables: Arc::new(names), lost_bindings };
         Ok(())
     }
 
-    fn note_reported(&self, tables: &[PublishedTable], changed: Option<Arc<[TableDefinition]>>) {
-        let mut last = self.context.reports.last.lock();
-        if let Some(definitions) = changed {
-            let both = tables.iter().zip(definitions.iter()).enumerate();
-            let same = both.filter(|(_, (table, definition))| table.name == definition.name);
-            last.tables = same
-                .map(|(index, (table, _))| (table.name.clone(), (table.relation, index)))
-                .collect();
-            last.definitions = definitions;
-        }
-    }
-
     /// Makes the copies of new tables, whose rows all come from the stream. They need no snapshot,
-    /// and so wait for no transaction at the source. They are reported together, so that the replica
-    /// creates the tables in one migration.
+    /// and so wait for no transaction at the source. They are reported together, so that the
+    /// replica creates the tables in one migration.
     async fn copy_empty(
         &self,
         opened: &StreamOpened,
@@ -345,12 +408,14 @@ impl Copier {
                 schema: self.leader.table(*stream, &definition.name, columns, None).await?,
                 rows: Vec::new(),
             };
+
             let ends = tablets.iter().map(|tablet| async {
                 let ended = tablet.leader.copy_rows(batch.clone()).await;
                 ended.map_err(|error| tablet.session_error(&error))
             });
             try_join_all(ends).await?;
         }
+
         let reports = names.iter().map(|table| {
             let done = CopyFinished { table: table.clone(), base, snapshot: OpId::ZERO, rows: 0 };
             self.call_leader(*stream, move |leader, puller| {

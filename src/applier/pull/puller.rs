@@ -10,6 +10,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use untorn_api::leader::{LeaderError, PullerId, StreamOpened, StreamState, TransactionLeader};
 
+/// The task that reads one stream, stores its writes and reports its transactions.
 #[derive(Clone)]
 pub(crate) struct Puller {
     pub(crate) context: Arc<StreamContext>,

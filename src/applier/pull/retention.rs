@@ -13,26 +13,26 @@ use untorn_api::metrics::{
 use untorn_core::flow::{Forecast, Warning};
 
 /// A stream's gauges, which are withdrawn when its server does not respond or its puller exits.
-struct RetentionGauges<'a>(&'a str);
+struct RetentionGauges<'a> {
+    stream: &'a str,
+}
 
 impl RetentionGauges<'_> {
-    fn set(&self, values: [f64; 4]) {
-        for (name, value) in
-            [SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, SOURCE_PREPARED_OLDEST, SOURCE_WITHOUT_IDENTITY]
-                .into_iter()
-                .zip(values)
-        {
-            gauge!(name, STREAM => self.0.to_owned()).set(value);
-        }
+    fn set(&self, name: &'static str, value: f64) {
+        gauge!(name, STREAM => self.stream.to_owned()).set(value);
     }
 }
 
 impl Drop for RetentionGauges<'_> {
     fn drop(&mut self) {
-        self.set([WITHDRAWN; 4]);
+        self.set(SOURCE_WAL_RETAINED, WITHDRAWN);
+        self.set(SOURCE_WAL_SAFE, WITHDRAWN);
+        self.set(SOURCE_PREPARED_OLDEST, WITHDRAWN);
+        self.set(SOURCE_WITHOUT_IDENTITY, WITHDRAWN);
     }
 }
 
+/// Periodically asks a stream's server what it retains. Never returns.
 pub(crate) async fn watch(context: &StreamContext) {
     let mut gauges = None;
     let mut forecast = Forecast::default();
@@ -43,18 +43,20 @@ pub(crate) async fn watch(context: &StreamContext) {
             context.update_progress(|progress| progress.wal_retained = Some(retention.retained));
             // Without a limit the value is infinite, so that one alerting rule fits all servers.
             let safe = retention.safe.map_or(f64::INFINITY, |safe| safe as f64);
-            gauges.get_or_insert_with(|| RetentionGauges(&context.name)).set([
-                retention.retained as f64,
-                safe,
-                retention.prepared_oldest_seconds,
-                context.source.tables().map_or(0.0, |tables| tables.without_identity() as f64),
-            ]);
+            let without_identity =
+                context.source.tables().map_or(0, |tables| tables.without_identity());
+            let gauges = gauges.get_or_insert_with(|| RetentionGauges { stream: &context.name });
+            gauges.set(SOURCE_WAL_RETAINED, retention.retained as f64);
+            gauges.set(SOURCE_WAL_SAFE, safe);
+            gauges.set(SOURCE_PREPARED_OLDEST, retention.prepared_oldest_seconds);
+            gauges.set(SOURCE_WITHOUT_IDENTITY, without_identity as f64);
+
             let now = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-            forecast
-                .observe(now, &retention)
-                .into_iter()
-                .for_each(|warning| log_warning(&context.name, warning));
-        } else if gauges.take().is_some() {
+            for warning in forecast.observe(now, &retention) {
+                log_warning(&context.name, warning);
+            }
+        } else if gauges.is_some() {
+            gauges = None;
             context.update_progress(|progress| progress.wal_retained = None);
         }
         tokio::time::sleep(RETENTION_EVERY).await;

@@ -1,5 +1,9 @@
 //! A puller's sessions: it creates its stream's slot, then opens and pulls the stream in a retry
 //! loop.
+//!
+//! A session is one attempt. It takes the stream from the leader under a new epoch, announces that
+//! epoch to the replica tablets, opens the source, and hands over to `stream`. Every error ends the
+//! session, and the next one resumes from the checkpoint in the transaction log.
 
 use super::catalog::LeaderCatalog;
 use super::context::StreamContext;
@@ -24,7 +28,7 @@ use untorn_api::leader::{
     CreatedSlot, LeaderError, OpenStreamRequest, PullerId, StreamOpened, StreamState,
 };
 use untorn_api::metrics::{STREAM, STREAM_RECONNECTS};
-use untorn_api::source::{NewSlot, Resume, SlotCreationGuard, SlotSession, SourceError};
+use untorn_api::source::{Resume, SlotCreationGuard, SourceError, Stream};
 use untorn_core::coordinator::{CommitOrder, StreamLifecycle};
 use untorn_core::flow::{Backoff, BatchRouter, Opening};
 use untorn_core::pg_text::lsn::lsn;
@@ -46,6 +50,7 @@ impl Puller {
         }
     }
 
+    /// Runs one session after another, and publishes why the stream waits in between.
     async fn run_sessions(mut self, seed: u64) -> Result<(), ExitReason> {
         let mut backoff = retry_backoff(seed);
         let mut logged = None;
@@ -68,7 +73,10 @@ impl Puller {
                     return Ok(());
                 }
             };
-            previous_epoch = opened.map(|puller| puller.epoch).or(previous_epoch);
+
+            if let Some(puller) = opened {
+                previous_epoch = Some(puller.epoch);
+            }
             let (state, wait) = match session {
                 Ok(SessionEnd::Drained) => return Ok(()),
                 Ok(SessionEnd::Reopen) => continue,
@@ -80,6 +88,7 @@ impl Puller {
                     self.after_error(error, opened, &mut backoff).await?
                 }
             };
+
             self.context.set_state(state.clone());
             if let Some(puller) = opened {
                 // If the report fails, the next attempt to open the stream contacts the leader
@@ -92,6 +101,7 @@ impl Puller {
                     continue;
                 }
             }
+
             self.log_state_change(&mut logged, &state);
             tokio::select! {
                 biased;
@@ -122,8 +132,9 @@ impl Puller {
                 (StreamState::Stopped { cause }, Duration::from_millis(PULLER_HEARTBEAT_MS))
             }
             SessionError::LacksRow(table, cause) => {
-                let Some(puller) = opened.filter(|_| !self.context.is_elsewhere()) else {
-                    return Ok((StreamState::Waiting { cause }, backoff.next_wait()));
+                let puller = match opened {
+                    Some(puller) if !self.context.is_elsewhere() => puller,
+                    _ => return Ok((StreamState::Waiting { cause }, backoff.next_wait())),
                 };
                 match self.leader.lacks_row(puller.stream, table).await {
                     Err(LeaderError::Stop(_)) => stopped(cause),
@@ -158,6 +169,11 @@ impl Puller {
         *logged = Some(state.clone());
     }
 
+    /// Opens the stream and pulls it until the session ends.
+    ///
+    /// `opened_as` is set once this puller owns the stream, so that the caller can report an error
+    /// under its epoch. `slot_guard` passes from the session that creates a slot to the next one,
+    /// which holds it until the stream is open.
     async fn session(
         &self,
         previous_epoch: Option<Epoch>,
@@ -171,24 +187,9 @@ impl Puller {
             Vec::new()
         };
         let opened = Arc::new(self.acquire_stream(previous_epoch).await?);
-        // The copier queries the source before the stream is open, and must ignore an old primary.
-        self.context.source.set_expected_identity(&opened.resume.identity);
-        // The leader has cleared a stored stop, and would store it again if the state stayed
-        // `Stopped`.
-        if let StreamState::Stopped { cause } = self.context.progress().state
-            && cause.kind == Kind::SourceRewound
-        {
-            self.context.set_state(StreamState::NotPolled);
-        }
-        // Until the state changes, heartbeats repeat the previous state.
-        self.context.set_opened(Arc::clone(&opened));
+        self.on_acquired(&opened);
         *opened_as = Some(puller_id(&opened));
-        self.context.update_progress(|progress| {
-            progress.owner = opened.owner;
-            if !opened.slot_exists {
-                progress.received = OpId::ZERO;
-            }
-        });
+
         match opened.resume.terms.phase {
             StreamLifecycle::Finished => {
                 return self
@@ -200,14 +201,14 @@ impl Puller {
             }
             _ => {}
         }
-        let streams = opened.streams.iter().cloned().collect();
-        let tablets = self.tablets.resolve(&opened.map).map_err(SessionError::Stop)?;
-        let tablets: Vec<Tablet> =
-            tablets.into_iter().map(|tablet| tablet.with_stream_names(&streams)).collect();
+
+        let tablets = self.mapped_tablets(&opened)?;
         let watermarks = announce(&self.context.name, &tablets, &opened).await?;
         self.evict(&holders).await?;
+
         let catalog = LeaderCatalog::new(&self.leader, puller_id(&opened), &self.context);
         let catalog = Arc::new(catalog.with_notes_for(&tablets, opened.resume.after).await?);
+
         let creation_guard = slot_guard.take();
         if !opened.slot_exists {
             drop(creation_guard);
@@ -215,6 +216,7 @@ impl Puller {
             *slot_guard = self.create_slot_while_ours(&opened).await?;
             return Ok(SessionEnd::Reopen);
         }
+
         let resume = Resume {
             stored: watermarks.iter().map(|(_, watermark)| *watermark).max().unwrap_or_default(),
             streams: opened.streams.iter().map(|(name, _)| name.clone()).collect(),
@@ -223,6 +225,7 @@ impl Puller {
         let (stream, connection) =
             self.context.source.open(resume, Arc::<LeaderCatalog>::clone(&catalog)).await?;
         drop(creation_guard);
+
         if let Some(identity) =
             stream.identity().filter(|identity| *identity != opened.resume.identity)
         {
@@ -231,6 +234,7 @@ impl Puller {
             if start.is_some() {
                 catalog.forget_notes("the server was upgraded").await?;
             }
+
             self.report_identity(&opened, start.unwrap_or(opened.resume.after), identity).await?;
             if start.is_some() {
                 // The stream now continues from a different position than the one that this session
@@ -238,17 +242,58 @@ impl Puller {
                 return Ok(SessionEnd::Reopen);
             }
         }
+
+        // Dropping the set aborts the connection, however the session ends.
         let mut connection_task = JoinSet::new();
         connection_task.spawn(connection.in_current_span());
         catalog.resume_notes(stream.has_notes()).await?;
         self.context.update_progress(|progress| progress.backlog_end = stream.backlog_end());
-        self.report_state(puller_id(&opened), StreamState::Running).await?;
+        self.report_running(&opened).await?;
+
+        let router = BatchRouter::new(opening(&opened, watermarks));
+        self.pull(&opened, &tablets, router, stream, backoff).await
+    }
+
+    /// Tells the stream's other tasks that this puller owns it.
+    fn on_acquired(&self, opened: &Arc<StreamOpened>) {
+        // The copier queries the source before the stream is open, and must ignore an old primary.
+        self.context.source.set_expected_identity(&opened.resume.identity);
+
+        // The leader has cleared a stored stop, and would store it again if the state stayed
+        // `Stopped`.
+        if let StreamState::Stopped { cause } = self.context.progress().state
+            && cause.kind == Kind::SourceRewound
+        {
+            self.context.set_state(StreamState::NotPolled);
+        }
+
+        // Until the state changes, heartbeats repeat the previous state.
+        self.context.set_opened(Arc::clone(opened));
+        self.context.update_progress(|progress| {
+            progress.owner = opened.owner;
+            if !opened.slot_exists {
+                progress.received = OpId::ZERO;
+            }
+        });
+    }
+
+    /// Returns the replica tablets in the leader's map.
+    fn mapped_tablets(&self, opened: &StreamOpened) -> Result<Vec<Tablet>, SessionError> {
+        let streams = opened.streams.iter().cloned().collect();
+        let tablets = self.tablets.resolve(&opened.map).map_err(SessionError::Stop)?;
+        Ok(tablets.into_iter().map(|tablet| tablet.with_stream_names(&streams)).collect())
+    }
+
+    /// Tells the leader and the daemon's log that the stream is running.
+    async fn report_running(&self, opened: &StreamOpened) -> Result<(), LeaderError> {
+        self.report_state(puller_id(opened), StreamState::Running).await?;
         // This attempt satisfies any earlier retry request. Left pending, one would end the next
         // stop at once, and `untorn skip` would find nothing to skip.
         self.context.retry_requested().now_or_never();
-        let after = match opened.resume.after {
-            after if opened.commit_order == CommitOrder::CommonClock => after.to_string(),
-            after => lsn(after.term),
+        let after = if opened.commit_order == CommitOrder::CommonClock {
+            opened.resume.after.to_string()
+        } else {
+            lsn(opened.resume.after.term)
         };
         info!(
             parent: None,
@@ -257,12 +302,23 @@ impl Puller {
             %after,
             "the stream is running"
         );
+        Ok(())
+    }
+
+    /// Pulls an open stream until it fails, is drained, or the leader wants it reopened.
+    async fn pull(
+        &self,
+        opened: &StreamOpened,
+        tablets: &[Tablet],
+        router: BatchRouter,
+        stream: Box<dyn Stream>,
+        backoff: &mut Backoff,
+    ) -> Result<SessionEnd, SessionError> {
         let started_at = Instant::now();
-        let router = BatchRouter::new(opening(&opened, watermarks));
-        let pull = Pull::new(self, &opened, &tablets, router, stream);
+        let pull = Pull::new(self, opened, tablets, router, stream);
         let result = tokio::select! {
             result = pull.run() => result,
-            never = self.track_identity(&opened) => match never {},
+            never = self.track_identity(opened) => match never {},
             () = self.context.until(|terms| terms.must_reopen(opened.puller)) => {
                 Ok(SessionEnd::Reopen)
             }
@@ -319,34 +375,6 @@ impl Puller {
         Ok(())
     }
 
-    /// Returns the sessions that are using the slot. This must be called *before* the log gives
-    /// this puller the stream, which fences all of them. That way, a process that was frozen in
-    /// between never terminates its successor's sessions.
-    async fn slot_holders(&self) -> Vec<SlotSession> {
-        // Opening the stream reports the problem of an unresponsive server.
-        self.context.source.slot_sessions().await.unwrap_or_default()
-    }
-
-    async fn evict(&self, holders: &[SlotSession]) -> Result<(), SessionError> {
-        if !holders.is_empty() {
-            self.context.source.terminate_sessions(holders).await?;
-            info!(
-                parent: None,
-                stream = %self.context.name,
-                "terminated a previous leader's sessions on the slot"
-            );
-        }
-        Ok(())
-    }
-
-    /// Abandons the slot, unless the log is shared: then the slot may belong to a successor by now.
-    /// If it does not, the next puller of the stream creates it again.
-    async fn abandon_slot(&self) {
-        if !self.has_shared_log {
-            self.context.source.abandon_slot().await;
-        }
-    }
-
     /// Takes ownership of the stream. On this process's first attempt, an existing slot may be one
     /// that this log never created.
     async fn acquire_stream(
@@ -357,59 +385,13 @@ impl Puller {
             Some(_) => Ok(None),
             None => self.context.source.describe_slot().await.map_err(SourceError::into_problem),
         };
-        let opened = self
-            .leader
-            .open_stream(
-                &self.context.name,
-                OpenStreamRequest { puller: self.puller.clone(), previous_epoch, existing_slot },
-            )
-            .await;
+        let request =
+            OpenStreamRequest { puller: self.puller.clone(), previous_epoch, existing_slot };
+        let opened = self.leader.open_stream(&self.context.name, request).await;
         if matches!(opened, Err(LeaderError::Fenced(_))) {
             self.context.set_elsewhere();
         }
         Ok(opened?)
-    }
-
-    /// Creates the stream's slot, but stops if another puller takes the stream meanwhile. Creation
-    /// may wait for a long time, and an unfinished slot would block that puller.
-    async fn create_slot_while_ours(
-        &self,
-        opened: &StreamOpened,
-    ) -> Result<SlotCreationGuard, SessionError> {
-        let created = tokio::select! {
-            biased;
-            created = self.create_slot(opened) => created,
-            error = self.context.wait_for_end() => Err(error.into()),
-        };
-        if created.is_err() {
-            self.abandon_slot().await;
-        }
-        created
-    }
-
-    /// Creates the stream's slot, and passes its snapshot to the copier once the slot is recorded
-    /// in the transaction log.
-    async fn create_slot(&self, opened: &StreamOpened) -> Result<SlotCreationGuard, SessionError> {
-        let puller = puller_id(opened);
-        // Use the same reader name on all tablets, so that a service can retain a child's log for
-        // its parent's readers.
-        let known = &opened.resume.identity;
-        let new = format!("untorn-{}", opened.log_id);
-        if let Some(notice) =
-            self.context.source.subscribe(if known.is_empty() { &new } else { known }).await?
-        {
-            return Ok(self.leader.notify(puller, notice).await.map(|_| None)?);
-        }
-        let NewSlot { start, identity, snapshot, creation_guard } =
-            self.context.source.create_slot().await?;
-        let tables = snapshot.iter().flat_map(|snapshot| snapshot.tables());
-        let tables = tables.map(|table| table.published.clone()).collect();
-        self.context.source.keep_slot();
-        let base = self.leader.slot(puller, CreatedSlot { start, identity, tables }).await?;
-        if let Some(snapshot) = snapshot {
-            self.context.put_snapshot(base, snapshot);
-        }
-        Ok(creation_guard)
     }
 }
 
@@ -441,12 +423,20 @@ async fn announce(
     try_join_all(announced).await
 }
 
+/// Describes where the stream resumes, for its router.
 fn opening(opened: &StreamOpened, watermarks: Vec<(ReplicaTabletId, OpId)>) -> Opening {
-    let branches = |applying: bool| {
-        let chosen =
-            opened.resume.open_branches.iter().filter(move |branch| branch.applying == applying);
-        chosen.map(|branch| (branch.transaction.clone(), branch.opened)).collect()
-    };
+    let has_common_clock = opened.commit_order == CommitOrder::CommonClock;
+    let mut open = Vec::new();
+    let mut applied = Vec::new();
+    for branch in &opened.resume.open_branches {
+        if !branch.applying {
+            open.push((branch.transaction.clone(), branch.opened));
+        } else if has_common_clock {
+            // The router needs these only where the transaction alone identifies a branch. A
+            // prepared branch is ended by the position at which it opened.
+            applied.push((branch.transaction.clone(), branch.opened));
+        }
+    }
     Opening {
         stream: opened.stream,
         owner: opened.owner,
@@ -455,16 +445,9 @@ fn opening(opened: &StreamOpened, watermarks: Vec<(ReplicaTabletId, OpId)>) -> O
         report_conflicts: opened.commit_order == CommitOrder::Atomic,
         streams: opened.streams.iter().cloned().collect(),
         checkpoint: opened.resume.after,
-        open: branches(false),
-        // Only if a branch is identified by its transaction alone. A prepared branch is ended by
-        // the position at which it opened.
-        applied: if opened.commit_order == CommitOrder::CommonClock {
-            branches(true)
-        } else {
-            Vec::new()
-        },
+        open,
+        applied,
         watermarks,
-        terms: (opened.commit_order == CommitOrder::CommonClock)
-            .then(|| opened.resume.terms.clone()),
+        terms: has_common_clock.then(|| opened.resume.terms.clone()),
     }
 }

@@ -1,9 +1,11 @@
-//! Chooses the tables of a snapshot that are read together, because each would spend its time on round trips.
+//! Chooses the tables of a snapshot that are read together, because each would spend its time on
+//! round trips.
 
-use super::copier::SnapshotCopy;
+use super::snapshot_copy::SnapshotCopy;
 use crate::limits::{SMALL_TABLE_BYTES, SMALL_TABLES_AT_ONCE, SMALL_TABLES_BYTES_AT_ONCE};
 
 impl SnapshotCopy<'_> {
+    /// Groups the small tables into batches, except those that the replica copies directly.
     pub(super) async fn batches_of_small<'a>(&self, tables: &'a [String]) -> Vec<Vec<&'a String>> {
         let direct = self.tablets.first().and_then(|only| only.leader.direct_copies());
         let mut batches = Vec::new();
@@ -19,6 +21,7 @@ impl SnapshotCopy<'_> {
             {
                 continue;
             }
+
             if batch.len() == SMALL_TABLES_AT_ONCE
                 || batch_bytes + bytes > SMALL_TABLES_BYTES_AT_ONCE
             {
@@ -28,6 +31,8 @@ impl SnapshotCopy<'_> {
             batch.push(table);
             batch_bytes += bytes;
         }
+
+        // A table that is left over has no other to share its round trips with.
         if batch.len() > 1 {
             batches.push(batch);
         }

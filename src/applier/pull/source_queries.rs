@@ -10,14 +10,22 @@ use tracing::warn;
 use untorn_api::source::SourceError;
 use untorn_core::record::SourceTransactionId;
 
+/// Why a query to a source has no result.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProbeError {
+    #[error(transparent)]
+    Source(SourceError),
+    #[error("no response within {PROBE_DEADLINE_MS} ms")]
+    TimedOut,
+}
+
 /// Waits for a server's response, with a timeout.
 pub(crate) async fn with_probe_timeout<T>(
     request: impl Future<Output = Result<T, SourceError>>,
-) -> Result<T, String> {
+) -> Result<T, ProbeError> {
     match timeout(Duration::from_millis(PROBE_DEADLINE_MS), request).await {
-        Ok(Ok(response)) => Ok(response),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no response within {PROBE_DEADLINE_MS} ms")),
+        Ok(result) => result.map_err(ProbeError::Source),
+        Err(_) => Err(ProbeError::TimedOut),
     }
 }
 
@@ -28,10 +36,16 @@ pub(crate) async fn probe_source<T>(
     question: &'static str,
     request: impl Future<Output = Result<T, SourceError>>,
 ) -> Option<T> {
-    let result = with_probe_timeout(request).await;
-    let cause = result.as_ref().err();
-    if context.record_query_result(question, cause) {
-        let cause = cause.map_or("", String::as_str);
+    let cause = match with_probe_timeout(request).await {
+        Ok(response) => {
+            context.clear_query_error(question);
+            return Some(response);
+        }
+        Err(error) => error.to_string(),
+    };
+
+    let is_new = context.record_query_error(question, &cause);
+    if is_new {
         warn!(
             parent: None,
             stream = %context.name,
@@ -40,7 +54,7 @@ pub(crate) async fn probe_source<T>(
             "could not query the source; retrying"
         );
     }
-    result.ok()
+    None
 }
 
 /// Asks a stream's source which of these transactions are no longer running
@@ -50,17 +64,12 @@ pub(crate) fn check_running(
     transactions: Vec<SourceTransactionId>,
 ) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        match probe_source(
-            context,
-            "running transactions",
-            context.source.not_running(transactions),
-        )
-        .await
+        let request = context.source.not_running(transactions);
+        let response = probe_source(context, "running transactions", request).await;
+        if let Some((finished, passed_at)) = response
+            && !finished.is_empty()
         {
-            Some((finished, passed_at)) if !finished.is_empty() => {
-                context.record_not_running(passed_at, finished)
-            }
-            _ => {}
+            context.record_not_running(passed_at, finished);
         }
     })
 }

@@ -1,5 +1,12 @@
 //! Pulls an open stream: receives records, writes them to the tablets, and reports them to the
 //! leader.
+//!
+//! Each run passes through these steps in order (rule "durable first"):
+//!
+//! 1. `on_event` adds the source's batches to it.
+//! 2. `store_next` sends it to the replica tablets.
+//! 3. `on_stored` reports it to the leader, once the tablets have it durably.
+//! 4. `on_reported` acknowledges it to the source, once the transaction log has the report.
 
 use super::pacing::{IdleReports, Pacing};
 use super::puller::{Puller, SessionEnd, drain_requested, puller_id};
@@ -19,6 +26,7 @@ use untorn_api::source::{SourceError, Stream, StreamEvent};
 use untorn_core::coordinator::{CommitOrder, Notice};
 use untorn_core::flow::{BatchRouter, RoutedRun, Window};
 use untorn_core::planted::{Bug, planted};
+use untorn_core::record::SourceBatch;
 
 /// An open stream that is being pulled.
 ///
@@ -30,9 +38,11 @@ pub(crate) struct Pull<'a> {
     tablets: &'a [Tablet],
     /// The run that is accumulating.
     router: BatchRouter,
+    /// The positions and sizes of the runs that are not acknowledged yet.
     window: Window,
     storing: Storing<'a>,
     staging: Staging<'a>,
+    /// The reports that await the leader's reply, oldest first.
     reports: FuturesOrdered<BoxFuture<'a, Result<Reported, LeaderError>>>,
     pacing: Pacing,
     idle: IdleReports,
@@ -74,27 +84,30 @@ impl<'a> Pull<'a> {
         loop {
             self.follow_leader().await?;
             let drain = *draining.borrow();
+
             // Linger only while the run can still grow.
-            let lingers = !(drain || self.staging.is_full())
-                && self.has_capacity()
-                && self.pacing.is_lingering();
+            let lingers = !drain && self.can_accept_event() && self.pacing.is_lingering();
             if !lingers {
                 self.store_next();
             }
+
             // A chunk whose first row must be filled in waits until everything before it is stored.
-            self.staging
-                .begin_next(self.tablets, !self.storing.is_busy() && self.router.is_empty());
+            let is_all_stored = !self.storing.is_busy() && self.router.is_empty();
+            self.staging.begin_next(self.tablets, is_all_stored);
             if drain && self.window.is_empty() && self.staging.is_idle() {
                 return Ok(SessionEnd::Drained);
             }
+
+            // This future is created before the budget is checked, so that no release is missed.
             let freed = budget.freed();
             let stalls = self.storing.stalls();
             let paused = self.paused_for.is_some();
             let throttled = backlog.is_long() && self.pacing.is_paced();
-            let may_pull = !(drain || self.staging.is_full() || paused || throttled)
-                && self.has_capacity()
-                && budget.may_pull(*index);
+            let is_held_back = drain || paused || throttled;
+            let may_pull = !is_held_back && self.can_accept_event() && budget.may_pull(*index);
             let is_idle = self.window.is_empty() && (may_pull || paused);
+
+            // Work in flight comes before new records, so that a busy source cannot starve it.
             tokio::select! {
                 biased;
                 Some(stored) = &mut self.storing.job => self.on_stored(stored).await?,
@@ -112,8 +125,12 @@ impl<'a> Pull<'a> {
                 event = self.stream.next(), if may_pull => match self.on_event(event) {
                     Ok(None) => {}
                     Ok(Some(notice)) => self.notify(notice).await?,
-                    Err(error) => return Err(self.report_stored().await.err().unwrap_or(error)),
+                    Err(error) => {
+                        self.report_stored().await?;
+                        return Err(error);
+                    }
                 },
+                // The empty branches wake the loop when a condition above may have changed.
                 () = sleep_until(self.pacing.linger_until), if lingers => {}
                 () = freed, if !may_pull => {}
                 () = backlog.shortened(), if throttled => {}
@@ -139,28 +156,31 @@ impl<'a> Pull<'a> {
         let pause_for = context.pause_for();
         if pause_for != self.paused_for {
             self.paused_for.clone_from(&pause_for);
-            let state = pause_for
-                .map_or(StreamState::Running, |tablet| StreamState::BackPressure { tablet });
+            let state = match pause_for {
+                Some(tablet) => StreamState::BackPressure { tablet },
+                None => StreamState::Running,
+            };
             self.report_state(state).await?;
         }
+
         for transactions in context.take_not_running(self.router.reached()) {
             self.router.push_not_running(transactions);
         }
         Ok(())
     }
 
-    /// Whether the accumulating run may grow.
-    fn has_capacity(&self) -> bool {
-        self.router.bytes() < BATCH_BYTES
+    /// Whether there is room for the source's next event, be it a chunk or a batch.
+    fn can_accept_event(&self) -> bool {
+        !self.staging.is_full() && self.router.bytes() < BATCH_BYTES
     }
 
     /// Starts storing the accumulated run, unless a run is being stored or a chunk, which may
     /// belong to this run, is being staged.
     fn store_next(&mut self) {
-        if !(self.storing.is_busy() || self.staging.is_busy())
-            && self.window.may_store()
-            && let Some(run) = self.router.take()
-        {
+        if self.storing.is_busy() || self.staging.is_busy() || !self.window.may_store() {
+            return;
+        }
+        if let Some(run) = self.router.take() {
             self.window.received(run.report.upto);
             self.window.storing(run.report.upto, run.bytes);
             self.pacing.begin_run();
@@ -182,6 +202,9 @@ impl<'a> Pull<'a> {
         if planted(Bug::AcknowledgedWhenStored) {
             self.stream.acknowledge(run.report.upto);
         }
+
+        // The leader keeps finished transactions until it learns that the source will not send
+        // them again (rule "forgetting").
         let acknowledged = self.stream.acknowledged();
         self.window.acknowledged(acknowledged);
         run.report.acknowledged = acknowledged;
@@ -194,11 +217,11 @@ impl<'a> Pull<'a> {
     /// Acknowledges a report that is now durable in the transaction log, so that the source may
     /// discard its records.
     fn on_reported(&mut self, reported: Reported) -> Result<(), SessionError> {
-        self.reserved.release(
-            self.window
-                .reported(reported.checkpoint)
-                .map_err(|cause| SessionError::Retry(cause.into()))?,
-        );
+        let run_bytes = self
+            .window
+            .reported(reported.checkpoint)
+            .map_err(|cause| SessionError::Retry(cause.into()))?;
+        self.reserved.release(run_bytes);
         self.stream.acknowledge(reported.acknowledge);
         self.publish_positions();
         Ok(())
@@ -214,6 +237,7 @@ impl<'a> Pull<'a> {
         let responded_at = self.puller.clock.now();
         self.puller.context.update_progress(|progress| {
             progress.responded_at = responded_at;
+
             // With a common clock, safe time measures a stream's lag.
             if let StreamEvent::Batch(batch) = &event
                 && self.opened.commit_order != CommitOrder::CommonClock
@@ -222,27 +246,15 @@ impl<'a> Pull<'a> {
             }
         });
         self.staging.next = match event {
-            StreamEvent::Batch(batch) => {
-                self.count(batch.records.len(), batch.bytes);
-                self.reserved.acquire(batch.bytes);
-                self.pacing.record_batch(&batch);
-                self.window.received(batch.upto);
-                self.router.push(batch).map_err(SessionError::Stop)?;
-                if self.puller.context.take_stored_definitions() {
-                    self.router.force_watermark();
-                }
-                let resent = self.router.take_repeated_chunks();
-                (!resent.is_empty()).then_some(ToStage::Dropped(resent))
-            }
+            StreamEvent::Batch(batch) => self.add_batch(batch)?,
             StreamEvent::Chunk(chunk) => {
                 self.count(chunk.writes.len(), chunk.bytes);
                 let bytes = chunk.bytes;
                 self.reserved.acquire(bytes);
                 self.pacing.record_bytes(bytes);
-                Some(ToStage::Chunk(
-                    self.router.chunk(chunk).map_err(|cause| SessionError::Stop(cause.into()))?,
-                    bytes,
-                ))
+                let routed =
+                    self.router.chunk(chunk).map_err(|cause| SessionError::Stop(cause.into()))?;
+                Some(ToStage::Chunk(routed, bytes))
             }
             StreamEvent::Dropped(dropped) => Some(ToStage::Dropped(self.router.dropped(dropped))),
             StreamEvent::Notice(notice) => return Ok(Some(notice)),
@@ -250,6 +262,28 @@ impl<'a> Pull<'a> {
         Ok(None)
     }
 
+    /// Adds a batch to the accumulating run. Returns the staged chunks that must be dropped because
+    /// the batch shows them to be repeats.
+    fn add_batch(&mut self, batch: SourceBatch) -> Result<Option<ToStage>, SessionError> {
+        self.count(batch.records.len(), batch.bytes);
+        self.reserved.acquire(batch.bytes);
+        self.pacing.record_batch(&batch);
+        self.window.received(batch.upto);
+
+        self.router.push(batch).map_err(SessionError::Stop)?;
+        // With a new watermark, the log can detect a tablet that has lost the definitions.
+        if self.puller.context.take_stored_definitions() {
+            self.router.force_watermark();
+        }
+
+        let repeated = self.router.take_repeated_chunks();
+        if repeated.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(ToStage::Dropped(repeated)))
+    }
+
+    /// Passes a CDC service's notice to the leader, after the reports of what is already stored.
     async fn notify(&mut self, notice: Notice) -> Result<(), SessionError> {
         let stream = &self.puller.context.name;
         match &notice {
@@ -264,9 +298,11 @@ impl<'a> Pull<'a> {
             Notice::RowsChanged => info!(parent: None, stream, "the service requested a new copy"),
             _ => {}
         }
+
         self.report_stored().await?;
         let puller = puller_id(self.opened);
-        self.router.add_streams(self.puller.leader.notify(puller, notice).await?.streams);
+        let result = self.puller.leader.notify(puller, notice).await?;
+        self.router.add_streams(result.streams);
         // The reply carries the directives that result from the notice.
         Ok(self.report_state(StreamState::Running).await?)
     }
@@ -275,7 +311,10 @@ impl<'a> Pull<'a> {
     /// operator who fixes the service may change records that were not reported, and the replica
     /// tablets would skip those that they have already stored.
     async fn report_stored(&mut self) -> Result<(), SessionError> {
-        while self.opened.commit_order == CommitOrder::CommonClock {
+        if self.opened.commit_order != CommitOrder::CommonClock {
+            return Ok(());
+        }
+        loop {
             tokio::select! {
                 biased;
                 Some(stored) = &mut self.storing.job => self.on_stored(stored).await?,
@@ -308,8 +347,9 @@ impl<'a> Pull<'a> {
     fn publish_positions(&self) {
         let [received, durable, checkpointed] = self.window.positions();
         self.puller.context.update_progress(|progress| {
-            (progress.received, progress.durable, progress.checkpointed) =
-                (received, durable, checkpointed);
+            progress.received = received;
+            progress.durable = durable;
+            progress.checkpointed = checkpointed;
         });
     }
 

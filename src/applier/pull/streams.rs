@@ -35,14 +35,15 @@ impl Streams {
     /// Adds a stream and returns its index.
     pub(crate) fn add(&self, context: Arc<StreamContext>) -> usize {
         let mut entries = self.0.write();
-        let index = entries.iter().position(Option::is_none).unwrap_or_else(|| {
-            entries.push(None);
-            entries.len() - 1
-        });
-        entries[index] = Some(context);
-        index
+        if let Some(free) = entries.iter().position(Option::is_none) {
+            entries[free] = Some(context);
+            return free;
+        }
+        entries.push(Some(context));
+        entries.len() - 1
     }
 
+    /// Removes a stream. It leaves a gap, so that the other streams keep their indexes.
     pub(crate) fn remove(&self, index: usize) {
         self.0.write()[index] = None;
     }

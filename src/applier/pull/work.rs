@@ -17,42 +17,52 @@ use untorn_core::record::ReplicaTabletId;
 #[derive(Default)]
 pub(crate) struct Storing<'a> {
     pub(crate) job: OptionFuture<BoxFuture<'a, Result<RoutedRun, SessionError>>>,
-    /// When the write will be reported as stalled.
-    stalls_at: Option<Instant>,
-    is_stalled: bool,
+    state: WriteState,
+}
+
+#[derive(Clone, Copy, PartialEq, Default)]
+enum WriteState {
+    #[default]
+    Idle,
+    /// A write is in flight, and counts as stalled from this time on.
+    Writing { stalls_at: Instant },
+    /// A write is in flight, and has been reported as stalled.
+    Stalled,
 }
 
 impl<'a> Storing<'a> {
     pub(crate) fn begin(&mut self, job: BoxFuture<'a, Result<RoutedRun, SessionError>>) {
         self.job = Some(job).into();
-        self.stalls_at = Some(after_ms(STALL_REPORTED_AFTER_MS));
+        self.state = WriteState::Writing { stalls_at: after_ms(STALL_REPORTED_AFTER_MS) };
     }
 
     pub(crate) fn is_busy(&self) -> bool {
-        self.stalls_at.is_some()
+        self.state != WriteState::Idle
     }
 
     /// Completes when the write has stalled, unless that was already reported.
     pub(crate) fn stalls(&self) -> impl Future<Output = ()> + use<> {
-        let at = self.stalls_at.filter(|_| !self.is_stalled);
+        // The future must not borrow `self`, because `job` is polled in the same `select!`.
+        let state = self.state;
         async move {
-            match at {
-                Some(at) => sleep_until(at).await,
-                None => std::future::pending().await,
+            match state {
+                WriteState::Writing { stalls_at } => sleep_until(stalls_at).await,
+                WriteState::Idle | WriteState::Stalled => std::future::pending().await,
             }
         }
     }
 
     /// Records that the stall was reported.
     pub(crate) fn mark_stalled(&mut self) {
-        self.is_stalled = true;
+        self.state = WriteState::Stalled;
     }
 
     /// Finishes the write, and returns whether it was reported as stalled.
     pub(crate) fn end(&mut self) -> bool {
         self.job = None.into();
-        self.stalls_at = None;
-        std::mem::take(&mut self.is_stalled)
+        let was_stalled = self.state == WriteState::Stalled;
+        self.state = WriteState::Idle;
+        was_stalled
     }
 }
 
@@ -60,6 +70,7 @@ impl<'a> Storing<'a> {
 pub(crate) enum ToStage {
     /// A chunk and its approximate size.
     Chunk(RoutedChunk, usize),
+    /// The staged chunks that each tablet must discard.
     Dropped(Vec<(ReplicaTabletId, DropChunks)>),
 }
 
@@ -106,9 +117,10 @@ impl<'a> Staging<'a> {
     /// Starts the next operation if possible. A chunk with a row to fill in needs all earlier
     /// writes to be stored.
     pub(crate) fn begin_next(&mut self, tablets: &'a [Tablet], all_stored: bool) {
-        if !self.is_busy()
-            && let Some(next) = self.next.take_if(|next| all_stored || !next.needs_fill())
-        {
+        if self.is_busy() {
+            return;
+        }
+        if let Some(next) = self.next.take_if(|next| all_stored || !next.needs_fill()) {
             self.busy = Some(next.bytes());
             self.job = Some(next.stage(tablets)).into();
         }
@@ -170,6 +182,7 @@ pub(crate) fn store<'a>(
             }
             stored.map_err(|error| tablet.session_error(&error))
         });
+
         for Stored { conflicts, .. } in try_join_all(parts).await? {
             run.add_conflicts(conflicts);
         }
@@ -182,9 +195,9 @@ fn stage(tablets: &[Tablet], mut chunk: RoutedChunk) -> BoxFuture<'_, Result<(),
     Box::pin(async move {
         if let Some((id, request)) = chunk.fill.take() {
             let tablet = find(tablets, id)?;
-            chunk.set_filled_row(
-                tablet.leader.fill(request).await.map_err(|error| tablet.session_error(&error))?,
-            );
+            let row =
+                tablet.leader.fill(request).await.map_err(|error| tablet.session_error(&error))?;
+            chunk.set_filled_row(row);
         }
         let parts = chunk.parts.into_iter().map(|(id, chunk)| async move {
             let tablet = find(tablets, id)?;

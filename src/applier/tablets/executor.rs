@@ -1,9 +1,15 @@
-//! Delivers decisions to one replica tablet.
+//! Delivers decisions to one replica tablet. This is the last step of a record in the applier.
+//!
+//! A tablet reports two positions of the transaction log: what it has *received*, and what it has
+//! durably *applied*. A tablet that crashes may lose what lies between them, so the executor keeps
+//! those decisions and can send them again.
+
+mod rejections;
 
 use super::{ApplyFailure, ApplyQueue, QueuedDecisions, Tablet};
 use crate::exit::{ExitReason, SessionError};
 use crate::host::{Clock, Host, retry_backoff};
-use crate::leader::{LeaderCommand, LeaderHandle};
+use crate::leader::LeaderHandle;
 use crate::limits::{ANNOUNCE_AGAIN_MS, SYNC_AFTER_MS, SYNC_AT_LEAST_EVERY_MS};
 use ::metrics::histogram;
 use std::collections::VecDeque;
@@ -13,14 +19,12 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 use untorn_api::limits::RETRY_FIRST_MS;
 use untorn_api::metrics::COMMIT_TO_VISIBLE;
-use untorn_api::tablet::HoldChange;
-use untorn_api::tablet::Sources;
-use untorn_api::tablet::{Applied, ApplyBatch, RefusedWrite, TabletError};
+use untorn_api::tablet::{Applied, ApplyBatch, HoldChange, RefusedWrite, Sources, TabletError};
 use untorn_core::coordinator::{CommitOrder, Coordinator, Decided, Work};
 use untorn_core::flow::Backoff;
 use untorn_core::planted::{Bug, planted};
-use untorn_core::problem::{Details, Kind, Problem, REBUILD, Server};
-use untorn_core::record::{Epoch, LogPosition, OpId, SourceTabletId, TableId, TransactionId};
+use untorn_core::problem::Kind;
+use untorn_core::record::{Epoch, LogPosition, OpId, ReplicaTabletId, SourceTabletId, TableId};
 
 /// Sends every decision to one replica tablet in log order, one batch at a time, while the next
 /// batch accumulates.
@@ -65,6 +69,31 @@ struct AwaitedCopy {
     until: LogPosition,
 }
 
+/// What the transaction log says at the time of an announcement.
+struct LogState {
+    /// The name and ID of each stream, and the position up to which the tablet has stored it.
+    stored: Vec<(String, SourceTabletId, OpId)>,
+    /// The position of the last entry, which may not be durable yet.
+    end: LogPosition,
+    durable: LogPosition,
+    sources: Sources,
+    /// The position of a pending rebuild.
+    rebuild: Option<LogPosition>,
+}
+
+impl LogState {
+    fn of(coordinator: &Coordinator, tablet: ReplicaTabletId) -> Self {
+        let state = coordinator.state();
+        Self {
+            stored: state.stored_at(tablet),
+            end: state.position,
+            durable: coordinator.durable(),
+            sources: Sources::of(state),
+            rebuild: state.pending_rebuild(),
+        }
+    }
+}
+
 impl Executor {
     pub(crate) fn new(
         tablet: Tablet,
@@ -103,7 +132,13 @@ impl Executor {
         // Errors that need an operator are retried too, so that the tablet resumes by itself once
         // they are fixed.
         while let Err(error) = self.session(&mut backoff).await {
-            let is_promoted = matches!(&error, SessionError::Stop(cause) | SessionError::Blocked(cause) if cause.kind == Kind::ReplicaPromoted);
+            let is_promoted = match &error {
+                SessionError::Stop(cause) | SessionError::Blocked(cause) => {
+                    cause.kind == Kind::ReplicaPromoted
+                }
+                _ => false,
+            };
+
             self.publish_failure(error)?;
             if is_promoted {
                 // There is nothing to retry, and nothing for a drain to wait for.
@@ -112,6 +147,7 @@ impl Executor {
                 }
                 break;
             }
+
             tokio::select! {
                 () = sleep(backoff.next_wait()) => {}
                 () = self.queue.retry_requested() => {}
@@ -154,13 +190,16 @@ impl Executor {
         loop {
             let queued = self.queue.take_into(&mut self.pending);
             self.queue.set_undelivered(self.pending.len() - self.pending_through(self.received));
+            let has_new_entries = queued.through > self.received;
+
             // After a refused first cut the replica has received every entry, but needs a retry.
-            if queued.through > self.received || self.refused.is_some() {
-                if queued.through <= self.received {
+            if has_new_entries || self.refused.is_some() {
+                if !has_new_entries {
                     // A tablet that neither accepts nor refuses must not cause a busy loop.
                     sleep(Duration::from_millis(RETRY_FIRST_MS)).await;
                 }
-                if self.apply(&queued, backoff).await? {
+                let has_synced = self.apply(&queued, backoff).await?;
+                if has_synced {
                     synced_at = Instant::now();
                 }
                 if synced_at.elapsed() < Duration::from_millis(SYNC_AT_LEAST_EVERY_MS) {
@@ -171,6 +210,8 @@ impl Executor {
                 if queued.closing {
                     return Ok(());
                 }
+                // An idle owner learns of a takeover, or of the tablet's restart, only by
+                // announcing itself again.
                 tokio::select! {
                     biased;
                     () = self.queue.changed() => {}
@@ -178,6 +219,8 @@ impl Executor {
                 }
                 continue;
             } else if !queued.closing {
+                // The tablet has received everything, but not durably. The sync waits briefly,
+                // because more decisions may follow.
                 tokio::select! {
                     biased;
                     () = self.queue.changed() => continue,
@@ -186,15 +229,21 @@ impl Executor {
             }
             synced_at = Instant::now();
             if !self.pending.is_empty() {
-                let Applied { mut received, applied } =
-                    self.tablet.leader.sync().await.map_err(|error| self.session_error(&error))?;
-                if planted(Bug::ReceiptAssumed) {
-                    received = self.received;
-                }
-                self.received = received;
-                self.on_applied(applied).await?;
+                self.sync().await?;
             }
         }
+    }
+
+    /// Has the tablet make durable what it has received.
+    async fn sync(&mut self) -> Result<(), SessionError> {
+        let Applied { mut received, applied } =
+            self.tablet.leader.sync().await.map_err(|error| self.session_error(&error))?;
+        if planted(Bug::ReceiptAssumed) {
+            received = self.received;
+        }
+        self.received = received;
+        self.on_applied(applied).await?;
+        Ok(())
     }
 
     /// Sends the next batch. Returns whether the tablet's durably applied position advanced.
@@ -203,6 +252,28 @@ impl Executor {
         queued: &QueuedDecisions,
         backoff: &mut Backoff,
     ) -> Result<bool, SessionError> {
+        let batch = self.next_batch(queued);
+        if self.must_announce_before(&batch) {
+            self.announce().await?;
+            return Ok(false);
+        }
+
+        let first = batch.work.first().map(|decided| decided.position);
+        let through = batch.through;
+        match self.tablet.leader.apply(batch).await {
+            Ok(progress) => {
+                backoff.reset();
+                self.on_accepted(progress).await
+            }
+            Err(error) => {
+                self.on_rejected(error, first, through, queued).await?;
+                Ok(false)
+            }
+        }
+    }
+
+    fn next_batch(&mut self, queued: &QueuedDecisions) -> ApplyBatch {
+        // A limit of zero yields one entry at a time, as the search for a refused entry needs.
         let batch_limit = if self.received < self.search_through {
             0
         } else {
@@ -216,134 +287,37 @@ impl Executor {
         if !self.one_writer && !batch.awaited.is_empty() {
             batch.safe = None;
         }
-        // A replica that is read directly learns of new streams and of a rebuild when it is announced to.
-        let is_news = |Decided { position, work }: &Decided| {
+        batch
+    }
+
+    /// Whether the tablet needs another announcement before this batch. Only an announcement tells
+    /// a replica that is read directly about new streams and about a rebuild.
+    fn must_announce_before(&self, batch: &ApplyBatch) -> bool {
+        let is_unannounced = |Decided { position, work }: &Decided| {
             *position > self.announced_at
                 && matches!(work, Work::Left { .. } | Work::Hold(HoldChange::Rebuild))
         };
-        if !self.tablet.leader.keeps_versions() && batch.work.iter().any(is_news) {
-            return self.announce().await.map(|()| false);
-        }
-        let first = batch.work.first().map(|decided| decided.position);
-        let through = batch.through;
-        match self.tablet.leader.apply(batch).await {
-            Ok(applied) => {
-                backoff.reset();
-                self.record_latency(applied.received);
-                self.received = applied.received;
-                let mut durable = applied.applied;
-                if planted(Bug::DroppedWhenReceived) {
-                    durable = applied.received;
-                }
-                let advanced = self.on_applied(durable).await?;
-                if self.refused.take_if(|refused| *refused <= applied.received).is_some() {
-                    self.leader.report_applied(self.tablet.id, applied).await;
-                }
-                self.clear_failure();
-                return Ok(advanced);
-            }
-            // Retry entry by entry to find the one that the tablet refuses.
-            Err(TabletError::Refused(_) | TabletError::MissingRow { .. })
-                if first.is_some_and(|first| first < through) =>
-            {
-                self.search_through = through;
-            }
-            Err(error @ (TabletError::Refused(_) | TabletError::RefusedCopies(_))) => {
-                return Err(self.refuse(through, None, error.problem(&self.tablet.name)).await);
-            }
-            Err(TabletError::MissingRow { stream, table, key }) => {
-                if let Some(cause) = self.manual_copy_cause(stream, table, &key).await? {
-                    return Err(self.refuse(through, None, cause.into()).await);
-                }
-                self.await_copy(stream, table, &key).await?;
-            }
-            Err(TabletError::RefusedWrite(mut write)) => {
-                if !self.one_writer && write.problem.kind == Kind::SharedTruncate {
-                    let remedy = "make the service send deletes or a Recopy record instead, and copy the source again";
-                    let details = Details {
-                        remedy: Some(remedy.to_owned()),
-                        commands: vec![REBUILD.to_owned()],
-                        ..write.problem.into_details()
-                    };
-                    write.problem = details.into();
-                }
-                let refused = self
-                    .refuse(write.position, Some(write.transaction), write.problem.clone())
-                    .await;
-                self.refused_write = Some(*write);
-                return Err(refused);
-            }
-            // The tablet has less than expected after a restart, and more after a lost response.
-            Err(TabletError::ApplyOutOfOrder { received, .. }) => {
-                self.received = received;
-                if planted(Bug::ReceiptAssumed) {
-                    self.received = queued.through;
-                }
-                self.check_not_lost(received)?;
-            }
-            Err(error) => return Err(self.session_error(&error)),
-        }
-        Ok(false)
+        !self.tablet.leader.keeps_versions() && batch.work.iter().any(is_unannounced)
     }
 
-    /// With a common clock, copies are not started automatically. Returns why the tablet must wait,
-    /// unless an operator has requested a copy.
-    async fn manual_copy_cause(
-        &self,
-        stream: SourceTabletId,
-        table: TableId,
-        key: &str,
-    ) -> Result<Option<String>, SessionError> {
-        let key = key.to_owned();
-        let response = self.leader.query(move |coordinator, _| {
-            let state = coordinator.state();
-            let name = coordinator.state().stream_name(stream);
-            let table = state.tables.get(table).map_or("?", |table| &table.name);
-            (state.commit_order == CommitOrder::CommonClock && !state.generation.is_joining()).then(
-                || {
-                    format!(
-                        "stream {name} omits unchanged columns of row {key} of {table}, which the \
-                         replica does not have; make the service send complete rows, then copy the \
-                         source again: `untorn recopy --server {name}`"
-                    )
-                },
-            )
-        });
-        response.await.map_err(|error| SessionError::Retry(error.to_string().into()))
-    }
+    /// Records the tablet's progress after a batch. Returns whether its applied position advanced.
+    async fn on_accepted(&mut self, progress: Applied) -> Result<bool, SessionError> {
+        self.record_latency(progress.received);
+        self.received = progress.received;
 
-    /// Handles a changed row that the tablet lacks: its table is copied again, and may lack rows
-    /// until then.
-    async fn await_copy(
-        &mut self,
-        stream: SourceTabletId,
-        table: TableId,
-        key: &str,
-    ) -> Result<(), SessionError> {
-        let response =
-            self.leader.request(|reply| LeaderCommand::LacksRow { stream, table, reply }).await;
-        let until = response.map_err(|error| SessionError::Retry(error.to_string().into()))?;
-        let awaited = AwaitedCopy { table, stream, until };
-        if self.awaited.contains(&awaited) {
-            return Err(SessionError::Stop(
-                format!(
-                    "replica tablet {}: row {key} of table {table} is missing, even after the \
-                     table was copied again",
-                    self.tablet.name
-                )
-                .into(),
-            ));
+        let mut durable = progress.applied;
+        if planted(Bug::DroppedWhenReceived) {
+            durable = progress.received;
         }
-        warn!(
-            parent: None,
-            tablet = %self.tablet.name,
-            %stream,
-            %table,
-            key,
-            "a changed row is missing from the replica; copying its table again"
-        );
-        self.awaited.push(awaited);
-        Ok(())
+        let advanced = self.on_applied(durable).await?;
+
+        // The leader blocks streams until it learns that the refused entry has been accepted.
+        if self.refused.is_some_and(|refused| refused <= progress.received) {
+            self.refused = None;
+            self.leader.report_applied(self.tablet.id, progress).await;
+        }
+        self.clear_failure();
+        Ok(advanced)
     }
 
     /// Clears the tablet's failure, unless a decision that it refused is still pending.
@@ -389,18 +363,14 @@ impl Executor {
     async fn announce(&mut self) -> Result<(), SessionError> {
         let tablet = self.tablet.id;
         // Read the log's state first. Meanwhile the tablet can only store more, never less.
-        let query = self.leader.query(move |coordinator, _| {
-            let state = coordinator.state();
-            let sources = Sources::of(state);
-            let rebuild = state.pending_rebuild();
-            (state.stored_at(tablet), state.position, sources, rebuild, coordinator.durable())
-        });
-        let (stored, end, sources, rebuild, durable) =
+        let query = self.leader.query(move |coordinator, _| LogState::of(coordinator, tablet));
+        let LogState { stored, end, durable, sources, rebuild } =
             query.await.map_err(|error| SessionError::Retry(error.to_string().into()))?;
         if rebuild.is_some_and(|at| at > durable) {
             // The sources are described as they will be after the rebuild.
             return Err(SessionError::Retry("a rebuild is beginning".into()));
         }
+
         self.tablet.leader.set_sources(sources);
         if let Some(position) = rebuild {
             self.tablet
@@ -409,7 +379,9 @@ impl Executor {
                 .await
                 .map_err(|error| self.session_error(&error))?;
         }
+
         self.announced_at = durable;
+
         let announced = self.tablet.leader.announce(&self.log_id, self.tablet.id, self.owner).await;
         let announced = announced.map_err(|error| self.session_error(&error))?;
         let end = self.inherited.unwrap_or(end);
@@ -422,7 +394,9 @@ impl Executor {
                 self.tablet.name, announced.received
             ).into()));
         }
+
         self.inherited = None;
+
         for (name, stream, logged) in stored {
             // The tablet would mistake a decision about lost writes for one that it has already
             // applied.
@@ -433,6 +407,7 @@ impl Executor {
                 .map_or(OpId::ZERO, |watermark| watermark.stored);
             self.tablet.check_watermark(&name, watermark, logged)?;
         }
+
         self.on_applied(announced.applied).await?;
         self.received = announced.received;
         if planted(Bug::ReceiptAssumed)
@@ -466,19 +441,6 @@ impl Executor {
             "it has the transaction log only up to {position}, but had durably applied it up to {}",
             self.applied
         )))
-    }
-
-    /// Reports that the tablet refuses an entry's decisions, or one of its transactions.
-    async fn refuse(
-        &mut self,
-        at: LogPosition,
-        transaction: Option<TransactionId>,
-        cause: Problem,
-    ) -> SessionError {
-        let cause = cause.at(&Server::tablet(&self.tablet.name));
-        self.refused = Some(at);
-        self.leader.report_refused(self.tablet.id, at, transaction, cause.clone()).await;
-        SessionError::Blocked(cause)
     }
 
     /// Converts a tablet error for this owner. If the tablet has seen a higher epoch, the applier
@@ -516,6 +478,7 @@ fn batch(
         // promise too much.
         safe = None;
     }
+
     let work = pending.range(from..to).cloned().collect();
     ApplyBatch {
         owner,

@@ -55,6 +55,7 @@ impl ApplyQueue {
         safe: Option<ReadPoint>,
     ) {
         let mut state = self.state.lock();
+        // The leader calls this on every turn of its loop, which must not wake the executor.
         if work.is_empty() && state.through == through {
             return;
         }
@@ -104,9 +105,11 @@ impl ApplyQueue {
     /// Sets or clears the reason why the tablet does not accept decisions. Returns whether it
     /// changed.
     pub(crate) fn set_failure(&self, failure: Option<ApplyFailure>) -> bool {
-        // The message of a lock conflict contains an age, whereas its remedy only names the process.
-        let blocker = |failure: &Option<ApplyFailure>| {
-            failure.as_ref().filter(|failure| failure.cause.is_lock_conflict)?.cause.remedy.clone()
+        // Lock conflicts are compared by their remedy, which names the blocking process. Their
+        // message contains an age, and so differs at every attempt.
+        let blocker = |failure: &Option<ApplyFailure>| match failure {
+            Some(failure) if failure.cause.is_lock_conflict => failure.cause.remedy.clone(),
+            _ => None,
         };
         self.failure.send_if_modified(|current| {
             let is_same_wait = blocker(&failure).is_some() && blocker(&failure) == blocker(current);

@@ -28,12 +28,9 @@ impl LeaderAddress {
     /// Polls this address until a leader responds. A standby responds that it is unavailable.
     async fn wait_until_leader(&self) {
         loop {
-            match self
-                .client
-                .clone()
-                .get_transaction_record(GetTransactionRecordRequest::default())
-                .await
-            {
+            // Any cheap call would do. "Not found" is an answer that only a leader gives.
+            let request = GetTransactionRecordRequest::default();
+            match self.client.clone().get_transaction_record(request).await {
                 Err(status) if status.code() != Code::NotFound => sleep(HEARTBEAT_EVERY).await,
                 _ => return,
             }

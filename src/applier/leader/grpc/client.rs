@@ -91,9 +91,10 @@ impl TransactionLeader for GrpcLeader {
         let OpenStreamRequest { puller, previous_epoch, existing_slot } = open_request;
         let name = name.to_owned();
         let held = previous_epoch.map(|epoch| epoch.0);
-        let (found, unknown) =
-            existing_slot.map_or_else(|unknown| (None, Some(unknown)), |found| (found, None));
-        let unknown = unknown.map(|problem| problem.to_string());
+        let (found, unknown) = match existing_slot {
+            Ok(found) => (found, None),
+            Err(problem) => (None, Some(problem.to_string())),
+        };
         let message = pb::OpenStreamRequest { name, puller, held, found, unknown };
         let opened = self.await_response(self.client().open_stream(request(message))).await?;
         opened.try_into().map_err(|error| self.unavailable(error))

@@ -41,16 +41,19 @@ pub fn malformed(error: Malformed) -> Status {
 /// Returns the error that a status carries. A status without details did not come from a leader.
 pub fn from_status(status: &Status) -> LeaderError {
     let details = pb::LeaderError::decode(status.details()).unwrap_or_default();
-    let typed = || -> Option<LeaderError> {
-        Some(match details.error? {
-            Error::OutOfOrder(error) => {
-                LeaderError::OutOfOrder { held: error.held?.into(), follows: error.follows?.into() }
-            }
-            Error::Fenced(cause) => LeaderError::Fenced(cause),
-            Error::Stop(cause) => LeaderError::Stop(cause.into()),
-            Error::Refused(cause) => LeaderError::Refused(cause.into()),
-            Error::Unavailable(cause) => LeaderError::Unavailable(cause),
-        })
-    };
-    typed().unwrap_or_else(|| LeaderError::Unavailable(describe(status)))
+    let error = details.error.and_then(from_details);
+    error.unwrap_or_else(|| LeaderError::Unavailable(describe(status)))
+}
+
+/// Converts the details of a status, or returns `None` if a required field is missing.
+fn from_details(error: Error) -> Option<LeaderError> {
+    Some(match error {
+        Error::OutOfOrder(error) => {
+            LeaderError::OutOfOrder { held: error.held?.into(), follows: error.follows?.into() }
+        }
+        Error::Fenced(cause) => LeaderError::Fenced(cause),
+        Error::Stop(cause) => LeaderError::Stop(cause.into()),
+        Error::Refused(cause) => LeaderError::Refused(cause.into()),
+        Error::Unavailable(cause) => LeaderError::Unavailable(cause),
+    })
 }

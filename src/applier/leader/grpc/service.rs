@@ -27,7 +27,9 @@ pub type CurrentLeader = watch::Receiver<Option<Arc<dyn TransactionLeader>>>;
 pub fn transaction_service(
     leader: Arc<dyn TransactionLeader>,
 ) -> TransactionServiceServer<impl TransactionService> {
-    current_leader_service(watch::channel(Some(leader)).1)
+    // The leader never changes, and a receiver keeps its value after the sender is dropped.
+    let (_, current) = watch::channel(Some(leader));
+    current_leader_service(current)
 }
 
 /// Creates the service for a process that alternates between leader and standby.
@@ -80,7 +82,10 @@ impl TransactionService for Service {
         let open_request = OpenStreamRequest {
             puller,
             previous_epoch: held.map(Epoch),
-            existing_slot: unknown.map_or(Ok(found), |cause| Err(cause.into())),
+            existing_slot: match unknown {
+                Some(cause) => Err(cause.into()),
+                None => Ok(found),
+            },
         };
         let opened = self.leader()?.open_stream(&name, open_request).await.map_err(to_status)?;
         self.order.opened(opened.stream, opened.puller, opened.resume.after);

@@ -242,6 +242,7 @@ async fn requests_and_responses_round_trip() {
             relation,
             content: created_slot().tables.swap_remove(0).columns,
         });
+
         let table = leader
             .table(SourceTabletId(3), "public.a", columns.clone(), relation_info)
             .await
