@@ -29,6 +29,7 @@ pub(super) struct LocalContext {
 }
 
 impl LocalContext {
+    /// Sends a command to the leader's task and waits for its reply.
     pub(super) async fn request<T>(
         &self,
         command: impl FnOnce(LocalReply<T>) -> LocalCommand,
@@ -53,10 +54,9 @@ impl LocalContext {
     /// Looks up a table. An unqualified name is searched for among the local tables, then in
     /// `public`.
     pub(super) fn table(&self, catalog: &LocalCatalog, name: &str) -> Result<AnyTable, LocalError> {
-        if let Some(layout) = catalog
-            .get(name)
-            .or_else(|| catalog.get(&*table_name(&self.shared.settings.schema, name)))
-        {
+        let local_schema = &self.shared.settings.schema;
+        let local = catalog.get(name).or_else(|| catalog.get(&*table_name(local_schema, name)));
+        if let Some(layout) = local {
             return Ok(AnyTable::Local(Arc::clone(layout)));
         }
         let schema =
@@ -136,17 +136,23 @@ pub(super) async fn retry_tablet_call<T, F: Future<Output = Result<T, TabletErro
     }
 }
 
+/// Adds a readable timestamp to the hybrid time in a tablet's description of a read point.
+fn describe_time(point: &str) -> String {
+    // For a replicated table, the text has the position before the time.
+    let last_word = point.rsplit(' ').next().unwrap_or(point);
+    match last_word.parse::<HybridTime>() {
+        Ok(time) => format!("{} ({time})", timestamp::utc(time.micros())),
+        Err(_) => point.to_owned(),
+    }
+}
+
+/// Converts a tablet's error for the client of a transaction.
 pub(super) fn tablet_error(tablet: &Tablet, error: &TabletError) -> LocalError {
     let TabletError::TooOld { requested, oldest } = error else {
         return Reason::Unavailable.error(format!("replica tablet {}: {error}", tablet.name));
     };
-    // For a replicated table, the text has the position before the time.
-    let [requested, oldest] = [requested, oldest].map(|point| {
-        match point.rsplit(' ').next().and_then(|time| time.parse::<HybridTime>().ok()) {
-            Some(time) => format!("{} ({time})", timestamp::utc(time.micros())),
-            None => point.clone(),
-        }
-    });
+    let requested = describe_time(requested);
+    let oldest = describe_time(oldest);
     Reason::TimeNotKept.error(format!(
         "versions as of {requested} were garbage-collected; the oldest available time is {oldest}"
     ))

@@ -36,14 +36,10 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FeedEvent {
-    Rows {
-        time: HybridTime,
-        rows: Vec<Values>,
-    },
-    Transaction {
-        time: HybridTime,
-        changes: Vec<FeedChange>,
-    },
+    /// A page of the table's initial rows.
+    Rows { time: HybridTime, rows: Vec<Values> },
+    /// All changes that one transaction made to the table.
+    Transaction { time: HybridTime, changes: Vec<FeedChange> },
     /// Everything at or before this time has been delivered.
     Progress(HybridTime),
 }
@@ -55,6 +51,7 @@ pub enum FeedChange {
     Delete(Values),
 }
 
+/// The subscriber's place in one tablet's WAL.
 struct TabletFeed {
     name: String,
     log: Arc<dyn ChangeLog>,
@@ -68,6 +65,23 @@ struct TabletFeed {
     open: Vec<cdc::Write>,
 }
 
+/// The next page of the initial rows.
+#[derive(Default)]
+struct CopyCursor {
+    /// The index of its tablet. It is past the last tablet once all rows have been read.
+    tablet: usize,
+    /// The tablet's token for the page; empty for the first one.
+    page: Bytes,
+}
+
+/// Identifies a committed transaction, and sorts in the order of delivery.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CommitKey {
+    time: HybridTime,
+    transaction: Bytes,
+}
+
+/// A subscription to one table.
 pub struct Feed {
     context: Arc<LocalContext>,
     table: AnyTable,
@@ -76,10 +90,10 @@ pub struct Feed {
     tablets: Vec<TabletFeed>,
     /// Everything up to this time is included in the initial rows or has been delivered.
     delivered: HybridTime,
-    /// The tablet whose rows come next, and its next page.
-    copying: Option<(usize, Bytes)>,
+    /// Set until the initial rows have been delivered.
+    copying: Option<CopyCursor>,
     /// Committed writes by time and transaction, each with its tablet.
-    waiting: BTreeMap<(HybridTime, Bytes), Vec<(usize, cdc::Write)>>,
+    waiting: BTreeMap<CommitKey, Vec<(usize, cdc::Write)>>,
     waiting_bytes: usize,
     events: VecDeque<FeedEvent>,
 }
@@ -97,6 +111,7 @@ impl Feed {
                 .readable_point(&context.reader, table.name(), context.reader.safe()?, true)
                 .await?;
         }
+
         let reader = format!(
             "{TRANSIENT_READER_PREFIX}{}",
             context.shared.lock_table().time(context.shared.now())
@@ -124,7 +139,7 @@ impl Feed {
             full_deletes,
             reader,
             tablets,
-            copying: with_rows.then(Default::default),
+            copying: with_rows.then(CopyCursor::default),
             waiting: BTreeMap::new(),
             waiting_bytes: 0,
             events: VecDeque::new(),
@@ -143,35 +158,38 @@ impl Feed {
             }
             self.send_keepalives().await?;
             match self.copying.take() {
-                Some((index, page)) if index < self.tablets.len() => self.copy(index, page).await?,
+                Some(cursor) if cursor.tablet < self.tablets.len() => self.copy(cursor).await?,
                 Some(_) => self.events.push_back(FeedEvent::Progress(self.delivered)),
                 None => self.follow().await?,
             }
         }
     }
 
-    async fn copy(&mut self, index: usize, page: Bytes) -> Result<(), LocalError> {
-        match self.rows(index, self.delivered, page.clone()).await {
+    /// Emits one page of the initial rows, and advances the cursor.
+    async fn copy(&mut self, cursor: CopyCursor) -> Result<(), LocalError> {
+        match self.rows(cursor.tablet, self.delivered, cursor.page.clone()).await {
             // The tablet's safe time has not reached that time yet, which can last as long as a
             // source is unreachable.
             Err(ChangeLogError::Unavailable(_)) => {
                 self.context.newest_commit().await?;
-                self.copying = Some((index, page));
+                self.copying = Some(cursor);
                 sleep(READ_RETRY_DELAY).await;
             }
             response => {
                 let (rows, next) = response.map_err(subscription_error)?;
-                self.copying = Some((index + usize::from(next.is_empty()), next));
+                let tablet = if next.is_empty() { cursor.tablet + 1 } else { cursor.tablet };
+                self.copying = Some(CopyCursor { tablet, page: next });
                 let rows: Vec<_> =
                     rows.into_iter().filter_map(|keyed| self.values(keyed.row?)).collect();
-                self.events.extend(
-                    (!rows.is_empty()).then_some(FeedEvent::Rows { time: self.delivered, rows }),
-                );
+                if !rows.is_empty() {
+                    self.events.push_back(FeedEvent::Rows { time: self.delivered, rows });
+                }
             }
         }
         Ok(())
     }
 
+    /// Returns a page of a tablet's rows and the token for the next one, which is empty at the end.
     async fn rows(
         &self,
         index: usize,
@@ -179,21 +197,15 @@ impl Feed {
         page: Bytes,
     ) -> Result<(Vec<KeyedRow>, Bytes), ChangeLogError> {
         let tablet = &self.tablets[index];
-        let reader = self.reader.clone();
-        let table = self.table.name().to_owned();
-        let hybrid_time = at.to_u64();
-        let max_bytes = SCAN_PAGE_BYTES as u64;
-        let response = tablet
-            .log
-            .rows(GetRowsRequest {
-                tablet: tablet.name.clone(),
-                reader,
-                hybrid_time,
-                table,
-                page,
-                max_bytes,
-            })
-            .await?;
+        let request = GetRowsRequest {
+            tablet: tablet.name.clone(),
+            reader: self.reader.clone(),
+            hybrid_time: at.to_u64(),
+            table: self.table.name().to_owned(),
+            page,
+            max_bytes: SCAN_PAGE_BYTES as u64,
+        };
+        let response = tablet.log.rows(request).await?;
         Ok((response.rows, response.next_page))
     }
 
@@ -217,6 +229,7 @@ impl Feed {
         with_retries(|| tablet.log.read(request.clone())).await
     }
 
+    /// Makes a minimal read at each tablet that would otherwise drop the subscriber as inactive.
     async fn send_keepalives(&mut self) -> Result<(), LocalError> {
         for index in 0..self.tablets.len() {
             if self.tablets[index].polled_at.elapsed() >= KEEPALIVE_INTERVAL {
@@ -245,31 +258,48 @@ impl Feed {
             // otherwise wait forever.
             self.context.newest_commit().await?;
         }
+
         for (index, page) in behind.into_iter().zip(pages) {
-            (self.tablets[index].after, self.tablets[index].polled_at) =
-                (page.upto, Instant::now());
-            page.records
-                .into_iter()
-                .filter_map(|record| record.record)
-                .try_for_each(|record| self.handle_record(index, record))?;
+            self.tablets[index].after = page.upto;
+            self.tablets[index].polled_at = Instant::now();
+            for record in page.records.into_iter().filter_map(|record| record.record) {
+                self.handle_record(index, record)?;
+            }
         }
+
         let safe = self.safe();
-        while let Some(first) = self.waiting.first_entry().filter(|first| first.key().0 <= safe) {
-            let ((time, _), writes) = first.remove_entry();
+        self.emit_through(safe).await?;
+
+        // A tablet that is ahead must keep the old rows that its waiting deletes may need.
+        for tablet in &mut self.tablets {
+            if tablet.safe == safe {
+                tablet.acknowledged = tablet.after;
+            }
+        }
+        if safe > self.delivered || is_idle {
+            self.delivered = self.delivered.max(safe);
+            self.events.push_back(FeedEvent::Progress(self.delivered));
+        }
+        Ok(())
+    }
+
+    /// Emits the waiting transactions that committed at or before `safe`.
+    async fn emit_through(&mut self, safe: HybridTime) -> Result<(), LocalError> {
+        while let Some(first) = self.waiting.first_entry() {
+            let time = first.key().time;
+            if time > safe {
+                break;
+            }
+
+            let writes = first.remove();
             self.waiting_bytes -=
                 writes.iter().map(|(_, write)| write.encoded_len()).sum::<usize>();
+
+            // An earlier transaction precedes the subscription, and is part of any initial rows.
             if time > self.delivered {
                 let changes = self.changes(time, writes).await?;
                 self.events.push_back(FeedEvent::Transaction { time, changes });
             }
-        }
-        self.tablets
-            .iter_mut()
-            .filter(|tablet| tablet.safe == safe)
-            .for_each(|tablet| tablet.acknowledged = tablet.after);
-        if safe > self.delivered || is_idle {
-            self.delivered = self.delivered.max(safe);
-            self.events.push_back(FeedEvent::Progress(self.delivered));
         }
         Ok(())
     }
@@ -282,10 +312,10 @@ impl Feed {
                 tablet.open.push(write);
             }
             Record::Commit(commit) if !tablet.open.is_empty() => {
-                let key = (
-                    HybridTime::from_u64(commit.commit_hybrid_time),
-                    commit.transaction.unwrap_or_default().id,
-                );
+                let key = CommitKey {
+                    time: HybridTime::from_u64(commit.commit_hybrid_time),
+                    transaction: commit.transaction.unwrap_or_default().id,
+                };
                 self.waiting
                     .entry(key)
                     .or_default()
@@ -301,6 +331,7 @@ impl Feed {
             }
             _ => {}
         }
+
         if self.waiting_bytes > FEED_BYTES_MAX {
             return Err(Reason::Exhausted.error(format!(
                 "the subscription ended: changes that must be sent together exceed the limit of \
@@ -319,10 +350,14 @@ impl Feed {
         for (index, write) in writes {
             match write.operation {
                 Some(Operation::Put(row)) => {
-                    changes.extend(self.values(row).map(FeedChange::Upsert))
+                    if let Some(values) = self.values(row) {
+                        changes.push(FeedChange::Upsert(values));
+                    }
                 }
                 Some(Operation::Delete(_)) => {
-                    changes.extend(self.deleted(time, write.key).await?.map(FeedChange::Delete))
+                    if let Some(values) = self.deleted(time, write.key).await? {
+                        changes.push(FeedChange::Delete(values));
+                    }
                 }
                 Some(Operation::Truncate(_)) if self.table.id().is_local() => {
                     return Err(Reason::UnknownTable
@@ -366,6 +401,8 @@ impl Feed {
         }
     }
 
+    /// Returns the values of a row that was deleted at `time`. The WAL has only its key, so a full
+    /// row is read from just before that time.
     async fn deleted(
         &self,
         time: HybridTime,
@@ -381,6 +418,7 @@ impl Feed {
                     .collect(),
             ));
         }
+
         let before = LocalTransaction::begin(&self.context, ScanAt::Time(time.previous()))?;
         let plain = match &self.table {
             AnyTable::Local(layout) => layout.key(&key)?,

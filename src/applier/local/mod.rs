@@ -95,6 +95,8 @@ impl LocalTables {
         self.0.table(&self.0.shared.catalog(), name)
     }
 
+    /// Creates a local table, and returns once that is durable.
+    ///
     /// # Errors
     /// The name is taken, the columns are invalid, or a tablet cannot store local tables.
     pub async fn create_table(
@@ -115,6 +117,8 @@ impl LocalTables {
         self.0.request(|reply| LocalCommand::Create { name, columns, reply }).await
     }
 
+    /// Drops a local table, and returns once that is durable.
+    ///
     /// # Errors
     /// There is no such local table.
     pub async fn drop_table(&self, name: &str) -> Result<(), LocalError> {
@@ -153,23 +157,28 @@ impl LocalTables {
         if has_had_tables == Ok(false) {
             return Ok(total);
         }
+
         let position =
             context.request(LocalCommand::Horizon).await.map_err(LocalContext::into_retryable)?;
         let oldest = context.shared.lock_table().oldest_reader(context.shared.now());
         for tablet in &context.tablets {
             let mut next = Some(Default::default());
             while let Some(from) = next {
-                let trimmed;
                 let step = tablet.leader.trim_local(TrimStep { wait_for: position, from }).await;
-                (trimmed, next) = step.map_err(|error| context::tablet_error(tablet, &error))?;
+                let (trimmed, rest) =
+                    step.map_err(|error| context::tablet_error(tablet, &error))?;
                 total.add(trimmed);
+                next = rest;
             }
         }
-        if let Some((id, open_for)) = oldest.filter(|_| total.pinned > 0) {
-            let description = id.map_or_else(
-                || "a read-only transaction".into(),
-                |id| format!("transaction {}", context.shared.id_text(id)),
-            );
+
+        if total.pinned > 0
+            && let Some((id, open_for)) = oldest
+        {
+            let description = match id {
+                Some(id) => format!("transaction {}", context.shared.id_text(id)),
+                None => "a read-only transaction".to_owned(),
+            };
             total
                 .pinned_by
                 .push(format!("{description}, open for {:.1} s", open_for.as_secs_f64()));

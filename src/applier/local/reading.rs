@@ -1,9 +1,13 @@
 //! The reads of a local transaction.
+//!
+//! A key of a local table is looked up in the transaction's own writes, then in the lock table's
+//! recent commits, and only then at its tablet. A replicated table is always read at its tablets.
 
 use super::context::{LocalContext, retry_tablet_call, tablet_error};
 use super::scan::{PageReader, RowScan};
 use super::table::AnyTable;
 use super::transaction::LocalTransaction;
+use crate::ScanAt;
 use crate::limits::{LOCAL_KEYS_AT_ONCE, READ_RETRY_TIMEOUT_MS};
 use bytes::Bytes;
 use byteview::ByteView;
@@ -58,7 +62,12 @@ impl LocalTransaction {
                 },
             )
         };
-        let likely = self.fixed.get().copied().map_or_else(|| self.replicated.clone(), Ok)?;
+
+        // The row is read while the leader confirms the read point, and again if that point moves.
+        let likely = match self.fixed.get() {
+            Some(fixed) => *fixed,
+            None => self.replicated.clone()?,
+        };
         let (at, page) = try_join(self.replicated_point(table), read(likely)).await?;
         let page = if at == likely { page } else { read(at).await? };
         Ok(page.get(0).map(|found| found.row.into()))
@@ -72,12 +81,8 @@ impl LocalTransaction {
     ) -> Result<Vec<Option<ByteView>>, LocalError> {
         match table {
             AnyTable::Local(_) => {
-                self.rows_of(
-                    table.id(),
-                    &keys.iter().map(|key| &key.0[..]).collect::<Vec<_>>(),
-                    Cells::Include,
-                )
-                .await
+                let keys: Vec<&[u8]> = keys.iter().map(|key| &key.0[..]).collect();
+                self.rows_of(table.id(), &keys, Cells::Include).await
             }
             AnyTable::Replicated(_) => {
                 try_join_all(keys.iter().map(|key| self.get(table, key))).await
@@ -97,18 +102,7 @@ impl LocalTransaction {
         let mut stored = Vec::new();
         let mut min_position = LogPosition(0);
         for (index, key) in keys.iter().enumerate() {
-            let mut own = self
-                .progress
-                .lock()
-                .writes
-                .get(table, key)
-                .map(|own| Lookup::Known(own.visible_row().cloned()));
-            if planted(Bug::OwnWritesUnseen) {
-                own = None;
-            }
-            match own.unwrap_or_else(|| {
-                self.context.shared.lock_table().look_up(self.snapshot, table, key)
-            }) {
+            match self.look_up_in_memory(table, key) {
                 Lookup::Known(row) => rows[index] = row,
                 Lookup::Stored(position) => {
                     min_position = min_position.max(position);
@@ -116,18 +110,29 @@ impl LocalTransaction {
                 }
             }
         }
+
         let found = |index: usize, version: PackedRow<'_>| {
-            rows[index] = (!version.row.is_empty()).then(|| version.row.into())
+            // An empty version is a delete.
+            if !version.row.is_empty() {
+                rows[index] = Some(version.row.into());
+            }
         };
-        self.versions_of(
-            table,
-            stored,
-            ReadPoint { position: min_position, ..self.snapshot },
-            cells,
-            found,
-        )
-        .await?;
+        let at = ReadPoint { position: min_position, ..self.snapshot };
+        self.versions_of(table, stored, at, cells, found).await?;
         Ok(rows)
+    }
+
+    /// Looks for a key in the transaction's own writes, and then in the lock table.
+    fn look_up_in_memory(&self, table: TableId, key: &[u8]) -> Lookup {
+        let mut own_write =
+            self.progress.lock().writes.get(table, key).map(|write| write.visible_row().cloned());
+        if planted(Bug::OwnWritesUnseen) {
+            own_write = None;
+        }
+        match own_write {
+            Some(row) => Lookup::Known(row),
+            None => self.context.shared.lock_table().look_up(self.snapshot, table, key),
+        }
     }
 
     /// Reads each key's visible version from its tablet, and passes it to `found` with the key's
@@ -151,17 +156,13 @@ impl LocalTransaction {
             .collect();
         let read = |run: &&[RoutedKey<'_>]| {
             let keys = run.iter().map(|routed| Key(Bytes::copy_from_slice(routed.key))).collect();
-            self.read_local(
-                run[0].tablet,
-                LocalRead {
-                    table,
-                    at,
-                    rows: LocalRows::Keys { keys, with_rows: cells == Cells::Include },
-                },
-            )
+            let rows = LocalRows::Keys { keys, with_rows: cells == Cells::Include };
+            self.read_local(run[0].tablet, LocalRead { table, at, rows })
         };
+
         let reads: Vec<_> = runs.iter().map(read).collect();
         for (run, page) in runs.into_iter().zip(try_join_all(reads).await?) {
+            // A page has the keys in the order of the request, but omits those without a version.
             let mut versions = page.iter().peekable();
             for RoutedKey { key, index, .. } in run {
                 if let Some(version) = versions.next_if(|version| version.key == *key) {
@@ -183,24 +184,41 @@ impl LocalTransaction {
         range: KeyRange,
         limit: Option<usize>,
     ) -> Result<RowScan, LocalError> {
-        let transaction = Arc::clone(self);
-        let id = table.id();
-        let tablets = self.context.tablets.len();
-        if let AnyTable::Replicated(_) = table {
-            if range != KeyRange::default() {
-                return Err(Reason::BadRequest.error(format!(
-                    "{} is replicated and not stored in key order; scan it without bounds",
-                    table.name()
-                )));
-            }
-            let table = table.clone();
-            let pages: PageReader = Arc::new(move |index, after| {
-                let transaction = Arc::clone(&transaction);
-                let table = table.clone();
-                async move { transaction.replicated_page(&table, index, after).await }.boxed()
-            });
-            return Ok(RowScan::new(pages, tablets, None, limit));
+        match table {
+            AnyTable::Replicated(_) => self.scan_replicated(table, range, limit),
+            AnyTable::Local(_) => self.scan_local(table.id(), range, limit),
         }
+    }
+
+    fn scan_replicated(
+        self: &Arc<Self>,
+        table: &AnyTable,
+        range: KeyRange,
+        limit: Option<usize>,
+    ) -> Result<RowScan, LocalError> {
+        if range != KeyRange::default() {
+            return Err(Reason::BadRequest.error(format!(
+                "{} is replicated and not stored in key order; scan it without bounds",
+                table.name()
+            )));
+        }
+        let transaction = Arc::clone(self);
+        let table = table.clone();
+        let pages: PageReader = Arc::new(move |index, after| {
+            let transaction = Arc::clone(&transaction);
+            let table = table.clone();
+            async move { transaction.replicated_page(&table, index, after).await }.boxed()
+        });
+        Ok(RowScan::new(pages, self.context.tablets.len(), None, limit))
+    }
+
+    fn scan_local(
+        self: &Arc<Self>,
+        id: TableId,
+        range: KeyRange,
+        limit: Option<usize>,
+    ) -> Result<RowScan, LocalError> {
+        let transaction = Arc::clone(self);
         self.check_open()?;
         let own =
             self.progress.lock().writes.of(id).map(|writes| (Arc::clone(writes), range.clone()));
@@ -219,7 +237,7 @@ impl LocalTransaction {
             let transaction = Arc::clone(&transaction);
             async move { transaction.read_local(index, read).await }.boxed()
         });
-        Ok(RowScan::new(pages, tablets, own, limit))
+        Ok(RowScan::new(pages, self.context.tablets.len(), own, limit))
     }
 
     async fn replicated_page(
@@ -256,9 +274,9 @@ impl LocalTransaction {
     /// [`crate::leader::LeaderHandle::readable_point`].
     async fn first_point(&self, table: &AnyTable) -> Result<ReadPoint, LocalError> {
         let LocalContext { leader, reader, .. } = &*self.context;
-        let at = leader
-            .readable_point(reader, table.name(), self.replicated.clone()?, self.is_at_safe)
-            .await?;
+        let may_wait = self.requested == ScanAt::Safe;
+        let at =
+            leader.readable_point(reader, table.name(), self.replicated.clone()?, may_wait).await?;
         self.progress.lock().readable.push(table.id());
         Ok(at)
     }
@@ -282,17 +300,16 @@ impl LocalTransaction {
         let tablet = &self.context.tablets[index];
         let timeout = self.context.shared.settings.max_transaction_duration;
         let page = retry_tablet_call(timeout, || tablet.leader.read_local(request.clone())).await;
-        page.map_err(|error| match tablet_error(tablet, &error) {
-            // If the snapshot is gone because the transaction has ended, report that instead.
-            error if error.reason == Reason::TimeNotKept => {
-                self.check_open().err().unwrap_or(error)
-            }
-            error => match self.check_open() {
-                Ok(()) => error,
-                Err(ended) => ended
-                    .reason
-                    .error(format!("{}; it waited for {}", ended.message, error.message)),
-            },
-        })
+        page.map_err(|error| self.explain_failed_read(tablet_error(tablet, &error)))
+    }
+
+    /// Returns the error for a failed read, which says so if the transaction has ended meanwhile.
+    fn explain_failed_read(&self, error: LocalError) -> LocalError {
+        let Err(ended) = self.check_open() else { return error };
+        if error.reason == Reason::TimeNotKept {
+            // The snapshot is gone only because the transaction has ended.
+            return ended;
+        }
+        ended.reason.error(format!("{}; it waited for {}", ended.message, error.message))
     }
 }

@@ -19,9 +19,12 @@ pub(super) type PageReader = Arc<dyn Fn(usize, Option<Key>) -> Page + Send + Syn
 /// A cursor over one tablet's rows, or over the transaction's own writes.
 struct Cursor {
     read_page: PageReader,
+    /// The index of the tablet.
     index: usize,
     page: PackedRows,
+    /// The index of the current row in `page`.
     at: usize,
+    /// The request for the next page, unless `page` is the last one.
     next: Option<MaybeDone<Page>>,
 }
 
@@ -48,14 +51,15 @@ impl Cursor {
     async fn next_page(&mut self, reads_ahead: bool) -> Result<bool, LocalError> {
         let Some(mut next) = self.next.take() else { return Ok(false) };
         (&mut next).await;
-        (self.page, self.at) =
-            (Pin::new(&mut next).take_output().transpose()?.unwrap_or_default(), 0);
-        let after = self
-            .page
-            .last()
-            .filter(|_| self.page.more)
-            .map(|last| Key(Bytes::copy_from_slice(last.key)));
-        self.next = after.map(|after| maybe_done((self.read_page)(self.index, Some(after))));
+        self.page = Pin::new(&mut next).take_output().transpose()?.unwrap_or_default();
+        self.at = 0;
+
+        if self.page.more
+            && let Some(last) = self.page.last()
+        {
+            let after = Key(Bytes::copy_from_slice(last.key));
+            self.next = Some(maybe_done((self.read_page)(self.index, Some(after))));
+        }
         if reads_ahead {
             self.prefetch().await;
         }
@@ -63,6 +67,7 @@ impl Cursor {
     }
 }
 
+/// A scan of a table in a local transaction.
 pub struct RowScan {
     /// The cursor over the transaction's own writes comes first, so it wins when two keys are
     /// equal.
@@ -81,14 +86,16 @@ impl RowScan {
         own: Option<(TableWrites, KeyRange)>,
         limit: Option<usize>,
     ) -> Self {
-        let own: Option<PageReader> = own.map(|(writes, range)| {
-            Arc::new(move |_, after| ready(Ok(own_page(&writes, &range, after))).boxed()) as _
-        });
         let has_own = own.is_some();
-        let cursors = own.map(|own| Cursor::new(own, 0)).into_iter();
-        let cursors = cursors
-            .chain((0..tablets).map(|index| Cursor::new(Arc::clone(&pages), index)))
-            .collect();
+        let mut cursors = Vec::with_capacity(tablets + 1);
+        if let Some((writes, range)) = own {
+            let own_pages: PageReader =
+                Arc::new(move |_, after| ready(Ok(own_page(&writes, &range, after))).boxed());
+            cursors.push(Cursor::new(own_pages, 0));
+        }
+        for index in 0..tablets {
+            cursors.push(Cursor::new(Arc::clone(&pages), index));
+        }
         Self { cursors, has_own, order: None, remaining: limit, is_ordered: tablets > 1 }
     }
 
@@ -103,9 +110,12 @@ impl RowScan {
     /// # Errors
     /// A tablet cannot serve the snapshot. The rows returned so far are then incomplete.
     pub async fn next(&mut self) -> Result<Option<PackedRows>, LocalError> {
+        // Only the merge applies the transaction's own writes and the limit.
         if self.is_ordered || self.has_own || self.remaining.is_some() {
-            return self.merged().await.map(|page| Some(page).filter(|page| !page.is_empty()));
+            let page = self.merged().await?;
+            return Ok(if page.is_empty() { None } else { Some(page) });
         }
+
         while !self.cursors.is_empty() {
             // Rotate through the first few cursors, so that their tablets read in parallel.
             let busy = self.cursors.len().min(SCAN_THREADS);
@@ -121,12 +131,14 @@ impl RowScan {
         Ok(None)
     }
 
+    /// Returns the next page in key order. It is empty at the end.
     async fn merged(&mut self) -> Result<PackedRows, LocalError> {
         let mut order = match self.order.take() {
             Some(order) => order,
             None => self.first_pages().await?,
         };
         let mut page = PackedRows::default();
+
         // The key of the transaction's most recent own write. A tablet's row with that key comes
         // right after it, and is skipped.
         let mut replaced = Vec::new();
@@ -147,9 +159,14 @@ impl RowScan {
             }
             cursor.at += 1;
             order.pop();
-            if cursor.row().is_some()
-                || self.remaining != Some(0) && cursor.next_page(self.remaining.is_none()).await?
-            {
+            let mut has_row = cursor.row().is_some();
+            if !has_row && self.remaining != Some(0) {
+                // A scan with a limit may never need the page after the next.
+                let reads_ahead = self.remaining.is_none();
+                has_row = cursor.next_page(reads_ahead).await?;
+            }
+
+            if has_row {
                 self.enqueue(&mut order, smallest);
             }
         }
@@ -157,6 +174,7 @@ impl RowScan {
         Ok(page)
     }
 
+    /// Reads every cursor's first page concurrently, and returns the initial `order`.
     async fn first_pages(&mut self) -> Result<Vec<usize>, LocalError> {
         let mut order = Vec::with_capacity(self.cursors.len());
         for cursor in &mut self.cursors {
@@ -170,6 +188,7 @@ impl RowScan {
         Ok(order)
     }
 
+    /// Inserts a cursor into `order` according to its current key.
     #[inline]
     fn enqueue(&self, order: &mut Vec<usize>, index: usize) {
         let rank = |index: usize| (self.cursors[index].row().map(|row| row.key), index);
@@ -180,9 +199,10 @@ impl RowScan {
 
 /// Returns a page of the transaction's own writes. A delete has an empty row.
 fn own_page(writes: &TableWrites, range: &KeyRange, after: Option<Key>) -> PackedRows {
-    let from = after
-        .as_ref()
-        .map_or(Bound::Included(&range.from.0[..]), |after| Bound::Excluded(&after.0[..]));
+    let from = match &after {
+        Some(after) => Bound::Excluded(&after.0[..]),
+        None => Bound::Included(&range.from.0[..]),
+    };
     let is_inside = |key: &[u8]| range.below.as_ref().is_none_or(|below| key < &below.0[..]);
     let mut page = PackedRows::default();
     for (key, write) in

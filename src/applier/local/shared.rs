@@ -62,6 +62,8 @@ pub(crate) struct LocalShared {
 }
 
 impl LocalShared {
+    /// Builds the lock table and the catalog from the transaction log's state.
+    ///
     /// # Errors
     /// A table has a type that this version does not know.
     pub(crate) fn open(
@@ -84,6 +86,7 @@ impl LocalShared {
             log_hash: crc32fast::hash(log_id.as_bytes()),
             reserved: AtomicUsize::new(0),
         };
+
         for table in state.local.tables.values() {
             shared.add_table(&Arc::new(LocalLayout::of(table.clone())?));
         }
@@ -115,13 +118,17 @@ impl LocalShared {
         format!("{}-{}-{:08x}", id.time, id.node.0, self.log_hash)
     }
 
+    /// Parses the result of [`Self::id_text`].
     pub(super) fn parse_id(&self, text: &str) -> Result<LocalTransactionId, LocalError> {
-        let mut parts = text.splitn(3, '-');
-        let mut number = |radix| u64::from_str_radix(parts.next()?, radix).ok();
-        let (Some(time), Some(node), Some(log_hash)) = (number(10), number(10), number(16)) else {
-            return Err(Reason::UnknownTransaction
-                .error("invalid transaction ID; pass the one that Begin returned"));
+        let invalid = || {
+            Reason::UnknownTransaction
+                .error("invalid transaction ID; pass the one that Begin returned")
         };
+        let mut parts = text.splitn(3, '-');
+        let mut next_number = |radix| u64::from_str_radix(parts.next()?, radix).ok();
+        let time = next_number(10).ok_or_else(invalid)?;
+        let node = next_number(10).ok_or_else(invalid)?;
+        let log_hash = next_number(16).ok_or_else(invalid)?;
         if log_hash != u64::from(self.log_hash) {
             return Err(Reason::UnknownTransaction.error(
                 "this transaction ID was assigned by another replica; send the request there",
@@ -130,10 +137,12 @@ impl LocalShared {
         Ok(LocalTransactionId { time: HybridTime::from_u64(time), node: Epoch(node) })
     }
 
+    /// Reserves a part of `local.memory`, or fails if too little is left.
     pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation<'_>, LocalError> {
         let limit = self.settings.memory;
         let result = self.reserved.fetch_update(Relaxed, Relaxed, |reserved| {
-            Some(reserved + bytes).filter(|total| *total <= limit)
+            let total = reserved + bytes;
+            (total <= limit).then_some(total)
         });
         result.map(|_| Reservation { shared: self, bytes }).map_err(|reserved| {
             Reason::Exhausted.error(format!(

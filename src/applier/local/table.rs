@@ -6,6 +6,7 @@ use std::sync::Arc;
 use untorn_core::local::{LocalError, LocalLayout, Reason, Values};
 use untorn_core::record::{Column, Key, PackedCells, TableId, TableSchema};
 
+/// A table that a local transaction can read.
 #[derive(Clone, Debug)]
 pub enum AnyTable {
     Local(Arc<LocalLayout>),
@@ -46,6 +47,8 @@ impl AnyTable {
         }
     }
 
+    /// Returns the layout with which rows of this table are written.
+    ///
     /// # Errors
     /// The table is replicated.
     pub fn writable(&self) -> Result<&Arc<LocalLayout>, LocalError> {
@@ -59,6 +62,8 @@ impl AnyTable {
         }
     }
 
+    /// Builds a key from the text values of the key columns.
+    ///
     /// # Errors
     /// The values do not match the key's columns.
     pub fn key(&self, texts: &[Bytes]) -> Result<Key, LocalError> {
@@ -106,11 +111,14 @@ impl AnyTable {
         if let Self::Replicated(versions) = self
             && versions.last().is_some_and(|now| now.version != cells.schema_version)
         {
+            // The row was written with other columns, so its cells must be rearranged first.
             let cells = self.cells(row);
-            return indexes.iter().enumerate().for_each(|(position, index)| {
-                with(position, cells.get(*index).copied().flatten())
-            });
+            for (position, index) in indexes.iter().enumerate() {
+                with(position, cells.get(*index).copied().flatten());
+            }
+            return;
         }
+
         let mut next = 0;
         for (position, index) in indexes.iter().enumerate() {
             with(position, cells.nth(index - next).flatten());
@@ -136,7 +144,9 @@ pub(super) fn convert_cells<'a>(
     let cells = cells.collect::<SmallVec<[_; 16]>>();
     let Some(target) = target.filter(|target| target.version != version) else { return cells };
     let written = versions.iter().find(|schema| schema.version == version).unwrap_or(target);
-    let index =
-        |column: &Column| written.columns.iter().position(|written| written.name == column.name);
-    target.columns.iter().map(|column| *cells.get(index(column)?)?).collect()
+    let cell_of = |column: &Column| {
+        let index = written.columns.iter().position(|old| old.name == column.name)?;
+        cells.get(index).copied().flatten()
+    };
+    target.columns.iter().map(cell_of).collect()
 }

@@ -24,14 +24,15 @@ pub struct LocalTransaction {
     /// The read point for replicated tables, fixed at the first read; see
     /// [`Self::replicated_point`].
     pub(super) fixed: tokio::sync::OnceCell<ReadPoint>,
-    pub(super) is_at_safe: bool,
-    pub(super) is_past: bool,
+    /// The read point that the client asked for. With a time, the transaction is read-only.
+    pub(super) requested: ScanAt,
     catalog: LocalCatalog,
     pub(super) progress: Mutex<Progress>,
     /// Serializes writes and the commit.
     pub(super) write_lock: tokio::sync::Mutex<()>,
 }
 
+/// The state that changes while a transaction is open.
 #[derive(Default)]
 pub(super) struct Progress {
     pub(super) writes: Writes,
@@ -44,20 +45,34 @@ pub(super) struct Progress {
     pub(super) end: Option<LocalError>,
 }
 
+impl Progress {
+    pub(super) fn check_not_ended(&self) -> Result<(), LocalError> {
+        match &self.end {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
+    }
+}
+
 impl LocalTransaction {
     pub(super) fn begin(context: &Arc<LocalContext>, at: ScanAt) -> Result<Self, LocalError> {
-        let safe = || {
-            context.reader.safe().ok().map(|safe| safe.time).filter(|time| *time < HybridTime::MAX)
+        let safe = match at {
+            ScanAt::Time(_) => context
+                .reader
+                .safe()
+                .ok()
+                .map(|safe| safe.time)
+                .filter(|time| *time < HybridTime::MAX),
+            ScanAt::Safe | ScanAt::Latest => None,
         };
-        let (time, safe) = match at {
-            ScanAt::Time(time) => (Some(time), safe()),
-            ScanAt::Safe | ScanAt::Latest => (None, None),
-        };
+
         // A time copied from `untorn status` means safe time itself, although it parses as the end
         // of its microsecond.
         let at = at.or_safe(safe);
-        let time =
-            time.map(|time| if at == ScanAt::Time(time) { time } else { safe.unwrap_or(time) });
+        let time = match at {
+            ScanAt::Time(time) => Some(time),
+            ScanAt::Safe | ScanAt::Latest => None,
+        };
         let (ticket, snapshot) = context.shared.lock_table().begin(
             context.shared.now(),
             time,
@@ -71,8 +86,7 @@ impl LocalTransaction {
             // data than this.
             replicated: context.reader.point(at),
             fixed: tokio::sync::OnceCell::new(),
-            is_at_safe: time.is_none() && at == ScanAt::Safe,
-            is_past: time.is_some(),
+            requested: at,
             catalog: context.shared.catalog(),
             progress: Mutex::default(),
             write_lock: tokio::sync::Mutex::new(()),
@@ -103,11 +117,10 @@ impl LocalTransaction {
         let find_local = |catalog: &LocalCatalog| {
             catalog.get(name).filter(|layout| layout.id() == id).cloned().map(AnyTable::Local)
         };
-        let found = match id.is_local() {
-            true => {
-                find_local(&self.catalog).or_else(|| find_local(&self.context.shared.catalog()))
-            }
-            false => self.context.replicated(id),
+        let found = if id.is_local() {
+            find_local(&self.catalog).or_else(|| find_local(&self.context.shared.catalog()))
+        } else {
+            self.context.replicated(id)
         };
         found.ok_or_else(|| Reason::UnknownTable.error(format!("table {name} was dropped")))
     }
@@ -128,6 +141,7 @@ impl LocalTransaction {
         let shared = &self.context.shared;
         let (id, is_allowed) = shared.lock_table().assign_id(self.ticket, shared.now())?;
         if !is_allowed {
+            // The ID may be used only once a durable horizon covers it.
             self.context
                 .request(LocalCommand::Horizon)
                 .await
@@ -137,13 +151,15 @@ impl LocalTransaction {
         Ok(id)
     }
 
+    /// Checks that the transaction is still open, and aborts it if it has expired.
+    ///
     /// # Errors
     /// The transaction has ended. The error says how.
     pub fn check_open(&self) -> Result<(), LocalError> {
         let open =
             self.context.shared.lock_table().check_open(self.ticket, self.context.shared.now());
-        let end = self.progress.lock().end.clone();
-        end.map_or_else(|| open.map_err(|expired| self.abort(expired)), Err)
+        self.progress.lock().check_not_ended()?;
+        open.map_err(|expired| self.abort(expired))
     }
 
     /// Rolls the transaction back. Does nothing once the commit has started.
@@ -177,6 +193,7 @@ impl LocalTransaction {
         if failure.is_some() {
             self.context.shared.lock_table().abort(self.ticket);
         }
+
         self.context.shared.release(reserved);
         drop(writes);
         let status = match failure {
@@ -185,6 +202,7 @@ impl LocalTransaction {
             Some(Reason::Expired) => "expired",
             Some(_) => "aborted",
         };
+
         // Read-only transactions are not counted.
         if id.is_some() {
             counter!(LOCAL_TRANSACTIONS, STATUS => status).increment(1);

@@ -1,10 +1,14 @@
 //! The writes and the commit of a local transaction.
+//!
+//! A write locks its key and stays in memory (rule "first writer"). The commit stores all writes
+//! at their tablets as provisional records, and then has the leader log the decision.
 
 use super::context::{retry_tablet_call, tablet_error};
 use super::reading::Cells;
 use super::shared::{Commit, LocalCommand};
 use super::table::AnyTable;
 use super::transaction::LocalTransaction;
+use crate::ScanAt;
 use crate::limits::{LOCAL_KEYS_AT_ONCE, LOCAL_STORE_TIMEOUT};
 use ::metrics::histogram;
 use bytes::Bytes;
@@ -20,10 +24,12 @@ use untorn_core::record::{
     HybridTime, LocalBatch, LocalTransactionId, LocalWrite, LogPosition, PackedRow, ReplicaTabletId,
 };
 
+/// A change to one row of a local table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LocalChange {
     /// Fails if a row with the key exists.
     Insert(Values),
+    /// Inserts a row, or replaces the one with its key.
     Put(Values),
     /// Identifies the row by the text values of its key columns.
     Delete(Vec<Bytes>),
@@ -52,11 +58,12 @@ impl LocalTransaction {
         changes: &[LocalChange],
     ) -> Result<(), LocalError> {
         let layout = table.writable()?;
-        if self.is_past {
+        if let ScanAt::Time(_) = self.requested {
             return Err(
                 Reason::BadRequest.error("a transaction that reads at a past time is read-only")
             );
         }
+
         let _guard = self.write_lock.lock().await;
         self.check_open()?;
         let write = |change: &LocalChange| match change {
@@ -67,6 +74,7 @@ impl LocalTransaction {
         if writes.is_empty() {
             return Ok(());
         }
+
         self.check_duplicates(layout, changes, &writes).await?;
         self.assign_id().await?;
         // Reserve memory before locking, so that a rejected call leaves no row locks.
@@ -74,11 +82,17 @@ impl LocalTransaction {
         for chunk in writes.chunks(LOCAL_KEYS_AT_ONCE) {
             self.lock_rows(layout, chunk).await?;
         }
+
         let mut progress = self.progress.lock();
-        progress.end.clone().map_or(Ok(()), Err)?;
-        writes.into_iter().for_each(|write| progress.writes.insert(layout, write));
-        let reserved = progress.writes.bytes();
-        reservation.transfer(std::mem::replace(&mut progress.reserved, reserved), reserved);
+        // A rollback does not take the write lock, and so may have happened meanwhile.
+        progress.check_not_ended()?;
+        for write in writes {
+            progress.writes.insert(layout, write);
+        }
+
+        let reserved_before = progress.reserved;
+        progress.reserved = progress.writes.bytes();
+        reservation.transfer(reserved_before, progress.reserved);
         Ok(())
     }
 
@@ -95,8 +109,9 @@ impl LocalTransaction {
         self.check_open()?;
         let mut progress = self.progress.lock();
         progress.writes.roll_back_to(savepoint);
-        let reserved = progress.writes.bytes();
-        self.context.shared.release(std::mem::replace(&mut progress.reserved, reserved) - reserved);
+        let reserved_before = progress.reserved;
+        progress.reserved = progress.writes.bytes();
+        self.context.shared.release(reserved_before - progress.reserved);
         Ok(())
     }
 
@@ -118,20 +133,28 @@ impl LocalTransaction {
                 layout.table.name
             )))
         };
+
+        // The snapshot matters only for an insert that is the first change of its key in this call.
         let mut has_row = FxHashMap::default();
         let mut unknown = Vec::new();
         for (change, write) in changes.iter().zip(writes) {
-            match has_row.insert(&write.key[..], !write.is_delete) {
+            let had_row = has_row.insert(&write.key[..], !write.is_delete);
+            match had_row {
                 Some(true) if is_insert(change) => return duplicate(write),
                 None if is_insert(change) => unknown.push(write),
                 _ => {}
             }
         }
+
         let keys: Vec<&[u8]> = unknown.iter().map(|write| &write.key[..]).collect();
         let rows = self.rows_of(layout.id(), &keys, Cells::Omit).await?;
-        rows.iter().position(Option::is_some).map_or(Ok(()), |index| duplicate(unknown[index]))
+        match rows.iter().position(Option::is_some) {
+            Some(index) => duplicate(unknown[index]),
+            None => Ok(()),
+        }
     }
 
+    /// Locks the keys of these writes, or fails if another transaction has written one first.
     async fn lock_rows(
         &self,
         layout: &LocalLayout,
@@ -151,19 +174,22 @@ impl LocalTransaction {
             }
             (None, None) => None,
         };
+
         let Some(WriteConflict { index, winner, has_committed }) = conflict else {
             return Ok(());
         };
         let key = display_key(layout, &writes[index]);
         let winner = winner.map(|id| self.context.shared.id_text(id));
+        let who = match &winner {
+            Some(id) => format!("transaction {id}"),
+            None => "another transaction".to_owned(),
+        };
+
+        let state = if has_committed { "committed after this one's snapshot" } else { "is open" };
         let message = format!(
-            "key ({}) of {} was written first by {}, which {}; retry the transaction",
+            "key ({}) of {} was written first by {who}, which {state}; retry the transaction",
             key.join(", "),
             layout.table.name,
-            winner
-                .as_ref()
-                .map_or_else(|| "another transaction".into(), |id| format!("transaction {id}")),
-            if has_committed { "committed after this one's snapshot" } else { "is open" }
         );
         Err(LocalError {
             conflict: Some(Box::new((key, winner))),
@@ -186,14 +212,8 @@ impl LocalTransaction {
                 newer = Some((index, version.time));
             }
         };
-        self.versions_of(
-            layout.id(),
-            keys,
-            ReadPoint { position: min_position, time: HybridTime::MAX },
-            Cells::Omit,
-            found,
-        )
-        .await?;
+        let newest = ReadPoint { position: min_position, time: HybridTime::MAX };
+        self.versions_of(layout.id(), keys, newest, Cells::Omit, found).await?;
         let Some((index, time)) = newer else { return Ok(None) };
         let winner = self
             .context
@@ -213,24 +233,27 @@ impl LocalTransaction {
         let _guard = self.write_lock.lock().await;
         self.check_open()?;
         let (mut guard, writes) = CommitGuard::begin(self)?;
-        let committed = match writes.is_empty() {
-            true => {
-                self.context.shared.lock_table().abort(self.ticket);
-                Ok(self.snapshot.time)
-            }
-            false => self.store_and_decide(writes).await,
+        let committed = if writes.is_empty() {
+            // There is nothing to log, so the lock table only has to forget the transaction.
+            self.context.shared.lock_table().abort(self.ticket);
+            Ok(self.snapshot.time)
+        } else {
+            self.store_and_decide(writes).await
         };
         guard.outcome = Some(committed.clone());
         committed
     }
 
-    async fn store_and_decide(&self, writes: Writes) -> Result<HybridTime, LocalError> {
+    async fn store_and_decide(&self, mut writes: Writes) -> Result<HybridTime, LocalError> {
         let started_at = Instant::now();
         let id = self.assign_id().await?;
         let records = self.store(id, &writes).await?;
         let tables = writes.tables().map(|layout| layout.id()).collect();
         let is_small = writes.bytes() <= self.context.shared.settings.record_bytes;
-        let writes = Some(writes).filter(|_| is_small).unwrap_or_default();
+        // The lock table caches only small transactions' writes.
+        if !is_small {
+            writes = Writes::default();
+        }
         let commit = Box::new(Commit { ticket: self.ticket, id, tables, records, writes });
         let time = self.context.request(|reply| LocalCommand::Commit(commit, reply)).await?;
         histogram!(LOCAL_COMMIT_SECONDS).record(started_at.elapsed());
@@ -244,33 +267,37 @@ impl LocalTransaction {
         transaction: LocalTransactionId,
         writes: &Writes,
     ) -> Result<Vec<(ReplicaTabletId, u32)>, LocalError> {
-        let batch = |follows| LocalBatch { transaction, follows, last: false, writes: Vec::new() };
-        let mut batches: Vec<_> = self.context.tablets.iter().map(|_| (batch(0), 0)).collect();
+        let shared = &self.context.shared;
+        let mut batches: Vec<_> =
+            self.context.tablets.iter().map(|_| PendingBatch::new(transaction, 0)).collect();
+
         for write in writes.iter() {
             let index = self.context.tablet_index(write.table, &write.key)?;
-            let (pending, bytes) = &mut batches[index];
-            if *bytes >= self.context.shared.settings.record_bytes {
-                *bytes = 0;
-                self.context
-                    .shared
-                    .lock_table()
-                    .check_open(self.ticket, self.context.shared.now())?;
-                self.store_at(index, std::mem::replace(pending, batch(pending.follows + 1)))
-                    .await?;
+            let pending = &mut batches[index];
+
+            // A full batch is sent only when another write follows, because each tablet's last
+            // batch must be marked as such.
+            if pending.bytes >= shared.settings.record_bytes {
+                shared.lock_table().check_open(self.ticket, shared.now())?;
+                let next = PendingBatch::new(transaction, pending.batch.follows + 1);
+                let full = std::mem::replace(pending, next);
+                self.store_at(index, full.batch).await?;
             }
-            *bytes += write.key.len() + write.row.len();
-            pending.writes.push(write);
+            pending.bytes += write.key.len() + write.row.len();
+            pending.batch.writes.push(write);
         }
-        let last =
-            batches.into_iter().enumerate().filter(|(_, (batch, _))| !batch.writes.is_empty());
-        try_join_all(
-            last.map(|(index, (batch, _))| {
-                self.store_at(index, LocalBatch { last: true, ..batch })
-            }),
-        )
-        .await
+
+        let last_batches = batches
+            .into_iter()
+            .enumerate()
+            .filter(|(_, pending)| !pending.batch.writes.is_empty())
+            .map(|(index, pending)| {
+                self.store_at(index, LocalBatch { last: true, ..pending.batch })
+            });
+        try_join_all(last_batches).await
     }
 
+    /// Stores a batch at a tablet. Returns that tablet and how many batches it has now.
     async fn store_at(
         &self,
         index: usize,
@@ -293,6 +320,21 @@ impl LocalTransaction {
     }
 }
 
+/// The writes that are being collected for one tablet.
+struct PendingBatch {
+    batch: LocalBatch,
+    bytes: usize,
+}
+
+impl PendingBatch {
+    fn new(transaction: LocalTransactionId, follows: u32) -> Self {
+        Self {
+            batch: LocalBatch { transaction, follows, last: false, writes: Vec::new() },
+            bytes: 0,
+        }
+    }
+}
+
 /// A commit in progress. However the commit ends, dropping the guard ends the transaction: the lock
 /// table accepts the decision or the abort, whichever comes first.
 struct CommitGuard<'a> {
@@ -303,7 +345,7 @@ struct CommitGuard<'a> {
 impl<'a> CommitGuard<'a> {
     fn begin(transaction: &'a LocalTransaction) -> Result<(Self, Writes), LocalError> {
         let mut progress = transaction.progress.lock();
-        progress.end.clone().map_or(Ok(()), Err)?;
+        progress.check_not_ended()?;
         progress.end = Some(
             Reason::OutcomeUnknown
                 .error("the transaction is already committing; query its outcome"),
@@ -320,7 +362,12 @@ impl Drop for CommitGuard<'_> {
                 progress.end = Some(already_committed(time));
                 None
             }
-            Some(Err(error)) => Some(progress.end.insert(error).reason),
+            Some(Err(error)) => {
+                let reason = error.reason;
+                progress.end = Some(error);
+                Some(reason)
+            }
+            // The future was dropped, possibly after the leader had received the commit.
             None => Some(Reason::OutcomeUnknown),
         };
         self.transaction.finish(progress, failure);
