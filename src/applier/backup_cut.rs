@@ -1,19 +1,52 @@
 //! Takes a consistent cut for backups. `src/core/coordinator/machine/backup_cut.rs` explains why
 //! reading every server's WAL position twice yields such a cut.
 
-use super::Inspector;
 use super::leader::{LeaderCommand, LeaderHandle};
+use super::{Inspector, NotLeader};
 use crate::limits::CUT_POLL_INTERVAL;
 use crate::pull::StreamContext;
 use futures::future::join_all;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep, timeout_at};
+use untorn_api::leader::LeaderError;
 use untorn_api::source::SourceError;
 use untorn_api::source::wal::{Wal, WalPoint};
 use untorn_core::coordinator::{Coordinator, CutBounds, StartPhase, StreamCut};
 use untorn_core::limits::CUT_TRANSACTIONS_MAX;
 use untorn_core::record::{HybridTime, OpId, SourceTabletId};
 
+/// Why no cut could be taken.
+#[derive(Debug, thiserror::Error)]
+pub enum CutError {
+    #[error(transparent)]
+    NotLeader(#[from] NotLeader),
+    #[error(transparent)]
+    Leader(#[from] LeaderError),
+    #[error("a cut requires PostgreSQL servers in [source] of the leader's configuration")]
+    NoWal,
+    #[error("not ready: {server} is still starting; wait with untorn status --wait")]
+    Starting { server: String },
+    #[error("another cut is in progress; see untorn status")]
+    InProgress,
+    #[error("{server} restarted during the cut; run the command again")]
+    Restarted { server: String },
+    #[error(
+        "more than {CUT_TRANSACTIONS_MAX} multi-server transactions ended during the cut; run the \
+         command again"
+    )]
+    TooManyTransactions,
+    #[error("timed out reading {server} up to the cut; see untorn status, or raise --timeout")]
+    TimedOut { server: String },
+    /// The error of each server that failed.
+    #[error("{}", one_per_line(.0))]
+    Sources(Vec<SourceError>),
+}
+
+fn one_per_line(errors: &[SourceError]) -> String {
+    errors.iter().map(SourceError::to_string).collect::<Vec<_>>().join("\n")
+}
+
+/// The positions to which the servers' backups can be restored together.
 pub struct BackupCut {
     /// The cut contains everything that had committed by this time.
     pub time: HybridTime,
@@ -22,6 +55,7 @@ pub struct BackupCut {
     pub partial: Vec<String>,
 }
 
+/// One server's part of a [`BackupCut`].
 pub struct ServerCut {
     pub name: String,
     pub cut: StreamCut,
@@ -51,21 +85,26 @@ impl Inspector {
     /// waits until the WAL is archived.
     ///
     /// # Errors
-    /// A message that says why there is no cut and what to do.
-    pub async fn backup_cut(&self, archived: bool, deadline: Instant) -> Result<BackupCut, String> {
+    /// The error says why there is no cut and what to do.
+    pub async fn backup_cut(
+        &self,
+        archived: bool,
+        deadline: Instant,
+    ) -> Result<BackupCut, CutError> {
         let view = self.leader_view()?;
         let streams: Vec<_> = self.streams.iter().collect();
         let servers = self.servers_to_cut(&streams).await?;
         if archived {
-            collect_results(
-                join_all(servers.iter().map(|server| server.wal.check_archiving())).await,
-            )?;
+            let checks = servers.iter().map(|server| server.wal.check_archiving());
+            collect_results(join_all(checks).await)?;
         }
+
         // Wait for any backlog to be read first, so that its transactions need not be retained.
         self.until_passed(&servers, &marks(&servers).await?, deadline).await?;
+
         let cut = {
             let lock = timeout_at(deadline, view.cut_lock.lock()).await;
-            let _lock = lock.map_err(|_| "another cut is in progress; see untorn status")?;
+            let _lock = lock.map_err(|_| CutError::InProgress)?;
             let _retention = RetentionGuard(&view.leader);
             view.leader.send(LeaderCommand::RetainFinished(true)).await;
             self.cut_between_marks(&servers, deadline).await?
@@ -80,33 +119,32 @@ impl Inspector {
         Ok(cut)
     }
 
+    /// Marks every server's WAL twice, and has the leader find a cut between the two marks.
     async fn cut_between_marks(
         &self,
         servers: &[ServerToCut<'_>],
         deadline: Instant,
-    ) -> Result<BackupCut, String> {
+    ) -> Result<BackupCut, CutError> {
         let time = self.clock.now();
         let from = marks(servers).await?;
         let upto = marks(servers).await?;
-        if let Some((server, _)) =
-            servers.iter().zip(from.iter().zip(&upto)).find(|(_, (a, b))| a.cluster != b.cluster)
-        {
-            return Err(format!("{} restarted during the cut; run the command again", server.name));
+        for (server, (first, second)) in servers.iter().zip(from.iter().zip(&upto)) {
+            if first.cluster != second.cluster {
+                return Err(CutError::Restarted { server: server.name.to_owned() });
+            }
         }
+
         self.until_passed(servers, &upto, deadline).await?;
+
         let bounds = from.into_iter().zip(&upto).map(|(from, upto)| CutBounds {
             cluster: from.cluster,
             from: from.position,
             upto: upto.position,
         });
         let bounds = servers.iter().map(|server| server.stream).zip(bounds).collect();
-        let cut = self.query(move |coordinator, _| coordinator.backup_cut(&bounds)).await;
-        let (cut, partial) = cut.map_err(|error| error.to_string())?.ok_or_else(|| {
-            format!(
-                "more than {CUT_TRANSACTIONS_MAX} multi-server transactions ended during the cut; \
-                 run the command again"
-            )
-        })?;
+        let cut = self.query(move |coordinator, _| coordinator.backup_cut(&bounds)).await?;
+        let (cut, partial) = cut.ok_or(CutError::TooManyTransactions)?;
+
         let servers = servers.iter().zip(cut.into_values()).zip(upto);
         let servers = servers.map(|((server, cut), beyond)| ServerCut {
             name: server.name.to_owned(),
@@ -120,44 +158,36 @@ impl Inspector {
     async fn servers_to_cut<'s>(
         &self,
         streams: &'s [Arc<StreamContext>],
-    ) -> Result<Vec<ServerToCut<'s>>, String> {
-        const NO_WAL: &str =
-            "a cut requires PostgreSQL servers in [source] of the leader's configuration";
+    ) -> Result<Vec<ServerToCut<'s>>, CutError> {
         let mut servers = Vec::new();
         for context in streams {
             let name = context.name.clone();
-            let wal = context.source.wal().ok_or(NO_WAL)?;
+            let wal = context.source.wal().ok_or(CutError::NoWal)?;
+
             // Before its start fence, a stream may lack transactions that were prepared before its
             // slot existed.
             let stream = self.query(move |coordinator, _| {
                 let state = coordinator.state();
-                let record = coordinator.state().stream_named(&name)?;
-                (state.start == StartPhase::Complete && record.joining.is_none() && !record.left)
-                    .then_some(record.stream)
+                let record = state.stream_named(&name)?;
+                let has_started = state.start == StartPhase::Complete && record.joining.is_none();
+                (has_started && !record.left).then_some(record.stream)
             });
-            let stream = stream.await.map_err(|error| error.to_string())?;
-            let still_starting = || {
-                format!(
-                    "not ready: {} is still starting; wait with untorn status --wait",
-                    context.name
-                )
+            let Some(stream) = stream.await? else {
+                return Err(CutError::Starting { server: context.name.clone() });
             };
-            servers.push(ServerToCut {
-                stream: stream.ok_or_else(still_starting)?,
-                name: &context.name,
-                wal,
-            });
+            servers.push(ServerToCut { stream, name: &context.name, wal });
         }
         servers.sort_by_key(|server| server.stream);
-        if servers.is_empty() { Err(NO_WAL.into()) } else { Ok(servers) }
+        if servers.is_empty() { Err(CutError::NoWal) } else { Ok(servers) }
     }
 
+    /// Waits until each server's stream has reached its mark.
     async fn until_passed(
         &self,
         servers: &[ServerToCut<'_>],
         marks: &[WalPoint],
         deadline: Instant,
-    ) -> Result<(), String> {
+    ) -> Result<(), CutError> {
         for (&ServerToCut { stream, name, .. }, mark) in servers.iter().zip(marks) {
             let mark = Some(OpId::end_of_term(mark.position));
             let has_passed = move |coordinator: &Coordinator, _| {
@@ -166,12 +196,9 @@ impl Inspector {
                     .stream(stream)
                     .is_some_and(|record| !record.left && coordinator.head(&record.name) >= mark)
             };
-            while !self.query(has_passed).await.map_err(|error| error.to_string())? {
+            while !self.query(has_passed).await? {
                 if Instant::now() >= deadline {
-                    return Err(format!(
-                        "timed out reading {name} up to the cut; see untorn status, or raise \
-                         --timeout"
-                    ));
+                    return Err(CutError::TimedOut { server: name.to_owned() });
                 }
                 sleep(CUT_POLL_INTERVAL).await;
             }
@@ -180,17 +207,20 @@ impl Inspector {
     }
 }
 
-async fn marks(servers: &[ServerToCut<'_>]) -> Result<Vec<WalPoint>, String> {
+/// Marks the current point in every server's WAL.
+async fn marks(servers: &[ServerToCut<'_>]) -> Result<Vec<WalPoint>, CutError> {
     collect_results(join_all(servers.iter().map(|server| server.wal.write_point())).await)
 }
 
-/// Returns all values, or all errors joined into one message.
-fn collect_results<T>(results: Vec<Result<T, SourceError>>) -> Result<Vec<T>, String> {
-    let errors: Vec<String> =
-        results.iter().filter_map(|result| Some(result.as_ref().err()?.to_string())).collect();
-    if errors.is_empty() {
-        Ok(results.into_iter().flatten().collect())
-    } else {
-        Err(errors.join("\n"))
+/// Returns all values, or all errors if there are any.
+fn collect_results<T>(results: Vec<Result<T, SourceError>>) -> Result<Vec<T>, CutError> {
+    let mut values = Vec::new();
+    let mut errors = Vec::new();
+    for result in results {
+        match result {
+            Ok(value) => values.push(value),
+            Err(error) => errors.push(error),
+        }
     }
+    if errors.is_empty() { Ok(values) } else { Err(CutError::Sources(errors)) }
 }

@@ -43,7 +43,7 @@ impl ExitReason {
     }
 }
 
-/// Why a stream's session ended.
+/// Why an attempt of a puller, a copier or an executor ended. The variant says what happens next.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum SessionError {
     /// A transient error: the session is retried.

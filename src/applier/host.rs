@@ -9,6 +9,7 @@ use untorn_api::limits::{APPLY_BATCH_DECISIONS, RETRY_FIRST_MS};
 use untorn_core::flow::Backoff;
 use untorn_core::record::HybridTime;
 
+/// The wall clock that an applier reads.
 #[derive(Clone)]
 pub struct Clock(Arc<dyn Fn() -> HybridTime + Send + Sync>);
 
@@ -49,6 +50,7 @@ impl Default for Host {
         };
         Self {
             clock: Clock::new(now),
+            // The low bits are left free for the index of a task.
             seed: u64::from(std::process::id()) << 16,
             log_blocks: true,
             snapshot_after_bytes: SNAPSHOT_AFTER_BYTES,

@@ -1,4 +1,7 @@
-//! The interface for querying a running applier.
+//! The interface for querying a running applier, which the admin API and the metrics use.
+//!
+//! The operator's commands are methods of [`Inspector`] too, in modules of their own: `backup_cut`,
+//! `positions`, `promotion`, `recopy` and `refusals`.
 
 use super::host::Clock;
 use super::leader::{LeaderCommand, LeaderHandle};
@@ -9,7 +12,7 @@ use super::reader::{NotReady, Reader};
 use super::table_check::TableChecks;
 use super::tablets::ApplyQueue;
 use ::metrics::gauge;
-use futures::stream::{FuturesOrdered, FuturesUnordered, StreamExt};
+use futures::stream::{FuturesOrdered, StreamExt};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,18 +23,27 @@ use untorn_api::metrics::{
     BUDGET, BUDGET_FREE, BUDGET_USED, PROVISIONAL_BYTES, PROVISIONAL_OLDEST, PROVISIONAL_RECORDS,
     STREAM, STREAM_IN_WORK, TABLET, WITHDRAWN,
 };
-use untorn_api::source::{Source, SourceError};
+use untorn_api::source::Source;
 use untorn_api::tablet::TabletStats;
 use untorn_api::tablet::schema::{ReplicaSchema, TableProblems};
-use untorn_core::coordinator::Promise;
 use untorn_core::coordinator::{Coordinator, ReadPoint};
 use untorn_core::local::{LocalError, Reason};
-use untorn_core::problem::Kind;
 use untorn_core::problem::Problem;
 use untorn_core::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId};
 
 /// How long a scrape waits for a tablet.
 const STATS_DEADLINE: Duration = Duration::from_millis(500);
+
+/// The error for a request that only the transaction leader's process can serve.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("another process is the leader; send the request there")]
+pub struct NotLeader;
+
+impl From<NotLeader> for Problem {
+    fn from(error: NotLeader) -> Self {
+        error.to_string().into()
+    }
+}
 
 /// A handle for querying a running applier. Clones are cheap.
 #[derive(Clone)]
@@ -59,12 +71,17 @@ pub(super) struct LeaderView {
 }
 
 impl Inspector {
-    /// Returns the leader's state, or the message for a request that only the leader can serve.
-    pub(super) fn leader_view(&self) -> Result<&LeaderView, &'static str> {
-        self.local_leader.as_ref().ok_or("another process is the leader; send the request there")
+    /// Returns the leader's state, if this process is the leader.
+    pub(super) fn leader_view(&self) -> Result<&LeaderView, NotLeader> {
+        self.local_leader.as_ref().ok_or(NotLeader)
     }
 
-    fn leader_handle(&self) -> Result<&LeaderHandle, LeaderError> {
+    /// Returns the replica tablets' queues, or none if another process leads.
+    pub(super) fn apply_queues(&self) -> &[Arc<ApplyQueue>] {
+        self.local_leader.as_ref().map_or(&[], |view| &view.queues)
+    }
+
+    pub(super) fn leader_handle(&self) -> Result<&LeaderHandle, LeaderError> {
         let remote = "it runs in another process; send the request there";
         let view = self.leader_view().map_err(|_| LeaderError::Unavailable(remote.into()))?;
         Ok(&view.leader)
@@ -89,7 +106,8 @@ impl Inspector {
     /// # Errors
     /// Another process leads, or the replica is a PostgreSQL server.
     pub fn local_tables(&self) -> Result<LocalTables, LocalError> {
-        let view = self.leader_view().map_err(|message| Reason::Unavailable.error(message))?;
+        let view =
+            self.leader_view().map_err(|error| Reason::Unavailable.error(error.to_string()))?;
         match view.reader.tablets.named().iter().find(|tablet| !tablet.leader.keeps_versions()) {
             None => Ok(view.local.clone()),
             Some(server) => Err(Reason::PostgresReplica.error(format!(
@@ -167,9 +185,11 @@ impl Inspector {
     /// Returns how long a stream's server has had flushed changes that this process has not read.
     #[must_use]
     pub fn source_lag(&self, name: &str) -> Duration {
-        let pulled =
-            self.streams.named(name).filter(|context| context.progress().backlog_end > OpId::ZERO);
-        pulled.map_or(Duration::ZERO, |context| context.source.lag())
+        match self.streams.named(name) {
+            // The end of the backlog is set only once this process has opened the stream.
+            Some(context) if context.progress().backlog_end > OpId::ZERO => context.source.lag(),
+            _ => Duration::ZERO,
+        }
     }
 
     /// Whether this stream's tables are checked, which is the case for a PostgreSQL source.
@@ -212,131 +232,9 @@ impl Inspector {
         let mut warnings: Vec<String> =
             self.streams.iter().flat_map(|context| context.source.warnings()).collect();
         // The streams share some warnings.
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen = BTreeSet::new();
         warnings.retain(|warning| seen.insert(warning.clone()));
         warnings
-    }
-
-    /// Requests new copies of a stream's tables, of one table, of one stream's part of a table, or,
-    /// with neither, a rebuild.
-    /// Returns the requested tables by stream and name, or why there are none.
-    ///
-    /// # Errors
-    /// Another process leads, or the leader has exited.
-    pub async fn recopy(
-        &self,
-        stream: Option<&str>,
-        table: Option<&str>,
-    ) -> Result<Result<Vec<(String, String)>, String>, LeaderError> {
-        let stream = stream.map(str::to_owned);
-        let table = table.map(str::to_owned);
-        // Once a CDC service's streams have left, only a copy can resume replication, so check
-        // first that copies work. One tablet's response counts for all.
-        let mut checks: FuturesUnordered<_> = self
-            .streams
-            .iter()
-            .map(|context| async move { context.source.check_copies().await })
-            .collect();
-        while let Some(Err(error)) = checks.next().await {
-            if checks.is_empty() || matches!(error, SourceError::Stop(_)) {
-                return Ok(Err(error.to_string()));
-            }
-        }
-        if let Some(context) =
-            stream.as_ref().filter(|_| table.is_none()).and_then(|name| self.streams.named(name))
-        {
-            // Whether the stream needs a new slot is known only after it has tried to connect.
-            let connected = async {
-                while context.source.tables().is_some()
-                    && context.progress().state == StreamState::NotPolled
-                {
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                }
-            };
-            tokio::time::timeout(untorn_core::limits::CONNECT_TIMEOUT, connected).await.ok();
-        }
-        let leader = self.leader_handle()?;
-        let is_rebuild = stream.is_none() && table.is_none();
-        if is_rebuild && let Some(refusal) = self.why_not_rebuild().await? {
-            return Ok(Err(refusal));
-        }
-        let result = match is_rebuild {
-            true => {
-                leader
-                    .update(|coordinator, now| match coordinator.handle_rebuild(now) {
-                        Ok(Promise { after, value }) => Promise { after, value: Ok(value) },
-                        Err(refusal) => {
-                            Promise { after: coordinator.durable(), value: Err(refusal) }
-                        }
-                    })
-                    .await?
-            }
-            false => leader.request(|reply| LeaderCommand::Recopy { stream, table, reply }).await?,
-        };
-        let Ok(copied) = result else { return Ok(result) };
-        // Unlike an automatic copy, this one may delete the rows of removed servers.
-        let tables: BTreeSet<_> = copied.iter().map(|(_, table)| table.clone()).collect();
-        leader
-            .update(move |coordinator, now| {
-                let state = coordinator.state();
-                // The copy of a renamed server would not replace them.
-                let is_renamed = state.streams.iter().any(|record| {
-                    !record.left && state.may_duplicate_rows(record.stream).is_some()
-                });
-                if !state.removals.has_source_column && !is_renamed {
-                    tables.iter().for_each(|table| _ = coordinator.handle_may_delete(now, table));
-                }
-                Promise { after: coordinator.state().position, value: () }
-            })
-            .await?;
-        // What stopped on an error that the copy fixes resumes now.
-        for context in self.streams.iter() {
-            if is_rebuild || copied.iter().any(|(name, _)| *name == context.name) {
-                context.request_retry();
-            }
-        }
-        self.local_leader
-            .iter()
-            .flat_map(|view| &view.queues)
-            .filter(|_| is_rebuild)
-            .for_each(|queue| queue.request_retry());
-        Ok(Ok(copied))
-    }
-
-    /// A rebuild takes over slots and the replica, so it must not begin while another untorn uses them.
-    async fn why_not_rebuild(&self) -> Result<Option<String>, LeaderError> {
-        if let Some(replica) = self.promotable()
-            && let Ok(Some(_)) = replica.promotion().await
-        {
-            return Ok(Some(
-                "the replica was promoted, and a rebuild would undo what applications have written"
-                    .into(),
-            ));
-        }
-        // The problem has no command while the other untorn is connected.
-        let mut causes = self.apply_failures().into_iter().map(|failure| failure.cause);
-        if let Some(cause) =
-            causes.find(|cause| cause.kind == Kind::ReplicaForeign && cause.commands.is_empty())
-        {
-            return Ok(Some(cause.to_string()));
-        }
-        for context in self.streams.iter() {
-            let name = context.name.clone();
-            if self.query(move |coordinator, _| coordinator.may_have_slot(&name)).await? {
-                continue;
-            }
-            match context.source.is_slot_active().await {
-                Ok(false) => {}
-                Ok(true) => {
-                    return Ok(Some(format!(
-                        "{}: another process is reading the slot; stop it, or configure another slot name",
-                        context.name
-                    )));
-                }
-                Err(error) => return Ok(Some(error.to_string())),
-            }
-        }
-        Ok(None)
     }
 
     /// Sets the gauges that only the applier knows: the memory budget, and the replica tablets'
@@ -350,15 +248,17 @@ impl Inspector {
             gauge!(STREAM_IN_WORK, STREAM => context.name.clone())
                 .set(self.budget.used_by(index) as f64);
         }
+
         let Some(LeaderView { local, .. }) = &self.local_leader else { return };
         local.set_gauges();
         for (name, stats) in self.tablet_stats().await {
-            let [records, bytes] = stats.map_or([WITHDRAWN; 2], |stats| {
-                [stats.provisional_records as f64, stats.provisional_bytes as f64]
-            });
+            let stats = stats.as_ref();
+            let records = stats.map_or(WITHDRAWN, |stats| stats.provisional_records as f64);
+            let bytes = stats.map_or(WITHDRAWN, |stats| stats.provisional_bytes as f64);
             gauge!(PROVISIONAL_RECORDS, TABLET => name.clone()).set(records);
             gauge!(PROVISIONAL_BYTES, TABLET => name).set(bytes);
         }
+
         let oldest = |coordinator: &Coordinator, now: HybridTime| {
             let since = coordinator.oldest_undecided();
             since.map_or(0.0, |since| since.seconds_behind(now))
@@ -383,15 +283,22 @@ impl Inspector {
     /// and may take as long as [`Self::tablet_stats`].
     pub async fn tablet_problems(&self) -> Vec<String> {
         let failures = self.apply_failures();
+        let mut problems: Vec<_> =
+            failures.iter().map(|failure| failure.cause.to_string()).collect();
+
         let are_remote = self.reader().is_some_and(|reader| !reader.tablets.are_in_process());
-        let stats = if are_remote { self.tablet_stats().await } else { Vec::new() };
-        let unresponsive = stats.iter().filter(|(name, stats)| {
-            stats.is_none() && failures.iter().all(|failure| failure.tablet != *name)
-        });
-        let unresponsive = unresponsive.map(|(name, _)| {
-            format!("replica tablet {name} is not responding; start its tablet server")
-        });
-        failures.iter().map(|failure| failure.cause.to_string()).chain(unresponsive).collect()
+        if !are_remote {
+            return problems;
+        }
+        for (name, stats) in self.tablet_stats().await {
+            let is_listed = failures.iter().any(|failure| failure.tablet == name);
+            if stats.is_none() && !is_listed {
+                problems.push(format!(
+                    "replica tablet {name} is not responding; start its tablet server"
+                ));
+            }
+        }
+        problems
     }
 
     /// Returns the sources of this process, in configuration order.
@@ -416,18 +323,21 @@ impl Inspector {
     /// state of this process's own puller.
     #[must_use]
     pub fn stream_state(&self, stream: SourceTabletId, name: &str) -> StreamState {
-        match &self.local_leader {
-            Some(local_leader) => {
-                let pullers = local_leader.pullers.borrow();
-                let is_alive = pullers.is_alive(stream, self.clock.now());
-                // A puller that was refused the stream sends no heartbeats.
-                let is_stopped = |state: &StreamState| matches!(state, StreamState::Stopped { .. });
-                let own = || self.progress(name).map(|progress| progress.state).filter(is_stopped);
-                pullers.states.get(&stream).filter(|_| is_alive).cloned().or_else(own)
-            }
-            None => self.progress(name).map(|progress| progress.state),
+        let own_state = || self.progress(name).map(|progress| progress.state).unwrap_or_default();
+        let Some(view) = &self.local_leader else { return own_state() };
+
+        let pullers = view.pullers.borrow();
+        if pullers.is_alive(stream, self.clock.now())
+            && let Some(state) = pullers.states.get(&stream)
+        {
+            return state.clone();
         }
-        .unwrap_or_default()
+
+        // A puller that was refused the stream sends no heartbeats.
+        match own_state() {
+            stopped @ StreamState::Stopped { .. } => stopped,
+            _ => StreamState::default(),
+        }
     }
 
     /// Whether a puller of the stream has sent a heartbeat recently. `false` if another process
@@ -453,7 +363,7 @@ impl Inspector {
     #[must_use]
     pub fn finished(&self) -> [u64; 2] {
         let Some(LeaderView { finished, .. }) = &self.local_leader else { return [0, 0] };
-        [&finished.committed, &finished.aborted].map(|count| count.load(Ordering::Relaxed))
+        [finished.committed.load(Ordering::Relaxed), finished.aborted.load(Ordering::Relaxed)]
     }
 
     /// Returns the bytes of records in flight, and their limit.

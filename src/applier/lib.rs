@@ -30,24 +30,26 @@ mod promotion;
 mod pull;
 mod read_state;
 mod reader;
+mod recopy;
 mod refusals;
 mod scan_at;
 mod schema_pacer;
 mod table_check;
 mod tablets;
 
-pub use backup_cut::{BackupCut, ServerCut};
+pub use backup_cut::{BackupCut, CutError, ServerCut};
 pub use exit::ExitReason;
 pub use host::{Clock, Host};
-pub use inspector::Inspector;
+pub use inspector::{Inspector, NotLeader};
 pub use leader::LeaderHandle;
 pub use leader_task::{MovedEntry, recover};
 pub use leader_task::{RecoveryError, ReplayedLog, StartError, Succession};
+pub use positions::WaitError;
 pub use pull::{CopyOptions, CopyProgress, StreamProgress};
 pub use read_state::{ReadState, SchemaVersions};
 pub use reader::{NotReady, Reader, TableScan};
-pub use refusals::{Retried, Skipped, TransactionName};
-pub use scan_at::ScanAt;
+pub use refusals::{Retried, SkipError, Skipped, TransactionName};
+pub use scan_at::{ParseScanAtError, ScanAt};
 pub use table_check::{StreamCheck, TableCheck, TableChecks};
 pub use tablets::{ApplyFailure, NamedTablet, Tablets};
 
@@ -57,6 +59,7 @@ use leader_task::LocalLeader;
 use pull::{ApplyBacklog, Copier, Puller, SharedBudget, StreamContext, Streams, drain_requested};
 use std::sync::Arc;
 use std::time::Duration;
+use table_check::TableChecker;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tracing::Instrument;
@@ -78,6 +81,27 @@ pub enum Leadership {
     Elected { log: Box<dyn TransactionLog>, settings: Settings, succession: Box<Succession> },
     /// Another process leads.
     Remote(Arc<dyn TransactionLeader>),
+}
+
+impl Leadership {
+    /// Returns the leader that pullers report to. If that is this process, starts its tasks and
+    /// returns them too.
+    async fn start(
+        self,
+        host: &Host,
+        tablets: &Tablets,
+        streams: &[Arc<StreamContext>],
+        owner: &str,
+    ) -> Result<(Arc<dyn TransactionLeader>, Option<LocalLeader>), StartError> {
+        let (log, settings, succession) = match self {
+            Self::Remote(leader) => return Ok((leader, None)),
+            Self::Local { log, settings } => (log, settings, None),
+            Self::Elected { log, settings, succession } => (log, settings, Some(succession)),
+        };
+        let local =
+            LocalLeader::start(host, log, settings, succession, tablets, streams, owner).await?;
+        Ok((Arc::new(local.view.leader.clone()), Some(local)))
+    }
 }
 
 /// Everything that is needed to start an applier.
@@ -120,30 +144,22 @@ impl Applier {
         let streams: Vec<_> =
             sources.into_iter().map(|source| Arc::new(StreamContext::new(source))).collect();
         let has_shared_log = matches!(leadership, Leadership::Elected { .. });
-        let start = |log, settings, succession| {
-            LocalLeader::start(&host, log, settings, succession, &tablets, &streams, &owner)
-        };
-        let as_local = |local: LocalLeader| {
-            (Arc::new(local.view.leader.clone()) as Arc<dyn TransactionLeader>, Some(local))
-        };
-        let (leader, local_leader) = match leadership {
-            Leadership::Remote(leader) => (leader, None),
-            Leadership::Local { log, settings } => as_local(start(log, settings, None).await?),
-            Leadership::Elected { log, settings, succession } => {
-                as_local(start(log, settings, Some(succession)).await?)
-            }
-        };
+        let (leader, local_leader) = leadership.start(&host, &tablets, &streams, &owner).await?;
+
         let (draining, drain) = watch::channel(false);
         let budget = Arc::new(SharedBudget::new(memory_budget, streams.len()));
         let backlog = ApplyBacklog::of(
             local_leader.as_ref().map_or(&[], |local_leader| &local_leader.view.queues),
         );
         let all_streams = Streams::new(&streams);
+
         let mut pullers = JoinSet::new();
-        let is_pulled =
-            |context: &StreamContext| pull.as_ref().is_none_or(|pull| pull.contains(&context.name));
-        for (index, context) in streams.iter().enumerate().filter(|(_, context)| is_pulled(context))
-        {
+        for (index, context) in streams.iter().enumerate() {
+            let is_pulled_here = pull.as_ref().is_none_or(|names| names.contains(&context.name));
+            if !is_pulled_here {
+                continue;
+            }
+
             let puller = Puller {
                 context: Arc::clone(context),
                 index,
@@ -156,11 +172,13 @@ impl Applier {
                 clock: host.clock.clone(),
                 has_shared_log,
             };
+
             let seed = host.seed(index);
             pullers.spawn(puller.clone().run(seed).instrument(context.span()));
             pullers.spawn(Copier::for_puller(&puller, copy).run(seed).instrument(context.span()));
             pullers.spawn(pull_adopted(puller, all_streams.clone(), copy, seed));
         }
+
         let (checks, table_checks) = watch::channel(TableChecks::default());
         let inspector = Inspector {
             table_checks,
@@ -169,23 +187,10 @@ impl Applier {
             budget,
             clock: host.clock,
         };
-        if let Some(view) = inspector
-            .local_leader
-            .clone()
-            .filter(|_| streams.iter().any(|stream| stream.source.tables().is_some()))
-        {
-            let checker =
-                table_check::TableChecker::new(view, streams, inspector.clock.clone(), checks);
-            let mut drain = drain;
-            let inspector = inspector.clone();
-            pullers.spawn(async move {
-                tokio::select! {
-                    () = checker.run() => Ok(()),
-                    () = inspector.watch_sequences() => Ok(()),
-                    () = inspector.keep_ready() => Ok(()),
-                    () = drain_requested(&mut drain) => Ok(()),
-                }
-            });
+        let has_postgres_source = streams.iter().any(|stream| stream.source.tables().is_some());
+        if has_postgres_source && let Some(view) = inspector.local_leader.clone() {
+            let checker = TableChecker::new(view, streams, inspector.clock.clone(), checks);
+            pullers.spawn(run_checks(checker, inspector.clone(), drain));
         }
         Ok(Self { leader, local_leader, inspector, draining, pullers })
     }
@@ -231,12 +236,14 @@ impl Applier {
     pub async fn drain(mut self) -> ExitReason {
         let timed_out = |what: &str| ExitReason::NotDrained(what.to_owned());
         let deadline = tokio::time::Instant::now() + Duration::from_millis(APPLIER_DRAIN_MS);
+        // The tasks stop in the order in which records pass through them.
         self.draining.send_replace(true);
         match tokio::time::timeout_at(deadline, join_tasks(&mut self.pullers)).await {
             Ok(Ok(())) => {}
             Ok(Err(exit)) => return exit,
             Err(_) => return timed_out("a stream's last batch"),
         }
+
         let Some(mut local_leader) = self.local_leader.take() else { return ExitReason::Drained };
         // Everything reported so far must be in the transaction log and in the tablets' queues
         // before those are closed. This needs a timeout, because pullers in other processes keep
@@ -244,18 +251,37 @@ impl Applier {
         if tokio::time::timeout_at(deadline, local_leader.view.leader.flush()).await.is_err() {
             return timed_out("the last transaction log entries");
         }
-        local_leader.view.queues.iter().for_each(|queue| queue.close());
+
+        for queue in &local_leader.view.queues {
+            queue.close();
+        }
         match tokio::time::timeout_at(deadline, join_tasks(&mut local_leader.executors)).await {
             Ok(Ok(())) => {}
             Ok(Err(exit)) => return exit,
             Err(_) => return timed_out("a replica tablet's last decisions"),
         }
+
+        // The leader stops last, because the executors report their progress to it.
         local_leader.view.leader.send(LeaderCommand::Stop).await;
         match tokio::time::timeout_at(deadline, local_leader.task.join_next()).await {
             Ok(Some(exit)) => exit.unwrap_or_else(panicked),
             Ok(None) => ExitReason::Drained,
             Err(_) => timed_out("the last transaction log entry"),
         }
+    }
+}
+
+/// Checks the replica's tables and keeps it ready for a promotion, until a drain is requested.
+async fn run_checks(
+    checker: TableChecker,
+    inspector: Inspector,
+    mut draining: watch::Receiver<bool>,
+) -> Result<(), ExitReason> {
+    tokio::select! {
+        () = checker.run() => Ok(()),
+        () = inspector.watch_sequences() => Ok(()),
+        () = inspector.keep_ready() => Ok(()),
+        () = drain_requested(&mut draining) => Ok(()),
     }
 }
 
@@ -292,6 +318,7 @@ async fn pull_adopted(
             };
             tasks.spawn(pull.instrument(span));
         }
+
         tokio::select! {
             biased;
             () = drain_requested(&mut draining) => return join_tasks(&mut tasks).await,

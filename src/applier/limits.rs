@@ -6,117 +6,160 @@ use untorn_api::limits::APPLY_BATCH_DECISIONS;
 /// How long a report that arrived out of order waits at the transaction leader for its predecessor.
 /// After that, the predecessor counts as lost and the stream is reopened.
 pub const REPORT_ORDER_MS: u64 = 2_000;
+
 /// Bytes of log entries after which a snapshot is due, or the size of the last snapshot if that is
 /// larger. Writing snapshots thus costs at most as much as writing the log.
 pub const SNAPSHOT_AFTER_BYTES: usize = 8 << 20;
 
-/// The same at a clean stop. Replaying this much takes about as long as storing a snapshot.
+/// Replaces [`SNAPSHOT_AFTER_BYTES`] at a clean stop. Replaying this much takes about as long as
+/// storing a snapshot.
 pub const SNAPSHOT_AT_STOP_BYTES: usize = 256 << 10;
+
 /// How long one write to the transaction log may take before `status` reports that streams are
 /// waiting for it: longer than writing a 100 MiB snapshot.
 pub const LOG_STALLED_AFTER: Duration = Duration::from_secs(5);
+
 /// How often a server is queried for the WAL that it retains for a stream: often enough for a
 /// forecast, and rarely enough to add no noticeable load.
 pub const RETENTION_EVERY: Duration = Duration::from_secs(10);
+
 /// Maximum log lines per minute about one kind of marker error. The metrics count all of them.
 pub const MARKER_ERRORS_LOGGED: u32 = 1000;
+
 /// How often `cut` polls the streams' progress. The sooner it finishes, the less is retained.
 pub const CUT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// How often positions are polled while readers are waiting for one: a fraction of the time that a
 /// commit takes to become visible.
 pub const POSITIONS_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 /// Added to that interval for each undecided commit, because a poll visits all of them: about 50
 /// times the cost of one visit.
 pub const POSITIONS_PAUSE_PER_UNDECIDED: Duration = Duration::from_micros(2);
+
 /// How often a PostgreSQL replica is polled for waiting readers while it has none. The first reader
 /// waits up to this much longer.
 pub const POSITIONS_IDLE_EVERY: Duration = Duration::from_millis(100);
+
 /// How often positions are written to the replica while no reader is waiting, so that reading an
 /// older write needs no wait. Also the retry interval after a failure.
 pub const POSITIONS_WRITE_EVERY: Duration = Duration::from_secs(1);
+
 /// Maximum positions that are queued until their rows are visible on the replica: five seconds'
 /// worth. Beyond that, readers wait for a later position.
 pub const POSITIONS_QUEUED_MAX: usize = 1_000;
+
 /// How long a reader waits before the source servers are made to flush their WAL. Most waits end
 /// sooner.
 pub const POSITIONS_FLUSH_AFTER: Duration = Duration::from_millis(50);
+
 /// Maximum reports per stream in flight to the transaction log: enough for the tablets to store
 /// while the log appends.
 pub const REPORTS_IN_FLIGHT: usize = 4;
+
 /// Capacity of the transaction leader's input queue. Each stream has few inputs in flight, so this
 /// limits bursts, not throughput.
 pub const LEADER_INPUTS: usize = 256;
+
 /// Decisions queued for a working replica tablet above which streams are throttled: two calls'
 /// worth, so that the next batch is ready when a call ends.
 pub const DECISIONS_AHEAD: usize = 2 * APPLY_BATCH_DECISIONS;
+
 /// The rate at which a throttled stream pulls. It is not zero, because the apply may be waiting for
 /// a lock on the replica, and the source retains its WAL meanwhile.
 pub const AHEAD_BYTES_PER_SECOND: u64 = 8 << 20;
+
 /// Time without new decisions after which a tablet is asked to sync what it applied, so that
 /// transactions are garbage-collected even if nothing follows them.
 pub const SYNC_AFTER_MS: u64 = 50;
+
 /// The longest that a busy tablet may go without syncing what it applied.
 pub const SYNC_AT_LEAST_EVERY_MS: u64 = 1_000;
+
 /// The longest retry delay, so that a dead server is not flooded with attempts.
 pub const RETRY_LAST_MS: u64 = 5_000;
-/// The same for the transaction log, which has one writer and delays every commit.
+
+/// The longest retry delay for the transaction log, which has one writer and delays every commit.
 pub const LOG_RETRY_LAST_MS: u64 = 500;
+
 /// How long a stream must have run for its retry delay to be reset to the shortest.
 pub const RETRY_RESET_AFTER_MS: u64 = 1_000;
+
 /// Delay after which a stopped stream is retried, so that it resumes by itself once the cause is
 /// fixed.
 pub const STOPPED_RETRY_MS: u64 = 30_000;
+
 /// Interval between a puller's heartbeats to the transaction leader, so that a restarted leader
 /// learns of the puller even if its source is idle.
 pub const PULLER_HEARTBEAT_MS: u64 = 1_000;
+
 /// How long a replica tablet may be idle before its owner announces itself again. An owner that was
 /// paused during a takeover thus learns of it, and a tablet that lost unsynced state receives it
 /// again.
 pub const ANNOUNCE_AGAIN_MS: u64 = 5_000;
+
 /// Copy pages that are read ahead while a tablet writes a table file. A row as large as all of them
 /// together is stored before the next one is read.
 pub const COPY_PAGES_AHEAD: usize = 16;
+
 /// Interval between polls of a source's publication, which bounds how late an idle table is
 /// noticed. A table whose rows change is noticed at the first change.
 pub const PUBLICATION_POLL_MS: u64 = 2_000;
+
 /// Interval between log lines about the progress of a server's copies.
 pub const COPY_PROGRESS_LOG_MS: u64 = 10_000;
+
 /// How long a source has to respond to a probe before it counts as unresponsive.
 pub const PROBE_DEADLINE_MS: u64 = 5_000;
+
 /// Time without a heartbeat after which a stream counts as having no puller: several heartbeats
 /// plus a slow network.
 pub const PULLER_SILENT_MS: u64 = 5_000;
+
 /// How long a batch may wait for the tablets to store it before back-pressure is reported.
 pub const STALL_REPORTED_AFTER_MS: u64 = 1_000;
+
 /// Number of transactions in memory above which the leader stops counting, once per second, what
 /// each one waits for. Examining this many takes a few milliseconds.
 pub const COUNTED_TRANSACTIONS: usize = 50_000;
+
 /// Interval between the leader's ticks. No decision waits for a tick.
 pub const TICK_MS: u64 = 100;
+
 /// Idle time after which a stream reports its acknowledged position, so that garbage collection
 /// continues.
 pub const REPORT_IDLE_MS: u64 = 1_000;
+
 /// How long a drain may take before the process exits anyway. Unfinished work is resumed at the
 /// next start.
 pub const APPLIER_DRAIN_MS: u64 = 20_000;
+
 /// How long to wait for another process where its response is useful but not required.
 pub const PEER_WAIT: Duration = Duration::from_secs(2);
+
 /// How long a puller waits for a response before it checks whether another daemon is the leader.
 pub const LEADER_LOOKUP_AFTER: Duration = Duration::from_millis(500);
+
 /// How long a page request is retried while its tablet is lagging or unreachable. A tablet takes
 /// many seconds to apply a gigabyte transaction, and a reader would rather wait than restart its
 /// scan.
 pub const READ_RETRY_TIMEOUT_MS: u64 = 120_000;
+
 /// Maximum keys requested from a tablet in one call.
 pub const LOCAL_KEYS_AT_ONCE: usize = 4_096;
+
 /// How long a read waits for safe time to reach a copy that has just become visible.
 pub const VISIBLE_COPY_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Maximum bytes of changes that a subscription buffers until every tablet has passed their time.
 pub const FEED_BYTES_MAX: usize = 256 << 20;
+
 /// How long a commit retries an unresponsive tablet: longer than a tablet server takes to restart.
 pub const LOCAL_STORE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// How often a hold for definitions is examined for whether it may be given up.
 pub const SCHEMA_OVERDUE_POLL: Duration = Duration::from_secs(1);
+
 /// How often the table checker polls for something new to check.
 pub const TABLE_CHECK_TICK: Duration = Duration::from_millis(200);
 
@@ -124,39 +167,53 @@ pub const TABLE_CHECK_TICK: Duration = Duration::from_millis(200);
 /// and those are the likeliest.
 pub const DOUBTFUL_LISTED: usize = 20;
 
-/// How often and at which interval it is checked whether a stream has passed a reading that is held back. After
-/// that, the reading waits for the next poll.
+/// How many times the copier checks whether its stream has passed a reading of the publication that
+/// is held back. After that, the reading waits for the next poll.
 pub const HELD_READING_ATTEMPTS: u32 = 15;
+
+/// The interval between the [`HELD_READING_ATTEMPTS`].
 pub const HELD_READING_POLL: Duration = Duration::from_millis(20);
-/// How long a stream waits for its publication to be read before it sends an unknown table's changes.
-/// After that the table is copied instead.
+
+/// How long a stream waits for its publication to be read before it sends an unknown table's
+/// changes. After that the table is copied instead.
 pub const PUBLICATION_WAIT: Duration = Duration::from_secs(5);
 
 /// How long a promotion waits for a source server, before it counts as gone.
 pub const PROMOTION_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// How long a promotion waits for a check of the tables that follows the last commit.
 pub const PROMOTION_CHECK_TIMEOUT: Duration = Duration::from_secs(15);
-/// Interval between readings of an active source server's sequences. A promotion's margin covers it.
+
+/// Interval between readings of an active source server's sequences. A promotion's margin covers
+/// it.
 pub const SEQUENCES_READ_EVERY: Duration = Duration::from_secs(5);
 
-/// The first and the longest interval between checks whether a schema change is decided.
-pub const NOTED_CHANGE_POLL: (Duration, Duration) =
-    (Duration::from_millis(1), Duration::from_millis(16));
+/// The first interval between checks whether a schema change is decided. It doubles each time.
+pub const NOTED_CHANGE_POLL_FIRST: Duration = Duration::from_millis(1);
+
+/// The longest interval between checks whether a schema change is decided.
+pub const NOTED_CHANGE_POLL_MAX: Duration = Duration::from_millis(16);
+
 /// How long a stream lets its previous schema change become visible, before it adds the next one to
 /// the same hold. That transaction may wait for records that follow.
 pub const NOTED_CHANGE_WAIT: Duration = Duration::from_millis(200);
-/// How long after a change from notes the catalogs are compared, unless that is due anyway. Migrations come in series.
+
+/// How long after a change from notes the catalogs are compared, unless that is due anyway.
+/// Migrations come in series.
 pub const NOTED_CHANGES_QUIET: Duration = Duration::from_millis(300);
+
 /// How long after a migration at a source the replica's schema is checked at every tick.
 pub const SCHEMA_FAST_POLL: Duration = Duration::from_secs(5);
+
 /// How long the results of table checks are withheld while the replica's schema catches up. It is
 /// below the age at which a result expires.
 pub const SCHEMA_PENDING_MAX: Duration = Duration::from_secs(20);
+
 /// The least size of the ranges in which a table is read over several connections.
 pub const COPY_RANGE_BYTES_MIN: u64 = 16 << 20;
 
-/// How often the materialized views and the gaps for a promotion are examined. That costs nothing unless something
-/// has changed.
+/// How often the materialized views and the gaps for a promotion are examined. That costs nothing
+/// unless something has changed.
 pub const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after looking for gaps, as a multiple of the time that it took.
@@ -165,9 +222,11 @@ pub const GAPS_PAUSE_FACTOR: u32 = 50;
 /// The size on disk below which a table is read together with others.
 pub const SMALL_TABLE_BYTES: u64 = 1 << 20;
 
-/// How many small tables are read together, and their total size on disk. The source holds a lock on each meanwhile, and
-/// their rows are kept in memory.
+/// How many small tables are read together. The source holds a lock on each meanwhile.
 pub const SMALL_TABLES_AT_ONCE: usize = 128;
+
+/// The total size on disk of the small tables that are read together, and so kept in memory.
 pub const SMALL_TABLES_BYTES_AT_ONCE: u64 = 2 << 20;
+
 /// How long a promotion waits for a CDC service's next SafeTime, which is due every ten seconds.
 pub const PROMOTION_SAFE_TIME_TIMEOUT: Duration = Duration::from_secs(12);

@@ -1,11 +1,11 @@
 //! Ends the hold for a schema change as soon as its transaction is decided, if its definitions have
 //! arrived in the stream. The replica then applies both in one transaction.
 //!
-//! This asks no source anything. What it cannot finish is left to `schema_pacer`, which reads the
-//! catalogs.
+//! This module never queries a source. What it cannot finish is left to `schema_pacer`, which reads
+//! the catalogs.
 
 use crate::inspector::LeaderView;
-use crate::limits::{NOTED_CHANGE_POLL, NOTED_CHANGES_QUIET};
+use crate::limits::{NOTED_CHANGE_POLL_FIRST, NOTED_CHANGE_POLL_MAX, NOTED_CHANGES_QUIET};
 use crate::pull::StreamContext;
 use crate::schema_pacer::end_hold;
 use futures::future::select_all;
@@ -18,11 +18,13 @@ use untorn_api::tablet::schema::{DecidedRows, Readiness, ReplicaSchema, SchemaFo
 use untorn_core::coordinator::{BoundTables, Coordinator, Promise};
 use untorn_core::record::SourceTabletId;
 
-/// Whether the replica is being migrated from notes. Reading the catalogs would then only delay its rows.
+/// Whether the replica is being migrated from notes. Reading the catalogs would then only delay its
+/// rows.
 #[derive(Default)]
 pub(super) struct NotedActivity {
-    /// When a change last became due. `None` if a later one could not.
+    /// When the last change became ready to apply, or `None` if its notes were not enough.
     due_at: Mutex<Option<Instant>>,
+    /// Whether an announced change is being waited for.
     is_waiting: AtomicBool,
 }
 
@@ -38,7 +40,8 @@ impl NotedActivity {
     }
 }
 
-/// Runs for as long as it is polled.
+/// Follows each change that a stream announces with its definitions. Runs for as long as it is
+/// polled.
 pub(super) async fn follow_notes(
     view: &LeaderView,
     streams: &[Arc<StreamContext>],
@@ -53,28 +56,43 @@ pub(super) async fn follow_notes(
     loop {
         select_all(streams.iter().map(|context| Box::pin(context.notes.arrived()))).await;
         activity.is_waiting.store(true, Ordering::Release);
-        let (mut pause, longest) = NOTED_CHANGE_POLL;
-        let mut has_woken = false;
-        loop {
-            let counts: Vec<u64> = streams.iter().map(|context| context.notes.count()).collect();
-            let readiness = step(follower, view, streams).await;
-            if readiness != Readiness::Undecided {
-                for (context, count) in streams.iter().zip(counts) {
-                    context.notes.set_examined(count);
-                }
+        let readiness = wait_for_change(follower, view, streams).await;
+        *activity.due_at.lock() = (readiness == Readiness::Due).then(Instant::now);
+        activity.is_waiting.store(false, Ordering::Release);
+    }
+}
+
+/// Polls until the announced changes are due, or their notes turn out not to be enough.
+async fn wait_for_change(
+    follower: &dyn SchemaFollower,
+    view: &LeaderView,
+    streams: &[Arc<StreamContext>],
+) -> Readiness {
+    let mut pause = NOTED_CHANGE_POLL_FIRST;
+    let mut has_woken_copiers = false;
+    loop {
+        // The counts are read first, so that a later announcement is not marked as examined.
+        let counts: Vec<u64> = streams.iter().map(|context| context.notes.count()).collect();
+        let readiness = try_end_hold(follower, view, streams).await;
+        if readiness != Readiness::Undecided {
+            for (context, count) in streams.iter().zip(counts) {
+                context.notes.set_examined(count);
             }
-            if matches!(readiness, Readiness::Due | Readiness::Unknown) {
-                *activity.due_at.lock() = (readiness == Readiness::Due).then(Instant::now);
-                activity.is_waiting.store(false, Ordering::Release);
-                break;
-            }
-            // A new table appears only once every server has reported whether it has one too.
-            if readiness == Readiness::Copying && !std::mem::replace(&mut has_woken, true) {
-                streams.iter().for_each(|context| context.wake_copier());
-            }
-            tokio::time::sleep(pause).await;
-            pause = longest.min(pause * 2);
         }
+        if matches!(readiness, Readiness::Due | Readiness::Unknown) {
+            return readiness;
+        }
+
+        // A new table appears only once every server has reported whether it has one too.
+        if readiness == Readiness::Copying && !has_woken_copiers {
+            has_woken_copiers = true;
+            for context in streams {
+                context.wake_copier();
+            }
+        }
+
+        tokio::time::sleep(pause).await;
+        pause = NOTED_CHANGE_POLL_MAX.min(pause * 2);
     }
 }
 
@@ -91,11 +109,13 @@ impl Awaiting {
         let change = coordinator.awaited_schema_change()?;
         let state = coordinator.state();
         let live = || state.streams.iter().filter(|record| !record.left);
+
         // Only a server can tell whether it has dropped a shared table, or stopped publishing it.
         if live().any(|record| record.joining.is_some()) || !coordinator.leftover_parts().is_empty()
         {
             return None;
         }
+
         let copying = live().flat_map(|record| &record.copies).filter(|copy| !copy.is_complete());
         let decided = DecidedRows {
             position: state.position,
@@ -107,7 +127,8 @@ impl Awaiting {
     }
 }
 
-/// Returns a result only once no successor can have another state, because the replica stores it.
+/// Queries the coordinator, and waits until the state that it saw is durable. The replica stores
+/// the result, so a later leader must not be able to contradict it.
 async fn query_durable<T: Send + 'static>(
     view: &LeaderView,
     query: fn(&Coordinator) -> Option<T>,
@@ -119,7 +140,8 @@ async fn query_durable<T: Send + 'static>(
     promised.await.ok()?
 }
 
-/// Tells the replica which readings of the catalogs the streams have passed, so that it stores them.
+/// Tells the replica which readings of the catalogs the streams have passed, so that it stores
+/// them.
 pub(super) async fn advance_notes(
     follower: &dyn SchemaFollower,
     view: &LeaderView,
@@ -136,7 +158,8 @@ pub(super) async fn advance_notes(
     follower.advance_notes(&reached).await.ok();
 }
 
-async fn step(
+/// Tells the replica what is decided, and ends the hold if the replica can apply the change.
+async fn try_end_hold(
     follower: &dyn SchemaFollower,
     view: &LeaderView,
     streams: &[Arc<StreamContext>],
@@ -145,6 +168,7 @@ async fn step(
     let Some(Awaiting { change, decided, bound, streams: ids }) = awaiting else {
         return Readiness::Unknown;
     };
+
     // A stream that announces a change after this check gives it another number.
     if streams.iter().any(|context| context.is_announcing()) {
         return Readiness::Undecided;
@@ -154,11 +178,12 @@ async fn step(
         Some(bound.bind_definitions(*stream, &context.source.tables()?.last_definitions()?))
     };
     let published = streams.iter().map(published).collect::<Option<Vec<_>>>();
+
     // A previous process may also have held readers for a change that its stream has yet to repeat.
     let has_announced = streams.iter().any(|context| context.notes.count() > 0);
     let readiness = follower.catch_up_with_notes(&decided, published.as_deref()).await;
     if readiness == Readiness::Due && has_announced {
-        end_hold(view, Some(change)).await;
+        end_hold(view, change).await;
     }
     readiness
 }

@@ -1,16 +1,17 @@
 //! Promotes the replica: reads the sources that still respond, applies everything that is complete,
 //! and hands the rest to the replica, which lists it.
 //!
-//! The streams continue afterward. What a returning source sends is staged and never applied, so the
-//! list can be completed from it.
+//! The streams continue afterward. What a returning source sends is staged and never applied, so
+//! the list can be completed from it.
 
-use crate::Inspector;
+use crate::inspector::{Inspector, LeaderView};
 use crate::limits::{
     CUT_POLL_INTERVAL, GAPS_PAUSE_FACTOR, PROMOTION_CHECK_TIMEOUT, PROMOTION_PROBE_TIMEOUT,
     PROMOTION_SAFE_TIME_TIMEOUT, READINESS_POLL_INTERVAL, SEQUENCES_READ_EVERY,
 };
 use crate::pull::StreamContext;
 use crate::schema_pacer::{awaited_change, end_hold};
+use crate::tablets::ApplyFailure;
 use futures::FutureExt;
 use futures::future::{join_all, try_join_all};
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use untorn_api::tablet::Sources;
 use untorn_core::coordinator::{CommitOrder, Coordinator, CopyState, TransactionStatus};
 use untorn_core::pg_text::timestamp;
 use untorn_core::problem::{Kind, Problem};
-use untorn_core::record::{HybridTime, OpId};
+use untorn_core::record::{HybridTime, LogPosition, OpId};
 
 fn leader_problem(error: LeaderError) -> Problem {
     error.to_string().into()
@@ -51,7 +52,10 @@ impl Inspector {
         self.local_leader.as_ref()?.reader.tablets.named().first()?.leader.promotable()
     }
 
-    /// `differences` yields the problems of tables, and is awaited last. `limit` applies to each step.
+    /// Promotes the replica, or reports what a promotion would lose, as the request says.
+    ///
+    /// `differences` yields the problems of tables, and is awaited last. `limit` applies to each
+    /// step.
     ///
     /// # Errors
     /// Why the replica cannot be promoted, whatever loss is accepted.
@@ -66,17 +70,19 @@ impl Inspector {
         let mut report =
             Box::pin(self.account_for_rows(replica, request, differences, limit)).await?;
         let is_promoted = !report.promoted_at.is_empty();
+
         // The rest comes after the promotion, so that it can neither prevent nor delay one.
         match request.action() {
             PromoteAction::UpdateMissing => {}
             PromoteAction::Check if is_promoted => {}
             PromoteAction::Check => {
                 if request.is_switchover {
-                    timeout(limit, replica.refresh_views(self.until_caught_up().boxed()))
-                        .await
-                        .map_err(
-                            |_| "timed out refreshing the materialized views; raise --timeout",
-                        )?;
+                    let refresh = replica.refresh_views(self.until_caught_up().boxed());
+                    if timeout(limit, refresh).await.is_err() {
+                        return Err(
+                            "timed out refreshing the materialized views; raise --timeout".into()
+                        );
+                    }
                 }
                 replica.find_gaps(&mut report).await;
             }
@@ -129,6 +135,7 @@ impl Inspector {
                 sleep(pause.clamp(READINESS_POLL_INTERVAL, 10 * READINESS_POLL_INTERVAL)).await;
             }
         };
+
         tokio::select! {
             () = views => {}
             () = gaps => {}
@@ -158,6 +165,7 @@ impl Inspector {
                 .await
                 .map_err(leader_problem)?;
         }
+
         let mut report = Report::default();
         let deadline = || Instant::now() + limit;
         self.read_service_to_now(deadline()).await?;
@@ -165,34 +173,30 @@ impl Inspector {
         for context in &read {
             self.examine(context, replica, request, &mut report).await?;
         }
+
         let examined_at = self.clock.now();
         if !request.is_catalog_unchanged {
-            read.iter().for_each(|context| context.wake_copier());
+            for context in &read {
+                context.wake_copier();
+            }
         }
-        // A second reading finds the other branches of what the first one found committed.
-        let committed = self
-            .query(|coordinator, _| coordinator.undiscovered())
-            .await
-            .map_err(leader_problem)?;
-        let read = self.read_to_end(read, deadline()).await?;
-        let read: Vec<String> = read.iter().map(|context| context.name.clone()).collect();
-        let passed = read.clone();
-        let decided = view
-            .leader
-            .update(move |coordinator, now| coordinator.handle_last_round(now, committed, &passed));
-        decided.await.map_err(leader_problem)?;
+        let read = self.take_last_round(read, limit).await?;
+
         if !is_update {
             self.until_applied(action, deadline()).await?;
             if !request.is_catalog_unchanged {
-                report.risks.extend(self.unchecked_since(&read, examined_at).await);
+                if let Some(risk) = self.unchecked_since(&read, examined_at).await {
+                    report.risks.push(risk);
+                }
+                // The check may have found a migration, which must be applied too.
                 self.until_applied(action, deadline()).await?;
             }
-            let failures = self.apply_failures().into_iter().map(|failure| failure.cause);
-            report.risks.extend(
-                failures
-                    .filter(|cause| cause.kind != Kind::ReplicaPromoted)
-                    .map(|cause| cause.to_string()),
-            );
+
+            for failure in self.apply_failures() {
+                if failure.cause.kind != Kind::ReplicaPromoted {
+                    report.risks.push(failure.cause.to_string());
+                }
+            }
         }
         report.risks.extend(differences.await);
         let received = self.query(move |coordinator, _| received(coordinator, &read, report));
@@ -201,7 +205,32 @@ impl Inspector {
             .await
     }
 
-    /// A CDC service's log has no known end. Waits until safe time is the current time, or no longer advances.
+    /// Reads the streams to their end once more, which finds the other branches of what the first
+    /// reading found committed, and has the leader decide those transactions. Returns the names of
+    /// the streams that could be read.
+    async fn take_last_round(
+        &self,
+        streams: Vec<Arc<StreamContext>>,
+        limit: Duration,
+    ) -> Result<Vec<String>, Problem> {
+        let committed = self
+            .query(|coordinator, _| coordinator.undiscovered())
+            .await
+            .map_err(leader_problem)?;
+        let read = self.read_to_end(streams, Instant::now() + limit).await?;
+        let names: Vec<String> = read.iter().map(|context| context.name.clone()).collect();
+
+        let passed = names.clone();
+        self.leader_view()?
+            .leader
+            .update(move |coordinator, now| coordinator.handle_last_round(now, committed, &passed))
+            .await
+            .map_err(leader_problem)?;
+        Ok(names)
+    }
+
+    /// Waits until a CDC service's safe time is the current time, or no longer advances. Unlike a
+    /// WAL, its log has no known end.
     async fn read_service_to_now(&self, deadline: Instant) -> Result<(), Problem> {
         let now = self.clock.now();
         let is_read = |context: Arc<StreamContext>| {
@@ -231,31 +260,41 @@ impl Inspector {
         streams: Vec<Arc<StreamContext>>,
         deadline: Instant,
     ) -> Result<Vec<Arc<StreamContext>>, Problem> {
-        let read = |context: Arc<StreamContext>| async move {
-            let Some(wal) = context.source.wal() else { return Ok(None) };
-            let Some(end) = probe(wal.flush()).await else { return Ok(None) };
-            context.request_retry();
-            let mut reached = None;
-            let mut advanced_at = Instant::now();
-            loop {
-                let head = self.head(&context).await?;
-                if head >= Some(OpId::end_of_term(end)) {
-                    return Ok::<_, Problem>(Some(context));
-                }
-                // A running stream may be in the middle of a large transaction.
-                let may_advance =
-                    context.progress().state == StreamState::Running && Instant::now() < deadline;
-                if head != reached {
-                    (reached, advanced_at) = (head, Instant::now());
-                } else if !may_advance && advanced_at.elapsed() > PROMOTION_PROBE_TIMEOUT {
-                    return Ok(None);
-                }
-                pause(deadline, &format!("reading {}", context.name)).await?;
-            }
-        };
-        Ok(try_join_all(streams.into_iter().map(read)).await?.into_iter().flatten().collect())
+        let reads = streams.into_iter().map(|context| self.read_stream_to_end(context, deadline));
+        Ok(try_join_all(reads).await?.into_iter().flatten().collect())
     }
 
+    /// Returns the stream once it has reached the end of its WAL, or `None` if it cannot.
+    async fn read_stream_to_end(
+        &self,
+        context: Arc<StreamContext>,
+        deadline: Instant,
+    ) -> Result<Option<Arc<StreamContext>>, Problem> {
+        let Some(wal) = context.source.wal() else { return Ok(None) };
+        let Some(end) = probe(wal.flush()).await else { return Ok(None) };
+        context.request_retry();
+        let mut reached = None;
+        let mut advanced_at = Instant::now();
+        loop {
+            let head = self.head(&context).await?;
+            if head >= Some(OpId::end_of_term(end)) {
+                return Ok(Some(context));
+            }
+
+            // A running stream may be in the middle of a large transaction.
+            let may_advance =
+                context.progress().state == StreamState::Running && Instant::now() < deadline;
+            if head != reached {
+                reached = head;
+                advanced_at = Instant::now();
+            } else if !may_advance && advanced_at.elapsed() > PROMOTION_PROBE_TIMEOUT {
+                return Ok(None);
+            }
+            pause(deadline, &format!("reading {}", context.name)).await?;
+        }
+    }
+
+    /// Returns the position that a stream has reached according to the leader.
     async fn head(&self, context: &StreamContext) -> Result<Option<OpId>, Problem> {
         let name = context.name.clone();
         self.query(move |coordinator, _| coordinator.head(&name)).await.map_err(leader_problem)
@@ -269,18 +308,21 @@ impl Inspector {
         request: PromoteRequest,
         report: &mut Report,
     ) -> Result<(), Problem> {
-        let (name, Some(wal)) = (&context.name, context.source.wal()) else { return Ok(()) };
-        // A switchover itself keeps the clients away, and its check precedes that.
+        let name = &context.name;
+        let Some(wal) = context.source.wal() else { return Ok(()) };
+        // A switchover keeps clients away by itself, but only after its check. So its clients are a
+        // risk only at the handover.
         let is_handover = request.is_switchover && request.action() == PromoteAction::WithoutLoss;
         if !request.is_switchover {
             report
                 .warnings
                 .push(format!("{name} still accepts writes; keep applications away from it"));
         }
+
         let _turn = context.sequence_turn.lock().await;
-        let Some((clients, sequences)) =
-            probe(wal.other_clients()).await.zip(probe(wal.sequences()).await)
-        else {
+        let clients = probe(wal.other_clients()).await;
+        let sequences = probe(wal.sequences()).await;
+        let Some((clients, sequences)) = clients.zip(sequences) else {
             report.risks.push(format!("the sessions and sequences of {name} could not be read"));
             return Ok(());
         };
@@ -290,6 +332,7 @@ impl Inspector {
                 clients.join(", ")
             ));
         }
+
         if !is_handover {
             for what in probe(wal.unpublished()).await.unwrap_or_default() {
                 report.warnings.push(format!("not replicated from {name}: {what}"));
@@ -298,8 +341,8 @@ impl Inspector {
         replica.record_sequences(name, &sequences).await
     }
 
-    /// A migration may change rows without sending them. Waits until these servers' tables have been
-    /// checked again, and returns a risk if they are not.
+    /// Waits until these servers' tables have been checked after `time`, because a migration may
+    /// change rows without sending them. Returns a risk if they are not.
     async fn unchecked_since(&self, servers: &[String], time: HybridTime) -> Option<String> {
         // Without all servers a check may never finish, and the loss must be accepted anyway.
         let has_all = servers.len() == self.streams.iter().count();
@@ -317,43 +360,33 @@ impl Inspector {
         }
     }
 
-    /// Waits until the replica has applied the decisions so far, or all that it can without an operator.
+    /// Waits until the replica has applied the decisions so far, or all that it can without an
+    /// operator.
     async fn until_applied(&self, action: PromoteAction, deadline: Instant) -> Result<(), Problem> {
         let is_forced = action == PromoteAction::AcceptLoss;
         if is_forced && let Some(replica) = self.promotable() {
             replica.waive_access(deadline.saturating_duration_since(Instant::now()));
         }
-        // New definitions cannot be read from a source that is gone, but its rows are complete.
         let view = self.leader_view()?;
-        let started_at = Instant::now();
-        while let Some(change) = awaited_change(view).await {
-            if started_at.elapsed() >= PROMOTION_PROBE_TIMEOUT {
-                end_hold(view, Some(change)).await;
-                break;
-            }
-            sleep(CUT_POLL_INTERVAL).await;
-        }
-        let target = self.query(|coordinator, _| {
-            let state = coordinator.state();
-            state.safe?;
-            match state.holds.current() {
-                Some(hold) => (!hold.is_rebuild).then_some(hold.at),
-                None => Some(coordinator.durable()),
-            }
-        });
+        end_schema_hold(view).await;
+
+        let target = self.query(|coordinator, _| last_consistent_position(coordinator));
         let Some(target) = target.await.map_err(leader_problem)? else { return Ok(()) };
-        let is_stuck = || {
-            self.apply_failures().iter().any(|failure| {
-                match failure.cause.kind {
-                    _ if failure.stopped => true,
-                    Kind::ReplicaUnavailable => false,
-                    Kind::AccessExceeded => !is_forced,
-                    // It may be transient, and otherwise becomes a risk in the report.
-                    Kind::Other => Instant::now() + CUT_POLL_INTERVAL >= deadline,
-                    _ => true,
-                }
-            })
+
+        let is_lasting = |failure: &ApplyFailure| {
+            if failure.stopped {
+                return true;
+            }
+            match failure.cause.kind {
+                Kind::ReplicaUnavailable => false,
+                Kind::AccessExceeded => !is_forced,
+                // The failure may be transient, and otherwise becomes a risk in the report.
+                Kind::Other => Instant::now() + CUT_POLL_INTERVAL >= deadline,
+                _ => true,
+            }
         };
+
+        let is_stuck = || self.apply_failures().iter().any(is_lasting);
         // The source of a lost copy may be gone. The report names the table.
         let tablets = view.reader.tablets.named();
         let lost = tablets.first().and_then(|only| Some(only.leader.direct_copies()?.lost()));
@@ -366,62 +399,94 @@ impl Inspector {
 
     /// Keeps the replica informed of the sources' sequences. Runs for as long as it is polled.
     pub(super) async fn watch_sequences(&self) {
-        let watch = |context: Arc<StreamContext>| async move {
-            let (Some(replica), Some(wal)) = (self.promotable(), context.source.wal()) else {
-                return;
-            };
-            let mut read_at = None;
-            let mut recorded = Vec::new();
-            loop {
-                let refresh = async {
-                    let head = self.head(&context).await?;
-                    if head != read_at && context.opened().is_some() {
-                        let _turn = context.sequence_turn.lock().await;
-                        let values = wal.sequences().await.map_err(SourceError::into_problem)?;
-                        let changed = if values == recorded { &[] } else { &values[..] };
-                        replica.record_sequences(&context.name, changed).await?;
-                        (read_at, recorded) = (head, values);
-                    }
-                    Ok::<_, Problem>(())
-                };
-                sleep(SEQUENCES_READ_EVERY).await;
-                // The stream or the replica reports a lasting cause, and a promotion's margin grows.
-                if let Err(cause) = refresh.await {
-                    debug!(stream = context.name, %cause, "could not record the sequences");
-                }
-            }
-        };
-        join_all(self.streams.iter().map(watch)).await;
+        join_all(self.streams.iter().map(|context| self.watch_sequences_of(context))).await;
         std::future::pending().await
+    }
+
+    /// Periodically records one server's sequences, if its stream has advanced since the last time.
+    async fn watch_sequences_of(&self, context: Arc<StreamContext>) {
+        let Some(replica) = self.promotable() else { return };
+        let Some(wal) = context.source.wal() else { return };
+        let mut read_at = None;
+        let mut recorded = Vec::new();
+        loop {
+            let refresh = async {
+                let head = self.head(&context).await?;
+                if head != read_at && context.opened().is_some() {
+                    let _turn = context.sequence_turn.lock().await;
+                    let values = wal.sequences().await.map_err(SourceError::into_problem)?;
+                    let changed = if values == recorded { &[] } else { &values[..] };
+                    replica.record_sequences(&context.name, changed).await?;
+                    read_at = head;
+                    recorded = values;
+                }
+                Ok::<_, Problem>(())
+            };
+            sleep(SEQUENCES_READ_EVERY).await;
+
+            // The stream or the replica reports a lasting cause, and a promotion's margin grows.
+            if let Err(cause) = refresh.await {
+                debug!(stream = context.name, %cause, "could not record the sequences");
+            }
+        }
     }
 }
 
-/// `read` are the servers that were read to the end of their WAL.
-fn received(coordinator: &Coordinator, read: &[String], mut report: Report) -> Received {
-    let state = coordinator.state();
-    let has_common_clock = state.commit_order == CommitOrder::CommonClock;
-    if has_common_clock {
-        let safe = state.safe.map_or(HybridTime::MIN, |(_, time)| time);
-        report.risks.push(format!(
-            "the CDC service was read up to {}, and cannot say whether anything commits later",
-            timestamp::utc(safe.micros())
-        ));
-        if state.generation.is_copying() {
-            report.risks.push("a copy from the CDC service is unfinished".to_owned());
+/// Waits briefly for a hold for a schema change to end, and then ends it. New definitions cannot be
+/// read from a source that is gone, but its rows are complete.
+async fn end_schema_hold(view: &LeaderView) {
+    let started_at = Instant::now();
+    while let Some(change) = awaited_change(view).await {
+        if started_at.elapsed() >= PROMOTION_PROBE_TIMEOUT {
+            end_hold(view, change).await;
+            return;
         }
-        report
-            .warnings
-            .push("a CDC service sends no sequences; set the replica's yourself".to_owned());
+        sleep(CUT_POLL_INTERVAL).await;
     }
-    for record in state.streams.iter().filter(|record| !record.left && !has_common_clock) {
+}
+
+/// Returns the last position of the log that the replica may show. There is none before the first
+/// cut, or during a rebuild.
+fn last_consistent_position(coordinator: &Coordinator) -> Option<LogPosition> {
+    let state = coordinator.state();
+    state.safe?;
+    match state.holds.current() {
+        Some(hold) if hold.is_rebuild => None,
+        Some(hold) => Some(hold.at),
+        None => Some(coordinator.durable()),
+    }
+}
+
+/// Adds to the report what the replica may lack of a CDC service.
+fn report_service(coordinator: &Coordinator, report: &mut Report) {
+    let state = coordinator.state();
+    let safe = state.safe.map_or(HybridTime::MIN, |(_, time)| time);
+    report.risks.push(format!(
+        "the CDC service was read up to {}, and cannot say whether anything commits later",
+        timestamp::utc(safe.micros())
+    ));
+    if state.generation.is_copying() {
+        report.risks.push("a copy from the CDC service is unfinished".to_owned());
+    }
+    report.warnings.push("a CDC service sends no sequences; set the replica's yourself".to_owned());
+}
+
+/// Adds to the report how far each PostgreSQL server was read, and what the replica may lack of it.
+fn report_servers(coordinator: &Coordinator, read: &[String], report: &mut Report) {
+    for record in coordinator.state().streams.iter().filter(|record| !record.left) {
         let name = record.name.clone();
         let is_read_to_end = read.contains(&record.name);
-        let head = coordinator.head(&name).filter(|_| record.joining.is_none()).unwrap_or_default();
+        let head = if record.joining.is_none() {
+            coordinator.head(&name).unwrap_or_default()
+        } else {
+            OpId::ZERO
+        };
         if !is_read_to_end {
             report
                 .risks
                 .push(format!("{name} was not read to its end, so its last commits are unknown"));
         }
+
         let copying = record.copies.iter().find(|copy| !copy.is_complete());
         if record.joining.is_some() || copying.is_some() {
             let what = copying.map_or("everything", |copy| &copy.table);
@@ -433,9 +498,26 @@ fn received(coordinator: &Coordinator, read: &[String], mut report: Report) -> R
             is_read_to_end,
         });
     }
+}
+
+/// Collects what the replica needs to list the transactions that it has not applied. `read` names
+/// the servers that were read to the end of their WAL.
+fn received(coordinator: &Coordinator, read: &[String], mut report: Report) -> Received {
+    let state = coordinator.state();
+    if state.commit_order == CommitOrder::CommonClock {
+        report_service(coordinator, &mut report);
+    } else {
+        report_servers(coordinator, read, &mut report);
+    }
+
     let finished = [TransactionStatus::Applied, TransactionStatus::Aborted];
-    let open = state.transactions.iter().filter(|t| !t.doomed && !finished.contains(&t.status()));
+    let open = state
+        .transactions
+        .iter()
+        .filter(|record| !record.doomed && !finished.contains(&record.status()));
+
     let copies = state.streams.iter().flat_map(|record| &record.copies);
+
     // An empty copy stands for a new table, whose rows are all in the stream.
     let copies =
         copies.filter(|copy| !matches!(copy.state, CopyState::Done { snapshot: OpId::ZERO, .. }));

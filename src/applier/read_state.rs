@@ -132,11 +132,8 @@ impl PullerStates {
     /// and a dead one must not keep its stream until the clock catches up.
     #[must_use]
     pub fn is_alive(&self, stream: SourceTabletId, now: HybridTime) -> bool {
-        let distance = |at: &HybridTime| at.micros().abs_diff(now.micros());
-        self.heartbeat_at
-            .get(&stream)
-            .map(distance)
-            .is_some_and(|micros| micros <= PULLER_SILENT_MS * 1_000)
+        let Some(heartbeat_at) = self.heartbeat_at.get(&stream) else { return false };
+        heartbeat_at.micros().abs_diff(now.micros()) <= PULLER_SILENT_MS * 1_000
     }
 }
 
@@ -167,7 +164,8 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_set_back_does_not_leave_a_stream_with_a_dead_puller() {
-        let [stream, silent] = [SourceTabletId(0), SourceTabletId(1)];
+        let stream = SourceTabletId(0);
+        let silent = SourceTabletId(1);
         let at = |seconds: u64| HybridTime::from_micros(seconds * 1_000_000);
         let pullers = PullerStates {
             heartbeat_at: BTreeMap::from([(stream, at(600))]),

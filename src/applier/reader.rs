@@ -13,7 +13,7 @@ use untorn_api::leader::LeaderError;
 use untorn_api::limits::PAGE_BYTES;
 use untorn_api::tablet::schema::ReplicaSchema;
 use untorn_api::tablet::{ReadPage, ReadRequest, TabletError, TabletSnapshot, VersionedRow};
-use untorn_core::coordinator::{Absence, ReadPoint, TabletMap};
+use untorn_core::coordinator::{Absence, Coordinator, ReadPoint, TabletMap};
 use untorn_core::problem::Kind;
 use untorn_core::record::{HybridTime, Key, LogPosition, TableId, TableSchema, matches_table};
 use untorn_core::router::Router;
@@ -82,47 +82,47 @@ impl NotReady {
     }
 }
 
+/// Checks that, according to the transaction log, a table lacks no rows at a read point.
+fn check_complete(coordinator: &Coordinator, table: String, at: ReadPoint) -> Result<(), NotReady> {
+    let ReadPoint { position, time } = at;
+    let state = coordinator.state();
+
+    if let Some(stream) = state.unreadable(&table, position) {
+        return Err(NotReady::Copying { stream: state.stream_name(stream).to_owned(), table });
+    }
+    if !coordinator.is_read_directly() && state.is_dropped(&table, position, time) {
+        return Err(NotReady::Incomplete(format!(
+            "table {table} was dropped or renamed at the source, or is no longer replicated"
+        )));
+    }
+    if let Some((from, until)) = state.holds.around(time) {
+        return Err(NotReady::Incomplete(format!(
+            "the replica has no consistent state as of {time}: it was held for a copy from \
+             {from} until {until}; specify a time outside this range"
+        )));
+    }
+
+    if let Some((from, until)) = state.generation.gap_around(time) {
+        return Err(NotReady::Incomplete(format!(
+            "the replica has no data as of {time}: the source was copied at {until}, and \
+             nothing was read between {from} and then; specify a time outside this range"
+        )));
+    }
+    if let Some((record, Absence { from, until, .. })) = state.absent(&table, time) {
+        return Err(NotReady::Incomplete(format!(
+            "{table} is incomplete at {time}: {} was being copied again, and its rows are \
+             missing from {from} until {until}; specify an earlier or later time",
+            record.name
+        )));
+    }
+    Ok(())
+}
+
 impl LeaderHandle {
     /// Checks that a replicated table is complete at a read point.
-    pub async fn check_readable(
-        &self,
-        table: &str,
-        ReadPoint { position, time }: ReadPoint,
-    ) -> Result<(), NotReady> {
+    pub async fn check_readable(&self, table: &str, at: ReadPoint) -> Result<(), NotReady> {
         let table = table.to_owned();
-        let not_ready = self.query(move |coordinator, _| {
-            let state = coordinator.state();
-            if let Some(stream) = state.unreadable(&table, position) {
-                return Some(NotReady::Copying {
-                    stream: state.stream_name(stream).to_owned(),
-                    table,
-                });
-            }
-            if !coordinator.is_read_directly() && state.is_dropped(&table, position, time) {
-                return Some(NotReady::Incomplete(format!(
-                    "table {table} was dropped or renamed at the source, or is no longer replicated"
-                )));
-            }
-            if let Some((from, until)) = state.holds.around(time) {
-                return Some(NotReady::Incomplete(format!(
-                    "the replica has no consistent state as of {time}: it was held for a copy from \
-                     {from} until {until}; specify a time outside this range"
-                )));
-            }
-            if let Some((from, until)) = state.generation.gap_around(time) {
-                return Some(NotReady::Incomplete(format!(
-                    "the replica has no data as of {time}: the source was copied at {until}, and \
-                     nothing was read between {from} and then; specify a time outside this range"
-                )));
-            }
-            let (record, Absence { from, until, .. }) = state.absent(&table, time)?;
-            Some(NotReady::Incomplete(format!(
-                "{table} is incomplete at {time}: {} was being copied again, and its rows are \
-                 missing from {from} until {until}; specify an earlier or later time",
-                record.name
-            )))
-        });
-        not_ready.await?.map_or(Ok(()), Err)
+        self.query(move |coordinator, _| check_complete(coordinator, table, at)).await?
     }
 
     /// Returns `at` if the table is complete there. Safe time lags briefly behind a copy that has
@@ -171,15 +171,11 @@ impl Reader {
 
     /// Returns the read point at safe time.
     pub fn safe(&self) -> Result<ReadPoint, NotReady> {
-        let (latest, safe) = {
-            let state = self.read_state.borrow();
-            (state.latest, state.safe)
-        };
-        let safe = latest.and(safe).ok_or(if latest.is_none() {
-            NotReady::Start
-        } else {
-            NotReady::NoSafePoint
-        })?;
+        let ReadState { latest, safe, .. } = *self.read_state.borrow();
+        if latest.is_none() {
+            return Err(NotReady::Start);
+        }
+        let safe = safe.ok_or(NotReady::NoSafePoint)?;
         self.check_tablets_ready()?;
         Ok(safe)
     }
@@ -274,6 +270,7 @@ impl Reader {
             }) {
                 return Err(TabletError::Refused(failure.cause));
             }
+
             match tablet.leader.read(request.clone()).await {
                 Err(TabletError::Indeterminate(_)) if Instant::now() < deadline => {
                     tokio::time::sleep(READ_RETRY_DELAY).await;
@@ -325,22 +322,22 @@ impl Reader {
     ) -> Result<Vec<VersionedRow>, TabletError> {
         let mut rows = Vec::new();
         for tablet in 0..self.tablet_count() {
-            let mut snapshot = self
-                .mapped(tablet)?
-                .leader
-                .snapshot(table.clone(), at.position, Some(keys))
-                .await?;
+            let tablet = self.mapped(tablet)?;
+            let mut snapshot =
+                tablet.leader.snapshot(table.clone(), at.position, Some(keys)).await?;
             loop {
-                match snapshot.next().await? {
-                    page if page.is_empty() => break,
-                    page => rows.extend(page),
+                let page = snapshot.next().await?;
+                if page.is_empty() {
+                    break;
                 }
+                rows.extend(page);
             }
         }
         Ok(rows)
     }
 
-    /// Like [`Self::scan`] for a replica that stores no old versions. Also returns the position that it shows.
+    /// Like [`Self::scan`] for a replica that stores no old versions. Also returns the position
+    /// that it shows.
     pub async fn scan_current(
         &self,
         table: &TableSchema,
@@ -366,6 +363,7 @@ impl Reader {
     }
 }
 
+/// A scan of one table at one read point; see [`Reader::scan`].
 pub struct TableScan {
     reader: Reader,
     table: TableId,
@@ -386,11 +384,13 @@ impl TableScan {
         while self.tablet < self.reader.tablet_count() {
             if let Some(rows) = self.next_from_snapshot().await? {
                 if rows.is_empty() {
-                    (self.tablet, self.snapshot) = (self.tablet + 1, None);
+                    self.tablet += 1;
+                    self.snapshot = None;
                     continue;
                 }
                 return Ok(Some(rows));
             }
+
             let request = ReadRequest {
                 table: self.table,
                 at: self.at,
@@ -404,6 +404,7 @@ impl TableScan {
             if self.after.is_none() {
                 self.tablet += 1;
             }
+
             if !page.rows.is_empty() {
                 return Ok(Some(page.rows));
             }

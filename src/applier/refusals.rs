@@ -1,15 +1,40 @@
 //! Operator actions for a write that the replica refuses: inspect it, retry it after fixing the
 //! cause, or skip its transaction.
 
-use super::inspector::Inspector;
+use super::inspector::{Inspector, NotLeader};
 use super::leader::LeaderCommand;
-use super::tablets::{ApplyFailure, ApplyQueue};
-use std::sync::Arc;
+use super::tablets::{ApplyFailure, NamedTablet};
 use std::time::Duration;
 use tracing::warn;
-use untorn_api::tablet::SkipEffects;
+use untorn_api::leader::LeaderError;
+use untorn_api::tablet::{SkipEffects, TabletError};
 use untorn_core::coordinator::{Coordinator, Promise, SkipResult};
 use untorn_core::record::{HybridTime, TransactionId};
+
+/// Why a transaction could not be skipped, or a table's difference not be accepted.
+#[derive(Debug, thiserror::Error)]
+pub enum SkipError {
+    #[error(transparent)]
+    NotLeader(#[from] NotLeader),
+    #[error(transparent)]
+    Leader(#[from] LeaderError),
+    #[error(transparent)]
+    Tablet(#[from] TabletError),
+    #[error(
+        "{table} has not left a publication and is not missing skipped changes; see untorn status"
+    )]
+    NoDifference { table: String },
+    #[error(
+        "the replica does not refuse {requested}: it refuses {refused}; only a refused \
+         transaction can be skipped"
+    )]
+    OtherRefused { requested: String, refused: TransactionId },
+    #[error(
+        "the replica does not refuse {requested}: no transaction is refused; only a refused \
+         transaction can be skipped"
+    )]
+    NoneRefused { requested: String },
+}
 
 /// A transaction that an operator skipped.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -55,11 +80,13 @@ impl Inspector {
     /// process leads.
     #[must_use]
     pub fn apply_failures(&self) -> Vec<ApplyFailure> {
-        self.local_leader
-            .iter()
-            .flat_map(|local_leader| &local_leader.queues)
-            .filter_map(|queue| queue.failure())
-            .collect()
+        self.apply_queues().iter().filter_map(|queue| queue.failure()).collect()
+    }
+
+    /// Returns the transactions that replica tablets currently refuse.
+    fn refused_transactions(&self) -> Vec<TransactionId> {
+        let writes = self.apply_failures().into_iter().filter_map(|failure| failure.refused);
+        writes.map(|write| write.transaction).collect()
     }
 
     /// Immediately retries everything that is waiting or stopped: replica tablets that do not
@@ -70,33 +97,36 @@ impl Inspector {
             let resumed = view.leader.update(Coordinator::handle_retry);
             tokio::time::timeout(Duration::from_secs(2), resumed).await.ok();
         }
-        let failing = self
-            .local_leader
-            .iter()
-            .flat_map(|local_leader| &local_leader.queues)
-            .filter_map(|queue| Some((queue, queue.failure()?)));
-        let retry_tablet = |(queue, failure): (&Arc<ApplyQueue>, ApplyFailure)| {
-            queue.request_retry();
-            failure.tablet
-        };
-        let tablets = failing.map(retry_tablet).collect();
-        let waiting = self.streams.iter().filter(|context| context.request_retry());
-        let streams = waiting.map(|context| context.name.clone()).collect();
-        let copies = self.streams.iter().flat_map(|context| {
-            context
-                .request_copies()
-                .into_iter()
-                .map(move |table| format!("{table} of {}", context.name))
-        });
-        Retried { tablets, streams, copies: copies.collect() }
+
+        let mut retried = Retried::default();
+        for queue in self.apply_queues() {
+            if let Some(failure) = queue.failure() {
+                queue.request_retry();
+                retried.tablets.push(failure.tablet);
+            }
+        }
+
+        for context in self.streams.iter() {
+            let was_waiting = context.request_retry();
+            if was_waiting {
+                retried.streams.push(context.name.clone());
+            }
+        }
+
+        for context in self.streams.iter() {
+            for table in context.request_copies() {
+                retried.copies.push(format!("{table} of {}", context.name));
+            }
+        }
+        retried
     }
 
     async fn update<T: Send + 'static>(
         &self,
         update: impl FnOnce(&mut Coordinator, HybridTime) -> Promise<T> + Send + 'static,
-    ) -> Result<T, String> {
+    ) -> Result<T, SkipError> {
         let view = self.leader_view()?;
-        view.leader.update(update).await.map_err(|error| error.to_string())
+        Ok(view.leader.update(update).await?)
     }
 
     /// Accepts that a table, or every table with `*`, differs from its source as status reports.
@@ -104,16 +134,13 @@ impl Inspector {
     ///
     /// # Errors
     /// Status reports no acceptable difference for that table.
-    pub async fn accept_table(&self, table: &str) -> Result<Vec<String>, String> {
+    pub async fn accept_table(&self, table: &str) -> Result<Vec<String>, SkipError> {
         let name = table.to_owned();
         let tables = self
             .update(move |coordinator, now| coordinator.handle_accept_table(now, &name))
             .await?;
         if tables.is_empty() {
-            return Err(format!(
-                "{table} has not left a publication and is not missing skipped changes; see untorn \
-                 status"
-            ));
+            return Err(SkipError::NoDifference { table: table.to_owned() });
         }
         warn!(
             tables = tables.join(", "),
@@ -123,7 +150,7 @@ impl Inspector {
     }
 
     /// Accepts the partially visible transactions, if this is the latest of them.
-    async fn accept_partial(&self, transaction: &str) -> Result<bool, String> {
+    async fn accept_partial(&self, transaction: &str) -> Result<bool, SkipError> {
         let name = transaction.to_owned();
         self.update(move |coordinator, now| coordinator.handle_accept_partial(now, &name)).await
     }
@@ -132,14 +159,17 @@ impl Inspector {
     async fn skip_cdc_transaction(&self, transaction: &str) -> Option<Skipped> {
         let leader = &self.local_leader.as_ref()?.leader;
         let transaction = transaction.to_owned();
-        let SkipResult { id, source, omitted: left_out } =
-            leader.request(|reply| LeaderCommand::Skip { transaction, reply }).await.ok()??;
+        let response = leader.request(|reply| LeaderCommand::Skip { transaction, reply }).await;
+        let Ok(Some(SkipResult { id, source, omitted: left_out })) = response else { return None };
         warn!(
             source_id = %source,
             left_out = left_out.join("; "),
             "an operator skipped a transaction; it is missing from the replica"
         );
-        self.streams.iter().for_each(|context| _ = context.request_retry());
+        for context in self.streams.iter() {
+            context.request_retry();
+        }
+
         let transaction =
             TransactionName { transaction: id.unwrap_or_default(), source_id: source.to_string() };
         Some(Skipped { transaction, dependents: Vec::new(), left_out, was_visible: false })
@@ -148,14 +178,11 @@ impl Inspector {
     /// Skips a transaction that a replica tablet refuses, or that a CDC service does not correct.
     ///
     /// # Errors
-    /// A human-readable message if no tablet refuses the transaction.
-    pub async fn skip(&self, transaction: &str) -> Result<Skipped, String> {
-        // A stream that the replica has stopped names the transaction by its number, which is no ID of a service.
-        let is_refused = self
-            .apply_failures()
-            .into_iter()
-            .filter_map(|failure| failure.refused)
-            .any(|write| write.transaction.to_string() == transaction);
+    /// No tablet refuses the transaction.
+    pub async fn skip(&self, transaction: &str) -> Result<Skipped, SkipError> {
+        // A transaction that the replica refuses is named by untorn's number, which must not be
+        // mistaken for a CDC service's ID.
+        let is_refused = self.refused_transactions().iter().any(|id| id.to_string() == transaction);
         if !is_refused && let Some(skipped) = self.skip_cdc_transaction(transaction).await {
             return Ok(skipped);
         }
@@ -171,65 +198,66 @@ impl Inspector {
                 was_visible: true,
             });
         }
+        self.skip_refused(transaction).await
+    }
+
+    /// Skips a transaction at the replica tablet that refuses it, and lets that tablet continue.
+    async fn skip_refused(&self, transaction: &str) -> Result<Skipped, SkipError> {
         let name = transaction.to_owned();
         let matching = move |coordinator: &Coordinator, _: HybridTime| {
             coordinator.explain(&name).iter().map(|found| found.id).collect::<Vec<_>>()
         };
-        let matching = self.query(matching).await.map_err(|error| error.to_string())?;
-        for queue in self.local_leader.iter().flat_map(|local_leader| &local_leader.queues) {
+        let matching = self.query(matching).await?;
+
+        for queue in self.apply_queues() {
             let Some(ApplyFailure { tablet, refused: Some(write), .. }) = queue.failure() else {
                 continue;
             };
+
             // The leader has forgotten a transaction that waited for the end of a hold.
             if !matching.contains(&write.transaction)
                 && write.transaction.to_string() != transaction
             {
                 continue;
             }
-            let reader = self.reader();
-            let named = reader
-                .iter()
-                .flat_map(|reader| reader.tablets.named())
-                .find(|named| named.name == tablet);
-            let Some(named) = named else { continue };
-            let effects =
-                named.leader.skip(write.transaction).await.map_err(|error| error.to_string())?;
-            let SkipEffects { tables, dependents } = effects;
-            self.update(move |coordinator, now| {
-                coordinator.handle_skipped_at_replica(now, write.transaction, tables)
-            })
-            .await?;
-            let names = move |coordinator: &Coordinator, _: HybridTime| Skipped {
-                transaction: transaction_name(coordinator, write.transaction),
-                dependents: dependents
-                    .iter()
-                    .map(|&dependent| transaction_name(coordinator, dependent))
-                    .collect(),
-                left_out: Vec::new(),
-                was_visible: false,
-            };
-            let skipped = self.query(names).await.map_err(|error| error.to_string())?;
-            warn!(
-                tablet,
-                transaction = %skipped.transaction.transaction,
-                source_id = %skipped.transaction.source_id,
-                dependents = skipped.dependents.len(),
-                "an operator skipped the refused transaction"
-            );
+
+            let tablets = self.leader_view()?.reader.tablets.named();
+            let Some(tablet) = tablets.iter().find(|named| named.name == tablet) else { continue };
+            let skipped = self.skip_at(tablet, write.transaction).await?;
+
             // The next attempt may take long, and its remedy must not be followed twice.
             queue.set_failure(None);
             queue.request_retry();
             return Ok(skipped);
         }
-        let refused: Vec<_> =
-            self.apply_failures().into_iter().filter_map(|failure| failure.refused).collect();
-        let hint = match refused.first() {
-            Some(write) => format!("it refuses {}", write.transaction),
-            None => "no transaction is refused".to_owned(),
+
+        let requested = transaction.to_owned();
+        match self.refused_transactions().first() {
+            Some(&refused) => Err(SkipError::OtherRefused { requested, refused }),
+            None => Err(SkipError::NoneRefused { requested }),
+        }
+    }
+
+    /// Has a tablet skip a transaction, and logs which tables now lack its writes.
+    async fn skip_at(&self, tablet: &NamedTablet, id: TransactionId) -> Result<Skipped, SkipError> {
+        let SkipEffects { tables, dependents } = tablet.leader.skip(id).await?;
+        self.update(move |coordinator, now| coordinator.handle_skipped_at_replica(now, id, tables))
+            .await?;
+
+        let describe = move |coordinator: &Coordinator, _: HybridTime| Skipped {
+            transaction: transaction_name(coordinator, id),
+            dependents: dependents.iter().map(|&id| transaction_name(coordinator, id)).collect(),
+            left_out: Vec::new(),
+            was_visible: false,
         };
-        Err(format!(
-            "the replica does not refuse {transaction}: {hint}; only a refused transaction can be \
-             skipped"
-        ))
+        let skipped = self.query(describe).await?;
+        warn!(
+            tablet = tablet.name,
+            transaction = %skipped.transaction.transaction,
+            source_id = %skipped.transaction.source_id,
+            dependents = skipped.dependents.len(),
+            "an operator skipped the refused transaction"
+        );
+        Ok(skipped)
     }
 }

@@ -12,29 +12,37 @@ pub enum ScanAt {
     Safe,
     /// Everything decided so far.
     Latest,
+    /// The state at a past time.
     Time(HybridTime),
 }
 
+/// The error for a text that does not name a read point.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "expected safe, latest, a time such as '2026-12-23 08:40:11+01', or a hybrid time (a number)"
+)]
+pub struct ParseScanAtError;
+
 impl FromStr for ScanAt {
-    type Err = String;
+    type Err = ParseScanAtError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
             "safe" => Ok(Self::Safe),
             "latest" => Ok(Self::Latest),
-            time => {
-                let hybrid = time.parse().ok();
-                // A timestamp includes all commits within its microsecond.
-                let from_timestamp =
-                    || Some(HybridTime::from_micros(timestamp::from_text(time)? + 1).previous());
-                hybrid.or_else(from_timestamp).map(Self::Time).ok_or_else(|| {
-                    "expected safe, latest, a time such as '2026-12-23 08:40:11+01', or a hybrid \
-                     time (a number)"
-                        .to_owned()
-                })
-            }
+            time => parse_time(time).map(Self::Time).ok_or(ParseScanAtError),
         }
     }
+}
+
+/// Parses a hybrid time or a timestamp.
+fn parse_time(text: &str) -> Option<HybridTime> {
+    if let Ok(time) = text.parse() {
+        return Some(time);
+    }
+    // A timestamp includes all commits within its microsecond.
+    let micros = timestamp::from_text(text)?;
+    Some(HybridTime::from_micros(micros + 1).previous())
 }
 
 impl ScanAt {

@@ -1,5 +1,5 @@
-//! Decides when the replica's schema may catch up with the sources': once the rows have. Until then,
-//! rows may arrive that need the old columns, or violate the new constraints.
+//! Decides when the replica's schema may catch up with the sources': once the rows have. Until
+//! then, rows may arrive that need the old columns, or violate the new constraints.
 //!
 //! If an event trigger announced the change, readers are held, and it is enough that those rows are
 //! decided: the replica then applies them and the definitions in one transaction. `noted_changes`
@@ -40,6 +40,7 @@ struct Version {
 }
 
 impl Version {
+    /// Records where each server's WAL ends, and has the publications read again.
     async fn new(
         number: u64,
         change: Option<u64>,
@@ -47,22 +48,22 @@ impl Version {
         clock: &Clock,
     ) -> Result<Self, Problem> {
         let seen_at = clock.now();
-        streams.iter().for_each(|context| context.wake_copier());
+        for context in streams {
+            context.wake_copier();
+        }
         let mut ends = Vec::new();
         for context in streams {
-            ends.extend(
-                context
-                    .source
-                    .wal()
-                    .map(|wal| wal.flush().map_ok(|end| (context.name.clone(), end))),
-            );
+            if let Some(wal) = context.source.wal() {
+                ends.push(wal.flush().map_ok(|end| (context.name.clone(), end)));
+            }
         }
         let wal =
             try_join_all(ends).await.map_err(SourceError::into_problem)?.into_iter().collect();
         Ok(Self { number, change, seen_at, wal, position: None })
     }
 
-    /// Returns a position of the log that has all rows of this version, and the copies that it causes.
+    /// Returns a position of the log that has all rows of this version, and the copies that it
+    /// causes.
     async fn decided_at(
         &mut self,
         view: &LeaderView,
@@ -70,21 +71,31 @@ impl Version {
     ) -> Result<Option<LogPosition>, Problem> {
         let found = view.leader.query(|coordinator, _| {
             let state = coordinator.state();
-            state
-                .safe
-                .and(last_copy(coordinator))
-                .map(|copied| (state.position, coordinator.decided_positions(), copied))
+            // Nothing is due before the first cut.
+            state.safe?;
+            let copied = last_copy(coordinator)?;
+            Some((state.position, coordinator.decided_positions(), copied))
         });
         let Some((position, reached, copied)) = found.await.map_err(|error| error.to_string())?
         else {
             return Ok(None);
         };
-        let is_decided = publications.as_of > self.seen_at
-            && self.wal.iter().all(|(server, end)| reached.get(server) >= Some(end));
-        Ok(is_decided.then(|| copied.max(*self.position.get_or_insert(position))))
+
+        // Only a later reading of the publications shows which copies this version causes.
+        let are_copies_known = publications.as_of > self.seen_at;
+        let are_rows_decided =
+            self.wal.iter().all(|(server, end)| reached.get(server) >= Some(end));
+        if !are_copies_known || !are_rows_decided {
+            return Ok(None);
+        }
+
+        // The first position is kept, because a busy replica never reaches the end of the log.
+        let position = *self.position.get_or_insert(position);
+        Ok(Some(position.max(copied)))
     }
 }
 
+/// Tracks a version of the sources' schemas until the replica has it. The table checker drives it.
 #[derive(Default)]
 pub(super) struct SchemaPacer {
     version: Option<Version>,
@@ -107,22 +118,23 @@ fn last_copy(coordinator: &Coordinator) -> Option<LogPosition> {
     is_settled.then(|| last_copy.unwrap_or_default().max(state.bound.last_altered_at()))
 }
 
+/// Returns the number of the schema change for which readers are held, if the schema follows.
 pub(super) async fn awaited_change(view: &LeaderView) -> Option<u64> {
     view.reader.replica_schema()?.follower()?;
     view.leader.query(|coordinator, _| coordinator.awaited_schema_change()).await.ok()?
 }
 
-pub(super) async fn end_hold(view: &LeaderView, change: Option<u64>) {
-    if let Some(change) = change {
-        view.leader
-            .update(move |coordinator, now| coordinator.handle_schema_ready(now, change))
-            .await
-            .ok();
-    }
+/// Tells the leader that readers need no longer wait for this schema change.
+pub(super) async fn end_hold(view: &LeaderView, change: u64) {
+    view.leader
+        .update(move |coordinator, now| coordinator.handle_schema_ready(now, change))
+        .await
+        .ok();
 }
 
-/// Lets readers have rows whose definitions are overdue, unless they would see rows twice or miss them.
-/// Runs for as long as it is polled, apart from the pacer, which may be waiting for a source.
+/// Lets readers have rows whose definitions are overdue, unless they would see rows twice or miss
+/// them. Runs for as long as it is polled. It is separate from the pacer, which may be waiting for
+/// a source.
 pub(super) async fn give_up_overdue_holds(view: &LeaderView) {
     let Some(follower) = view.reader.replica_schema().and_then(ReplicaSchema::follower) else {
         return;
@@ -135,6 +147,7 @@ pub(super) async fn give_up_overdue_holds(view: &LeaderView) {
             is_logged = false;
             continue;
         }
+
         let cause = match follower.has_moved_rows().await {
             Ok(false) => {
                 view.leader.update(|coordinator, now| coordinator.give_up_schema(now)).await.ok();
@@ -143,7 +156,8 @@ pub(super) async fn give_up_overdue_holds(view: &LeaderView) {
             Ok(true) => "a migration has dropped a table or a column, or moved a partition".into(),
             Err(problem) => problem,
         };
-        if !std::mem::replace(&mut is_logged, true) {
+        if !is_logged {
+            is_logged = true;
             warn!(parent: None, %cause, "readers keep waiting for the sources' definitions");
         }
     }
@@ -162,12 +176,15 @@ impl SchemaPacer {
             .is_some_and(|since| since.seconds_behind(now) < SCHEMA_PENDING_MAX.as_secs_f64())
     }
 
+    /// Returns why the replica's schema differs from the sources'. Except for a lock conflict, an
+    /// error is reported only if it outlasts a normal migration.
     pub(super) fn warning(&self, follower: &dyn SchemaFollower, now: HybridTime) -> Option<String> {
         let lasting = if self.is_migrating(now) { None } else { self.error.clone() };
         let Some(error) = follower.lock_conflict().or(lasting) else { return follower.warning() };
         Some(format!("the replica's schema may be behind: {}", error.sentence()))
     }
 
+    /// Brings the replica's schema as close to the sources' as its rows allow.
     pub(super) async fn step(
         &mut self,
         follower: &dyn SchemaFollower,
@@ -176,45 +193,61 @@ impl SchemaPacer {
         publications: &Publications,
         clock: &Clock,
     ) {
+        self.error = self.try_step(follower, view, streams, publications, clock).await.err();
+        advance_notes(follower, view, streams).await;
+    }
+
+    async fn try_step(
+        &mut self,
+        follower: &dyn SchemaFollower,
+        view: &LeaderView,
+        streams: &[Arc<StreamContext>],
+        publications: &Publications,
+        clock: &Clock,
+    ) -> Result<(), Problem> {
         let was_settled = self.pending_since.is_none();
         self.pending_since.get_or_insert_with(|| clock.now());
-        let step = async {
-            let change = awaited_change(view).await;
-            let freshness =
-                if was_settled && change.is_none() { Freshness::LastPoll } else { Freshness::Now };
-            let (number, is_settled) = follower.version(freshness).await?;
-            // Even an unchanged schema may come with a rewritten table.
-            if is_settled && change.is_none() {
-                if let count @ 1.. = follower.builds() {
-                    return Err(format!("indexes and constraints are being built: {count}").into());
-                }
-                (self.pending_since, self.has_migrated) = (None, false);
-                return Ok(());
+
+        let change = awaited_change(view).await;
+        let freshness =
+            if was_settled && change.is_none() { Freshness::LastPoll } else { Freshness::Now };
+        let (number, is_settled) = follower.version(freshness).await?;
+
+        // Even an unchanged schema may come with a rewritten table.
+        if is_settled && change.is_none() {
+            let count = follower.builds();
+            if count > 0 {
+                return Err(format!("indexes and constraints are being built: {count}").into());
             }
-            let version = match self.version.take().filter(|known| {
-                known.number == number && (change.is_none() || known.change == change)
-            }) {
-                Some(known) => known,
-                None => Version::new(number, change, streams, clock).await?,
-            };
-            let Some(position) =
-                self.version.insert(version).decided_at(view, publications).await?
-            else {
-                return Ok(());
-            };
-            if change.is_some() {
-                follower.catch_up_with_rows(position, number, &publications.tables);
-                end_hold(view, change).await;
-            } else if view.reader.is_visible(position) {
-                follower.catch_up(number, &publications.tables).await?;
-                // The rows may have taken long. But frequent DDL must not postpone the checks forever.
-                if !std::mem::replace(&mut self.has_migrated, true) {
-                    self.pending_since = Some(clock.now());
-                }
-            }
-            Ok(())
+
+            self.pending_since = None;
+            self.has_migrated = false;
+            return Ok(());
+        }
+        let is_current = |known: &Version| {
+            known.number == number && (change.is_none() || known.change == change)
         };
-        self.error = step.await.err();
-        advance_notes(follower, view, streams).await;
+        let version = match self.version.take() {
+            Some(known) if is_current(&known) => known,
+            _ => Version::new(number, change, streams, clock).await?,
+        };
+        let version = self.version.insert(version);
+        let Some(position) = version.decided_at(view, publications).await? else { return Ok(()) };
+
+        if let Some(change) = change {
+            // Readers are held, so the replica applies the rows and the definitions together.
+            follower.catch_up_with_rows(position, number, &publications.tables);
+            end_hold(view, change).await;
+        } else if view.reader.is_visible(position) {
+            follower.catch_up(number, &publications.tables).await?;
+
+            // The timer restarts because the rows may have taken long. It does so only once, so
+            // that frequent DDL cannot postpone the checks forever.
+            if !self.has_migrated {
+                self.has_migrated = true;
+                self.pending_since = Some(clock.now());
+            }
+        }
+        Ok(())
     }
 }

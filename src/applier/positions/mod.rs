@@ -8,23 +8,33 @@ mod wait;
 
 pub(super) use prove::prove_visible;
 pub(super) use publish::publish;
+pub use wait::WaitError;
 
 use super::leader::LeaderHandle;
 use crate::limits::{POSITIONS_PAUSE_PER_UNDECIDED, POSITIONS_POLL_INTERVAL};
 use std::time::Duration;
+use untorn_api::leader::LeaderError;
 use untorn_core::coordinator::{ReadPoint, SourcePositions};
+
+/// How far each source server's WAL is visible at a read point.
+#[derive(Clone)]
+struct PositionsAt {
+    point: ReadPoint,
+    positions: SourcePositions,
+}
 
 /// Returns the leader's source positions, and how long to wait before polling again.
 async fn poll_positions(
     leader: &LeaderHandle,
-) -> Result<(Option<(ReadPoint, SourcePositions)>, Duration), String> {
+) -> Result<(Option<PositionsAt>, Duration), LeaderError> {
     let query = leader.query(|coordinator, _| {
         (coordinator.source_positions(), coordinator.state().undecided.len())
     });
-    let (positions, undecided) = query.await.map_err(|error| error.to_string())?;
-    Ok((
-        positions,
-        POSITIONS_POLL_INTERVAL
-            + POSITIONS_PAUSE_PER_UNDECIDED * u32::try_from(undecided).unwrap_or(u32::MAX),
-    ))
+    let (positions, undecided) = query.await?;
+    let positions = positions.map(|(point, positions)| PositionsAt { point, positions });
+
+    // A poll makes the leader visit every undecided commit, so polls get rarer as those pile up.
+    let undecided = u32::try_from(undecided).unwrap_or(u32::MAX);
+    let pause = POSITIONS_POLL_INTERVAL + POSITIONS_PAUSE_PER_UNDECIDED * undecided;
+    Ok((positions, pause))
 }

@@ -1,7 +1,7 @@
 //! Proves up to which time a server's commits are visible, for `untorn status --wait`.
 //!
-//! The lag cannot prove that: it depends on the server's clock, and misses commits that are on their
-//! way from the socket to the leader.
+//! The lag cannot prove that: it depends on the server's clock, and misses commits that are on
+//! their way from the socket to the leader.
 
 use super::wait::until_visible;
 use crate::inspector::LeaderView;
@@ -20,10 +20,15 @@ pub(crate) async fn prove_visible(
     checks: &watch::Sender<TableChecks>,
 ) -> Option<()> {
     let name = context.name.as_str();
-    let latest = |checks: &TableChecks| checks.streams.get(name).map(|c| (c.as_of, c.flushed.term));
+    let latest = |checks: &TableChecks| {
+        let check = checks.streams.get(name)?;
+        Some((check.as_of, check.flushed.term))
+    };
     let mut updates = checks.subscribe();
     let mut handled = HybridTime::MIN;
-    // The first proof always flushes, because a request may have arrived before this applier existed.
+
+    // The first proof always flushes, because a request may have arrived before this applier
+    // existed.
     let mut flushed_for = None;
     loop {
         let is_new = |checks: &TableChecks| latest(checks).is_some_and(|(at, _)| at != handled);
@@ -58,6 +63,8 @@ pub(crate) async fn prove_visible(
         }
         flushed_for = request;
         handled = as_of;
-        checks.send_modify(|checks| _ = checks.visible_as_of.insert(name.to_owned(), as_of));
+        checks.send_modify(|checks| {
+            checks.visible_as_of.insert(name.to_owned(), as_of);
+        });
     }
 }

@@ -1,7 +1,7 @@
 //! Writes the source servers' positions to a replica that clients read directly: immediately while
 //! a reader is waiting, otherwise rarely.
 
-use super::poll_positions;
+use super::{PositionsAt, poll_positions};
 use crate::leader::LeaderHandle;
 use crate::limits::{
     POSITIONS_FLUSH_AFTER, POSITIONS_IDLE_EVERY, POSITIONS_POLL_INTERVAL, POSITIONS_QUEUED_MAX,
@@ -15,80 +15,112 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
+use untorn_api::leader::LeaderError;
 use untorn_api::source::wal::Wal;
 use untorn_api::tablet::TabletLeader;
 use untorn_api::tablet::positions::PositionTable;
-use untorn_core::coordinator::{ReadPoint, SourcePositions};
 
-/// Runs for as long as it is polled.
+/// Why the positions at the replica could not be updated.
+#[derive(Debug, thiserror::Error)]
+enum PublishError {
+    #[error(transparent)]
+    Leader(#[from] LeaderError),
+    #[error("{0}")]
+    Replica(Box<dyn std::error::Error + Send + Sync>),
+}
+
+impl PublishError {
+    fn replica(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self::Replica(error.into())
+    }
+}
+
+/// Keeps the replica's positions current for `untorn.wait_for`. Runs for as long as it is polled.
 pub(crate) async fn publish(
     tablet: Arc<dyn TabletLeader>,
     leader: LeaderHandle,
     streams: Vec<Arc<StreamContext>>,
 ) {
     let awaited = watch::Sender::new(false);
-    let write = async {
-        let mut last_logged = String::new();
-        while let Some(opened) = tablet.position_table().await {
-            let Err(cause) = async { keep_current(&mut *opened?, &leader, &awaited).await }.await;
-            awaited.send_replace(false);
-            if cause != last_logged {
-                warn!(cause, "could not update the positions for untorn.wait_for; retrying");
-                last_logged = cause;
-            }
-            sleep(POSITIONS_WRITE_EVERY).await;
-        }
-    };
     let wals = streams.iter().filter_map(|context| context.source.wal());
     let flushes = join_all(wals.map(|wal| flush_while_awaited(wal, awaited.subscribe())));
     tokio::select! {
         biased;
         // Completes immediately if no source has a WAL.
         _ = flushes => {}
-        () = write => {}
+        () = write_with_retries(&*tablet, &leader, &awaited) => {}
     }
 }
 
+/// Opens the replica's table of positions and keeps it current, again after each failure.
+async fn write_with_retries(
+    tablet: &dyn TabletLeader,
+    leader: &LeaderHandle,
+    awaited: &watch::Sender<bool>,
+) {
+    let mut last_logged = String::new();
+    while let Some(opened) = tablet.position_table().await {
+        let Err(error) = match opened {
+            Ok(mut table) => keep_current(&mut *table, leader, awaited).await,
+            Err(error) => Err(PublishError::replica(error)),
+        };
+        awaited.send_replace(false);
+
+        let cause = error.to_string();
+        if cause != last_logged {
+            warn!(cause, "could not update the positions for untorn.wait_for; retrying");
+            last_logged = cause;
+        }
+        sleep(POSITIONS_WRITE_EVERY).await;
+    }
+}
+
+/// Writes positions once their rows are visible, and sets `awaited` while a reader is waiting.
 async fn keep_current(
     table: &mut dyn PositionTable,
     leader: &LeaderHandle,
     awaited: &watch::Sender<bool>,
-) -> Result<Infallible, String> {
+) -> Result<Infallible, PublishError> {
     // Positions whose rows are not visible on the replica yet, oldest first.
-    let mut queue: VecDeque<(ReadPoint, SourcePositions)> = VecDeque::new();
-    let mut newest: Option<(ReadPoint, SourcePositions)> = None;
+    let mut queue: VecDeque<PositionsAt> = VecDeque::new();
+    let mut newest: Option<PositionsAt> = None;
     let mut due = Instant::now();
     let mut poll_fast_until = Instant::now();
     loop {
-        let is_awaited = table.has_waiters().await?;
+        let is_awaited = table.has_waiters().await.map_err(PublishError::replica)?;
         let now = Instant::now();
-        awaited.send_if_modified(|was| std::mem::replace(was, is_awaited) != is_awaited);
+        if *awaited.borrow() != is_awaited {
+            awaited.send_replace(is_awaited);
+        }
         if is_awaited {
             poll_fast_until = now + POSITIONS_WRITE_EVERY;
         }
+
         let mut pause =
             if now < poll_fast_until { POSITIONS_POLL_INTERVAL } else { POSITIONS_IDLE_EVERY };
         if is_awaited || now >= due {
             let (polled, min_pause) = poll_positions(leader).await?;
-            (due, pause) = (now + POSITIONS_WRITE_EVERY, pause.max(min_pause));
+            due = now + POSITIONS_WRITE_EVERY;
+            pause = pause.max(min_pause);
             // If no reader is waiting, write only after a decision. Each write advances the WAL of
             // a source that shares the replica's server.
-            let has_changed = |(point, positions): &(ReadPoint, SourcePositions)| {
-                newest.as_ref().is_none_or(|(newest_point, newest_positions)| {
-                    newest_point != point || is_awaited && newest_positions != positions
-                })
+            let has_changed = |polled: &PositionsAt| {
+                let Some(newest) = &newest else { return true };
+                newest.point != polled.point || (is_awaited && newest.positions != polled.positions)
             };
             if let Some(polled) = polled.filter(has_changed) {
                 queue.truncate(POSITIONS_QUEUED_MAX - 1);
-                queue.push_back(newest.insert(polled).clone());
+                queue.push_back(polled.clone());
+                newest = Some(polled);
             }
         }
+
+        // Only the newest of the visible entries is written, because it covers the others.
         let visible = table.visible_position();
-        let ready = queue
-            .drain(..queue.partition_point(|(point, _)| point.position <= visible))
-            .next_back();
-        if let Some((_, positions)) = ready {
-            table.write(&positions).await?;
+        let visible_count = queue.partition_point(|queued| queued.point.position <= visible);
+        let ready = queue.drain(..visible_count).next_back();
+        if let Some(ready) = ready {
+            table.write(&ready.positions).await.map_err(PublishError::replica)?;
         }
         sleep(pause).await;
     }

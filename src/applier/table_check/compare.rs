@@ -1,6 +1,6 @@
 //! Compares the published tables with the replica's.
 
-use super::{TableCheck, TableChecker, copies};
+use super::{CheckResults, TableCheck, TableChecker, copies};
 use crate::limits::TABLE_CHECK_TICK;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use tracing::warn;
@@ -11,23 +11,16 @@ use untorn_core::problem::{Kind, Problem, Server};
 use untorn_core::record::TableSchema;
 
 impl TableChecker {
-    /// Returns the results, keyed by stream name and table name. A table that cannot be checked yet
-    /// is omitted.
-    pub(super) async fn compare(
-        &mut self,
-    ) -> Result<BTreeMap<String, BTreeMap<String, TableCheck>>, Problem> {
+    /// Compares every stream's tables with the replica's, and requests the copies that this shows
+    /// to be needed. A table that cannot be checked yet has no result.
+    pub(super) async fn compare(&mut self) -> Result<CheckResults, Problem> {
+        // The sources are read after the replica's catalog, so that a column that was widened on
+        // the replica is compared with the source's current definition.
         let mut is_current = true;
         if self.replica().is_some() {
-            // Read the source after the replica's catalog, so that a column that was widened on the
-            // replica is compared with the source's current definition.
-            for definitions in self.definitions.values_mut() {
-                let Some(source) = definitions.context.source.tables() else { continue };
-                match tokio::time::timeout(4 * TABLE_CHECK_TICK, source.definitions()).await {
-                    Ok(Ok(tables)) => definitions.tables = tables,
-                    _ => is_current = false,
-                }
-            }
+            is_current = self.reread_definitions().await;
         }
+
         let visible = |coordinator: &Coordinator, _| {
             let visible = copies(coordinator).filter(|(_, copy)| copy.is_complete());
             visible
@@ -38,6 +31,7 @@ impl TableChecker {
         let schemas = self.view.reader.schemas();
         let schemas: HashMap<&str, &TableSchema> =
             schemas.iter().map(|schema| (&*schema.name, schema)).collect();
+
         let mut expected = Vec::new();
         let mut streams = Vec::new();
         let bound = self.bound_tables().await?;
@@ -45,7 +39,8 @@ impl TableChecker {
         for ((name, definitions), tables) in self.definitions.iter().zip(&tables) {
             for definition in tables.iter() {
                 let Some(schema) = schemas.get(&*definition.name) else { continue };
-                // Until then, the replica's table has its old name and columns.
+                // Until its alteration is visible, the replica's table has its old name and
+                // columns.
                 if !self.view.reader.is_visible(bound.altered_at(&definition.name)) {
                     continue;
                 }
@@ -58,12 +53,14 @@ impl TableChecker {
                 streams.push(name);
             }
         }
+
         self.update_columns(&expected, &schemas).await?;
         let comparisons = match self.replica() {
             Some(replica) => replica.compare(&expected).await?,
             None => vec![SchemaComparison::Same; expected.len()],
         };
-        let mut results: BTreeMap<_, BTreeMap<_, _>> =
+
+        let mut results: CheckResults =
             self.definitions.keys().map(|name| (name.clone(), BTreeMap::new())).collect();
         let mut to_copy = BTreeMap::new();
         for ((table, stream), comparison) in expected.iter().zip(streams).zip(comparisons) {
@@ -80,6 +77,7 @@ impl TableChecker {
             };
             results.entry(stream.clone()).or_default().insert(name, check);
         }
+
         for (table, cause) in &to_copy {
             warn!(table, "{cause}; copying the table again");
             self.recopy(table).await?;
@@ -90,6 +88,19 @@ impl TableChecker {
             replica.save_layouts().await?;
         }
         Ok(results)
+    }
+
+    /// Reads the definitions from every source again. Returns whether all responded in time.
+    async fn reread_definitions(&mut self) -> bool {
+        let mut have_all_responded = true;
+        for definitions in self.definitions.values_mut() {
+            let Some(source) = definitions.context.source.tables() else { continue };
+            match tokio::time::timeout(4 * TABLE_CHECK_TICK, source.definitions()).await {
+                Ok(Ok(tables)) => definitions.tables = tables,
+                _ => have_all_responded = false,
+            }
+        }
+        have_all_responded
     }
 
     /// Updates the columns that readers see to the sources' current ones.
@@ -103,6 +114,7 @@ impl TableChecker {
                 .get(&*table.definition.name)
                 .is_none_or(|schema| table.definition.logged_columns().eq(&schema.columns))
         };
+
         // Skip tables that are being copied, since a copy carries its own columns, and tables for
         // which some source still has the current columns.
         let unchanged: BTreeSet<_> = expected
@@ -125,6 +137,7 @@ impl TableChecker {
     }
 }
 
+/// Returns a problem if the table has UNLOGGED partitions at its source.
 fn unlogged(stream: &str, table: &TableDefinition) -> Option<Problem> {
     let message = format!(
         "partition {} of table {} is UNLOGGED, so its changes are not sent",

@@ -1,6 +1,9 @@
-//! Finds out what has happened to the tables with open incidents, such as those that left a publication.
+//! Finds out what has happened to the tables with open incidents, such as those that left a
+//! publication.
 
-use super::{LoggedTables, OpenIncident, SourceDefinitions, TableCheck, TableChecker, copies};
+use super::{
+    CheckResults, LoggedTables, OpenIncident, SourceDefinitions, TableCheck, TableChecker, copies,
+};
 use crate::pull::StreamContext;
 use crate::schema_pacer::awaited_change;
 use std::collections::BTreeMap;
@@ -16,12 +19,6 @@ enum Review {
     Pending,
     Closed,
     Open(Problem),
-}
-
-impl From<Option<Problem>> for Review {
-    fn from(problem: Option<Problem>) -> Self {
-        problem.map_or(Self::Closed, Self::Open)
-    }
 }
 
 impl TableChecker {
@@ -42,9 +39,13 @@ impl TableChecker {
         let asked: Vec<String> =
             tables.iter().map(|table| names.at_source(table).to_owned()).collect();
         let found = source.absences(&asked).await.map_err(SourceError::into_problem)?;
-        let with_absence =
-            |(table, asked): (&String, &String)| Some((table.clone(), found.get(asked)?.clone()));
-        Ok(tables.iter().zip(&asked).filter_map(with_absence).collect())
+        let mut absences = BTreeMap::new();
+        for (table, name_at_source) in tables.iter().zip(&asked) {
+            if let Some(absence) = found.get(name_at_source) {
+                absences.insert(table.clone(), absence.clone());
+            }
+        }
+        Ok(absences)
     }
 
     /// Extends the hold for a migration until the rows of the tables that it dropped are gone. It
@@ -65,6 +66,8 @@ impl TableChecker {
             for table in dropped {
                 self.remove_dropped_part(*stream, &table).await?;
             }
+
+            // For the other tables, only the server can tell a drop from a change of publication.
             let absences = self.absences(context, *stream, &tables).await?;
             for table in tables {
                 let stream = *stream;
@@ -99,7 +102,7 @@ impl TableChecker {
     pub(super) async fn review_incidents(
         &mut self,
         logged: &LoggedTables,
-        results: &mut BTreeMap<String, BTreeMap<String, TableCheck>>,
+        results: &mut CheckResults,
     ) -> Result<(), Problem> {
         self.deletions.retain(|(open, _)| logged.incidents.contains(open));
         for (name, SourceDefinitions { context, stream, .. }) in self.definitions.clone() {
@@ -152,38 +155,46 @@ impl TableChecker {
 
     /// Reviews a table that was dropped at one server. Only a PostgreSQL replica keeps its rows.
     ///
-    /// If its schema follows, they usually left with the hold for that migration. They remain if holds are
-    /// disabled, or if the table was unpublished first, or dropped before the server got a new slot.
+    /// If its schema follows, they usually left with the hold for that migration. They remain if
+    /// holds are disabled, or if the table was unpublished first, or dropped before the server got
+    /// a new slot.
     async fn review_dropped(
         &mut self,
         server: &str,
-        open @ OpenIncident { stream, table, incident }: &OpenIncident,
+        open: &OpenIncident,
     ) -> Result<Review, Problem> {
+        let OpenIncident { stream, table, incident } = open;
         let Some(replica) = self.replica() else { return Ok(Review::Closed) };
         let requested = self.deletions.iter().find(|(known, _)| known == open);
         if requested.is_some_and(|(_, position)| !self.view.reader.is_visible(*position)) {
             return Ok(Review::Pending);
         }
+
         let follows = replica.follower().is_some();
         let are_replaced = self.are_parts_replaced(table, incident.position).await?;
         let problem = if are_replaced.is_empty() {
+            // No other server has the table, so all of it is left over.
             replica.leftover(table).await?
-        } else if self
-            .query(|coordinator, _| coordinator.state().removals.has_source_column)
-            .await?
-        {
+        } else if self.has_source_column().await? {
             replica.leftover_rows(table, server).await?
-        } else if !are_replaced.contains(&false)
-            || follows
-                && (self.remove_dropped_part(*stream, table).await? || self.recopy(table).await?)
-        {
-            None
         } else {
-            return Ok(Review::Open(needs_copy(server, table)));
+            // Rows do not record their server, so only copies from the others can remove them.
+            if are_replaced.iter().all(|is_replaced| *is_replaced) {
+                return Ok(Review::Closed);
+            }
+
+            if !follows {
+                return Ok(Review::Open(needs_copy(server, table)));
+            }
+            return self.replace_dropped_part(server, *stream, table).await;
         };
-        if problem.is_none() || !follows || requested.is_some() {
-            return Ok(problem.into());
+
+        let Some(problem) = problem else { return Ok(Review::Closed) };
+        // Rows are deleted automatically only if the schema follows, and only once.
+        if !follows || requested.is_some() {
+            return Ok(Review::Open(problem));
         }
+
         let stream = *stream;
         let table = table.clone();
         let logged = self
@@ -193,6 +204,29 @@ impl TableChecker {
         let position = logged.await.map_err(|error| error.to_string())?;
         self.deletions.push((open.clone(), position));
         Ok(Review::Pending)
+    }
+
+    /// Whether the replica's rows record which server they came from.
+    async fn has_source_column(&self) -> Result<bool, Problem> {
+        self.query(|coordinator, _| coordinator.state().removals.has_source_column).await
+    }
+
+    /// Asks the leader to remove one server's rows of a table, or else to copy the whole table.
+    async fn replace_dropped_part(
+        &self,
+        server: &str,
+        stream: SourceTabletId,
+        table: &str,
+    ) -> Result<Review, Problem> {
+        let is_removed = self.remove_dropped_part(stream, table).await?;
+        if is_removed {
+            return Ok(Review::Closed);
+        }
+        let is_copied = self.recopy(table).await?;
+        if is_copied {
+            return Ok(Review::Closed);
+        }
+        Ok(Review::Open(needs_copy(server, table)))
     }
 
     /// Returns for each part of a table whether it is copied after a position.

@@ -37,10 +37,15 @@ pub enum TableCheck {
     Same,
     /// The replica's table has a different definition.
     Different(Problem),
-    /// The table has left the publication or lacks changes: see [`untorn_core::coordinator::TableEvent`].
+    /// The table has left the publication or lacks changes: see
+    /// [`untorn_core::coordinator::TableEvent`].
     Incident(Problem),
 }
 
+/// The results of a comparison, by stream name and table name.
+type CheckResults = BTreeMap<String, BTreeMap<String, TableCheck>>;
+
+/// The results for one stream's tables.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StreamCheck {
     /// The results are valid for the source's catalog as of this time or later.
@@ -52,6 +57,7 @@ pub struct StreamCheck {
     pub tables: Arc<BTreeMap<String, TableCheck>>,
 }
 
+/// The latest results, on which the status relies (rule "green is proved").
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TableChecks {
     /// By stream name.
@@ -122,16 +128,19 @@ impl LoggedTables {
     }
 }
 
+/// Iterates over the table copies of the streams that have not left.
 fn copies(coordinator: &Coordinator) -> impl Iterator<Item = (SourceTabletId, &TableCopy)> {
     let live = coordinator.state().streams.iter().filter(|record| !record.left);
     live.flat_map(|record| record.copies.iter().map(|copy| (record.stream, copy)))
 }
 
+/// Whether a stream has stopped at a missing type, and its problem lacks the SQL that creates it.
 fn awaits_type_definition(state: &StreamState) -> bool {
     let StreamState::Stopped { cause } = state else { return false };
     cause.kind == Kind::TypeMissing && cause.sql.is_none()
 }
 
+/// The task that checks the tables. It runs in the leader's process.
 pub(super) struct TableChecker {
     view: LeaderView,
     streams: Vec<Arc<StreamContext>>,
@@ -145,7 +154,8 @@ pub(super) struct TableChecker {
     noted: Arc<NotedActivity>,
     /// When the last check began.
     checked_at: Instant,
-    /// The dropped tables whose rows this task has asked the replica to delete, with that entry of the log.
+    /// The dropped tables whose rows this task has asked the replica to delete, with that entry of
+    /// the log.
     deletions: Vec<(OpenIncident, LogPosition)>,
 }
 
@@ -171,6 +181,7 @@ impl TableChecker {
         }
     }
 
+    /// Checks the tables and lets the replica's schema follow, for as long as it is polled.
     pub(super) async fn run(self) {
         let view = self.view.clone();
         let streams = self.streams.clone();
@@ -197,7 +208,8 @@ impl TableChecker {
         }
     }
 
-    /// Whether notes are migrating the replica, so that one check for each poll of the publications is enough.
+    /// Whether notes are migrating the replica, so that one check for each poll of the publications
+    /// is enough.
     async fn may_rest(&self) -> bool {
         if self.checked_at.elapsed() >= Duration::from_millis(PUBLICATION_POLL_MS) {
             return false;
@@ -223,64 +235,84 @@ impl TableChecker {
         self.query(|coordinator, _| coordinator.state().bound.clone()).await
     }
 
+    /// Runs one check, and skips each step whose inputs have not changed.
     async fn check(&mut self) -> Result<(), Problem> {
         self.define_missing_types().await;
         let before = self.definitions.clone();
         self.refresh_definitions().await?;
-        let differs = |same: fn(&SourceDefinitions, &SourceDefinitions) -> bool| {
-            self.definitions
-                .iter()
-                .any(|(name, now)| before.get(name).is_none_or(|before| !same(before, now)))
-        };
+        let mut has_new_reading = false;
+        let mut is_redefined = false;
+        for (name, now) in &self.definitions {
+            let old = before.get(name);
+            if old.is_none_or(|old| old.as_of != now.as_of || old.known_at != now.known_at) {
+                has_new_reading = true;
+            }
+            if old.is_none_or(|old| !Arc::ptr_eq(&old.tables, &now.tables)) {
+                is_redefined = true;
+            }
+        }
 
         let is_due = self.pacer.polls_fast(self.clock.now())
             || awaited_change(&self.view).await.is_some()
-            || differs(|before, now| before.as_of == now.as_of && before.known_at == now.known_at);
-        let is_redefined = differs(|before, now| Arc::ptr_eq(&before.tables, &now.tables));
+            || has_new_reading;
         if !is_due && self.is_complete {
             return Ok(());
         }
+
         let logged = self.query(LoggedTables::of).await?;
         let log_changed = logged != self.logged;
         // A copy that is not visible on the replica yet is checked again as soon as it is.
-        if !(is_due || log_changed && self.view.reader.is_visible(logged.last_visible_at)) {
+        let is_due = is_due || (log_changed && self.view.reader.is_visible(logged.last_visible_at));
+        if !is_due {
             return Ok(());
         }
+
         self.hold_for_dropped_parts().await?;
-        if Box::pin(self.follow_schema()).await {
+        let is_migrating = Box::pin(self.follow_schema()).await;
+        if is_migrating {
             self.is_complete = false;
             return Ok(());
         }
+
         let is_altered = match self.replica() {
             Some(replica) => replica.refresh().await?,
             None => false,
         };
-        if is_redefined
-            || log_changed
-            || is_altered
-            || !self.is_complete
-            || !logged.incidents.is_empty()
-        {
-            let is_visible = self.view.reader.is_visible(logged.last_visible_at);
-            let mut results = self.compare().await?;
-            self.is_complete = self
-                .definitions
-                .iter()
-                .all(|(name, definitions)| results[name].len() == definitions.tables.len());
-            self.review_incidents(&logged, &mut results).await?;
-            self.log_new_problems(&results);
-            self.checks.send_modify(|checks| {
-                let check = |(name, tables): (String, _)| {
-                    let SourceDefinitions { as_of, known_at, flushed, .. } =
-                        self.definitions[&name];
-                    (name, StreamCheck { as_of, known_at, flushed, tables: Arc::new(tables) })
-                };
-                checks.streams = results.into_iter().map(check).collect();
-            });
-            if is_visible {
-                self.logged = logged;
-            }
+        let has_changed = is_redefined || log_changed || is_altered;
+        if has_changed || !self.is_complete || !logged.incidents.is_empty() {
+            self.update_results(logged).await?;
         }
+        self.confirm_results();
+        Ok(())
+    }
+
+    /// Compares the tables, reviews the open incidents, and publishes the results.
+    async fn update_results(&mut self, logged: LoggedTables) -> Result<(), Problem> {
+        let is_visible = self.view.reader.is_visible(logged.last_visible_at);
+        let mut results = self.compare().await?;
+        self.is_complete = self
+            .definitions
+            .iter()
+            .all(|(name, definitions)| results[name].len() == definitions.tables.len());
+        self.review_incidents(&logged, &mut results).await?;
+        self.log_new_problems(&results);
+        self.checks.send_modify(|checks| {
+            let check = |(name, tables): (String, _)| {
+                let SourceDefinitions { as_of, known_at, flushed, .. } = self.definitions[&name];
+                (name, StreamCheck { as_of, known_at, flushed, tables: Arc::new(tables) })
+            };
+            checks.streams = results.into_iter().map(check).collect();
+        });
+
+        // Until the replica shows this state of the log, it keeps counting as a change.
+        if is_visible {
+            self.logged = logged;
+        }
+        Ok(())
+    }
+
+    /// Marks the published results as valid for the latest readings of the sources.
+    fn confirm_results(&self) {
         self.checks.send_modify(|checks| {
             checks.error = None;
             for (name, check) in &mut checks.streams {
@@ -290,18 +322,21 @@ impl TableChecker {
                 check.flushed = flushed;
             }
         });
-        Ok(())
     }
 
+    /// Gives the replica the definitions of the streams that have stopped at a missing type.
+    ///
     /// A stopped stream does not read its publication, from which the replica learns how to create
     /// a missing type. It may even have stopped before its first reading.
     async fn define_missing_types(&self) {
         for context in self.streams.iter() {
-            if let Some((replica, source)) = self.replica().zip(context.source.tables())
-                && awaits_type_definition(&context.progress().state)
-                && let Ok(Ok(tables)) =
-                    tokio::time::timeout(PUBLICATION_WAIT, source.definitions()).await
-            {
+            let Some(replica) = self.replica() else { return };
+            let Some(source) = context.source.tables() else { continue };
+            if !awaits_type_definition(&context.progress().state) {
+                continue;
+            }
+            let read = tokio::time::timeout(PUBLICATION_WAIT, source.definitions()).await;
+            if let Ok(Ok(tables)) = read {
                 replica.define(&tables);
             }
         }
@@ -320,6 +355,7 @@ impl TableChecker {
             tables: self.definitions.values().map(|known| known.bound(&bound)).collect(),
             as_of: self.streams.iter().map(read_at).min().flatten().unwrap_or(HybridTime::MIN),
         };
+
         self.pacer.step(follower, &self.view, &self.streams, &publications, &self.clock).await;
         let warning = self.pacer.warning(follower, self.clock.now());
         self.checks.send_modify(|checks| checks.schema_warning = warning);
@@ -328,22 +364,13 @@ impl TableChecker {
 
     /// Updates the definitions of the streams whose publications the leader has received again.
     async fn refresh_definitions(&mut self) -> Result<(), Problem> {
-        let published = self.view.pullers.borrow().published.clone();
-        let is_newer = |(stream, at): (&SourceTabletId, &HybridTime)| {
-            let is_outdated = |known: &SourceDefinitions| {
-                known.received_at < *at
-                    || Some(known.known_at) < known.context.progress().publication_known_at
-            };
-            self.definitions.values().all(|known| known.stream != *stream || is_outdated(known))
-        };
-        let streams: Vec<_> = published
-            .iter()
-            .filter(|entry| is_newer(*entry))
-            .map(|(stream, at)| (*stream, *at))
-            .collect();
-        for (stream, received_at) in streams {
+        let mut outdated = self.view.pullers.borrow().published.clone();
+        outdated.retain(|stream, received_at| self.is_outdated(*stream, *received_at));
+
+        for (stream, received_at) in outdated {
             let name = self.query(move |coordinator, _| {
-                Some(coordinator.state().stream(stream).filter(|s| !s.left)?.name.clone())
+                let record = coordinator.state().stream(stream).filter(|record| !record.left)?;
+                Some(record.name.clone())
             });
             let name = name.await?;
             let Some(context) =
@@ -351,41 +378,52 @@ impl TableChecker {
             else {
                 continue;
             };
-            let Some(source) = context.source.tables() else { continue };
-            let progress = context.progress();
-            let last =
-                self.definitions.get(&context.name).map(|known| (known.as_of, known.known_at));
-            let (as_of, known_at, tables) = match progress.publication_known_at {
-                // The copier records the time once the leader has responded.
-                Some(at) if !context.is_elsewhere() => {
-                    let read_at = progress.publication_read_at.unwrap_or(HybridTime::MIN);
-                    if last == Some((read_at, at)) {
-                        continue;
-                    }
-                    (read_at, at, source.last_definitions())
-                }
-                _ if context.opened().is_some() => continue,
-                // Another process pulls the stream.
-                _ => {
-                    let at = received_at.min(self.clock.now());
-                    (at, at, source.definitions().await.ok())
-                }
-            };
-            // Read after `as_of`, so that it is not from an earlier report.
-            let flushed = self.view.pullers.borrow().flushed.get(&stream).copied();
-            let definitions = tables.zip(flushed).map(|(tables, flushed)| SourceDefinitions {
-                context: Arc::clone(context),
-                stream,
-                as_of,
-                known_at,
-                flushed,
-                received_at,
-                tables,
-            });
-            self.definitions
-                .extend(definitions.map(|definitions| (context.name.clone(), definitions)));
+            if let Some(definitions) = self.newer_definitions(context, stream, received_at).await {
+                self.definitions.insert(context.name.clone(), definitions);
+            }
         }
         Ok(())
+    }
+
+    /// Whether this task has no definitions of a stream, or older ones than the leader.
+    fn is_outdated(&self, stream: SourceTabletId, received_at: HybridTime) -> bool {
+        self.definitions.values().filter(|known| known.stream == stream).all(|known| {
+            known.received_at < received_at
+                || Some(known.known_at) < known.context.progress().publication_known_at
+        })
+    }
+
+    /// Returns a stream's definitions, unless they are known already or not available yet.
+    async fn newer_definitions(
+        &self,
+        context: &Arc<StreamContext>,
+        stream: SourceTabletId,
+        received_at: HybridTime,
+    ) -> Option<SourceDefinitions> {
+        let source = context.source.tables()?;
+        let progress = context.progress();
+        let last = self.definitions.get(&context.name).map(|known| (known.as_of, known.known_at));
+        let (as_of, known_at, tables) = match progress.publication_known_at {
+            // The copier records the time once the leader has responded.
+            Some(at) if !context.is_elsewhere() => {
+                let read_at = progress.publication_read_at.unwrap_or(HybridTime::MIN);
+                if last == Some((read_at, at)) {
+                    return None;
+                }
+                (read_at, at, source.last_definitions()?)
+            }
+            _ if context.opened().is_some() => return None,
+            // Another process pulls the stream.
+            _ => {
+                let at = received_at.min(self.clock.now());
+                (at, at, source.definitions().await.ok()?)
+            }
+        };
+
+        // The position is read after `as_of`, so that it is not from an earlier report.
+        let flushed = *self.view.pullers.borrow().flushed.get(&stream)?;
+        let context = Arc::clone(context);
+        Some(SourceDefinitions { context, stream, as_of, known_at, flushed, received_at, tables })
     }
 
     /// Requests a copy of a table from all servers, and returns whether that was accepted.
@@ -397,18 +435,21 @@ impl TableChecker {
     }
 
     /// Logs each problem once.
-    fn log_new_problems(&self, results: &BTreeMap<String, BTreeMap<String, TableCheck>>) {
+    fn log_new_problems(&self, results: &CheckResults) {
         let known = self.checks.borrow();
         let mut logged = std::collections::HashSet::new();
-        for (stream, (table, check)) in results
-            .iter()
-            .flat_map(|(stream, tables)| tables.iter().map(move |table| (stream, table)))
-        {
-            if let TableCheck::Different(problem) | TableCheck::Incident(problem) = check
-                && known.streams.get(stream).and_then(|known| known.tables.get(table))
-                    != Some(check)
-                && logged.insert(problem)
-            {
+        for (stream, tables) in results {
+            for (table, check) in tables {
+                let problem = match check {
+                    TableCheck::Same => continue,
+                    TableCheck::Different(problem) | TableCheck::Incident(problem) => problem,
+                };
+                let previous = known.streams.get(stream).and_then(|known| known.tables.get(table));
+                if previous == Some(check) || logged.contains(problem) {
+                    continue;
+                }
+
+                logged.insert(problem);
                 warn!(
                     stream,
                     table,

@@ -1,0 +1,164 @@
+//! Handles `untorn recopy`: checks that copies are possible, has the leader log them, and resumes
+//! whatever had stopped for lack of them. The streams' copiers then make the copies.
+
+use crate::inspector::Inspector;
+use crate::leader::{LeaderCommand, RecopyResult};
+use futures::stream::{FuturesUnordered, StreamExt};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use untorn_api::leader::{LeaderError, StreamState};
+use untorn_api::source::SourceError;
+use untorn_core::coordinator::{Coordinator, Promise};
+use untorn_core::limits::CONNECT_TIMEOUT;
+use untorn_core::problem::Kind;
+use untorn_core::record::HybridTime;
+
+/// How often a stream is checked for whether it has tried to connect.
+const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Inspector {
+    /// Requests new copies of a stream's tables, of one table, or of one stream's part of a table.
+    /// With neither a stream nor a table, requests a rebuild.
+    ///
+    /// Returns the requested tables by stream and name, or why there are none.
+    ///
+    /// # Errors
+    /// Another process leads, or the leader has exited.
+    pub async fn recopy(
+        &self,
+        stream: Option<&str>,
+        table: Option<&str>,
+    ) -> Result<RecopyResult, LeaderError> {
+        // Once a CDC service's streams have left, only a copy can resume replication, so check
+        // first that copies work. One tablet's response counts for all.
+        let mut checks: FuturesUnordered<_> = self
+            .streams
+            .iter()
+            .map(|context| async move { context.source.check_copies().await })
+            .collect();
+        while let Some(Err(error)) = checks.next().await {
+            if checks.is_empty() || matches!(error, SourceError::Stop(_)) {
+                return Ok(Err(error.to_string()));
+            }
+        }
+
+        // Whether a stream needs a new slot is known only after it has tried to connect.
+        if table.is_none()
+            && let Some(stream) = stream
+        {
+            self.wait_for_first_attempt(stream).await;
+        }
+
+        let leader = self.leader_handle()?;
+        let is_rebuild = stream.is_none() && table.is_none();
+        let result = if is_rebuild {
+            if let Some(refusal) = self.why_not_rebuild().await? {
+                return Ok(Err(refusal));
+            }
+            leader.update(begin_rebuild).await?
+        } else {
+            let stream = stream.map(str::to_owned);
+            let table = table.map(str::to_owned);
+            leader.request(|reply| LeaderCommand::Recopy { stream, table, reply }).await?
+        };
+        let Ok(copied) = result else { return Ok(result) };
+
+        let tables = copied.iter().map(|(_, table)| table.clone()).collect();
+        leader.update(move |coordinator, now| allow_deletions(coordinator, now, &tables)).await?;
+
+        // Streams and tablets may have stopped at an error that the copy fixes.
+        for context in self.streams.iter() {
+            if is_rebuild || copied.iter().any(|(name, _)| *name == context.name) {
+                context.request_retry();
+            }
+        }
+        if is_rebuild {
+            for queue in self.apply_queues() {
+                queue.request_retry();
+            }
+        }
+        Ok(Ok(copied))
+    }
+
+    /// Waits, with a timeout, until the puller of a PostgreSQL server has tried to connect.
+    async fn wait_for_first_attempt(&self, stream: &str) {
+        let Some(context) = self.streams.named(stream) else { return };
+        let attempted = async {
+            while context.source.tables().is_some()
+                && context.progress().state == StreamState::NotPolled
+            {
+                sleep(CONNECT_POLL_INTERVAL).await;
+            }
+        };
+        timeout(CONNECT_TIMEOUT, attempted).await.ok();
+    }
+
+    /// Returns why a rebuild must not begin. It takes over the slots and the replica, so nobody
+    /// else may be using them.
+    async fn why_not_rebuild(&self) -> Result<Option<String>, LeaderError> {
+        if let Some(replica) = self.promotable()
+            && let Ok(Some(_)) = replica.promotion().await
+        {
+            let refusal =
+                "the replica was promoted, and a rebuild would undo what applications have written";
+            return Ok(Some(refusal.to_owned()));
+        }
+
+        for failure in self.apply_failures() {
+            // This problem suggests no command while another untorn is connected to the replica.
+            if failure.cause.kind == Kind::ReplicaForeign && failure.cause.commands.is_empty() {
+                return Ok(Some(failure.cause.to_string()));
+            }
+        }
+
+        for context in self.streams.iter() {
+            let name = context.name.clone();
+            if self.query(move |coordinator, _| coordinator.may_have_slot(&name)).await? {
+                continue;
+            }
+
+            match context.source.is_slot_active().await {
+                Ok(false) => {}
+                Ok(true) => {
+                    return Ok(Some(format!(
+                        "{}: another process is reading the slot; stop it, or configure another \
+                         slot name",
+                        context.name
+                    )));
+                }
+                Err(error) => return Ok(Some(error.to_string())),
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Logs a rebuild. A refusal logs nothing, and so is returned without waiting for the log.
+fn begin_rebuild(coordinator: &mut Coordinator, now: HybridTime) -> Promise<RecopyResult> {
+    match coordinator.handle_rebuild(now) {
+        Ok(Promise { after, value }) => Promise { after, value: Ok(value) },
+        Err(refusal) => Promise { after: coordinator.durable(), value: Err(refusal.to_string()) },
+    }
+}
+
+/// Lets the copies of these tables delete the rows of removed servers, which an automatic copy may
+/// not do.
+fn allow_deletions(
+    coordinator: &mut Coordinator,
+    now: HybridTime,
+    tables: &BTreeSet<String>,
+) -> Promise<()> {
+    let state = coordinator.state();
+    // The copy of a renamed server would not replace those rows.
+    let is_renamed = state
+        .streams
+        .iter()
+        .any(|record| !record.left && state.may_duplicate_rows(record.stream).is_some());
+    if !state.removals.has_source_column && !is_renamed {
+        for table in tables {
+            coordinator.handle_may_delete(now, table);
+        }
+    }
+    Promise { after: coordinator.state().position, value: () }
+}
