@@ -46,7 +46,8 @@ mod tests {
         fn waits_double_up_to_the_maximum_and_reset(
             seed: u64, resets in proptest::collection::vec(any::<bool>(), 0..40),
         ) {
-            let (first, last) = (Duration::from_millis(50), Duration::from_secs(5));
+            let first = Duration::from_millis(50);
+            let last = Duration::from_secs(5);
             let mut backoff = Backoff::new(first, last, seed);
             let mut bound = first;
             for reset in resets {

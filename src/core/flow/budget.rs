@@ -9,8 +9,11 @@
 /// nothing else in flight.
 #[derive(Debug)]
 pub struct Budget {
+    /// The bytes that are reserved for each stream.
     share: usize,
+    /// The bytes that any stream may use beyond its share.
     pool: usize,
+    /// The bytes in flight, by stream index.
     used: Vec<usize>,
 }
 

@@ -15,6 +15,7 @@ pub struct Linger {
 }
 
 impl Linger {
+    /// Records how late the commits of the stream's newest batch were.
     pub fn observe(&mut self, batch: &SourceBatch) {
         self.lateness = batch.lateness().unwrap_or_default();
     }

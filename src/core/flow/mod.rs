@@ -12,9 +12,9 @@ mod retention;
 mod window;
 
 pub use backoff::Backoff;
-pub use batch_router::{BatchRouter, Opening, RoutedChunk, RoutedRun};
+pub use batch_router::{BatchRouter, Opening, RoutedChunk, RoutedRun, RoutingError};
 pub use budget::Budget;
 pub use linger::Linger;
 pub use rate_limiter::RateLimiter;
 pub use retention::{Forecast, Retention, Warning};
-pub use window::Window;
+pub use window::{UnexpectedCheckpoint, Window};

@@ -39,50 +39,73 @@ const PREPARED_WARNING_SECONDS: u64 = 300;
 /// only once the condition is twice as bad.
 #[derive(Clone, Debug, Default)]
 pub struct Forecast {
-    /// The time of the last observation, in milliseconds of any clock, and the bytes that could
-    /// still be written then.
-    last: Option<(u64, u64)>,
+    last: Option<Observation>,
+    /// The remaining seconds that the last [`Warning::LostIn`] reported.
     warned_lost_in: Option<u64>,
+    /// The bytes that the last [`Warning::Growing`] reported.
     warned_retained: u64,
+    /// The seconds that the last [`Warning::Prepared`] reported.
     warned_prepared: u64,
 }
 
+/// How many bytes of WAL the server could still write at one time.
+#[derive(Clone, Copy, Debug)]
+struct Observation {
+    at_ms: u64,
+    safe: u64,
+}
+
 impl Forecast {
+    /// Records the retention at `now_ms`, in milliseconds of any clock, and returns the warnings
+    /// that are due.
     pub fn observe(&mut self, now_ms: u64, retention: &Retention) -> Vec<Warning> {
-        let mut warnings = Vec::new();
-        match retention.safe {
-            Some(safe) => {
-                if let Some(seconds) = self.lost_in(now_ms, safe) {
-                    let worse = self.warned_lost_in.is_none_or(|warned| seconds <= warned / 2);
-                    if seconds <= SLOT_LOSS_WARNING_SECONDS
-                        && worse
-                        && self.warned_lost_in != Some(0)
-                    {
-                        self.warned_lost_in = Some(seconds);
-                        warnings.push(Warning::LostIn { seconds });
-                    } else if seconds > SLOT_LOSS_WARNING_SECONDS {
-                        self.warned_lost_in = None;
-                    }
-                }
-                self.last = Some((now_ms, safe));
-            }
-            None if retention.retained
-                >= GROWTH_WARNING_BYTES.max(self.warned_retained.saturating_mul(2)) =>
-            {
-                self.warned_retained = retention.retained;
-                warnings.push(Warning::Growing { retained: retention.retained });
-            }
-            None if retention.retained < GROWTH_WARNING_BYTES => self.warned_retained = 0,
-            None => {}
+        let wal_warning = match retention.safe {
+            Some(safe) => self.check_slot_loss(now_ms, safe),
+            None => self.check_growth(retention.retained),
+        };
+        let prepared_warning = self.check_prepared(retention.prepared_oldest_seconds as u64);
+        wal_warning.into_iter().chain(prepared_warning).collect()
+    }
+
+    fn check_slot_loss(&mut self, now_ms: u64, safe: u64) -> Option<Warning> {
+        let lost_in = self.lost_in(now_ms, safe);
+        self.last = Some(Observation { at_ms: now_ms, safe });
+
+        let seconds = lost_in?;
+        if seconds > SLOT_LOSS_WARNING_SECONDS {
+            self.warned_lost_in = None;
+            return None;
         }
-        let seconds = retention.prepared_oldest_seconds as u64;
-        if seconds >= PREPARED_WARNING_SECONDS.max(self.warned_prepared.saturating_mul(2)) {
-            self.warned_prepared = seconds;
-            warnings.push(Warning::Prepared { seconds });
-        } else if seconds < PREPARED_WARNING_SECONDS {
+        // Half of zero is zero, so that warning would otherwise be repeated at every observation.
+        if self.warned_lost_in.is_some_and(|warned| warned == 0 || seconds > warned / 2) {
+            return None;
+        }
+        self.warned_lost_in = Some(seconds);
+        Some(Warning::LostIn { seconds })
+    }
+
+    fn check_growth(&mut self, retained: u64) -> Option<Warning> {
+        if retained < GROWTH_WARNING_BYTES {
+            self.warned_retained = 0;
+            return None;
+        }
+        if retained < self.warned_retained.saturating_mul(2) {
+            return None;
+        }
+        self.warned_retained = retained;
+        Some(Warning::Growing { retained })
+    }
+
+    fn check_prepared(&mut self, seconds: u64) -> Option<Warning> {
+        if seconds < PREPARED_WARNING_SECONDS {
             self.warned_prepared = 0;
+            return None;
         }
-        warnings
+        if seconds < self.warned_prepared.saturating_mul(2) {
+            return None;
+        }
+        self.warned_prepared = seconds;
+        Some(Warning::Prepared { seconds })
     }
 
     /// Returns the seconds until the slot is lost, at the rate since the last observation; `None`
@@ -91,10 +114,14 @@ impl Forecast {
         if safe == 0 {
             return Some(0);
         }
-        let (then, before) = self.last?;
-        let shrunk = before.checked_sub(safe).filter(|shrunk| *shrunk > 0)?;
-        let elapsed = now_ms.saturating_sub(then).max(1);
-        u64::try_from(u128::from(safe) * u128::from(elapsed) / u128::from(shrunk) / 1000).ok()
+        let last = self.last?;
+        if safe >= last.safe {
+            return None;
+        }
+        let used_bytes = last.safe - safe;
+        let elapsed_ms = now_ms.saturating_sub(last.at_ms).max(1);
+        let remaining_ms = u128::from(safe) * u128::from(elapsed_ms) / u128::from(used_bytes);
+        u64::try_from(remaining_ms / 1000).ok()
     }
 }
 

@@ -1,5 +1,6 @@
 //! The order in which a stream's batches are sent.
 
+use crate::problem::Problem;
 use crate::record::OpId;
 use std::collections::VecDeque;
 
@@ -27,6 +28,21 @@ pub struct Window {
 struct InFlightBatch {
     upto: OpId,
     bytes: usize,
+}
+
+/// The transaction log's response does not belong to the oldest report in flight.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum UnexpectedCheckpoint {
+    #[error("the transaction log returned checkpoint {checkpoint}, but nothing was reported")]
+    NothingReported { checkpoint: OpId },
+    #[error("the transaction log returned checkpoint {checkpoint} for a report up to {reported}")]
+    Mismatch { checkpoint: OpId, reported: OpId },
+}
+
+impl From<UnexpectedCheckpoint> for Problem {
+    fn from(error: UnexpectedCheckpoint) -> Self {
+        Self::from(error.to_string())
+    }
 }
 
 impl Window {
@@ -79,17 +95,12 @@ impl Window {
     ///
     /// # Errors
     /// The log returned a checkpoint other than the report's.
-    pub fn reported(&mut self, checkpoint: OpId) -> Result<usize, String> {
+    pub fn reported(&mut self, checkpoint: OpId) -> Result<usize, UnexpectedCheckpoint> {
         let Some(sent) = self.reporting.pop_front() else {
-            return Err(format!(
-                "the transaction log returned checkpoint {checkpoint}, but nothing was reported"
-            ));
+            return Err(UnexpectedCheckpoint::NothingReported { checkpoint });
         };
         if checkpoint != sent.upto {
-            return Err(format!(
-                "the transaction log returned checkpoint {checkpoint} for a report up to {}",
-                sent.upto
-            ));
+            return Err(UnexpectedCheckpoint::Mismatch { checkpoint, reported: sent.upto });
         }
         self.durable = self.durable.max(checkpoint);
         debug_assert!(self.is_ordered(), "received >= durable >= checkpointed");
@@ -113,6 +124,7 @@ impl Window {
     pub fn is_empty(&self) -> bool {
         self.storing.is_none() && self.reporting.is_empty()
     }
+
     /// Returns the received, durable and checkpointed positions.
     #[must_use]
     pub fn positions(&self) -> [OpId; 3] {
@@ -131,7 +143,8 @@ mod tests {
             steps in proptest::collection::vec(0_u8..3, 0..200),
         ) {
             let mut window = Window::new(OpId::ZERO, 3);
-            let (mut next, mut reported) = (1, 1);
+            let mut next = 1;
+            let mut reported = 1;
             for step in steps {
                 let upto = OpId::new(0, next);
                 match step {

@@ -58,6 +58,7 @@ pub fn encode_into<T: Serialize>(
     out: &mut Vec<u8>,
 ) -> Result<(), CodecError> {
     let start = out.len();
+    // The checksum is filled in once the payload has been written.
     out.extend_from_slice(&[version, 0, 0, 0, 0]);
     encode_payload_into(value, out)?;
     let (header, payload) = out[start..].split_at_mut(HEADER);
@@ -98,15 +99,14 @@ impl postcard::ser_flavors::Flavor for Appender<'_> {
 /// [`CodecError::Newer`] or [`CodecError::Older`] for a different version; [`CodecError::Damaged`]
 /// for everything else.
 pub fn decode<'a, T: Deserialize<'a>>(version: u8, bytes: &'a [u8]) -> Result<T, CodecError> {
-    let (Some(&found), Some(sum), Some(payload)) =
-        (bytes.first(), bytes.get(1..HEADER), bytes.get(HEADER..))
-    else {
+    let Some((header, payload)) = bytes.split_first_chunk::<HEADER>() else {
         return Err(CodecError::Damaged(format!("only {} bytes", bytes.len())));
     };
+    let [found, stored_checksum @ ..] = *header;
     if found > version {
         return Err(CodecError::Newer { found, known: version });
     }
-    if sum != checksum(found, payload).to_le_bytes() {
+    if stored_checksum != checksum(found, payload).to_le_bytes() {
         return Err(CodecError::Damaged("checksum does not match".into()));
     }
     if found < version {

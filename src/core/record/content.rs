@@ -16,6 +16,7 @@
 //! that row's key. Reads, checksums, garbage collection and read points are unaware of all this:
 //! `n` identical rows are `n` keys.
 
+use super::key::COLUMN_TERMINATOR;
 use super::{Cell, Column, Key};
 use sha2::{Digest, Sha256};
 
@@ -26,7 +27,7 @@ const CONTENT_PREFIX: [u8; 2] = [0, 2];
 /// rows that collide.
 const HASH_BYTES: usize = 16;
 /// The length of a content part: the prefix, the hash in hex, and the column terminator.
-const CONTENT_BYTES: usize = CONTENT_PREFIX.len() + 2 * HASH_BYTES + 2;
+const CONTENT_BYTES: usize = CONTENT_PREFIX.len() + 2 * HASH_BYTES + COLUMN_TERMINATOR.len();
 
 impl Key {
     /// Returns the content part of the key for a row of a table without a key.
@@ -42,27 +43,30 @@ impl Key {
                 Cell::Unchanged => Some((column.name.as_str(), &[0][..])),
             })
             .collect();
+        // Sorting by name makes the hash independent of the order of the columns.
         values.sort_unstable();
-        let mut hash = Sha256::new();
-        let parts = values.iter().flat_map(|(name, value)| [name.as_bytes(), value]);
-        for part in std::iter::once(stream.as_bytes()).chain(parts) {
-            hash.update((part.len() as u64).to_le_bytes());
-            hash.update(part);
+
+        let mut hasher = Sha256::new();
+        hash_with_length(&mut hasher, stream.as_bytes());
+        for (name, value) in values {
+            hash_with_length(&mut hasher, name.as_bytes());
+            hash_with_length(&mut hasher, value);
         }
-        let hash = hash
-            .finalize()
-            .iter()
-            .take(HASH_BYTES)
-            .fold(0, |hash, &byte| hash << 8 | u128::from(byte));
+
+        let mut hash = 0_u128;
+        for &byte in hasher.finalize().iter().take(HASH_BYTES) {
+            hash = (hash << 8) | u128::from(byte);
+        }
         let text = format!("{hash:0width$x}", width = 2 * HASH_BYTES);
-        Self([&CONTENT_PREFIX[..], text.as_bytes(), &[0, 1]].concat().into())
+        Self([&CONTENT_PREFIX[..], text.as_bytes(), &COLUMN_TERMINATOR].concat().into())
     }
 
     /// Returns the key of the `nth` row with this content from WAL position `lsn`. Copied rows use
     /// position 0, and so come first. Keys with the same content sort by position.
     #[must_use]
     pub fn with_origin(&self, lsn: u64, nth: u64) -> Self {
-        Self([&self.0[..], format!("{lsn:016x}/{nth:016x}").as_bytes(), &[0, 1]].concat().into())
+        let origin = format!("{lsn:016x}/{nth:016x}");
+        Self([&self.0[..], origin.as_bytes(), &COLUMN_TERMINATOR].concat().into())
     }
 
     /// Returns the part of a key that determines routing and conflicts: the content part if there
@@ -96,6 +100,12 @@ impl Key {
     pub fn strip_content_prefix(key: &[u8]) -> &[u8] {
         key.strip_prefix(&CONTENT_PREFIX).unwrap_or(key)
     }
+}
+
+/// Hashes the length of `bytes` before them, so that `ab`, `c` and `a`, `bc` hash differently.
+fn hash_with_length(hasher: &mut Sha256, bytes: &[u8]) {
+    hasher.update((bytes.len() as u64).to_le_bytes());
+    hasher.update(bytes);
 }
 
 #[cfg(test)]

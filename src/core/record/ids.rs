@@ -1,10 +1,12 @@
 //! Identifiers that must not be mixed up, each with its own type.
 
 use super::OpId;
+use crate::pg_text::scalar::from_hex;
 use byteview::ByteView;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
+/// Defines a numeric ID that is displayed with a one-letter prefix, such as `t7` for a table.
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty), $prefix:literal) => {
         $(#[$doc])*
@@ -94,17 +96,24 @@ impl SourceTransactionId {
 
     /// Returns the IDs of a CDC service that are displayed as this text.
     pub fn named(name: &str) -> impl Iterator<Item = Self> {
-        let later = name
-            .rsplit_once('#')
-            .and_then(|(id, incarnation)| Some((id, incarnation.parse().ok()?)));
-        let candidates = later.into_iter().chain([(name, 0)]).flat_map(|(id, incarnation)| {
-            let bytes =
-                (0..id.len()).step_by(2).map(|at| u8::from_str_radix(id.get(at..at + 2)?, 16).ok());
-            let ids =
-                bytes.collect::<Option<Vec<u8>>>().into_iter().chain([id.as_bytes().to_vec()]);
-            ids.map(move |id| Self { id: id[..].into(), incarnation })
-        });
-        candidates.filter(move |candidate| candidate.to_string() == name)
+        // The text is ambiguous: `#2` may be an incarnation or a part of the ID, and the ID may be
+        // shown in hex or as it is.
+        let mut readings = Vec::new();
+        if let Some((id, suffix)) = name.rsplit_once('#')
+            && let Ok(incarnation) = suffix.parse()
+        {
+            readings.push((id, incarnation));
+        }
+        readings.push((name, 0));
+
+        let mut candidates = Vec::new();
+        for (id, incarnation) in readings {
+            if let Some(bytes) = from_hex(id) {
+                candidates.push(Self { id: bytes[..].into(), incarnation });
+            }
+            candidates.push(Self { id: id.as_bytes().into(), incarnation });
+        }
+        candidates.into_iter().filter(move |candidate| candidate.to_string() == name)
     }
 
     /// Returns the tablet and xid of an ordinary transaction.

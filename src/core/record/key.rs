@@ -6,6 +6,13 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::fmt;
 
+/// After a zero byte, means that the zero belongs to the column's text.
+const ESCAPED_ZERO: u8 = 0xFF;
+/// After a zero byte, means that the column ends.
+const END_OF_COLUMN: u8 = 1;
+/// The bytes that follow each column. They sort before any continuation of the column's text.
+pub(super) const COLUMN_TERMINATOR: [u8; 2] = [0, END_OF_COLUMN];
+
 /// The encoded key columns of a row. Equal rows of equal tables have equal bytes, whichever stream
 /// carries them; a router hashes or compares these bytes and nothing else.
 ///
@@ -20,22 +27,19 @@ impl Key {
     /// prefix of another.
     #[must_use]
     pub fn is_well_formed(key: &[u8]) -> bool {
-        let key = Self::strip_content_prefix(key);
-        let mut at = 0;
-        let mut column_open = false;
-        while let Some(&byte) = key.get(at) {
-            column_open = true;
+        let mut bytes = Self::strip_content_prefix(key).iter().copied();
+        let mut is_terminated = false;
+        while let Some(byte) = bytes.next() {
+            is_terminated = false;
             if byte == 0 {
-                match key.get(at + 1) {
-                    Some(0xFF) => {}
-                    Some(1) => column_open = false,
+                match bytes.next() {
+                    Some(ESCAPED_ZERO) => {}
+                    Some(END_OF_COLUMN) => is_terminated = true,
                     _ => return false,
                 }
-                at += 1;
             }
-            at += 1;
         }
-        !column_open && !key.is_empty()
+        is_terminated
     }
 
     /// Builds a key from these column texts, in key order.
@@ -48,11 +52,11 @@ impl Key {
             while let Some(zero) = memchr(0, rest) {
                 let (text, tail) = rest.split_at(zero + 1);
                 out.extend_from_slice(text);
-                out.push(0xFF);
+                out.push(ESCAPED_ZERO);
                 rest = tail;
             }
             out.extend_from_slice(rest);
-            out.extend_from_slice(&[0, 1]);
+            out.extend_from_slice(&COLUMN_TERMINATOR);
         }
         Self(Bytes::copy_from_slice(&out))
     }
@@ -68,9 +72,9 @@ impl Key {
                 current.push(byte);
                 continue;
             }
-            match bytes.next()? {
-                0xFF => current.push(0),
-                1 => columns.push(std::mem::take(&mut current)),
+            match *bytes.next()? {
+                ESCAPED_ZERO => current.push(0),
+                END_OF_COLUMN => columns.push(std::mem::take(&mut current)),
                 _ => return None,
             }
         }

@@ -1,4 +1,4 @@
-//! Evidence of a server's history.
+//! The evidence by which a resumed stream detects that its server was restored from a backup.
 
 use super::HybridTime;
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 pub struct LastCommit {
     /// Where its record ends in the WAL.
     pub end: u64,
-    /// 0 if nothing is known about the transactions that end at or before `end`.
+    /// The transaction's xid, or 0 if nothing is known about the transactions that end at or before
+    /// `end`.
     pub xid: u32,
     pub time: HybridTime,
 }

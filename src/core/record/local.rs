@@ -41,6 +41,7 @@ impl LocalTransactionId {
     }
 }
 
+/// The definition of a table that clients write to directly, and that no source replicates.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct LocalTable {
     /// Never reused, not even for a later table of the same name.
@@ -98,6 +99,7 @@ pub struct LocalHorizon {
     pub max_versions: u32,
 }
 
+/// A local transaction's put or delete of one row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LocalWrite {
     pub table: TableId,

@@ -19,6 +19,7 @@ fn put_varint(mut number: usize, out: &mut Vec<u8>) {
     out.push(number as u8);
 }
 
+/// Removes a varint of up to five bytes from the start of `bytes`, and returns its value.
 #[inline]
 fn take_varint(bytes: &mut &[u8]) -> Option<usize> {
     let mut number = 0;
@@ -41,10 +42,13 @@ pub fn pack_row<'a>(
     put_varint(schema_version as usize, out);
     put_varint(cells.len(), out);
     for cell in cells {
-        out.push(if cell.is_some() { TEXT } else { NULL });
-        if let Some(text) = cell {
-            put_varint(text.len(), out);
-            out.extend_from_slice(text);
+        match cell {
+            None => out.push(NULL),
+            Some(text) => {
+                out.push(TEXT);
+                put_varint(text.len(), out);
+                out.extend_from_slice(text);
+            }
         }
     }
 }
@@ -59,12 +63,13 @@ pub struct PackedCells<'a> {
 }
 
 impl<'a> PackedCells<'a> {
+    /// Starts reading the output of [`pack_row`].
     #[inline]
     #[must_use]
     pub fn of(mut rest: &'a [u8]) -> Self {
-        let head = take_varint(&mut rest).zip(take_varint(&mut rest));
-        head.map(|(version, remaining)| Self { schema_version: version as u32, remaining, rest })
-            .unwrap_or_default()
+        let Some(version) = take_varint(&mut rest) else { return Self::default() };
+        let Some(remaining) = take_varint(&mut rest) else { return Self::default() };
+        Self { schema_version: version as u32, remaining, rest }
     }
 
     #[must_use]
@@ -91,7 +96,7 @@ impl<'a> Iterator for PackedCells<'a> {
 }
 
 impl Row {
-    /// See [`pack_row`].
+    /// Returns the row in its storage format; see [`pack_row`].
     #[must_use]
     pub fn packed(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -101,6 +106,7 @@ impl Row {
 }
 
 impl Cell {
+    /// Returns the value's text, unless the value is NULL or was not sent.
     #[must_use]
     pub fn text(&self) -> Option<&[u8]> {
         match self {
@@ -110,10 +116,11 @@ impl Cell {
     }
 }
 
+/// One version of a row, borrowed from [`PackedRows`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PackedRow<'a> {
     pub key: &'a [u8],
-    /// Empty for a delete.
+    /// The output of [`pack_row`]. It is empty for a delete.
     pub row: &'a [u8],
     /// When it was committed.
     pub time: HybridTime,
@@ -126,33 +133,44 @@ impl<'a> PackedRow<'a> {
     }
 }
 
+/// A page of rows whose keys and cells share one buffer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PackedRows {
     bytes: Vec<u8>,
-    /// For each row: the end offset of its key, the end offset of the row, and its commit time.
-    ends: Vec<(usize, usize, HybridTime)>,
+    entries: Vec<RowEntry>,
     /// Whether there may be more rows after the last key.
     pub more: bool,
+}
+
+/// Where a row is in the buffer, and its commit time. Its key starts where the previous row ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct RowEntry {
+    key_end: usize,
+    row_end: usize,
+    time: HybridTime,
 }
 
 impl PackedRows {
     #[must_use]
     pub fn with_capacity(rows: usize, bytes: usize) -> Self {
-        Self { bytes: Vec::with_capacity(bytes), ends: Vec::with_capacity(rows), more: false }
+        Self { bytes: Vec::with_capacity(bytes), entries: Vec::with_capacity(rows), more: false }
     }
 
     /// Returns the rows with keys greater than `after`, until they reach `max_bytes`. `rows` must
     /// be in key order.
     #[must_use]
     pub fn following(rows: Arc<Self>, after: &[u8], max_bytes: usize) -> Self {
-        let before_last = rows.len().checked_sub(2).map_or(0, |index| rows.ends[index].1);
-        if before_last < max_bytes && rows.get(0).is_none_or(|first| first.key > after) {
+        // A page ends with the row that reaches the limit, so the last row's size does not matter.
+        let all_fit = rows.start_of(rows.len().saturating_sub(1)) < max_bytes;
+        let all_follow = rows.get(0).is_none_or(|first| first.key > after);
+        if all_fit && all_follow {
             return Arc::unwrap_or_clone(rows);
         }
+
         let mut part = Self::default();
         for row in rows.iter().skip_while(|row| row.key <= after) {
-            part.more = !part.is_empty() && part.bytes() >= max_bytes;
-            if part.more {
+            if !part.is_empty() && part.bytes() >= max_bytes {
+                part.more = true;
                 break;
             }
             part.push(row);
@@ -162,13 +180,13 @@ impl PackedRows {
 
     pub fn shrink_to_fit(&mut self) {
         self.bytes.shrink_to_fit();
-        self.ends.shrink_to_fit();
+        self.entries.shrink_to_fit();
     }
 
     /// Returns the bytes of memory that the rows use.
     #[must_use]
     pub fn memory(&self) -> usize {
-        self.bytes.len() + size_of_val(&self.ends[..])
+        self.bytes.len() + size_of_val(&self.entries[..])
     }
 
     #[inline]
@@ -176,17 +194,17 @@ impl PackedRows {
         self.bytes.extend_from_slice(key);
         let key_end = self.bytes.len();
         self.bytes.extend_from_slice(row);
-        self.ends.push((key_end, self.bytes.len(), time));
+        self.entries.push(RowEntry { key_end, row_end: self.bytes.len(), time });
     }
 
     #[must_use]
     pub fn len(&self) -> usize {
-        self.ends.len()
+        self.entries.len()
     }
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.ends.is_empty()
+        self.entries.is_empty()
     }
 
     /// Returns the total size of all keys and rows.
@@ -198,9 +216,16 @@ impl PackedRows {
     #[inline]
     #[must_use]
     pub fn get(&self, index: usize) -> Option<PackedRow<'_>> {
-        let &(key_end, end, time) = self.ends.get(index)?;
-        let start = index.checked_sub(1).map_or(0, |before| self.ends[before].1);
-        Some(PackedRow { key: &self.bytes[start..key_end], row: &self.bytes[key_end..end], time })
+        let &RowEntry { key_end, row_end, time } = self.entries.get(index)?;
+        let key = &self.bytes[self.start_of(index)..key_end];
+        let row = &self.bytes[key_end..row_end];
+        Some(PackedRow { key, row, time })
+    }
+
+    /// Returns the offset at which the key of the row with this index starts.
+    #[inline]
+    fn start_of(&self, index: usize) -> usize {
+        if index == 0 { 0 } else { self.entries[index - 1].row_end }
     }
 
     /// Finds a row by key. The rows must be in key order.
@@ -210,7 +235,11 @@ impl PackedRows {
         let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
-            if self.get(middle)?.key < key { low = middle + 1 } else { high = middle }
+            if self.get(middle)?.key < key {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
         }
         self.get(low).filter(|row| row.key == key)
     }

@@ -16,36 +16,39 @@ pub fn table_name(schema: &str, table: &str) -> String {
 /// Splits a name into schema and table; `None` if it is not qualified.
 #[must_use]
 pub fn split_table_name(name: &str) -> Option<(Cow<'_, str>, &str)> {
-    if let Some(quoted) = name.strip_prefix('"') {
-        // A quote within the name is doubled, so the first single quote character ends it.
-        let mut quotes = quoted
-            .char_indices()
-            .filter(|(_, character)| *character == '"')
-            .map(|(index, _)| index);
-        while let Some(end) = quotes.next() {
-            let rest = &quoted[end + 1..];
-            if rest.starts_with('"') {
-                quotes.next();
-            } else if let Some(table) = rest.strip_prefix('.') {
-                return Some((Cow::Owned(quoted[..end].replace("\"\"", "\"")), table));
-            } else {
-                break;
-            }
-        }
+    if let Some((schema, table)) = split_quoted_schema(name) {
+        return Some((Cow::Owned(schema), table));
     }
-    name.split_once('.').map(|(schema, table)| (Cow::Borrowed(schema), table))
+    let (schema, table) = name.split_once('.')?;
+    Some((Cow::Borrowed(schema), table))
+}
+
+/// Splits a name of the form `"schema".table`, and unquotes the schema.
+fn split_quoted_schema(name: &str) -> Option<(String, &str)> {
+    let quoted = name.strip_prefix('"')?;
+    let mut quotes = quoted.match_indices('"');
+    while let Some((end, _)) = quotes.next() {
+        let rest = &quoted[end + 1..];
+        // A doubled quote belongs to the schema's name.
+        if rest.starts_with('"') {
+            quotes.next();
+            continue;
+        }
+        let table = rest.strip_prefix('.')?;
+        return Some((quoted[..end].replace("\"\"", "\""), table));
+    }
+    None
 }
 
 /// Whether `requested` refers to the table `name`: either exactly, or with its schema unquoted.
 #[must_use]
 pub fn matches_table(requested: &str, name: &str) -> bool {
-    let is_split = |(schema, table): (Cow<'_, str>, &str)| {
-        requested
-            .strip_prefix(&*schema)
-            .and_then(|rest| rest.strip_prefix('.'))
-            .is_some_and(|rest| rest == table)
-    };
-    requested == name || name.starts_with('"') && split_table_name(name).is_some_and(is_split)
+    if requested == name {
+        return true;
+    }
+    let Some((schema, table)) = split_quoted_schema(name) else { return false };
+    let Some(after_schema) = requested.strip_prefix(&schema) else { return false };
+    after_schema.strip_prefix('.') == Some(table)
 }
 
 #[cfg(test)]

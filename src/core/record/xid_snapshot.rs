@@ -35,11 +35,14 @@ impl XidSnapshot {
     /// Whether the snapshot sees the writes of the transaction with this xid, if it committed.
     #[must_use]
     pub fn contains(&self, xid: u32) -> bool {
+        if xid == 0 || self.xmax == 0 {
+            return false;
+        }
         let precedes = |other: u32| xid.wrapping_sub(other) > u32::MAX / 2;
-        let is_valid = xid != 0 && self.xmax != 0;
-        is_valid
-            && (precedes(self.xmin)
-                || precedes(self.xmax) && self.running.binary_search(&xid).is_err())
+        if precedes(self.xmin) {
+            return true;
+        }
+        precedes(self.xmax) && self.running.binary_search(&xid).is_err()
     }
 }
 

@@ -34,11 +34,14 @@ impl Router {
     pub fn tablet_index(&self, table: TableId, key: &[u8]) -> Option<usize> {
         let tablets = &self.map.tablets;
         let index = if self.by_range {
+            let key = Key::routing_part(key);
+            // The first tablet also stores the keys that sort before its own first key.
             tablets
                 .iter()
-                .rposition(|t| t.from_key.as_deref().unwrap_or_default() <= Key::routing_part(key))
+                .rposition(|tablet| tablet.from_key.as_deref().unwrap_or_default() <= key)
                 .unwrap_or(0)
         } else {
+            // The high 64 bits of the product scale the hash to `0..tablets.len()`.
             ((u128::from(hash(table, key)) * tablets.len() as u128) >> 64) as usize
         };
         (index < tablets.len()).then_some(index)
@@ -99,10 +102,9 @@ mod tests {
         let router = Router::new(map(16));
         let mut counts = [0_u32; 16];
         for n in 0..16_000_u32 {
-            counts[router
-                .route(TableId(7), &Key::from_columns([n.to_string().as_bytes()]))
-                .unwrap()
-                .0 as usize] += 1;
+            let key = Key::from_columns([n.to_string().as_bytes()]);
+            let tablet = router.route(TableId(7), &key).unwrap();
+            counts[tablet.0 as usize] += 1;
         }
         assert!(counts.iter().all(|&c| (800..1200).contains(&c)), "{counts:?}");
     }

@@ -17,9 +17,8 @@ pub(super) struct RoutedBranch {
     pub(super) records: u64,
     /// The tablets that those records went to.
     pub(super) tablets: SmallVec<[ReplicaTabletId; 4]>,
-    /// Where its writes in this run are: the tablet's index, and the index among that tablet's
-    /// branches.
-    pub(super) locations: SmallVec<[(usize, usize); 4]>,
+    /// Where its writes in this run are collected, for each tablet that has any.
+    pub(super) locations: SmallVec<[WritesLocation; 4]>,
     /// The run that `locations` belongs to.
     pub(super) run: u64,
     /// The total number of its records; `None` if the branch was already open when the stream was
@@ -31,23 +30,39 @@ pub(super) struct RoutedBranch {
     pub(super) follows_all: bool,
 }
 
+/// Where the router collects a branch's writes for one tablet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WritesLocation {
+    /// The index among the router's tablets.
+    pub(super) tablet: usize,
+    /// The index among that tablet's branches.
+    pub(super) branch: usize,
+}
+
 impl RoutedBranch {
+    /// Creates a branch without records that opened at this position.
     pub(super) fn at(opened: OpId) -> Self {
-        let tablets = SmallVec::new();
-        let locations = SmallVec::new();
         Self {
             opened,
             xid: 0,
             records: 0,
-            tablets,
-            locations,
+            tablets: SmallVec::new(),
+            locations: SmallVec::new(),
             run: 0,
             total: None,
             follows_all: false,
         }
     }
 
-    pub(super) fn fact(
+    /// Prepares the branch for its first write in a new run.
+    pub(super) fn enter_run(&mut self, run: u64) {
+        self.run = run;
+        // The writes that the locations refer to have left with the previous run.
+        self.locations.clear();
+    }
+
+    /// Returns a fact that covers the records since the previous fact, and resets their count.
+    pub(super) fn take_fact(
         &mut self,
         stream: SourceTabletId,
         transaction: SourceTransactionId,

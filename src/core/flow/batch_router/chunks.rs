@@ -1,8 +1,9 @@
 //! Chunks of unfinished transactions: they are routed and numbered per tablet, then adopted by
 //! reference or dropped.
 
-use super::branches::RoutedBranch;
-use super::{BatchRouter, NO_TABLETS};
+use super::branches::{RoutedBranch, WritesLocation};
+use super::writes::Target;
+use super::{BatchRouter, RoutingError};
 use crate::record::{
     Adopt, BranchId, BranchWrites, ChunkBatch, ChunkOrigin, DropChunks, DroppedChunks, FillRequest,
     ReplicaTabletId, Row, StagedChunk, Write, WriteOp,
@@ -17,13 +18,14 @@ pub struct RoutedChunk {
     /// must not be sent until everything received before the chunk is stored.
     pub fill: Option<(ReplicaTabletId, FillRequest)>,
     /// The index of the part that contains the chunk's first write.
-    first: usize,
+    first_part: usize,
 }
 
 impl RoutedChunk {
     /// Sets the row of the first write from the response to the fill request.
     pub fn set_filled_row(&mut self, filled: Row) {
-        let write = self.parts.get_mut(self.first).and_then(|(_, part)| part.writes.first_mut());
+        let write =
+            self.parts.get_mut(self.first_part).and_then(|(_, part)| part.writes.first_mut());
         if let Some(Write { op: WriteOp::Put { row, fill_from, .. }, .. }) = write {
             *row = filled;
             *fill_from = None;
@@ -36,33 +38,37 @@ impl BatchRouter {
     ///
     /// # Errors
     /// The same as for [`BatchRouter::push`].
-    pub fn chunk(&mut self, mut chunk: StagedChunk) -> Result<RoutedChunk, String> {
+    pub fn chunk(&mut self, mut chunk: StagedChunk) -> Result<RoutedChunk, RoutingError> {
         let fill = self.fill_request(&mut chunk)?;
-        let mut first_at = None;
+        let mut first_tablet = None;
         let mut routed: Vec<Vec<Write>> = vec![Vec::new(); self.tablets.len()];
         for mut write in chunk.writes {
             match self.target(&mut write)? {
-                Some(tablet) => {
-                    first_at.get_or_insert(tablet);
+                Target::Tablet(tablet) => {
+                    first_tablet.get_or_insert(tablet);
                     routed[tablet].push(write);
                 }
-                None => routed.iter_mut().for_each(|writes| writes.push(write.clone())),
+                Target::AllTablets => {
+                    for writes in &mut routed {
+                        writes.push(write.clone());
+                    }
+                }
             }
         }
+
         let numbers = self
             .chunks
             .entry((chunk.connection, chunk.xid))
             .or_insert_with(|| vec![0; self.tablets.len()]);
         let mut parts = Vec::new();
-        let mut first = 0;
-        for (index, ((tablet, number), writes)) in
-            self.tablets.iter().zip(numbers).zip(routed).enumerate()
-        {
+        let mut first_part = 0;
+        let per_tablet = self.tablets.iter().zip(numbers).zip(routed);
+        for (index, ((tablet, number), writes)) in per_tablet.enumerate() {
             if writes.is_empty() {
                 continue;
             }
-            if first_at == Some(index) {
-                first = parts.len();
+            if first_tablet == Some(index) {
+                first_part = parts.len();
             }
             *number += 1;
             // The writes accumulated for this tablet will be sent with this position or a later
@@ -83,7 +89,7 @@ impl BatchRouter {
             };
             parts.push((tablet.id, batch));
         }
-        Ok(RoutedChunk { parts, fill, first })
+        Ok(RoutedChunk { parts, fill, first_part })
     }
 
     /// Returns drop requests for the tablets that staged these chunks.
@@ -94,11 +100,11 @@ impl BatchRouter {
             // The transaction continues, so its chunk numbers stay in use.
             Some(_) => self.chunks.get(&(connection, xid)).cloned(),
         };
-        let drop = self.drop_chunks(dropped);
+        let drop_request = self.drop_chunks(dropped);
         let tablets = self.tablets.iter().zip(numbers.unwrap_or_default());
         tablets
             .filter(|(_, last_chunk)| *last_chunk > 0)
-            .map(|(tablet, _)| (tablet.id, drop))
+            .map(|(tablet, _)| (tablet.id, drop_request))
             .collect()
     }
 
@@ -117,7 +123,7 @@ impl BatchRouter {
     fn fill_request(
         &self,
         chunk: &mut StagedChunk,
-    ) -> Result<Option<(ReplicaTabletId, FillRequest)>, String> {
+    ) -> Result<Option<(ReplicaTabletId, FillRequest)>, RoutingError> {
         if self.tablets.len() == 1 {
             // The row stays on its tablet, which fills it in when it is applied. A PostgreSQL
             // replica stores no earlier rows that could be requested.
@@ -131,7 +137,7 @@ impl BatchRouter {
             return Ok(None);
         };
         let Some(from) = fill_from.take() else { return Ok(None) };
-        let tablet = self.router.route(*table, &from).ok_or(NO_TABLETS)?;
+        let tablet = self.router.route(*table, &from).ok_or(RoutingError::NoTablets)?;
         let request = FillRequest {
             stream: self.stream,
             owner: self.owner,
@@ -149,20 +155,18 @@ impl BatchRouter {
     }
 
     /// Adopts a transaction's chunks as the start of its branch.
-    pub(super) fn adopt(&mut self, origin: ChunkOrigin) -> Result<(), String> {
+    pub(super) fn adopt(&mut self, origin: ChunkOrigin) -> Result<(), RoutingError> {
         let numbers = self.chunks.remove(&(origin.connection, origin.xid)).unwrap_or_default();
         if self.open.contains_key(&origin.transaction) {
-            return Err(format!(
-                "transaction {} was sent both in chunks and in one piece",
-                origin.transaction
-            ));
+            return Err(RoutingError::SentTwice { transaction: origin.transaction });
         }
+
         let mut branch = RoutedBranch::at(origin.opened);
         branch.run = self.gathering.run;
         branch.records = origin.records;
         let id = BranchId { stream: self.stream, opened: origin.opened };
         let ChunkOrigin { connection, xid, .. } = origin;
-        let drop = self.drop_chunks(DroppedChunks { connection, xid, sub_xid: None });
+        let drop_request = self.drop_chunks(DroppedChunks { connection, xid, sub_xid: None });
         for (index, (tablet, last_chunk)) in self.tablets.iter_mut().zip(numbers).enumerate() {
             if last_chunk == 0 {
                 continue;
@@ -170,13 +174,13 @@ impl BatchRouter {
             tablet.touched = true;
             branch.tablets.push(tablet.id);
             if tablet.watermark >= origin.opened {
-                // Stored before a crash, atomically with the end of the transaction, so the chunks
-                // must not be adopted again.
+                // The tablet adopted these writes before a crash, atomically with the end of the
+                // transaction, so it must not adopt them again.
                 branch.follows_all = self.report_conflicts;
-                self.repeated_chunks.push((tablet.id, drop));
+                self.repeated_chunks.push((tablet.id, drop_request));
                 continue;
             }
-            branch.locations.push((index, tablet.branches.len()));
+            branch.locations.push(WritesLocation { tablet: index, branch: tablet.branches.len() });
             let adopt = Adopt {
                 connection: origin.connection,
                 xid: origin.xid,

@@ -1,21 +1,27 @@
 //! Turns a stream's records into batches for the replica tablets and reports for the transaction
 //! log.
+//!
+//! A puller passes each batch from its source to [`BatchRouter::push`]. Whenever the tablets are
+//! ready for more, it calls [`BatchRouter::take`] for everything that has accumulated, which is
+//! called a run. The run's writes go to the tablets. Its report only counts them, and says which
+//! transactions began and ended.
 
 mod branches;
 mod chunks;
+mod counts;
+mod error;
+mod facts;
+mod writes;
 
 pub use chunks::RoutedChunk;
+pub use error::RoutingError;
 
-use crate::coordinator::{
-    ApplyingFact, Fact, InvolvedStream, Involvement, Report, StreamTerms, TabletMap,
-    dispute_remedies,
-};
-use crate::planted::{Bug, planted};
+use crate::coordinator::{Fact, Report, StreamTerms, TabletMap};
 use crate::problem::Problem;
 use crate::record::{
-    BranchId, BranchWrites, Cell, Conflict, DropChunks, Epoch, HybridTime, Involved, Key, OpId,
+    BranchId, BranchWrites, Conflict, DropChunks, Epoch, HybridTime, LastCommit, OpId,
     ProvisionalBatch, Record, ReplicaTabletId, SourceBatch, SourceTabletId, SourceTransactionId,
-    TableId, TableSchema, Write, WriteOp,
+    TableId, TableSchema,
 };
 use crate::router::Router;
 use branches::{AppliedBranches, RoutedBranch};
@@ -49,9 +55,6 @@ pub struct Opening {
     /// Set for a source with a common clock.
     pub terms: Option<StreamTerms>,
 }
-
-/// The error message for an empty map.
-const NO_TABLETS: &str = "the transaction log lists no replica tablets";
 
 /// A run of a stream, ready to be sent: first the parts to their tablets and then, when all are
 /// durable, the report.
@@ -100,7 +103,7 @@ pub struct BatchRouter {
     router: Router,
     streams: BTreeMap<String, SourceTabletId>,
     tablets: Vec<RoutedTablet>,
-    index: FxHashMap<ReplicaTabletId, usize>,
+    tablet_indexes: FxHashMap<ReplicaTabletId, usize>,
     /// Branches that still accept records.
     open: FxHashMap<SourceTransactionId, RoutedBranch>,
     applied: AppliedBranches,
@@ -110,7 +113,7 @@ pub struct BatchRouter {
     /// tablets.
     repeated_chunks: Vec<(ReplicaTabletId, DropChunks)>,
     /// Table names, for messages.
-    names: FxHashMap<TableId, String>,
+    table_names: FxHashMap<TableId, String>,
     /// The checkpoint that the next report follows.
     follows: OpId,
     /// The last record's position.
@@ -119,9 +122,6 @@ pub struct BatchRouter {
     /// The xids of the transactions whose branches open in the current batch, in reverse order.
     xids: Vec<(OpId, u32)>,
     terms: Option<StreamTerms>,
-    /// How many positions the current batch has skipped so far, counting only gaps within one term
-    /// of `OpId`.
-    skipped: u64,
 }
 
 /// The router's state for one replica tablet.
@@ -148,7 +148,7 @@ struct GatheringRun {
     unreported: Vec<SourceTransactionId>,
     schemas: Vec<TableSchema>,
     safe_time: Option<HybridTime>,
-    last_commit: Option<crate::record::LastCommit>,
+    last_commit: Option<LastCommit>,
     /// The opening positions of branches that the source rolled back.
     rolled_back: Vec<OpId>,
     upto: OpId,
@@ -166,43 +166,46 @@ impl BatchRouter {
             .map
             .tablets
             .iter()
-            .map(|t| RoutedTablet {
-                id: t.id,
-                watermark: watermarks.get(&t.id).copied().unwrap_or(OpId::ZERO),
+            .map(|tablet| RoutedTablet {
+                id: tablet.id,
+                watermark: watermarks.get(&tablet.id).copied().unwrap_or(OpId::ZERO),
                 touched: false,
                 needs_watermark: false,
                 branches: Vec::new(),
             })
             .collect();
         let mut applied = AppliedBranches::default();
-        opening
-            .applied
-            .into_iter()
-            .for_each(|(transaction, opened)| applied.remember(transaction, opened));
+        for (transaction, opened) in opening.applied {
+            applied.remember(transaction, opened);
+        }
+
         Self {
             stream: opening.stream,
             owner: opening.owner,
             puller: opening.puller,
             report_conflicts: opening.report_conflicts,
-            index: tablets.iter().enumerate().map(|(index, tablet)| (tablet.id, index)).collect(),
+            tablet_indexes: tablets
+                .iter()
+                .enumerate()
+                .map(|(index, tablet)| (tablet.id, index))
+                .collect(),
             router: Router::new(opening.map),
             streams: opening.streams,
             tablets,
             open: opening
                 .open
                 .into_iter()
-                .map(|(t, opened)| (t, RoutedBranch::at(opened)))
+                .map(|(transaction, opened)| (transaction, RoutedBranch::at(opened)))
                 .collect(),
             applied,
             chunks: FxHashMap::default(),
             repeated_chunks: Vec::new(),
-            names: FxHashMap::default(),
+            table_names: FxHashMap::default(),
             follows: opening.checkpoint,
             last: opening.checkpoint,
             gathering: GatheringRun { run: 1, upto: opening.checkpoint, ..GatheringRun::default() },
             xids: Vec::new(),
             terms: opening.terms,
-            skipped: 0,
         }
     }
 
@@ -213,42 +216,23 @@ impl BatchRouter {
     /// stop.
     pub fn push(&mut self, batch: SourceBatch) -> Result<(), Problem> {
         if batch.upto < self.gathering.upto {
-            return Err(format!(
-                "the stream went back from {} to {}",
-                self.gathering.upto, batch.upto
-            )
-            .into());
+            return Err(RoutingError::WentBack { from: self.gathering.upto, to: batch.upto }.into());
         }
         self.gathering.has_content |= batch.upto > self.gathering.upto
             || batch.head > self.gathering.head
             || !batch.records.is_empty()
             || !batch.adopted.is_empty();
         self.gathering.bytes += batch.bytes;
+
+        // Chunks are the beginning of their branches, so they are adopted before the records that
+        // continue those branches.
         for origin in batch.adopted {
             self.adopt(origin)?;
         }
         self.xids = batch.xids;
         self.xids.reverse();
-        let records = batch.records.len() as u64;
-        self.skipped = 0;
-        for (at, record) in batch.records {
-            if at < self.last || at > batch.upto {
-                return Err(format!(
-                    "the stream's positions are out of order: a record at {at} after {} in a \
-                     batch up to {}",
-                    self.last, batch.upto
-                )
-                .into());
-            }
-            if self.terms.is_some() && at.term == self.last.term {
-                self.skipped += (at.index - self.last.index).saturating_sub(1);
-                if (1..=records).contains(&self.skipped) {
-                    self.check_no_writes_omitted(at, &record)?;
-                }
-            }
-            self.record(at, record)?;
-            self.last = at;
-        }
+        self.push_records(batch.records, batch.upto)?;
+
         self.gathering.upto = batch.upto;
         self.gathering.last_commit = batch.last_commit.or(self.gathering.last_commit);
         self.gathering.head = self.gathering.head.max(batch.head);
@@ -256,49 +240,25 @@ impl BatchRouter {
         Ok(())
     }
 
-    /// Writes that a batch omits can be resent at their positions only if nothing after them is
-    /// stored. So if positions are missing, an Applying record's count is checked here, before the
-    /// log checks it.
-    fn check_no_writes_omitted(&self, at: OpId, record: &Record) -> Result<(), Problem> {
-        let (Record::Applying { transaction, records: Some(counted), .. }, Some(terms)) =
-            (record, &self.terms)
-        else {
-            return Ok(());
-        };
-        let received = match self.open.get(transaction) {
-            Some(branch) => branch.total,
-            None => self.applied.opened(transaction).is_none().then_some(0),
-        };
-        let is_short =
-            |received: &u64| (1..=self.skipped).contains(&counted.saturating_sub(*received));
-        match received.filter(is_short) {
-            Some(received)
-                if terms.safe_time >= terms.copied_at && !terms.skipped.contains(transaction) =>
-            {
-                let what = format!(
-                    "counts {counted} writes of transaction {transaction}, but {received} were received"
-                );
-                Err(self.miscounted(at, transaction, &what))
+    /// Adds the records of a batch that ends at `upto`, and checks their positions.
+    fn push_records(&mut self, records: Vec<(OpId, Record)>, upto: OpId) -> Result<(), Problem> {
+        let record_count = records.len() as u64;
+        let mut skipped_positions = 0;
+        for (at, record) in records {
+            if at < self.last || at > upto {
+                return Err(RoutingError::OutOfOrder { at, previous: self.last, upto }.into());
             }
-            _ => Ok(()),
+            // The size of a gap is known only within one term.
+            if self.terms.is_some() && at.term == self.last.term {
+                skipped_positions += (at.index - self.last.index).saturating_sub(1);
+                if (1..=record_count).contains(&skipped_positions) {
+                    self.check_no_writes_omitted(at, &record, skipped_positions)?;
+                }
+            }
+            self.push_record(at, record)?;
+            self.last = at;
         }
-    }
-
-    fn miscounted(&self, at: OpId, transaction: &SourceTransactionId, what: &str) -> Problem {
-        let name = self
-            .streams
-            .iter()
-            .find(|(_, stream)| **stream == self.stream)
-            .map_or("?", |(name, _)| name);
-        Problem::from(format!(
-            "stream {name}: the record at {at} {what} (rule \"counts\"); the response was \
-             discarded"
-        ))
-        .with_remedy(format!(
-            "fix the service and run `untorn retry`, {}",
-            dispute_remedies(name, transaction)
-        ))
-        .with_transaction(transaction)
+        Ok(())
     }
 
     /// Adds streams that records may refer to.
@@ -318,10 +278,13 @@ impl BatchRouter {
         self.gathering.has_content = true;
     }
 
-    /// Makes the next run that advances the stream also advance the tablets' watermarks, even without
-    /// writes. The transaction log then rejects a tablet that has lost what it stored before.
+    /// Makes the next run that advances the stream also advance the tablets' watermarks, even
+    /// without writes. The transaction log then rejects a tablet that has lost what it stored
+    /// before.
     pub fn force_watermark(&mut self) {
-        self.tablets.iter_mut().for_each(|tablet| tablet.needs_watermark = true);
+        for tablet in &mut self.tablets {
+            tablet.needs_watermark = true;
+        }
     }
 
     /// Returns the position that the stream has reached, including keepalives.
@@ -347,313 +310,97 @@ impl BatchRouter {
         if !self.gathering.has_content {
             return None;
         }
-        for transaction in std::mem::take(&mut self.gathering.unreported) {
-            if let Some(branch) = self.open.get_mut(&transaction)
-                && branch.run == self.gathering.run
-                && (branch.records > 0 || !branch.tablets.is_empty())
-            {
-                let fact = branch.fact(self.stream, transaction, None);
-                self.gathering.facts.push(fact);
-            }
-        }
-        let GatheringRun {
-            run,
-            mut facts,
-            schemas,
-            safe_time,
-            last_commit,
-            rolled_back,
-            upto,
-            head,
-            bytes,
-            ..
-        } = std::mem::take(&mut self.gathering);
-        // A run that does not advance the stream is sent to no tablet, so its schemas wait for one
-        // that does.
-        let (schemas, waiting) =
-            if upto > self.follows { (schemas, Vec::new()) } else { (Vec::new(), schemas) };
-        self.gathering.schemas = waiting;
+        self.push_open_branch_facts();
+        let run = self.start_next_run();
+        let parts = self.take_parts(&run);
+        let stored = self.take_stored_positions(run.upto);
+
+        let mut facts = run.facts;
         // The last SafeTime record subsumes the run's earlier ones, and everything before it is in
         // the same entry.
-        facts.extend(safe_time.map(|time| Fact::SafeTime { time }));
-        facts.extend(last_commit.map(Fact::LastCommit));
+        if let Some(time) = run.safe_time {
+            facts.push(Fact::SafeTime { time });
+        }
+        if let Some(last_commit) = run.last_commit {
+            facts.push(Fact::LastCommit(last_commit));
+        }
+
+        let report = Report {
+            stream: self.stream,
+            puller: self.puller,
+            follows: self.follows,
+            upto: run.upto,
+            // A keepalive that is not after the records adds no information.
+            head: if run.head > run.upto { run.head } else { OpId::ZERO },
+            acknowledged: OpId::ZERO,
+            stored,
+            facts,
+        };
+        self.follows = run.upto;
+        Some(RoutedRun { parts, report, bytes: run.bytes })
+    }
+
+    /// Starts an empty run where the current one ends, and returns the finished one.
+    fn start_next_run(&mut self) -> GatheringRun {
+        let mut finished = std::mem::take(&mut self.gathering);
+        self.gathering.run = finished.run + 1;
+        self.gathering.upto = finished.upto;
+        self.gathering.head = finished.head;
+
+        // A run that does not advance the stream is sent to no tablet, so its schemas wait for one
+        // that does.
+        if finished.upto <= self.follows {
+            self.gathering.schemas = std::mem::take(&mut finished.schemas);
+        }
+        finished
+    }
+
+    /// Builds the batch that each tablet must store for a finished run, and advances the watermarks
+    /// of those tablets.
+    fn take_parts(&mut self, run: &GatheringRun) -> Vec<(ReplicaTabletId, ProvisionalBatch)> {
+        let concerns_all_tablets = !run.schemas.is_empty() || !run.rolled_back.is_empty();
         let mut parts = Vec::new();
-        let mut stored = Vec::new();
         for tablet in &mut self.tablets {
             let branches = std::mem::take(&mut tablet.branches);
-            let has_content =
-                !branches.is_empty() || !schemas.is_empty() || !rolled_back.is_empty();
-            if (has_content || tablet.needs_watermark) && tablet.watermark < upto {
-                tablet.touched |= std::mem::take(&mut tablet.needs_watermark);
-                let batch = ProvisionalBatch {
-                    stream: self.stream,
-                    owner: self.owner,
-                    puller: self.puller,
-                    follows: tablet.watermark,
-                    upto,
-                    schemas: schemas.clone(),
-                    branches,
-                    rolled_back: rolled_back.clone(),
-                    report_conflicts: self.report_conflicts,
-                };
-                tablet.watermark = upto;
-                parts.push((tablet.id, batch));
+            let needs_batch =
+                concerns_all_tablets || !branches.is_empty() || tablet.needs_watermark;
+            if !needs_batch || tablet.watermark >= run.upto {
+                continue;
             }
-            if std::mem::take(&mut tablet.touched) {
+            if tablet.needs_watermark {
+                tablet.needs_watermark = false;
+                tablet.touched = true;
+            }
+
+            let batch = ProvisionalBatch {
+                stream: self.stream,
+                owner: self.owner,
+                puller: self.puller,
+                follows: tablet.watermark,
+                upto: run.upto,
+                schemas: run.schemas.clone(),
+                branches,
+                rolled_back: run.rolled_back.clone(),
+                report_conflicts: self.report_conflicts,
+            };
+            tablet.watermark = run.upto;
+            parts.push((tablet.id, batch));
+        }
+        parts
+    }
+
+    /// Returns the position to report for each tablet that the run up to `upto` has touched.
+    fn take_stored_positions(&mut self, upto: OpId) -> Vec<(ReplicaTabletId, OpId)> {
+        let mut stored = Vec::new();
+        for tablet in &mut self.tablets {
+            if tablet.touched {
+                tablet.touched = false;
                 // If all of the run's writes were stored earlier, the tablet's watermark may be
                 // less than `upto`.
                 stored.push((tablet.id, tablet.watermark.min(upto)));
             }
         }
-        let report = Report {
-            stream: self.stream,
-            puller: self.puller,
-            follows: std::mem::replace(&mut self.follows, upto),
-            upto,
-            // A keepalive that is not after the records adds no information.
-            head: if head > upto { head } else { OpId::ZERO },
-            acknowledged: OpId::ZERO,
-            stored,
-            facts,
-        };
-        self.gathering.run = run + 1;
-        self.gathering.upto = upto;
-        self.gathering.head = head;
-        Some(RoutedRun { parts, report, bytes })
-    }
-
-    fn record(&mut self, at: OpId, record: Record) -> Result<(), Problem> {
-        match record {
-            Record::Write { transaction, write } => self.write(transaction, write)?,
-            Record::Applying { transaction, records, prepared_at, label } => {
-                let known = self.open.remove(&transaction);
-                let again = || self.applied.opened(&transaction).filter(|_| prepared_at.is_none());
-                let mut branch = known
-                    .or_else(|| again().map(RoutedBranch::at))
-                    .unwrap_or_else(|| RoutedBranch::at(at));
-                if prepared_at.is_none() {
-                    self.applied.remember(transaction.clone(), branch.opened);
-                }
-                let applying = ApplyingFact {
-                    at,
-                    records,
-                    prepared_at: prepared_at.unwrap_or_default(),
-                    label,
-                };
-                self.gathering.facts.push(branch.fact(self.stream, transaction, Some(applying)));
-            }
-            Record::Created { transaction } => {
-                self.gathering.facts.push(Fact::Created { transaction, at })
-            }
-            Record::Pending { transaction } => {
-                self.gathering.facts.push(Fact::Pending { transaction })
-            }
-            Record::Marked { transaction, marker } => {
-                self.gathering.facts.push(Fact::Marked { transaction, at, marker })
-            }
-            Record::Commit { transaction, branch, time, involved } => {
-                self.push_branch_fact(&transaction);
-                let involved = self.involvement(&transaction, involved)?;
-                let branch = branch.map(|branch| branch.opened);
-                self.gathering.facts.push(Fact::Commit { transaction, branch, at, time, involved });
-            }
-            Record::Aborted { transaction, branch } => {
-                self.push_branch_fact(&transaction);
-                if branch.is_none() {
-                    self.open.remove(&transaction);
-                }
-                let branch = branch.map(|branch| branch.opened);
-                self.gathering.rolled_back.extend(branch);
-                self.gathering.facts.push(Fact::Aborted { transaction, branch, at });
-            }
-            Record::SafeTime { time } => {
-                if let Some(terms) = &mut self.terms {
-                    terms.safe_time = terms.safe_time.max(time);
-                }
-                self.gathering.safe_time = self.gathering.safe_time.max(Some(time));
-            }
-            Record::Schema(schema) => {
-                self.names.insert(schema.table, schema.name.clone());
-                self.gathering.schemas.push(schema);
-            }
-            Record::Split { children } => {
-                let children = children
-                    .iter()
-                    .map(|child| self.stream_id(child, "was split into"))
-                    .collect::<Result<_, _>>()?;
-                self.gathering.facts.push(Fact::Split { children, at });
-            }
-        }
-        Ok(())
-    }
-
-    fn write(&mut self, transaction: SourceTransactionId, mut write: Write) -> Result<(), String> {
-        let target = self.target(&mut write)?;
-        let run = self.gathering.run;
-        let unreported = &mut self.gathering.unreported;
-        let branch = match self.open.entry(transaction) {
-            std::collections::hash_map::Entry::Occupied(mut entry) => {
-                if entry.get().run != run {
-                    unreported.push(entry.key().clone());
-                    entry.get_mut().run = run;
-                    entry.get_mut().locations.clear();
-                }
-                entry.into_mut()
-            }
-            std::collections::hash_map::Entry::Vacant(entry) => {
-                if self.applied.opened(entry.key()).is_some() {
-                    let transaction = entry.into_key();
-                    let what = format!(
-                        "a write of transaction {transaction} arrived after its Applying record"
-                    );
-                    return match &self.terms {
-                        Some(terms) if terms.skipped.contains(&transaction) => Ok(()),
-                        Some(_) => Err(self
-                            .miscounted(write.at, &transaction, &format!("is late: {what}"))
-                            .to_string()),
-                        None => Err(what),
-                    };
-                }
-                unreported.push(entry.key().clone());
-                let mut branch = RoutedBranch::at(write.at);
-                (branch.run, branch.total) = (run, Some(0));
-                while let Some((opened, xid)) = self.xids.pop_if(|(opened, _)| *opened <= write.at)
-                {
-                    branch.xid = if opened == write.at { xid } else { 0 };
-                }
-                entry.insert(branch)
-            }
-        };
-        branch.records += 1;
-        if self.terms.is_some() {
-            branch.total = branch.total.map(|total| total + 1);
-            if let WriteOp::Put { row, .. } = &write.op {
-                branch.follows_all |= row.cells.contains(&Cell::Unchanged);
-            }
-        }
-        let id = BranchId { stream: self.stream, opened: branch.opened };
-        let at = write.at;
-        if planted(Bug::SecondTabletsWritesLost) && target == Some(1) && branch.records == 3 {
-            return Ok(());
-        }
-        let stored_before = match target {
-            Some(index) => {
-                self.tablets[index].add_write(index, id, branch, write);
-                at <= self.tablets[index].watermark
-            }
-            None => {
-                let mut all = self.tablets.len();
-                if planted(Bug::TruncateToOneTablet) {
-                    all = 1;
-                }
-                for (index, tablet) in self.tablets.iter_mut().enumerate().take(all) {
-                    tablet.add_write(index, id, branch, write.clone());
-                }
-                self.tablets.iter().any(|tablet| at <= tablet.watermark)
-            }
-        };
-        branch.follows_all |= stored_before && self.report_conflicts;
-        Ok(())
-    }
-
-    /// Returns the index of the tablet that a write goes to, or `None` for all tablets.
-    fn target(&self, write: &mut Write) -> Result<Option<usize>, String> {
-        let route = |key: &Key| {
-            let tablet =
-                self.router.route(write.table, key).and_then(|id| self.index.get(&id).copied());
-            tablet.ok_or_else(|| NO_TABLETS.to_owned())
-        };
-        match &mut write.op {
-            WriteOp::Truncate => Ok(None),
-            WriteOp::Delete | WriteOp::Remove(_) => route(&write.key).map(Some),
-            WriteOp::Put { row, fill_from, .. } => {
-                let tablet = route(&write.key)?;
-                if let Some(old) = &fill_from {
-                    if !row.cells.contains(&Cell::Unchanged) {
-                        *fill_from = None;
-                    } else if route(old)? != tablet {
-                        let table = self.names.get(&write.table).map_or("?", String::as_str);
-                        return Err(format!(
-                            "an update of {table} moved key {old:?} to {:?}, on another replica \
-                             tablet, without its unchanged columns; the source must send every \
-                             column when a key changes",
-                            write.key
-                        ));
-                    }
-                }
-                Ok(Some(tablet))
-            }
-        }
-    }
-
-    /// Reports the records received for a transaction's branch, before a record that ends it.
-    fn push_branch_fact(&mut self, transaction: &SourceTransactionId) {
-        if let Some(branch) = self.open.get_mut(transaction)
-            && branch.records > 0
-        {
-            let fact = branch.fact(self.stream, transaction.clone(), None);
-            self.gathering.facts.push(fact);
-        }
-    }
-
-    fn involvement(
-        &self,
-        transaction: &SourceTransactionId,
-        involved: Involved,
-    ) -> Result<Involvement, String> {
-        Ok(match involved {
-            Involved::OnlyThisStream => Involvement::OnlyThisStream,
-            Involved::Discovered => Involvement::Discovered,
-            Involved::Listed(tablets) => {
-                let streams = tablets.into_iter().map(|tablet| {
-                    let stream = self.stream_id(
-                        &tablet.tablet,
-                        format_args!("transaction {transaction} wrote to"),
-                    )?;
-                    Ok(InvolvedStream { stream, records: tablet.records })
-                });
-                Involvement::Listed(streams.collect::<Result<_, String>>()?)
-            }
-        })
-    }
-
-    fn stream_id(
-        &self,
-        name: &str,
-        what: impl std::fmt::Display,
-    ) -> Result<SourceTabletId, String> {
-        self.streams.get(name).copied().ok_or_else(|| {
-            format!(
-                "{what} source tablet {name:?}, which is not in the configuration; add it to \
-                 [[source.tablets]]"
-            )
-        })
-    }
-}
-
-impl RoutedTablet {
-    /// Adds a write of a branch, unless it was stored earlier.
-    fn add_write(&mut self, index: usize, id: BranchId, branch: &mut RoutedBranch, write: Write) {
-        self.touched = true;
-        if !branch.tablets.contains(&self.id) {
-            branch.tablets.push(self.id);
-        }
-        if write.at <= self.watermark {
-            return;
-        }
-        if let Some(&(_, branch_index)) =
-            branch.locations.iter().find(|(tablet, _)| *tablet == index)
-        {
-            self.branches[branch_index].writes.push(write);
-        } else {
-            branch.locations.push((index, self.branches.len()));
-            self.branches.push(BranchWrites {
-                branch: id,
-                xid: branch.xid,
-                writes: vec![write],
-                adopt: None,
-            });
-        }
+        stored
     }
 }
 

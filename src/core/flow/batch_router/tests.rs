@@ -1,6 +1,9 @@
 use super::*;
-use crate::coordinator::MappedTablet;
-use crate::record::{ChunkOrigin, DroppedChunks, InvolvedTablet, Row, StagedChunk};
+use crate::coordinator::{Involvement, MappedTablet};
+use crate::record::{
+    Cell, ChunkOrigin, DroppedChunks, Involved, InvolvedTablet, Key, Row, StagedChunk, Write,
+    WriteOp,
+};
 use proptest::prelude::*;
 
 const STREAM: SourceTabletId = SourceTabletId(4);
@@ -109,7 +112,7 @@ proptest! {
     ) {
         let held: Vec<_> =
             (0..).zip(&marks).map(|(n, mark)| (ReplicaTabletId(n), at(*mark))).collect();
-        let mut assembler = BatchRouter::new(opening(3, held.clone()));
+        let mut batch_router = BatchRouter::new(opening(3, held.clone()));
         let router = Router::new(map(3));
         let mut marks: BTreeMap<_, _> = held.iter().copied().collect();
         let mut got: BTreeMap<ReplicaTabletId, Vec<OpId>> = BTreeMap::new();
@@ -121,11 +124,11 @@ proptest! {
             let (len, take) = cuts.next().unwrap_or((7, true));
             let (now, later) = rest.split_at(len.min(rest.len()));
             rest = later;
-            assembler.push(batch(now.to_vec())).unwrap();
+            batch_router.push(batch(now.to_vec())).unwrap();
             if !take && !rest.is_empty() {
                 continue;
             }
-            let run = assembler.take().unwrap();
+            let run = batch_router.take().unwrap();
             prop_assert_eq!(run.report.follows, follows);
             follows = run.report.upto;
             for (tablet, part) in run.parts {
@@ -155,7 +158,7 @@ proptest! {
                 }
             }
         }
-        prop_assert!(assembler.take().is_none());
+        prop_assert!(batch_router.take().is_none());
         for (tablet, mark) in held {
             let mut wanted = Vec::new();
             for (at, record) in &records {
@@ -190,7 +193,7 @@ fn a_forced_watermark_is_stored_and_reported_once_the_stream_advances() {
 
 #[test]
 fn a_record_that_ends_a_branch_is_reported_after_its_writes() {
-    let mut assembler = BatchRouter::new(opening(2, Vec::new()));
+    let mut batch_router = BatchRouter::new(opening(2, Vec::new()));
     let commit = Record::Commit {
         transaction: id(1),
         branch: None,
@@ -198,8 +201,8 @@ fn a_record_that_ends_a_branch_is_reported_after_its_writes() {
         involved: Involved::Listed(vec![InvolvedTablet { tablet: "b".into(), records: Some(2) }]),
     };
     let records = vec![write(1, 1, 1), (at(2), commit), write(3, 1, 2), applying(4, 1, 2)];
-    assembler.push(batch(records)).unwrap();
-    let report = assembler.take().unwrap().report;
+    batch_router.push(batch(records)).unwrap();
+    let report = batch_router.take().unwrap().report;
     assert_eq!(branches(&report), [(id(1), at(1), 1, false), (id(1), at(1), 1, true)]);
     assert!(matches!(&report.facts[1], Fact::Commit { involved: Involvement::Listed(listed), .. }
         if listed[0].stream == SourceTabletId(5)));
@@ -207,12 +210,12 @@ fn a_record_that_ends_a_branch_is_reported_after_its_writes() {
 
 #[test]
 fn a_repeated_applying_record_refers_to_the_same_branch() {
-    let mut assembler = BatchRouter::new(opening(2, Vec::new()));
-    assembler.push(batch(vec![write(1, 1, 1), applying(2, 1, 1), applying(3, 1, 1)])).unwrap();
-    let report = assembler.take().unwrap().report;
+    let mut batch_router = BatchRouter::new(opening(2, Vec::new()));
+    batch_router.push(batch(vec![write(1, 1, 1), applying(2, 1, 1), applying(3, 1, 1)])).unwrap();
+    let report = batch_router.take().unwrap().report;
     assert_eq!(branches(&report), [(id(1), at(1), 1, true), (id(1), at(1), 0, true)]);
     assert!(
-        assembler.push(batch(vec![write(4, 1, 1)])).is_err(),
+        batch_router.push(batch(vec![write(4, 1, 1)])).is_err(),
         "a write after the Applying record"
     );
 }
@@ -220,16 +223,19 @@ fn a_repeated_applying_record_refers_to_the_same_branch() {
 #[test]
 fn a_resumed_branch_keeps_its_opening_position() {
     let open = vec![(id(1), OpId::new(0, 7))];
-    let mut assembler = BatchRouter::new(Opening { open, ..opening(2, Vec::new()) });
-    assembler.push(batch(vec![write(1, 1, 1)])).unwrap();
-    assert_eq!(branches(&assembler.take().unwrap().report), [(id(1), OpId::new(0, 7), 1, false)]);
+    let mut batch_router = BatchRouter::new(Opening { open, ..opening(2, Vec::new()) });
+    batch_router.push(batch(vec![write(1, 1, 1)])).unwrap();
+    assert_eq!(
+        branches(&batch_router.take().unwrap().report),
+        [(id(1), OpId::new(0, 7), 1, false)]
+    );
 }
 
 #[test]
 fn inconsistent_batches_fail_with_an_explicit_error() {
-    let mut assembler = BatchRouter::new(opening(2, Vec::new()));
-    assembler.push(batch(vec![write(5, 1, 1)])).unwrap();
-    assert!(assembler.push(batch(vec![write(5, 1, 1), write(4, 1, 1)])).is_err());
+    let mut batch_router = BatchRouter::new(opening(2, Vec::new()));
+    batch_router.push(batch(vec![write(5, 1, 1)])).unwrap();
+    assert!(batch_router.push(batch(vec![write(5, 1, 1), write(4, 1, 1)])).is_err());
     let involved = Involved::Listed(vec![InvolvedTablet { tablet: "gone".into(), records: None }]);
     let commit =
         Record::Commit { transaction: id(2), branch: None, time: HybridTime::MIN, involved };
@@ -268,9 +274,9 @@ fn a_fill_request_goes_to_the_tablet_of_the_old_key() {
         WriteOp::Put { row: row(Cell::Unchanged), fill_from: Some(key(other)), is_insert: false };
     let deleted = Write { at: at(2), table: TableId(0), key: key(other), op: WriteOp::Delete };
     let writes = vec![moved, deleted];
-    let mut assembler = BatchRouter::new(opening(2, Vec::new()));
-    assembler.push(batch(vec![write(1, 1, 1), applying(2, 1, 1)])).unwrap();
-    assert!(!assembler.is_empty());
+    let mut batch_router = BatchRouter::new(opening(2, Vec::new()));
+    batch_router.push(batch(vec![write(1, 1, 1), applying(2, 1, 1)])).unwrap();
+    assert!(!batch_router.is_empty());
     let chunk = StagedChunk {
         connection: 9,
         xid: 7,
@@ -280,7 +286,7 @@ fn a_fill_request_goes_to_the_tablet_of_the_old_key() {
         rolled_back: vec![5],
         bytes: 0,
     };
-    let mut routed = assembler.chunk(chunk).unwrap();
+    let mut routed = batch_router.chunk(chunk).unwrap();
     let (old_tablet, request) = routed.fill.take().unwrap();
     assert_eq!((old_tablet, &request.from, request.upto), (of(other), &key(other), at(2)));
     assert_eq!((request.connection, request.xid, &request.rolled_back[..]), (9, 7, &[5][..]));
@@ -297,10 +303,12 @@ fn a_fill_request_goes_to_the_tablet_of_the_old_key() {
 
 #[test]
 fn a_rollback_is_sent_to_every_tablet() {
-    let mut assembler = BatchRouter::new(opening(2, vec![(ReplicaTabletId(0), at(1))]));
+    let mut batch_router = BatchRouter::new(opening(2, vec![(ReplicaTabletId(0), at(1))]));
     let branch = Some(BranchId { stream: STREAM, opened: at(1) });
-    assembler.push(batch(vec![(at(2), Record::Aborted { transaction: id(1), branch })])).unwrap();
-    let parts = assembler.take().unwrap().parts;
+    batch_router
+        .push(batch(vec![(at(2), Record::Aborted { transaction: id(1), branch })]))
+        .unwrap();
+    let parts = batch_router.take().unwrap().parts;
     assert_eq!(
         parts.iter().map(|(_, part)| &part.rolled_back[..]).collect::<Vec<_>>(),
         [[at(1)], [at(1)]]
@@ -309,12 +317,12 @@ fn a_rollback_is_sent_to_every_tablet() {
 
 #[test]
 fn a_truncate_goes_to_every_tablet_and_counts_once() {
-    let mut assembler = BatchRouter::new(opening(3, Vec::new()));
+    let mut batch_router = BatchRouter::new(opening(3, Vec::new()));
     let write = Write { at: at(1), table: TableId(0), key: Key::default(), op: WriteOp::Truncate };
-    assembler
+    batch_router
         .push(batch(vec![(at(1), Record::Write { transaction: id(1), write }), applying(2, 1, 1)]))
         .unwrap();
-    let run = assembler.take().unwrap();
+    let run = batch_router.take().unwrap();
     assert_eq!(run.parts.len(), 3);
     assert_eq!(branches(&run.report), [(id(1), at(1), 1, true)]);
 }
@@ -322,7 +330,7 @@ fn a_truncate_goes_to_every_tablet_and_counts_once() {
 #[test]
 fn repeated_chunks_are_dropped_where_their_transaction_is_stored() {
     let stored = ReplicaTabletId(1);
-    let mut assembler = BatchRouter::new(opening(2, vec![(stored, at(9))]));
+    let mut batch_router = BatchRouter::new(opening(2, vec![(stored, at(9))]));
     let chunk = StagedChunk {
         connection: 9,
         xid: 77,
@@ -332,7 +340,7 @@ fn repeated_chunks_are_dropped_where_their_transaction_is_stored() {
         rolled_back: Vec::new(),
         bytes: 0,
     };
-    assert_eq!(assembler.chunk(chunk).unwrap().parts.len(), 2);
+    assert_eq!(batch_router.chunk(chunk).unwrap().parts.len(), 2);
     let origin = ChunkOrigin {
         transaction: id(1),
         opened: at(5),
@@ -342,21 +350,21 @@ fn repeated_chunks_are_dropped_where_their_transaction_is_stored() {
         records: 20,
     };
     let adopting = SourceBatch { adopted: vec![origin], ..batch(vec![applying(5, 1, 20)]) };
-    assembler.push(adopting).unwrap();
-    let dropped = assembler.take_repeated_chunks();
+    batch_router.push(adopting).unwrap();
+    let dropped = batch_router.take_repeated_chunks();
     assert_eq!(
         dropped.iter().map(|(tablet, drop)| (*tablet, drop.dropped.xid)).collect::<Vec<_>>(),
         [(stored, 77)]
     );
-    assert_eq!(assembler.take_repeated_chunks(), []);
+    assert_eq!(batch_router.take_repeated_chunks(), []);
     let adopted: Vec<_> =
-        assembler.take().unwrap().parts.into_iter().map(|(tablet, _)| tablet).collect();
+        batch_router.take().unwrap().parts.into_iter().map(|(tablet, _)| tablet).collect();
     assert_eq!(adopted, [ReplicaTabletId(0)]);
 }
 
 #[test]
 fn chunks_are_numbered_at_each_tablet_and_adopted_by_name() {
-    let mut assembler = BatchRouter::new(opening(2, Vec::new()));
+    let mut batch_router = BatchRouter::new(opening(2, Vec::new()));
     let chunk = |keys: std::ops::Range<u64>| StagedChunk {
         connection: 9,
         xid: 77,
@@ -368,7 +376,7 @@ fn chunks_are_numbered_at_each_tablet_and_adopted_by_name() {
     };
     let mut last = BTreeMap::new();
     for keys in [0..20, 20..40, 40..41] {
-        for (tablet, batch) in assembler.chunk(chunk(keys)).unwrap().parts {
+        for (tablet, batch) in batch_router.chunk(chunk(keys)).unwrap().parts {
             let before: u64 = last.insert(tablet, batch.number).unwrap_or(0);
             assert_eq!(batch.number, before + 1);
         }
@@ -376,7 +384,7 @@ fn chunks_are_numbered_at_each_tablet_and_adopted_by_name() {
     let both: Vec<_> = last.keys().copied().collect();
     let dropped = |xid, sub_xid| DroppedChunks { connection: 9, xid, sub_xid };
     let mut notified = |dropped| {
-        assembler.dropped(dropped).into_iter().map(|(tablet, _)| tablet).collect::<Vec<_>>()
+        batch_router.dropped(dropped).into_iter().map(|(tablet, _)| tablet).collect::<Vec<_>>()
     };
     assert_eq!(notified(dropped(77, Some(78))), both, "the transaction continues");
     assert_eq!(notified(dropped(76, None)), []);
@@ -390,8 +398,8 @@ fn chunks_are_numbered_at_each_tablet_and_adopted_by_name() {
     };
     let adopting =
         SourceBatch { adopted: vec![origin], ..batch(vec![write(42, 1, 3), applying(43, 1, 42)]) };
-    assembler.push(adopting).unwrap();
-    let run = assembler.take().unwrap();
+    batch_router.push(adopting).unwrap();
+    let run = batch_router.take().unwrap();
     assert_eq!(branches(&run.report), [(id(1), at(1), 42, true)]);
     for (tablet, part) in &run.parts {
         assert_eq!(part.branches.len(), 1, "the rest of the transaction joins its chunks");
@@ -402,24 +410,24 @@ fn chunks_are_numbered_at_each_tablet_and_adopted_by_name() {
 
 #[test]
 fn a_keepalive_only_reports_the_stream_position() {
-    let mut assembler = BatchRouter::new(opening(2, Vec::new()));
-    assert!(assembler.take().is_none());
-    assembler.push(SourceBatch { head: at(50), ..SourceBatch::default() }).unwrap();
-    let run = assembler.take().unwrap();
+    let mut batch_router = BatchRouter::new(opening(2, Vec::new()));
+    assert!(batch_router.take().is_none());
+    batch_router.push(SourceBatch { head: at(50), ..SourceBatch::default() }).unwrap();
+    let run = batch_router.take().unwrap();
     assert_eq!((run.parts.len(), run.report.head, run.report.upto), (0, at(50), OpId::ZERO));
-    assert_eq!(assembler.reached(), at(50));
-    assembler.push(SourceBatch { head: at(40), ..SourceBatch::default() }).unwrap();
-    assert!(assembler.take().is_none(), "an earlier one is ignored");
+    assert_eq!(batch_router.reached(), at(50));
+    batch_router.push(SourceBatch { head: at(40), ..SourceBatch::default() }).unwrap();
+    assert!(batch_router.take().is_none(), "an earlier one is ignored");
 }
 
 #[test]
 fn a_schema_goes_to_every_tablet_with_the_run_that_carries_it() {
-    let mut assembler = BatchRouter::new(opening(2, Vec::new()));
+    let mut batch_router = BatchRouter::new(opening(2, Vec::new()));
     let schema =
         TableSchema { table: TableId(0), name: "public.t".into(), version: 2, columns: Vec::new() };
     let schema_record = (at(1), Record::Schema(schema.clone()));
-    assembler.push(batch(vec![schema_record, write(1, 1, 1), applying(2, 1, 1)])).unwrap();
-    let parts = assembler.take().unwrap().parts;
+    batch_router.push(batch(vec![schema_record, write(1, 1, 1), applying(2, 1, 1)])).unwrap();
+    let parts = batch_router.take().unwrap().parts;
     assert_eq!(parts.len(), 2);
     assert!(parts.iter().all(|(_, part)| part.schemas == std::slice::from_ref(&schema)));
     let schemas = vec![schema.clone()];
@@ -434,7 +442,7 @@ fn a_schema_goes_to_every_tablet_with_the_run_that_carries_it() {
         bytes: 1,
     };
     assert_eq!(
-        assembler.chunk(chunk).unwrap().parts[0].1.schemas,
+        batch_router.chunk(chunk).unwrap().parts[0].1.schemas,
         [schema],
         "it is also sent with a staged chunk"
     );
