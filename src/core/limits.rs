@@ -66,17 +66,19 @@ pub const LINGER_MAX: Duration = Duration::from_millis(60);
 pub const APPLY_WINDOW: usize = 1 << 16;
 /// Default for the number of transactions in memory above which streams that run ahead are paused.
 pub const TRANSACTIONS_HELD: usize = 1 << 20;
-/// The part of the memory budget that allows for one more. A record takes about 600 bytes, and twice
-/// that during recovery.
+/// The bytes of the memory budget for which one more transaction may be held in memory. Its record
+/// takes about 600 bytes, and twice that during recovery.
 pub const TRANSACTION_BUDGET_BYTES: u64 = 3 << 10;
-/// A backlog is scanned so seldom that this many transactions are examined per tick, on average.
+/// The average number of transactions examined per tick. A larger backlog is scanned less often.
 pub const BACKLOG_SCANNED_PER_TICK: usize = 1 << 15;
-/// Decisions in one log entry, if they are made in the order of commit times. A replica cannot split an entry, and
-/// overlaps its groups only if there are several.
+/// Decisions in one log entry, if they are made in the order of commit times. A replica cannot
+/// split an entry, and overlaps its groups only if there are several.
 pub const TIME_ORDER_DECISIONS: usize = 2_048;
-/// How many safe points are remembered, so that the time of a lagging replica's rows can be looked up.
+/// How many safe points are remembered, so that the time of a lagging replica's rows can be looked
+/// up.
 pub const SAFE_POINTS_KEPT: usize = 16_384;
-/// What is added to `source.clock_skew` where only the servers' clocks show how far a backlog has come.
+/// What is added to `source.clock_skew` where only the servers' clocks show how far a backlog has
+/// come.
 pub const CLOCKS_ALONE_MARGIN_MICROS: u64 = 2_000_000;
 /// Maximum waiting transactions in one response, oldest first: more than fit on a screen. The
 /// transactions blocked by each one are counted, so above `COUNTED_TRANSACTIONS` only the oldest
@@ -125,5 +127,6 @@ pub const LOCAL_IDS_AHEAD: Duration = Duration::from_secs(3);
 /// How long readers wait for a source's new definitions, before they may get its rows without them.
 pub const SCHEMA_HOLD_MAX: Duration = Duration::from_secs(10);
 
-/// The default of `source.discovery_interval` for each server. It bounds the queries to all servers at 500 a second.
+/// The default of `source.discovery_interval` for each server. It bounds the queries to all servers
+/// at 500 a second.
 pub const DISCOVERY_INTERVAL_PER_SERVER: Duration = Duration::from_millis(2);

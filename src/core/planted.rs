@@ -23,6 +23,7 @@ mod mutant;
 #[cfg(feature = "planted-bugs")]
 pub use mutant::{mutant, mutant_where, mutate, take_effective};
 
+/// A bug that tests can enable. Each variant describes the wrong behavior.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
     /// The commit gate opens although one involved source tablet has not reported.

@@ -254,7 +254,8 @@ impl Problem {
     /// Sets the SQL. An empty string means no SQL.
     #[must_use]
     pub fn with_sql(mut self, sql: impl Into<String>) -> Self {
-        self.0.sql = Some(sql.into()).filter(|sql| !sql.is_empty());
+        let sql = sql.into();
+        self.0.sql = if sql.is_empty() { None } else { Some(sql) };
         self
     }
 
@@ -280,37 +281,44 @@ impl Problem {
     /// The server and the message.
     #[must_use]
     pub fn description(&self) -> String {
-        self.server
-            .as_ref()
-            .map_or_else(|| self.message.clone(), |server| format!("{server}: {}", self.message))
+        match &self.server {
+            Some(server) => format!("{server}: {}", self.message),
+            None => self.message.clone(),
+        }
     }
 
     /// The remedy and its steps, without the SQL that follows them. Empty if there is no remedy.
     #[must_use]
     pub fn instructions(&self) -> String {
-        let location = self
-            .sql_server
-            .as_ref()
-            .map_or_else(|| "there".to_owned(), |server| format!("at {server}"));
-        let commands: Vec<String> =
-            self.commands.iter().map(|command| format!("`{command}`")).collect();
-        let steps = match (self.sql.is_some(), commands.join(", then ")) {
-            (false, commands) if commands.is_empty() => {
-                return self.remedy.clone().unwrap_or_default();
-            }
-            (false, commands) => format!("run {commands}"),
-            (true, commands) if commands.is_empty() => format!("run {location}"),
-            (true, commands) => format!("run the SQL below {location}, then {commands}"),
+        let Some(mut steps) = self.steps() else {
+            return self.remedy.clone().unwrap_or_default();
         };
-        let steps = if self.offline {
-            format!("stop untorn, {steps}, and start untorn again")
-        } else {
-            steps
+        if self.offline {
+            steps = format!("stop untorn, {steps}, and start untorn again");
+        }
+        if self.sql.is_some() {
+            steps.push(':');
+        }
+        match &self.remedy {
+            Some(remedy) => format!("{remedy}; {steps}"),
+            None => steps,
+        }
+    }
+
+    /// Describes the SQL and the commands to run, if there are any.
+    fn steps(&self) -> Option<String> {
+        let location = match &self.sql_server {
+            Some(server) => format!("at {server}"),
+            None => "there".to_owned(),
         };
-        let colon = if self.sql.is_some() { ":" } else { "" };
-        self.remedy
-            .as_ref()
-            .map_or_else(|| format!("{steps}{colon}"), |remedy| format!("{remedy}; {steps}{colon}"))
+        let quoted: Vec<_> = self.commands.iter().map(|command| format!("`{command}`")).collect();
+        let commands = quoted.join(", then ");
+        match self.sql {
+            None if commands.is_empty() => None,
+            None => Some(format!("run {commands}")),
+            Some(_) if commands.is_empty() => Some(format!("run {location}")),
+            Some(_) => Some(format!("run the SQL below {location}, then {commands}")),
+        }
     }
 
     /// Everything but the SQL, in one line.
@@ -356,7 +364,10 @@ impl fmt::Display for Problem {
     /// The SQL comes last, on separate lines, ready to be pasted.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.sentence())?;
-        self.sql.as_ref().map_or(Ok(()), |sql| write!(f, "\n{sql}"))
+        if let Some(sql) = &self.sql {
+            write!(f, "\n{sql}")?;
+        }
+        Ok(())
     }
 }
 
@@ -367,10 +378,14 @@ pub const REBUILD: &str = "untorn recopy --all";
 #[must_use]
 pub fn command(words: &str, argument: &str) -> String {
     let is_positional = !words.contains("--");
-    match shell_word(argument) {
-        quoted if is_positional && quoted != argument => format!("untorn {words} -- {quoted}"),
-        quoted if argument.starts_with('-') => format!("untorn {words}={quoted}"),
-        word => format!("untorn {words} {word}"),
+    let word = shell_word(argument);
+    // The `--` and the `=` keep an argument that starts with a hyphen from being read as an option.
+    if is_positional && word != argument {
+        format!("untorn {words} -- {word}")
+    } else if argument.starts_with('-') {
+        format!("untorn {words}={word}")
+    } else {
+        format!("untorn {words} {word}")
     }
 }
 

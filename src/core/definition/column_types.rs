@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 /// The type modifiers of `numeric` and the character types include a length word.
 const VARHDRSZ: i32 = 4;
 
+/// A column's type, as its server's catalog defines it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ColumnType {
     /// The type in SQL syntax, with precision or length.
@@ -38,11 +39,14 @@ impl ColumnType {
             (target, source) if target.len() == source.len() => {
                 // The text form of a record has no attribute names, so a different order swaps the
                 // values.
-                let is_moved = |h: &Scalar, s: &Scalar| {
-                    h.attribute != s.attribute
-                        && target.iter().any(|other| other.attribute == s.attribute)
+                let is_moved = |to: &Scalar, from: &Scalar| {
+                    to.attribute != from.attribute
+                        && target.iter().any(|other| other.attribute == from.attribute)
                 };
-                target.iter().zip(source).any(|(h, s)| !h.preserves(s) || is_moved(h, s))
+                target
+                    .iter()
+                    .zip(source)
+                    .any(|(to, from)| !to.preserves(from) || is_moved(to, from))
             }
             // The server rejects a record with a different number of attributes.
             _ => false,
@@ -78,12 +82,14 @@ impl Scalar {
         (self.modifier >> 16) & 0x7fff
     }
 
+    /// Whether this type stores every value of `source` unchanged, or else rejects it.
     fn preserves(&self, source: &Self) -> bool {
         let has_digits = self.scale() >= source.scale();
         match (&*source.name, &*self.name) {
             _ if self.is_text() => true,
             ("interval", "interval") => {
-                has_digits && source.interval_fields() & !self.interval_fields() == 0
+                let lost_fields = source.interval_fields() & !self.interval_fields();
+                has_digits && lost_fields == 0
             }
             (from, to) if from == to => has_digits,
             // A fraction, or a number that is out of range, is an error.

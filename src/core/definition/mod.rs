@@ -39,7 +39,8 @@ impl TableDefinition {
     }
 }
 
-/// Begins the name of a replica's key, type or column that exists only until the source's definition arrives.
+/// The name prefix of a replica's key, type or column that exists only until the source's
+/// definition arrives.
 pub const PROVISIONAL_PREFIX: &str = "untorn_provisional_";
 
 /// The OIDs of `smallint`, `integer` and `bigint`, which print equal values alike.

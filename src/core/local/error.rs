@@ -38,6 +38,7 @@ pub enum Reason {
     Unavailable,
 }
 
+/// A failed call on a local table, as it is reported to the client.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct LocalError {

@@ -31,16 +31,18 @@ impl IncreasingClock {
         Self { last, at: now.monotonic }
     }
 
+    /// Returns a time that is later than every time returned before.
     pub(super) fn read(&mut self, now: ClockReading) -> HybridTime {
         let advance = micros(now.monotonic.saturating_sub(self.at)) / 2;
+        // An odd microsecond is left for the next reading, so that frequent readings lose no time.
         self.at += Duration::from_micros(advance * 2);
-        self.last = now
-            .wall
-            .max(self.last.next())
-            .max(HybridTime::from_micros(self.last.micros() + advance));
+        let at_half_speed = HybridTime::from_micros(self.last.micros() + advance);
+        self.last = now.wall.max(self.last.next()).max(at_half_speed);
         self.last
     }
 
+    /// Checks that the wall clock is close enough to this one for IDs to be assigned.
+    ///
     /// # Errors
     /// The wall clock is behind this clock by more than `max_offset`.
     pub(super) fn check(
@@ -48,12 +50,10 @@ impl IncreasingClock {
         now: ClockReading,
         max_offset: Duration,
     ) -> Result<(), LocalError> {
-        // A new owner starts that far ahead of the previous one.
-        let behind = self
-            .read(now)
-            .micros()
-            .saturating_sub(now.wall.micros())
-            .saturating_sub(micros(LOCAL_IDS_AHEAD));
+        let difference = self.read(now).micros().saturating_sub(now.wall.micros());
+        // A new owner starts after the IDs that the previous one had reserved, so this much of the
+        // difference is expected.
+        let behind = difference.saturating_sub(micros(LOCAL_IDS_AHEAD));
         if behind <= micros(max_offset) {
             return Ok(());
         }

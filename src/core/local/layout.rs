@@ -32,6 +32,8 @@ pub struct LocalLayout {
 }
 
 impl LocalLayout {
+    /// Parses the column types of a table.
+    ///
     /// # Errors
     /// A column has a type that this version does not know.
     pub fn of(table: LocalTable) -> Result<Self, LocalError> {
@@ -59,13 +61,9 @@ impl LocalLayout {
         if !columns.iter().any(|column| column.key) {
             return bad(format!("table {name} needs a key: mark at least one column"));
         }
-        if columns
-            .iter()
-            .filter_map(|column| column.default.as_ref())
-            .map(String::len)
-            .sum::<usize>()
-            > LOCAL_DEFAULTS_BYTES_MAX
-        {
+        let defaults = columns.iter().filter_map(|column| column.default.as_ref());
+        let defaults_bytes: usize = defaults.map(String::len).sum();
+        if defaults_bytes > LOCAL_DEFAULTS_BYTES_MAX {
             return bad(format!(
                 "the defaults of table {name} exceed the limit of {LOCAL_DEFAULTS_BYTES_MAX} bytes"
             ));
@@ -84,8 +82,8 @@ impl LocalLayout {
                     column.name
                 ));
             }
-            (column.type_name, column.not_null) =
-                (column_type.to_string(), column.not_null || column.key);
+            column.type_name = column_type.to_string();
+            column.not_null |= column.key;
         }
         Ok(columns)
     }
@@ -95,6 +93,8 @@ impl LocalLayout {
         self.table.id
     }
 
+    /// Returns the write that stores a row, given a value for every column.
+    ///
     /// # Errors
     /// A value does not fit its column, or the row exceeds a size limit.
     pub fn put(&self, values: &[Option<Bytes>]) -> Result<LocalWrite, LocalError> {
@@ -111,12 +111,18 @@ impl LocalLayout {
         self.write(&cells.collect::<Result<Cells<'_>, _>>()?)
     }
 
+    /// Returns the write that deletes the row with these key values.
+    ///
     /// # Errors
     /// The values do not match the key's columns.
     pub fn delete(&self, key: &[Bytes]) -> Result<LocalWrite, LocalError> {
-        Ok(LocalWrite { is_delete: true, ..self.write(&self.key_cells(key, KeyPart::Complete)?)? })
+        let cells = self.key_cells(key, KeyPart::Complete)?;
+        let write = self.write(&cells)?;
+        Ok(LocalWrite { is_delete: true, ..write })
     }
 
+    /// Encodes the values of all key columns.
+    ///
     /// # Errors
     /// The values do not match the key's columns.
     pub fn key(&self, key: &[Bytes]) -> Result<Key, LocalError> {
@@ -139,9 +145,14 @@ impl LocalLayout {
         cells.map(|(_, cell)| Bytes::copy_from_slice(cell.unwrap_or_default())).collect()
     }
 
+    /// Returns a row that has these values in its leading key columns, and NULL elsewhere.
     fn key_cells<'a>(&self, key: &'a [Bytes], part: KeyPart) -> Result<Cells<'a>, LocalError> {
         let columns = self.table.columns.iter().filter(|column| column.key).count();
-        if key.len() > columns || part == KeyPart::Complete && key.len() < columns {
+        let has_valid_length = match part {
+            KeyPart::Complete => key.len() == columns,
+            KeyPart::Prefix => key.len() <= columns,
+        };
+        if !has_valid_length {
             let name = &self.table.name;
             return Err(Reason::BadRequest.error(format!(
                 "the key of {name} has {columns} columns, but {} values were given",
@@ -149,13 +160,18 @@ impl LocalLayout {
             )));
         }
         let mut values = key.iter();
-        let cell = |(index, column): (usize, &LocalColumn)| {
+        let mut cells = Cells::new();
+        for (index, column) in self.table.columns.iter().enumerate() {
             let value = if column.key { values.next() } else { None };
-            value.map_or(Ok(None), |value| self.cell(index, Some(value)))
-        };
-        self.table.columns.iter().enumerate().map(cell).collect()
+            match value {
+                Some(value) => cells.push(self.cell(index, Some(value))?),
+                None => cells.push(None),
+            }
+        }
+        Ok(cells)
     }
 
+    /// Validates a value for the column with this index, and returns its canonical text.
     fn cell<'a>(
         &self,
         index: usize,
@@ -164,13 +180,13 @@ impl LocalLayout {
         let column = &self.table.columns[index];
         let table = &self.table.name;
         let Some(value) = value else {
-            let refused = || {
-                Reason::NullValue.error(format!(
+            if column.not_null {
+                return Err(Reason::NullValue.error(format!(
                     "null value in column {:?} of {table} violates not-null constraint",
                     column.name
-                ))
-            };
-            return if column.not_null { Err(refused()) } else { Ok(None) };
+                )));
+            }
+            return Ok(None);
         };
         let text = self.types[index].canonical(value, column.key);
         text.map(Some).map_err(|error| {
@@ -179,23 +195,19 @@ impl LocalLayout {
     }
 
     fn encode_key(&self, cells: &Cells<'_>) -> Result<Key, LocalError> {
-        let columns = self
-            .table
-            .columns
-            .iter()
-            .zip(&self.types)
-            .zip(cells)
-            .filter(|((column, _), _)| column.key);
-        let texts =
-            columns.filter_map(|((_, column_type), cell)| Some((column_type, cell.as_deref()?)));
-        self.check_size(
-            "key",
-            texts.clone().map(|(_, text)| text.len()).sum(),
-            LOCAL_KEY_BYTES_MAX,
-        )?;
-        let sorted: SmallVec<[_; 2]> =
-            texts.map(|(column_type, text)| column_type.sort_bytes(text)).collect();
-        Ok(Key::from_columns(sorted.iter().map(|bytes| &bytes[..])))
+        // The bound of a scan may lack the key's last columns.
+        let typed_cells = self.table.columns.iter().zip(&self.types).zip(cells);
+        let key_texts = typed_cells.filter_map(|((column, column_type), cell)| match cell {
+            Some(text) if column.key => Some((column_type, text)),
+            _ => None,
+        });
+
+        let text_bytes = key_texts.clone().map(|(_, text)| text.len()).sum();
+        self.check_size("key", text_bytes, LOCAL_KEY_BYTES_MAX)?;
+
+        let encoded: SmallVec<[_; 2]> =
+            key_texts.map(|(column_type, text)| column_type.sort_bytes(text)).collect();
+        Ok(Key::from_columns(encoded.iter().map(|bytes| &bytes[..])))
     }
 
     fn write(&self, cells: &Cells<'_>) -> Result<LocalWrite, LocalError> {

@@ -35,6 +35,7 @@ struct OpenTransaction {
     keys: Vec<KeyHash>,
 }
 
+/// A recent commit, which is retained to detect conflicts with older snapshots.
 #[derive(Debug)]
 struct Commit {
     id: Option<LocalTransactionId>,
@@ -59,6 +60,7 @@ pub struct WriteConflict {
     pub has_committed: bool,
 }
 
+/// The result of [`LockTable::lock_rows`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LockResult {
     /// The keys that could not be locked. The transaction has locked all the others.
@@ -71,11 +73,14 @@ pub struct LockResult {
 /// Where to find the value of a key in a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Lookup {
+    /// The row is cached. `None` means that it was deleted.
     Known(Option<ByteView>),
     /// At the key's tablet, once that has received the log up to this position.
     Stored(LogPosition),
 }
 
+/// Assigns snapshots and IDs to local transactions, and detects their write conflicts
+/// (rule "first writer").
 #[derive(Debug)]
 pub struct LockTable {
     settings: LocalSettings,
@@ -91,14 +96,16 @@ pub struct LockTable {
     commit_bytes: usize,
     /// The last commit that was evicted from `commits`.
     evicted: ReadPoint,
-    /// The last decided commit. `visible` is the last durable one.
+    /// The last commit that was submitted to the log.
     decided: ReadPoint,
+    /// The last durable commit, at which new snapshots are taken.
     visible: ReadPoint,
     /// The position of each table's last write, if that is after `evicted`.
     written: FxHashMap<TableId, LogPosition>,
-    /// The last horizon that was given to the log, and when; the time is `None` before this owner's
-    /// first.
-    horizon: (LocalHorizon, Option<Duration>),
+    /// The last horizon that was given to the log.
+    horizon: LocalHorizon,
+    /// When that happened, on the monotonic clock; `None` before this owner's first horizon.
+    horizon_at: Option<Duration>,
     /// The ID bound of the last durable horizon.
     ids_below: HybridTime,
     last_id: LocalTransactionId,
@@ -110,6 +117,7 @@ impl LockTable {
     pub fn new(settings: LocalSettings, state: &State, now: ClockReading) -> Self {
         let last = state.local.last();
         let horizon = state.local.horizon;
+        // The previous owner may have assigned any ID below its bound, whatever this clock says.
         let mut above = horizon.ids_below.max(state.time);
         if planted(Bug::IdsFollowClock) {
             above = HybridTime::MIN;
@@ -128,7 +136,8 @@ impl LockTable {
             decided: last,
             visible: last,
             written: FxHashMap::default(),
-            horizon: (horizon, None),
+            horizon,
+            horizon_at: None,
             ids_below: HybridTime::MIN,
             last_id: LocalTransactionId::default(),
         }
@@ -165,6 +174,8 @@ impl LockTable {
         Ok((self.last_ticket, snapshot))
     }
 
+    /// Aborts the expired transactions, and checks that this one is still open.
+    ///
     /// # Errors
     /// The transaction has exceeded its maximum duration.
     pub fn check_open(&mut self, ticket: Ticket, now: ClockReading) -> Result<(), LocalError> {
@@ -183,8 +194,9 @@ impl LockTable {
         if planted(Bug::NeverExpires) {
             return;
         }
-        let is_expired = |open: &OpenTransaction| open.deadline < now.monotonic;
-        while let Some(first) = self.open.first_entry().filter(|first| is_expired(first.get())) {
+        while let Some(first) = self.open.first_entry()
+            && first.get().deadline < now.monotonic
+        {
             self.locks.release(first.remove().keys);
         }
     }
@@ -200,15 +212,21 @@ impl LockTable {
         now: ClockReading,
     ) -> Result<(LocalTransactionId, bool), LocalError> {
         self.check_open(ticket, now)?;
-        if let Some(open) = self.open.get_mut(&ticket) {
-            if open.id.is_none() {
+        let Some(open) = self.open.get_mut(&ticket) else {
+            return Err(Reason::Aborted.error("the transaction has ended"));
+        };
+        let id = match open.id {
+            Some(id) => id,
+            None => {
                 self.clock.check(now, self.settings.max_clock_offset)?;
-                self.last_id = LocalTransactionId { time: self.clock.read(now), node: self.node };
+                let id = LocalTransactionId { time: self.clock.read(now), node: self.node };
+                open.id = Some(id);
+                self.last_id = id;
+                id
             }
-            let id = *open.id.get_or_insert(self.last_id);
-            return Ok((id, id.time < self.ids_below));
-        }
-        Err(Reason::Aborted.error("the transaction has ended"))
+        };
+        let is_allowed = id.time < self.ids_below;
+        Ok((id, is_allowed))
     }
 
     /// Locks keys for a transaction that already has an ID.
@@ -222,10 +240,11 @@ impl LockTable {
         keys: &[KeyHash],
     ) -> Result<LockResult, LocalError> {
         self.check_open(ticket, now)?;
+        // Pruning in proportion to the new locks keeps released ones from accumulating.
         self.prune(keys.len() * PRUNED_PER_LOCK);
         let snapshot = self.open.get(&ticket).map_or(HybridTime::MIN, |open| open.snapshot);
         let mut conflicts = Vec::new();
-        let mut new = Vec::with_capacity(keys.len());
+        let mut newly_locked = Vec::with_capacity(keys.len());
         for (index, &key) in keys.iter().enumerate() {
             let lock = self.locks.get(key);
             if lock.last == ticket {
@@ -250,11 +269,11 @@ impl LockTable {
                 conflicts.push(WriteConflict { index, winner: commit.id, has_committed: true });
             } else {
                 self.locks.set(key, RowLock { last: ticket, before });
-                new.push(key);
+                newly_locked.push(key);
             }
         }
         if let Some(open) = self.open.get_mut(&ticket) {
-            open.keys.append(&mut new);
+            open.keys.append(&mut newly_locked);
         }
         let mut unchecked = (self.evicted.time > snapshot).then_some(self.evicted.position);
         if planted(Bug::EvictedWritesUnchecked) {
@@ -263,28 +282,31 @@ impl LockTable {
         Ok(LockResult { conflicts, unchecked })
     }
 
+    /// Returns the last transaction that committed a write of a lock's key.
     fn last_commit(&self, lock: RowLock) -> Ticket {
         if self.commits.contains_key(&lock.last) { lock.last } else { lock.before }
     }
 
+    /// Returns a key's row in a snapshot if it is cached, or else where to read it.
     #[must_use]
     pub fn look_up(&self, snapshot: ReadPoint, table: TableId, key: &[u8]) -> Lookup {
-        let commit = self.commits.get(&self.last_commit(self.locks.get(KeyHash::of(table, key))));
-        let Some(commit) = commit else {
+        let lock = self.locks.get(KeyHash::of(table, key));
+        let Some(commit) = self.commits.get(&self.last_commit(lock)) else {
+            // Any commit that wrote the key has been evicted, so later entries do not matter.
             return Lookup::Stored(self.evicted.position.min(snapshot.position));
         };
         let mut is_visible = commit.at.time <= snapshot.time;
         if planted(Bug::SnapshotMoves) {
             is_visible = true;
         }
-        match commit
-            .writes
-            .get(table, key)
-            .filter(|_| is_visible && commit.at.time <= self.visible.time)
+        let is_durable = commit.at.time <= self.visible.time;
+        if is_visible
+            && is_durable
+            && let Some(written) = commit.writes.get(table, key)
         {
-            Some(written) => Lookup::Known(written.visible_row().cloned()),
-            None => Lookup::Stored(commit.at.position.min(snapshot.position)),
+            return Lookup::Known(written.visible_row().cloned());
         }
+        Lookup::Stored(commit.at.position.min(snapshot.position))
     }
 
     /// Returns the log position that tablets must have received before a snapshot can scan a table.
@@ -295,7 +317,9 @@ impl LockTable {
 
     /// Ends a transaction without a commit. Returns whether it was open.
     pub fn abort(&mut self, ticket: Ticket) -> bool {
-        self.open.remove(&ticket).map(|open| self.locks.release(open.keys)).is_some()
+        let Some(open) = self.open.remove(&ticket) else { return false };
+        self.locks.release(open.keys);
+        true
     }
 
     /// Returns the earliest time for a commit or a table drop that is decided now.
@@ -305,9 +329,10 @@ impl LockTable {
 
     /// Records that the commit of an open transaction was submitted to the log.
     pub fn committed(&mut self, ticket: Ticket, at: ReadPoint, tables: &[TableId], writes: Writes) {
-        let (id, keys) =
-            self.open.remove(&ticket).map(|open| (open.id, open.keys)).unwrap_or_default();
-        let commit = Commit { id, at, keys, writes };
+        let commit = match self.open.remove(&ticket) {
+            Some(open) => Commit { id: open.id, at, keys: open.keys, writes },
+            None => Commit { id: None, at, keys: Vec::new(), writes },
+        };
         self.written.extend(tables.iter().map(|table| (*table, at.position)));
         self.commit_bytes += commit.bytes();
         self.commits.insert(ticket, commit);
@@ -338,13 +363,15 @@ impl LockTable {
         self.prune(PRUNED_PER_TICK);
     }
 
+    /// Forgets commits, oldest first, for as long as `can_evict` allows.
     fn evict_while(&mut self, can_evict: impl Fn(&Self, &Commit) -> bool) {
         while let Some(&ticket) = self.commit_order.front()
             && self.commits.get(&ticket).is_none_or(|first| can_evict(self, first))
         {
             self.commit_order.pop_front();
             if let Some(commit) = self.commits.remove(&ticket) {
-                (self.evicted, self.commit_bytes) = (commit.at, self.commit_bytes - commit.bytes());
+                self.evicted = commit.at;
+                self.commit_bytes -= commit.bytes();
                 self.locks.release(commit.keys);
             }
         }
@@ -364,30 +391,37 @@ impl LockTable {
     /// are waiting to age out.
     #[must_use]
     pub fn is_horizon_due(&self, now: ClockReading, state: &State) -> bool {
-        let (last, at) = self.horizon;
-        let Some(since) = at.map(|at| now.monotonic.saturating_sub(at)) else {
+        let Some(horizon_at) = self.horizon_at else {
+            // A new owner's first horizon aborts the transactions that its predecessor left open.
             return state.local.created > 0;
         };
-        let has_changed =
-            || self.last_id >= last.ended_below || self.oldest_snapshot() != last.pinned;
-        since >= LOCAL_HORIZON_EVERY
-            && (has_changed()
-                || state.local.is_aging() && since >= self.settings.max_transaction_duration / 4)
+        let elapsed = now.monotonic.saturating_sub(horizon_at);
+        if elapsed < LOCAL_HORIZON_EVERY {
+            return false;
+        }
+
+        let has_changed = self.last_id >= self.horizon.ended_below
+            || self.oldest_snapshot() != self.horizon.pinned;
+        if has_changed {
+            return true;
+        }
+        state.local.is_aging() && elapsed >= self.settings.max_transaction_duration / 4
     }
 
     /// Returns the horizon to append now. It allows every ID assigned so far; see [`Self::allow`].
     pub fn horizon(&mut self, now: ClockReading) -> LocalHorizon {
         self.expire(now);
         let next = LocalTransactionId { time: self.clock.read(now), node: self.node };
-        let twice = micros(self.settings.max_transaction_duration).saturating_mul(2);
+        let retention = micros(self.settings.max_transaction_duration).saturating_mul(2);
         let horizon = LocalHorizon {
             ids_below: HybridTime::from_micros(next.time.micros() + micros(LOCAL_IDS_AHEAD)),
             ended_below: self.open.values().filter_map(|open| open.id).fold(next, Ord::min),
             pinned: self.oldest_snapshot(),
-            aged: HybridTime::from_micros(next.time.micros().saturating_sub(twice)),
+            aged: HybridTime::from_micros(next.time.micros().saturating_sub(retention)),
             max_versions: self.settings.max_versions,
         };
-        self.horizon = (horizon, Some(now.monotonic));
+        self.horizon = horizon;
+        self.horizon_at = Some(now.monotonic);
         horizon
     }
 
@@ -400,8 +434,11 @@ impl LockTable {
     /// that high.
     pub fn is_open(&mut self, id: LocalTransactionId, now: ClockReading) -> Option<bool> {
         self.expire(now);
-        (id.node < self.node || id <= self.last_id)
-            .then(|| self.open.values().any(|open| open.id == Some(id)))
+        let may_be_assigned = id.node < self.node || id <= self.last_id;
+        if !may_be_assigned {
+            return None;
+        }
+        Some(self.open.values().any(|open| open.id == Some(id)))
     }
 
     /// Returns the transaction with the oldest snapshot, unless that snapshot is current: its ID if

@@ -6,14 +6,16 @@
 //! The owner of the transaction log assigns snapshots and IDs, and decides commits. Its state of
 //! open transactions is only in memory, in the [`LockTable`], and is lost when it exits.
 //!
-//! | step | what happens | syncs |
-//! |---|---|---|
-//! | begin | The snapshot is the time of the last durable local commit, and the safe read point for replicated tables. | |
-//! | write | The key is **locked** in the lock table. The row is buffered in the transaction ([`Writes`]). | |
-//! | read | Checks the transaction's own writes, then the lock table's cached commits, then the key's tablet. | |
-//! | commit | All tablets store the writes as provisional records, | one, shared |
-//! | | then one log entry names them. **That is the commit**, and the client gets its response. | one, shared |
-//! | after | The tablets apply the records as versions, as for any transaction. | |
+//! 1. **Begin.** The snapshot is the time of the last durable local commit, and the safe read point
+//!    for replicated tables.
+//! 2. **Write.** The key is locked in the lock table, and the row is buffered in the transaction
+//!    ([`Writes`]).
+//! 3. **Read.** A read checks the transaction's own writes, then the lock table's cached commits,
+//!    then the key's tablet.
+//! 4. **Commit.** All tablets store the writes as provisional records, and then one log entry names
+//!    them. **That entry is the commit**, and the client gets its response. Each of the two steps
+//!    takes one sync, which concurrent transactions share.
+//! 5. **Apply.** The tablets turn the records into versions, as for any transaction.
 //!
 //! **The first writer wins.** Locking a key fails if an open transaction has locked it, or if a
 //! transaction that committed after the snapshot wrote it. So no transaction waits for a lock, and
@@ -35,14 +37,15 @@
 //! their records. It names the oldest snapshot, so tablets can garbage-collect. And it bounds the
 //! IDs that may be assigned, so the next owner's IDs are higher regardless of its clock.
 //!
-//! | what fails | when | result |
-//! |---|---|---|
-//! | the client | before it commits | its row locks are released at its deadline |
-//! | the client | after it sent the commit | it queries the outcome by ID |
-//! | a tablet | while some records are not durable | it detects the gap at the next record, and the commit is rejected |
-//! | a tablet | after all records are durable | the decision does not need it; it applies the commit when it is back |
-//! | the leader | before the append | only the owner that assigned an ID can commit it, and the next owner's horizon aborts it |
-//! | the leader | during the append | the next owner replays the log, which either has the commit or does not |
+//! **Failures** have these results:
+//!
+//! - If a client fails before it commits, its row locks are released at its deadline. If it fails
+//!   after it has sent the commit, it can query the outcome by ID.
+//! - If a tablet fails while some records are not durable, it detects the gap at the next record,
+//!   and the commit is rejected. If it fails later, it applies the commit when it is back.
+//! - If the leader fails before the append, the next owner's horizon aborts the transaction, since
+//!   only the owner that assigned an ID can commit it. If the leader fails during the append, the
+//!   next owner replays the log, which either has the commit or does not.
 //!
 //! This is snapshot isolation: two transactions that write different keys both commit, whatever
 //! they have read.

@@ -2,10 +2,12 @@
 
 use crate::record::HybridTime;
 
+/// What a client learns when it queries a transaction by ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TransactionOutcome {
     Open,
     Committed(HybridTime),
     Aborted,
+    /// The transaction has ended, and its outcome is no longer retained.
     TooLongAgo,
 }

@@ -26,8 +26,14 @@ impl KeyHash {
         let (low, high) = hasher.finish128().as_u64();
         Self(low, high)
     }
+
+    /// Returns the index of the map that holds this key's lock.
+    fn shard(self) -> usize {
+        self.0 as usize % SHARDS
+    }
 }
 
+/// The last writers of one key. The key is locked for as long as `last` is open.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct RowLock {
     /// The transaction that locked the key most recently.
@@ -51,13 +57,14 @@ impl Default for RowLocks {
 
 impl RowLocks {
     pub(super) fn get(&self, key: KeyHash) -> RowLock {
-        self.shards[key.0 as usize % SHARDS].get(&key).copied().unwrap_or_default()
+        self.shards[key.shard()].get(&key).copied().unwrap_or_default()
     }
 
     pub(super) fn set(&mut self, key: KeyHash, lock: RowLock) {
-        self.shards[key.0 as usize % SHARDS].insert(key, lock);
+        self.shards[key.shard()].insert(key, lock);
     }
 
+    /// Queues the keys of a finished transaction for [`Self::prune`].
     pub(super) fn release(&mut self, keys: Vec<KeyHash>) {
         if !keys.is_empty() {
             self.released.push_back(keys);
@@ -73,7 +80,7 @@ impl RowLocks {
                 self.released.pop_front();
                 continue;
             };
-            let shard = &mut self.shards[key.0 as usize % SHARDS];
+            let shard = &mut self.shards[key.shard()];
             if shard.get(&key).is_some_and(|lock| !is_live(lock.last) && !is_live(lock.before)) {
                 shard.remove(&key);
                 if shard.capacity() > 8 * shard.len().max(MIN_CAPACITY) {

@@ -6,28 +6,55 @@ use smallvec::SmallVec;
 
 pub(super) type SortBytes = SmallVec<[u8; 32]>;
 
+// The first byte of a decimal number gives its class.
+const NEGATIVE_INFINITY: u8 = 1;
+const NEGATIVE: u8 = 2;
+const ZERO: u8 = 3;
+const POSITIVE: u8 = 4;
+const INFINITY: u8 = 5;
+const NAN: u8 = 6;
+
+/// Ends the digits of a decimal number. It sorts before every digit, so 1.5 precedes 1.51.
+const END_OF_DIGITS: u8 = 1;
+
 /// Encodes an integer with its length first, so that small numbers are short.
 pub(super) fn integer(number: i64) -> SortBytes {
-    let unused = if number < 0 { number.leading_ones() } else { number.leading_zeros() } / 8;
-    let length = 8 - unused as u8;
-    let mut bytes =
-        SortBytes::from_slice(&[if number < 0 { 0x7F - length } else { 0x80 + length }]);
-    bytes.extend_from_slice(&number.to_be_bytes()[unused as usize..]);
+    let sign_bits = if number < 0 { number.leading_ones() } else { number.leading_zeros() };
+    let unused_bytes = sign_bits / 8;
+    let length = 8 - unused_bytes as u8;
+    // A longer negative number is smaller, and a longer positive one is greater.
+    let header = if number < 0 { 0x7F - length } else { 0x80 + length };
+
+    let mut bytes = SortBytes::from_slice(&[header]);
+    bytes.extend_from_slice(&number.to_be_bytes()[unused_bytes as usize..]);
     bytes
 }
 
 /// Encodes a decimal number. NaN sorts last, as in PostgreSQL.
 pub(super) fn decimal(text: &str) -> SortBytes {
-    let number = match (text, Decimal::parse(text)) {
-        ("-Infinity", _) => return SortBytes::from_slice(&[1]),
-        ("Infinity", _) => return SortBytes::from_slice(&[5]),
-        (_, Err(_)) => return SortBytes::from_slice(&[6]),
-        (_, Ok(number)) if number.digits.is_empty() => return SortBytes::from_slice(&[3]),
-        (_, Ok(number)) => number,
+    let Ok(number) = Decimal::parse(text) else {
+        let class = match text {
+            "-Infinity" => NEGATIVE_INFINITY,
+            "Infinity" => INFINITY,
+            _ => NAN,
+        };
+        return SortBytes::from_slice(&[class]);
     };
-    let mut bytes = SortBytes::from_slice(&[if number.is_negative { 2 } else { 4 }]);
-    let magnitude = integer(number.point).into_iter().chain(number.digits.bytes()).chain([1]);
-    bytes.extend(magnitude.map(|byte| if number.is_negative { !byte } else { byte }));
+    if number.digits.is_empty() {
+        return SortBytes::from_slice(&[ZERO]);
+    }
+
+    let magnitude =
+        integer(number.point).into_iter().chain(number.digits.bytes()).chain([END_OF_DIGITS]);
+    let mut bytes = SortBytes::new();
+    if number.is_negative {
+        // Inverting the bytes makes a greater magnitude sort first.
+        bytes.push(NEGATIVE);
+        bytes.extend(magnitude.map(|byte| !byte));
+    } else {
+        bytes.push(POSITIVE);
+        bytes.extend(magnitude);
+    }
     bytes
 }
 
@@ -69,7 +96,8 @@ mod tests {
     proptest! {
         #[test]
         fn integers_keep_their_order(a: i64, b: i64, shifts in [0..64_u32, 0..64]) {
-            let (a, b) = (a >> shifts[0], b >> shifts[1]);
+            let a = a >> shifts[0];
+            let b = b >> shifts[1];
             prop_assert_eq!(integer(a).cmp(&integer(b)), a.cmp(&b));
         }
     }

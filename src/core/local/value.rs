@@ -64,6 +64,7 @@ const NAMES: [(Scalar, &[&str]); 19] = [
     (Scalar::Jsonb, &["jsonb"]),
 ];
 
+/// The type of a local table's column: a scalar type, or an array of one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ColumnType {
     scalar: Scalar,
@@ -71,6 +72,8 @@ pub struct ColumnType {
 }
 
 impl ColumnType {
+    /// Parses a type's internal or SQL name, such as `_int4` or `character varying(5)`.
+    ///
     /// # Errors
     /// Local tables do not support this type.
     pub fn named(name: &str) -> Result<Self, LocalError> {
@@ -87,6 +90,7 @@ impl ColumnType {
         Ok(Self { scalar, is_array: element.is_some() })
     }
 
+    /// Whether values of this type can be encoded in sort order, which a key requires.
     #[must_use]
     pub fn has_order(self) -> bool {
         !self.is_array && !matches!(self.scalar, Scalar::Interval | Scalar::Json | Scalar::Jsonb)
@@ -102,9 +106,10 @@ impl ColumnType {
         let text = text.ok_or_else(|| {
             Reason::BadValue.error("a value is not valid UTF-8, or contains a zero byte")
         })?;
-        let canonical = match self.is_array {
-            true => self.scalar.canonical_array(text).map(Cow::Owned),
-            false => self.scalar.canonical(text, is_key),
+        let canonical = if self.is_array {
+            self.scalar.canonical_array(text).map(Cow::Owned)
+        } else {
+            self.scalar.canonical(text, is_key)
         };
         canonical.map_err(|error| match error {
             ParseError::Syntax | ParseError::ZeroByte => Reason::BadValue
@@ -129,6 +134,7 @@ impl ColumnType {
     }
 }
 
+/// Quotes the beginning of a text for an error message.
 fn quoted(text: &str) -> String {
     let end = text.char_indices().nth(QUOTED_CHARS_MAX).map_or(text.len(), |(end, _)| end);
     format!("\"{}{}\"", &text[..end], if end < text.len() { "…" } else { "" })
@@ -136,8 +142,10 @@ fn quoted(text: &str) -> String {
 
 impl Scalar {
     fn named(name: &str) -> Option<Self> {
-        let (name, modifier) =
-            name.split_once('(').map_or((name, None), |(name, rest)| (name.trim_end(), Some(rest)));
+        let (name, modifier) = match name.split_once('(') {
+            Some((name, modifier)) => (name.trim_end(), Some(modifier)),
+            None => (name, None),
+        };
         let (scalar, _) = NAMES.iter().find(|(_, names)| names.contains(&name))?;
         let Some(modifier) = modifier else { return Some(*scalar) };
         let numbers: Option<Vec<u32>> = modifier
@@ -179,33 +187,36 @@ impl Scalar {
             Self::Int4 => integer(text.trim_ascii(), i32::MAX.into())?,
             Self::Int8 => integer(text.trim_ascii(), i64::MAX)?,
             Self::Float4 | Self::Float8 => {
-                let number = float::parse(text, self == Self::Float4)?;
-                float::print(
-                    if is_key && number == 0.0 { 0.0 } else { number },
-                    self == Self::Float4,
-                )
-                .into()
+                let is_single = self == Self::Float4;
+                let mut number = float::parse(text, is_single)?;
+                // Negative zero equals zero, so both must be the same key.
+                if is_key && number == 0.0 {
+                    number = 0.0;
+                }
+                float::print(number, is_single).into()
             }
             Self::Numeric(modifier) => {
                 decimal::canonical(text.trim_ascii(), modifier, is_key)?.into()
             }
             Self::Date => check_key_range(calendar::print_date(calendar::date(text)?), is_key)?,
             Self::Time => {
-                calendar::print_time_of_day(calendar::time(text)?.0.unsigned_abs()).into()
+                let (micros, _offset) = calendar::time(text)?;
+                calendar::print_time_of_day(micros.unsigned_abs()).into()
             }
             Self::Timestamp | Self::TimestampTz => {
                 let has_zone = self == Self::TimestampTz;
                 let (timestamp, _) = calendar::timestamp(text, has_zone)?;
-                check_key_range(
-                    calendar::print_timestamp(timestamp, has_zone.then_some(0)),
-                    is_key,
-                )?
+                let printed = calendar::print_timestamp(timestamp, has_zone.then_some(0));
+                check_key_range(printed, is_key)?
             }
             Self::Interval => Interval::read(text)?.to_string().into(),
-            Self::Json => serde_json::from_str::<&serde_json::value::RawValue>(text)
-                .map(|_| text)
-                .or(Err(ParseError::Syntax))?
-                .into(),
+            Self::Json => {
+                // PostgreSQL validates `json`, but stores it as written.
+                if serde_json::from_str::<&serde_json::value::RawValue>(text).is_err() {
+                    return Err(ParseError::Syntax);
+                }
+                text.into()
+            }
             Self::Jsonb => json::canonical(text, false, LOCAL_ROW_BYTES_MAX)?.into(),
         })
     }
@@ -221,10 +232,13 @@ impl Scalar {
     }
 }
 
+/// Returns the canonical text of an integer whose type has this maximum.
 fn integer(text: &str, max: i64) -> Result<Cow<'_, str>, ParseError> {
-    let number = Some(scalar::integer(text)?)
-        .filter(|number| (-max - 1..=max).contains(number))
-        .ok_or(ParseError::Range)?;
+    let number = scalar::integer(text)?;
+    let min = -max - 1;
+    if !(min..=max).contains(&number) {
+        return Err(ParseError::Range);
+    }
     let is_canonical = !text.starts_with(['+', '0']) && !text.starts_with("-0");
     Ok(if is_canonical { text.into() } else { number.to_string().into() })
 }

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// See [`LocalWrite`].
+/// A buffered [`LocalWrite`], without its table and key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pending {
     pub row: ByteView,
@@ -32,6 +32,7 @@ impl Pending {
 /// The writes to one table. Copy-on-write, so that a scan sees them as they were when it started.
 pub type TableWrites = Arc<BTreeMap<ByteView, Pending>>;
 
+/// What a key had in the write set before its first write after a savepoint.
 #[derive(Clone, Debug)]
 struct Undo {
     after: Savepoint,
@@ -41,6 +42,7 @@ struct Undo {
     earlier: Option<Pending>,
 }
 
+/// The last write of each key that a local transaction has written.
 #[derive(Clone, Debug, Default)]
 pub struct Writes {
     tables: SmallVec<[(Arc<LocalLayout>, TableWrites); 2]>,
@@ -67,6 +69,7 @@ impl Writes {
         self.tables.is_empty()
     }
 
+    /// Returns the writes to a table, if there are any.
     #[must_use]
     pub fn of(&self, table: TableId) -> Option<&TableWrites> {
         self.tables.iter().find(|(layout, _)| layout.id() == table).map(|(_, writes)| writes)
@@ -79,35 +82,44 @@ impl Writes {
 
     /// Adds a write, replacing any earlier write of the same key.
     pub fn insert(&mut self, layout: &Arc<LocalLayout>, write: LocalWrite) {
-        let table_index = self
-            .tables
-            .iter()
-            .position(|(known, _)| known.id() == layout.id())
-            .unwrap_or(self.tables.len());
-        if table_index == self.tables.len() {
-            self.tables.push((Arc::clone(layout), TableWrites::default()));
-        }
+        let table_index = self.find_or_add_table(layout);
         let bytes = Self::bytes_of(&write);
         let row_bytes = write.row.len();
         let key = write.key;
         let after = self.last_savepoint;
         let pending = Pending { row: write.row, deletes: write.is_delete, after };
-        self.bytes = match Arc::make_mut(&mut self.tables[table_index].1)
-            .insert(key.clone(), pending)
+        let earlier = self.table_writes_mut(table_index).insert(key.clone(), pending);
+
+        // No rollback can return to a write that is replaced before the next savepoint.
+        if let Some(earlier) = &earlier
+            && earlier.after == after
         {
-            Some(earlier) if earlier.after == after => self.bytes + row_bytes - earlier.row.len(),
-            earlier => {
-                self.undos.extend((after > Savepoint::default()).then_some(Undo {
-                    after,
-                    table_index,
-                    key,
-                    earlier,
-                }));
-                self.bytes + bytes
-            }
-        };
+            self.bytes = self.bytes + row_bytes - earlier.row.len();
+            return;
+        }
+        self.bytes += bytes;
+        // A rollback to the start discards everything, so it needs no undo records.
+        if after > Savepoint::default() {
+            self.undos.push(Undo { after, table_index, key, earlier });
+        }
     }
 
+    /// Returns a table's index in `tables`.
+    fn find_or_add_table(&mut self, layout: &Arc<LocalLayout>) -> usize {
+        if let Some(index) = self.tables.iter().position(|(known, _)| known.id() == layout.id()) {
+            return index;
+        }
+        self.tables.push((Arc::clone(layout), TableWrites::default()));
+        self.tables.len() - 1
+    }
+
+    /// Returns a table's writes, after copying them if a scan still uses them.
+    fn table_writes_mut(&mut self, table_index: usize) -> &mut BTreeMap<ByteView, Pending> {
+        let (_, writes) = &mut self.tables[table_index];
+        Arc::make_mut(writes)
+    }
+
+    /// Marks the current state, so that [`Self::roll_back_to`] can restore it.
     pub fn savepoint(&mut self) -> Savepoint {
         self.last_savepoint.0 = self.last_savepoint.0.saturating_add(1);
         self.last_savepoint
@@ -121,18 +133,21 @@ impl Writes {
         while let Some(Undo { table_index, key, earlier, .. }) =
             self.undos.pop_if(|undo| undo.after >= savepoint)
         {
-            let writes = Arc::make_mut(&mut self.tables[table_index].1);
+            let writes = self.table_writes_mut(table_index);
             let key_bytes = key.len();
             let removed = match earlier {
                 Some(earlier) => writes.insert(key, earlier),
                 None => writes.remove(&key),
             };
-            self.bytes -=
-                removed.map_or(0, |gone| LOCAL_WRITE_OVERHEAD_BYTES + key_bytes + gone.row.len());
+            if let Some(removed) = removed {
+                self.bytes -= LOCAL_WRITE_OVERHEAD_BYTES + key_bytes + removed.row.len();
+            }
         }
+
         // Tables are ordered by their first write, so the empty ones are at the end.
-        self.tables
-            .truncate(self.tables.iter().take_while(|(_, writes)| !writes.is_empty()).count());
+        let written_tables =
+            self.tables.iter().take_while(|(_, writes)| !writes.is_empty()).count();
+        self.tables.truncate(written_tables);
     }
 
     pub fn tables(&self) -> impl Iterator<Item = &Arc<LocalLayout>> {

@@ -28,31 +28,36 @@ pub fn collectable(
     let (mut dropped, remaining): (Vec<usize>, Vec<usize>) = (0..chain.len()).partition(replaced);
     let versions = || remaining.iter().map(|&index| &chain[index]);
     let status = |version: &VersionMeta| truncations.status(table, version, horizon);
-    let is_visible_to_all =
-        |s: &VersionMeta| s.time <= horizon.time && s.position <= horizon.position;
+    let is_visible_to_all = |version: &VersionMeta| {
+        version.time <= horizon.time && version.position <= horizon.position
+    };
+    let is_dead =
+        |version: &VersionMeta| version.deleted || status(version) != VersionStatus::Valid;
+
     // A version that is not visible yet makes no other version obsolete, and may still become
     // visible.
-    let settled: Option<HybridTime> = versions()
-        .find(|s| is_visible_to_all(s) && status(s) != VersionStatus::Superseded)
-        .map(|s| s.time);
-    let index_of =
-        |from: &dyn Fn(&VersionMeta) -> bool| versions().position(from).unwrap_or(remaining.len());
-    let mut first = settled.map_or(remaining.len(), |settled| {
-        // If every version of the transaction at that time is visible to all readers and dead, the
-        // key is deleted for all of them.
-        let mut of_settled = versions().filter(|s| s.time == settled);
-        let is_deleted = of_settled
-            .all(|s| is_visible_to_all(s) && (s.deleted || status(s) != VersionStatus::Valid));
-        if is_deleted {
-            index_of(&|s| s.time <= settled)
+    let newest_settled = versions()
+        .find(|version| is_visible_to_all(version) && status(version) != VersionStatus::Superseded);
+
+    let mut kept = remaining.len();
+    if let Some(settled) = newest_settled {
+        // Several streams may have written the key in that transaction. The key is deleted only if
+        // all of their versions are dead for every reader.
+        let is_deleted = versions()
+            .filter(|version| version.time == settled.time)
+            .all(|version| is_visible_to_all(version) && is_dead(version));
+        kept = if is_deleted {
+            versions().take_while(|version| version.time > settled.time).count()
         } else {
-            index_of(&|s| s.time < settled).max(keep_versions)
-        }
-    });
-    if planted(Bug::CollectsTooMuch) {
-        first = first.min(1);
+            let needed = versions().take_while(|version| version.time >= settled.time).count();
+            needed.max(keep_versions)
+        };
     }
-    dropped.extend(remaining.iter().skip(first));
+    if planted(Bug::CollectsTooMuch) {
+        kept = kept.min(1);
+    }
+
+    dropped.extend(remaining.iter().skip(kept));
     dropped.sort_unstable();
     dropped
 }
@@ -136,7 +141,7 @@ mod tests {
                     Offer::Done => break,
                 }
             }
-            best.filter(|_| chain.has_row())
+            if chain.has_row() { best } else { None }
         }
     }
 
@@ -167,11 +172,13 @@ mod tests {
             chain.sort_by_key(|s| (std::cmp::Reverse(s.time), s.stream));
             chain.dedup_by_key(|s| (s.time, s.stream));
             let truncations = truncations.into_iter().map(|(time, position, stream)| {
-                let (time, position) = (HybridTime::from_u64(time), LogPosition(position));
+                let time = HybridTime::from_u64(time);
+                let position = LogPosition(position);
                 (SourceTabletId(stream), Truncation { time, position, xid: 0 })
             }).collect();
             let switches = switches.into_iter().map(|(stream, (time, position, base))| {
-                let (time, base) = (HybridTime::from_u64(time), Some(HybridTime::from_u64(base)));
+                let time = HybridTime::from_u64(time);
+                let base = Some(HybridTime::from_u64(base));
                 (SourceTabletId(stream), SwitchAt { position: LogPosition(position), time, base })
             }).collect();
             World { chain, truncations, switches }

@@ -8,6 +8,7 @@
 use crate::planted::{Bug, planted};
 use crate::record::HybridTime;
 
+/// The limits that determine which versions a tablet keeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LocalRetention {
     /// The oldest time that any reader uses.
@@ -17,12 +18,14 @@ pub struct LocalRetention {
     pub max_versions: usize,
 }
 
+/// Whether a version may be collected, or why it may not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LocalVersionStatus {
     /// The current version of the row.
     Current,
-    /// Not due yet.
+    /// The version is not due yet.
     Recent,
+    /// The version is due, but a reader may still need it.
     Pinned,
     Collectable,
 }

@@ -23,12 +23,12 @@
 //! 5. **Garbage collection** drops what no reader at or after a horizon can see. Readers before it
 //!    are rejected (rule "one commit").
 
+mod chain;
 mod collection;
 mod local;
 mod visibility;
 
+pub use chain::{Chain, KeyEvent, Offer, history};
 pub use collection::collectable;
 pub use local::{LocalRetention, LocalVersionStatus};
-pub use visibility::{
-    Chain, KeyEvent, Offer, SwitchAt, Truncation, Truncations, VersionMeta, VersionStatus, history,
-};
+pub use visibility::{SwitchAt, Truncation, Truncations, VersionMeta, VersionStatus};

@@ -1,5 +1,5 @@
-//! Which version of a key is visible at a read point: within one transaction, after a truncation,
-//! and after a switch.
+//! How truncations and switches affect a single row version. The parent module lists the rules, and
+//! `chain` applies them to all versions of a key.
 
 use crate::coordinator::ReadPoint;
 use crate::planted::{Bug, planted};
@@ -63,7 +63,20 @@ pub struct SwitchAt {
     pub base: Option<HybridTime>,
 }
 
+/// The base of a copy, and the time at which the copy becomes visible.
+#[derive(Clone, Copy)]
+struct CopyTimes {
+    base: HybridTime,
+    visible_at: HybridTime,
+}
+
 impl SwitchAt {
+    /// Returns the times of the copy that the switch makes visible, if there is one.
+    fn copy_times(&self) -> Option<CopyTimes> {
+        Some(CopyTimes { base: self.base?, visible_at: self.time })
+    }
+
+    /// Whether a version belongs to the copy that the switch makes visible, or follows that copy.
     fn admits(&self, version: &VersionMeta) -> bool {
         self.base.is_some_and(|base| version.is_in_or_after_copy(base))
     }
@@ -76,7 +89,9 @@ impl SwitchAt {
     }
 }
 
-fn sees(at: ReadPoint, time: HybridTime, position: LogPosition) -> bool {
+/// Whether a reader at `at` sees what was decided with this time, at this log position.
+#[inline]
+pub(super) fn sees(at: ReadPoint, time: HybridTime, position: LogPosition) -> bool {
     if planted(Bug::ReadIgnoresPosition) {
         return time <= at.time;
     }
@@ -149,14 +164,11 @@ impl Truncations {
     /// Adds a switch. Idempotent.
     pub fn switch(&mut self, table: TableId, stream: SourceTabletId, switch: SwitchAt) {
         let switches = self.switches.entry((table, stream)).or_default();
-        let index = switches
-            .partition_point(|known| (known.position, known.time) < (switch.position, switch.time));
-        match switches
-            .get_mut(index)
-            .filter(|known| (known.position, known.time) == (switch.position, switch.time))
-        {
-            Some(known) => *known = switch,
-            None => switches.insert(index, switch),
+        let order = |switch: &SwitchAt| (switch.position, switch.time);
+        let index = switches.partition_point(|known| order(known) < order(&switch));
+        match switches.get_mut(index) {
+            Some(known) if order(known) == order(&switch) => *known = switch,
+            _ => switches.insert(index, switch),
         }
     }
 
@@ -181,7 +193,7 @@ impl Truncations {
         stream: SourceTabletId,
         at: (LogPosition, HybridTime),
     ) -> bool {
-        let last = self.switches.get(&(table, stream)).and_then(|switches| switches.last());
+        let last = self.last_switch(table, stream);
         last.is_some_and(|switch| (switch.position, switch.time) >= at)
     }
 
@@ -194,7 +206,7 @@ impl Truncations {
         time: HybridTime,
         through: LogPosition,
     ) -> bool {
-        let switches = self.switches.get(&(table, stream)).map_or(&[][..], Vec::as_slice);
+        let switches = self.switches_of(table, stream);
         switches.iter().any(|switch| switch.position <= through && time < switch.time)
     }
 
@@ -206,6 +218,15 @@ impl Truncations {
         let mut switches = self.switches.range(parts).flat_map(|(_, all)| all);
         truncations.all(|truncation| sees(at, truncation.time, truncation.position))
             && switches.all(|switch| sees(at, switch.time, switch.position))
+    }
+
+    /// Returns the switches of a table part, oldest first.
+    fn switches_of(&self, table: TableId, stream: SourceTabletId) -> &[SwitchAt] {
+        self.switches.get(&(table, stream)).map_or(&[], Vec::as_slice)
+    }
+
+    fn last_switch(&self, table: TableId, stream: SourceTabletId) -> Option<&SwitchAt> {
+        self.switches_of(table, stream).last()
     }
 
     /// Returns the last switch that a reader sees.
@@ -285,29 +306,20 @@ impl Truncations {
     /// Whether the stream's part of the table is currently hidden, until a copy becomes visible.
     #[must_use]
     pub fn is_hidden(&self, table: TableId, stream: SourceTabletId) -> bool {
-        self.switches
-            .get(&(table, stream))
-            .and_then(|switches| switches.last())
-            .is_some_and(|switch| switch.base.is_none())
+        self.last_switch(table, stream).is_some_and(|switch| switch.base.is_none())
     }
 
     /// Whether a copy of the stream's part of the table is currently visible.
     #[must_use]
     pub fn is_visible(&self, table: TableId, stream: SourceTabletId) -> bool {
-        self.switches
-            .get(&(table, stream))
-            .and_then(|switches| switches.last())
-            .is_some_and(|switch| switch.base.is_some())
+        self.last_switch(table, stream).is_some_and(|switch| switch.base.is_some())
     }
 
     /// Whether the copy with this base is already visible, or never will be because the part was
     /// switched after the copy started.
     #[must_use]
     pub fn is_past(&self, table: TableId, stream: SourceTabletId, base: HybridTime) -> bool {
-        self.switches
-            .get(&(table, stream))
-            .and_then(|switches| switches.last())
-            .is_some_and(|switch| switch.cutoff() >= base)
+        self.last_switch(table, stream).is_some_and(|switch| switch.cutoff() >= base)
     }
 
     /// Whether no reader at or after `horizon` will ever see this version, because a copy replaced
@@ -331,23 +343,17 @@ impl Truncations {
     #[must_use]
     pub fn status(&self, table: TableId, version: &VersionMeta, at: ReadPoint) -> VersionStatus {
         let switch = self.switch_at(table, version.stream, at);
-        match switch {
-            Some(switch)
-                if !switch.admits(version) || self.is_in_visible_copy(table, switch, version) =>
-            {
-                return VersionStatus::Superseded;
+        let is_superseded = match switch {
+            Some(switch) => {
+                !switch.admits(version) || self.is_in_visible_copy(table, switch, version)
             }
-            Some(_) => {}
-            // A row of a copy that is not visible.
-            None if version.position == LogPosition(0) => return VersionStatus::Superseded,
-            None => {}
+            // Copied rows are hidden until a switch makes their copy visible.
+            None => version.position == LogPosition(0),
+        };
+        if is_superseded {
+            return VersionStatus::Superseded;
         }
-        self.truncation_status(
-            table,
-            version,
-            at,
-            switch.and_then(|switch| Some((switch.base?, switch.time))),
-        )
+        self.truncation_status(table, version, at, switch.and_then(SwitchAt::copy_times))
     }
 
     /// Like [`Truncations::status`], but as if the in-progress copy with this base were already
@@ -366,17 +372,17 @@ impl Truncations {
         if self.is_in_copy(table, version.stream, base, (version.time, version.xid)) {
             return VersionStatus::Superseded;
         }
-        self.truncation_status(table, version, at, Some((base, HybridTime::MAX)))
+        let copy = CopyTimes { base, visible_at: HybridTime::MAX };
+        self.truncation_status(table, version, at, Some(copy))
     }
 
-    /// Returns the effect of truncations on a version, ignoring truncations that the copy already
-    /// reflects. `copy` is the copy's base, and the time at which it becomes visible.
+    /// Returns the effect of truncations on a version, ignoring those that `copy` already reflects.
     fn truncation_status(
         &self,
         table: TableId,
         version: &VersionMeta,
         at: ReadPoint,
-        copy: Option<(HybridTime, HybridTime)>,
+        copy: Option<CopyTimes>,
     ) -> VersionStatus {
         if self.by_origin.is_empty() {
             return VersionStatus::Valid;
@@ -388,148 +394,20 @@ impl Truncations {
         }
         let of_origin = of_origin.map_or(&[][..], Vec::as_slice);
         let first_later = of_origin.partition_point(|truncation| truncation.time <= version.time);
-        let is_in_copy = |t: &Truncation| {
-            let of_copy = copy.filter(|(_, visible_at)| t.time < *visible_at);
-            of_copy.is_some_and(|(base, _)| {
-                self.is_in_copy(table, version.stream, base, (t.time, t.xid))
-            })
-        };
-        let applies = |t: &&Truncation| sees(at, t.time, t.position) && !is_in_copy(t);
-        of_origin[first_later..]
-            .iter()
-            .find(applies)
-            .map_or(VersionStatus::Valid, |truncation| VersionStatus::Removed(*truncation))
-    }
-}
-
-/// What to do with a version that was offered to a [`Chain`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Offer {
-    /// It is the best version so far: remember its row.
-    Best,
-    /// It is irrelevant.
-    Skipped,
-    /// Neither it nor any older version is relevant: the search is finished.
-    Done,
-}
-
-/// Finds the version of one key that is visible at a read point. Versions are offered newest first.
-#[derive(Debug)]
-pub struct Chain<'a> {
-    table: TableId,
-    at: ReadPoint,
-    truncations: &'a Truncations,
-    best: Option<BestVersion>,
-}
-
-/// The best version offered so far.
-#[derive(Clone, Copy, Debug)]
-struct BestVersion {
-    time: HybridTime,
-    position: LogPosition,
-    /// Whether it is a row: neither a delete nor truncated.
-    is_live: bool,
-}
-
-impl<'a> Chain<'a> {
-    /// Starts a search for one key of `table`.
-    #[must_use]
-    pub fn new(table: TableId, at: ReadPoint, truncations: &'a Truncations) -> Self {
-        Self { table, at, truncations, best: None }
-    }
-
-    /// Offers the next version.
-    #[inline]
-    pub fn offer(&mut self, version: &VersionMeta) -> Offer {
-        let VersionMeta { time, position, deleted, .. } = *version;
-        if planted(Bug::LastAppliedWins) && self.best.is_some() && sees(self.at, time, position) {
-            if self.best.is_some_and(|best| best.position < position) {
-                self.best = Some(BestVersion { time, position, is_live: !deleted });
-                return Offer::Best;
+        for truncation in &of_origin[first_later..] {
+            let Truncation { time, position, xid } = *truncation;
+            if !sees(at, time, position) {
+                continue;
             }
-            return Offer::Skipped;
-        }
-        if self.best.is_some_and(|best| time < best.time) {
-            return Offer::Done;
-        }
-        if !sees(self.at, time, position) {
-            return Offer::Skipped;
-        }
-        let status = self.truncations.status(self.table, version, self.at);
-        let is_live = !deleted && status == VersionStatus::Valid;
-        if planted(Bug::DeleteBeatsWrite) && self.best.is_some() && deleted {
-            self.best = Some(BestVersion { time, position, is_live: false });
-            return Offer::Best;
-        }
-        // Among versions of the same time, the first live one wins, or else the first.
-        let is_better = self.best.is_none_or(|best| is_live && !best.is_live);
-        if status == VersionStatus::Superseded || !is_better {
-            return Offer::Skipped;
-        }
-        self.best = Some(BestVersion { time, position, is_live });
-        Offer::Best
-    }
-
-    /// Whether the best version offered is a live row: neither a delete nor truncated.
-    #[must_use]
-    pub fn has_row(&self) -> bool {
-        self.best.is_some_and(|best| best.is_live)
-    }
-}
-
-/// One step in a key's history.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum KeyEvent {
-    /// The version at this index of the chain.
-    Version(usize),
-    /// The row of the next event was removed by this truncation, from the stream that wrote it.
-    Removed(Truncation),
-}
-
-/// Returns everything that happened to one key up to a read point, newest first. `chain` contains
-/// the key's versions, newest first.
-#[must_use]
-pub fn history(
-    table: TableId,
-    chain: &[VersionMeta],
-    at: ReadPoint,
-    truncations: &Truncations,
-) -> Vec<KeyEvent> {
-    let mut events: Vec<KeyEvent> = Vec::with_capacity(chain.len());
-    let mut newer: Option<HybridTime> = None;
-    let mut index = 0;
-    while let Some(first) = chain.get(index) {
-        let mut winner: Option<(usize, VersionMeta, VersionStatus)> = None;
-        let group_time = first.time;
-        while let Some(version) = chain.get(index).filter(|s| s.time == group_time) {
-            let status = truncations.status(table, version, at);
-            // A write takes precedence over another stream's delete, and a valid version over one
-            // that a truncation removed.
-            let beats =
-                winner.is_none_or(|(_, best, best_status)| match (best.deleted, version.deleted) {
-                    (true, false) => true,
-                    (false, true) => false,
-                    _ => best_status != VersionStatus::Valid && status == VersionStatus::Valid,
-                });
-            if sees(at, version.time, version.position)
-                && status != VersionStatus::Superseded
-                && beats
-            {
-                winner = Some((index, *version, status));
+            // The rows of a copy that was read after the truncation must survive it.
+            let is_in_copy = copy.is_some_and(|copy| {
+                time < copy.visible_at
+                    && self.is_in_copy(table, version.stream, copy.base, (time, xid))
+            });
+            if !is_in_copy {
+                return VersionStatus::Removed(*truncation);
             }
-            index += 1;
         }
-        let Some((winner_index, version, status)) = winner else { continue };
-        match status {
-            VersionStatus::Removed(by)
-                if !version.deleted && newer.is_none_or(|newer| by.time < newer) =>
-            {
-                events.push(KeyEvent::Removed(by));
-            }
-            _ => {}
-        }
-        events.push(KeyEvent::Version(winner_index));
-        newer = Some(version.time);
+        VersionStatus::Valid
     }
-    events
 }

@@ -9,6 +9,7 @@ pub const DIMENSIONS_MAX: usize = 6;
 
 type CharStream<'a> = Peekable<Chars<'a>>;
 
+/// An array of any type, with its elements in row-major order.
 pub struct TextArray {
     /// The length and lower bound of each dimension. Empty for an empty array.
     pub dimensions: Vec<(usize, i32)>,
@@ -33,21 +34,24 @@ impl TextArray {
             array.dimensions = vec![(0, 1); depth];
             array.parse_level(&mut chars, 0, max_elements)?;
         }
-        let is_at_end = next_non_space(&mut chars).is_none();
-        array
-            .parse_bounds(bounds.trim_ascii())
-            .filter(|()| is_at_end)
-            .map(|()| array)
-            .ok_or(ParseError::Syntax)
+        if next_non_space(&mut chars).is_some() {
+            return Err(ParseError::Syntax);
+        }
+
+        array.parse_bounds(bounds.trim_ascii()).ok_or(ParseError::Syntax)?;
+        Ok(array)
     }
 
+    /// Parses one list in braces: of elements at the innermost level, and of lists at the others.
     fn parse_level(
         &mut self,
         chars: &mut CharStream<'_>,
         level: usize,
         max_elements: usize,
     ) -> Result<(), ParseError> {
-        next_non_space(chars).filter(|ch| *ch == '{').ok_or(ParseError::Syntax)?;
+        if next_non_space(chars) != Some('{') {
+            return Err(ParseError::Syntax);
+        }
         for length in 1.. {
             if level + 1 < self.dimensions.len() {
                 self.parse_level(chars, level + 1, max_elements)?;
@@ -58,8 +62,13 @@ impl TextArray {
             }
             match next_non_space(chars) {
                 Some(',') => {}
-                Some('}') if [0, length].contains(&self.dimensions[level].0) => {
-                    self.dimensions[level].0 = length;
+                Some('}') => {
+                    // The first list of a dimension sets its length, and the others must match.
+                    let (expected_length, _) = &mut self.dimensions[level];
+                    if *expected_length != 0 && *expected_length != length {
+                        return Err(ParseError::Syntax);
+                    }
+                    *expected_length = length;
                     break;
                 }
                 _ => return Err(ParseError::Syntax),
@@ -68,6 +77,8 @@ impl TextArray {
         Ok(())
     }
 
+    /// Sets the lower bounds from a prefix such as `[0:1][1:1]=`. Returns `None` if the prefix is
+    /// malformed, or does not match the lengths of the dimensions.
     fn parse_bounds(&mut self, text: &str) -> Option<()> {
         if text.is_empty() {
             return Some(());
@@ -82,11 +93,15 @@ impl TextArray {
             let bound = bounds.next()?;
             let (lower, upper) = bound.split_once(':').unwrap_or(("1", bound));
             *first = lower.parse().ok()?;
-            (i64::from(upper.parse::<i32>().ok()?) == upper_bound(*length, *first)).then_some(())?;
+            let upper: i32 = upper.parse().ok()?;
+            if i64::from(upper) != upper_bound(*length, *first) {
+                return None;
+            }
         }
         bounds.next().is_none().then_some(())
     }
 
+    /// Formats the array. Its bounds are shown only if a dimension does not start at 1.
     #[must_use]
     pub fn print(&self) -> String {
         if self.elements.is_empty() {
@@ -94,11 +109,10 @@ impl TextArray {
         }
         let mut text = String::new();
         if self.dimensions.iter().any(|(_, first)| *first != 1) {
-            text.extend(
-                self.dimensions
-                    .iter()
-                    .map(|(length, first)| format!("[{first}:{}]", upper_bound(*length, *first))),
-            );
+            for &(length, first) in &self.dimensions {
+                let last = upper_bound(length, first);
+                text.push_str(&format!("[{first}:{last}]"));
+            }
             text.push('=');
         }
         print_level(&self.dimensions, &self.elements, &mut text);
@@ -114,15 +128,15 @@ fn next_non_space(chars: &mut CharStream<'_>) -> Option<char> {
     chars.find(|ch| !ch.is_ascii_whitespace())
 }
 
+/// Parses one element. Returns `None` if it is malformed, and `Some(None)` for NULL.
 fn parse_element(chars: &mut CharStream<'_>) -> Option<Option<String>> {
     while chars.next_if(char::is_ascii_whitespace).is_some() {}
     let is_quoted = chars.next_if_eq(&'"').is_some();
-    // Trailing whitespace belongs to the element only if it is escaped.
+    let terminators = if is_quoted { "\"" } else { ",}" };
+
     let mut text = String::new();
     let mut escaped_len = 0;
-    while let Some(ch) =
-        chars.next_if(|letter| !if is_quoted { "\"" } else { ",}" }.contains(*letter))
-    {
+    while let Some(ch) = chars.next_if(|ch| !terminators.contains(*ch)) {
         match ch {
             '\\' => {
                 text.push(chars.next()?);
@@ -133,11 +147,17 @@ fn parse_element(chars: &mut CharStream<'_>) -> Option<Option<String>> {
         }
     }
     if is_quoted {
-        return chars.next().map(|_| Some(text));
+        let _closing_quote = chars.next()?;
+        return Some(Some(text));
     }
+
+    // Trailing whitespace belongs to the element only if it is escaped.
     text.truncate(text.trim_ascii_end().len().max(escaped_len));
-    (!text.is_empty())
-        .then(|| (escaped_len > 0 || !text.eq_ignore_ascii_case("null")).then_some(text))
+    if text.is_empty() {
+        return None;
+    }
+    let is_null = escaped_len == 0 && text.eq_ignore_ascii_case("null");
+    if is_null { Some(None) } else { Some(Some(text)) }
 }
 
 fn print_level(dimensions: &[(usize, i32)], elements: &[Option<String>], text: &mut String) {
@@ -151,8 +171,12 @@ fn print_level(dimensions: &[(usize, i32)], elements: &[Option<String>], text: &
     text.push('}');
 }
 
+/// Appends an element to `text`, in quotes if it could otherwise be misread.
 pub fn print_element(value: Option<&str>, text: &mut String) {
-    let Some(value) = value else { return text.push_str("NULL") };
+    let Some(value) = value else {
+        text.push_str("NULL");
+        return;
+    };
     let is_special = |ch: char| "{},\"\\\x0b".contains(ch) || ch.is_ascii_whitespace();
     if value.is_empty() || value.eq_ignore_ascii_case("NULL") || value.contains(is_special) {
         text.extend(["\"", &value.replace('\\', "\\\\").replace('"', "\\\""), "\""]);

@@ -18,11 +18,13 @@ pub fn is_infinite(time: i64) -> bool {
     time == i64::MIN || time == i64::MAX
 }
 
+/// Returns the date, if it is within PostgreSQL's range.
 #[must_use]
 pub fn checked_date(days: i64) -> Option<i64> {
-    Some(days).filter(|days| DATES.contains(days))
+    DATES.contains(&days).then_some(days)
 }
 
+/// Combines a date and a time, if the result is within PostgreSQL's range.
 #[must_use]
 pub fn checked_timestamp(days: i64, micros: i64) -> Option<i64> {
     let time = i64::try_from(i128::from(days) * i128::from(DAY) + i128::from(micros)).ok();
@@ -32,7 +34,7 @@ pub fn checked_timestamp(days: i64, micros: i64) -> Option<i64> {
 /// Range-checks a UTC offset, in microseconds east of Greenwich.
 #[must_use]
 pub fn checked_offset(east: i64) -> Option<i64> {
-    Some(east).filter(|east| east.abs() < 16 * HOUR)
+    (east.abs() < 16 * HOUR).then_some(east)
 }
 
 /// Returns the days since 2000-01-01. Year 0 is 1 BC.
@@ -55,9 +57,11 @@ pub fn days_in_month(year: i64, month: i64) -> i64 {
 /// Returns the day of the week, where 0 is Monday.
 #[must_use]
 pub fn weekday(days: i64) -> i64 {
+    // 2000-01-01 was a Saturday.
     (days + 5).rem_euclid(7)
 }
 
+/// Formats microseconds as `HH:MM:SS`, followed by the fraction without its trailing zeros.
 #[must_use]
 pub fn print_time_of_day(micros: u64) -> String {
     let seconds = micros / 1_000_000;
@@ -73,11 +77,9 @@ pub fn print_time_of_day(micros: u64) -> String {
 /// Formats a UTC offset, in microseconds east of Greenwich: `+01`, `-05:30`.
 #[must_use]
 pub fn print_offset(east: i64) -> String {
-    format!(
-        "{}{}",
-        if east < 0 { '-' } else { '+' },
-        print_time_of_day(east.unsigned_abs()).trim_end_matches(":00")
-    )
+    let sign = if east < 0 { '-' } else { '+' };
+    let clock = print_time_of_day(east.unsigned_abs());
+    format!("{sign}{}", clock.trim_end_matches(":00"))
 }
 
 #[must_use]
@@ -97,7 +99,11 @@ pub fn print_timestamp(time: i64, east: Option<i64>) -> String {
 }
 
 fn print_infinity(time: i64) -> Option<String> {
-    is_infinite(time).then(|| if time < 0 { "-infinity" } else { "infinity" }.into())
+    match time {
+        i64::MIN => Some("-infinity".into()),
+        i64::MAX => Some("infinity".into()),
+        _ => None,
+    }
 }
 
 fn print_day(days: i64, clock: &str) -> String {
@@ -106,13 +112,13 @@ fn print_day(days: i64, clock: &str) -> String {
     format!("{year:04}-{month:02}-{day:02}{clock}{era}")
 }
 
+/// Parses a date into days since 2000.
 pub fn date(text: &str) -> Result<i64, ParseError> {
-    match infinity(text) {
-        Some(infinity) => Ok(infinity),
-        None => {
-            checked_date(parse(text, |fields| fields.date.is_some())?.days).ok_or(ParseError::Range)
-        }
+    if let Some(infinity) = infinity(text) {
+        return Ok(infinity);
     }
+    let parsed = parse(text, |fields| fields.date.is_some())?;
+    checked_date(parsed.days).ok_or(ParseError::Range)
 }
 
 /// Parses a time of day into microseconds, and its UTC offset (microseconds east) if it has one.
@@ -127,19 +133,21 @@ pub fn timestamp(text: &str, has_zone: bool) -> Result<(i64, bool), ParseError> 
         return Ok((infinity, true));
     }
     let Parsed { days, clock, east } = parse(text, |fields| fields.date.is_some())?;
-    let east = east.filter(|_| has_zone);
-    Ok((
-        checked_timestamp(days, clock - east.unwrap_or(0)).ok_or(ParseError::Range)?,
-        east.is_some(),
-    ))
+    // PostgreSQL ignores the offset in a `timestamp without time zone`.
+    let east = if has_zone { east } else { None };
+    let time = checked_timestamp(days, clock - east.unwrap_or(0)).ok_or(ParseError::Range)?;
+    Ok((time, east.is_some()))
 }
 
 fn infinity(text: &str) -> Option<i64> {
-    let names = [("infinity", i64::MAX), ("-infinity", i64::MIN)];
-    names
-        .into_iter()
-        .find(|(name, _)| text.trim_ascii().eq_ignore_ascii_case(name))
-        .map(|(_, time)| time)
+    let text = text.trim_ascii();
+    if text.eq_ignore_ascii_case("infinity") {
+        Some(i64::MAX)
+    } else if text.eq_ignore_ascii_case("-infinity") {
+        Some(i64::MIN)
+    } else {
+        None
+    }
 }
 
 /// A valid date and time.
@@ -153,10 +161,11 @@ struct Parsed {
 }
 
 fn parse(text: &str, has_required_fields: fn(&DateTime<'_>) -> bool) -> Result<Parsed, ParseError> {
-    let text = Some(text.trim_ascii()).filter(|text| !text.eq_ignore_ascii_case("epoch"));
-    let fields = DateTime::parse(text.unwrap_or("1970-01-01 00:00Z"))
-        .filter(has_required_fields)
-        .ok_or(ParseError::Syntax)?;
+    let mut text = text.trim_ascii();
+    if text.eq_ignore_ascii_case("epoch") {
+        text = "1970-01-01 00:00Z";
+    }
+    let fields = DateTime::parse(text).filter(has_required_fields).ok_or(ParseError::Syntax)?;
     let east =
         fields.offset.map(|east| checked_offset(east).ok_or(ParseError::Syntax)).transpose()?;
     let time = fields.time.unwrap_or_default();

@@ -74,7 +74,10 @@ impl<'a> DateTime<'a> {
             fields.offset = Some(-scanner.offset()?);
         }
         scanner.skip_space();
-        is_before_christ |= !scanner.eat_lenient("ad") && scanner.eat("bc");
+        let is_anno_domini = scanner.eat_lenient("ad");
+        if !is_anno_domini {
+            is_before_christ |= scanner.eat("bc");
+        }
         fields.date = fields.date.map(|date| Date { is_before_christ, ..date });
         fields.is_lenient = scanner.is_lenient;
         scanner.rest.is_empty().then_some(fields)
@@ -154,7 +157,9 @@ impl<'a> Scanner<'a> {
 
     /// Parses an offset after its sign: `05`, `0530`, `05:30` or `00:19:32`.
     fn offset(&mut self) -> Option<i64> {
-        let hours = self.number(if self.digits() == 3 { 1 } else { 2 })?;
+        // `530` means 5:30.
+        let hour_digits = if self.digits() == 3 { 1 } else { 2 };
+        let hours = self.number(hour_digits)?;
         let has_colons = self.eat(":");
         let minutes = self.number(2).unwrap_or(0);
         let seconds = if has_colons { self.number_after(":").unwrap_or(0) } else { 0 };

@@ -10,12 +10,15 @@ pub const SCALE_MAX: i64 = 16_383;
 #[must_use]
 pub fn special(text: &str) -> Option<&'static str> {
     let is_one_of = |names: &[&str]| names.iter().any(|name| name.eq_ignore_ascii_case(text));
-    let specials: [(&[&str], _); 3] = [
-        (&["nan"], "NaN"),
-        (&["inf", "+inf", "infinity", "+infinity"], "Infinity"),
-        (&["-inf", "-infinity"], "-Infinity"),
-    ];
-    specials.iter().find(|(names, _)| is_one_of(names)).map(|(_, printed)| *printed)
+    if is_one_of(&["nan"]) {
+        Some("NaN")
+    } else if is_one_of(&["inf", "+inf", "infinity", "+infinity"]) {
+        Some("Infinity")
+    } else if is_one_of(&["-inf", "-infinity"]) {
+        Some("-Infinity")
+    } else {
+        None
+    }
 }
 
 /// Formats a number as a column with this precision and scale would. Without a modifier,
@@ -36,12 +39,14 @@ pub fn canonical(
         None => (INTEGER_DIGITS_MAX, if trim_zeros { number.min_scale() } else { number.scale }),
     };
     number.round(scale);
-    if scale > SCALE_MAX || !number.digits.is_empty() && number.point > integer_digits_max {
+    let is_too_large = !number.digits.is_empty() && number.point > integer_digits_max;
+    if scale > SCALE_MAX || is_too_large {
         return Err(ParseError::Range);
     }
     Ok(number.print(scale))
 }
 
+/// A finite number of any precision.
 pub struct Decimal {
     pub is_negative: bool,
     /// The significant digits, without leading or trailing zeros. Empty for zero.
@@ -83,28 +88,58 @@ impl Decimal {
 
     /// Rounds half away from zero.
     fn round(&mut self, scale: i64) {
-        let Ok(length) = usize::try_from(self.point + scale) else { return self.digits.clear() };
+        let Ok(length) = usize::try_from(self.point + scale) else {
+            // Even the first digit is too far to the right to affect the result.
+            self.digits.clear();
+            return;
+        };
         let rounds_up = self.digits.as_bytes().get(length).is_some_and(|next| *next >= b'5');
         self.digits.truncate(length);
-        self.digits.truncate(self.digits.trim_end_matches(if rounds_up { '9' } else { '0' }).len());
-        if rounds_up {
-            let last = self.digits.pop();
-            self.point += i64::from(last.is_none());
-            self.digits.push(last.map_or('1', |digit| char::from(digit as u8 + 1)));
+        if !rounds_up {
+            self.trim_trailing('0');
+            return;
+        }
+
+        // The carry turns trailing nines into zeros, which are not stored.
+        self.trim_trailing('9');
+        match self.digits.pop() {
+            Some(digit) => self.digits.push(char::from(digit as u8 + 1)),
+            None => {
+                self.digits.push('1');
+                self.point += 1;
+            }
         }
     }
 
+    fn trim_trailing(&mut self, digit: char) {
+        let length = self.digits.trim_end_matches(digit).len();
+        self.digits.truncate(length);
+    }
+
+    /// Returns the significant digit with this index, or zero for an index outside of them.
+    fn digit(&self, index: i64) -> char {
+        let Ok(index) = usize::try_from(index) else { return '0' };
+        self.digits.as_bytes().get(index).map_or('0', |&digit| char::from(digit))
+    }
+
+    /// Formats the number with `scale` decimal places.
     fn print(&self, scale: i64) -> String {
-        let digit = |index: i64| {
-            usize::try_from(index).ok().and_then(|place| self.digits.as_bytes().get(place))
-        };
-        let digit = |index: i64| digit(index).map_or('0', |digit| char::from(*digit));
-        let point = if self.digits.is_empty() { 0 } else { self.point };
-        let mut text =
-            String::from(if self.is_negative && !self.digits.is_empty() { "-" } else { "" });
-        text.extend((point.min(1) - 1..point).map(digit));
-        text.extend((scale > 0).then_some('.'));
-        text.extend((point..point + scale).map(digit));
+        let is_zero = self.digits.is_empty();
+        let point = if is_zero { 0 } else { self.point };
+
+        let mut text = String::new();
+        if self.is_negative && !is_zero {
+            text.push('-');
+        }
+        if point > 0 {
+            text.extend((0..point).map(|index| self.digit(index)));
+        } else {
+            text.push('0');
+        }
+        if scale > 0 {
+            text.push('.');
+            text.extend((point..point + scale).map(|index| self.digit(index)));
+        }
         text
     }
 }

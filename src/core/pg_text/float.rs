@@ -3,10 +3,13 @@
 use super::ParseError;
 use super::decimal::Decimal;
 
+/// Parses a number. As in PostgreSQL, overflow and underflow are errors.
 pub fn parse(text: &str, is_single: bool) -> Result<f64, ParseError> {
     let text = text.trim_ascii();
     let number = if is_single { text.parse::<f32>().map(f64::from) } else { text.parse() };
     let number = number.map_err(|_| ParseError::Syntax)?;
+    // Rust rounds to infinity or zero instead of failing. A nonzero digit before the exponent shows
+    // that this has happened.
     let has_digits = || {
         text.bytes()
             .take_while(|byte| !b"eE".contains(byte))
@@ -35,6 +38,7 @@ pub fn print(number: f64, is_single: bool) -> String {
             longer.find(|longer| parse(longer, is_single) == Ok(number)).unwrap_or_default();
     }
     let Some((digits, exponent)) = scientific.split_once('e') else { return scientific };
+    // PostgreSQL prints no exponent within these ranges.
     match (is_single, exponent.parse().unwrap_or(0)) {
         (true, -4..6) => (number as f32).to_string(),
         (false, -4..15) => number.to_string(),
@@ -46,15 +50,21 @@ pub fn print(number: f64, is_single: bool) -> String {
 /// digits if they round to the number, but PostgreSQL never does. Returns `None` if they have too
 /// many decimal places or zeros to be halfway.
 fn is_halfway(number: f64, is_single: bool, scientific: &str) -> Option<bool> {
-    let neighbors = match is_single {
-        true => [(number as f32).next_down(), (number as f32).next_up()].map(f64::from),
-        false => [number.next_down(), number.next_up()],
+    let neighbors = if is_single {
+        let single = number as f32;
+        [f64::from(single.next_down()), f64::from(single.next_up())]
+    } else {
+        [number.next_down(), number.next_up()]
     };
-    let decimal = Decimal::parse(scientific).ok().filter(|_| neighbors[1] - neighbors[0] > 2.0)?;
+    let decimal = Decimal::parse(scientific).ok()?;
+    let [below, above] = neighbors;
+    if above - below <= 2.0 {
+        return None;
+    }
     let zeros = u32::try_from(decimal.point - decimal.digits.len() as i64).ok()?;
     // All values are halved once per zero, so that they fit in a `u128`.
-    let twice =
-        (2 * decimal.digits.parse::<u128>().ok()?).checked_mul(5_u128.checked_pow(zeros)?)?;
+    let digits = decimal.digits.parse::<u128>().ok()?;
+    let twice = (2 * digits).checked_mul(5_u128.checked_pow(zeros)?)?;
     let halved = |number: f64| {
         Some(number.abs() / 2_f64.powi(zeros as i32)).filter(|halved| halved.fract() == 0.0)
     };

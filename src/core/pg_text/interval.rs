@@ -3,6 +3,7 @@
 use super::ParseError;
 use super::calendar::{self, DAY, HOUR, MINUTE, SECOND};
 
+/// A span of time. The fields are separate because months and days vary in length.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Interval {
     pub months: i32,
@@ -35,14 +36,14 @@ pub fn unit(word: &str) -> String {
 /// Returns the microseconds in a unit of fixed length.
 #[must_use]
 pub fn micros_of(unit: &str) -> Option<i64> {
-    let lengths = [
-        ("microsecond", 1),
-        ("millisecond", 1_000),
-        ("second", SECOND),
-        ("minute", MINUTE),
-        ("hour", HOUR),
-    ];
-    lengths.iter().find(|(name, _)| *name == unit).map(|(_, micros)| *micros)
+    match unit {
+        "microsecond" => Some(1),
+        "millisecond" => Some(1_000),
+        "second" => Some(SECOND),
+        "minute" => Some(MINUTE),
+        "hour" => Some(HOUR),
+        _ => None,
+    }
 }
 
 impl Interval {
@@ -57,52 +58,91 @@ impl Interval {
     }
 
     pub fn read(text: &str) -> Result<Self, ParseError> {
-        Self::checked(parse_parts(&text.to_ascii_lowercase()).ok_or(ParseError::Syntax)?)
-            .ok_or(ParseError::Range)
+        let sum = parse_parts(&text.to_ascii_lowercase()).ok_or(ParseError::Syntax)?;
+        Self::checked([sum.months, sum.days, sum.micros]).ok_or(ParseError::Range)
     }
 }
 
-fn parse_parts(text: &str) -> Option<[i128; 3]> {
+/// An interval whose range is not checked yet. Its fields are wide enough for any sum of parts.
+#[derive(Clone, Copy, Default)]
+struct Amount {
+    months: i128,
+    days: i128,
+    micros: i128,
+}
+
+impl Amount {
+    fn from_micros(micros: i128) -> Self {
+        Self { micros, ..Self::default() }
+    }
+
+    /// Adds whole and fractional days. What is left of a day becomes microseconds.
+    fn from_days(whole_days: i128, more_days: f64) -> Self {
+        let micros = (more_days.fract() * DAY as f64).round_ties_even() as i128;
+        Self { months: 0, days: whole_days + more_days as i128, micros }
+    }
+}
+
+/// Adds up the parts of a lowercase text such as `1 day 2 hours ago`. Each unit may appear once.
+fn parse_parts(text: &str) -> Option<Amount> {
     let text = text.trim_ascii();
-    let (text, sign) = text.strip_suffix(" ago").map_or((text, 1), |text| (text, -1));
+    let sign = if text.ends_with(" ago") { -1 } else { 1 };
+    let text = text.strip_suffix(" ago").unwrap_or(text);
+
     let mut rest = text.strip_prefix('@').unwrap_or(text).trim_ascii_start();
-    let mut sum = [0; 3];
+    let mut sum = Amount::default();
     let mut units = Vec::new();
     while !rest.is_empty() {
-        let (number, tail) =
-            rest.split_at(rest.find(|it| !"+-.:0123456789".contains(it)).unwrap_or(rest.len()));
-        let tail = tail.trim_ascii_start();
-        let (word, tail) = tail.split_at(tail.bytes().take_while(u8::is_ascii_alphabetic).count());
-        rest = tail.trim_ascii_start();
-        let (unit, amounts) = match (number.contains(':'), word) {
-            (true, "") => ("hour".to_owned(), [0, 0, parse_time(number)?]),
-            (false, "") if rest.is_empty() => {
-                ("second".to_owned(), parse_amount(number, "second")?)
-            }
-            (false, "") if rest.contains(':') => ("day".to_owned(), parse_amount(number, "day")?),
-            _ => (unit(word), parse_amount(number, &unit(word))?),
+        let number = take_token(&mut rest, |ch| "+-.:0123456789".contains(ch));
+        let word = take_token(&mut rest, |ch| ch.is_ascii_alphabetic());
+        let is_time = word.is_empty() && number.contains(':');
+        // A number without a unit means seconds at the end, and days before a time.
+        let unit = match word {
+            "" if is_time => "hour".to_owned(),
+            "" if rest.is_empty() => "second".to_owned(),
+            "" if rest.contains(':') => "day".to_owned(),
+            _ => unit(word),
         };
+        let amount = if is_time { parse_time(number)? } else { parse_amount(number, &unit)? };
+
         if units.contains(&unit) {
             return None;
         }
         units.push(unit);
-        sum = [0, 1, 2].map(|index| sum[index] + amounts[index] * sign);
+        sum.months += amount.months * sign;
+        sum.days += amount.days * sign;
+        sum.micros += amount.micros * sign;
     }
-    (!units.is_empty()).then_some(sum)
+    if units.is_empty() { None } else { Some(sum) }
 }
 
-fn parse_time(text: &str) -> Option<i128> {
+/// Removes and returns the leading characters that satisfy `belongs`, and skips the spaces after.
+fn take_token<'a>(rest: &mut &'a str, belongs: impl Fn(char) -> bool) -> &'a str {
+    let end = rest.find(|ch| !belongs(ch)).unwrap_or(rest.len());
+    let (token, tail) = rest.split_at(end);
+    *rest = tail.trim_ascii_start();
+    token
+}
+
+/// Parses a time such as `4:05` or `-100:05:06.7`.
+fn parse_time(text: &str) -> Option<Amount> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let mut fields = unsigned.splitn(3, ':');
     let hours = fields.next()?.parse::<u64>().ok()?;
     let minutes = fields.next()?.parse::<u8>().ok()?;
-    let [_, _, seconds] = parse_amount(fields.next().unwrap_or("0"), "second")?;
-    let micros = (i128::from(hours) * 60 + i128::from(minutes)) * i128::from(MINUTE) + seconds;
-    (minutes < 60 && (0..=i128::from(MINUTE)).contains(&seconds))
-        .then_some(if text.starts_with('-') { -micros } else { micros })
+    let seconds = parse_amount(fields.next().unwrap_or("0"), "second")?;
+    if minutes >= 60 || !(0..=i128::from(MINUTE)).contains(&seconds.micros) {
+        return None;
+    }
+
+    let total_minutes = i128::from(hours) * 60 + i128::from(minutes);
+    let micros = total_minutes * i128::from(MINUTE) + seconds.micros;
+    Some(Amount::from_micros(if text.starts_with('-') { -micros } else { micros }))
 }
 
-fn parse_amount(number: &str, unit: &str) -> Option<[i128; 3]> {
+/// Parses a number of a unit. As in PostgreSQL, a fraction of a year is rounded to months, and a
+/// fraction of a month counts 30 days per month.
+fn parse_amount(number: &str, unit: &str) -> Option<Amount> {
     let sign = number.parse::<f64>().ok()?.signum();
     let (whole, fraction) =
         number.trim_start_matches(['+', '-']).split_once('.').unwrap_or((number, ""));
@@ -112,28 +152,28 @@ fn parse_amount(number: &str, unit: &str) -> Option<[i128; 3]> {
         i128::from(whole.parse::<i64>().ok()?).abs() * sign as i128
     };
     let fraction = format!("0.{fraction}").parse::<f64>().ok()? * sign;
-    let rounded = |factor: i64| (fraction * factor as f64).round_ties_even() as i128;
-    let in_days = |days: f64| (days as i128, (days.fract() * DAY as f64).round_ties_even() as i128);
-    let in_months = |months: i64| Some([whole * i128::from(months) + rounded(months), 0, 0]);
-    let (months, days, (more_days, micros)) = match unit {
-        "millennium" => return in_months(12_000),
-        "century" => return in_months(1_200),
-        "decade" => return in_months(120),
-        "year" => return in_months(12),
-        "month" => (whole, 0, in_days(fraction * 30.0)),
-        "week" => (0, whole * 7, in_days(fraction * 7.0)),
-        "day" => (0, whole, in_days(fraction)),
-        _ => {
-            return micros_of(unit)
-                .map(|micros| [0, 0, whole * i128::from(micros) + rounded(micros)]);
-        }
+
+    let scaled = |factor: i64| {
+        whole * i128::from(factor) + (fraction * factor as f64).round_ties_even() as i128
     };
-    Some([months, days + more_days, micros])
+    let in_months =
+        |months_per_unit| Amount { months: scaled(months_per_unit), ..Amount::default() };
+    Some(match unit {
+        "millennium" => in_months(12_000),
+        "century" => in_months(1_200),
+        "decade" => in_months(120),
+        "year" => in_months(12),
+        "month" => Amount { months: whole, ..Amount::from_days(0, fraction * 30.0) },
+        "week" => Amount::from_days(whole * 7, fraction * 7.0),
+        "day" => Amount::from_days(whole, fraction),
+        _ => Amount::from_micros(scaled(micros_of(unit)?)),
+    })
 }
 
 impl std::fmt::Display for Interval {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut parts = Vec::new();
+        // PostgreSQL prints a plus sign only for a part that follows a negative one.
         let mut follows_negative = false;
         for (amount, unit) in
             [(self.months / 12, "year"), (self.months % 12, "mon"), (self.days, "day")]
@@ -147,8 +187,8 @@ impl std::fmt::Display for Interval {
         if parts.is_empty() || self.micros != 0 {
             let plus = if follows_negative { "+" } else { "" };
             let sign = if self.micros < 0 { "-" } else { plus };
-            parts
-                .push(format!("{sign}{}", calendar::print_time_of_day(self.micros.unsigned_abs())));
+            let clock = calendar::print_time_of_day(self.micros.unsigned_abs());
+            parts.push(format!("{sign}{clock}"));
         }
         out.write_str(&parts.join(" "))
     }

@@ -25,6 +25,7 @@ impl<'a> Json<'a> {
     }
 }
 
+/// Returns the text as a JSON string literal.
 #[must_use]
 pub fn string(text: &str) -> String {
     serde_json::Value::from(text).to_string()
@@ -34,7 +35,8 @@ pub fn string(text: &str) -> String {
 /// come first, and numbers are `numeric`. With `trim_zeros`, equal documents have the same text.
 pub fn canonical(text: &str, trim_zeros: bool, max_bytes: usize) -> Result<String, ParseError> {
     let mut printer = Printer { out: String::with_capacity(text.len()), trim_zeros, max_bytes };
-    printer.print(text, 0).map(|()| printer.out)
+    printer.print(text, 0)?;
+    Ok(printer.out)
 }
 
 struct Printer {
@@ -50,16 +52,9 @@ impl Printer {
             return Err(ParseError::Length);
         }
         match Json::parse(text).map_err(|_| ParseError::Syntax)? {
-            Json::Object(members) => {
-                let mut members: Vec<_> =
-                    members.into_iter().map(|(name, raw)| (Some(name), raw)).collect();
-                members.sort_by_key(|(name, _)| name.as_ref().map(String::len));
-                self.members(['{', '}'], members, depth)?;
-            }
-            Json::Array(elements) => {
-                self.members(['[', ']'], elements.into_iter().map(|raw| (None, raw)), depth)?
-            }
-            Json::String(text) => self.string(&text)?,
+            Json::Object(members) => self.print_object(members, depth)?,
+            Json::Array(elements) => self.print_array(&elements, depth)?,
+            Json::String(text) => self.print_string(&text)?,
             Json::Plain(word @ ("true" | "false" | "null")) => self.out.push_str(word),
             Json::Plain(number) => {
                 self.out.push_str(&decimal::canonical(number, None, self.trim_zeros)?)
@@ -68,29 +63,46 @@ impl Printer {
         Ok(())
     }
 
-    fn members<'a>(
+    fn print_object(
         &mut self,
-        [open, close]: [char; 2],
-        members: impl IntoIterator<Item = (Option<String>, &'a RawValue)>,
+        members: BTreeMap<String, &RawValue>,
         depth: usize,
     ) -> Result<(), ParseError> {
-        self.out.push(open);
-        for (index, (name, raw)) in members.into_iter().enumerate() {
-            self.out.push_str(if index == 0 { "" } else { ", " });
-            if let Some(name) = name {
-                self.string(&name)?;
-                self.out.push_str(": ");
+        // The sort is stable, so keys of equal length stay in the map's byte order.
+        let mut members: Vec<_> = members.into_iter().collect();
+        members.sort_by_key(|(name, _)| name.len());
+
+        self.out.push('{');
+        for (index, (name, value)) in members.iter().enumerate() {
+            if index > 0 {
+                self.out.push_str(", ");
             }
-            self.print(raw.get(), depth + 1)?;
+            self.print_string(name)?;
+            self.out.push_str(": ");
+            self.print(value.get(), depth + 1)?;
         }
-        self.out.push(close);
+        self.out.push('}');
         Ok(())
     }
 
-    fn string(&mut self, text: &str) -> Result<(), ParseError> {
-        self.out.push_str(&string(
-            Some(text).filter(|text| !text.contains('\0')).ok_or(ParseError::ZeroByte)?,
-        ));
+    fn print_array(&mut self, elements: &[&RawValue], depth: usize) -> Result<(), ParseError> {
+        self.out.push('[');
+        for (index, element) in elements.iter().enumerate() {
+            if index > 0 {
+                self.out.push_str(", ");
+            }
+            self.print(element.get(), depth + 1)?;
+        }
+        self.out.push(']');
+        Ok(())
+    }
+
+    fn print_string(&mut self, text: &str) -> Result<(), ParseError> {
+        // `jsonb` stores strings as `text`, which cannot contain a zero byte.
+        if text.contains('\0') {
+            return Err(ParseError::ZeroByte);
+        }
+        self.out.push_str(&string(text));
         Ok(())
     }
 }

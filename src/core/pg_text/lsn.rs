@@ -10,10 +10,9 @@ pub fn lsn(at: u64) -> String {
 #[must_use]
 pub fn parse_lsn(text: &str) -> Option<u64> {
     let (high, low) = text.trim().split_once('/')?;
-    Some(
-        u64::from(u32::from_str_radix(high, 16).ok()?) << 32
-            | u64::from(u32::from_str_radix(low, 16).ok()?),
-    )
+    let high = u32::from_str_radix(high, 16).ok()?;
+    let low = u32::from_str_radix(low, 16).ok()?;
+    Some((u64::from(high) << 32) | u64::from(low))
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ pub fn parse(text: &str) -> Result<Vec<Option<String>>, ParseError> {
                 field.get_or_insert_default().push('"')
             }
             '"' => {
+                // A quoted field is not NULL, even if it is empty.
                 field.get_or_insert_default();
                 is_quoted = !is_quoted;
             }
@@ -30,6 +31,7 @@ pub fn parse(text: &str) -> Result<Vec<Option<String>>, ParseError> {
     Ok(fields)
 }
 
+/// Formats the fields as PostgreSQL does, with quotes only where they are needed.
 #[must_use]
 pub fn print(fields: &[Option<String>]) -> String {
     let is_special = |ch: char| "(),\"\\\x0b".contains(ch) || ch.is_ascii_whitespace();

@@ -11,13 +11,17 @@ pub fn integer(text: &str) -> Result<i64, ParseError> {
     })
 }
 
+/// Parses any unambiguous prefix of PostgreSQL's words for true and false.
 pub fn boolean(text: &str) -> Result<bool, ParseError> {
     let text = text.trim_ascii().to_ascii_lowercase();
     let is_prefix_of = |words: [&str; 4]| words.iter().any(|word| word.starts_with(&text));
-    match (is_prefix_of(["true", "yes", "on", "1"]), is_prefix_of(["false", "no", "off", "0"])) {
-        (is_true, is_false) if is_true != is_false => Ok(is_true),
-        _ => Err(ParseError::Syntax),
+    let may_be_true = is_prefix_of(["true", "yes", "on", "1"]);
+    let may_be_false = is_prefix_of(["false", "no", "off", "0"]);
+    // The empty text and `o` could be either.
+    if may_be_true == may_be_false {
+        return Err(ParseError::Syntax);
     }
+    Ok(may_be_true)
 }
 
 /// Enforces a length limit. Excess trailing spaces are truncated, as SQL requires.
@@ -30,6 +34,7 @@ pub fn at_most(text: &str, characters: u32) -> Result<&str, ParseError> {
     }
 }
 
+/// Like [`at_most`], but also pads a shorter text with spaces, as `char(n)` does.
 pub fn padded(text: &str, characters: u32) -> Result<String, ParseError> {
     let text = at_most(text, characters)?;
     Ok([text, &" ".repeat(characters as usize - text.chars().count())].concat())
@@ -41,13 +46,17 @@ pub fn hex(bytes: &[u8]) -> String {
     digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
+/// Decodes pairs of hex digits. Returns `None` for any other text.
 #[must_use]
 pub fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    text.as_bytes()
-        .chunks(2)
-        .map(|pair| Some((digit(pair.first()?)? << 4 | digit(pair.get(1)?)?) as u8))
-        .collect()
+    let mut bytes = Vec::with_capacity(text.len() / 2);
+    for pair in text.as_bytes().chunks(2) {
+        let &[high, low] = pair else { return None };
+        let high = char::from(high).to_digit(16)?;
+        let low = char::from(low).to_digit(16)?;
+        bytes.push((high * 16 + low) as u8);
+    }
+    Some(bytes)
 }
 
 /// Parses the hex format or the escape format.
@@ -62,6 +71,7 @@ pub fn bytea(text: &str) -> Result<Vec<u8>, ParseError> {
         let (byte, consumed) = match *rest {
             [] => return Ok(bytes),
             [b'\\', b'\\', ..] => (b'\\', 2),
+            // The low three bits of an octal digit's character are its value.
             [b'\\', a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', ..] => {
                 ((a & 7) << 6 | (b & 7) << 3 | c & 7, 4)
             }
@@ -83,8 +93,11 @@ pub fn uuid(text: &str) -> Result<[u8; 16], ParseError> {
     let inner = text.strip_prefix('{').and_then(|text| text.strip_suffix('}')).unwrap_or(text);
     let is_grouped =
         inner.split('-').all(|group| !group.is_empty() && group.len().is_multiple_of(4));
-    let bytes = from_hex(&inner.replace('-', "")).filter(|_| is_grouped);
-    bytes.and_then(|bytes| bytes.try_into().ok()).ok_or(ParseError::Syntax)
+    if !is_grouped {
+        return Err(ParseError::Syntax);
+    }
+    let bytes = from_hex(&inner.replace('-', "")).ok_or(ParseError::Syntax)?;
+    bytes.try_into().map_err(|_| ParseError::Syntax)
 }
 
 #[must_use]

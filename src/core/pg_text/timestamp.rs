@@ -3,7 +3,7 @@
 //! `infinity`, which is then left unchanged.
 
 use super::calendar::{self, DAY, UNIX_EPOCH};
-use super::date_time::{DateTime, Time};
+use super::date_time::DateTime;
 
 /// Converts a `timestamp` to ISO 8601. The value has no time zone, so the result has none either.
 #[must_use]
@@ -11,11 +11,9 @@ pub fn iso(text: &str) -> Option<String> {
     let DateTime { date: Some(date), time: Some(_), offset: None, .. } = parse_output(text)? else {
         return None;
     };
-    Some(format!(
-        "{}T{}",
-        iso_day(date.astronomical_year(), date.month, date.day),
-        text.split(' ').nth(1)?
-    ))
+    let day = iso_day(date.astronomical_year(), date.month, date.day);
+    let clock = text.split(' ').nth(1)?;
+    Some(format!("{day}T{clock}"))
 }
 
 /// Converts a `timestamptz` in any time zone to ISO 8601 in UTC.
@@ -48,13 +46,17 @@ fn parse_output(text: &str) -> Option<DateTime<'_>> {
         !part.is_empty()
             && part.bytes().all(|byte| byte.is_ascii_digit() || b"+-.:".contains(&byte))
     };
-    DateTime::parse(text).filter(|fields| !fields.is_lenient && parts.all(is_numeric))
+    if !parts.all(is_numeric) {
+        return None;
+    }
+    DateTime::parse(text).filter(|fields| !fields.is_lenient)
 }
 
 /// Returns the days since 2000-01-01 for a `date` in the years 1 to 9999.
 #[must_use]
 pub fn date_number(text: &str) -> Option<i32> {
-    i32::try_from(days_from_2000(text.as_bytes().try_into().ok()?)?).ok()
+    let date = text.as_bytes().try_into().ok()?;
+    i32::try_from(days_from_2000(date)?).ok()
 }
 
 /// Returns the microseconds since 2000-01-01 for a `timestamp`, or for a `timestamptz` printed in
@@ -63,13 +65,16 @@ pub fn date_number(text: &str) -> Option<i32> {
 #[must_use]
 pub fn timestamp_number(text: &str) -> Option<i64> {
     let (date, rest) = text.as_bytes().split_first_chunk::<10>()?;
-    let (&[b' ', h, i, b':', m, n, b':', s, t], rest) = rest.split_first_chunk::<9>()? else {
-        return None;
-    };
-    let [hour, minute, second] = [[h, i], [m, n], [s, t]].map(|pair| parse_digits(&pair));
+    let (clock, rest) = rest.split_first_chunk::<9>()?;
+    let [b' ', h1, h2, b':', m1, m2, b':', s1, s2] = *clock else { return None };
+    let hour = parse_digits(&[h1, h2])?;
+    let minute = parse_digits(&[m1, m2])?;
+    let second = parse_digits(&[s1, s2])?;
     // 24:00:00 and leap seconds are not handled here, because they roll over to another time.
-    let [hour, minute, second] =
-        [hour.filter(|&h| h < 24)?, minute.filter(|&m| m < 60)?, second.filter(|&s| s < 60)?];
+    if hour >= 24 || minute >= 60 || second >= 60 {
+        return None;
+    }
+
     let fraction = rest.strip_suffix(b"+00").unwrap_or(rest);
     let seconds = days_from_2000(date)? * 86_400 + hour * 3600 + minute * 60 + second;
     Some(seconds * 1_000_000 + micros(fraction)?)
@@ -78,17 +83,10 @@ pub fn timestamp_number(text: &str) -> Option<i64> {
 /// Formats microseconds since 1970 as a human-readable time: `2026-12-23 07:40:11.5 UTC`.
 #[must_use]
 pub fn utc(micros: u64) -> String {
-    let second = micros / 1_000_000;
-    let fraction = micros % 1_000_000;
-    let day = second / 86_400;
-    let second = second % 86_400;
-    let (year, month, day) = civil_from_days(i64::try_from(day).unwrap_or_default() + DAYS_TO_1970);
-    let hour = second / 3600;
-    let minute = second / 60 % 60;
-    let second = second % 60;
-    let fraction = format!(".{fraction:06}");
-    let fraction = fraction.trim_end_matches('0').trim_end_matches('.');
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}{fraction} UTC")
+    let days_since_1970 = i64::try_from(micros / DAY.unsigned_abs()).unwrap_or_default();
+    let (year, month, day) = civil_from_days(days_since_1970 + DAYS_TO_1970);
+    let clock = calendar::print_time_of_day(micros % DAY.unsigned_abs());
+    format!("{year:04}-{month:02}-{day:02} {clock} UTC")
 }
 
 /// Parses the output of [`utc`] and other common forms: with `T` or a space; with an offset, `Z`,
@@ -101,12 +99,13 @@ pub fn from_text(text: &str) -> Option<u64> {
     if fields.time.is_none() && fields.offset.is_some() {
         return None;
     }
-    let time @ Time { hours: ..24, minutes: ..60, seconds: ..60, fraction } =
-        fields.time.unwrap_or_default()
-    else {
+    let time = fields.time.unwrap_or_default();
+    if time.hours >= 24 || time.minutes >= 60 || time.seconds >= 60 {
         return None;
-    };
-    let clock = time.whole_micros() + micros(fraction.get(..7).unwrap_or(fraction).as_bytes())?;
+    }
+
+    let fraction = time.fraction.get(..".123456".len()).unwrap_or(time.fraction);
+    let clock = time.whole_micros() + micros(fraction.as_bytes())?;
     let east = calendar::checked_offset(fields.offset.unwrap_or(0))?;
     u64::try_from((calendar::checked_days(date)? - UNIX_EPOCH) * DAY + clock - east).ok()
 }
@@ -114,30 +113,38 @@ pub fn from_text(text: &str) -> Option<u64> {
 /// Converts a fraction such as `.5` to microseconds (500,000). Returns `None` for more than six
 /// digits, which the server has to round.
 fn micros(fraction: &[u8]) -> Option<i64> {
-    let Some((point, digits)) = fraction.split_first() else { return Some(0) };
-    let missing = 6_usize.checked_sub(digits.len())?;
-    (*point == b'.')
-        .then(|| parse_digits(digits))?
-        .map(|number| number * 10_i64.pow(missing as u32))
+    if fraction.is_empty() {
+        return Some(0);
+    }
+    let digits = fraction.strip_prefix(b".")?;
+    let missing_digits = 6_usize.checked_sub(digits.len())?;
+    Some(parse_digits(digits)? * 10_i64.pow(missing_digits as u32))
 }
 
 /// Returns the days since `2000-01-01`, if the date is valid.
 fn days_from_2000(date: &[u8; 10]) -> Option<i64> {
-    let [y, e, a, r, b'-', m, n, b'-', d, f] = *date else { return None };
-    let year = parse_digits(&[y, e, a, r])?;
-    let month = parse_digits(&[m, n])?;
-    let day = parse_digits(&[d, f])?;
+    let [y1, y2, y3, y4, b'-', m1, m2, b'-', d1, d2] = *date else { return None };
+    let year = parse_digits(&[y1, y2, y3, y4])?;
+    let month = parse_digits(&[m1, m2])?;
+    let day = parse_digits(&[d1, d2])?;
     let days = days(year, month, day);
-    let is_valid = (1..=28).contains(&day) && (1..=12).contains(&month)
-        || civil_from_days(days) == (year, month, day);
+
+    // Every month has 28 days, so only later days need the slower conversion back.
+    let always_exists = (1..=28).contains(&day) && (1..=12).contains(&month);
+    let is_valid = always_exists || civil_from_days(days) == (year, month, day);
     (year > 0 && is_valid).then_some(days - DAYS_TO_2000)
 }
 
 /// Parses up to 18 decimal digits.
 fn parse_digits(digits: &[u8]) -> Option<i64> {
-    digits.iter().try_fold(0, |sum, digit| {
-        digit.is_ascii_digit().then(|| sum * 10 + i64::from(digit - b'0'))
-    })
+    let mut number = 0;
+    for digit in digits {
+        if !digit.is_ascii_digit() {
+            return None;
+        }
+        number = number * 10 + i64::from(digit - b'0');
+    }
+    Some(number)
 }
 
 /// [`days`] of 2000-01-01.
@@ -168,22 +175,26 @@ fn iso_day(year: i64, month: i64, day: i64) -> String {
 /// day is the last.
 pub fn days(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
+    // The calendar repeats after an era of 400 years, which has 146,097 days.
     let era = year.div_euclid(400);
-    let of_era = year.rem_euclid(400);
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year
+    let year_of_era = year.rem_euclid(400);
+    // From March on, every five months have 153 days.
+    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
+    era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year
 }
 
 /// The inverse of [`days`].
 pub fn civil_from_days(days: i64) -> (i64, i64, i64) {
     let era = days.div_euclid(146_097);
     let day = days.rem_euclid(146_097);
-    let of_era = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let of_year = day - (365 * of_era + of_era / 4 - of_era / 100);
-    let march_month = (5 * of_year + 2) / 153;
+    let year_of_era = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
+    let day_of_year = day - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let march_month = (5 * day_of_year + 2) / 153;
     let month = (march_month + 2) % 12 + 1;
-    let year = era * 400 + of_era + i64::from(month <= 2);
-    (year, month, of_year - (153 * march_month + 2) / 5 + 1)
+    let march_year = era * 400 + year_of_era;
+    let year = if month <= 2 { march_year + 1 } else { march_year };
+    let day_of_month = day_of_year - (153 * march_month + 2) / 5 + 1;
+    (year, month, day_of_month)
 }
 
 #[cfg(test)]

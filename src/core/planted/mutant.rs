@@ -44,9 +44,11 @@ pub fn mutate(number: u32) {
 /// Returns the mutants that made a difference, or would have, since the last call.
 #[must_use]
 pub fn take_effective() -> Vec<u32> {
-    (0..)
-        .zip(&EFFECTIVE)
-        .filter(|(_, flag)| flag.swap(false, Ordering::Relaxed))
-        .map(|(number, _)| number)
-        .collect()
+    let mut effective = Vec::new();
+    for (number, flag) in (0..).zip(&EFFECTIVE) {
+        if flag.swap(false, Ordering::Relaxed) {
+            effective.push(number);
+        }
+    }
+    effective
 }
