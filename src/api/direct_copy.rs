@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use untorn_core::definition::column_types::ColumnTypes;
 use untorn_core::record::{LogPosition, TableSchema};
 
+/// How the rows of a direct copy are encoded.
 #[derive(Clone)]
 pub struct RawFormat {
     /// For each column, a built-in type that preserves its text.
@@ -22,10 +23,12 @@ pub struct RawFormat {
 pub struct RawCopy {
     pub schema: TableSchema,
     pub format: RawFormat,
-    /// Each row is in exactly one of these. They have their own connections.
+    /// The readers of the table's ranges, each with its own connection. Every row is in exactly one
+    /// range.
     pub ranges: Vec<Box<dyn RawReader>>,
 }
 
+/// The source's end of a direct copy, for one range of a table.
 #[async_trait]
 pub trait RawReader: Send {
     /// Returns complete rows without the format's header and trailer, or `None` after the last.
@@ -35,6 +38,7 @@ pub trait RawReader: Send {
 /// The tables whose copies were lost, each with the position at which they were to become visible.
 pub type LostCopies = BTreeSet<(String, LogPosition)>;
 
+/// A replica that can take the output of a source's COPY as it is.
 #[async_trait]
 pub trait DirectCopies: Send + Sync {
     /// Whether to copy a table of this size directly.
@@ -43,16 +47,18 @@ pub trait DirectCopies: Send + Sync {
     /// Begins the copy that an empty first batch describes.
     async fn begin(&self, copy: CopyBatch, format: RawFormat) -> Result<Box<dyn RawWriter + '_>>;
 
-    /// Readers stay at the last consistent point until the owner has copied these tables again.
+    /// Subscribes to the tables whose direct copies were lost. Readers stay at the last consistent
+    /// point until the owner has copied these tables again.
     fn lost(&self) -> watch::Receiver<LostCopies>;
 }
 
-/// After any error, the copy must be restarted with a new base.
+/// The replica's end of a direct copy. After any error, the copy must be restarted with a new base.
 #[async_trait]
 pub trait RawWriter: Send + Sync {
-    /// Returns the number of rows. May be called concurrently.
+    /// Writes complete rows, and returns their number. It may be called concurrently.
     async fn write(&self, rows: Bytes) -> Result<u64>;
 
-    /// Takes the place of the last batch. `rows` is the total.
+    /// Completes the copy, as the last [`CopyBatch`] does for an ordinary one. `rows` is the total
+    /// number of rows written.
     async fn finish(&self, rows: u64) -> Result;
 }

@@ -3,14 +3,15 @@
 use crate::proto::transaction::TransactionRecord;
 use crate::source::Resume;
 use async_trait::async_trait;
+use std::collections::BTreeSet;
 use untorn_core::coordinator::{
     CommitOrder, DropNote, Notice, NoticeResult, PublishedTable, Refused, RelationInfo, Report,
-    StreamTerms, TabletMap,
+    Rewrite, RewriteNote, StreamTerms, TableNames, TabletMap,
 };
 use untorn_core::problem::Problem;
 use untorn_core::record::{
-    Column, Epoch, HybridTime, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId,
-    TableSchema, TransactionId,
+    Column, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId,
+    SourceTransactionId, TableId, TableSchema, TransactionId,
 };
 
 /// What a puller learns when it opens its stream.
@@ -54,6 +55,8 @@ pub struct OpenStreamRequest {
     pub existing_slot: Result<Option<String>, Problem>,
 }
 
+/// Identifies the puller that makes a call, so that the leader can reject one that has been
+/// replaced (rule "fencing").
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PullerId {
     pub stream: SourceTabletId,
@@ -171,7 +174,8 @@ pub trait TransactionLeader: Send + Sync {
         tables: Vec<PublishedTable>,
     ) -> Result<Vec<String>, LeaderError>;
 
-    /// Like [`Self::published`], for the tables at the stream's position. The server may have others by now.
+    /// Like [`Self::published`], but reports the tables as of the stream's position. The server may
+    /// have changed them since.
     async fn passed(
         &self,
         puller: PullerId,
@@ -192,13 +196,17 @@ pub trait TransactionLeader: Send + Sync {
     /// Reports that every row of a table's copy is durable at the replica tablets.
     async fn copied(&self, puller: PullerId, copied: CopyFinished) -> Result<(), LeaderError>;
 
-    /// See [`crate::source::Catalog::schema_changed`]. A replica whose schema follows is in this process.
-    /// Returns the position from which the decisions are kept together.
-    async fn schema_changed(&self) -> Result<untorn_core::record::LogPosition, LeaderError> {
-        Ok(untorn_core::record::LogPosition::default())
+    /// Announces that a stream is about to report a schema change; see
+    /// [`crate::source::Catalog::schema_changed`]. Returns the log position from which the
+    /// decisions are kept together.
+    ///
+    /// The default does nothing, because a replica whose schema follows is always in this process.
+    async fn schema_changed(&self) -> Result<LogPosition, LeaderError> {
+        Ok(LogPosition::default())
     }
 
-    /// See [`crate::source::Catalog::dropped_columns`].
+    /// Passes on a stream's notes about dropped columns; see
+    /// [`crate::source::Catalog::dropped_columns`].
     async fn dropped_columns(
         &self,
         _stream: SourceTabletId,
@@ -207,7 +215,8 @@ pub trait TransactionLeader: Send + Sync {
         Ok(())
     }
 
-    /// See [`crate::source::Catalog::truncated`]. It too matters only if the schema follows.
+    /// Announces that a stream is about to truncate these tables; see
+    /// [`crate::source::Catalog::truncated`]. This matters only if the replica's schema follows.
     async fn truncated(
         &self,
         _stream: SourceTabletId,
@@ -216,22 +225,21 @@ pub trait TransactionLeader: Send + Sync {
         Ok(())
     }
 
-    /// See [`crate::source::Catalog::rewritten`].
+    /// Announces that a transaction changes rows without sending them; see
+    /// [`crate::source::Catalog::rewritten`].
     async fn rewritten(
         &self,
         _stream: SourceTabletId,
-        _relations: std::collections::BTreeSet<untorn_core::coordinator::RewriteNote>,
-        _rewrite: untorn_core::coordinator::Rewrite,
+        _relations: BTreeSet<RewriteNote>,
+        _rewrite: Rewrite,
     ) -> Result<(), LeaderError> {
         Ok(())
     }
 
     /// Returns the tables that have another name at a stream's server than in the log, and
-    /// [`untorn_core::coordinator::Coordinator::lost_bindings`]. There are none unless the schema follows.
-    async fn table_names(
-        &self,
-        _stream: SourceTabletId,
-    ) -> Result<(untorn_core::coordinator::TableNames, u64), LeaderError> {
+    /// [`untorn_core::coordinator::Coordinator::lost_bindings`]. There are none unless the schema
+    /// follows.
+    async fn table_names(&self, _stream: SourceTabletId) -> Result<(TableNames, u64), LeaderError> {
         Ok(Default::default())
     }
 
@@ -259,8 +267,9 @@ pub trait TransactionLeader: Send + Sync {
         Ok(true)
     }
 
-    /// Returns those of the tables whose copies have begun, and need only their keys. There are none unless
-    /// the schema follows. Copying the other values too does no harm.
+    /// Returns those of `tables` whose copies have begun and need only the key columns
+    /// (rule "only keys"). There are none unless the replica's schema follows. Copying the other
+    /// columns too does no harm.
     async fn key_copies(
         &self,
         _stream: SourceTabletId,

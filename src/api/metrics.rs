@@ -20,7 +20,10 @@ pub const STATE: &str = "state";
 pub const CAUSE: &str = "cause";
 /// The label of the process's role: `leader`, `standby`.
 pub const ROLE: &str = "role";
-
+/// The label of the kind of a problem, or of what a promotion would lack.
+pub const KIND: &str = "kind";
+/// The label of a source or replica server, by its name in the configuration.
+pub const SERVER: &str = "server";
 /// The label of a certificate: the dotted key of its file in the configuration.
 pub const CERTIFICATE: &str = "certificate";
 
@@ -54,7 +57,12 @@ macro_rules! metrics {
         $(#[doc = $about] pub const $const: &str = $name;)*
 
         pub const METRICS: &[Metric] = &[
-            $(Metric { name: $const, kind: MetricKind::$kind, labels: &[$($label),*], about: $about }),*
+            $(Metric {
+                name: $const,
+                kind: MetricKind::$kind,
+                labels: &[$($label),*],
+                about: $about,
+            }),*
         ];
     };
 }
@@ -74,10 +82,14 @@ metrics! {
     STREAM_LAG = "untorn_stream_lag_seconds", Gauge, [STREAM],
         "Age of the oldest invisible commit, oldest unread WAL or last response, whichever is \
          greatest.";
-    STREAM_STATE = "untorn_stream_state_info", Gauge, [STREAM, STATE], "1 for the stream's current state, else 0.";
-    STREAM_RECONNECTS = "untorn_stream_reconnects_total", Counter, [STREAM], "Stream reconnections.";
-    STREAM_COPIED_ROWS = "untorn_stream_copied_rows_total", Counter, [STREAM], "Rows read by table copies.";
-    STREAM_COPY_FAILING = "untorn_stream_copy_failing_info", Gauge, [STREAM], "1 while a table copy is failing, else 0.";
+    STREAM_STATE = "untorn_stream_state_info", Gauge, [STREAM, STATE],
+        "1 for the stream's current state, else 0.";
+    STREAM_RECONNECTS = "untorn_stream_reconnects_total", Counter, [STREAM],
+        "Stream reconnections.";
+    STREAM_COPIED_ROWS = "untorn_stream_copied_rows_total", Counter, [STREAM],
+        "Rows read by table copies.";
+    STREAM_COPY_FAILING = "untorn_stream_copy_failing_info", Gauge, [STREAM],
+        "1 while a table copy is failing, else 0.";
     SOURCE_WAL_RETAINED = "untorn_source_wal_retained_bytes", Gauge, [STREAM],
         "Bytes of WAL retained by the stream's slot.";
     SOURCE_WAL_SAFE = "untorn_source_wal_safe_bytes", Gauge, [STREAM],
@@ -87,10 +99,12 @@ metrics! {
         "Age of the server's oldest prepared transaction; 0 if none.";
     SOURCE_WITHOUT_IDENTITY = "untorn_source_tables_without_identity", Gauge, [STREAM],
         "Published tables on which the source rejects UPDATE and DELETE.";
-    TRANSACTIONS = "untorn_held_transactions", Gauge, [STATUS], "Transactions being tracked, by status.";
+    TRANSACTIONS = "untorn_held_transactions", Gauge, [STATUS],
+        "Transactions being tracked, by status.";
     TRANSACTIONS_FINISHED = "untorn_finished_transactions_total", Counter, [STATUS],
         "Transactions decided and queued for the replica.";
-    OLDEST_WAITING = "untorn_oldest_waiting_seconds", Gauge, [], "Age of the oldest undecided transaction.";
+    OLDEST_WAITING = "untorn_oldest_waiting_seconds", Gauge, [],
+        "Age of the oldest undecided transaction.";
     COMMIT_TO_VISIBLE = "untorn_commit_to_visible_seconds", Histogram, [],
         "Time from source commit to visibility on the replica.";
     WAITED = "untorn_transaction_waited_seconds_total", Counter, [CAUSE, STREAM],
@@ -100,21 +114,34 @@ metrics! {
          ignored.";
     SAFE_TIME = "untorn_safe_time_seconds", Gauge, [], "Safe time, as Unix time.";
     SAFE_TIME_LAG = "untorn_safe_time_lag_seconds", Gauge, [], "Wall clock time minus safe time.";
-    SAFE_TIME_HELD = "untorn_safe_time_held_info", Gauge, [STREAM], "1 for the stream holding back safe time, else 0.";
-    HOLD = "untorn_hold_seconds", Gauge, [], "How long readers have been held at a consistent point for a copy, else 0.";
-    INCOMPLETE = "untorn_incomplete_reads_seconds", Gauge, [], "With replica.hold off: how long reads may have been incomplete, else 0.";
-    PROMOTION_GAPS = "untorn_promotion_gaps", Gauge, [KIND], "What a promotion would lack: waiting `transactions`, incomplete `tables`, unread `servers`, and the gaps that would break the `application`.";
+    SAFE_TIME_HELD = "untorn_safe_time_held_info", Gauge, [STREAM],
+        "1 for the stream holding back safe time, else 0.";
+    HOLD = "untorn_hold_seconds", Gauge, [],
+        "How long readers have been held at a consistent point for a copy, else 0.";
+    INCOMPLETE = "untorn_incomplete_reads_seconds", Gauge, [],
+        "With replica.hold off: how long reads may have been incomplete, else 0.";
+    PROMOTION_GAPS = "untorn_promotion_gaps", Gauge, [KIND],
+        "What a promotion would lack: waiting `transactions`, incomplete `tables`, unread \
+         `servers`, and the gaps that would break the `application`.";
     LOG_APPENDS = "untorn_log_appends_total", Counter, [], "Successful transaction log appends.";
-    LOG_CONFLICTS = "untorn_log_conflicts_total", Counter, [], "Appends that found another entry at their position.";
-    LOG_FENCED = "untorn_log_fenced_total", Counter, [], "Appends rejected because of a higher epoch.";
-    LOG_INDETERMINATE = "untorn_log_indeterminate_total", Counter, [], "Appends whose outcome had to be read back.";
-    LOG_APPEND_SECONDS = "untorn_log_append_seconds", Histogram, [], "Append duration, including fsync.";
-    PROVISIONAL_RECORDS = "untorn_provisional_records", Gauge, [TABLET], "Provisional records stored.";
-    PROVISIONAL_BYTES = "untorn_provisional_records_bytes", Gauge, [TABLET], "Size of stored provisional records.";
-    PROVISIONAL_OLDEST = "untorn_provisional_records_oldest_seconds", Gauge, [], "Age of the oldest provisional record.";
+    LOG_CONFLICTS = "untorn_log_conflicts_total", Counter, [],
+        "Appends that found another entry at their position.";
+    LOG_FENCED = "untorn_log_fenced_total", Counter, [],
+        "Appends rejected because of a higher epoch.";
+    LOG_INDETERMINATE = "untorn_log_indeterminate_total", Counter, [],
+        "Appends whose outcome had to be read back.";
+    LOG_APPEND_SECONDS = "untorn_log_append_seconds", Histogram, [],
+        "Append duration, including fsync.";
+    PROVISIONAL_RECORDS = "untorn_provisional_records", Gauge, [TABLET],
+        "Provisional records stored.";
+    PROVISIONAL_BYTES = "untorn_provisional_records_bytes", Gauge, [TABLET],
+        "Size of stored provisional records.";
+    PROVISIONAL_OLDEST = "untorn_provisional_records_oldest_seconds", Gauge, [],
+        "Age of the oldest provisional record.";
     LOCAL_TRANSACTIONS = "untorn_local_transactions_total", Counter, [STATUS],
         "Local transactions by outcome: committed, conflict, expired or aborted.";
-    LOCAL_OPEN = "untorn_local_open_transactions", Gauge, [], "Open local transactions, including the console's.";
+    LOCAL_OPEN = "untorn_local_open_transactions", Gauge, [],
+        "Open local transactions, including the console's.";
     LOCAL_WRITE_BYTES = "untorn_local_write_bytes", Gauge, [], "Amount of `local.memory` in use.";
     LOCAL_COMMIT_SECONDS = "untorn_local_commit_seconds", Histogram, [], "Local commit duration.";
     BUDGET = "untorn_memory_budget_bytes", Gauge, [], "The memory budget.";
@@ -130,26 +157,27 @@ metrics! {
          healthy.";
     TABLES = "untorn_tables", Gauge, [STREAM, STATE], "Tables in each state.";
     PROBLEMS = "untorn_problems", Gauge, [KIND], "Problems reported by `untorn status`.";
-    SERVER_PROBLEMS = "untorn_server_problems", Gauge, [KIND, SERVER], "The same by server; absent if none.";
+    SERVER_PROBLEMS = "untorn_server_problems", Gauge, [KIND, SERVER],
+        "The same by server; absent if none.";
     READY = "untorn_ready_info", Gauge, [], "1 when reads at safe time are served, else 0.";
     ROLE_INFO = "untorn_role_info", Gauge, [ROLE], "1 for this process's role, else 0.";
     EPOCH = "untorn_owner_epoch", Gauge, [], "Last known epoch of the transaction log's owner.";
-    LEADER_KNOWN = "untorn_leader_known_info", Gauge, [], "1 while this daemon leads or sees a leader, else 0 (shared transaction log).";
+    LEADER_KNOWN = "untorn_leader_known_info", Gauge, [],
+        "1 while this daemon leads or sees a leader, else 0 (shared transaction log).";
     LEADER_SINCE = "untorn_leader_since_timestamp_seconds", Gauge, [],
         "Unix time of the leader's takeover; 0 without a leader (shared transaction log).";
-    STANDBYS = "untorn_eligible_standbys", Gauge, [], "Daemons able to take over (shared transaction log).";
+    STANDBYS = "untorn_eligible_standbys", Gauge, [],
+        "Daemons able to take over (shared transaction log).";
     TAKEOVERS = "untorn_takeovers_total", Counter, [], "Takeovers by this daemon.";
-    CONSOLE_SESSIONS = "untorn_console_sessions", Gauge, [], "Console sessions across all protocols.";
+    CONSOLE_SESSIONS = "untorn_console_sessions", Gauge, [],
+        "Console sessions across all protocols.";
     CONSOLE_STATEMENTS = "untorn_console_statements_total", Counter, [],
         "Console statements executed, excluding those that begin or end transactions.";
-    CONSOLE_ERRORS = "untorn_console_errors_total", Counter, [], "Errors returned to console sessions.";
+    CONSOLE_ERRORS = "untorn_console_errors_total", Counter, [],
+        "Errors returned to console sessions.";
     CONSOLE_REFUSED = "untorn_console_refused_logins_total", Counter, [],
         "Console logins rejected for a wrong password or missing role.";
 }
-
-pub const KIND: &str = "kind";
-/// The label of a source or replica server, by its name in the configuration.
-pub const SERVER: &str = "server";
 
 /// The value of a gauge that cannot be refreshed. [`render`] omits it, so that a stale value is not
 /// mistaken for a current one.
@@ -182,12 +210,14 @@ pub fn describe_all() {
 /// Builds a recorder with fixed buckets for every histogram. Without buckets the exporter produces
 /// summaries, which cannot be aggregated across processes.
 fn builder() -> Result<PrometheusBuilder, BuildError> {
-    METRICS.iter().filter(|metric| metric.kind == MetricKind::Histogram).try_fold(
-        PrometheusBuilder::new(),
-        |builder, metric| {
-            builder.set_buckets_for_metric(Matcher::Full(metric.name.to_owned()), &BUCKETS)
-        },
-    )
+    let mut builder = PrometheusBuilder::new();
+    for metric in METRICS {
+        if metric.kind == MetricKind::Histogram {
+            let matcher = Matcher::Full(metric.name.to_owned());
+            builder = builder.set_buckets_for_metric(matcher, &BUCKETS)?;
+        }
+    }
+    Ok(builder)
 }
 
 /// Installs the process's recorder and describes every metric. The owner of the handle must call
@@ -224,10 +254,10 @@ pub fn init_stream(name: &str) {
 /// of an existing series.
 fn init_counters(labels: &[(&'static str, &str)]) {
     let names: Vec<_> = labels.iter().map(|(label, _)| *label).collect();
-    for metric in
-        METRICS.iter().filter(|metric| metric.kind == MetricKind::Counter && metric.labels == names)
-    {
-        init_counter(metric.name, labels);
+    for metric in METRICS {
+        if metric.kind == MetricKind::Counter && metric.labels == names {
+            init_counter(metric.name, labels);
+        }
     }
 }
 

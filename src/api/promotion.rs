@@ -30,7 +30,7 @@ pub struct Received {
     pub sources: Sources,
     /// The entry that made the last copy visible, and its table.
     pub last_copy: Option<(LogPosition, String)>,
-    /// Has the sources, and the risks and warnings so far.
+    /// The report so far, with the sources, risks and warnings filled in.
     pub report: Report,
 }
 
@@ -42,40 +42,45 @@ impl Report {
     }
 }
 
+/// A replica that can take over from its sources.
 #[async_trait]
 pub trait Promotable: Send + Sync {
-    /// Stores the values of a source server's sequences, for the day on which it does not respond.
-    /// Those that are not given are unchanged.
+    /// Stores the values of a source server's sequences, so that a promotion can use them if the
+    /// server is unreachable. Sequences that are not listed keep their stored values.
     async fn record_sequences(&self, source: &str, values: &[SequenceValue])
     -> Result<(), Problem>;
 
-    /// Stops holding rows back for that long because of who could read them. A promotion would lose them.
+    /// Applies rows for this long even if the replica grants more access than the sources. A
+    /// promotion would lose any rows that are held back for that reason.
     fn waive_access(&self, duration: Duration);
 
     /// Returns the report of the promotion, if there has been one.
     async fn promotion(&self) -> Result<Option<Report>, Problem>;
 
-    /// `received` is awaited once the replica has stopped applying transactions.
+    /// Carries out a promotion request. `received` is awaited once the replica has stopped applying
+    /// transactions.
     async fn promote(
         &self,
         request: PromoteRequest,
         received: BoxFuture<'_, Result<Received, Problem>>,
     ) -> Result<Report, Problem>;
 
-    /// Does for a promoted replica what would have delayed its promotion, and may be repeated. It adds
-    /// what remains to the report.
+    /// Does the work that was postponed to keep the promotion short, and adds the remaining steps
+    /// to the report. It may be called repeatedly.
     async fn finish(&self, report: &mut Report) -> Result<(), Problem>;
 
-    /// Compares the replica with the last known state of its sources, and adds the gaps to a report.
+    /// Compares the replica with the last known state of its sources, and adds the gaps to a
+    /// report.
     async fn find_gaps(&self, report: &mut Report);
 
     /// Updates [`Self::known_gaps`] if anything has changed.
     async fn update_gaps(&self);
 
-    /// `None` if the schema does not follow, or has not been compared yet.
+    /// Returns what the replica would lack if it were promoted. `None` if the schema does not
+    /// follow, or has not been compared yet.
     fn known_gaps(&self) -> Option<Arc<[Gap]>>;
 
-    /// Refreshes the materialized views that the sources have refreshed. If there are any, it first awaits
-    /// `caught_up`, which must wait until the sources' commits up to then are visible.
+    /// Refreshes the materialized views that the sources have refreshed. If there are any, it first
+    /// awaits `caught_up`, which must wait until the sources' commits up to then are visible.
     async fn refresh_views(&self, caught_up: BoxFuture<'_, ()>);
 }

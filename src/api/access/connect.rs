@@ -35,6 +35,15 @@ pub struct BadAddress {
     reason: String,
 }
 
+/// Why [`Address::connect`] failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    #[error(transparent)]
+    BadAddress(#[from] BadAddress),
+    #[error("{}", root_cause(.0))]
+    Unreachable(tonic::transport::Error),
+}
+
 impl From<&str> for Address {
     fn from(url: &str) -> Self {
         Self { url: url.to_owned(), keys: None }
@@ -72,19 +81,19 @@ impl Address {
     /// Like [`Address::channel`], but connects immediately.
     ///
     /// # Errors
-    /// A human-readable reason why the server is unreachable.
-    pub async fn connect(&self) -> Result<Channel, String> {
-        let endpoint = self.endpoint().map_err(|error| error.to_string())?;
+    /// The address is invalid, or the server is unreachable.
+    pub async fn connect(&self) -> Result<Channel, ConnectError> {
+        let endpoint = self.endpoint()?;
         let channel = match &self.keys {
             None => endpoint.connect().await,
             Some(keys) => {
-                let name = self.server_name(endpoint.uri()).map_err(|error| error.to_string())?;
+                let name = self.server_name(endpoint.uri())?;
                 let keys = Arc::clone(keys);
                 let connect = service_fn(move |uri| connect(uri, Arc::clone(&keys), name.clone()));
                 endpoint.connect_with_connector(connect).await
             }
         };
-        channel.map_err(|error| root_cause(&error))
+        channel.map_err(ConnectError::Unreachable)
     }
 
     /// Returns a channel that connects on first use and reconnects as needed. Must be called within
@@ -103,8 +112,7 @@ impl Address {
     }
 
     fn endpoint(&self) -> Result<Endpoint, BadAddress> {
-        let (scheme, other) =
-            if self.keys.is_some() { ("https", "http") } else { ("http", "https") };
+        let scheme = if self.keys.is_some() { "https" } else { "http" };
         // Accept a bare HOST:PORT as well.
         let url = if self.url.contains("://") {
             self.url.clone()
@@ -117,7 +125,7 @@ impl Address {
             Some("https") => {
                 return Err(self.invalid("https requires certificates, but none are configured"));
             }
-            Some(found) if found == other => {
+            Some("http") => {
                 return Err(self.invalid("certificates are configured, but http does not use them"));
             }
             _ => return Err(self.invalid("its scheme is not http or https")),
@@ -136,7 +144,7 @@ impl Address {
 
     /// The name that the server's certificate must have.
     fn server_name(&self, uri: &Uri) -> Result<ServerName<'static>, BadAddress> {
-        let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
+        let host = bare_host(uri);
         let name = self.keys.as_ref().and_then(|keys| keys.server_name()).unwrap_or(host);
         ServerName::try_from(name.to_owned())
             .map_err(|error| self.invalid(&format!("invalid server name {name:?}: {error}")))
@@ -145,6 +153,11 @@ impl Address {
     fn invalid(&self, reason: &str) -> BadAddress {
         BadAddress { url: self.url.clone(), reason: reason.to_owned() }
     }
+}
+
+/// Returns a URL's host, without the brackets around an IPv6 address.
+fn bare_host(uri: &Uri) -> &str {
+    uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']')
 }
 
 /// Returns the innermost cause of a transport error, which is the informative one ("Connection
@@ -167,20 +180,18 @@ async fn connect(
     keys: Arc<ClientKeys>,
     name: ServerName<'static>,
 ) -> io::Result<TokioIo<Trusted<tokio_rustls::client::TlsStream<TcpStream>>>> {
-    let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
+    let host = bare_host(&uri);
     let mut config = keys.current();
     loop {
         let tcp = TcpStream::connect((host, uri.port_u16().unwrap_or_default())).await?;
         tcp.set_nodelay(true)?;
         let error = match TlsConnector::from(Arc::clone(&config)).connect(name.clone(), tcp).await {
             Ok(tls) => {
-                let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
-                let chain: Vec<_> = chain.iter().map(|cert| cert.clone().into_owned()).collect();
+                let (_, session) = tls.get_ref();
+                let chain = session.peer_certificates().unwrap_or_default().to_vec();
                 let distrusted = async move {
-                    format!(
-                        "the certificate of {uri}: {}",
-                        keys.until_distrusted(&chain, &name).await
-                    )
+                    let reason = keys.until_distrusted(&chain, &name).await;
+                    format!("the certificate of {uri}: {reason}")
                 };
                 return Ok(TokioIo::new(Trusted::new(tls, distrusted)));
             }

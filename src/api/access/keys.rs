@@ -6,19 +6,16 @@
 //! Added and removed CAs take effect even then: established connections check once a second whether
 //! the peer's certificate is still trusted.
 
+use super::key_files::{
+    ClientFiles, ClientTlsConfig, Files, KeyError, Pem, ServerFiles, ServerTlsConfig,
+};
 use crate::limits::CA_POLL_MS;
 use crate::metrics::{CERTIFICATE, CERTIFICATE_EXPIRY};
 use parking_lot::{Mutex, MutexGuard};
 use rustls::client::danger::ServerCertVerifier;
-use rustls::client::{Resumption, WebPkiServerVerifier};
-use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use std::fmt::Display;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, ServerConfig};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -28,227 +25,6 @@ use x509_cert::der::Decode;
 
 /// How often established connections check the files for changes.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(CA_POLL_MS);
-/// The ALPN protocols for gRPC and browsers, in order of preference.
-const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
-
-/// A listener's TLS files, in PEM format.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ServerFiles {
-    /// The dotted key of the configuration section that names the files, for messages.
-    pub section: String,
-    /// The server certificate, followed by its intermediate certificates.
-    pub cert: PathBuf,
-    pub key: PathBuf,
-    /// The CAs that client certificates must be issued by.
-    pub client_ca: PathBuf,
-    /// Whether clients may give a password instead of a certificate. If so, `client_ca` may be
-    /// empty.
-    pub has_passwords: bool,
-}
-
-/// A client's TLS files, in PEM format.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ClientFiles {
-    /// The dotted key of the configuration section that names the files, for messages.
-    pub section: String,
-    /// The CAs that the server's certificate must be issued by.
-    pub ca: PathBuf,
-    /// The client certificate.
-    pub cert: PathBuf,
-    pub key: PathBuf,
-    /// The name that the server's certificate must have, if it differs from the URL's host.
-    pub server_name: Option<String>,
-}
-
-/// A TLS file that is unreadable or invalid.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{}: {reason}", .file.display())]
-pub struct KeyError {
-    pub file: PathBuf,
-    /// What is wrong with the file.
-    pub reason: String,
-}
-
-impl KeyError {
-    pub(super) fn of(file: &Path) -> impl Fn(&dyn Display) -> Self {
-        move |reason| Self { file: file.to_owned(), reason: reason.to_string() }
-    }
-}
-
-/// The contents of the TLS files.
-#[derive(Clone, PartialEq)]
-struct Pem {
-    cert: Vec<u8>,
-    key: Vec<u8>,
-    ca: Vec<u8>,
-}
-
-/// The TLS files of one end of a connection, and how to build a configuration from them.
-trait Files: Send + Sync + 'static {
-    type Config: Send + Sync;
-    fn section(&self) -> &str;
-    /// Returns the paths of the certificate, key and CA files.
-    fn paths(&self) -> [&Path; 3];
-    /// The configuration keys, within the section, of the two files that can expire.
-    const EXPIRING_FILES: [&'static str; 2];
-    fn build(&self, pem: &Pem) -> Result<Self::Config, KeyError>;
-
-    fn read(&self) -> Result<Pem, KeyError> {
-        let [cert, key, ca] = self.paths();
-        let read = |path: &Path| std::fs::read(path).map_err(|error| KeyError::of(path)(&error));
-        Ok(Pem {
-            cert: read(cert)?,
-            key: read(key)?,
-            ca: if self.has_ca() { read(ca)? } else { Vec::new() },
-        })
-    }
-
-    fn has_ca(&self) -> bool {
-        true
-    }
-}
-
-/// The TLS configuration built from a listener's files.
-pub struct ServerTlsConfig {
-    /// The configuration for handshakes.
-    pub config: Arc<ServerConfig>,
-    client_verifier: Arc<dyn ClientCertVerifier>,
-}
-
-/// The TLS configuration built from a client's files.
-pub struct ClientTlsConfig {
-    /// The configuration for handshakes.
-    pub config: Arc<ClientConfig>,
-    server_verifier: Arc<WebPkiServerVerifier>,
-}
-
-impl Files for ServerFiles {
-    type Config = ServerTlsConfig;
-    const EXPIRING_FILES: [&'static str; 2] = ["cert", "client_ca"];
-
-    fn section(&self) -> &str {
-        &self.section
-    }
-
-    fn paths(&self) -> [&Path; 3] {
-        [&self.cert, &self.key, &self.client_ca]
-    }
-
-    fn has_ca(&self) -> bool {
-        !self.has_passwords || !self.client_ca.as_os_str().is_empty()
-    }
-
-    fn build(&self, pem: &Pem) -> Result<ServerTlsConfig, KeyError> {
-        let provider = Arc::new(default_provider());
-        let verifier = self.client_verifier(&pem.ca, &provider)?;
-        let builder = ServerConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&rustls::version::TLS13]);
-        let builder = builder
-            .map_err(|error| KeyError::of(&self.cert)(&error))?
-            .with_client_cert_verifier(Arc::clone(&verifier));
-        let chain = certificates(&self.cert, &pem.cert)?;
-        let key = private_key(&self.key, &pem.key)?;
-        let built = builder.with_single_cert(chain, key);
-        let mut config = built.map_err(|error| KeyError::of(&self.cert)(&error))?;
-        config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-        // Resumed sessions are not verified again, so a certificate that has since expired would
-        // still be accepted.
-        config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.send_tls13_tickets = 0;
-        Ok(ServerTlsConfig { config: Arc::new(config), client_verifier: verifier })
-    }
-}
-
-impl Files for ClientFiles {
-    type Config = ClientTlsConfig;
-    const EXPIRING_FILES: [&'static str; 2] = ["cert", "ca"];
-
-    fn section(&self) -> &str {
-        &self.section
-    }
-
-    fn paths(&self) -> [&Path; 3] {
-        [&self.cert, &self.key, &self.ca]
-    }
-
-    fn build(&self, pem: &Pem) -> Result<ClientTlsConfig, KeyError> {
-        let provider: Arc<CryptoProvider> = Arc::new(default_provider());
-        let roots = Arc::new(roots(&self.ca, &pem.ca)?);
-        let server_verifier =
-            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
-                .build();
-        let server_verifier = server_verifier.map_err(|error| KeyError::of(&self.ca)(&error))?;
-        let builder = ClientConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&rustls::version::TLS13]);
-        let builder = builder.map_err(|error| KeyError::of(&self.cert)(&error))?;
-        let chain = certificates(&self.cert, &pem.cert)?;
-        let key = private_key(&self.key, &pem.key)?;
-        let built = builder.with_root_certificates(roots).with_client_auth_cert(chain, key);
-        let mut config = built.map_err(|error| KeyError::of(&self.cert)(&error))?;
-        config.alpn_protocols = vec![PROTOCOLS[0].to_vec()];
-        config.resumption = Resumption::disabled();
-        Ok(ClientTlsConfig { config: Arc::new(config), server_verifier })
-    }
-}
-
-impl ServerFiles {
-    fn client_verifier(
-        &self,
-        ca_pem: &[u8],
-        provider: &Arc<CryptoProvider>,
-    ) -> Result<Arc<dyn ClientCertVerifier>, KeyError> {
-        if !self.has_ca() {
-            return Ok(WebPkiClientVerifier::no_client_auth());
-        }
-        let roots = Arc::new(roots(&self.client_ca, ca_pem)?);
-        let builder = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider));
-        let builder = if self.has_passwords { builder.allow_unauthenticated() } else { builder };
-        builder.build().map_err(|error| KeyError::of(&self.client_ca)(&error))
-    }
-
-    /// Checks that the files currently form a valid TLS configuration.
-    ///
-    /// # Errors
-    /// Names the first unusable file.
-    pub fn check(&self) -> Result<(), KeyError> {
-        self.build(&self.read()?).map(|_| ())
-    }
-}
-
-impl ClientFiles {
-    /// Checks that the files currently form a valid TLS configuration.
-    ///
-    /// # Errors
-    /// Names the first unusable file.
-    pub fn check(&self) -> Result<(), KeyError> {
-        self.build(&self.read()?).map(|_| ())
-    }
-}
-
-pub(super) fn certificates(
-    file: &Path,
-    pem: &[u8],
-) -> Result<Vec<CertificateDer<'static>>, KeyError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let found = found.map_err(|error| KeyError::of(file)(&error))?;
-    if found.is_empty() {
-        return Err(KeyError::of(file)(&"contains no PEM certificate"));
-    }
-    Ok(found)
-}
-
-pub(super) fn private_key(file: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, KeyError> {
-    PrivateKeyDer::from_pem_slice(pem)
-        .map_err(|_| KeyError::of(file)(&"contains no PEM private key"))
-}
-
-pub(super) fn roots(file: &Path, pem: &[u8]) -> Result<RootCertStore, KeyError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates(file, pem)? {
-        roots.add(certificate).map_err(|error| KeyError::of(file)(&error))?;
-    }
-    Ok(roots)
-}
 
 /// Returns the earliest expiry of these certificates, as time since the Unix epoch.
 fn expiry<'a>(certificates: impl Iterator<Item = &'a CertificateDer<'a>>) -> Option<Duration> {
@@ -307,39 +83,51 @@ impl<F: Files> Reloadable<F> {
     fn reload(&self, state: &mut KeyFilesState<F::Config>) -> Arc<F::Config> {
         state.last_read = Instant::now();
         let read = self.files.read();
-        let changed = !matches!(&read, Ok(pem) if *pem == state.pem);
-        if !changed {
+        if matches!(&read, Ok(pem) if *pem == state.pem) {
             state.rejected = None;
         } else if state.rejected.as_ref() != Some(&read) {
-            let built = read.clone().and_then(|pem| Ok((self.files.build(&pem)?, pem)));
-            match built {
-                Ok((config, pem)) => {
-                    (state.config, state.pem, state.rejected) = (Arc::new(config), pem, None);
-                    tracing::info!(section = self.files.section(), "reloaded the certificates");
-                }
-                Err(error) => {
-                    let section = self.files.section();
-                    tracing::warn!(
-                        section,
-                        %error,
-                        "could not load the new certificates; keeping the old ones"
-                    );
-                    // A certificate whose key has not been written yet must not delay trusting the
-                    // peers' new CA.
-                    if let Ok(Pem { ca, .. }) = &read {
-                        let old = Pem { ca: ca.clone(), ..state.pem.clone() };
-                        if let Ok(config) = self.files.build(&old) {
-                            (state.config, state.pem) = (Arc::new(config), old);
-                        }
-                    }
-                    state.rejected = Some(read);
-                }
-            }
+            // Files that were already rejected are not tried again, so they are logged only once.
+            self.apply_change(state, read);
         }
         Arc::clone(&state.config)
     }
 
+    /// Switches to the files' new contents, or remembers them as unusable.
+    fn apply_change(&self, state: &mut KeyFilesState<F::Config>, read: Result<Pem, KeyError>) {
+        let section = self.files.section();
+        let result = match &read {
+            Ok(pem) => self.try_use(state, pem.clone()),
+            Err(error) => Err(error.clone()),
+        };
+        let Err(error) = result else {
+            state.rejected = None;
+            tracing::info!(section, "reloaded the certificates");
+            return;
+        };
+        tracing::warn!(
+            section,
+            %error,
+            "could not load the new certificates; keeping the old ones"
+        );
+
+        // A certificate whose key has not been written yet must not delay trusting the peers' new
+        // CA. If the CA file is itself unusable, the old one stays in use.
+        if let Ok(Pem { ca, .. }) = &read {
+            let with_new_ca = Pem { ca: ca.clone(), ..state.pem.clone() };
+            let _ = self.try_use(state, with_new_ca);
+        }
+        state.rejected = Some(read);
+    }
+
+    /// Replaces the configuration by one that is built from `pem`. Changes nothing on failure.
+    fn try_use(&self, state: &mut KeyFilesState<F::Config>, pem: Pem) -> Result<(), KeyError> {
+        state.config = Arc::new(self.files.build(&pem)?);
+        state.pem = pem;
+        Ok(())
+    }
+
     fn set_gauges(&self) {
+        // Reloading here keeps the gauges current even if no new connection is made.
         self.current();
         let state = self.state();
         for (config_key, pem) in F::EXPIRING_FILES.iter().zip([&state.pem.cert, &state.pem.ca]) {
@@ -360,7 +148,7 @@ fn set_expiry_gauge(certificate: String, pem: &[u8]) {
 async fn until_distrusted<C>(
     chain: &[CertificateDer<'_>],
     recent_config: impl Fn() -> Arc<C>,
-    verify: impl Fn(&C) -> Result<(), String>,
+    verify: impl Fn(&C) -> Result<(), rustls::Error>,
 ) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let expired = async {
@@ -374,10 +162,9 @@ async fn until_distrusted<C>(
         let mut verified = None;
         loop {
             let config = recent_config();
-            if !verified.is_some_and(|seen| Arc::ptr_eq(&seen, &config))
-                && let Err(error) = verify(&config)
-            {
-                return error;
+            let is_verified = verified.is_some_and(|verified| Arc::ptr_eq(&verified, &config));
+            if !is_verified && let Err(error) = verify(&config) {
+                return error.to_string();
             }
             verified = Some(config);
             sleep(RECHECK_INTERVAL).await;
@@ -407,13 +194,9 @@ impl ServerKeys {
     /// Waits until a client's certificate chain is no longer trusted, and returns the reason.
     pub async fn until_distrusted(&self, chain: &[CertificateDer<'_>]) -> String {
         let [leaf, intermediates @ ..] = chain else { return "none was presented".into() };
-        let verify = |tls: &ServerTlsConfig| match tls.client_verifier.verify_client_cert(
-            leaf,
-            intermediates,
-            UnixTime::now(),
-        ) {
-            Ok(_) => Ok(()),
-            Err(error) => Err(error.to_string()),
+        let verify = |tls: &ServerTlsConfig| {
+            tls.client_verifier.verify_client_cert(leaf, intermediates, UnixTime::now())?;
+            Ok(())
         };
         until_distrusted(chain, || self.0.recent(), verify).await
     }
@@ -442,15 +225,10 @@ impl ClientKeys {
         name: &ServerName<'_>,
     ) -> String {
         let [leaf, intermediates @ ..] = chain else { return "none was presented".into() };
-        let verify = |tls: &ClientTlsConfig| match tls.server_verifier.verify_server_cert(
-            leaf,
-            intermediates,
-            name,
-            &[],
-            UnixTime::now(),
-        ) {
-            Ok(_) => Ok(()),
-            Err(error) => Err(error.to_string()),
+        let verify = |tls: &ClientTlsConfig| {
+            let now = UnixTime::now();
+            tls.server_verifier.verify_server_cert(leaf, intermediates, name, &[], now)?;
+            Ok(())
         };
         until_distrusted(chain, || self.0.recent(), verify).await
     }
@@ -499,8 +277,12 @@ impl Keyring {
 
     /// Updates the certificate expiry gauges. Called on every metrics scrape.
     pub fn set_gauges(&self) {
-        self.servers.iter().for_each(|keys| keys.0.set_gauges());
-        self.clients.iter().for_each(|keys| keys.0.set_gauges());
+        for keys in &self.servers {
+            keys.0.set_gauges();
+        }
+        for keys in &self.clients {
+            keys.0.set_gauges();
+        }
         for (key, file) in &self.watched {
             set_expiry_gauge(key.clone(), &std::fs::read(file).unwrap_or_default());
         }

@@ -5,6 +5,7 @@ use super::peer::Peer;
 use super::role::Grant;
 use super::trusted::Trusted;
 use crate::limits::{CONNECTIONS_MAX, HANDSHAKE_MS, HANDSHAKES_MAX, RETRY_FIRST_MS};
+use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use rustls::server::Acceptor;
 use std::io;
@@ -61,37 +62,52 @@ impl Listener {
     /// Yields each connection once its handshake is complete. A slow handshake does not delay the
     /// others.
     pub fn incoming(self) -> impl Stream<Item = io::Result<AcceptedConnection>> {
-        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        let handshakes = FuturesUnordered::new();
-        futures::stream::unfold(
-            (self, permits, handshakes),
-            |(listener, permits, mut handshakes)| async move {
-                let connection = loop {
-                    let has_capacity = handshakes.len() < HANDSHAKES_MAX;
-                    let next = accept(&listener.tcp, &permits);
-                    tokio::select! {
-                        Some(connection) = handshakes.next(), if !handshakes.is_empty() => {
-                            if let Some(connection) = connection {
-                                break connection;
-                            }
-                        }
-                        accepted = next, if has_capacity => match accepted {
-                            Ok((permit, tcp, address)) => {
-                                let auth = listener.auth.clone();
-                                handshakes.push(handshake(tcp, address, auth, permit));
-                            }
-                            Err(error) => {
-                                // Most likely too many open files. Accepting resumes once some are
-                                // closed.
-                                tracing::warn!(%error, "could not accept a connection");
-                                sleep(Duration::from_millis(RETRY_FIRST_MS)).await;
-                            }
-                        },
+        let incoming = Incoming {
+            listener: self,
+            permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            handshakes: FuturesUnordered::new(),
+        };
+        futures::stream::unfold(incoming, |mut incoming| async move {
+            let connection = incoming.next_connection().await;
+            Some((Ok(connection), incoming))
+        })
+    }
+}
+
+/// A listener with the handshakes that are in progress.
+struct Incoming {
+    listener: Listener,
+    /// Each connection holds one permit until it closes.
+    permits: Arc<Semaphore>,
+    handshakes: FuturesUnordered<BoxFuture<'static, Option<AcceptedConnection>>>,
+}
+
+impl Incoming {
+    /// Accepts connections and drives their handshakes, until one handshake succeeds.
+    async fn next_connection(&mut self) -> AcceptedConnection {
+        loop {
+            let has_capacity = self.handshakes.len() < HANDSHAKES_MAX;
+            let accepting = accept(&self.listener.tcp, &self.permits);
+            tokio::select! {
+                Some(outcome) = self.handshakes.next(), if !self.handshakes.is_empty() => {
+                    if let Some(connection) = outcome {
+                        return connection;
                     }
-                };
-                Some((Ok(connection), (listener, permits, handshakes)))
-            },
-        )
+                }
+                accepted = accepting, if has_capacity => match accepted {
+                    Ok((permit, tcp, address)) => {
+                        let auth = self.listener.auth.clone();
+                        self.handshakes.push(Box::pin(handshake(tcp, address, auth, permit)));
+                    }
+                    Err(error) => {
+                        // The likely cause is too many open files, so accepting can resume once
+                        // some are closed.
+                        tracing::warn!(%error, "could not accept a connection");
+                        sleep(Duration::from_millis(RETRY_FIRST_MS)).await;
+                    }
+                },
+            }
+        }
     }
 }
 
@@ -155,8 +171,9 @@ pub async fn accept_tls(
             return None;
         }
     };
-    let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
-    let chain: Vec<_> = chain.iter().map(|cert| cert.clone().into_owned()).collect();
+    let (_, session) = tls.get_ref();
+    let chain = session.peer_certificates().unwrap_or_default().to_vec();
+    // A client gets here without a certificate only if the listener also accepts passwords.
     let Some(leaf) = chain.first() else {
         return Some((Trusted::new(tls, std::future::pending()), Peer::unauthenticated(address)));
     };

@@ -10,6 +10,7 @@
 
 mod audit;
 mod connect;
+mod key_files;
 mod keys;
 mod listener;
 mod peer;
@@ -21,12 +22,13 @@ mod trusted;
 mod users;
 
 pub use audit::audit;
-pub use connect::{Address, BadAddress};
-pub use keys::{ClientFiles, ClientKeys, KeyError, Keyring, ServerFiles, ServerKeys};
+pub use connect::{Address, BadAddress, ConnectError};
+pub use key_files::{ClientFiles, KeyError, ServerFiles};
+pub use keys::{ClientKeys, Keyring, ServerKeys};
 pub use listener::{AcceptedConnection, Listener, TlsConnection, accept_tls};
 pub use peer::Peer;
 pub use role::{Grant, Role};
 pub use secret::Secret;
 pub use serve::serve;
 pub use third_party::ThirdPartyTls;
-pub use users::{Verifier, read_users};
+pub use users::{UsersFileError, Verifier, read_users};

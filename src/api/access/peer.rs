@@ -73,35 +73,36 @@ impl fmt::Display for Peer {
 /// name.
 fn names(certificate: &[u8]) -> Vec<String> {
     let Ok(certificate) = Certificate::from_der(certificate) else { return Vec::new() };
-    let alternative =
-        certificate.tbs_certificate().get_extension::<SubjectAltName>().ok().flatten();
+    let names = alternative_names(&certificate);
+    if names.is_empty() { common_names(&certificate) } else { names }
+}
+
+fn alternative_names(certificate: &Certificate) -> Vec<String> {
+    let extension = certificate.tbs_certificate().get_extension::<SubjectAltName>();
+    let Ok(Some((_is_critical, SubjectAltName(names)))) = extension else { return Vec::new() };
     let text = |name: GeneralName| match name {
         GeneralName::DnsName(name)
         | GeneralName::UniformResourceIdentifier(name)
         | GeneralName::Rfc822Name(name) => Some(name.to_string()),
         _ => None,
     };
-    let names: Vec<String> =
-        alternative.into_iter().flat_map(|(_, names)| names.0).filter_map(text).collect();
-    if !names.is_empty() {
-        return names;
+    names.into_iter().filter_map(text).collect()
+}
+
+fn common_names(certificate: &Certificate) -> Vec<String> {
+    let mut names = Vec::new();
+    for attribute in certificate.tbs_certificate().subject().iter() {
+        if attribute.oid != COMMON_NAME {
+            continue;
+        }
+        // RFC 5280 lets a CA choose between these two encodings.
+        if let Ok(name) = attribute.value.decode_as::<Utf8StringRef<'_>>() {
+            names.push(name.as_str().to_owned());
+        } else if let Ok(name) = attribute.value.decode_as::<PrintableStringRef<'_>>() {
+            names.push(name.as_str().to_owned());
+        }
     }
-    let attributes = certificate.tbs_certificate().subject().iter();
-    let common =
-        attributes.filter(|attribute| attribute.oid == COMMON_NAME).filter_map(|attribute| {
-            let utf8 = attribute
-                .value
-                .decode_as::<Utf8StringRef<'_>>()
-                .map(|text| text.as_str().to_owned());
-            utf8.or_else(|_| {
-                attribute
-                    .value
-                    .decode_as::<PrintableStringRef<'_>>()
-                    .map(|text| text.as_str().to_owned())
-            })
-            .ok()
-        });
-    common.collect()
+    names
 }
 
 #[cfg(test)]

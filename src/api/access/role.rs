@@ -111,18 +111,15 @@ const VIEWER_PAGES: &[&str] =
 /// Returns the role required for a request path.
 #[must_use]
 pub fn required_role(path: &str) -> Role {
-    let Some((first, rest)) = path.trim_start_matches('/').split_once('/') else {
-        let first = path.trim_start_matches('/');
-        return if VIEWER_PAGES.contains(&first) { Role::Viewer } else { Role::Admin };
-    };
-    let listed = REQUIRED_ROLES
-        .iter()
-        .find(|(_, service, methods)| *service == first && methods.contains(&rest));
-    match listed {
-        Some((role, ..)) => *role,
-        None if VIEWER_PAGES.contains(&first) => Role::Viewer,
-        None => Role::Admin,
+    let path = path.trim_start_matches('/');
+    let (first_segment, rest) = path.split_once('/').unwrap_or((path, ""));
+    // The path of a gRPC call is `/SERVICE/METHOD`.
+    for &(role, service, methods) in REQUIRED_ROLES {
+        if service == first_segment && methods.contains(&rest) {
+            return role;
+        }
     }
+    if VIEWER_PAGES.contains(&first_segment) { Role::Viewer } else { Role::Admin }
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@ pub async fn serve(
     server.serve_with_incoming_shutdown(listener.incoming(), stop).await
 }
 
+/// Passes a request on if its peer has the role that its path requires.
 async fn authorize(request: Request, next: Next) -> Response {
     let peer = request.extensions().get::<Peer>();
     let role = peer.and_then(|peer| peer.role);
@@ -41,7 +42,7 @@ async fn authorize(request: Request, next: Next) -> Response {
         return StatusCode::HTTP_VERSION_NOT_SUPPORTED.into_response();
     }
     let needed = required_role(path);
-    if role >= Some(needed) {
+    if role.is_some_and(|role| role >= needed) {
         return next.run(request).await;
     }
     let message = denial_message(peer, needed);

@@ -1,7 +1,7 @@
 //! TLS to third-party servers, which may use TLS 1.2, have a public CA, and require no client
 //! certificate.
 
-use super::keys::{KeyError, certificates, private_key, roots};
+use super::key_files::{KeyError, certificates, private_key, roots};
 use rustls::client::WantsClientCert;
 use rustls::crypto::ring::default_provider;
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
@@ -23,7 +23,7 @@ impl ThirdPartyTls {
     /// # Errors
     /// Names the first unusable file.
     pub fn load(&self) -> Result<ClientConfig, KeyError> {
-        let read = |file: &Path| std::fs::read(file).map_err(|error| KeyError::of(file)(&error));
+        let read = |file: &Path| std::fs::read(file).map_err(|error| KeyError::new(file, error));
         let root_store = match &self.ca {
             Some(file) => roots(file, &read(file)?)?,
             None => {
@@ -34,12 +34,9 @@ impl ThirdPartyTls {
         };
         let builder = builder_with_roots(root_store)?;
         let Some((cert, key)) = &self.identity else { return Ok(builder.with_no_client_auth()) };
-        builder
-            .with_client_auth_cert(
-                certificates(cert, &read(cert)?)?,
-                private_key(key, &read(key)?)?,
-            )
-            .map_err(|error| KeyError::of(cert)(&error))
+        let chain = certificates(cert, &read(cert)?)?;
+        let key = private_key(key, &read(key)?)?;
+        builder.with_client_auth_cert(chain, key).map_err(|error| KeyError::new(cert, error))
     }
 
     /// Returns a configuration that trusts no CA, for a client that needs one even though it does
@@ -56,8 +53,7 @@ fn builder_with_roots(
     root_store: RootCertStore,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, KeyError> {
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions();
-    Ok(builder
-        .map_err(|error| KeyError::of(Path::new("TLS"))(&error))?
-        .with_root_certificates(root_store))
+        .with_safe_default_protocol_versions()
+        .map_err(|error| KeyError::new(Path::new("TLS"), error))?;
+    Ok(builder.with_root_certificates(root_store))
 }

@@ -15,8 +15,8 @@ pub struct Trusted<S> {
 }
 
 impl<S> Trusted<S> {
-    /// `distrusted` must resolve, with the reason, once the peer's certificate is no longer
-    /// trusted.
+    /// Wraps a connection. `distrusted` must resolve, with the reason, once the peer's certificate
+    /// is no longer trusted.
     pub(super) fn new(io: S, distrusted: impl Future<Output = String> + Send + 'static) -> Self {
         Self { io, distrusted: Box::pin(distrusted) }
     }

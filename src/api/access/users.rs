@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// A SCRAM verifier, as PostgreSQL stores it in `pg_authid`. It cannot be used to log in.
 pub struct Verifier {
@@ -29,19 +29,24 @@ impl Verifier {
     }
 }
 
+/// Why the file of users is unusable. It never quotes the file, because a line may contain a
+/// password.
+#[derive(Debug, thiserror::Error)]
+pub enum UsersFileError {
+    #[error("could not read {}: {error}", .file.display())]
+    Unreadable { file: PathBuf, error: std::io::Error },
+    #[error(
+        "line {line} of {} is invalid: expected a unique user name and a SCRAM verifier",
+        .file.display()
+    )]
+    InvalidLine { file: PathBuf, line: usize },
+}
+
 /// Reads the verifiers, keyed by user.
-///
-/// # Errors
-/// Describes the problem without quoting the file, because a line may contain a password.
-pub fn read_users(file: &Path) -> Result<BTreeMap<String, Verifier>, String> {
+pub fn read_users(file: &Path) -> Result<BTreeMap<String, Verifier>, UsersFileError> {
     let text = std::fs::read_to_string(file)
-        .map_err(|error| format!("could not read {}: {error}", file.display()))?;
-    parse_users(&text).map_err(|line| {
-        format!(
-            "line {line} of {} is invalid: expected a unique user name and a SCRAM verifier",
-            file.display()
-        )
-    })
+        .map_err(|error| UsersFileError::Unreadable { file: file.to_owned(), error })?;
+    parse_users(&text).map_err(|line| UsersFileError::InvalidLine { file: file.to_owned(), line })
 }
 
 /// Parses the file's contents. The error is the number of the first invalid line.
@@ -55,6 +60,7 @@ fn parse_users(text: &str) -> Result<BTreeMap<String, Verifier>, usize> {
         if line.is_empty() || line.starts_with(['#', ';']) {
             continue;
         }
+        // A user's name may contain spaces, but a verifier cannot.
         let (user, verifier) = line.rsplit_once([' ', '\t']).ok_or(number)?;
         let verifier = Verifier::parse(&unquoted(verifier)).ok_or(number)?;
         if users.insert(unquoted(user.trim_end()), verifier).is_some() {

@@ -38,5 +38,6 @@ package! {
     local, "untorn.local.v1"
 }
 package! {
+    /// The admin service: what the commands ask a running daemon.
     admin, "untorn.admin.v1"
 }

@@ -5,23 +5,27 @@
 //! a stalled applier must not look like a dead client. For this, `open` returns a future that the
 //! applier spawns.
 
+mod catalog;
 pub mod publication;
+mod snapshot;
 pub mod tables;
 pub mod wal;
 
-use crate::direct_copy::RawCopy;
+pub use catalog::{Catalog, SchemaChange};
+pub use snapshot::{CopyReader, SnapshotTable, SourceSnapshot};
+
 use async_trait::async_trait;
 use std::any::Any;
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use untorn_core::coordinator::{DropNote, Notice, PublishedTable, RelationInfo, StreamTerms};
+use std::time::Duration;
+use untorn_core::coordinator::{Notice, PublishedTable, StreamTerms};
 use untorn_core::flow::Retention;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{
-    Column, DroppedChunks, HybridTime, Key, OpId, Row, SourceBatch, SourceTabletId,
-    SourceTransactionId, StagedChunk, TableId, TableSchema, XidSnapshot,
+    DroppedChunks, HybridTime, Key, LastCommit, OpId, SourceBatch, SourceTabletId,
+    SourceTransactionId, StagedChunk,
 };
 
 /// Where and how to resume a stream.
@@ -45,7 +49,7 @@ pub struct Resume {
     /// over must have reached it.
     pub relied_on: OpId,
     /// The last commit at or before `after`, if the transaction log has recorded one.
-    pub last_commit: Option<untorn_core::record::LastCommit>,
+    pub last_commit: Option<LastCommit>,
     /// The streams that records may refer to.
     pub streams: Vec<String>,
     pub terms: StreamTerms,
@@ -102,97 +106,11 @@ impl SourceError {
     }
 }
 
-/// A committed transaction that changed the schema.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SchemaChange {
-    pub xid: u32,
-    /// Its end in the WAL.
-    pub end: u64,
-    /// The new definitions, for each statement. `None` unless all of them have theirs.
-    pub definitions: Option<Vec<bytes::Bytes>>,
-}
-
-/// The table catalog in the transaction log. A stream consults it before it yields the first write
-/// under a new schema.
-#[async_trait]
-pub trait Catalog: Send + Sync {
-    /// Returns the ID and version of a table with these columns, which the transaction log assigns
-    /// if they are new. `relation_info` is the stream's description of the table if it is about to
-    /// send changes, and `None` for a copy.
-    async fn table(
-        &self,
-        name: &str,
-        columns: Vec<Column>,
-        relation_info: Option<RelationInfo>,
-    ) -> Result<TableSchema, SourceError>;
-
-    /// Waits until the transaction leader knows the source's current definitions.
-    async fn refresh(&self) {}
-
-    /// Announces that the changes which follow belong to a committed transaction that changes the
-    /// schema. [`Self::schema_changed`] follows at its end.
-    async fn schema_changing(&self) -> Result<(), SourceError> {
-        Ok(())
-    }
-
-    /// Announces the commits in the next batch that changed the schema. `is_changing` says that another
-    /// such transaction has begun to arrive. Returns false if the source's catalog must be read, and
-    /// `are_visible` does not say that it shows them. The call must then be repeated once it does.
-    async fn schema_changed(
-        &self,
-        _changes: &[SchemaChange],
-        _is_changing: bool,
-        _are_visible: bool,
-    ) -> Result<bool, SourceError> {
-        Ok(true)
-    }
-
-    /// Waits until what notes have said about the [`publication::Publication`] is reported, or given up.
-    async fn tables_noted(&self) {}
-
-    /// Whether the replica's schema follows the sources'.
-    fn follows_schema(&self) -> bool {
-        false
-    }
-
-    /// Passes on the notes of transactions that the stream is about to deliver.
-    async fn dropped_columns(&self, _notes: &[DropNote]) -> Result<(), SourceError> {
-        Ok(())
-    }
-
-    /// Announces that the next batch has a transaction that truncates these tables.
-    async fn truncated(&self, _tables: &[TableId]) -> Result<(), SourceError> {
-        Ok(())
-    }
-
-    /// Announces that the next batch has a transaction that changes the rows of these tables without
-    /// sending them.
-    async fn rewritten(
-        &self,
-        _relations: &std::collections::BTreeSet<untorn_core::coordinator::RewriteNote>,
-        _is_committed: bool,
-    ) -> Result<(), SourceError> {
-        Ok(())
-    }
-
-    /// Requests permission to omit unreplicable changes of a table. Their transaction ends at
-    /// `end`, or is only prepared (`None`). They may be omitted if a copy that includes them has
-    /// been requested, or is requested by this call (`requests_copy`). The table is then hidden
-    /// until that copy completes.
-    async fn leave_out(
-        &self,
-        _table: &str,
-        _end: Option<OpId>,
-        (cause, _requests_copy): (&Problem, bool),
-    ) -> Result<(), SourceError> {
-        Err(SourceError::Stop(cause.clone()))
-    }
-}
-
 /// The future that drives a stream's connection. The applier spawns it, and it ends when the stream
 /// is dropped.
 pub type ConnectionTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
+/// An open change stream of one source tablet.
 #[async_trait]
 pub trait Stream: Send {
     /// Waits for the next event. Cancel-safe.
@@ -224,85 +142,11 @@ pub trait Stream: Send {
         OpId::ZERO
     }
 
-    /// Whether the server's event triggers were on when it was opened, and no other role could read their key.
+    /// Whether the stream's notes can be trusted: when the stream was opened, the server's event
+    /// triggers were on, and no other role could read their key.
     fn has_notes(&self) -> bool {
         false
     }
-}
-
-/// A published table and its estimated size.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SnapshotTable {
-    /// The server's description of the table.
-    pub published: PublishedTable,
-    /// The estimated row count, if known.
-    pub estimate: Option<u64>,
-}
-
-/// A server's data as of one position of its stream. The snapshot exists until this value is
-/// dropped.
-#[async_trait]
-pub trait SourceSnapshot: Send + Sync {
-    /// The snapshot contains exactly the transactions that committed at or before this position.
-    fn position(&self) -> OpId;
-
-    /// The same set of transactions, by the XIDs that the server assigns and the stream passes on.
-    fn visible_xids(&self) -> &XidSnapshot;
-
-    /// The publication's tables as of the snapshot.
-    fn tables(&self) -> &[SnapshotTable];
-
-    /// A table's approximate size on disk, or zero if it is unknown.
-    fn bytes(&self, _table: &str) -> u64 {
-        0
-    }
-
-    /// Lets the columns outside a table's key be read as NULL.
-    fn omit_values(&mut self, _table: &str) {}
-
-    /// Starts reading a table in up to this many ranges. Returns `None` if its rows must be decoded.
-    async fn read_raw(
-        &self,
-        _table: &str,
-        _catalog: Arc<dyn Catalog>,
-        _ranges: u64,
-    ) -> Result<Option<RawCopy>, SourceError> {
-        Ok(None)
-    }
-
-    /// Reads small tables together, so that their cost in round trips does not depend on their number. The result
-    /// lacks those that must be passed to [`Self::read`], which also explains any error.
-    async fn read_small(
-        &self,
-        _tables: &[&str],
-        _catalog: Arc<dyn Catalog>,
-    ) -> BTreeMap<String, Box<dyn CopyReader>> {
-        BTreeMap::new()
-    }
-
-    /// Starts reading a table over a dedicated connection.
-    async fn read(
-        &self,
-        table: &str,
-        catalog: Arc<dyn Catalog>,
-    ) -> Result<Box<dyn CopyReader>, SourceError>;
-}
-
-/// A table of a snapshot that is being read.
-#[async_trait]
-pub trait CopyReader: Send {
-    fn schema(&self) -> &TableSchema;
-
-    /// Other versions of the table's columns that rows may follow.
-    fn other_schemas(&self) -> &[TableSchema] {
-        &[]
-    }
-
-    /// The estimated row count, if known.
-    fn estimate(&self) -> Option<u64>;
-
-    /// Returns the next rows and their approximate size on the wire, or `None` after the last row.
-    async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError>;
 }
 
 /// A newly created slot, with the snapshot for copying the data that precedes it.
@@ -382,8 +226,8 @@ pub trait Probe: Send + Sync {
     }
 
     /// Returns how long the server has had flushed changes that the stream has not read.
-    fn lag(&self) -> std::time::Duration {
-        std::time::Duration::ZERO
+    fn lag(&self) -> Duration {
+        Duration::ZERO
     }
 
     /// Returns the server's tables, if it is a PostgreSQL server.
@@ -482,8 +326,8 @@ pub trait Source: Probe {
         None
     }
 
-    /// Takes a snapshot of these tables. It follows the end of every transaction that had written to
-    /// them at the time of the call.
+    /// Takes a snapshot of these tables. It follows the end of every transaction that had written
+    /// to them at the time of the call.
     async fn snapshot(&self, _tables: &[String]) -> Result<Box<dyn SourceSnapshot>, SourceError> {
         Err(SourceError::Stop(
             format!("{} has nothing to copy: its stream carries everything", self.name()).into(),
@@ -491,8 +335,8 @@ pub trait Source: Probe {
     }
 
     /// Returns the publication's current tables, and a position that the server flushed after they
-    /// were read. Returns `None` for sources whose streams carry everything from the first record. It is
-    /// not called if there are [`Probe::tables`].
+    /// were read. Returns `None` for sources whose streams carry everything from the first record.
+    /// It is not called if there are [`Probe::tables`].
     async fn publication(&self) -> Result<Option<(Vec<PublishedTable>, OpId)>, SourceError> {
         Ok(None)
     }

@@ -1,7 +1,8 @@
 //! What a PostgreSQL source tells the transaction leader about its published tables.
 //!
-//! They come from readings of its catalog. If the replica's schema follows, they also come from the notes
-//! in its stream, and a reading that is ahead of those is held back until the stream has passed it.
+//! The source learns about its tables by reading its catalog. If the replica's schema follows, the
+//! source also learns about them from the notes in its stream. A reading that is ahead of the notes
+//! is then held back until the stream has passed it (rule "published tables").
 
 use super::SourceError;
 use async_trait::async_trait;
@@ -18,21 +19,25 @@ pub type RecordChanges = Vec<(u64, Option<Bytes>)>;
 /// The replicated tables of a publication.
 pub struct Report {
     pub tables: Vec<PublishedTable>,
-    /// In the same order. It is the same `Arc` while nothing changes.
+    /// The tables' definitions, in the order of `tables`. Reports share one `Arc` while nothing
+    /// changes.
     pub definitions: Option<Arc<[TableDefinition]>>,
-    /// A flushed position after every change that they show.
+    /// A flushed position after every change that the report shows.
     pub until: OpId,
-    /// When the reading began that they include for the first time. `None` if only notes are new.
+    /// The start time of the catalog reading that is new in this report. `None` if only notes are
+    /// new.
     pub read_at: Option<HybridTime>,
 }
 
-/// Reports must be taken one at a time, and passed on in that order.
+/// Tracks the published tables of one source. The caller must take one report at a time, and pass
+/// the reports to the transaction leader in that order.
 #[async_trait]
 pub trait Publication: Send + Sync {
     /// Reads the catalog. `now` becomes [`Report::read_at`].
     async fn read(&self, now: HybridTime) -> Result<(), SourceError>;
 
-    /// Returns a report with the newest reading that is not held back. With `is_required`, none is.
+    /// Returns a report with the newest reading that is not held back. If `is_required` is set, no
+    /// reading is held back.
     fn take_reading(&self, is_required: bool) -> Option<Report>;
 
     /// Whether [`Self::take_noted`] has a report.
@@ -44,14 +49,17 @@ pub trait Publication: Send + Sync {
     /// Records that the transaction leader has acted on the last report.
     fn on_reported(&self);
 
-    /// Whether such a report shows a transaction of the open stream, which ends at a WAL position.
+    /// Whether the reported tables reflect a transaction of the open stream, given its xid and the
+    /// WAL position of its end.
     fn is_reported(&self, xid: u32, end: u64) -> bool;
 
-    /// Whether the transaction leader has the tables at the stream's position, and notes keep them current.
+    /// Whether the transaction leader has the tables at the stream's position, and notes keep them
+    /// current.
     fn is_current(&self) -> bool;
 
-    /// Makes it use notes, beginning with the tables that an earlier process has saved. Returns those, if the
-    /// records are usable. Unless the transaction log has the same, [`Self::forget`] must follow.
+    /// Starts using notes, beginning with the tables that an earlier process has saved. Returns
+    /// those tables, if the records are usable. If the transaction log has different tables, the
+    /// caller must then call [`Self::forget`].
     fn restore(&self, records: &BTreeMap<u64, Bytes>) -> Option<Vec<PublishedTable>>;
 
     /// Forgets the tables, until the next reading.

@@ -17,21 +17,24 @@ pub enum Absence {
     /// The configuration excludes it, or its rows are sent under another name, such as that of its
     /// partitioned table.
     Intended,
+    /// The table still exists, but has left the publication.
     Unpublished(Problem),
 }
 
+/// What is known about the tables that one PostgreSQL source publishes.
 #[async_trait]
 pub trait SourceTables: Send + Sync {
     fn publication(&self) -> &dyn Publication;
 
-    /// Returns the published tables: those of the last report while notes keep that current, and otherwise
-    /// what the catalog shows now. The same `Arc` is returned while nothing changes.
+    /// Returns the published tables. They come from the last report while notes keep it current,
+    /// and otherwise from the catalog. The same `Arc` is returned while nothing changes.
     async fn definitions(&self) -> Result<Arc<[TableDefinition]>, SourceError>;
 
     /// Returns the tables of the last report.
     fn last_definitions(&self) -> Option<Arc<[TableDefinition]>>;
 
-    /// The number of published tables whose updates and deletes the server rejects, as of the last reading.
+    /// The number of published tables whose updates and deletes the server rejects, as of the last
+    /// reading.
     fn without_identity(&self) -> usize;
 
     /// How long ago a table was last seen with changed columns, in the stream or in those
@@ -41,8 +44,8 @@ pub trait SourceTables: Send + Sync {
     /// Returns why each of these tables has left the publication.
     async fn absences(&self, names: &[String]) -> Result<BTreeMap<String, Absence>, SourceError>;
 
-    /// Whether a note says that the last published table of this name was dropped. The server may have another
-    /// one by now, which only [`Self::absences`] can tell.
+    /// Whether a note says that the last published table of this name was dropped. The server may
+    /// have another one by now, which only [`Self::absences`] can tell.
     fn was_dropped(&self, name: &str) -> bool;
 
     /// Returns the problem to report when the publication has stopped sending some kinds of

@@ -17,6 +17,7 @@ pub struct WalPoint {
     pub cluster: String,
 }
 
+/// The operations that only a PostgreSQL source supports.
 #[async_trait]
 pub trait Wal: Send + Sync {
     /// Writes a record after everything that has committed. The stream will pass it.

@@ -4,8 +4,9 @@ use super::{ReadPage, TabletError};
 use bytes::Bytes;
 use serde::Serialize;
 use untorn_core::coordinator::ReadPoint;
-use untorn_core::record::{Key, LogPosition, PackedRow, PackedRows, Row, TableId};
+use untorn_core::record::{Key, LogPosition, PackedRow, PackedRows, Row, SourceTabletId, TableId};
 
+/// A request to read rows of a local table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LocalRead {
     pub table: TableId,
@@ -15,6 +16,7 @@ pub struct LocalRead {
     pub rows: LocalRows,
 }
 
+/// Which rows a [`LocalRead`] returns.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LocalRows {
     /// The visible version of each key, in the given order, including deletes. Row contents are
@@ -57,6 +59,7 @@ pub struct Trimmed {
 }
 
 impl Trimmed {
+    /// Adds the result of another step or tablet.
     pub fn add(&mut self, more: Self) {
         self.versions += more.versions;
         self.bytes += more.bytes;
@@ -90,14 +93,12 @@ impl From<&PackedRows> for ReadPage {
         let key = |row: PackedRow<'_>| Key(Bytes::copy_from_slice(row.key));
         let versioned = |row: PackedRow<'_>| super::VersionedRow {
             key: key(row),
-            row: (!row.row.is_empty()).then(|| row.cells().into_row()),
+            row: if row.row.is_empty() { None } else { Some(row.cells().into_row()) },
             time: row.time,
             position: LogPosition(0),
-            stream: untorn_core::record::SourceTabletId::LOCAL,
+            stream: SourceTabletId::LOCAL,
         };
-        Self {
-            rows: packed.iter().map(versioned).collect(),
-            more_after: packed.last().filter(|_| packed.more).map(key),
-        }
+        let more_after = if packed.more { packed.last().map(key) } else { None };
+        Self { rows: packed.iter().map(versioned).collect(), more_after }
     }
 }

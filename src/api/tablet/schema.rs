@@ -1,4 +1,8 @@
-//! Comparing the tables of a replica server with those of the sources.
+//! The interfaces through which the applier compares a PostgreSQL replica's tables with those of
+//! the sources ([`ReplicaSchema`]), and migrates them ([`SchemaFollower`]).
+//!
+//! A note is a logical message with which a source's event trigger marks a schema change, or gives
+//! its new definitions (rule "notes").
 
 use super::TabletError;
 use crate::source::SchemaChange;
@@ -35,6 +39,7 @@ pub enum SchemaComparison {
     Different(Problem),
 }
 
+/// The table definitions of a replica that has its own catalog.
 #[async_trait]
 pub trait ReplicaSchema: Send + Sync {
     /// Reads the catalog again if it has changed, and returns whether it has.
@@ -49,12 +54,13 @@ pub trait ReplicaSchema: Send + Sync {
     /// has been acted on.
     async fn save_layouts(&self) -> Result<(), Problem>;
 
-    /// Returns the problem for a table that no source publishes any more, if the replica still has it. One
-    /// that follows another source's unpublished table only has to be empty.
+    /// Returns the problem for a table that no source publishes any more, if the replica still has
+    /// it. If the replica's table follows another source's unpublished table, it may remain, but
+    /// must be empty.
     async fn leftover(&self, table: &str) -> Result<Option<Problem>, Problem>;
 
-    /// Returns the problem for the rows of a source that has dropped a table, if the replica still has
-    /// any. The rows must record their source server.
+    /// Returns the problem for the rows of a source that has dropped a table, if the replica still
+    /// has any. The rows must record their source server.
     async fn leftover_rows(&self, table: &str, source: &str) -> Result<Option<Problem>, Problem>;
 
     /// The tables in which two source servers had the same key.
@@ -63,22 +69,22 @@ pub trait ReplicaSchema: Send + Sync {
     /// Tells the replica how a source defines these tables, in case it has to create them.
     fn define(&self, tables: &[TableDefinition]);
 
-    /// `None` unless the replica's schema follows the sources'.
+    /// Returns the interface for migrations, if the replica's schema follows the sources'.
     fn follower(&self) -> Option<&dyn SchemaFollower>;
 }
 
-/// What the notes of some transactions say.
+/// What a group of transactions has changed in a source's schema, according to their notes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NotedChange {
-    /// They changed nothing that the rows depend on.
+    /// The transactions changed only definitions that the rows do not depend on.
     Definitions,
-    /// The transaction leader must see the publication after them.
+    /// The transaction leader must see the publication as it is after the transactions.
     Tables,
-    /// The schema after them has to be read from the catalog.
+    /// The notes do not describe the new schema, so it must be read from the catalog.
     Undescribed,
 }
 
-/// How far the transaction log has come.
+/// Which of the sources' transactions have been decided at one position of the transaction log.
 pub struct DecidedRows {
     pub position: LogPosition,
     /// Each server's commits up to its position are decided.
@@ -90,36 +96,39 @@ pub struct DecidedRows {
 /// Whether the definitions in the streams can be applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Readiness {
-    /// The transaction that ends the current hold applies them.
+    /// The transaction that ends the current hold applies the definitions.
     Due,
-    /// One of their transactions is not decided yet.
+    /// A transaction that carried definitions is not decided yet.
     Undecided,
-    /// A table that they change is being copied.
+    /// A table that the definitions change is being copied.
     Copying,
     /// They are incomplete.
     Unknown,
 }
 
-/// One of the maps that are stored for a source server. The discriminants are stored, and never change.
+/// One of the maps that are stored for a source server. The discriminants are stored, and never
+/// change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum RecordKind {
     Publication = 1,
-    /// This and the following belong to the replica: see its `follow::stored`.
+    /// This kind and the following ones belong to the replica; see its module `follow::stored`.
     Header = 2,
     Unit = 3,
     PublishedTable = 4,
     DueSchemas = 5,
-    /// The server's roles, for the day on which it is gone.
+    /// The server's roles, which are still needed after the server is lost.
     Roles = 6,
     /// The description of the replica's own schema.
     ReplicaUnit = 7,
 }
 
+/// Applies the sources' schema changes to the replica. The new definitions come from the notes in
+/// the streams, or else from readings of the sources' catalogs.
 #[async_trait]
 pub trait SchemaFollower: Send + Sync {
-    /// Changes records atomically and durably, in the staging store. `None` deletes one. The records
-    /// of a server are deleted when it is removed from the configuration.
+    /// Changes records atomically and durably, in the staging store. `None` deletes one. The
+    /// records of a server are deleted when it is removed from the configuration.
     async fn save_records(
         &self,
         server: &str,
@@ -127,15 +136,17 @@ pub trait SchemaFollower: Send + Sync {
         changes: Vec<(u64, Option<Bytes>)>,
     ) -> Result<(), TabletError>;
 
-    /// Returns what [`Self::save_records`] has stored. Neither needs the replica's server.
+    /// Returns what [`Self::save_records`] has stored. Both calls work while the replica's server
+    /// is unreachable.
     async fn load_records(
         &self,
         server: &str,
         kind: RecordKind,
     ) -> Result<BTreeMap<u64, Bytes>, TabletError>;
 
-    /// Records that a server's stream is being opened, and will send the transactions after this WAL
-    /// position. Returns what the earlier ones have changed, if they still await [`Readiness::Due`].
+    /// Records that a server's stream is being opened, and will send the transactions after this
+    /// WAL position. Returns what earlier transactions have changed, if their definitions are not
+    /// yet [`Readiness::Due`].
     async fn restart_notes(
         &self,
         server: &str,
@@ -171,11 +182,12 @@ pub trait SchemaFollower: Send + Sync {
         published: Option<&[Arc<[TableDefinition]>]>,
     ) -> Readiness;
 
-    /// Returns the version of the sources' schemas, and whether the replica has been migrated to it.
+    /// Returns the version of the sources' schemas, and whether the replica has been migrated to
+    /// it.
     async fn version(&self, freshness: Freshness) -> Result<(u64, bool), Problem>;
 
-    /// Whether a known change of the sources' schemas has removed or moved rows or values, so that their
-    /// transactions would be torn without it.
+    /// Whether a known schema change at a source has removed or moved rows or values. Readers would
+    /// see only a part of its transaction if the rows were applied without that change.
     async fn has_moved_rows(&self) -> Result<bool, Problem>;
 
     /// The number of indexes and constraints that are being built.
@@ -197,13 +209,15 @@ pub trait SchemaFollower: Send + Sync {
         published: &[Arc<[TableDefinition]>],
     ) -> Result<(), Problem>;
 
-    /// Returns whose lock a migration or a build waits for, while rows continue.
+    /// Returns a problem that says whose lock a migration or a build waits for. Rows continue to be
+    /// applied meanwhile.
     fn lock_conflict(&self) -> Option<Problem>;
 
-    /// Returns why roles have other access to an object than at the sources.
+    /// Returns the reason why a role's access to an object differs between the replica and the
+    /// sources.
     fn access_problem(&self) -> Option<Problem>;
 
-    /// Summarizes what still differs.
+    /// Summarizes how the replica's schema still differs from the sources'.
     fn warning(&self) -> Option<String>;
 }
 

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::coordinator::{CommitOrder, State};
 use untorn_core::record::SourceTabletId;
 
+/// The source servers, and how their transactions are ordered, according to the transaction log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Sources {
-    /// The server of every stream that there has been. A server that rejoins gets a new stream.
+    /// The server name of every current and former stream. A server that rejoins gets a new stream.
     pub names: BTreeMap<SourceTabletId, String>,
     /// The streams that have not left.
     pub live: BTreeSet<SourceTabletId>,
@@ -14,7 +15,8 @@ pub struct Sources {
     pub are_ordered: bool,
     /// Whether the replica's rows record their source server.
     pub has_column: bool,
-    /// Whether the streams are parts of one database, so that the latest write of a key counts, whichever made it.
+    /// Whether the streams are parts of one database. If so, the latest write of a key wins,
+    /// whichever stream carried it.
     pub has_common_clock: bool,
 }
 

@@ -8,7 +8,8 @@
 //! Once `append` returns a position, the entry survives a power failure, and no reader sees it
 //! before it is durable. A failed sync is fatal (rule "failed barrier"): from then on the engine
 //! returns [`LogError::Poisoned`], and the process stops and recovers from what is on disk.
-//! `docs/reference/transaction-log.md` describes the engines, and `docs/internals/architecture.md` how to add one.
+//! `docs/reference/transaction-log.md` describes the engines, and `docs/internals/architecture.md`
+//! how to add one.
 
 mod read_back;
 mod watch;

@@ -74,6 +74,8 @@ impl TryFrom<pb::PublishedTable> for PublishedTable {
 
 impl From<StreamState> for pb::StreamState {
     fn from(state: StreamState) -> Self {
+        // The cause is sent both as fields and as text, because an older version knows only the
+        // text.
         let problem = match &state {
             StreamState::Waiting { cause } | StreamState::Stopped { cause } => {
                 Some(cause.clone().into())
@@ -225,20 +227,40 @@ impl TryFrom<pb::OpenBranch> for OpenBranch {
     }
 }
 
+fn resume_to_pb(resume: Resume) -> pb::Resume {
+    let last_commit = resume.last_commit.and_then(|commit| encoded(&commit).ok());
+    pb::Resume {
+        last_commit: last_commit.unwrap_or_default(),
+        identity: resume.identity,
+        after: Some(resume.after.into()),
+        relied_on: Some(resume.relied_on.into()),
+        open_branches: resume.open_branches.into_iter().map(Into::into).collect(),
+        terms: encoded(&resume.terms).unwrap_or_default(),
+    }
+}
+
+/// Converts the message. It does not carry `stored` and `streams`, which get their defaults.
+fn resume_from_pb(stream: SourceTabletId, resume: pb::Resume) -> Result<Resume, Malformed> {
+    let open_branches = resume.open_branches.into_iter().map(OpenBranch::try_from);
+    Ok(Resume {
+        stream,
+        identity: resume.identity,
+        after: op_id("resume.after", resume.after)?,
+        relied_on: resume.relied_on.map(Into::into).unwrap_or_default(),
+        open_branches: open_branches.collect::<Result<_, _>>()?,
+        terms: terms_from(&resume.terms)?,
+        last_commit: if resume.last_commit.is_empty() {
+            None
+        } else {
+            Some(decoded("last_commit", &resume.last_commit)?)
+        },
+        ..Resume::default()
+    })
+}
+
 impl From<StreamOpened> for pb::OpenStreamResponse {
     fn from(opened: StreamOpened) -> Self {
-        let resume = opened.resume;
-        let resume = pb::Resume {
-            last_commit: resume
-                .last_commit
-                .and_then(|commit| encoded(&commit).ok())
-                .unwrap_or_default(),
-            identity: resume.identity,
-            after: Some(resume.after.into()),
-            relied_on: Some(resume.relied_on.into()),
-            open_branches: resume.open_branches.into_iter().map(Into::into).collect(),
-            terms: encoded(&resume.terms).unwrap_or_default(),
-        };
+        let resume = resume_to_pb(opened.resume);
         let stored = |(tablet, stored): (ReplicaTabletId, OpId)| pb::StoredMark {
             tablet: tablet.0,
             stored: Some(stored.into()),
@@ -267,23 +289,7 @@ impl TryFrom<pb::OpenStreamResponse> for StreamOpened {
 
     fn try_from(response: pb::OpenStreamResponse) -> Result<Self, Malformed> {
         let stream = SourceTabletId(response.stream);
-        let resume = required("resume", response.resume)?;
-        let resume = Resume {
-            stream,
-            identity: resume.identity,
-            after: op_id("resume.after", resume.after)?,
-            relied_on: resume.relied_on.map(Into::into).unwrap_or_default(),
-            open_branches: resume
-                .open_branches
-                .into_iter()
-                .map(OpenBranch::try_from)
-                .collect::<Result<_, _>>()?,
-            terms: terms_from(&resume.terms)?,
-            last_commit: (!resume.last_commit.is_empty())
-                .then(|| decoded("last_commit", &resume.last_commit))
-                .transpose()?,
-            ..Resume::default()
-        };
+        let resume = resume_from_pb(stream, required("resume", response.resume)?)?;
         let stored = |watermark: pb::StoredMark| -> Result<(ReplicaTabletId, OpId), Malformed> {
             Ok((ReplicaTabletId(watermark.tablet), op_id("stored.stored", watermark.stored)?))
         };

@@ -8,6 +8,7 @@ use tonic::{Code, Status};
 use untorn_core::local::{LocalError, Reason, TransactionOutcome, Values};
 use untorn_core::record::{HybridTime, LocalTable};
 
+/// Each reason, with its value in the protocol and its gRPC status code.
 const REASONS: [(Reason, pb::Reason, Code); 21] = [
     (Reason::Conflict, pb::Reason::Conflict, Code::Aborted),
     (Reason::Expired, pb::Reason::Expired, Code::Aborted),
@@ -47,22 +48,22 @@ fn shortened(text: &str, max_chars: usize) -> String {
     if characters <= max_chars {
         return text.to_owned();
     }
-    text.chars()
-        .take(max_chars / 2)
-        .chain(['…'])
-        .chain(text.chars().skip(characters - max_chars / 2))
-        .collect()
+    let start = text.chars().take(max_chars / 2);
+    let end = text.chars().skip(characters - max_chars / 2);
+    start.chain(['…']).chain(end).collect()
 }
 
 impl From<LocalError> for pb::Error {
     fn from(error: LocalError) -> Self {
-        let (key, winner) = error.conflict.map(|conflict| *conflict).unzip();
-        Self {
-            reason: wire_reason(error.reason).0.into(),
-            message: error.message,
-            key: key.map(|values| pb::Key { values }),
-            winner: winner.flatten().unwrap_or_default(),
+        let (reason, _) = wire_reason(error.reason);
+        let mut converted =
+            Self { reason: reason.into(), message: error.message, ..Self::default() };
+        if let Some(conflict) = error.conflict {
+            let (values, winner) = *conflict;
+            converted.key = Some(pb::Key { values });
+            converted.winner = winner.unwrap_or_default();
         }
+        converted
     }
 }
 
@@ -72,7 +73,7 @@ impl From<pb::Error> for LocalError {
             .iter()
             .find(|(_, candidate, _)| *candidate == error.reason())
             .map_or(Reason::Unavailable, |(reason, ..)| *reason);
-        let winner = Some(error.winner).filter(|winner| !winner.is_empty());
+        let winner = if error.winner.is_empty() { None } else { Some(error.winner) };
         Self {
             reason,
             message: error.message,
@@ -88,7 +89,9 @@ pub fn to_status(error: LocalError) -> Status {
     details.message = shortened(&details.message, STATUS_CHARS_MAX);
     if let Some(pb::Key { values }) = &mut details.key {
         let max_chars = STATUS_CHARS_MAX / values.len().max(1);
-        values.iter_mut().for_each(|value| *value = shortened(value, max_chars));
+        for value in values {
+            *value = shortened(value, max_chars);
+        }
     }
     let text =
         format!("{}: {}", reason.as_str_name().trim_start_matches("REASON_"), details.message);
@@ -98,14 +101,19 @@ pub fn to_status(error: LocalError) -> Status {
 /// Converts a status to an error. A status without details did not come from the service and gets
 /// the reason `fallback`, unless the call was rejected before it reached the service.
 pub fn from_status(status: &Status, fallback: Reason) -> LocalError {
-    match (pb::Error::decode(status.details()), status.code()) {
-        (Ok(error), _) if error.reason != 0 => error.into(),
-        (_, Code::PermissionDenied | Code::Unauthenticated | Code::Unimplemented) => {
-            Reason::BadRequest.error(describe(status))
-        }
-        (_, Code::OutOfRange) => Reason::TooLarge.error(describe(status)),
-        _ => fallback.error(describe(status)),
+    // Empty details also decode, as an error without a reason.
+    if let Ok(error) = pb::Error::decode(status.details())
+        && error.reason != 0
+    {
+        return error.into();
     }
+    let reason = match status.code() {
+        Code::PermissionDenied | Code::Unauthenticated | Code::Unimplemented => Reason::BadRequest,
+        // tonic uses this code for a message that exceeds its size limit.
+        Code::OutOfRange => Reason::TooLarge,
+        _ => fallback,
+    };
+    reason.error(describe(status))
 }
 
 impl From<&LocalTable> for pb::Table {
@@ -117,25 +125,31 @@ impl From<&LocalTable> for pb::Table {
     }
 }
 
+/// Builds a row message. A NULL is sent as an empty value whose column is listed in `null_columns`.
 pub fn row<'a>(cells: impl IntoIterator<Item = Option<&'a [u8]>>) -> pb::Row {
     let mut row = pb::Row::default();
     for (column, cell) in (0..).zip(cells) {
         row.values.push(String::from_utf8_lossy(cell.unwrap_or_default()).into_owned());
-        row.null_columns.extend(cell.is_none().then_some(column));
+        if cell.is_none() {
+            row.null_columns.push(column);
+        }
     }
     row
 }
 
+/// Returns the values of a row message, with `None` for NULL.
 pub fn cells(row: pb::Row) -> Result<Vec<Option<String>>, LocalError> {
     let mut cells: Vec<_> = row.values.into_iter().map(Some).collect();
     for column in row.null_columns {
-        let cell =
-            cells.get_mut(column as usize).filter(|cell| cell.as_deref().is_none_or(str::is_empty));
-        *cell.ok_or_else(|| {
-            Reason::BadRequest.error(format!(
-                "null_columns lists column {column}, so its entry in values must be an empty string"
-            ))
-        })? = None;
+        match cells.get_mut(column as usize) {
+            Some(cell) if cell.as_deref().is_none_or(str::is_empty) => *cell = None,
+            _ => {
+                return Err(Reason::BadRequest.error(format!(
+                    "null_columns lists column {column}, so its entry in values must be an empty \
+                     string"
+                )));
+            }
+        }
     }
     Ok(cells)
 }

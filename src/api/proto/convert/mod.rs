@@ -8,6 +8,7 @@ pub mod local;
 pub mod problem;
 mod tablet;
 mod tablet_local;
+mod tablet_writes;
 
 use super::cdc as pb;
 use bytes::Bytes;
@@ -44,6 +45,15 @@ pub fn required<T>(field: &'static str, value: Option<T>) -> Result<T, Malformed
 /// Returns a required position, or [`Malformed`] if it is missing.
 pub fn op_id(field: &'static str, value: Option<pb::OpId>) -> Result<OpId, Malformed> {
     required(field, value).map(OpId::from)
+}
+
+fn into_all<T, U: From<T>>(values: Vec<T>) -> Vec<U> {
+    values.into_iter().map(U::from).collect()
+}
+
+/// Converts every element, and fails at the first malformed one.
+fn try_all<T, U: TryFrom<T, Error = Malformed>>(values: Vec<T>) -> Result<Vec<U>, Malformed> {
+    values.into_iter().map(U::try_from).collect()
 }
 
 impl From<OpId> for pb::OpId {
@@ -110,31 +120,35 @@ impl TryFrom<pb::Row> for Row {
     /// Converts the row. Its `old_key` is ignored, so the caller must check it first.
     fn try_from(row: pb::Row) -> Result<Self, Malformed> {
         let mut cells: Vec<Cell> = row.values.into_iter().map(Cell::Text).collect();
-        let named = [
-            ("row.null_columns", row.null_columns, Cell::Null),
-            ("row.unchanged_columns", row.unchanged_columns, Cell::Unchanged),
-        ];
-        for (field, columns, value) in named {
-            for column in columns {
-                match cells.get_mut(column as usize) {
-                    Some(cell @ Cell::Text(_)) if *cell == Cell::Text(Bytes::new()) => {
-                        *cell = value.clone()
-                    }
-                    Some(_) => {
-                        return Err(Malformed::new(
-                            field,
-                            format!("lists column {column}, which has a value"),
-                        ));
-                    }
-                    None => {
-                        return Err(Malformed::new(
-                            field,
-                            format!("lists column {column}, which the row does not have"),
-                        ));
-                    }
-                }
-            }
-        }
+        replace_placeholders(&mut cells, "row.null_columns", &row.null_columns, &Cell::Null)?;
+        replace_placeholders(
+            &mut cells,
+            "row.unchanged_columns",
+            &row.unchanged_columns,
+            &Cell::Unchanged,
+        )?;
         Ok(Self { schema_version: row.schema_version, cells })
     }
+}
+
+/// Sets the cells of the columns that a message's `field` lists to `value`. The message must have
+/// an empty text for each of them.
+fn replace_placeholders(
+    cells: &mut [Cell],
+    field: &'static str,
+    columns: &[u32],
+    value: &Cell,
+) -> Result<(), Malformed> {
+    for &column in columns {
+        let Some(cell) = cells.get_mut(column as usize) else {
+            let reason = format!("lists column {column}, which the row does not have");
+            return Err(Malformed::new(field, reason));
+        };
+        let is_placeholder = matches!(cell, Cell::Text(text) if text.is_empty());
+        if !is_placeholder {
+            return Err(Malformed::new(field, format!("lists column {column}, which has a value")));
+        }
+        *cell = value.clone();
+    }
+    Ok(())
 }

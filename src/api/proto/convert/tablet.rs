@@ -1,25 +1,16 @@
-//! Conversions between the messages of `tablet.proto` and the tablet interface's types.
+//! Conversions for the calls of `tablet.proto` that apply decisions, read rows, or return a
+//! tablet's state.
 
-use crate::proto::convert::{Malformed, op_id, required};
+use crate::proto::convert::{Malformed, into_all, op_id, required, try_all};
 use crate::proto::{cdc, tablet as pb};
 use crate::tablet::{
-    Adopt, Announced, Applied, ApplyBatch, BranchWrites, ChunkBatch, Conflict, CopyBatch, Decided,
-    DropChunks, FillRequest, LogBinding, ProvisionalBatch, ReadPage, ReadPoint, ReadRequest,
-    Stored, StreamWatermark, TableSwitch, TabletStats, VersionedRow, Work,
+    Announced, Applied, ApplyBatch, Decided, LogBinding, ReadPage, ReadPoint, ReadRequest,
+    StreamWatermark, TableSwitch, TabletStats, VersionedRow, Work,
 };
 use untorn_core::record::{
-    BranchId, DroppedChunks, Epoch, HybridTime, Key, LogPosition, ReplicaTabletId, Row,
-    SourceTabletId, TableId, TableSchema, TransactionId, Write, WriteOp, XidSnapshot,
+    BranchId, Epoch, HybridTime, Key, LogPosition, ReplicaTabletId, Row, SourceTabletId, TableId,
+    TransactionId,
 };
-
-fn into_all<T, U: From<T>>(values: Vec<T>) -> Vec<U> {
-    values.into_iter().map(U::from).collect()
-}
-
-/// Converts every element, and fails at the first malformed one.
-fn try_all<T, U: TryFrom<T, Error = Malformed>>(values: Vec<T>) -> Result<Vec<U>, Malformed> {
-    values.into_iter().map(U::try_from).collect()
-}
 
 impl From<BranchId> for pb::BranchId {
     fn from(branch: BranchId) -> Self {
@@ -34,341 +25,6 @@ impl TryFrom<pb::BranchId> for BranchId {
         Ok(Self {
             stream: SourceTabletId(branch.stream),
             opened: op_id("branch.opened", branch.opened)?,
-        })
-    }
-}
-
-impl From<TableSchema> for pb::TableSchema {
-    fn from(schema: TableSchema) -> Self {
-        let TableSchema { table, name, version, columns } = schema;
-        Self { table: table.0, name, version, columns: into_all(columns) }
-    }
-}
-
-impl From<pb::TableSchema> for TableSchema {
-    fn from(schema: pb::TableSchema) -> Self {
-        let pb::TableSchema { table, name, version, columns } = schema;
-        Self { table: TableId(table), name, version, columns: into_all(columns) }
-    }
-}
-
-impl From<Write> for pb::Write {
-    fn from(write: Write) -> Self {
-        let operation = match write.op {
-            WriteOp::Put { row, fill_from, .. } => pb::write::Operation::Put(pb::Put {
-                row: Some(row.into()),
-                fill_from: fill_from.map(|key| key.0),
-            }),
-            WriteOp::Delete => pb::write::Operation::Delete(cdc::Delete {}),
-            WriteOp::Truncate => pb::write::Operation::Truncate(cdc::Truncate {}),
-            WriteOp::Remove(row) => pb::write::Operation::Remove(row.into()),
-        };
-        Self {
-            at: Some(write.at.into()),
-            table: write.table.0,
-            key: write.key.0,
-            operation: Some(operation),
-        }
-    }
-}
-
-impl TryFrom<pb::Write> for Write {
-    type Error = Malformed;
-
-    fn try_from(write: pb::Write) -> Result<Self, Malformed> {
-        let op = match required("write.operation", write.operation)? {
-            pb::write::Operation::Put(put) => WriteOp::Put {
-                row: required("put.row", put.row)?.try_into()?,
-                fill_from: put.fill_from.map(Key),
-                is_insert: false,
-            },
-            pb::write::Operation::Delete(cdc::Delete {}) => WriteOp::Delete,
-            pb::write::Operation::Truncate(cdc::Truncate {}) => WriteOp::Truncate,
-            pb::write::Operation::Remove(row) => WriteOp::Remove(row.try_into()?),
-        };
-        Ok(Self {
-            at: op_id("write.at", write.at)?,
-            table: TableId(write.table),
-            key: Key(write.key),
-            op,
-        })
-    }
-}
-
-impl From<Adopt> for pb::Adopt {
-    fn from(adopt: Adopt) -> Self {
-        let Adopt { connection, xid, rolled_back, last_chunk } = adopt;
-        Self { connection, xid, rolled_back, last_chunk }
-    }
-}
-
-impl From<pb::Adopt> for Adopt {
-    fn from(adopt: pb::Adopt) -> Self {
-        let pb::Adopt { connection, xid, rolled_back, last_chunk } = adopt;
-        Self { connection, xid, rolled_back, last_chunk }
-    }
-}
-
-impl From<BranchWrites> for pb::BranchWrites {
-    fn from(branch: BranchWrites) -> Self {
-        Self {
-            branch: Some(branch.branch.into()),
-            writes: into_all(branch.writes),
-            adopt: branch.adopt.map(pb::Adopt::from),
-            number: branch.xid,
-        }
-    }
-}
-
-impl TryFrom<pb::BranchWrites> for BranchWrites {
-    type Error = Malformed;
-
-    fn try_from(branch: pb::BranchWrites) -> Result<Self, Malformed> {
-        Ok(Self {
-            branch: required("branches.branch", branch.branch)?.try_into()?,
-            xid: branch.number,
-            writes: try_all(branch.writes)?,
-            adopt: branch.adopt.map(Adopt::from),
-        })
-    }
-}
-
-impl From<ProvisionalBatch> for pb::WriteProvisionalRequest {
-    /// Leaves the tablet name empty.
-    fn from(batch: ProvisionalBatch) -> Self {
-        Self {
-            tablet: String::new(),
-            stream: batch.stream.0,
-            owner: batch.owner.0,
-            puller: batch.puller.0,
-            follows: Some(batch.follows.into()),
-            upto: Some(batch.upto.into()),
-            schemas: into_all(batch.schemas),
-            branches: into_all(batch.branches),
-            report_conflicts: batch.report_conflicts,
-            rolled_back: into_all(batch.rolled_back),
-        }
-    }
-}
-
-impl TryFrom<pb::WriteProvisionalRequest> for ProvisionalBatch {
-    type Error = Malformed;
-
-    fn try_from(request: pb::WriteProvisionalRequest) -> Result<Self, Malformed> {
-        Ok(Self {
-            stream: SourceTabletId(request.stream),
-            owner: Epoch(request.owner),
-            puller: Epoch(request.puller),
-            follows: op_id("follows", request.follows)?,
-            upto: op_id("upto", request.upto)?,
-            schemas: into_all(request.schemas),
-            branches: try_all(request.branches)?,
-            rolled_back: into_all(request.rolled_back),
-            report_conflicts: request.report_conflicts,
-        })
-    }
-}
-
-impl From<Stored> for pb::WriteProvisionalResponse {
-    fn from(stored: Stored) -> Self {
-        let conflict = |(branch, after): Conflict| pb::Conflict {
-            branch: Some(branch.into()),
-            after: into_all(after),
-        };
-        Self {
-            mark: Some(stored.watermark.into()),
-            conflicts: stored.conflicts.into_iter().map(conflict).collect(),
-        }
-    }
-}
-
-impl TryFrom<pb::WriteProvisionalResponse> for Stored {
-    type Error = Malformed;
-
-    fn try_from(response: pb::WriteProvisionalResponse) -> Result<Self, Malformed> {
-        let conflict = |conflict: pb::Conflict| -> Result<Conflict, Malformed> {
-            Ok((
-                required("conflicts.branch", conflict.branch)?.try_into()?,
-                try_all(conflict.after)?,
-            ))
-        };
-        Ok(Self {
-            watermark: op_id("mark", response.mark)?,
-            conflicts: response.conflicts.into_iter().map(conflict).collect::<Result<_, _>>()?,
-        })
-    }
-}
-
-impl From<ChunkBatch> for pb::StageChunkRequest {
-    /// Leaves the tablet name empty.
-    fn from(chunk: ChunkBatch) -> Self {
-        Self {
-            tablet: String::new(),
-            stream: chunk.stream.0,
-            owner: chunk.owner.0,
-            puller: chunk.puller.0,
-            connection: chunk.connection,
-            xid: chunk.xid,
-            sub_xid: chunk.sub_xid,
-            number: chunk.number,
-            follows: chunk.follows.map(Into::into),
-            schemas: into_all(chunk.schemas),
-            writes: into_all(chunk.writes),
-        }
-    }
-}
-
-impl TryFrom<pb::StageChunkRequest> for ChunkBatch {
-    type Error = Malformed;
-
-    fn try_from(request: pb::StageChunkRequest) -> Result<Self, Malformed> {
-        Ok(Self {
-            stream: SourceTabletId(request.stream),
-            owner: Epoch(request.owner),
-            puller: Epoch(request.puller),
-            connection: request.connection,
-            xid: request.xid,
-            sub_xid: request.sub_xid,
-            number: request.number,
-            follows: request.follows.map(Into::into),
-            schemas: into_all(request.schemas),
-            writes: try_all(request.writes)?,
-        })
-    }
-}
-
-impl From<DropChunks> for pb::DropChunksRequest {
-    /// Leaves the tablet name empty.
-    fn from(drop: DropChunks) -> Self {
-        let DroppedChunks { connection, xid, sub_xid } = drop.dropped;
-        Self {
-            tablet: String::new(),
-            stream: drop.stream.0,
-            owner: drop.owner.0,
-            puller: drop.puller.0,
-            connection,
-            xid,
-            sub_xid,
-        }
-    }
-}
-
-impl From<pb::DropChunksRequest> for DropChunks {
-    fn from(request: pb::DropChunksRequest) -> Self {
-        let pb::DropChunksRequest { connection, xid, sub_xid, .. } = request;
-        Self {
-            stream: SourceTabletId(request.stream),
-            owner: Epoch(request.owner),
-            puller: Epoch(request.puller),
-            dropped: DroppedChunks { connection, xid, sub_xid },
-        }
-    }
-}
-
-impl From<FillRequest> for pb::FillRequest {
-    /// Leaves the tablet name empty.
-    fn from(request: FillRequest) -> Self {
-        Self {
-            tablet: String::new(),
-            stream: request.stream.0,
-            owner: request.owner.0,
-            puller: request.puller.0,
-            connection: request.connection,
-            xid: request.xid,
-            rolled_back: request.rolled_back,
-            upto: Some(request.upto.into()),
-            schemas: into_all(request.schemas),
-            table: request.table.0,
-            from: request.from.0,
-            row: Some(request.row.into()),
-        }
-    }
-}
-
-impl TryFrom<pb::FillRequest> for FillRequest {
-    type Error = Malformed;
-
-    fn try_from(request: pb::FillRequest) -> Result<Self, Malformed> {
-        Ok(Self {
-            stream: SourceTabletId(request.stream),
-            owner: Epoch(request.owner),
-            puller: Epoch(request.puller),
-            connection: request.connection,
-            xid: request.xid,
-            rolled_back: request.rolled_back,
-            upto: op_id("upto", request.upto)?,
-            schemas: into_all(request.schemas),
-            table: TableId(request.table),
-            from: Key(request.from),
-            row: required("row", request.row)?.try_into()?,
-        })
-    }
-}
-
-impl From<Row> for pb::FillResponse {
-    fn from(row: Row) -> Self {
-        Self { row: Some(row.into()) }
-    }
-}
-
-impl TryFrom<pb::FillResponse> for Row {
-    type Error = Malformed;
-
-    fn try_from(response: pb::FillResponse) -> Result<Self, Malformed> {
-        required("row", response.row)?.try_into()
-    }
-}
-
-impl From<XidSnapshot> for pb::Seen {
-    fn from(seen: XidSnapshot) -> Self {
-        let XidSnapshot { xmin: ended_below, xmax: begun_below, running } = seen;
-        Self { ended_below, begun_below, running }
-    }
-}
-
-impl From<pb::Seen> for XidSnapshot {
-    fn from(seen: pb::Seen) -> Self {
-        let pb::Seen { ended_below, begun_below, running } = seen;
-        Self { xmin: ended_below, xmax: begun_below, running }
-    }
-}
-
-impl From<CopyBatch> for pb::CopyRowsRequest {
-    /// Leaves the tablet name empty.
-    fn from(batch: CopyBatch) -> Self {
-        let row = |(key, row): (Key, Row)| pb::CopiedRow { key: key.0, row: Some(row.into()) };
-        Self {
-            tablet: String::new(),
-            stream: batch.stream.0,
-            owner: batch.owner.0,
-            base: batch.base.to_u64(),
-            at_source_time: batch.at_source_time,
-            last: batch.last,
-            follows: batch.follows,
-            seen: Some(batch.seen.into()),
-            schema: Some(batch.schema.into()),
-            rows: batch.rows.into_iter().map(row).collect(),
-        }
-    }
-}
-
-impl TryFrom<pb::CopyRowsRequest> for CopyBatch {
-    type Error = Malformed;
-
-    fn try_from(request: pb::CopyRowsRequest) -> Result<Self, Malformed> {
-        let row = |copied: pb::CopiedRow| -> Result<(Key, Row), Malformed> {
-            Ok((Key(copied.key), required("rows.row", copied.row)?.try_into()?))
-        };
-        Ok(Self {
-            stream: SourceTabletId(request.stream),
-            owner: Epoch(request.owner),
-            base: HybridTime::from_u64(request.base),
-            at_source_time: request.at_source_time,
-            last: request.last,
-            follows: request.follows,
-            seen: request.seen.map(XidSnapshot::from).unwrap_or_default(),
-            schema: required("schema", request.schema)?.into(),
-            rows: request.rows.into_iter().map(row).collect::<Result<_, _>>()?,
         })
     }
 }
@@ -427,23 +83,11 @@ impl TryFrom<pb::Decided> for Decided {
             pb::decided::Work::Discard(discard) => {
                 Work::Discard { branches: try_all(discard.branches)? }
             }
-            pb::decided::Work::Turn(pb::TurnWork { stream, table, base, time }) => {
-                Work::TableSwitch {
-                    stream: SourceTabletId(stream),
-                    table: TableId(table),
-                    switch: match (base.map(HybridTime::from_u64), time.map(HybridTime::from_u64)) {
-                        (Some(base), None) => TableSwitch::Started { base },
-                        (Some(base), Some(time)) => TableSwitch::Visible { base, time },
-                        (None, Some(time)) => TableSwitch::Hidden { time },
-                        (None, None) => {
-                            return Err(Malformed::new(
-                                "work.turn",
-                                "has neither a base nor a time",
-                            ));
-                        }
-                    },
-                }
-            }
+            pb::decided::Work::Turn(turn) => Work::TableSwitch {
+                stream: SourceTabletId(turn.stream),
+                table: TableId(turn.table),
+                switch: table_switch(&turn)?,
+            },
             pb::decided::Work::Left(left) => {
                 let mut retained: Vec<BranchId> = try_all(left.kept)?;
                 retained.sort_unstable();
@@ -455,6 +99,18 @@ impl TryFrom<pb::Decided> for Decided {
             pb::decided::Work::LocalHorizon(item) => Work::Local(item.try_into()?),
         };
         Ok(Self { position: LogPosition(decided.position), work })
+    }
+}
+
+/// Determines the kind of a switch from which of its two times are present.
+fn table_switch(turn: &pb::TurnWork) -> Result<TableSwitch, Malformed> {
+    let base = turn.base.map(HybridTime::from_u64);
+    let time = turn.time.map(HybridTime::from_u64);
+    match (base, time) {
+        (Some(base), None) => Ok(TableSwitch::Started { base }),
+        (Some(base), Some(time)) => Ok(TableSwitch::Visible { base, time }),
+        (None, Some(time)) => Ok(TableSwitch::Hidden { time }),
+        (None, None) => Err(Malformed::new("work.turn", "has neither a base nor a time")),
     }
 }
 
@@ -473,7 +129,7 @@ impl From<ApplyBatch> for pb::ApplyRequest {
             awaited: batch
                 .awaited
                 .iter()
-                .map(|(t, s)| pb::TablePart { table: t.0, stream: s.0 })
+                .map(|(table, stream)| pb::TablePart { table: table.0, stream: stream.0 })
                 .collect(),
         }
     }
@@ -483,20 +139,24 @@ impl TryFrom<pb::ApplyRequest> for ApplyBatch {
     type Error = Malformed;
 
     fn try_from(request: pb::ApplyRequest) -> Result<Self, Malformed> {
-        let safe = |time| ReadPoint {
-            position: LogPosition(request.safe_position),
-            time: HybridTime::from_u64(time),
+        // A batch without a safe read point is sent with a time of zero.
+        let safe = match request.safe_time {
+            0 => None,
+            time => Some(ReadPoint {
+                position: LogPosition(request.safe_position),
+                time: HybridTime::from_u64(time),
+            }),
         };
         Ok(Self {
             owner: Epoch(request.owner),
             follows: LogPosition(request.follows),
             through: LogPosition(request.through),
-            safe: Some(request.safe_time).filter(|time| *time > 0).map(safe),
+            safe,
             one_writer: request.one_writer,
             awaited: request
                 .awaited
                 .iter()
-                .map(|p| (TableId(p.table), SourceTabletId(p.stream)))
+                .map(|part| (TableId(part.table), SourceTabletId(part.stream)))
                 .collect(),
             work: try_all(request.work)?,
         })
@@ -665,16 +325,4 @@ impl From<pb::StatsResponse> for TabletStats {
         } = stats;
         Self { provisional_branches, provisional_records, provisional_bytes, disk_bytes }
     }
-}
-
-impl From<pb::StageChunkResponse> for () {
-    fn from(_: pb::StageChunkResponse) -> Self {}
-}
-
-impl From<pb::DropChunksResponse> for () {
-    fn from(_: pb::DropChunksResponse) -> Self {}
-}
-
-impl From<pb::CopyRowsResponse> for () {
-    fn from(_: pb::CopyRowsResponse) -> Self {}
 }

@@ -23,9 +23,11 @@ fn transaction(id: Option<pb::LocalTransactionId>) -> Result<LocalTransactionId,
 }
 
 fn table(id: u32) -> Result<TableId, Malformed> {
-    Some(TableId(id))
-        .filter(|table| table.is_local())
-        .ok_or_else(|| Malformed::new("table", "is a replicated table"))
+    let table = TableId(id);
+    if !table.is_local() {
+        return Err(Malformed::new("table", "is a replicated table"));
+    }
+    Ok(table)
 }
 
 impl From<LocalColumn> for local::Column {

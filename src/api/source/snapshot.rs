@@ -1,0 +1,86 @@
+//! Snapshots of a source's tables, from which their existing rows are copied.
+
+use super::{Catalog, SourceError};
+use crate::direct_copy::RawCopy;
+use async_trait::async_trait;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use untorn_core::coordinator::PublishedTable;
+use untorn_core::record::{Key, OpId, Row, TableSchema, XidSnapshot};
+
+/// A published table and its estimated size.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SnapshotTable {
+    /// The server's description of the table.
+    pub published: PublishedTable,
+    /// The estimated row count, if known.
+    pub estimate: Option<u64>,
+}
+
+/// A server's data as of one position of its stream. The snapshot exists until this value is
+/// dropped.
+#[async_trait]
+pub trait SourceSnapshot: Send + Sync {
+    /// The snapshot contains exactly the transactions that committed at or before this position.
+    fn position(&self) -> OpId;
+
+    /// The same set of transactions, by the XIDs that the server assigns and the stream passes on.
+    fn visible_xids(&self) -> &XidSnapshot;
+
+    /// The publication's tables as of the snapshot.
+    fn tables(&self) -> &[SnapshotTable];
+
+    /// A table's approximate size on disk, or zero if it is unknown.
+    fn bytes(&self, _table: &str) -> u64 {
+        0
+    }
+
+    /// Lets the columns outside a table's key be read as NULL.
+    fn omit_values(&mut self, _table: &str) {}
+
+    /// Starts reading a table in up to this many ranges. Returns `None` if its rows must be
+    /// decoded.
+    async fn read_raw(
+        &self,
+        _table: &str,
+        _catalog: Arc<dyn Catalog>,
+        _ranges: u64,
+    ) -> Result<Option<RawCopy>, SourceError> {
+        Ok(None)
+    }
+
+    /// Reads small tables together, so that the number of round trips does not depend on the number
+    /// of tables. A table that is missing from the result must be passed to [`Self::read`], which
+    /// also reports any error.
+    async fn read_small(
+        &self,
+        _tables: &[&str],
+        _catalog: Arc<dyn Catalog>,
+    ) -> BTreeMap<String, Box<dyn CopyReader>> {
+        BTreeMap::new()
+    }
+
+    /// Starts reading a table over a dedicated connection.
+    async fn read(
+        &self,
+        table: &str,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<Box<dyn CopyReader>, SourceError>;
+}
+
+/// A table of a snapshot that is being read.
+#[async_trait]
+pub trait CopyReader: Send {
+    fn schema(&self) -> &TableSchema;
+
+    /// Other versions of the table's columns that rows may follow.
+    fn other_schemas(&self) -> &[TableSchema] {
+        &[]
+    }
+
+    /// The estimated row count, if known.
+    fn estimate(&self) -> Option<u64>;
+
+    /// Returns the next rows and their approximate size on the wire, or `None` after the last row.
+    async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError>;
+}
