@@ -5,8 +5,8 @@
 //! common names. Those cases are handled here.
 
 use super::chain::{self, ParsedCertificate};
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{VerifierBuilderError, WebPkiServerVerifier};
 use rustls::crypto::{
     CryptoProvider, verify_tls12_signature, verify_tls13_signature,
     verify_tls13_signature_with_raw_key,
@@ -14,6 +14,15 @@ use rustls::crypto::{
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use std::sync::Arc;
+
+/// Why certificates cannot serve as trusted roots.
+#[derive(Debug, thiserror::Error)]
+pub enum RootsError {
+    #[error("no usable CA certificate ({unparsable} could not be parsed)")]
+    NoneUsable { unparsable: usize },
+    #[error(transparent)]
+    Verifier(#[from] VerifierBuilderError),
+}
 
 /// Verifies a server certificate as strictly as the `sslmode` requires.
 #[derive(Debug)]
@@ -45,22 +54,16 @@ impl CertificateVerifier {
         roots: Vec<CertificateDer<'static>>,
         check_hostname: bool,
         provider: Arc<CryptoProvider>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, RootsError> {
         let mut store = RootCertStore::empty();
         let (_, unparsable) = store.add_parsable_certificates(roots.iter().cloned());
         if store.is_empty() {
-            return Err(format!("no usable CA certificate ({unparsable} could not be parsed)"));
+            return Err(RootsError::NoneUsable { unparsable });
         }
-        let webpki =
-            WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider.clone()).build();
-        Ok(Self {
-            trusted: Some(TrustRoots {
-                webpki: webpki.map_err(|e| e.to_string())?,
-                roots,
-                check_hostname,
-            }),
-            provider,
-        })
+
+        let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider.clone())
+            .build()?;
+        Ok(Self { trusted: Some(TrustRoots { webpki, roots, check_hostname }), provider })
     }
 }
 
@@ -91,6 +94,7 @@ impl TrustRoots {
             )) => chain::verify(certificate, intermediates, &self.roots, now, provider)?,
             other => return other,
         }
+
         if self.check_hostname {
             ParsedCertificate::new(certificate)?.verify_hostname(server)
         } else {

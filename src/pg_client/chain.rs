@@ -159,31 +159,25 @@ impl ParsedCertificate {
 
     fn check_validity(&self, now: UnixTime) -> Result<(), Error> {
         let validity = self.parsed.tbs_certificate().validity();
-        match now.as_secs() {
-            now if now < validity.not_before.to_unix_duration().as_secs() => {
-                Err(CertificateError::NotValidYet.into())
-            }
-            now if now > validity.not_after.to_unix_duration().as_secs() => {
-                Err(CertificateError::Expired.into())
-            }
-            _ => Ok(()),
+        if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
+            return Err(CertificateError::NotValidYet.into());
         }
+        if now.as_secs() > validity.not_after.to_unix_duration().as_secs() {
+            return Err(CertificateError::Expired.into());
+        }
+        Ok(())
     }
 
     /// Checks that the certificate may be used as a server certificate.
     fn check_server_usage(&self) -> Result<(), Error> {
         self.check_extensions()?;
-        match self.extension::<ExtendedKeyUsage>()? {
-            Some(uses)
-                if !uses
-                    .0
-                    .iter()
-                    .any(|used| [SERVER_AUTH, ANY_EXTENDED_KEY_USAGE].contains(used)) =>
-            {
-                Err(CertificateError::InvalidPurpose.into())
-            }
-            _ => Ok(()),
+        if let Some(ExtendedKeyUsage(purposes)) = self.extension()?
+            && !purposes.contains(&SERVER_AUTH)
+            && !purposes.contains(&ANY_EXTENDED_KEY_USAGE)
+        {
+            return Err(CertificateError::InvalidPurpose.into());
         }
+        Ok(())
     }
 
     /// Checks that the certificate may be an intermediate CA with `depth` other intermediates below
@@ -208,13 +202,12 @@ impl ParsedCertificate {
         let is_unsupported = |oid: &ObjectIdentifier, critical| {
             *oid == name_constraints || critical && !SUPPORTED_EXTENSIONS.contains(oid)
         };
-        match extensions
-            .into_iter()
-            .any(|extension| is_unsupported(&extension.extn_id, extension.critical))
-        {
-            true => Err(CertificateError::UnhandledCriticalExtension.into()),
-            false => Ok(()),
+        for extension in extensions {
+            if is_unsupported(&extension.extn_id, extension.critical) {
+                return Err(CertificateError::UnhandledCriticalExtension.into());
+            }
         }
+        Ok(())
     }
 
     fn extension<'a, T: Decode<'a> + der::oid::AssociatedOid>(
@@ -257,6 +250,7 @@ impl ParsedCertificate {
                 _ => {}
             }
         }
+
         if use_common_name {
             names.extend(self.common_name());
         }

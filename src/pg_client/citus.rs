@@ -1,22 +1,29 @@
 //! Adapts a session's DDL to a Citus coordinator.
 //!
-//! Citus sends the text of the whole message to its workers, and they accept only one statement. It also relies on
-//! an event trigger to drop a table's shards, which does not fire while a session acts as a replica.
+//! Citus sends the text of the whole message to its workers, and they accept only one statement. It
+//! also relies on an event trigger to drop a table's shards, which does not fire while a session
+//! acts as a replica.
 
 use crate::literal;
 
-/// With several connections for each worker, Citus refuses to touch both tables of a foreign key. It must not take
-/// a table under its management unless it is asked to. And no trigger fires for untorn, so none can be unsafe.
-pub(crate) const SETTINGS: &str = "SET citus.multi_shard_modify_mode = sequential; SET citus.propagate_set_commands = none;
-    SET citus.use_citus_managed_tables = off; SET citus.enable_local_reference_table_foreign_keys = off;
-    SET citus.enable_schema_based_sharding = off; SET citus.enable_unsafe_triggers = on";
+/// The settings of a session at a coordinator.
+///
+/// With several connections for each worker, Citus refuses to touch both tables of a foreign key.
+/// Citus must not take a table under its management unless it is asked to. No trigger fires for
+/// untorn, so none can be unsafe.
+pub(crate) const SETTINGS: &str = "SET citus.multi_shard_modify_mode = sequential;
+    SET citus.propagate_set_commands = none;
+    SET citus.use_citus_managed_tables = off;
+    SET citus.enable_local_reference_table_foreign_keys = off;
+    SET citus.enable_schema_based_sharding = off;
+    SET citus.enable_unsafe_triggers = on";
 
 fn is_in_word(letter: char) -> bool {
     letter.is_ascii_alphanumeric() || letter == '_' || !letter.is_ascii()
 }
 
-/// Returns the length of the first word, literal, quoted name, comment or other character. untorn and the servers
-/// double a quote, even in a literal with escapes.
+/// Returns the length of the first word, literal, quoted name, comment or other character. untorn
+/// and the servers double a quote, even in a literal with escapes.
 fn token_length(sql: &str) -> usize {
     let enclosed = |start: usize, end: &str| {
         sql[start..].find(end).map_or(sql.len(), |length| start + length + end.len())
@@ -36,7 +43,8 @@ fn token_length(sql: &str) -> usize {
     }
 }
 
-/// Splits a message at its semicolons. That also splits a `BEGIN ATOMIC` body, which cannot contain DDL.
+/// Splits a message at its semicolons. That also splits a `BEGIN ATOMIC` body, which cannot contain
+/// DDL.
 fn statements(message: &str) -> Vec<&str> {
     let mut found = Vec::new();
     let mut start = 0;
@@ -60,24 +68,40 @@ fn statements(message: &str) -> Vec<&str> {
 
 /// Wraps each DDL statement in a block, which gives it a text of its own.
 pub(crate) fn isolate_ddl(message: &str) -> String {
-    let isolate = |statement: &str| {
-        let lines = statement.lines().filter(|line| !line.trim_start().starts_with("--"));
-        let words = Vec::from_iter(lines.flat_map(str::split_whitespace).take(4));
-        let block = match words[..] {
-            ["CREATE", "FUNCTION" | "PROCEDURE", ..] | ["CREATE", "OR", _, "FUNCTION" | "PROCEDURE"] => return statement.to_owned(),
-            _ if words.contains(&"CONCURRENTLY") || words.contains(&"DATABASE") => return statement.to_owned(),
-            ["DROP", ..] => format!(
-                "DECLARE is_replica boolean := pg_catalog.current_setting('session_replication_role') = 'replica'; BEGIN
-                 IF is_replica THEN SET LOCAL session_replication_role = origin; END IF; EXECUTE {};
-                 IF is_replica THEN SET LOCAL session_replication_role = replica; END IF; END",
-                literal(statement)
-            ),
-            ["ALTER" | "COMMENT" | "CREATE" | "GRANT" | "REVOKE", ..] => format!("BEGIN EXECUTE {}; END", literal(statement)),
-            _ => return statement.to_owned(),
-        };
-        format!("DO {}", literal(&block))
+    let isolated: Vec<String> = statements(message).into_iter().map(isolate).collect();
+    isolated.join(";")
+}
+
+fn isolate(statement: &str) -> String {
+    let lines = statement.lines().filter(|line| !line.trim_start().starts_with("--"));
+    let words: Vec<&str> = lines.flat_map(str::split_whitespace).take(4).collect();
+    // A routine with a `BEGIN ATOMIC` body has been split, and must be joined again unchanged.
+    let is_routine = matches!(
+        words[..],
+        ["CREATE", "FUNCTION" | "PROCEDURE", ..] | ["CREATE", "OR", _, "FUNCTION" | "PROCEDURE"]
+    );
+    let may_need_top_level = words.contains(&"CONCURRENTLY") || words.contains(&"DATABASE");
+    if is_routine || may_need_top_level {
+        return statement.to_owned();
+    }
+
+    let block = match words[..] {
+        ["DROP", ..] => format!(
+            "DECLARE is_replica boolean :=
+                 pg_catalog.current_setting('session_replication_role') = 'replica';
+             BEGIN
+                 IF is_replica THEN SET LOCAL session_replication_role = origin; END IF;
+                 EXECUTE {};
+                 IF is_replica THEN SET LOCAL session_replication_role = replica; END IF;
+             END",
+            literal(statement)
+        ),
+        ["ALTER" | "COMMENT" | "CREATE" | "GRANT" | "REVOKE", ..] => {
+            format!("BEGIN EXECUTE {}; END", literal(statement))
+        }
+        _ => return statement.to_owned(),
     };
-    Vec::from_iter(statements(message).into_iter().map(isolate)).join(";")
+    format!("DO {}", literal(&block))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The connection target: a server and its database, as the configuration specifies them.
 
-use super::parameters::{HostAddress, Parameters};
-use super::tls::Tls;
+use super::parameters::{HostAddress, Parameters, UrlError};
+use super::tls::{Tls, TlsError};
 use crate::catalog_changes::Watcher;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -31,19 +31,35 @@ pub struct Target {
     watcher: Watcher,
 }
 
+/// Why a URL does not give a usable [`Target`].
+#[derive(Debug, thiserror::Error)]
+pub enum TargetError {
+    #[error("the URL {0}")]
+    Url(UrlError),
+    #[error("the URL does not specify a user")]
+    NoUser,
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
 impl Target {
     /// Creates a target from the `name`, `url` and `password_file` of a configuration entry. The
     /// URL accepts libpq's parameters.
     ///
     /// # Errors
     /// The URL is invalid, or a TLS file that it names is unusable.
-    pub fn parse(name: &str, url: &str, password_file: Option<PathBuf>) -> Result<Self, String> {
+    pub fn parse(
+        name: &str,
+        url: &str,
+        password_file: Option<PathBuf>,
+    ) -> Result<Self, TargetError> {
         let parameters = Parameters::from_url(url, &|name| std::env::var(name).ok())
-            .map_err(|what| format!("the URL {what}"))?;
-        let hosts = parameters.host_addresses().map_err(|what| format!("the URL {what}"))?;
+            .map_err(TargetError::Url)?;
+        let hosts = parameters.host_addresses().map_err(TargetError::Url)?;
         if parameters.text("user").is_none() {
-            return Err("the URL does not specify a user".into());
+            return Err(TargetError::NoUser);
         }
+
         let tls = Tls::new(&parameters)?;
         // Several hosts are a primary and its standbys: the one that accepts writes is used.
         let wants_primary =
@@ -118,10 +134,13 @@ impl Target {
     pub fn tls(&self) -> Tls {
         let has_files =
             ["sslrootcert", "sslcert"].iter().any(|name| self.parameters.text(name).is_some());
-        let renewed = (has_files && self.tls.client.is_some())
-            .then(|| Tls::new(&self.parameters).ok())
-            .flatten();
-        renewed.unwrap_or_else(|| self.tls.clone())
+        if has_files
+            && self.tls.client.is_some()
+            && let Ok(renewed) = Tls::new(&self.parameters)
+        {
+            return renewed;
+        }
+        self.tls.clone()
     }
 
     /// Whether text must be read as it is stored, because the server cannot convert some of it to
@@ -164,7 +183,7 @@ mod tests {
             target("postgres://u@h1:5433,h2:5434").unwrap().label().label,
             "a (h1:5433,h2:5434/u)"
         );
-        assert!(target("http://u@h/app").err().unwrap().contains("URL"));
+        assert!(target("http://u@h/app").err().unwrap().to_string().contains("URL"));
     }
 
     #[test]
@@ -176,7 +195,7 @@ mod tests {
         ] {
             let error =
                 Target::parse("a", &format!("postgres://u@h/db?{text}"), None).err().unwrap();
-            assert!(error.contains(expected), "{error}");
+            assert!(error.to_string().contains(expected), "{error}");
         }
     }
 }

@@ -25,11 +25,16 @@ pub fn lines(partial: &mut BytesMut, mut fragment: Bytes) -> Vec<Bytes> {
     lines
 }
 
+/// A field ends with a single backslash.
+#[derive(Debug, thiserror::Error)]
+#[error("a line ends within an escape sequence")]
+pub struct IncompleteEscape;
+
 /// Splits a line of `COPY` text into its cells.
 ///
 /// # Errors
 /// A field ends within an escape sequence.
-pub fn cells(line: &Bytes, columns: usize) -> Result<Vec<Cell>, String> {
+pub fn cells(line: &Bytes, columns: usize) -> Result<Vec<Cell>, IncompleteEscape> {
     let mut cells = Vec::with_capacity(columns);
     let mut from = 0;
     for end in memchr::memchr_iter(b'\t', line).chain([line.len()]) {
@@ -44,7 +49,7 @@ pub fn cells(line: &Bytes, columns: usize) -> Result<Vec<Cell>, String> {
     Ok(cells)
 }
 
-fn unescape(text: &[u8]) -> Result<Bytes, String> {
+fn unescape(text: &[u8]) -> Result<Bytes, IncompleteEscape> {
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.iter();
     while let Some(&byte) = bytes.next() {
@@ -60,7 +65,7 @@ fn unescape(text: &[u8]) -> Result<Bytes, String> {
             Some(b't') => b'\t',
             Some(b'v') => 11,
             Some(&other) => other,
-            None => return Err("a line ends within an escape sequence".into()),
+            None => return Err(IncompleteEscape),
         });
     }
     Ok(out.into())
@@ -89,7 +94,7 @@ mod tests {
             [Some("a\tb\nc\\d\u{8}\u{c}\r\u{b}".into())]
         );
         assert_eq!(texts(""), [Some(String::new())]);
-        assert!(cells(&Bytes::from_static(b"a\\"), 1).unwrap_err().contains("escape"));
+        assert!(cells(&Bytes::from_static(b"a\\"), 1).unwrap_err().to_string().contains("escape"));
     }
 
     #[test]

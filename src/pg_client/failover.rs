@@ -30,6 +30,7 @@ pub(crate) struct Place {
     pub(crate) timeline: Option<String>,
 }
 
+/// The part of a connection that looks for a new primary while the server is silent.
 #[derive(Default)]
 pub(crate) struct FailoverWatch {
     /// Set after the login, if the URL has several hosts.
@@ -41,12 +42,14 @@ pub(crate) struct FailoverWatch {
 
 impl FailoverWatch {
     pub(crate) fn on_received(&mut self) {
-        (self.search, self.has_received) = (None, true);
+        self.search = None;
+        self.has_received = true;
     }
 
     /// The wait begins with the first request after a response, not while the session is idle.
     pub(crate) fn on_sending(&mut self) {
-        if std::mem::take(&mut self.has_received) {
+        if self.has_received {
+            self.has_received = false;
             self.search = None;
         }
     }
@@ -64,6 +67,7 @@ impl FailoverWatch {
     }
 }
 
+/// Waits until another host is the primary, and returns the error that names it.
 async fn successor(place: Arc<OnceLock<Place>>) -> io::Error {
     loop {
         tokio::time::sleep(FAILOVER_CHECK_INTERVAL).await;

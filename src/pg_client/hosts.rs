@@ -42,8 +42,12 @@ impl Search {
             }
             match timeout(self.next_after, running.next()).await {
                 Ok(Some((index, Ok(connection)))) => return Ok((index, connection)),
-                Ok(Some((index, Err(failure)))) => drop(failures.insert(index, failure)),
+                Ok(Some((index, Err(failure)))) => {
+                    failures.insert(index, failure);
+                }
                 Ok(None) => return Err(failures),
+                // The silent address may be a failed primary, whose standby has been promoted by
+                // now.
                 Err(_) if waiting.is_empty() && started_at.elapsed() < self.repeat_for => {
                     let not_ready = failures.iter().filter(|(_, failure)| is_not_ready(failure));
                     waiting.extend(not_ready.map(|(index, _)| *index));

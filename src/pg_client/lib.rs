@@ -77,24 +77,32 @@ pub fn literal(text: &str) -> String {
 /// literal.
 #[must_use]
 pub fn bytes_literal(bytes: &[u8]) -> String {
-    let escaped =
-        |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
-    std::str::from_utf8(bytes).map_or_else(|_| format!("E'{}'", escaped(bytes)), literal)
+    if let Ok(text) = std::str::from_utf8(bytes) {
+        return literal(text);
+    }
+    let escaped: String = bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect();
+    format!("E'{escaped}'")
 }
 
 /// Builds a condition that matches the rows with these keys. `columns` must be quoted already. The
 /// values are untyped literals, so they take on the column types.
 #[must_use]
 pub fn key_condition(columns: &[String], keys: &[Key]) -> String {
-    let row = |key: &Key| {
-        let texts = key.columns()?;
+    let mut rows = Vec::new();
+    for key in keys {
+        let Some(texts) = key.columns() else { continue };
         let values: Vec<String> = texts.iter().map(|text| bytes_literal(text)).collect();
-        (values.len() == columns.len()).then(|| format!("({})", values.join(", ")))
-    };
-    let rows: Vec<String> = keys.iter().filter_map(row).collect();
-    match (columns.is_empty(), rows.is_empty()) {
-        (_, true) => "false".to_owned(),
-        (true, _) => "true".to_owned(),
-        _ => format!("({}) IN ({})", columns.join(", "), rows.join(", ")),
+        if values.len() == columns.len() {
+            rows.push(format!("({})", values.join(", ")));
+        }
+    }
+
+    // SQL allows an empty list on neither side of IN.
+    if rows.is_empty() {
+        "false".to_owned()
+    } else if columns.is_empty() {
+        "true".to_owned()
+    } else {
+        format!("({}) IN ({})", columns.join(", "), rows.join(", "))
     }
 }

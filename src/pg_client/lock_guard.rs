@@ -1,12 +1,12 @@
 //! Makes sessions that only read give way to users (rule "give way").
 //!
-//! A read keeps its locks until its transaction ends. A migration would wait for that, and all queries would
-//! queue behind the migration. A guard is a second session, which terminates a guarded one as soon as anybody
-//! waits for it. Its loop runs in the server, so it needs neither a round trip nor a responsive daemon, and
-//! ends with the last guarded session.
+//! A read keeps its locks until its transaction ends. A migration would wait for that, and all
+//! queries would queue behind the migration. A guard is a second session, which terminates a
+//! guarded one as soon as anybody waits for it. Its loop runs in the server, so it needs neither a
+//! round trip nor a responsive daemon, and ends with the last guarded session.
 //!
-//! A concurrent index build is only reported, because it blocks no query, and would end the copies of all
-//! tables.
+//! A concurrent index build is only reported, because it blocks no query, and would end the copies
+//! of all tables.
 
 use crate::failover::IDLE;
 use crate::limits::{CATALOG_READ_GRACE, UNGUARDED_READ};
@@ -72,6 +72,7 @@ fn explain(failure: Failure) -> Failure {
     Failure { message, ..failure }
 }
 
+/// The session that runs `lock_guard.sql`, and what that loop has reported.
 pub struct LockGuard {
     /// The loop's statement, until it has ended.
     statement: Option<BoxFuture<'static, Result<(), Failure>>>,
@@ -82,8 +83,8 @@ pub struct LockGuard {
 }
 
 impl LockGuard {
-    /// Starts to guard the sessions of this name, of which there must be one already. A user has to wait
-    /// for `grace` before they give way.
+    /// Starts to guard the sessions of this name, of which there must be one already. A user has to
+    /// wait for `grace` before they give way.
     pub async fn start(
         target: &Target,
         name: &GuardedName,
@@ -96,6 +97,7 @@ impl LockGuard {
             .replace(":name", name.as_str())
             .replace(":grace", &grace.as_millis().to_string());
         let mut statement = async move { sql.text(&script).await.map(drop) }.boxed();
+        // The first report shows that the loop is running.
         let statement = tokio::select! {
             result = &mut statement => result.map(|()| None).map_err(explain)?,
             _ = reports.recv() => Some(statement),
@@ -124,19 +126,29 @@ impl LockGuard {
     /// Returns a process whose concurrent index build waits for a guarded session.
     pub fn delayed_build(&mut self) -> Option<i32> {
         self.receive();
-        self.statement.as_ref().and(self.delayed_build)
+        if self.statement.is_some() { self.delayed_build } else { None }
     }
 
     /// Processes what the server has sent so far.
     fn receive(&mut self) {
         let mut context = Context::from_waker(IDLE);
-        self.statement.take_if(|statement| statement.poll_unpin(&mut context).is_ready());
+        if let Some(statement) = &mut self.statement
+            && statement.poll_unpin(&mut context).is_ready()
+        {
+            self.statement = None;
+        }
         while let Ok(report) = self.reports.try_recv() {
             let mut words = report.split(' ');
             let event = words.next();
             let mut processes = words.filter_map(|word| word.parse::<i32>().ok());
             match event {
-                Some("yielded") => self.yielded.extend(processes.next().zip(processes.next())),
+                Some("yielded") => {
+                    if let Some(terminated) = processes.next()
+                        && let Some(waiter) = processes.next()
+                    {
+                        self.yielded.insert(terminated, waiter);
+                    }
+                }
                 Some("delays") => self.delayed_build = processes.next(),
                 _ => {}
             }

@@ -6,7 +6,7 @@ use super::failover::{Place, TIMELINE};
 use super::hosts::Search;
 use super::limits::NEXT_HOST_AFTER;
 use super::parameters::{HostAddress, Parameters};
-use super::password::{self, PasswordLookup};
+use super::password::{self, PasswordFileError};
 use super::require_auth::RequireAuth;
 use super::socket::{AttemptError, Socket, Wire};
 use super::tls::{Tls, Transport};
@@ -23,11 +23,20 @@ pub struct Login {
     pub database: String,
     /// The current password, which may change while the daemon runs, or the reason why there is
     /// none.
-    pub password: Result<Vec<u8>, String>,
+    pub password: Result<Vec<u8>, MissingPassword>,
     /// Command-line options for the server. Some hosted services use them to route to the database.
     pub options: Option<String>,
     /// Whether the login is bound to the server's certificate.
     pub binding: BindingMode,
+}
+
+/// Why there is no password. This becomes an error only if the server asks for one.
+#[derive(Debug, thiserror::Error)]
+pub enum MissingPassword {
+    #[error("the server requires a password, but none is configured")]
+    NotConfigured,
+    #[error("the server requires a password, but none is configured ({0})")]
+    File(PasswordFileError),
 }
 
 /// The value of libpq's `channel_binding`.
@@ -53,11 +62,9 @@ impl Login {
     /// # Errors
     /// No password is configured.
     pub fn password(&self) -> Result<&[u8], Failure> {
-        let missing = |why: &String| {
-            let message = format!("the server requires a password, but none is configured{why}");
-            Failure::new(SqlState::INVALID_PASSWORD.code(), message)
-        };
-        self.password.as_deref().map_err(missing)
+        self.password
+            .as_deref()
+            .map_err(|missing| Failure::new(SqlState::INVALID_PASSWORD.code(), missing.to_string()))
     }
 }
 
@@ -127,6 +134,7 @@ impl Target {
         search.run(|index| self.open_host(&self.hosts[index], &tls), is_not_ready).await
     }
 
+    /// Tries the transports that `sslmode` allows. A failure has the messages of all attempts.
     async fn open_host<S: Session>(
         &self,
         host: &HostAddress,
@@ -180,6 +188,7 @@ impl Target {
             let failure = Failure::connection("the server is a standby");
             return Err(failure.with_rejection(Rejection::Standby).into());
         }
+
         let pid = backend.split(' ').next().and_then(|pid| pid.parse().ok());
         let timeline = match self.hosts.len() {
             1 => None,
@@ -223,25 +232,19 @@ impl Target {
 
     /// Looks up the password: first in the URL, then in the configured `password_file`, then in the
     /// service or the environment, then in libpq's password file.
-    async fn password(&self, host: &HostAddress) -> Result<Vec<u8>, String> {
-        if let Some(path) =
-            self.password_file.as_deref().filter(|_| !self.parameters.password_in_url)
+    async fn password(&self, host: &HostAddress) -> Result<Vec<u8>, MissingPassword> {
+        if !self.parameters.password_in_url
+            && let Some(path) = &self.password_file
         {
-            let mut contents = tokio::fs::read(path)
-                .await
-                .map_err(|error| format!(" ({}: {error})", path.display()))?;
-            while contents.last().is_some_and(|byte| b"\r\n".contains(byte)) {
-                contents.pop();
-            }
-            return Ok(contents);
+            return password::read_plain(path).await.map_err(MissingPassword::File);
         }
         if let Some(password) = self.parameters.password() {
             return Ok(password.to_vec());
         }
-        let Some(path) = self.parameters.file("passfile") else { return Err(String::new()) };
-        match password::find(path, host, self.database(), self.user()).await {
-            PasswordLookup::Password(password) => Ok(password),
-            PasswordLookup::None(why) => Err(format!(" ({why})")),
-        }
+
+        let path = self.parameters.file("passfile").ok_or(MissingPassword::NotConfigured)?;
+        password::find(path, host, self.database(), self.user())
+            .await
+            .map_err(MissingPassword::File)
     }
 }

@@ -1,6 +1,10 @@
 //! libpq's connection parameters, taken from the URL, then from the service that it names, then
 //! from the environment. Both configuration validation and the connection itself use them.
 
+mod error;
+
+pub use error::UrlError;
+
 use super::require_auth::RequireAuth;
 use super::service::{self, EnvLookup};
 use std::collections::BTreeMap;
@@ -65,11 +69,25 @@ const IGNORED: [&str; 18] = [
 const DEFAULT_PORT: u16 = 5432;
 /// The default Unix socket directories: Debian's and PostgreSQL's own.
 pub const SOCKET_DIRS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
-const BAD_PORT: &str = "has a port that is not a number up to 65535";
-/// The error for a misplaced `@`. It quotes nothing from the URL, because any part of it may belong
-/// to the password.
-const MISPLACED_AT: &str = "has a misplaced @; write the characters @ / ? : # % of a password as \
-    %40 %2F %3F %3A %23 %25, or use password_file";
+/// libpq's default files, relative to the home directory, by the parameter that overrides each.
+const DEFAULT_FILES: [(&str, &str); 4] = [
+    ("passfile", ".pgpass"),
+    ("sslrootcert", ".postgresql/root.crt"),
+    ("sslcert", ".postgresql/postgresql.crt"),
+    ("sslkey", ".postgresql/postgresql.key"),
+];
+
+/// The parameters that accept only certain words.
+const CHOICES: [(&str, &[&str]); 8] = [
+    ("sslmode", &["disable", "allow", "prefer", "require", "verify-ca", "verify-full"]),
+    ("target_session_attrs", &["any", "primary", "read-write"]),
+    ("channel_binding", &["disable", "prefer", "require"]),
+    ("sslnegotiation", &["postgres", "direct"]),
+    ("sslcertmode", &["disable", "allow", "require"]),
+    ("gssencmode", &["disable", "prefer"]),
+    ("ssl_min_protocol_version", &["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"]),
+    ("ssl_max_protocol_version", &["TLSv1.2", "TLSv1.3"]),
+];
 
 /// The resolved parameters of a connection.
 #[derive(Clone, Default)]
@@ -91,6 +109,27 @@ pub struct HostAddress {
     pub port: u16,
 }
 
+impl HostAddress {
+    /// Parses one item each of `host`, `hostaddr` and `port`. An empty one gets its default.
+    fn parse(host: &str, address: &str, port: &str) -> Result<Self, UrlError> {
+        let address: Option<IpAddr> = match address {
+            "" => None,
+            text => Some(text.parse().map_err(|_| UrlError::HostAddress)?),
+        };
+        let port = match port {
+            "" => DEFAULT_PORT,
+            text => text.parse().map_err(|_| UrlError::Port)?,
+        };
+        let host = match (host, address) {
+            ("", Some(address)) => Host::Tcp(address.to_string()),
+            ("", None) => Host::Unix(default_socket_dir()),
+            (directory, None) if directory.starts_with('/') => Host::Unix(directory.into()),
+            (name, _) => Host::Tcp(name.to_owned()),
+        };
+        Ok(Self { host, address, port })
+    }
+}
+
 impl fmt::Display for HostAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.host {
@@ -102,56 +141,68 @@ impl fmt::Display for HostAddress {
 
 impl Parameters {
     /// Parses a URL and fills in the values from its service and the environment.
-    ///
-    /// # Errors
-    /// The message is the end of a sentence about the URL: "has …". It never contains part of a
-    /// password.
-    pub fn from_url(url: &str, env: EnvLookup<'_>) -> Result<Self, String> {
+    pub fn from_url(url: &str, env: EnvLookup<'_>) -> Result<Self, UrlError> {
         let mut parameters = Self::default();
         parameters.read_url(url)?;
-        parameters.password_in_url = parameters.values.contains_key("password");
-        let service = parameters.text("service").map(str::to_owned).or_else(|| env("PGSERVICE"));
-        if let Some(service) = service {
-            for (name, value) in service::read(&service, env)? {
-                let known = known(&name).ok_or_else(|| {
-                    format!(
-                        "specifies service {service:?}, which has the unsupported parameter {name}"
-                    )
-                })?;
-                parameters.values.entry(known).or_insert(value.into_bytes());
-            }
+        parameters.password_in_url = parameters.has("password");
+
+        // Each step fills in only what is still unset, which gives libpq's order of precedence.
+        parameters.add_service(env)?;
+        parameters.add_environment(env);
+        parameters.add_default_files(env);
+        if let Some(user) = system_user() {
+            parameters.set_default("user", user);
         }
-        for (name, env_name) in SUPPORTED.iter().filter(|(_, variable)| !variable.is_empty()) {
-            if let Some(value) = env(env_name).filter(|value| !value.is_empty()) {
-                parameters.values.entry(name).or_insert(value.into_bytes());
-            }
-        }
-        let home = env("HOME").map(PathBuf::from);
-        let in_home =
-            |name: &str| home.as_ref().map(|home| home.join(name)).filter(|path| path.exists());
-        for (name, file) in [
-            ("passfile", ".pgpass"),
-            ("sslrootcert", ".postgresql/root.crt"),
-            ("sslcert", ".postgresql/postgresql.crt"),
-            ("sslkey", ".postgresql/postgresql.key"),
-        ] {
-            if let Some(path) =
-                in_home(file).and_then(|path| path.into_os_string().into_string().ok())
-            {
-                parameters.values.entry(name).or_insert(path.into_bytes());
-            }
-        }
-        if let Some(user) = system_user().filter(|_| !parameters.has("user")) {
-            parameters.values.insert("user", user.into_bytes());
-        }
+
         parameters.check()?;
         Ok(parameters)
     }
 
+    fn set_default(&mut self, name: &'static str, value: String) {
+        self.values.entry(name).or_insert(value.into_bytes());
+    }
+
+    fn add_service(&mut self, env: EnvLookup<'_>) -> Result<(), UrlError> {
+        let service = self.text("service").map(str::to_owned).or_else(|| env("PGSERVICE"));
+        let Some(service) = service else { return Ok(()) };
+        for (name, value) in service::read(&service, env)? {
+            let Some(known) = known(&name) else {
+                return Err(UrlError::ServiceParameter { service, name });
+            };
+            self.set_default(known, value);
+        }
+        Ok(())
+    }
+
+    fn add_environment(&mut self, env: EnvLookup<'_>) {
+        for (name, variable) in SUPPORTED {
+            if !variable.is_empty()
+                && let Some(value) = env(variable)
+                && !value.is_empty()
+            {
+                self.set_default(name, value);
+            }
+        }
+    }
+
+    fn add_default_files(&mut self, env: EnvLookup<'_>) {
+        let Some(home) = env("HOME") else { return };
+        for (name, file) in DEFAULT_FILES {
+            let path = Path::new(&home).join(file);
+            if path.exists()
+                && let Some(path) = path.to_str()
+            {
+                self.set_default(name, path.to_owned());
+            }
+        }
+    }
+
     /// Parses a URL as libpq does.
-    fn read_url(&mut self, url: &str) -> Result<(), String> {
+    fn read_url(&mut self, url: &str) -> Result<(), UrlError> {
         let rest = url.strip_prefix("postgres://").or_else(|| url.strip_prefix("postgresql://"));
-        let rest = rest.ok_or("does not begin with postgres://")?;
+        let rest = rest.ok_or(UrlError::Scheme)?;
+
+        // The rest has the form `[user[:password]@][hosts][/database][?query]`.
         let before_path = &rest[..rest.find('/').unwrap_or(rest.len())];
         let rest = match before_path.split_once('@') {
             Some((user, _)) => {
@@ -166,37 +217,33 @@ impl Parameters {
         let (database, query) = rest.split_once('?').unwrap_or((rest, ""));
         let database = database.strip_prefix('/').unwrap_or(database);
         if hosts.contains('@') || database.contains('@') {
-            return Err(MISPLACED_AT.into());
+            return Err(UrlError::MisplacedAt);
         }
         self.read_hosts(hosts)?;
         self.put("dbname", database)?;
+        self.read_query(query)
+    }
+
+    fn read_query(&mut self, query: &str) -> Result<(), UrlError> {
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').ok_or("has a parameter without a value")?;
+            let (name, value) = pair.split_once('=').ok_or(UrlError::MissingValue)?;
             match known(name) {
                 Some(name) => self.put(name, value)?,
-                // The JDBC spelling.
-                None if (name, value) == ("ssl", "true") => self.put("sslmode", "require")?,
-                None if query.contains('@') => return Err(MISPLACED_AT.into()),
-                None => return Err(format!("has the unsupported parameter {name}")),
+                // libpq also accepts JDBC's spelling.
+                None if name == "ssl" && value == "true" => self.put("sslmode", "require")?,
+                // The unknown name may be a piece of a password, and so must not be shown.
+                None if query.contains('@') => return Err(UrlError::MisplacedAt),
+                None => return Err(UrlError::UnsupportedParameter { name: name.to_owned() }),
             }
         }
         Ok(())
     }
 
-    fn read_hosts(&mut self, text: &str) -> Result<(), String> {
+    fn read_hosts(&mut self, text: &str) -> Result<(), UrlError> {
         let mut hosts = Vec::new();
         let mut ports = Vec::new();
         for entry in text.split(',') {
-            let (host, port) = match entry.strip_prefix('[') {
-                Some(address) => {
-                    let (address, port) = address.split_once(']').ok_or("has an unmatched [")?;
-                    (
-                        address,
-                        port.strip_prefix(':').or(port.is_empty().then_some("")).ok_or(BAD_PORT)?,
-                    )
-                }
-                None => entry.split_once(':').unwrap_or((entry, "")),
-            };
+            let (host, port) = split_port(entry)?;
             hosts.push(host);
             ports.push(port);
         }
@@ -208,58 +255,47 @@ impl Parameters {
     }
 
     /// Decodes and stores a value from the URL. An empty value counts as not set.
-    fn put(&mut self, name: &'static str, encoded: &str) -> Result<(), String> {
+    fn put(&mut self, name: &'static str, encoded: &str) -> Result<(), UrlError> {
         if encoded.is_empty() {
             return Ok(());
         }
-        let value = decode(encoded).ok_or("has a % without two hexadecimal digits after it")?;
+        let value = decode(encoded).ok_or(UrlError::PercentEncoding)?;
         if name != "password" && std::str::from_utf8(&value).is_err() {
-            return Err(format!("has a {name} that is not UTF-8"));
+            return Err(UrlError::NotUtf8 { name });
         }
         self.values.insert(name, value);
         Ok(())
     }
 
     /// Validates everything that can be validated without connecting.
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), UrlError> {
         self.host_addresses()?;
-        let one_of = |name: &str, allowed: &[&str]| match self.text(name) {
-            Some(value) if !allowed.contains(&value) => {
+
+        for (name, allowed) in CHOICES {
+            if let Some(value) = self.text(name)
+                && !allowed.contains(&value)
+            {
                 // A value that is not a plain word may be part of something else, such as the
                 // password.
                 let is_word = value
                     .bytes()
                     .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-                let value = if is_word { value } else { "…" };
-                Err(format!(
-                    "has {name}={value}, which is not supported; use one of {}",
-                    allowed.join(", ")
-                ))
+                let shown = if is_word { value } else { "…" };
+                return Err(UrlError::UnsupportedValue { name, value: shown.to_owned(), allowed });
             }
-            _ => Ok(()),
-        };
-        one_of("sslmode", &["disable", "allow", "prefer", "require", "verify-ca", "verify-full"])?;
-        one_of("target_session_attrs", &["any", "primary", "read-write"])?;
-        one_of("channel_binding", &["disable", "prefer", "require"])?;
-        one_of("sslnegotiation", &["postgres", "direct"])?;
-        one_of("sslcertmode", &["disable", "allow", "require"])?;
-        one_of("gssencmode", &["disable", "prefer"])?;
-        one_of("ssl_min_protocol_version", &["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"])?;
-        one_of("ssl_max_protocol_version", &["TLSv1.2", "TLSv1.3"])?;
-        self.text("require_auth").map_or(Ok(()), |text| RequireAuth::parse(text).map(|_| ()))?;
-        let mode = self.text("sslmode").unwrap_or("verify-full");
-        if self.text("sslrootcert") == Some("system") && mode != "verify-full" {
-            return Err(format!(
-                "has sslmode={mode} with sslrootcert=system: anyone can get a certificate from \
-                 those CAs; use verify-full"
-            ));
         }
-        if self.text("sslnegotiation") == Some("direct")
-            && ["disable", "allow", "prefer"].contains(&self.ssl_mode())
-        {
-            return Err(
-                "has sslnegotiation=direct, which requires sslmode=require or stricter".into()
-            );
+
+        if let Some(methods) = self.text("require_auth") {
+            RequireAuth::parse(methods)?;
+        }
+
+        let mode = self.ssl_mode();
+        if self.text("sslrootcert") == Some("system") && mode != "verify-full" {
+            return Err(UrlError::WeakModeForSystemCas { mode: mode.to_owned() });
+        }
+        let allows_plaintext = matches!(mode, "disable" | "allow" | "prefer");
+        if self.text("sslnegotiation") == Some("direct") && allows_plaintext {
+            return Err(UrlError::WeakModeForDirectTls);
         }
         Ok(())
     }
@@ -307,47 +343,52 @@ impl Parameters {
     }
 
     /// Returns the hosts in the order in which they are tried.
-    ///
-    /// # Errors
-    /// The message has the same form as for [`Self::from_url`].
-    pub fn host_addresses(&self) -> Result<Vec<HostAddress>, String> {
-        let list = |name: &str| {
-            self.text(name).map(|text| text.split(',').collect::<Vec<_>>()).unwrap_or_default()
-        };
-        let hosts = list("host");
-        let addresses = list("hostaddr");
-        let ports = list("port");
+    pub fn host_addresses(&self) -> Result<Vec<HostAddress>, UrlError> {
+        let hosts = self.list("host");
+        let addresses = self.list("hostaddr");
+        let mut ports = self.list("port");
         let count = hosts.len().max(addresses.len()).max(1);
-        let has_valid_len = |list: &[&str]| list.is_empty() || list.len() == count;
-        if !has_valid_len(&hosts)
-            || !has_valid_len(&addresses)
-            || !(has_valid_len(&ports) || ports.len() == 1)
-        {
-            return Err("has different numbers of hosts, addresses and ports".into());
+        // A single port applies to all hosts.
+        if let [port] = ports[..] {
+            ports = vec![port; count];
         }
-        let host_at = |i: usize| {
-            let item = |list: &[&str]| list.get(i).copied().unwrap_or_default().to_owned();
-            let port = ports.get(i).or(ports.first()).copied().unwrap_or_default();
-            let port = if port.is_empty() { Ok(DEFAULT_PORT) } else { port.parse() };
-            let host = item(&hosts);
-            let address = item(&addresses);
-            let address = Some(address).filter(|address| !address.is_empty());
-            let address = address.map(|address| {
-                address.parse().map_err(|_| "has a hostaddr that is not an IP address")
-            });
-            let address: Option<IpAddr> = address.transpose()?;
-            let host = match (host, address) {
-                (host, Some(address)) if host.is_empty() => Host::Tcp(address.to_string()),
-                (host, _) if host.is_empty() => Host::Unix(default_socket_dir()),
-                (host, None) if host.starts_with('/') => Host::Unix(host.into()),
-                (host, _) => Host::Tcp(host),
-            };
-            Ok(HostAddress { host, address, port: port.map_err(|_| BAD_PORT)? })
-        };
-        (0..count).map(host_at).collect()
+
+        for list in [&hosts, &addresses, &ports] {
+            if !list.is_empty() && list.len() != count {
+                return Err(UrlError::ListLengths);
+            }
+        }
+
+        let mut parsed = Vec::new();
+        for index in 0..count {
+            let host = hosts.get(index).unwrap_or(&"");
+            let address = addresses.get(index).unwrap_or(&"");
+            let port = ports.get(index).unwrap_or(&"");
+            parsed.push(HostAddress::parse(host, address, port)?);
+        }
+        Ok(parsed)
+    }
+
+    /// A parameter's comma-separated values.
+    fn list(&self, name: &str) -> Vec<&str> {
+        self.text(name).map(|text| text.split(',').collect()).unwrap_or_default()
     }
 }
 
+/// Splits `host:port` or `[IPv6 address]:port`. A missing port is returned as an empty string.
+fn split_port(entry: &str) -> Result<(&str, &str), UrlError> {
+    let Some(bracketed) = entry.strip_prefix('[') else {
+        return Ok(entry.split_once(':').unwrap_or((entry, "")));
+    };
+    let (address, rest) = bracketed.split_once(']').ok_or(UrlError::UnmatchedBracket)?;
+    if rest.is_empty() {
+        return Ok((address, ""));
+    }
+    let port = rest.strip_prefix(':').ok_or(UrlError::Port)?;
+    Ok((address, port))
+}
+
+/// Looks up a name among the supported and the ignored parameters.
 fn known(name: &str) -> Option<&'static str> {
     SUPPORTED.iter().map(|(known, _)| *known).chain(IGNORED).find(|known| *known == name)
 }
@@ -356,9 +397,15 @@ fn known(name: &str) -> Option<&'static str> {
 fn system_user() -> Option<String> {
     let uid = std::fs::metadata("/proc/self").ok()?.uid().to_string();
     let users = std::fs::read_to_string("/etc/passwd").ok()?;
-    let mut fields = users.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    let found = fields.find(|fields| fields.get(2) == Some(&&uid[..]))?;
-    found.first().map(|name| (*name).to_owned())
+    for line in users.lines() {
+        let fields: Vec<&str> = line.split(':').collect();
+        if let [name, _password, id, ..] = fields[..]
+            && id == uid
+        {
+            return Some(name.to_owned());
+        }
+    }
+    None
 }
 
 fn default_socket_dir() -> PathBuf {
@@ -381,7 +428,10 @@ fn decode(text: &str) -> Option<Vec<u8>> {
         }
         let byte = u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?;
         // Neither the protocol nor a file name can contain a NUL byte.
-        out.push(Some(byte).filter(|byte| *byte != 0)?);
+        if byte == 0 {
+            return None;
+        }
+        out.push(byte);
     }
     Some(out)
 }

@@ -1,16 +1,31 @@
-//! libpq's password files.
+//! Reads passwords from files: libpq's `.pgpass`, and the `password_file` of the configuration.
 
 use super::parameters::{HostAddress, SOCKET_DIRS};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tokio_postgres::config::Host;
 
-/// The result of looking up a login in a password file.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum PasswordLookup {
-    Password(Vec<u8>),
-    /// No password was found. Contains the human-readable reason.
-    None(String),
+/// Why a file has not supplied a password.
+#[derive(Debug, thiserror::Error)]
+pub enum PasswordFileError {
+    #[error("{}: {cause}", path.display())]
+    Unreadable { path: PathBuf, cause: io::Error },
+    #[error("{0} is ignored because other users can access it; run: chmod 600 {0}", path.display())]
+    NotPrivate { path: PathBuf },
+    #[error("{} has no line for {login}", path.display())]
+    NoLine { path: PathBuf, login: String },
+}
+
+/// Reads a file that contains nothing but a password.
+pub async fn read_plain(path: &Path) -> Result<Vec<u8>, PasswordFileError> {
+    let mut contents = tokio::fs::read(path)
+        .await
+        .map_err(|cause| PasswordFileError::Unreadable { path: path.to_owned(), cause })?;
+    while matches!(contents.last(), Some(b'\r' | b'\n')) {
+        contents.pop();
+    }
+    Ok(contents)
 }
 
 /// Looks up a password. As in libpq, a file that other users can access is ignored.
@@ -19,20 +34,15 @@ pub async fn find(
     address: &HostAddress,
     database: &str,
     user: &str,
-) -> PasswordLookup {
-    let display_path = path.display();
-    let (text, mode) = match (tokio::fs::read(path).await, tokio::fs::metadata(path).await) {
-        (Ok(text), Ok(metadata)) => (text, metadata.permissions().mode()),
-        (Err(error), _) | (_, Err(error)) => {
-            return PasswordLookup::None(format!("{display_path}: {error}"));
-        }
-    };
-    if mode & 0o077 != 0 {
-        return PasswordLookup::None(format!(
-            "{display_path} is ignored because other users can access it; run: chmod 600 \
-             {display_path}"
-        ));
+) -> Result<Vec<u8>, PasswordFileError> {
+    let unreadable = |cause| PasswordFileError::Unreadable { path: path.to_owned(), cause };
+    let text = tokio::fs::read(path).await.map_err(unreadable)?;
+    let metadata = tokio::fs::metadata(path).await.map_err(unreadable)?;
+    if metadata.permissions().mode() & 0o077 != 0 {
+        return Err(PasswordFileError::NotPrivate { path: path.to_owned() });
     }
+
+    // libpq looks up its default socket directory under the name `localhost`.
     let host = match &address.host {
         Host::Unix(dir) if SOCKET_DIRS.iter().any(|default| dir == Path::new(default)) => {
             "localhost".into()
@@ -41,35 +51,42 @@ pub async fn find(
         Host::Tcp(host) => host.into(),
     };
     let port = address.port.to_string();
-    let login = [&*host, &port, database, user].map(str::as_bytes);
-    let not_found = || {
-        PasswordLookup::None(format!(
-            "{display_path} has no line for {host}:{port}:{database}:{user}"
-        ))
-    };
-    first_match(&text, login).map_or_else(not_found, PasswordLookup::Password)
+    let login = [&*host, &port, database, user];
+    first_match(&text, login.map(str::as_bytes))
+        .ok_or_else(|| PasswordFileError::NoLine { path: path.to_owned(), login: login.join(":") })
 }
 
 /// Returns the password of the first line that matches host, port, database and user.
 fn first_match(text: &[u8], login: [&[u8]; 4]) -> Option<Vec<u8>> {
-    let lines =
-        text.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
-    lines.filter(|line| !line.starts_with(b"#")).find_map(|line| {
-        let mut fields = vec![Vec::new()];
-        let mut bytes = line.iter().copied();
-        while let Some(byte) = bytes.next() {
-            match byte {
-                b'\\' => fields.last_mut()?.extend(bytes.next()),
-                // Anything after the password field is ignored.
-                b':' if fields.len() == 5 => break,
-                b':' => fields.push(Vec::new()),
-                other => fields.last_mut()?.push(other),
-            }
+    for line in text.split(|byte| *byte == b'\n') {
+        if line.starts_with(b"#") {
+            continue;
         }
-        let is_match = fields.len() == 5
-            && fields.iter().zip(login).all(|(field, wanted)| field == b"*" || field == wanted);
-        is_match.then(|| fields.pop()).flatten()
-    })
+        let fields = split_fields(line.strip_suffix(b"\r").unwrap_or(line));
+        let is_match =
+            fields.iter().zip(login).all(|(field, wanted)| field == b"*" || field == wanted);
+        // The password follows those fields, and anything after it is ignored.
+        if is_match && let Some(password) = fields.get(login.len()) {
+            return Some(password.clone());
+        }
+    }
+    None
+}
+
+/// Splits a line at its colons. A backslash escapes the next character.
+fn split_fields(line: &[u8]) -> Vec<Vec<u8>> {
+    let mut fields = Vec::new();
+    let mut field = Vec::new();
+    let mut bytes = line.iter().copied();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => field.extend(bytes.next()),
+            b':' => fields.push(std::mem::take(&mut field)),
+            other => field.push(other),
+        }
+    }
+    fields.push(field);
+    fields
 }
 
 #[cfg(test)]

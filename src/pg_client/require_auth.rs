@@ -1,6 +1,7 @@
 //! `require_auth`: the authentication methods that a server may request. A server that requests
 //! another one may be an impostor, and gets no response.
 
+use crate::parameters::UrlError;
 use std::io;
 
 /// The authentication methods, each with its code in the protocol's authentication request.
@@ -9,6 +10,11 @@ const METHODS: [(&str, u32); 6] =
 
 /// The length of an authentication request's header: message type, length and method code.
 const REQUEST_HEADER_BYTES: usize = 9;
+
+/// Lists the methods for an error message.
+pub(crate) fn method_names() -> String {
+    METHODS.map(|(name, _)| name).join(", ")
+}
 
 /// The allowed subset of [`METHODS`], and the first bytes received from the server.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -19,27 +25,33 @@ pub struct RequireAuth {
 
 impl RequireAuth {
     /// Parses a list such as `md5,scram-sha-256` or `!password,!none`.
-    ///
-    /// # Errors
-    /// The message is the end of a sentence about the URL: "has …".
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let words: Vec<&str> = text.split(',').map(str::trim).collect();
-        let excluded: Vec<&str> = words.iter().filter_map(|word| word.strip_prefix('!')).collect();
-        let named = if excluded.is_empty() { &words } else { &excluded };
-        if named.len() != words.len()
-            || named.iter().any(|word| METHODS.iter().all(|(known, _)| known != word))
-        {
-            let known = METHODS.map(|(known, _)| known).join(", ");
-            return Err(format!(
-                "has a require_auth that is not a list of {known}, or of these with a ! before \
-                 each"
-            ));
+    pub fn parse(text: &str) -> Result<Self, UrlError> {
+        // As in libpq, either all methods are negated or none is.
+        let is_negated = text.trim_start().starts_with('!');
+        let mut listed = Vec::new();
+        for word in text.split(',').map(str::trim) {
+            let name = if is_negated {
+                word.strip_prefix('!').ok_or(UrlError::RequireAuth)?
+            } else {
+                word
+            };
+            let (_, code) = METHODS
+                .into_iter()
+                .find(|(known, _)| *known == name)
+                .ok_or(UrlError::RequireAuth)?;
+            listed.push(code);
         }
-        let is_allowed = |(known, _): &&(&str, u32)| named.contains(known) == excluded.is_empty();
-        Ok(Self {
-            allowed: METHODS.iter().filter(is_allowed).map(|(_, code)| *code).collect(),
-            received: Vec::new(),
-        })
+
+        let allowed = if is_negated {
+            METHODS
+                .into_iter()
+                .map(|(_, code)| code)
+                .filter(|code| !listed.contains(code))
+                .collect()
+        } else {
+            listed
+        };
+        Ok(Self { allowed, received: Vec::new() })
     }
 
     /// Inspects the first bytes that the server sends.
@@ -52,11 +64,13 @@ impl RequireAuth {
             return Ok(());
         }
         self.received.extend(bytes.iter().take(missing));
+        // The header may arrive in pieces, and an error message may take the request's place.
         let [b'R', _, _, _, _, method @ ..] = &self.received[..] else { return Ok(()) };
         let Ok(method) = method.try_into().map(u32::from_be_bytes) else { return Ok(()) };
         if self.allowed.contains(&method) {
             return Ok(());
         }
+
         let method = METHODS
             .iter()
             .find(|(_, code)| *code == method)

@@ -1,10 +1,11 @@
-//! Keeps members of `pg_read_all_data` out of those of untorn's tables that contain replicated values.
-//! They need no privilege, and would otherwise read there what row security hides from them.
+//! Keeps members of `pg_read_all_data` out of those of untorn's tables that contain replicated
+//! values. They need no privilege, and would otherwise read there what row security hides from
+//! them.
 
 use crate::literal;
 
-/// Returns a statement that enables row security on those of these tables that exist and belong to the
-/// session's role. Whoever has been granted a privilege on one still sees all of its rows.
+/// Returns a statement that enables row security on those of these tables that exist and belong to
+/// the session's role. Whoever has been granted a privilege on one still sees all of its rows.
 #[must_use]
 pub fn enable_sql(tables: &[&str]) -> String {
     let tables: Vec<String> =

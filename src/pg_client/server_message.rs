@@ -80,18 +80,15 @@ impl ServerMessage {
         if self.routine == "ReportCopyError" && self.code == SqlState::INTERNAL_ERROR.code() {
             self.code = SqlState::INTEGRITY_CONSTRAINT_VIOLATION.code().into();
         }
+
         let message = self.redacted();
-        let [schema, table, column, constraint, datatype] =
-            [self.schema, self.table, self.column, self.constraint, self.datatype]
-                .map(Option::unwrap_or_default);
-        let routine = self.routine;
         let origin = Box::new(Origin {
-            routine,
-            schema,
-            table,
-            column,
-            constraint,
-            datatype,
+            routine: self.routine,
+            schema: self.schema.unwrap_or_default(),
+            table: self.table.unwrap_or_default(),
+            column: self.column.unwrap_or_default(),
+            constraint: self.constraint.unwrap_or_default(),
+            datatype: self.datatype.unwrap_or_default(),
             rejection: None,
         });
         Failure { code: self.code, message, origin }
@@ -110,14 +107,16 @@ impl ServerMessage {
         } else {
             self.message.clone()
         };
-        let hint = self
-            .hint
-            .as_deref()
-            .filter(|hint| !may_quote_rows || hint.is_ascii() && !hint.contains('"'));
-        for extra in
-            [self.detail.as_deref().filter(|_| !may_quote_rows), hint].into_iter().flatten()
-        {
-            text = format!("{text} ({extra})");
+        if !may_quote_rows && let Some(detail) = &self.detail {
+            text += &format!(" ({detail})");
+        }
+
+        if let Some(hint) = &self.hint {
+            // Other languages have quotation marks outside ASCII.
+            let has_no_quotes = hint.is_ascii() && !hint.contains('"');
+            if !may_quote_rows || has_no_quotes {
+                text += &format!(" ({hint})");
+            }
         }
         text
     }
@@ -205,6 +204,7 @@ fn redact_data_error(code: &SqlState, message: &str) -> String {
         }
         return if after.is_empty() { before.to_owned() } else { format!("{before}…{after}") };
     }
+
     let generic = match *code {
         SqlState::STRING_DATA_RIGHT_TRUNCATION => "a string is too long for its column",
         SqlState::NUMERIC_VALUE_OUT_OF_RANGE => "a number is out of range for its type",
@@ -301,6 +301,7 @@ mod tests {
         ] {
             assert_eq!(redacted(&[(b'C', code), (b'M', message)]), expected);
         }
+
         let hint = "\"POINT(secret\" <-- parse error at position 12 within geometry";
         assert_eq!(
             redacted(&[(b'C', "XX000"), (b'M', "parse error - invalid geometry"), (b'H', hint)]),

@@ -1,5 +1,6 @@
 //! libpq's connection service files: named sets of parameters for clients on this machine.
 
+use crate::parameters::UrlError;
 use std::path::{Path, PathBuf};
 
 /// Looks up an environment variable.
@@ -9,49 +10,60 @@ pub type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 /// installed.
 const SYSTEM_FILE: &str = "/etc/postgresql-common/pg_service.conf";
 
-/// Reads the parameters of a service. The user's file takes precedence over the system-wide one.
-///
-/// # Errors
-/// The message is the end of a sentence about the URL: "specifies …".
-pub fn read(service: &str, env: EnvLookup<'_>) -> Result<Vec<(String, String)>, String> {
-    let user_file = env("PGSERVICEFILE").map(PathBuf::from);
-    let user_file =
-        user_file.or_else(|| env("HOME").map(|home| Path::new(&home).join(".pg_service.conf")));
-    let system_file = env("PGSYSCONFDIR").map(|dir| Path::new(&dir).join("pg_service.conf"));
-    let files = [user_file, Some(system_file.unwrap_or_else(|| SYSTEM_FILE.into()))];
-    for file in files.iter().flatten() {
+/// Reads the parameters of a service from the first file that has it.
+pub fn read(service: &str, env: EnvLookup<'_>) -> Result<Vec<(String, String)>, UrlError> {
+    let files = service_files(env);
+    for file in &files {
         // As in libpq, an unreadable file counts as missing.
         let Ok(text) = std::fs::read_to_string(file) else { continue };
         if let Some(found) = parse_service(&text, service) {
-            return found.map_err(|line| {
-                format!(
-                    "specifies service {service:?}, which has a syntax error at line {line} of {}",
-                    file.display()
-                )
+            return found.map_err(|line| UrlError::ServiceSyntax {
+                service: service.to_owned(),
+                file: file.clone(),
+                line,
             });
         }
     }
-    let files: Vec<String> =
-        files.iter().flatten().map(|file| file.display().to_string()).collect();
-    Err(format!("specifies service {service:?}, which was not found in {}", files.join(", ")))
+    Err(UrlError::ServiceNotFound {
+        service: service.to_owned(),
+        files: files.iter().map(|file| file.display().to_string()).collect(),
+    })
+}
+
+/// Returns the user's file, followed by the system-wide one.
+fn service_files(env: EnvLookup<'_>) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    if let Some(file) = env("PGSERVICEFILE") {
+        files.push(file.into());
+    } else if let Some(home) = env("HOME") {
+        files.push(Path::new(&home).join(".pg_service.conf"));
+    }
+    files.push(match env("PGSYSCONFDIR") {
+        Some(directory) => Path::new(&directory).join("pg_service.conf"),
+        None => SYSTEM_FILE.into(),
+    });
+    files
 }
 
 /// Parses a service's section of a file. `Err` contains the number of a line that is not
 /// `name=value`.
 fn parse_service(text: &str, service: &str) -> Option<Result<Vec<(String, String)>, usize>> {
-    let lines = text.lines().map(str::trim).enumerate();
-    let mut lines = lines.skip_while(|(_, line)| {
-        line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) != Some(service)
-    });
-    lines.next()?;
-    let entries = lines
-        .take_while(|(_, line)| !line.starts_with('['))
-        .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    let pair = |(number, line): (usize, &str)| {
-        let (name, value) = line.split_once('=').ok_or(number + 1)?;
-        Ok((name.trim().to_owned(), value.trim().to_owned()))
-    };
-    Some(entries.map(pair).collect())
+    let header = format!("[{service}]");
+    let mut lines = text.lines().map(str::trim).enumerate();
+    lines.find(|(_, line)| *line == header)?;
+
+    let mut parameters = Vec::new();
+    for (index, line) in lines {
+        if line.starts_with('[') {
+            break;
+        }
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let Some((name, value)) = line.split_once('=') else { return Some(Err(index + 1)) };
+        parameters.push((name.trim().to_owned(), value.trim().to_owned()));
+    }
+    Some(Ok(parameters))
 }
 
 #[cfg(test)]

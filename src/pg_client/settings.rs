@@ -29,7 +29,8 @@ const COMMON: [(&str, &str); 22] = [
     // Warnings carry information that is needed to read a stream.
     ("client_min_messages", "notice"),
     ("exit_on_error", "off"),
-    // The estimates for catalog queries are high enough to compile them, which takes far longer than they do.
+    // The estimates for catalog queries are high enough to compile them, which takes far longer
+    // than they do.
     ("jit", "off"),
     // Otherwise a GIN index scan may return only some of the matching rows.
     ("gin_fuzzy_search_limit", "0"),
@@ -59,15 +60,8 @@ pub async fn add_operator_schemas(
     table: &str,
     columns: &[&str],
 ) -> Result<(), Failure> {
-    let path = "SELECT pg_catalog.set_config('search_path', pg_catalog.string_agg(DISTINCT pg_catalog.quote_ident(n.nspname), ', '), false)
-         FROM pg_catalog.pg_attribute a
-         JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
-         JOIN pg_catalog.pg_type b ON b.oid = CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.oid END
-         JOIN pg_catalog.pg_namespace n ON n.oid = b.typnamespace
-         WHERE a.attrelid = pg_catalog.to_regclass($1) AND a.attname = ANY ($2)
-           AND b.typtype = 'b' AND b.typcategory <> 'A' AND n.nspname <> 'pg_catalog'
-         HAVING pg_catalog.count(*) > 0";
-    sql.query(path, &[&table, &columns]).await.map(|_| ())
+    sql.query(include_str!("operator_schemas.sql"), &[&table, &columns]).await?;
+    Ok(())
 }
 
 /// Builds the statement that applies all these settings, and `overrides`, which take precedence.
@@ -91,8 +85,8 @@ pub fn statement(overrides: &[(&str, &str)]) -> String {
     )
 }
 
-/// Keeps triggers and foreign keys from firing. On some hosted services a role cannot get the privilege for
-/// that, but can have it as a setting of its own.
+/// Keeps triggers and foreign keys from firing. On some hosted services a role cannot get the
+/// privilege for that, but can have it as a setting of its own.
 pub const ACT_AS_REPLICA: &str =
     "SELECT pg_catalog.set_config('session_replication_role', 'replica', false)
     WHERE pg_catalog.has_parameter_privilege('session_replication_role', 'SET')
@@ -101,13 +95,14 @@ pub const ACT_AS_REPLICA: &str =
 /// A setting with which a session overrides the timeout of [`briefly`].
 pub const DDL_LOCK_TIMEOUT: &str = "untorn.ddl_lock_timeout";
 
-/// Makes DDL wait only briefly for its locks. Readers wait for those until the transaction ends, so the
-/// timeout lasts that long too. The statistics show the DDL as soon as it has committed.
+/// Makes DDL wait only briefly for its locks. Readers wait for those until the transaction ends, so
+/// the timeout lasts that long too. The statistics show the DDL as soon as it has committed.
 #[must_use]
 pub fn briefly(statements: &str) -> String {
     format!(
         "SELECT pg_catalog.set_config('lock_timeout',
-            coalesce(nullif(pg_catalog.current_setting('{DDL_LOCK_TIMEOUT}', true), ''), '{BRIEF_LOCK_TIMEOUT_MS}'), true),
+            coalesce(nullif(pg_catalog.current_setting('{DDL_LOCK_TIMEOUT}', true), ''),
+                 '{BRIEF_LOCK_TIMEOUT_MS}'), true),
             pg_catalog.pg_stat_force_next_flush();
          {statements}"
     )

@@ -105,6 +105,7 @@ impl Wire {
                 };
             }
         }
+
         let name = ServerName::try_from(host.to_owned())
             .map_err(|e| Failure::connection(format!("TLS to {host}: {e}")))?;
         let stream = connector
@@ -176,6 +177,7 @@ impl AsyncRead for Wire {
         if read.is_ready() {
             self.failover.on_received();
         }
+
         match self.require_auth.as_mut().map(|methods| methods.inspect(&buf.filled()[before..])) {
             Some(Err(refused)) => Poll::Ready(Err(refused)),
             _ => self.unless_replaced(read, cx),

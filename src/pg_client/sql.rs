@@ -1,8 +1,9 @@
 //! A SQL session that drives its own connection: the caller that awaits a response also performs
 //! the I/O, so no task has to be spawned.
 //!
-//! The methods that take `&self` may run concurrently in one task. Their statements are then sent together, and
-//! cost one round trip. They are sent in order, except that one waits while it is being prepared.
+//! The methods that take `&self` may run concurrently in one task. Their statements are then sent
+//! together, and cost one round trip. They are sent in order, except that one waits while it is
+//! being prepared.
 
 use super::error::Failure;
 use super::failover::IDLE;
@@ -41,6 +42,7 @@ const REPORTS_MAX: usize = 1024;
 /// Performs a connection's I/O whenever it is polled.
 type Driver = Mutex<Pin<Box<dyn Future<Output = Result<(), tokio_postgres::Error>> + Send>>>;
 
+/// A session at a server, opened by [`crate::Target::sql`].
 pub struct Sql {
     client: Client,
     statements: Mutex<HashMap<String, Statement>>,
@@ -63,6 +65,7 @@ impl Session for Sql {
         if let Ok(password) = &login.password {
             config.password(password);
         }
+
         if let Some(options) = &login.options {
             config.options(options);
         }
@@ -183,9 +186,11 @@ impl Sql {
         self.warnings.load(Ordering::Relaxed)
     }
 
-    /// Returns the messages of the notices with [`REPORT_CODE`], which arrive while a statement is polled.
+    /// Returns the messages of the notices with [`REPORT_CODE`], which arrive while a statement is
+    /// polled.
     pub(crate) fn take_reports(&mut self) -> mpsc::Receiver<String> {
-        std::mem::replace(&mut self.reports, mpsc::channel(1).1)
+        let (_, closed) = mpsc::channel(1);
+        std::mem::replace(&mut self.reports, closed)
     }
 
     /// Runs a query and returns its rows.
@@ -203,8 +208,8 @@ impl Sql {
         drive(&self.connection, self.client.query(sql, parameters)).await
     }
 
-    /// Like [`Self::query`], but prepares the statement once per session. For catalog queries, whose
-    /// result types never change.
+    /// Like [`Self::query`], but prepares the statement once per session. For catalog queries,
+    /// whose result types never change.
     pub async fn query_cached(
         &self,
         sql: &str,
@@ -271,8 +276,8 @@ impl Sql {
         Ok(results.into_iter().map(|result| result.map_err(Failure::from)).collect())
     }
 
-    /// Sends `first`, prepared statements and `last` in one round trip, and returns the first error. An error at
-    /// the server does not keep it from running what follows.
+    /// Sends `first`, prepared statements and `last` in one round trip, and returns the first
+    /// error. An error at the server does not keep it from running what follows.
     pub async fn execute_between(
         &mut self,
         first: &str,
@@ -286,12 +291,14 @@ impl Sql {
         requests.push(self.client.batch_execute(last).boxed());
         let mut queued = Vec::new();
         for mut request in requests {
-            // The first poll queues a request. If it cannot be encoded, the later ones must not be sent without it.
+            // The first poll queues a request. If it cannot be encoded, the later ones must not be
+            // sent without it.
             match (&mut request).now_or_never() {
                 Some(result) => result?,
                 None => queued.push(request),
             }
         }
+
         let responses = async {
             let mut result = Ok(());
             for response in queued {
@@ -327,7 +334,8 @@ impl Sql {
         drive(&self.connection, try_join_all(copies).map(Ok)).await?
     }
 
-    /// Runs `begin`, a `COPY … FROM STDIN` and COMMIT in the round trips of the COPY. Returns the number of rows.
+    /// Runs `begin`, a `COPY … FROM STDIN` and COMMIT in the round trips of the COPY. Returns the
+    /// number of rows.
     pub async fn copy_and_commit(
         &self,
         begin: &str,
@@ -397,18 +405,17 @@ impl Sql {
         }))
     }
 
-    /// Runs all of the statements or none, in an open transaction that survives their failure. The inner
-    /// error is theirs.
+    /// Runs all of the statements or none, in an open transaction that survives their failure. The
+    /// inner error is theirs.
     pub async fn attempt(&mut self, statements: &str) -> Result<Result<(), Failure>, Failure> {
         // A syntax error would prevent a savepoint in the same message.
         self.text("SAVEPOINT attempt").await?;
         let result = self.text(statements).await.map(drop);
-        self.text(if result.is_ok() {
-            "RELEASE attempt"
-        } else {
-            "ROLLBACK TO attempt; RELEASE attempt"
-        })
-        .await?;
+        let end = match result {
+            Ok(()) => "RELEASE attempt",
+            Err(_) => "ROLLBACK TO attempt; RELEASE attempt",
+        };
+        self.text(end).await?;
         Ok(result)
     }
 

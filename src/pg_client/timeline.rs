@@ -1,15 +1,15 @@
 //! Notices that a standby has taken a server's place.
 //!
-//! An asynchronous standby may lack the last commits. A process that keeps its state on that server then knows
-//! more than is stored, and must write nothing until it has read that state again.
+//! An asynchronous standby may lack the last commits. A process that keeps its state on that server
+//! then knows more than is stored, and must write nothing until it has read that state again.
 
 use crate::failover::TIMELINE;
 use crate::{Failure, Sql};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The timeline of the first session at a server. Clones share it. It is not part of a configuration's
-/// value, so all are equal.
+/// The timeline of the first session at a server. Clones share it. It is not part of a
+/// configuration's value, so all are equal.
 #[derive(Clone, Debug, Default)]
 pub struct PinnedTimeline(Arc<Timelines>);
 
@@ -32,7 +32,7 @@ impl PinnedTimeline {
     pub async fn check(&self, sql: &Sql) -> Result<(), Failure> {
         let query = format!("{TIMELINE} WHERE NOT pg_catalog.pg_is_in_recovery()");
         let Some(text) = sql.shared_text(&query).await? else {
-            // Its session would outlast a promotion.
+            // A session at a standby would outlast its promotion, and never be checked again.
             return match self.0.first.get() {
                 Some(_) => Err(Failure::connection("the server is a standby")),
                 None => Ok(()),

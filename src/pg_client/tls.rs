@@ -1,13 +1,15 @@
 //! TLS settings for a connection, from libpq's parameters.
 
-use super::certificate::CertificateVerifier;
+use super::certificate::{CertificateVerifier, RootsError};
 use super::parameters::Parameters;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, SupportedProtocolVersion};
-use std::path::Path;
+use std::error::Error;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Whether and how a connection is encrypted.
@@ -30,70 +32,108 @@ pub enum Transport {
     Encrypted,
 }
 
+/// Why the TLS parameters, or the files that they name, cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    #[error("{parameter} {}: {cause}", path.display())]
+    File { parameter: &'static str, path: PathBuf, cause: Box<dyn Error + Send + Sync> },
+    #[error("ssl_min_protocol_version is above ssl_max_protocol_version")]
+    NoProtocolVersion,
+    #[error("sslcertmode=require requires sslcert")]
+    MissingCertificate,
+    #[error("only one of sslcert and sslkey is set; a client certificate requires both")]
+    IncompleteCertificate,
+    #[error("the system has no trusted CAs; specify a file in sslrootcert {}", errors.join("; "))]
+    NoSystemCas { errors: Vec<String> },
+    #[error("the system's CAs: {0}")]
+    SystemCas(RootsError),
+    #[error(transparent)]
+    Rustls(#[from] rustls::Error),
+}
+
+impl TlsError {
+    fn file(
+        parameter: &'static str,
+        path: &Path,
+        cause: impl Error + Send + Sync + 'static,
+    ) -> Self {
+        Self::File { parameter, path: path.to_owned(), cause: Box::new(cause) }
+    }
+}
+
 impl Tls {
-    /// Builds the settings from the connection parameters.
-    ///
-    /// # Errors
-    /// A human-readable message, for example about a file that cannot be read.
-    pub fn new(parameters: &Parameters) -> Result<Self, String> {
+    /// Builds the settings from the connection parameters, and reads the files that they name.
+    pub fn new(parameters: &Parameters) -> Result<Self, TlsError> {
         let transports: &[Transport] = match parameters.ssl_mode() {
             "disable" => &[Transport::Plain],
             "allow" => &[Transport::Plain, Transport::Encrypted],
             "prefer" => &[Transport::TlsIfOffered, Transport::Plain],
             _ => &[Transport::Encrypted],
         };
-        let client = (transports != [Transport::Plain])
-            .then(|| client(parameters).map(Arc::new))
-            .transpose()?;
+        let client = match transports {
+            [Transport::Plain] => None,
+            _ => Some(Arc::new(client_config(parameters)?)),
+        };
         Ok(Self { transports, client, direct: parameters.text("sslnegotiation") == Some("direct") })
     }
 }
 
-fn client(parameters: &Parameters) -> Result<ClientConfig, String> {
+fn client_config(parameters: &Parameters) -> Result<ClientConfig, TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ClientConfig::builder_with_provider(provider.clone())
-        .with_protocol_versions(&versions(parameters)?)
-        .map_err(|e| e.to_string())?
+        .with_protocol_versions(&versions(parameters)?)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier(parameters, provider)?))
         .with_no_client_auth();
-    let sends_certificate = parameters.text("sslcertmode") != Some("disable");
-    if let Some((cert, key)) =
-        sends_certificate.then(|| client_certificate(parameters)).transpose()?.flatten()
-    {
-        let file_error = |parameter: &str, file: &Path, e: &dyn std::fmt::Display| {
-            format!("{parameter} {}: {e}", file.display())
-        };
-        let chain =
-            CertificateDer::pem_file_iter(cert).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-        let chain = chain.map_err(|e| file_error("sslcert", cert, &e))?;
-        let private =
-            PrivateKeyDer::from_pem_file(key).map_err(|e| file_error("sslkey", key, &e))?;
-        let signer = config.crypto_provider().key_provider.load_private_key(private);
-        let signer = signer.map_err(|e| file_error("sslkey", key, &e))?;
-        let certified = rustls::sign::CertifiedKey::new(chain, signer);
-        // Only a definite mismatch is an error: for a version 1 certificate, only the server can
-        // check that the key matches.
-        if let Err(error @ rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) =
-            certified.keys_match()
-        {
-            return Err(file_error("sslcert", cert, &error));
-        }
-        config.client_auth_cert_resolver =
-            Arc::new(rustls::sign::SingleCertAndKey::from(certified));
+
+    if let Some((certificate_file, key_file)) = client_certificate_files(parameters)? {
+        let certified =
+            load_client_certificate(certificate_file, key_file, config.crypto_provider())?;
+        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
     }
+
     config.enable_sni = parameters.text("sslsni") != Some("0");
+    // The server accepts a direct handshake only if it names this protocol.
     if parameters.text("sslnegotiation") == Some("direct") {
         config.alpn_protocols = vec![b"postgresql".to_vec()];
     }
     Ok(config)
 }
 
-fn versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
+fn load_client_certificate(
+    certificate_file: &Path,
+    key_file: &Path,
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, TlsError> {
+    let chain = read_certificates(certificate_file)
+        .map_err(|error| TlsError::file("sslcert", certificate_file, error))?;
+    let key = PrivateKeyDer::from_pem_file(key_file)
+        .map_err(|error| TlsError::file("sslkey", key_file, error))?;
+    let signer = provider
+        .key_provider
+        .load_private_key(key)
+        .map_err(|error| TlsError::file("sslkey", key_file, error))?;
+    let certified = CertifiedKey::new(chain, signer);
+
+    // Only a definite mismatch is an error: for a version 1 certificate, only the server can check
+    // that the key matches.
+    match certified.keys_match() {
+        Err(error @ rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) => {
+            Err(TlsError::file("sslcert", certificate_file, error))
+        }
+        _ => Ok(certified),
+    }
+}
+
+fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
+    CertificateDer::pem_file_iter(file)?.collect()
+}
+
+fn versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVersion>, TlsError> {
     let newest_only = parameters.text("ssl_min_protocol_version") == Some("TLSv1.3");
     let older_only = parameters.text("ssl_max_protocol_version") == Some("TLSv1.2");
     match (newest_only, older_only) {
-        (true, true) => Err("ssl_min_protocol_version is above ssl_max_protocol_version".into()),
+        (true, true) => Err(TlsError::NoProtocolVersion),
         (true, false) => Ok(vec![&TLS13]),
         (false, true) => Ok(vec![&TLS12]),
         (false, false) => Ok(vec![&TLS13, &TLS12]),
@@ -101,16 +141,16 @@ fn versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVer
 }
 
 /// Returns the PEM files of the client certificate (followed by its intermediates) and of its key.
-fn client_certificate(parameters: &Parameters) -> Result<Option<(&Path, &Path)>, String> {
+fn client_certificate_files(parameters: &Parameters) -> Result<Option<(&Path, &Path)>, TlsError> {
+    let mode = parameters.text("sslcertmode");
+    if mode == Some("disable") {
+        return Ok(None);
+    }
     match (parameters.file("sslcert"), parameters.file("sslkey")) {
-        (Some(cert), Some(key)) => Ok(Some((cert, key))),
-        (None, _) if parameters.text("sslcertmode") == Some("require") => {
-            Err("sslcertmode=require requires sslcert".into())
-        }
+        (Some(certificate), Some(key)) => Ok(Some((certificate, key))),
+        (None, _) if mode == Some("require") => Err(TlsError::MissingCertificate),
         (None, None) => Ok(None),
-        _ => {
-            Err("only one of sslcert and sslkey is set; a client certificate requires both".into())
-        }
+        _ => Err(TlsError::IncompleteCertificate),
     }
 }
 
@@ -119,7 +159,7 @@ fn client_certificate(parameters: &Parameters) -> Result<Option<(&Path, &Path)>,
 fn verifier(
     parameters: &Parameters,
     provider: Arc<CryptoProvider>,
-) -> Result<CertificateVerifier, String> {
+) -> Result<CertificateVerifier, TlsError> {
     let root = parameters.file("sslrootcert");
     let verifies = match parameters.ssl_mode() {
         "verify-ca" | "verify-full" => true,
@@ -130,23 +170,21 @@ fn verifier(
     if !verifies {
         return Ok(CertificateVerifier::accept_any(provider));
     }
+
     let check_hostname = parameters.ssl_mode() == "verify-full";
     let Some(root) = root.filter(|path| *path != Path::new("system")) else {
         // Use the system's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
         let found = rustls_native_certs::load_native_certs();
         if found.certs.is_empty() {
             let errors: Vec<String> = found.errors.iter().map(ToString::to_string).collect();
-            return Err(format!(
-                "the system has no trusted CAs; specify a file in sslrootcert {}",
-                errors.join("; ")
-            ));
+            return Err(TlsError::NoSystemCas { errors });
         }
         return CertificateVerifier::new(found.certs, check_hostname, provider)
-            .map_err(|e| format!("the system's CAs: {e}"));
+            .map_err(TlsError::SystemCas);
     };
-    let file_error = |e: &dyn std::fmt::Display| format!("sslrootcert {}: {e}", root.display());
+
     let roots =
-        CertificateDer::pem_file_iter(root).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    CertificateVerifier::new(roots.map_err(|e| file_error(&e))?, check_hostname, provider)
-        .map_err(|e| file_error(&e))
+        read_certificates(root).map_err(|error| TlsError::file("sslrootcert", root, error))?;
+    CertificateVerifier::new(roots, check_hostname, provider)
+        .map_err(|error| TlsError::file("sslrootcert", root, error))
 }

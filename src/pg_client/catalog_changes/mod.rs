@@ -19,14 +19,10 @@ use tokio_postgres::Row;
 pub const WAL: &str = "SELECT pg_catalog.concat_ws(' ', pg_catalog.pg_current_wal_insert_lsn(),
     pg_catalog.pg_postmaster_start_time(), pg_catalog.pg_current_snapshot())";
 
-/// Like [`WAL`], but rows in other tables do not change it. A session may report its statistics seconds after
-/// its commit, unless it asks for more, as `briefly` does. They can also be turned off.
-const CATALOG_WRITES: &str = "SELECT pg_catalog.concat_ws(' ', pg_catalog.pg_postmaster_start_time(),
-    pg_catalog.date_trunc('minute', pg_catalog.now()),
-    CASE WHEN NOT pg_catalog.current_setting('track_counts')::boolean THEN pg_catalog.now() END,
-    (SELECT pg_catalog.sum(pg_catalog.pg_stat_get_tuples_inserted(oid) + pg_catalog.pg_stat_get_tuples_updated(oid)
-        + pg_catalog.pg_stat_get_tuples_deleted(oid))
-    FROM pg_catalog.pg_class WHERE oid < 16384 AND relkind = 'r' AND relname <> 'pg_statistic'))";
+/// Like [`WAL`], but rows in other tables do not change it. A session may report its statistics
+/// seconds after its commit, unless it asks for more, as `briefly` does. They can also be turned
+/// off.
+const CATALOG_WRITES: &str = include_str!("catalog_writes.sql");
 
 /// Reading this many fingerprints takes several milliseconds.
 const LARGE_CATALOG_ENTRIES: usize = 2000;
@@ -36,8 +32,8 @@ const FINGERPRINTS: &str = include_str!("fingerprints.sql");
 /// The query of [`Changes::affected`].
 pub(crate) const AFFECTED: &str = include_str!("affected.sql");
 
-/// The entry for the roles, the extensions, the database's owner and the server's version. Any description may
-/// depend on them.
+/// The entry for the roles, the extensions, the database's owner and the server's version. Any
+/// description may depend on them.
 const GLOBAL: u32 = 0;
 /// The entry for the publications and the event triggers.
 const PUBLICATIONS: u32 = 1;
@@ -70,16 +66,17 @@ pub struct Changes {
 }
 
 impl Fingerprints {
-    /// Returns a query whose result changes when a replica's catalog should be read again. A replica always
-    /// writes WAL, and other sessions' changes of a large catalog may be noticed a little later.
+    /// Returns a query whose result changes when a replica's catalog should be read again. A
+    /// replica always writes WAL, and other sessions' changes of a large catalog may be noticed a
+    /// little later.
     #[must_use]
     pub fn replica_activity(&self) -> &'static str {
         if self.entries.len() < LARGE_CATALOG_ENTRIES { WAL } else { CATALOG_WRITES }
     }
 
     /// Returns what has changed since these were read, if anything has. The objects should be
-    /// described in the same snapshot. Otherwise one that exists only for a moment may be described,
-    /// and leave no trace in the next fingerprints.
+    /// described in the same snapshot. Otherwise one that exists only for a moment may be
+    /// described, and leave no trace in the next fingerprints.
     pub async fn changes(&self, sql: &Sql) -> Result<Option<Changes>, Failure> {
         let known = self.total.unwrap_or(i64::MIN);
         let rows = sql.query_cached(FINGERPRINTS, &[&known]).await?;
@@ -106,6 +103,7 @@ impl Fingerprints {
     /// Returns `None` if the server has omitted them, because they are the known ones.
     fn from_row(row: &Row) -> Result<Option<Self>, Failure> {
         let Some(bytes) = row.try_get::<_, Option<&[u8]>>("entries")? else { return Ok(None) };
+        // Each entry is an OID and a hash, of four bytes each.
         let entry = |&[a, b, c, d, e, f, g, h]: &[u8; 8]| Entry {
             oid: u32::from_be_bytes([a, b, c, d]),
             hash: u32::from_be_bytes([e, f, g, h]),
@@ -126,7 +124,10 @@ fn different(mut old: &[Entry], mut new: &[Entry]) -> Vec<u32> {
         match before.oid.cmp(&after.oid) {
             Ordering::Less => old = old_rest,
             Ordering::Greater => new = new_rest,
-            Ordering::Equal => (old, new) = (old_rest, new_rest),
+            Ordering::Equal => {
+                old = old_rest;
+                new = new_rest;
+            }
         }
     }
     found.extend(old.iter().chain(new).map(|entry| entry.oid));
@@ -162,14 +163,17 @@ impl Changes {
     }
 }
 
-/// Returns these objects and those that depend on them, or `None` if there are more than about `most` of those.
+/// Returns these objects and those that depend on them, or `None` if there are more than about
+/// `most` of those.
 pub async fn with_dependents(
     sql: &Sql,
     objects: &[u32],
     most: u16,
 ) -> Result<Option<Vec<u32>>, Failure> {
     let rows = sql.query_cached(AFFECTED, &[&objects, &i32::from(most)]).await?;
-    Ok(rows.first().map(|row| row.try_get(0)).transpose()?.flatten())
+    let Some(row) = rows.first() else { return Ok(None) };
+    // The only column has no alias, because the query's text is part of the installed triggers.
+    Ok(row.try_get(0)?)
 }
 
 #[cfg(test)]

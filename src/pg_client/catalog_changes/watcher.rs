@@ -1,8 +1,8 @@
 //! Polls a server's catalog for changes.
 //!
-//! Computing the fingerprints reads every catalog row, which takes about 80 ms with 3,000 tables. So all readers of
-//! a server share one [`Watcher`]. Whoever polls makes an [`Observation`], and the others describe their objects
-//! again only if that differs from what they have.
+//! Computing the fingerprints reads every catalog row, which takes about 80 ms with 3,000 tables.
+//! So all readers of a server share one [`Watcher`]. Whoever polls makes an [`Observation`], and
+//! the others describe their objects again only if that differs from what they have.
 
 use super::{FINGERPRINTS, Fingerprints, WAL};
 use crate::triggers::notes::ARE_RELIABLE;
@@ -48,7 +48,9 @@ pub struct Observation {
     commits: String,
 }
 
-/// Clones share their observations. It is not part of a configuration's value, so all are equal.
+/// The latest observation of a server's catalog, which clones share.
+///
+/// All watchers compare as equal, so that one does not make two configurations differ.
 #[derive(Clone, Default)]
 pub struct Watcher(Arc<Mutex<State>>);
 
@@ -75,19 +77,21 @@ impl fmt::Debug for Watcher {
 }
 
 impl Watcher {
-    /// Makes later observations cover the roles. That needs more catalogs, which an administrator may have closed.
+    /// Makes later observations cover the roles. That needs more catalogs, which an administrator
+    /// may have closed.
     pub fn include_roles(&self) {
         self.0.lock().includes_roles = true;
     }
 
-    /// Begins a transaction and observes the catalog in its snapshot, in one round trip. The caller describes
-    /// the changed objects in that transaction, and ends it.
+    /// Begins a transaction and observes the catalog in its snapshot, in one round trip. The caller
+    /// describes the changed objects in that transaction, and ends it.
     pub async fn begin(&self, sql: &Sql) -> Result<Arc<Observation>, Failure> {
         let began_at = Instant::now();
         let last = self.0.lock().last.clone();
         let query = if self.0.lock().includes_roles { &WITH_ROLES } else { &WITHOUT_ROLES };
         let known = last.as_ref().map(|last| last.fingerprints.clone()).unwrap_or_default();
-        // With parameters instead of settings, the server would plan the query again for its first five executions.
+        // With parameters instead of settings, the server would plan the query again for its first
+        // five executions.
         let begin = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ;
              SET LOCAL untorn.known_total = '{}'; SET LOCAL untorn.known_commits = {}",
@@ -115,6 +119,7 @@ impl Watcher {
             commits: row.try_get("commits")?,
         });
         let mut state = self.0.lock();
+        // Another reader may have made a later observation meanwhile.
         if state.last.as_ref().is_none_or(|last| last.began_at <= began_at) {
             state.last = Some(Arc::clone(&observation));
             state.confirmed_at = Some(Instant::now());

@@ -1,7 +1,7 @@
 use super::*;
 
 fn parse(url: &str) -> Result<Parameters, String> {
-    Parameters::from_url(url, &|_| None)
+    Parameters::from_url(url, &|_| None).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -54,6 +54,7 @@ fn errors_do_not_contain_the_password() {
         let error = parse(url).err().unwrap_or_else(|| panic!("{url} was accepted"));
         assert!(!error.contains("secret") && !error.contains("pass@"), "{url}: {error}");
     }
+
     for (url, expected) in [
         ("postgres://u@h/d?sslmode=maybe", "maybe"),
         ("postgres://u@h/d?require_auth=oauth", "require_auth"),

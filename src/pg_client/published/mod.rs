@@ -1,16 +1,17 @@
 //! The query that describes published tables, each in one JSON entry.
 //!
-//! untorn runs it to read a publication, and the event triggers to put the changed tables' entries into
-//! their notes. So both describe a table alike. It needs the settings of untorn's sessions.
+//! untorn runs it to read a publication, and the event triggers to put the changed tables' entries
+//! into their notes. So both describe a table alike. It needs the settings of untorn's sessions.
 
 use crate::column_types;
 use crate::triggers::{REWRITE_TRIGGER, generated};
 use std::sync::LazyLock;
 
-/// The longest value of old rows that the transaction log stores. A table with a longer one is copied.
+/// The longest value of old rows that the transaction log stores. A table with a longer one is
+/// copied.
 const VALUE_BYTES_MAX: usize = 8192;
-/// The most bytes of one enum's labels that the transaction log stores with each table that uses it.
-/// Renaming a label of a larger one needs a copy.
+/// The most bytes of one enum's labels that the transaction log stores with each table that uses
+/// it. Renaming a label of a larger one needs a copy.
 const LABEL_BYTES_MAX: usize = 4096;
 
 /// The built-in types whose values are the names of objects, and their arrays.
@@ -22,8 +23,8 @@ pub const NAMING_TYPES: [u32; 24] = [
 /// Describes the keys of the table `c` in the schema `n`.
 pub const KEYS: &str = include_str!("keys.sql");
 
-/// Whether the publication `$1` sends whole tables under their own names. A later version of PostgreSQL may have
-/// rules that `members.sql` does not know.
+/// Whether the publication `$1` sends whole tables under their own names. A later version of
+/// PostgreSQL may have rules that `members.sql` does not know.
 pub(crate) const IS_PLAIN: &str = "EXISTS (
     SELECT FROM pg_catalog.pg_publication b WHERE pubname = $1 AND NOT pubviaroot
         AND pg_catalog.current_setting('server_version_num')::int < 190000
@@ -54,6 +55,8 @@ fn as_text(members: &str) -> String {
     format!("SELECT entry::text FROM (\n{}) entries", entries(members))
 }
 
+/// Assembles the query for the tables that the query `members` returns. Its text is hashed into
+/// [`crate::triggers::entries_format`], so any change makes the installed triggers' notes outdated.
 fn entries(members: &str) -> String {
     let naming_types = NAMING_TYPES.map(|id| id.to_string()).join(",");
     include_str!("entries.sql")

@@ -1,8 +1,9 @@
 //! Generated columns in the publication that `untorn init` creates.
 //!
-//! Since PostgreSQL 18, a table with REPLICA IDENTITY FULL rejects updates unless its generated columns
-//! are published. But the replica must keep computing them itself, or it could not after a promotion. So
-//! they are published, and a comment on the publication tells the daemon to ignore them.
+//! Since PostgreSQL 18, a table with REPLICA IDENTITY FULL rejects updates unless its generated
+//! columns are published. But the replica must keep computing them itself, or it could not after a
+//! promotion. So they are published, and a comment on the publication tells the daemon to ignore
+//! them.
 
 use crate::{Failure, Sql, literal, quote};
 
@@ -14,8 +15,8 @@ pub fn are_ignored() -> String {
     format!("EXISTS (SELECT {})", comment())
 }
 
-/// Returns an expression for the `xmin` of the publication `b`, as if [`publish_sql`] had not changed it.
-/// Any other change of its options causes a copy of all tables.
+/// Returns an expression for the `xmin` of the publication `b`, as if [`publish_sql`] had not
+/// changed it. Any other change of its options causes a copy of all tables.
 #[must_use]
 pub fn options_version() -> String {
     format!(
@@ -31,8 +32,8 @@ fn comment() -> String {
     )
 }
 
-/// Returns the statements that publish them, if the server needs that. They must run in one transaction.
-/// A publication that does not exist is about to be created for all tables.
+/// Returns the statements that publish them, if the server needs that. They must run in one
+/// transaction. A publication that does not exist is about to be created for all tables.
 pub async fn publish_sql(sql: &mut Sql, publication: &str) -> Result<Option<String>, Failure> {
     let query = format!(
         "SELECT pg_catalog.concat('{COMMENT}', '; its other options are those of transaction ' || b.xmin)

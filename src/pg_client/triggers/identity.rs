@@ -1,25 +1,27 @@
-//! Chooses replica identities. The server rejects UPDATE and DELETE on a published table that has none.
+//! Chooses replica identities. The server rejects UPDATE and DELETE on a published table that has
+//! none.
 //!
-//! Such a table gets FULL, and DEFAULT again once it has a primary key. `USING INDEX` is never chosen,
-//! because it would make a later `DROP NOT NULL` fail. A key with a generated column does not count,
-//! because untorn does not read such columns.
+//! Such a table gets FULL, and DEFAULT again once it has a primary key. `USING INDEX` is never
+//! chosen, because it would make a later `DROP NOT NULL` fail. A key with a generated column does
+//! not count, because untorn does not read such columns.
 //!
-//! One query, `identity.sql`, decides for the event trigger, for `untorn init` and for the status. It must
-//! run with an empty `search_path`. It also records the user's identity, which [`marked`] reads for
-//! `untorn uninstall`.
+//! One query, `identity.sql`, decides for the event trigger, for `untorn init` and for the status.
+//! It must run with an empty `search_path`. It also records the user's identity, which [`marked`]
+//! reads for `untorn uninstall`.
 
 use crate::{Failure, Sql, literal};
 
-/// Tells untorn's identity from a user's. It is a comment on the table's array type, which is transactional,
-/// survives a crash, disappears with the table, and is neither published nor dumped. `FULL` or `DEFAULT`
-/// follows.
+/// Tells untorn's identity from a user's. It is a comment on the table's array type, which is
+/// transactional, survives a crash, disappears with the table, and is neither published nor dumped.
+/// `FULL` or `DEFAULT` follows.
 const MARK: &str = "untorn set REPLICA IDENTITY ";
-/// Continues a mark, and is followed by the user's identity, unless that is `DEFAULT`. An index is named,
-/// because `REINDEX CONCURRENTLY` changes its OID.
+/// Continues a mark, and is followed by the user's identity, unless that is `DEFAULT`. An index is
+/// named, because `REINDEX CONCURRENTLY` changes its OID.
 const INSTEAD: &str = " instead of ";
 
-/// Whether the running ALTER TABLE may ask for the identity that the table has. That changes nothing in the
-/// catalog, so only the statement's text shows it. A false match merely keeps that identity.
+/// Whether the running ALTER TABLE may ask for the identity that the table has. That changes
+/// nothing in the catalog, so only the statement's text shows it. A false match merely keeps that
+/// identity.
 const IS_REQUESTED: &str = r#"EXISTS (
             SELECT FROM string_to_table(lower((callers || ';' || current_query()) COLLATE "C"), ';') AS statement
             WHERE strpos(statement, lower(clause)) > 0 AND statement ~ ('identity[[:space:]]+' || lower(clause))
@@ -69,7 +71,8 @@ pub async fn unsuitable_among(
     examine(sql, publication, LACKS_STORED, oids).await
 }
 
-/// Like [`unsuitable`], as if the publication had its [generated columns](super::generated) already.
+/// Like [`unsuitable`], as if the publication had its [generated columns](super::generated)
+/// already.
 pub async fn planned(sql: &Sql, publication: &str) -> Result<Vec<Unsuitable>, Failure> {
     examine(sql, publication, "false", None).await
 }
@@ -84,15 +87,16 @@ async fn examine(
         query("c.oid >= 16384 AND ($1::oid[] IS NULL OR c.oid = ANY ($1))", lacks_stored, "false")
             .replace(":publication", &literal(publication));
     let query = format!(
-        "SELECT name, is_rejected, CASE WHEN NOT is_unfixable THEN fix END, oid FROM ({all}) t
+        "SELECT name, is_rejected, CASE WHEN NOT is_unfixable THEN fix END AS fix, oid
+         FROM ({all}) t
          WHERE is_rejected OR fix <> '' ORDER BY name"
     );
     let table = |row: &tokio_postgres::Row| {
         Ok(Unsuitable {
-            table: row.try_get(0)?,
-            is_rejected: row.try_get(1)?,
-            fix: row.try_get(2)?,
-            oid: row.try_get(3)?,
+            table: row.try_get("name")?,
+            is_rejected: row.try_get("is_rejected")?,
+            fix: row.try_get("fix")?,
+            oid: row.try_get("oid")?,
         })
     };
     sql.query_cached(&query, &[&oids]).await?.iter().map(table).collect()

@@ -1,10 +1,10 @@
-//! The event triggers at a source. They keep a replica [`identity`] on every published table, and write
-//! [`notes`], which are logical messages, into each transaction that changes the schema. A statement that
-//! rewrites a table also writes a note with that table's OID, which `VACUUM FULL`, `CLUSTER` and pg_repack
-//! do not.
+//! The event triggers at a source. They keep a replica [`identity`] on every published table, and
+//! write [`notes`], which are logical messages, into each transaction that changes the schema. A
+//! statement that rewrites a table also writes a note with that table's OID, which `VACUUM FULL`,
+//! `CLUSTER` and pg_repack do not.
 //!
-//! The triggers' schema contains only functions, with privileges granted only to PUBLIC. So it is not
-//! published, any role can dump it, and the dump can be restored on any server.
+//! The triggers' schema contains only functions, with privileges granted only to PUBLIC. So it is
+//! not published, any role can dump it, and the dump can be restored on any server.
 
 pub mod generated;
 pub mod identity;
@@ -16,13 +16,19 @@ use crate::{Failure, Sql, literal, quote};
 use notes::{DEFINITIONS_BYTES_MAX, DEFINITIONS_NOTE, DROP_NOTE, REWRITE_NOTE, Signer};
 use sha2::{Digest, Sha256};
 use std::sync::LazyLock;
+use tokio_postgres::types::Type;
 
-/// Followed by untorn's role, it names the triggers' schema, and is the prefix of their messages.
+/// How the names of the triggers end. Each begins with the name of their schema.
+const TRIGGERS: [&str; 5] = ["ddl", "drop", "rewrite", "identity_ddl", "identity_drop"];
+
+/// How the name of the triggers' schema and the prefix of their messages begin. untorn's role
+/// follows.
 pub const PREFIX: &str = "untorn_notes_";
-/// An expression for the name of the trigger that writes notes about rewrites for the session's role.
+/// An expression for the name of the trigger that writes notes about rewrites for the session's
+/// role.
 pub const REWRITE_TRIGGER: &str = "('untorn_notes_' || session_user || '_rewrite')::name";
-/// The roles that may create event triggers: superusers, and the administrators of hosted services. A
-/// replica also has such a service's roles if a source has them, but without their privileges.
+/// The roles that may create event triggers: superusers, and the administrators of hosted services.
+/// A replica also has such a service's roles if a source has them, but without their privileges.
 pub const ADMINISTRATORS: &str = "SELECT r.oid FROM pg_catalog.pg_roles r WHERE rolsuper OR EXISTS (
     SELECT FROM pg_catalog.pg_roles g
     WHERE CASE WHEN g.rolname ~ '^(rds_superuser|(cloudsql|alloydb|neon_)superuser|azure_pg_admin)$'
@@ -30,8 +36,8 @@ pub const ADMINISTRATORS: &str = "SELECT r.oid FROM pg_catalog.pg_roles r WHERE 
             AND pg_catalog.starts_with(pg_catalog.shobj_description(g.oid, 'pg_authid'), 'created by untorn') IS NOT TRUE
         ELSE g.rolname = 'supabase_admin' AND g.rolsuper AND r.rolname = 'postgres' END)";
 
-/// A statement that affects more objects is not described, because that would delay it noticeably. A
-/// table counts with its indexes, constraints, defaults and types.
+/// A statement that affects more objects is not described, because that would delay it noticeably.
+/// A table counts with its indexes, constraints, defaults and types.
 const UNITS_MAX: usize = 300;
 /// The settings with which a catalog query uses indexes, whatever the user has set.
 const PLAN_SETTINGS: &str = "\n    SET enable_seqscan = off SET enable_indexscan = on SET enable_nestloop = on \
@@ -57,18 +63,21 @@ impl DescribeQuery {
     }
 }
 
-/// Returns a text that is different in a version of untorn that describes a published table differently.
+/// Returns a text that is different in a version of untorn that describes a published table
+/// differently.
 #[must_use]
 pub fn entries_format() -> &'static str {
     static FORMAT: LazyLock<String> = LazyLock::new(|| digest(&[PLAIN_ENTRIES.as_str(), IS_PLAIN]));
     &FORMAT
 }
 
+/// Returns the first 16 hexadecimal digits of the texts' SHA-256.
 fn digest(texts: &[&str]) -> String {
-    let bytes = Sha256::digest(texts.concat()).into_iter().take(8);
-    format!("{:016x}", bytes.fold(0, |all: u64, byte| all << 8 | u64::from(byte)))
+    let hash = Sha256::digest(texts.concat());
+    hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 
+/// Whether a role's triggers are installed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum State {
     Current,
@@ -89,33 +98,26 @@ pub struct Triggers {
 }
 
 impl Triggers {
-    /// Ignores a schema that no administrator created, because its owner could run code in this session.
+    /// Reads the state of a role's triggers. A schema that no administrator created is ignored,
+    /// because its owner could run code in this session.
     pub async fn read(sql: &Sql, role: &str) -> Result<Self, Failure> {
-        let query = format!(
-            "SELECT EXISTS (SELECT FROM pg_catalog.pg_class WHERE relname = 'secret' AND relnamespace = n.oid),
-                (SELECT pg_catalog.count(*) FROM pg_catalog.pg_event_trigger WHERE evtenabled = 'A'
-                    AND n.oid = (SELECT pronamespace FROM pg_catalog.pg_proc WHERE oid = evtfoid)),
-                (SELECT pg_catalog.substring(prosrc, '[-0-9a-f]{{36}}') FROM pg_catalog.pg_proc
-                 WHERE proname = 'write_note' AND pronamespace = n.oid),
-                (SELECT pg_catalog.substring(prosrc, 'format [0-9a-f]{{16}}') FROM pg_catalog.pg_proc
-                 WHERE proname = 'definitions' AND pronamespace = n.oid)
-             FROM pg_catalog.pg_namespace n WHERE nspname = {} AND nspowner IN ({ADMINISTRATORS})",
-            literal(&format!("{PREFIX}{role}"))
-        );
-        let mut triggers =
-            Self { role: role.to_owned(), state: State::Missing, token: None, format: None };
-        if let Some([has_view, enabled, token, format]) =
-            sql.rows(&query).await?.first().map(Vec::as_slice)
-        {
-            triggers.token.clone_from(token);
-            triggers.format.clone_from(format);
-            triggers.state = match (has_view.as_deref(), enabled.as_deref()) {
-                (Some("t"), _) => State::Outdated,
-                (_, Some("5")) => State::Current,
-                _ => State::Incomplete,
-            };
-        }
-        Ok(triggers)
+        let query = include_str!("state.sql").replace(":administrators", ADMINISTRATORS);
+        let schema = format!("{PREFIX}{role}");
+        let rows = sql.query_typed(&query, &[(&schema, Type::TEXT)]).await?;
+        let role = role.to_owned();
+        let Some(row) = rows.first() else {
+            return Ok(Self { role, state: State::Missing, token: None, format: None });
+        };
+
+        let enabled_triggers: i64 = row.try_get("enabled_triggers")?;
+        let state = if row.try_get("is_outdated")? {
+            State::Outdated
+        } else if enabled_triggers == TRIGGERS.len() as i64 {
+            State::Current
+        } else {
+            State::Incomplete
+        };
+        Ok(Self { role, state, token: row.try_get("token")?, format: row.try_get("format")? })
     }
 
     fn schema(&self) -> String {
@@ -126,9 +128,10 @@ impl Triggers {
     pub async fn signer(&self, sql: &mut Sql) -> Result<Signer, Failure> {
         let mut signer = Signer { token: self.token(sql).await?, key: None };
         if self.format.is_some() {
-            let rows =
-                sql.query(&format!("SELECT {}.signing_key()", quote(&self.schema())), &[]).await?;
-            signer.key = rows.first().map(|row| row.try_get(0)).transpose()?.flatten();
+            let query = format!("SELECT {}.signing_key() AS key", quote(&self.schema()));
+            if let Some(row) = sql.query(&query, &[]).await?.first() {
+                signer.key = row.try_get("key")?;
+            }
         }
         Ok(signer)
     }
@@ -141,22 +144,25 @@ impl Triggers {
         sql.text(&format!("SET LOCAL lock_timeout = '100ms'; TABLE {schema}.secret")).await
     }
 
-    /// Returns the SQL with which the session's user creates or replaces them. The role's name must need
-    /// no quotes.
+    /// Returns the SQL with which the session's user creates or replaces them. The role's name must
+    /// need no quotes.
     pub async fn install_sql(
         &self,
         sql: &mut Sql,
         publication: &str,
         describe: &DescribeQuery,
     ) -> Result<String, Failure> {
-        // The notes in a backlog stay valid. An old view cannot be read if it was restored without data.
+        // The notes in a backlog stay valid. An old view cannot be read if it was restored without
+        // data.
         let token = match self.token(sql).await {
             Ok(Some(token)) => token,
             _ => sql.text("SELECT pg_catalog.gen_random_uuid()").await?.unwrap_or_default(),
         };
+
         // Another administrator may not alter every table, but whoever runs DDL on a table may.
         let is_superuser = sql.text("SHOW is_superuser").await?.as_deref() == Some("on");
         let rewritten_columns = include_str!("rewritten_columns.sql").trim_end();
+        // The order matters, because some of the inserted texts have placeholders of their own.
         Ok(include_str!("install.sql")
             .trim_end()
             .replace(":definitions", include_str!("definitions.sql").trim_end())
@@ -188,8 +194,7 @@ impl Triggers {
     #[must_use]
     pub fn disable_sql(&self) -> String {
         let schema = self.schema();
-        let names = ["ddl", "drop", "rewrite", "identity_ddl", "identity_drop"];
-        names.map(|name| format!("ALTER EVENT TRIGGER {schema}_{name} DISABLE;")).join("\n")
+        TRIGGERS.map(|name| format!("ALTER EVENT TRIGGER {schema}_{name} DISABLE;")).join("\n")
     }
 
     /// Stops the notes. The other triggers disappear with the publication.

@@ -1,25 +1,28 @@
 //! The notes that the event triggers write, and how to tell them from an application's messages.
 //!
-//! Each DDL statement writes a **mark**, which is the triggers' token. The token is no secret: a forged
-//! mark only makes untorn read the catalog, and any role can cause that with DDL that needs no privilege.
+//! Each DDL statement writes a **mark**, which is the triggers' token. The token is no secret: a
+//! forged mark only makes untorn read the catalog, and any role can cause that with DDL that needs
+//! no privilege.
 //!
-//! Most statements also write the new **definitions** of what they changed. The replica runs those, so
-//! they are signed. The key is derived from the password verifier of untorn's role, which is the one
-//! secret that needs no object of its own. A table or a sequence would make other roles' dumps fail.
+//! Most statements also write the new **definitions** of what they changed. The replica runs those,
+//! so they are signed. The key is derived from the password verifier of untorn's role, which is the
+//! one secret that needs no object of its own. A table or a sequence would make other roles' dumps
+//! fail.
 
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::coordinator::RewriteNote;
 
-/// Followed by a table's OID, it is the note that a statement has rewritten that table.
+/// Begins the note that a statement has rewritten a table. The table's OID follows, and
 /// `rewritten_columns.sql` appends which columns may have changed.
 pub const REWRITE_NOTE: &str = "rewrite ";
-/// Begins the note that a statement has dropped a column: see [`untorn_core::coordinator::DropNote`].
+/// Begins the note that a statement has dropped a column: see
+/// [`untorn_core::coordinator::DropNote`].
 pub const DROP_NOTE: &str = "dropped ";
-/// Followed by a signature and JSON, it is a note with definitions.
+/// Begins a note with definitions. A signature and JSON follow.
 pub(super) const DEFINITIONS_NOTE: &str = "define ";
-/// The triggers write no longer definitions.
+/// The size above which the triggers omit a statement's definitions.
 pub(super) const DEFINITIONS_BYTES_MAX: usize = 1 << 20;
 
 /// A token is a UUID.
@@ -28,15 +31,17 @@ const SIGNATURE_BYTES: usize = 32;
 /// How many different tokens are kept of one transaction. At most one is genuine.
 const TOKENS_MAX: usize = 64;
 
-/// Whether the session's role has triggers that mark every DDL statement, and no other role can read the
-/// key. Roles that could take a base backup or become a superuser do not count.
+/// Whether the session's role has triggers that mark every DDL statement, and no other role can
+/// read the key. Roles that could take a base backup or become a superuser do not count.
 pub const ARE_RELIABLE: &str = "(SELECT pg_catalog.count(*) = 2 FROM pg_catalog.pg_event_trigger
-        WHERE evtname IN (('untorn_notes_' || session_user || '_ddl')::name, ('untorn_notes_' || session_user || '_drop')::name)
+        WHERE evtname IN (('untorn_notes_' || session_user || '_ddl')::name,
+            ('untorn_notes_' || session_user || '_drop')::name)
             AND evtenabled = 'A')
     AND NOT EXISTS (SELECT FROM pg_catalog.pg_roles r, pg_catalog.unnest(ARRAY(
             SELECT oid FROM pg_catalog.pg_roles WHERE NOT rolsuper AND (rolname = 'pg_read_server_files'
                 OR pg_catalog.has_column_privilege(oid, 'pg_catalog.pg_authid', 'rolpassword', 'SELECT')
-                OR pg_catalog.has_column_privilege(oid, 'pg_catalog.pg_shadow', 'passwd', 'SELECT')))) AS reader
+                OR pg_catalog.has_column_privilege(oid, 'pg_catalog.pg_shadow', 'passwd', 'SELECT')))
+        ) AS reader
         WHERE r.rolcanlogin AND NOT r.rolsuper AND NOT r.rolreplication AND r.rolname <> session_user
             AND pg_catalog.pg_has_role(r.oid, reader, 'MEMBER'))";
 
@@ -52,7 +57,7 @@ pub struct Signer {
 pub struct Notes {
     /// How often each token occurs.
     marks: BTreeMap<Bytes, usize>,
-    /// With their signatures.
+    /// The definitions, each still preceded by its signature.
     definitions: Vec<Bytes>,
     bytes: usize,
     /// Whether definitions were discarded, or may belong to a statement that was rolled back.
@@ -89,7 +94,9 @@ impl Notes {
     }
 
     pub fn discard_definitions(&mut self) {
-        (self.definitions, self.bytes, self.is_unreliable) = (Vec::new(), 0, true);
+        self.definitions = Vec::new();
+        self.bytes = 0;
+        self.is_unreliable = true;
     }
 
     /// Whether no message may have been a mark.
@@ -104,6 +111,7 @@ impl Notes {
         self.bytes
     }
 
+    /// Counts the transaction's DDL statements by their marks.
     fn statements(&self, signer: &Signer) -> usize {
         let marks = signer.token.as_ref().and_then(|token| self.marks.get(token.as_bytes()));
         marks.copied().unwrap_or_default()
