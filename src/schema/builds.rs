@@ -1,8 +1,12 @@
 //! Creates the indexes and constraints of large tables outside a migration's transaction.
+//!
+//! All rows wait for a migration, so it leaves these objects out. They are then created with
+//! `CONCURRENTLY`, or added as `NOT VALID` and validated, while replication continues.
 
 use crate::describe::Describer;
 use crate::ledger::Ledger;
 use crate::migrate::is_transient;
+use crate::object::Id;
 use crate::steps::Build;
 use std::collections::BTreeMap;
 use tokio_postgres::error::SqlState;
@@ -37,19 +41,30 @@ pub async fn build(
                 SqlState::from_code(&failure.code),
                 SqlState::DUPLICATE_TABLE | SqlState::DUPLICATE_OBJECT
             ) {
-                // This fails if nothing was left.
+                // The cleanup fails if the build has left nothing behind.
                 run_build_step(sql, cleanup, waiter).await.ok();
             }
             failures.insert(id, failure.message);
             break;
         }
     }
+    record_results(sql, describer, builds, &failures).await
+}
+
+/// Stores in the ledger why builds have failed, and how the replica spells the new objects.
+async fn record_results(
+    sql: &mut Sql,
+    describer: &mut Describer,
+    builds: &[Build],
+    failures: &BTreeMap<&Id, String>,
+) -> Result<(), Failure> {
     sql.text("SET lock_timeout = 0; BEGIN; SELECT FROM untorn.progress FOR UPDATE").await?;
     let tables = builds.iter().map(|build| build.id.top_name()).collect();
     let mut ledger = Ledger::load(sql, Some(&tables)).await?;
     for Build { id, .. } in builds {
         ledger.entries.entry(id.clone()).or_default().failure = failures.get(id).cloned();
     }
+
     let built = builds.iter().filter(|build| !failures.contains_key(&build.id));
     let built: Vec<_> = built.map(|build| (&build.id, &build.object)).collect();
     let replica = describer.describe(sql).await?;
@@ -58,7 +73,8 @@ pub async fn build(
         &built,
     );
     ledger.save(sql).await?;
-    sql.text("COMMIT").await.map(drop)
+    sql.text("COMMIT").await?;
+    Ok(())
 }
 
 async fn run_build_step(

@@ -1,34 +1,37 @@
 //! One server's schema, divided into units that are described and compared separately.
 //!
 //! A unit is a table, view, sequence, type, function or another object that has an OID of its own,
-//! with everything that belongs to it. The roles form the unit 0. Two descriptions of a server share
-//! the units that have not changed, so comparing them reads no definition.
+//! with everything that belongs to it. The roles form the unit 0. Two descriptions of a server
+//! share the units that have not changed, so comparing them reads no definition.
 
 use crate::object::{Id, Kind, Object, Schema};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// By server name.
+/// The sources' catalogs, by server name.
 pub type SourceCatalogs = BTreeMap<String, Arc<Catalog>>;
 
+/// The number of the unit that has the roles. No object has this OID.
 pub(crate) const ROLES: u32 = 0;
 
+/// An object with an OID of its own, and the objects that belong to it.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Unit {
-    /// `None` for the kinds of which a database has few. Those are part of every migration.
+    /// The main object's name, or `None` for the kinds of which a database has few. Those are part
+    /// of every migration.
     pub(crate) name: Option<String>,
     pub(crate) objects: Schema,
 }
 
 impl Unit {
     fn new(objects: Schema) -> Self {
-        let name =
-            match Vec::from_iter(objects.children("").filter(|(id, _)| id.kind != Kind::Other))[..]
-            {
-                [(id, _)] if id.kind.is_numerous() => Some(id.name.clone()),
-                _ => None,
-            };
+        let top_level: Vec<_> =
+            objects.children("").filter(|(id, _)| id.kind != Kind::Other).collect();
+        let name = match top_level[..] {
+            [(id, _)] if id.kind.is_numerous() => Some(id.name.clone()),
+            _ => None,
+        };
         Self { name, objects }
     }
 
@@ -39,7 +42,7 @@ impl Unit {
 
     /// The names under which the ledger has its objects.
     pub(crate) fn top_names(&self) -> impl Iterator<Item = &str> {
-        self.objects.0.keys().map(Id::top_name)
+        self.objects.ids().map(Id::top_name)
     }
 }
 
@@ -47,6 +50,7 @@ impl Unit {
 #[derive(Serialize, Deserialize)]
 pub struct StoredUnit(Vec<(Id, Object)>);
 
+/// The description of one server's database. Clones share their units.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Catalog {
     /// By OID.
@@ -65,6 +69,7 @@ impl Catalog {
         for (oid, id, object) in objects {
             described.entry(oid).or_default().0.insert(id, object);
         }
+
         match oids {
             None => self.units.retain(|oid, _| described.contains_key(oid)),
             Some(oids) => {
@@ -73,6 +78,8 @@ impl Catalog {
                 }
             }
         }
+
+        // An unchanged unit keeps its `Arc`, so that comparing it takes only its address.
         for (oid, objects) in described {
             if self.units.get(&oid).is_none_or(|known| known.objects != objects) {
                 self.units.insert(oid, Arc::new(Unit::new(objects)));

@@ -1,4 +1,5 @@
-//! Has Citus distribute the tables that a migration has created.
+//! Distributes the tables that a migration has created, if the replica is a Citus coordinator.
+//! `distribution` decides where each table belongs.
 
 use crate::distribution::{Distributed, Place};
 use crate::migrate::attempt;
@@ -7,23 +8,27 @@ use crate::scope::Sources;
 use std::collections::BTreeSet;
 use untorn_pg_client::{Failure, Sql, citus_version, literal};
 
-/// Of the tables $1, with NULL unless Citus manages one. A partition is distributed with its parent.
+/// Returns whether each of the tables `$1` is spread, or NULL unless Citus manages it. Partitions
+/// are omitted, because they are distributed with their parents.
 const PLACES: &str =
     "SELECT name, partmethod <> 'n' AS is_spread FROM pg_catalog.unnest($1::text[]) AS name
     JOIN pg_catalog.pg_class c ON c.oid = pg_catalog.to_regclass(name) AND NOT relispartition
     LEFT JOIN pg_catalog.pg_dist_partition ON logicalrelid = c.oid";
 
-/// With more rows, a table's indexes are built concurrently. Its size on the coordinator says nothing.
+/// With more rows, a table's indexes are built concurrently. Its size on the coordinator says
+/// nothing.
 const SMALL_TABLE_ROWS: usize = 5000;
 
 /// A table that is not where its definition would put it.
 pub(crate) struct Misplaced {
     pub(crate) id: Id,
-    /// If so, all its rows must pass through the coordinator, which is an operator's decision.
+    /// Whether Citus manages it already. To move it, all its rows must pass through the
+    /// coordinator, which is an operator's decision.
     pub(crate) is_managed: bool,
     pub(crate) statement: String,
 }
 
+/// Returns the selected tables that are in the wrong place, in the order in which to move them.
 pub(crate) async fn misplaced(
     sql: &Sql,
     sources: &Sources,
@@ -40,19 +45,18 @@ pub(crate) async fn misplaced(
             "replica.distribution_column needs several replica servers, or Citus on this one",
         ));
     }
-    let names = Vec::from_iter(
-        replica
-            .of_kind("", Kind::Table)
-            .filter(|(id, _)| sources.selection.covers(id))
-            .map(|(id, _)| &id.name),
-    );
+
+    let names: Vec<_> = replica
+        .of_kind("", Kind::Table)
+        .filter(|(id, _)| sources.selection.covers(id))
+        .map(|(id, _)| &id.name)
+        .collect();
     let rows = sql.query_cached(PLACES, &[&names]).await?;
-    let rules = Vec::from_iter(
-        sources
-            .catalogs
-            .values()
-            .filter_map(|catalog| Distributed::new(catalog, &sources.selection)),
-    );
+    let rules: Vec<_> = sources
+        .catalogs
+        .values()
+        .filter_map(|catalog| Distributed::new(catalog, &sources.selection))
+        .collect();
     let mut tables = Vec::new();
     for row in &rows {
         let name: &str = row.try_get("name")?;
@@ -62,12 +66,14 @@ pub(crate) async fn misplaced(
             Some(true) => Place::Spread,
         };
         let wanted = rules.iter().filter_map(|rule| rule.place(name)).min();
-        tables.extend(
-            wanted
-                .filter(|wanted| *wanted != actual)
-                .map(|wanted| (wanted, name, actual != Place::Coordinator)),
-        );
+        if let Some(wanted) = wanted
+            && wanted != actual
+        {
+            let is_managed = actual != Place::Coordinator;
+            tables.push((wanted, name, is_managed));
+        }
     }
+
     // Reference tables come first, because the others may have foreign keys to them.
     tables.sort_unstable();
     let describe = |(wanted, name, is_managed): (Place, &str, bool)| {
@@ -100,42 +106,43 @@ pub(crate) async fn large_tables(
             && replica.has(&Id::table(&id.parent))
     };
     let mut large = BTreeSet::new();
-    for table in BTreeSet::from_iter(goal.0.keys().filter(is_new_index).map(|id| &id.parent)) {
-        if !replica.is_partitioned(table)
-            && sql
-                .text(&format!("SELECT true FROM {table} OFFSET {SMALL_TABLE_ROWS} LIMIT 1"))
-                .await?
-                .is_some()
-        {
+    for table in BTreeSet::from_iter(goal.ids().filter(is_new_index).map(|id| &id.parent)) {
+        if replica.is_partitioned(table) {
+            continue;
+        }
+        let probe = format!("SELECT true FROM {table} OFFSET {SMALL_TABLE_ROWS} LIMIT 1");
+        if sql.text(&probe).await?.is_some() {
             large.insert(table.clone());
         }
     }
     Ok(large)
 }
 
-/// A table that Citus rejects stays on the coordinator, and the next migration tries again. That one succeeds if the cause
-/// was that the table has a sequence and also uses a type or schema from the same transaction.
+/// Distributes the tables that are still on the coordinator.
+///
+/// A table that Citus rejects stays on the coordinator, and the next migration tries again. That
+/// one succeeds if the cause was that the table has a sequence and also uses a type or schema from
+/// the same transaction.
 pub(crate) async fn distribute(
     sql: &mut Sql,
     sources: &Sources,
     replica: &Schema,
 ) -> Result<(), Failure> {
-    let tables = misplaced(sql, sources, replica).await?;
-    for Misplaced { id: Id { name, .. }, statement, .. } in
-        tables.into_iter().filter(|table| !table.is_managed)
-    {
+    for table in misplaced(sql, sources, replica).await? {
+        if table.is_managed {
+            continue;
+        }
+        let name = &table.id.name;
         let has_rows = sql.text(&format!("SELECT true FROM {name} LIMIT 1")).await?.is_some();
-        if attempt(sql, &statement).await?.is_ok() && has_rows {
-            // Citus has copied them to the shards. A later constraint would still be checked against these.
-            attempt(
-                sql,
-                &format!(
-                    "SELECT pg_catalog.truncate_local_data_after_distributing_table({})",
-                    literal(&name)
-                ),
-            )
-            .await?
-            .ok();
+        let is_distributed = attempt(sql, &table.statement).await?.is_ok();
+        if is_distributed && has_rows {
+            // Citus has copied the rows to the shards. A later constraint would still be checked
+            // against those on the coordinator.
+            let truncate = format!(
+                "SELECT pg_catalog.truncate_local_data_after_distributing_table({})",
+                literal(name)
+            );
+            attempt(sql, &truncate).await?.ok();
         }
     }
     Ok(())

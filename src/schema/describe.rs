@@ -14,6 +14,8 @@ use untorn_pg_client::catalog_changes::{Changes, Fingerprints, Observation};
 use untorn_pg_client::lock_guard::GuardedName;
 use untorn_pg_client::{Failure, Sql, Target};
 
+/// Makes the server qualify and quote every name. Rolling back to the savepoint undoes the
+/// settings.
 const BEGIN: &str = "SAVEPOINT described; SET LOCAL search_path = '';
     SET LOCAL quote_all_identifiers = on";
 
@@ -22,7 +24,8 @@ const ALL_UNITS: &str = include_str!("describe.sql");
 const FOR_ALL_UNITS: &str =
     "SET LOCAL enable_seqscan = on; SET LOCAL enable_nestloop = off; SET LOCAL work_mem = '64MB';
     SET LOCAL plan_cache_mode = force_custom_plan";
-/// Planning this takes ten times as long as running it, so each session keeps one plan.
+/// The query for the units `$2`. Planning it takes ten times as long as running it, so each session
+/// keeps one plan.
 pub(crate) static SOME_UNITS: LazyLock<String> =
     LazyLock::new(|| ALL_UNITS.replace(" OR $2 IS NULL", ""));
 /// The same, with the roles if their unit is among the OIDs.
@@ -45,10 +48,12 @@ pub struct Describer {
     /// The units with a definition that could not be read.
     locked: BTreeSet<u32>,
     catalog: Arc<Catalog>,
-    /// The description that belongs to the fingerprints. It lacks what was described with a focus since.
+    /// The description that belongs to the fingerprints. It lacks what was described with a focus
+    /// since.
     scanned: Arc<Catalog>,
-    /// The watcher's last description, and the one that it replaced. A unit that differs from the first may have been
-    /// rolled back, and one that differs from the second may have been committed after the watcher's snapshot.
+    /// The watcher's last description, and the one that it replaced. A unit that differs from the
+    /// first may have been rolled back, and one that differs from the second may have been
+    /// committed after the watcher's snapshot.
     earlier: [Arc<Catalog>; 2],
     focus: Option<Focus>,
     /// Before the first reading: the total of the fingerprints for which `catalog` is valid.
@@ -56,7 +61,7 @@ pub struct Describer {
 }
 
 impl Describer {
-    /// Such a describer does not wait for the refresh of a materialized view.
+    /// Creates a describer that does not wait for the refresh of a materialized view.
     #[must_use]
     pub fn of_replica() -> Self {
         Self { is_replica: true, ..Self::default() }
@@ -88,7 +93,8 @@ impl Describer {
         Ok(Arc::clone(&self.catalog))
     }
 
-    /// Limits [`Self::describe`] to the relations of these quoted names, until `end_focus`. See `focus`.
+    /// Limits [`Self::describe`] to the relations of these quoted names, until `end_focus`. See
+    /// `focus`.
     pub fn focus_on(&mut self, names: BTreeSet<String>) {
         if self.fingerprints.total().is_some() {
             self.focus = Some(Focus::new(names));
@@ -101,7 +107,9 @@ impl Describer {
 
     /// Must be called when an object has been changed, because a focus could miss that.
     pub(crate) fn note_change(&mut self, id: &Id) {
-        self.focus.take_if(|focus| !focus.includes(id));
+        if self.focus.as_ref().is_some_and(|focus| !focus.includes(id)) {
+            self.end_focus();
+        }
     }
 
     /// Continues from the description of the server's watcher, which has only committed changes.
@@ -119,7 +127,8 @@ impl Describer {
         }
     }
 
-    /// Supplies an earlier process's description. It is used if the first reading finds the same fingerprints.
+    /// Supplies an earlier process's description. It is used if the first reading finds the same
+    /// fingerprints.
     pub fn offer(&mut self, catalog: &Arc<Catalog>, total: i64) {
         if self.fingerprints.total().is_none() {
             self.catalog = Arc::clone(catalog);
@@ -128,10 +137,14 @@ impl Describer {
         }
     }
 
-    /// Returns what a later process can [offer](Self::offer), unless a definition could not be read.
+    /// Returns what a later process can [offer](Self::offer), unless a definition could not be
+    /// read.
     #[must_use]
     pub fn complete(&self) -> Option<(Arc<Catalog>, i64)> {
-        let total = self.fingerprints.total().filter(|_| self.locked.is_empty())?;
+        if !self.locked.is_empty() {
+            return None;
+        }
+        let total = self.fingerprints.total()?;
         Some((Arc::clone(&self.scanned), total))
     }
 
@@ -155,12 +168,15 @@ impl Describer {
             self.fingerprints = changes.fingerprints;
             return Ok(());
         }
-        // Describing a view locks its tables until the statement ends. The lock timeout is below the default
-        // `deadlock_timeout`, so this session is canceled before a migration can become a deadlock victim.
+
+        // Describing a view locks its tables until the statement ends. The lock timeout is below
+        // the default `deadlock_timeout`, so this session is canceled before a migration can become
+        // a deadlock victim.
         let name = GuardedName::random();
         let settings = format!("SET LOCAL lock_timeout = '300ms'; {}", name.set_sql());
         let update = try_join(sql.shared_text(&settings), self.update(sql, changes));
-        name.read_catalog(target, update).await.map(drop)
+        name.read_catalog(target, update).await?;
+        Ok(())
     }
 
     async fn update(&mut self, sql: &Sql, changes: Changes) -> Result<(), Failure> {
@@ -176,7 +192,8 @@ impl Describer {
         Ok(())
     }
 
-    /// Returns a description with these units, or all, as they are now, and the units that were locked.
+    /// Returns a description with these units, or all, as they are now, and the units that were
+    /// locked.
     async fn read(
         &self,
         sql: &Sql,
@@ -200,10 +217,12 @@ impl Describer {
                 .shared_text("ROLLBACK TO described; RELEASE described; SHOW transaction_isolation")
                 .await?;
             objects = rows.iter().map(|row| Described::from_row(row).ok()?.into_object()).collect();
+            // At a stricter isolation level, another attempt would use the same snapshot.
             if objects.is_some() || isolation.as_deref() != Some("read committed") {
                 break;
             }
         }
+
         let objects = objects.ok_or_else(|| {
             Failure::connection(
                 "the schema changed while it was read, or has names that are not UTF-8",
@@ -253,8 +272,10 @@ impl Described {
         let Self { kind, parent, name, definition, removal, mut parts, owner, origin, rank, unit } =
             self;
         let kind = Kind::deserialize(StrDeserializer::<Error>::new(&kind)).ok()?;
-        let [parent, name, definition, removal] =
-            [parent, name, definition, removal].map(with_quoted_json);
+        let parent = with_quoted_json(parent);
+        let name = with_quoted_json(name);
+        let definition = with_quoted_json(definition);
+        let removal = with_quoted_json(removal);
         let maintain = if kind == Kind::Privileges { parts.pop() } else { None };
         let object = Object { definition, removal, parts, maintain, owner, origin, rank };
         Some((unit.try_into().ok()?, Id { parent, kind, name }, object))

@@ -1,36 +1,41 @@
 //! Lists what differs between the sources and the replica, and why.
+//!
+//! The status and `untorn verify --schema` show the result. An object can differ in three ways: the
+//! sources disagree about it, the replica lacks their definition, or only the replica has it.
 
 use crate::catalog::{Catalog, SourceCatalogs};
 use crate::citus::{Misplaced, misplaced};
+use crate::ddl::{create_sql, text_search_change};
 use crate::describe::Describer;
 use crate::extensions::Change;
 use crate::goal::Stage;
 use crate::ledger::Ledger;
-use crate::merge::{SourceSchemas, Variants, merge, variants};
+use crate::merge::{Merged, SourceSchemas, Variants, merge, variants};
 use crate::names::Bound;
 use crate::object::{INVALID, Id, Kind, LOCKED, Object, Schema};
 use crate::roles::{self, Roles};
 use crate::scope::{Baseline, Extent, Scope, Sources};
 use crate::selection::Selection;
-use crate::steps::{create_sql, text_search_change};
 use crate::tokens::{pieces, tokens};
 use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use untorn_pg_client::{Failure, Sql, Target, quote};
 
+/// An object that is not the same on all servers.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Difference {
     pub object: String,
     pub cause: String,
     /// What to run at the replica.
     pub sql: Option<String>,
-    /// Whether the replica merely has more, another version of an extension, an order of columns that
-    /// no definition depends on, or differs in a detail that no query depends on.
+    /// Whether the replica merely has more, another version of an extension, an order of columns
+    /// that no definition depends on, or differs in a detail that no query depends on.
     pub harmless: bool,
-    /// The quoted table and column, if readers get other values from it than at a source: the replica does
-    /// not generate it as that source does, or a view shows it for the rows of a server that lacks it.
+    /// The quoted table and column, if readers get other values from it than at a source: the
+    /// replica does not generate it as that source does, or a view shows it for the rows of a
+    /// server that lacks it.
     #[serde(skip)]
     pub incomplete: Option<(String, String)>,
 }
@@ -61,9 +66,10 @@ pub async fn differences(
 ) -> Result<Vec<Difference>, Failure> {
     let mut sql = replica.sql_with(&[("lock_timeout", "5s")]).await?;
     // A replica that does not follow has roles of its own.
-    let roles = match follows {
-        true => Arc::new(roles::compare(&mut sql, roles, replica.user()).await?),
-        false => Arc::default(),
+    let roles = if follows {
+        Arc::new(roles::compare(&mut sql, roles, replica.user()).await?)
+    } else {
+        Arc::default()
     };
     let sources = Sources { catalogs, selection, roles, ..Sources::default() };
     let follower = follows.then(|| replica.user());
@@ -82,23 +88,25 @@ pub async fn compare_changed(
     sql.text("BEGIN").await?;
     let catalog = describer.describe(sql).await?;
     let scope = Scope::new(Extent::Changed(baseline), sources, &catalog, &Stage::CaughtUp);
-    let comparison = compare_scope(sql, (sources, &scope), &catalog, follower).await?;
+    let comparison = compare_scope(sql, sources, &scope, &catalog, follower).await?;
     sql.text("COMMIT").await?;
     Ok(comparison)
 }
 
 pub(crate) async fn compare_scope(
     sql: &mut Sql,
-    (sources, scope): (&Sources, &Scope),
+    sources: &Sources,
+    scope: &Scope,
     catalog: &Catalog,
     follower: Option<&str>,
 ) -> Result<Comparison, Failure> {
-    let mut ledger = Ledger::load_scope(sql, (sources, scope), catalog).await?;
+    let mut ledger = Ledger::load_scope(sql, sources, scope, catalog).await?;
     let replica = ledger.respell(catalog.select(|_, unit| scope.includes(unit)), &[]);
-    let mut comparison = compare((sources, scope.of_sources(sources)), &replica, &ledger, follower);
+    let mut comparison = compare(sources, scope.of_sources(sources), &replica, &ledger, follower);
     for Misplaced { id, is_managed, statement } in misplaced(sql, sources, &replica).await? {
         let cause = if is_managed {
-            "has another key than when it was distributed; stop untorn, and move it to the coordinator"
+            "has another key than when it was distributed; stop untorn, and move it to the \
+             coordinator"
         } else {
             "is only on the coordinator, because Citus has refused to distribute it"
         };
@@ -114,175 +122,299 @@ pub(crate) async fn compare_scope(
     Ok(comparison)
 }
 
-/// `bound` and `replica` are the same part of their catalogs.
+/// Compares the sources' objects in `bound` with `replica`, which is the same part of its catalog.
 fn compare(
-    (Sources { catalogs, roles, .. }, bound): (&Sources, Bound),
+    inputs: &Sources,
+    bound: Bound,
     replica: &Schema,
     ledger: &Ledger,
     follower: Option<&str>,
 ) -> Comparison {
     let Bound { sources, differences: other_names, tables: mut open } = bound;
-    let sources = &sources;
-    let merged = merge(sources, replica);
-    let all = variants(sources);
-    let mut found = Vec::new();
+    let comparer = Comparer {
+        catalogs: &inputs.catalogs,
+        sources: &sources,
+        variants: variants(&sources),
+        merged: merge(&sources, replica),
+        replica,
+        ledger,
+        follower,
+    };
     let names_not_null =
         replica.names_not_null() && sources.values().all(|schema| schema.names_not_null());
-    let mut add = |id: &Id, cause: String, sql, harmless: bool| {
+
+    let mut differences = Vec::new();
+    for (id, Finding { cause, sql, harmless }) in comparer.findings() {
         if id.is_about_not_null() && !names_not_null {
-            return;
+            continue;
         }
         // Another object can make the order of a table's columns matter.
-        if !harmless || id.kind == Kind::Table && all.contains_key(id) {
+        let may_become_harmful = id.kind == Kind::Table && comparer.variants.contains_key(id);
+        if !harmless || may_become_harmful {
             open.insert(id.top_name().to_owned());
         }
-        let mut variants = all.get(id).into_iter().flatten();
-        let generated = (id.kind == Kind::Generated
-            && variants.any(|(_, object)| !replica.has_like(id, object)))
-        .then(|| (id.parent.clone(), id.name.clone()));
-        let incomplete = generated.or_else(|| unfilled_column_of(id, sources, replica));
-        found.push(Difference { object: id.to_string(), cause, sql, harmless, incomplete })
-    };
-    let failure = |id| ledger.entries.get(id).and_then(|entry| entry.failure.as_ref());
-    for (&id, variants) in &all {
-        let (server, object) = variants[0];
-        if let Some(cause) = disagreement(id, variants, sources) {
-            // Servers that share a table use different values on purpose.
-            let is_sequence = id.kind == Kind::Sequence || id.is_identity();
-            add(id, cause, None, is_sequence || matches!(id.kind, Kind::Version | Kind::Detail));
-        } else if replica.0.get(id).is_some_and(|known| known.definition == LOCKED) {
-            let cause = "cannot be compared while the replica refreshes a materialized view";
-            add(id, cause.into(), None, false);
-        } else if !variants.iter().any(|(_, object)| replica.satisfies(id, object))
-            && replica.has_parent_of(id)
-        {
-            let state = if replica.has(id) {
-                "differs at the replica"
-            } else {
-                "is missing at the replica"
-            };
-            let create = match replica.0.get(id) {
-                Some(known) => change_sql(id, known, object),
-                None if id.kind == Kind::Extension => {
-                    Some(extension_sql(&sources[server], (id, object), (replica, ledger), follower))
-                }
-                None => Some(create_sql(&sources[server], id, object, replica)),
-            };
-            let create = create.filter(|sql| !sql.is_empty()).map(|sql| sql + ";");
-            match (follower.zip(merged.untrusted.0.get(id)), failure(id)) {
-                _ if id.kind == Kind::Detail => {
-                    add(id, format!("{state}, {NOT_FOLLOWED}"), None, true)
-                }
-                _ if object.has_part("privilege") && id.kind == Kind::Other => add(
-                    id,
-                    "needs an administrator, because the object belongs to an extension".into(),
-                    create,
-                    false,
-                ),
-                _ if id.event_trigger().is_some() => {
-                    add(id, format!("{state}, and is left to a promotion"), None, true)
-                }
-                _ if id.kind == Kind::Other => add(
-                    id,
-                    format!("{state}; create it by hand"),
-                    create,
-                    object.has_part("harmless"),
-                ),
-                // Each version of PostgreSQL has its own. What needs a missing function is listed too.
-                _ if id.kind == Kind::Version => {
-                    let (_, version) = object.version();
-                    add(id, format!("{state}; {server} has {version}"), None, true)
-                }
-                (untrusted, failure)
-                    if id.kind == Kind::DefaultPrivileges
-                        && (untrusted.is_some() || failure.is_some()) =>
+        let incomplete = comparer.incomplete_column(id);
+        differences.push(Difference { object: id.to_string(), cause, sql, harmless, incomplete });
+    }
+    differences.extend(inputs.roles.differences.iter().cloned());
+    Comparison { differences, other_names, open }
+}
+
+/// What a [`Difference`] says about its object.
+struct Finding {
+    cause: String,
+    sql: Option<String>,
+    harmless: bool,
+}
+
+impl Finding {
+    fn harmless(cause: impl Into<String>) -> Self {
+        Self { cause: cause.into(), sql: None, harmless: true }
+    }
+
+    fn harmful(cause: impl Into<String>, sql: Option<String>) -> Self {
+        Self { cause: cause.into(), sql, harmless: false }
+    }
+}
+
+struct Comparer<'a> {
+    catalogs: &'a SourceCatalogs,
+    sources: &'a SourceSchemas,
+    variants: BTreeMap<&'a Id, Variants<'a>>,
+    merged: Merged,
+    replica: &'a Schema,
+    ledger: &'a Ledger,
+    /// The role that makes the replica's schema follow, if any does.
+    follower: Option<&'a str>,
+}
+
+impl<'a> Comparer<'a> {
+    fn findings(&self) -> Vec<(&'a Id, Finding)> {
+        let mut findings = Vec::new();
+        for (&id, variants) in &self.variants {
+            if let Some(finding) = self.examine_source_object(id, variants) {
+                findings.push((id, finding));
+            }
+        }
+
+        // The variants do not include invalid indexes.
+        for (server, schema) in self.sources {
+            for (id, object) in schema.iter() {
+                if object.definition == INVALID
+                    && !self.variants.contains_key(id)
+                    && !self.replica.has(id)
                 {
-                    add(id, format!("{state}; run `untorn init` again"), create, false)
+                    let cause = format!("is invalid at {server}, and follows once it is valid");
+                    findings.push((id, Finding::harmless(cause)));
                 }
-                (Some((_, Object { owner, .. })), _) if replica.role_is(owner, "superuser") => add(
-                    id,
-                    format!("{state}, because its owner {owner} is a superuser there"),
-                    None,
-                    false,
-                ),
-                (Some((role, Object { owner, .. })), _) => {
-                    let exists = replica.has(&Id::new("", Kind::Role, owner));
-                    let create =
-                        if exists { String::new() } else { format!("CREATE ROLE {owner}; ") };
-                    let cause = format!(
-                        "{state}, because untorn's role is not a member of its owner {owner}"
-                    );
-                    add(
-                        id,
-                        cause,
-                        Some(format!("{create}GRANT {owner} TO {};", quote(role))),
-                        false,
-                    );
-                }
-                (None, Some(failure)) => add(id, format!("{state}: {failure}"), create, false),
-                (None, None) => add(id, state.into(), create, false),
             }
-        } else if id.kind == Kind::Table
-            && !has_column_order_of(replica, &sources[server], &id.name)
-        {
-            // Several servers need not agree on an order.
+        }
+
+        for (id, known) in self.replica.iter() {
+            if self.is_surplus(id)
+                && let Some(finding) = self.explain_surplus(id, known)
+            {
+                findings.push((id, finding));
+            }
+        }
+        findings
+    }
+
+    /// Returns why the last attempt to change an object failed.
+    fn failure(&self, id: &Id) -> Option<&str> {
+        self.ledger.entries.get(id)?.failure.as_deref()
+    }
+
+    fn examine_source_object(&self, id: &Id, variants: &Variants<'_>) -> Option<Finding> {
+        if let Some(cause) = disagreement(id, variants, self.sources) {
+            // Servers that share a table give its sequences different values on purpose.
+            let is_sequence = id.kind == Kind::Sequence || id.is_identity();
+            let harmless = is_sequence || matches!(id.kind, Kind::Version | Kind::Detail);
+            return Some(Finding { cause, sql: None, harmless });
+        }
+        if self.replica.get(id).is_some_and(|known| known.definition == LOCKED) {
+            let cause = "cannot be compared while the replica refreshes a materialized view";
+            return Some(Finding::harmful(cause, None));
+        }
+
+        let &(server, wanted) = variants.first()?;
+        let is_met = variants.iter().any(|(_, object)| self.replica.satisfies(id, object));
+        // A missing table is listed once, and not again for each of its objects.
+        if !is_met && self.replica.has_parent_of(id) {
+            return Some(self.explain_unmet(id, wanted, server));
+        }
+        if id.kind == Kind::Table { self.examine_order(&id.name, server) } else { None }
+    }
+
+    /// Says why the replica lacks a server's definition of an object.
+    fn explain_unmet(&self, id: &Id, wanted: &Object, server: &str) -> Finding {
+        let state = if self.replica.has(id) {
+            "differs at the replica"
+        } else {
+            "is missing at the replica"
+        };
+        let sql = self.remedy_sql(id, wanted, &self.sources[server]);
+        let untrusted = self.follower.zip(self.merged.untrusted.get(id));
+        let failure = self.failure(id);
+
+        match id.kind {
+            Kind::Detail => Finding::harmless(format!("{state}, {NOT_FOLLOWED}")),
+            Kind::Other if wanted.has_part("privilege") => Finding::harmful(
+                "needs an administrator, because the object belongs to an extension",
+                sql,
+            ),
+            Kind::Other if id.event_trigger().is_some() => {
+                Finding::harmless(format!("{state}, and is left to a promotion"))
+            }
+            Kind::Other => Finding {
+                cause: format!("{state}; create it by hand"),
+                sql,
+                harmless: wanted.has_part("harmless"),
+            },
+            // Each version of PostgreSQL ships its own version of an extension. An object that
+            // needs a missing function of it is listed separately.
+            Kind::Version => {
+                let (_, version) = wanted.version();
+                Finding::harmless(format!("{state}; {server} has {version}"))
+            }
+            Kind::DefaultPrivileges if untrusted.is_some() || failure.is_some() => {
+                Finding::harmful(format!("{state}; run `untorn init` again"), sql)
+            }
+            _ => match (untrusted, failure) {
+                (Some((follower, object)), _) => {
+                    self.explain_untrusted(state, &object.owner, follower)
+                }
+                (None, Some(failure)) => Finding::harmful(format!("{state}: {failure}"), sql),
+                (None, None) => Finding::harmful(state, sql),
+            },
+        }
+    }
+
+    fn explain_untrusted(&self, state: &str, owner: &str, follower: &str) -> Finding {
+        if self.replica.role_is(owner, "superuser") {
+            let cause = format!("{state}, because its owner {owner} is a superuser there");
+            return Finding::harmful(cause, None);
+        }
+        let mut sql = format!("GRANT {owner} TO {};", quote(follower));
+        if !self.replica.has(&Id::new("", Kind::Role, owner)) {
+            sql = format!("CREATE ROLE {owner}; {sql}");
+        }
+
+        let cause = format!("{state}, because untorn's role is not a member of its owner {owner}");
+        Finding::harmful(cause, Some(sql))
+    }
+
+    /// Returns what an administrator can run to give the replica an object.
+    fn remedy_sql(&self, id: &Id, wanted: &Object, source: &Schema) -> Option<String> {
+        let sql = match self.replica.get(id) {
+            Some(known) => change_sql(id, known, wanted)?,
+            None if id.kind == Kind::Extension => self.extension_sql(id, wanted, source),
+            None => create_sql(source, id, wanted, self.replica),
+        };
+        if sql.is_empty() { None } else { Some(sql + ";") }
+    }
+
+    /// Returns the statements that create an extension, and let untorn write to its tables.
+    fn extension_sql(&self, id: &Id, extension: &Object, source: &Schema) -> String {
+        let create = &extension.definition;
+        let Some(follower) = self.follower else { return create.clone() };
+        let parent = format!("EXTENSION {}", id.name);
+        let tables: Vec<&str> =
+            source.of_kind(&parent, Kind::Detail).map(|(table, _)| &*table.name).collect();
+        if tables.is_empty() {
+            return create.clone();
+        }
+
+        // Provisional tables have received the rows of the extension's tables so far. Replacing
+        // them causes a copy.
+        let mut drops = String::new();
+        for table in &tables {
+            let id = Id::table(table);
+            if self.replica.has(&id) && self.ledger.has(&id) {
+                drops += &format!("DROP TABLE {table}; ");
+            }
+        }
+        format!(
+            "BEGIN; {drops}{create}; GRANT ALL ON {} TO {}; COMMIT",
+            tables.join(", "),
+            quote(follower)
+        )
+    }
+
+    /// Compares the order of a table's columns, and that of its parents.
+    fn examine_order(&self, table: &str, server: &str) -> Option<Finding> {
+        let source = &self.sources[server];
+        if !has_column_order_of(self.replica, source, table) {
             let cause = "has another order of columns at the replica";
-            match user_of_row_type(&catalogs[server], &id.name).filter(|_| sources.len() == 1) {
-                Some(user) => add(id, format!("{cause}, and {user} depends on it"), None, false),
-                None => add(id, cause.into(), None, true),
+            // Several servers need not agree on an order.
+            if self.sources.len() == 1
+                && let Some(user) = user_of_row_type(&self.catalogs[server], table)
+            {
+                return Some(Finding::harmful(format!("{cause}, and {user} depends on it"), None));
             }
-        } else if id.kind == Kind::Table
-            && !has_parent_order_of(replica, &sources[server], &id.name)
+            return Some(Finding::harmless(cause));
+        }
+
+        if !has_parent_order_of(self.replica, source, table) {
+            return Some(Finding::harmless("has another order of parents at the replica"));
+        }
+        None
+    }
+
+    /// Whether one of the replica's objects is at no source, and worth listing.
+    fn is_surplus(&self, id: &Id) -> bool {
+        if self.variants.contains_key(id) {
+            return false;
+        }
+        if matches!(id.kind, Kind::Role | Kind::Owner) && !self.ledger.has(id) {
+            return false;
+        }
+        id.parent.is_empty() || self.sources.values().any(|schema| schema.has_named(&id.parent))
+    }
+
+    fn explain_surplus(&self, id: &Id, known: &Object) -> Option<Finding> {
+        if id.kind == Kind::Detail {
+            return Some(Finding::harmless(format!("exists only at the replica, {NOT_FOLLOWED}")));
+        }
+        // A switchover without an administrator leaves a schema to its superuser. untorn's role has
+        // the application's privileges on it.
+        let is_schema_owner =
+            id.kind == Kind::Owner && self.replica.has(&Id::new("", Kind::Schema, &id.parent));
+        if is_schema_owner && self.replica.role_is(&known.owner, "superuser") {
+            return None;
+        }
+
+        if let Some(failure) = self.failure(id) {
+            let sql = match id.kind {
+                Kind::Extension => Some(Change::Drop.plain_sql(&id.name) + ";"),
+                Kind::DefaultPrivileges => Some(format!("{};", known.removal)),
+                _ => None,
+            };
+            let cause = format!("could not be dropped at the replica: {failure}");
+            return Some(Finding::harmful(cause, sql));
+        }
+
+        if known.has_part("privilege") && self.ledger.has(id) {
+            return Some(Finding::harmful("was undone at the sources; undo it by hand", None));
+        }
+        let is_replicas_own = !self.ledger.follows(id, self.sources);
+        Some(Finding {
+            cause: "exists only at the replica".into(),
+            sql: None,
+            harmless: is_replicas_own,
+        })
+    }
+
+    /// Returns the value of [`Difference::incomplete`] for an object that differs.
+    fn incomplete_column(&self, id: &Id) -> Option<(String, String)> {
+        if id.kind == Kind::Generated
+            && let Some(variants) = self.variants.get(id)
+            && variants.iter().any(|(_, object)| !self.replica.has_like(id, object))
         {
-            add(id, "has another order of parents at the replica".into(), None, true);
+            return Some((id.parent.clone(), id.name.clone()));
         }
+        unfilled_column_of(id, self.sources, self.replica)
     }
-    for (server, schema) in sources {
-        for (id, object) in &schema.0 {
-            if object.definition == INVALID && !all.contains_key(id) && !replica.has(id) {
-                add(
-                    id,
-                    format!("is invalid at {server}, and follows once it is valid"),
-                    None,
-                    true,
-                );
-            }
-        }
-    }
-    let has_parent = |id: &Id| {
-        id.parent.is_empty() || sources.values().any(|schema| schema.has_named(&id.parent))
-    };
-    for id in replica.0.keys().filter(|id| {
-        (ledger.entries.contains_key(id) || !matches!(id.kind, Kind::Role | Kind::Owner))
-            && !all.contains_key(id)
-            && has_parent(id)
-    }) {
-        match failure(id) {
-            _ if id.kind == Kind::Detail => {
-                add(id, format!("exists only at the replica, {NOT_FOLLOWED}"), None, true)
-            }
-            // A switchover without an administrator leaves it so. untorn's role has the application's privileges on it.
-            _ if id.kind == Kind::Owner
-                && replica.has(&Id::new("", Kind::Schema, &id.parent))
-                && replica.role_is(&replica.0[id].owner, "superuser") => {}
-            Some(failure) => {
-                let sql = match id.kind {
-                    Kind::Extension => Some(Change::Drop.plain_sql(&id.name) + ";"),
-                    Kind::DefaultPrivileges => Some(format!("{};", replica.0[id].removal)),
-                    _ => None,
-                };
-                add(id, format!("could not be dropped at the replica: {failure}"), sql, false)
-            }
-            None if replica.0[id].has_part("privilege") && ledger.entries.contains_key(id) => {
-                add(id, "was undone at the sources; undo it by hand".into(), None, false)
-            }
-            None => {
-                add(id, "exists only at the replica".into(), None, !ledger.follows(id, sources))
-            }
-        }
-    }
-    found.extend(roles.differences.iter().cloned());
-    Comparison { differences: found, other_names, open }
 }
 
 /// Returns what an administrator runs for the objects that untorn's role may be unable to change.
@@ -294,33 +426,6 @@ fn change_sql(id: &Id, known: &Object, wanted: &Object) -> Option<String> {
         }
         _ => None,
     }
-}
-
-/// Returns what an administrator runs to create an extension. Until then, provisional tables have the rows
-/// of its own. Replacing them causes a copy.
-fn extension_sql(
-    source: &Schema,
-    (id, extension): (&Id, &Object),
-    (replica, ledger): (&Schema, &Ledger),
-    follower: Option<&str>,
-) -> String {
-    let parent = format!("EXTENSION {}", id.name);
-    let tables: Vec<&str> =
-        source.of_kind(&parent, Kind::Detail).map(|(table, _)| &*table.name).collect();
-    let (Some(role), [_, ..]) = (follower, &tables[..]) else {
-        return extension.definition.clone();
-    };
-    let provisional = tables
-        .iter()
-        .map(|table| Id::table(table))
-        .filter(|id| replica.has(id) && ledger.entries.contains_key(id));
-    let drops: String = provisional.map(|id| format!("DROP TABLE {}; ", id.name)).collect();
-    format!(
-        "BEGIN; {drops}{}; GRANT ALL ON {} TO {}; COMMIT",
-        extension.definition,
-        tables.join(", "),
-        quote(role)
-    )
 }
 
 /// Returns a function that returns a table's rows, or a column that stores them. Both fill the
@@ -339,7 +444,8 @@ fn user_of_row_type<'a>(catalog: &'a Catalog, table: &str) -> Option<&'a Id> {
     catalog.objects().find(|(id, object)| has_type(id, object)).map(|(id, _)| id)
 }
 
-/// Returns a table and a column that the replica's view uses, and that a server with such a view lacks.
+/// Returns a table and a column that the replica's view uses, and that a server with such a view
+/// lacks.
 fn unfilled_column_of(
     view: &Id,
     sources: &SourceSchemas,
@@ -348,7 +454,7 @@ fn unfilled_column_of(
     if view.kind != Kind::View {
         return None;
     }
-    let definition = &replica.0.get(view)?.definition;
+    let definition = &replica.get(view)?.definition;
     let words: BTreeSet<&str> = pieces(definition).collect();
     let mut columns = tokens(definition).flat_map(|table| replica.of_kind(table, Kind::Column));
     let (column, _) = columns.find(|(column, _)| {
@@ -372,12 +478,11 @@ fn disagreement(id: &Id, variants: &Variants<'_>, sources: &SourceSchemas) -> Op
 }
 
 fn has_parent_order_of(replica: &Schema, source: &Schema, table: &str) -> bool {
-    let rank = |parent| Some(replica.0.get(&Id::new(table, Kind::Parent, parent))?.rank);
+    let rank = |parent| Some(replica.get(&Id::new(table, Kind::Parent, parent))?.rank);
     source.parents(table).into_iter().filter_map(rank).is_sorted()
 }
 
 fn has_column_order_of(replica: &Schema, source: &Schema, table: &str) -> bool {
-    let ranks =
-        source.columns(table).into_iter().filter_map(|(id, _)| Some(replica.0.get(id)?.rank));
+    let ranks = source.columns(table).into_iter().filter_map(|(id, _)| Some(replica.get(id)?.rank));
     ranks.is_sorted()
 }

@@ -1,33 +1,40 @@
-//! Makes room for a source's table whose name belongs to another of its former objects at the replica.
+//! Makes room for a source's table whose name belongs to another of its former objects at the
+//! replica.
 //!
-//! A table that was dropped and created again is usually altered into its successor, which keeps the
-//! replica's own views and indexes. This handles what `ALTER TABLE` cannot change. It also makes room for a
-//! type whose new definition a copy needs.
+//! A table that was dropped and created again is usually altered into its successor, which keeps
+//! the replica's own views and indexes. This handles what `ALTER TABLE` cannot change. It also
+//! makes room for a type whose new definition a copy needs.
+//!
+//! For example, a source drops the view `report` and creates a table of that name. The table's copy
+//! arrives while the replica still has the view. So the view is *set aside* under a provisional
+//! name, and is dropped once the replica has caught up.
 
+use crate::ddl::{add_labels, set_aside_sql};
 use crate::goal::{Situation, Stage};
 use crate::ledger::forbid_own_views_sql;
 use crate::object::{Id, Kind, Object, Schema};
-use crate::steps::{add_labels, set_aside_sql};
 use crate::tokens::tokens;
 use std::collections::BTreeSet;
 
 impl Situation<'_> {
-    /// Returns the statements that free those names. A table whose statement fails is altered instead.
+    /// Returns the statements that free those names. A table whose statement fails is altered
+    /// instead.
     pub(crate) fn displacements(&self, stage: &Stage) -> Vec<String> {
         let followed =
             self.replica.children("").filter(|(id, _)| self.ledger.follows(id, self.sources));
         let mut followed = Vec::from_iter(followed);
         // A table cannot be dropped before the newer ones that inherit from it or refer to it.
         followed.sort_by_key(|(_, known)| -known.rank);
-        followed.into_iter().filter_map(|object| self.displacement(object, stage)).collect()
+        followed.into_iter().filter_map(|(id, known)| self.displacement(id, known, stage)).collect()
     }
 
-    /// Returns the statements that set aside the types whose values have another text form now, if the
-    /// transaction replaces all rows that have them. Each table keeps the old type until its own copy.
+    /// Returns the statements that set aside the types whose values have another text form now, if
+    /// the transaction replaces all rows that have them. Each table keeps the old type until its
+    /// own copy.
     pub(crate) fn displaced_types(&self, stage: &Stage) -> Vec<String> {
         let Stage::Copies { tables, replaced, .. } = stage else { return Vec::new() };
         let is_changed = |(id, known): &(&Id, &Object)| {
-            self.merged.wanted.0.get(id).is_some_and(|wanted| {
+            self.merged.wanted.get(id).is_some_and(|wanted| {
                 !wanted.is_like(known) && add_labels(&id.name, known, wanted).is_none()
             })
         };
@@ -39,17 +46,18 @@ impl Situation<'_> {
                 |table: &String| tables.get(table).is_some_and(|copy| self.is_current(table, copy));
             let keeps_rows =
                 |table: &String| self.published.contains_key(table) && !replaced.contains(table);
-            if types.iter().chain(&columns).all(|user| self.ledger.follows(user, self.sources))
-                && columns.iter().any(|column| is_copied(&column.parent))
-                && !columns.iter().any(|column| keeps_rows(&column.parent))
-            {
+            let are_all_followed =
+                types.iter().chain(&columns).all(|user| self.ledger.follows(user, self.sources));
+            let copy_needs_new_type = columns.iter().any(|column| is_copied(&column.parent));
+            let old_values_remain = columns.iter().any(|column| keeps_rows(&column.parent));
+            if are_all_followed && copy_needs_new_type && !old_values_remain {
                 displaced.extend(types);
             }
         }
         displaced
             .into_iter()
             .filter_map(|id| self.replica.0.get_key_value(id))
-            .map(set_aside_sql)
+            .map(|(id, object)| set_aside_sql(id, object))
             .collect()
     }
 
@@ -58,13 +66,14 @@ impl Situation<'_> {
         let mut found = BTreeSet::from([used]);
         let mut pending = vec![used];
         while let Some(used) = pending.pop() {
-            for (id, object) in
-                self.replica.0.iter().filter(|(id, _)| matches!(id.kind, Kind::Type | Kind::Column))
-            {
-                if tokens(&object.definition).any(|token| token == used.name)
-                    && found.insert(id)
-                    && id.kind == Kind::Type
-                {
+            for (id, object) in self.replica.iter() {
+                let is_user = matches!(id.kind, Kind::Type | Kind::Column)
+                    && tokens(&object.definition).any(|token| token == used.name);
+                if !is_user {
+                    continue;
+                }
+                let is_new = found.insert(id);
+                if is_new && id.kind == Kind::Type {
                     pending.push(id);
                 }
             }
@@ -72,48 +81,24 @@ impl Situation<'_> {
         found
     }
 
-    fn displacement(&self, (id, known): (&Id, &Object), stage: &Stage) -> Option<String> {
+    fn displacement(&self, id: &Id, known: &Object, stage: &Stage) -> Option<String> {
         let wanted = &self.merged.wanted;
         match id.kind {
             // Once the replica has caught up, these are simply dropped.
             Kind::View | Kind::MaterializedView | Kind::Type => {
                 let is_needed =
                     !matches!(stage, Stage::CaughtUp) && wanted.has(&Id::table(&id.name));
-                is_needed.then(|| set_aside_sql((id, known)))
+                is_needed.then(|| set_aside_sql(id, known))
             }
             Kind::Table if !self.ledger.is_superseded(id, self.sources) => None,
-            // It has no rows of its own, and its partitions stay attached until they are migrated.
+            // A partitioned table has no rows of its own, and its partitions stay attached until
+            // they are migrated.
             Kind::Table if self.replica.is_partitioned(&id.name) => {
-                // The type of a column in the partition key cannot be altered.
-                let is_retyped = |(column, old): (&Id, &Object)| {
-                    known.definition.contains(&column.name) && !wanted.has_like(column, old)
-                };
-                let has_other_shape = !wanted.has_like(id, known)
-                    || self.replica.of_kind(&id.name, Kind::Column).any(is_retyped)
-                    || self.should_be_recreated(&id.name);
-                let is_needed = match stage {
-                    Stage::CaughtUp => {
-                        has_other_shape && wanted.has(id) && !self.published.contains_key(&id.name)
-                    }
-                    Stage::Copies { tables, writers, .. } if tables.contains_key(&id.name) => {
-                        !writers.contains_key(&id.name) || !wanted.is_partitioned(&id.name)
-                    }
-                    Stage::Copies { tables, .. } => {
-                        has_other_shape
-                            && tables.iter().any(|(name, copy)| {
-                                wanted.lineage(name).contains(&&*id.name)
-                                    && self.is_current(name, copy)
-                            })
-                    }
-                    _ => false,
-                };
-                is_needed.then(|| {
-                    format!(
-                        "{}; {}",
-                        forbid_own_views_sql(&id.name, None),
-                        set_aside_sql((id, known))
-                    )
-                })
+                if !self.must_replace_partitioned(id, known, stage) {
+                    return None;
+                }
+                let guard = forbid_own_views_sql(&id.name, None);
+                Some(format!("{guard}; {}", set_aside_sql(id, known)))
             }
             Kind::Table => {
                 let Stage::Copies { tables, writers, .. } = stage else { return None };
@@ -127,13 +112,40 @@ impl Situation<'_> {
         }
     }
 
-    /// Whether a table should be created again, which must not cost the replica any object of its own.
+    /// Whether a superseded partitioned table must give up its name at this stage.
+    fn must_replace_partitioned(&self, id: &Id, known: &Object, stage: &Stage) -> bool {
+        let wanted = &self.merged.wanted;
+        let table = id.name.as_str();
+        // The type of a column in the partition key cannot be altered.
+        let has_retyped_key = self.replica.of_kind(table, Kind::Column).any(|(column, old)| {
+            known.definition.contains(&column.name) && !wanted.has_like(column, old)
+        });
+        let has_other_shape =
+            !wanted.has_like(id, known) || has_retyped_key || self.should_be_recreated(table);
+
+        match stage {
+            Stage::CaughtUp => {
+                has_other_shape && wanted.has(id) && !self.published.contains_key(table)
+            }
+            Stage::Copies { tables, writers, .. } if tables.contains_key(table) => {
+                !writers.contains_key(table) || !wanted.is_partitioned(table)
+            }
+            Stage::Copies { tables, .. } if has_other_shape => tables.iter().any(|(name, copy)| {
+                wanted.lineage(name).contains(&table) && self.is_current(name, copy)
+            }),
+            _ => false,
+        }
+    }
+
+    /// Whether a table should be created again, which must not cost the replica any object of its
+    /// own.
     fn should_be_recreated(&self, table: &str) -> bool {
-        let is_own = |id: &Id| id.kind.is_followed() && !self.ledger.entries.contains_key(id);
+        let is_own = |id: &Id| id.kind.is_followed() && !self.ledger.has(id);
         !self.can_become_successor(table) && !self.replica.children(table).any(|(id, _)| is_own(id))
     }
 
-    /// Whether altering a table gives it the wanted order of columns, and the wanted ones of its own.
+    /// Whether altering a table gives it the wanted order of columns, and the wanted ones of its
+    /// own.
     fn can_become_successor(&self, table: &str) -> bool {
         let wanted = &self.merged.wanted;
         let ids = |schema: &Schema| -> Vec<Id> {

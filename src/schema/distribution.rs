@@ -1,5 +1,10 @@
-//! Where each table goes when those that have one column are spread over several servers, and what becomes of their
-//! constraints. It is pure.
+//! Decides where each table goes if the replica spreads its rows by a distribution column, and what
+//! becomes of the table's constraints. It is pure.
+//!
+//! With the column `tenant`, a table `orders (tenant, id)` is spread, and a table
+//! `countries (code)` is stored on every server. `UNIQUE (tenant, id)` still holds, because equal
+//! keys are on the same server. `UNIQUE (id)` holds only within each server, and Citus does not
+//! allow it at all.
 
 use crate::catalog::{Catalog, SourceCatalogs};
 use crate::object::{Id, Kind, Object, Schema};
@@ -16,6 +21,7 @@ pub(crate) enum Place {
     Spread,
 }
 
+/// How far the replica's servers can enforce a constraint.
 #[derive(PartialEq, Debug)]
 enum Enforcement {
     Complete,
@@ -41,7 +47,9 @@ impl<'a> Distributed<'a> {
         let mut tables = BTreeMap::new();
         let mut parents = BTreeSet::new();
         for (_, unit) in catalog.units() {
-            if let (Some(Kind::Table), Some(name)) = (unit.kind(), &unit.name) {
+            if unit.kind() == Some(Kind::Table)
+                && let Some(name) = &unit.name
+            {
                 tables.insert(name.as_str(), &unit.objects);
                 parents.extend(unit.objects.parents(name));
             }
@@ -55,7 +63,7 @@ impl<'a> Distributed<'a> {
             .is_some_and(|objects| objects.has(&Id::new(table, Kind::Column, &self.column)))
     }
 
-    /// Returns `None` if the source has no such table.
+    /// Returns where a table belongs, or `None` if the source has no such table.
     pub(crate) fn place(&self, table: &str) -> Option<Place> {
         let objects = self.tables.get(table)?;
         if !self.is_for_citus {
@@ -64,12 +72,11 @@ impl<'a> Distributed<'a> {
         if let Some(parent) = objects.parents(table).first() {
             return self.place(parent);
         }
-        // untorn needs a unique index to change a row through Citus, and that must include the distribution column.
-        // Citus supports no inheritance, and no partitions of a reference table.
+        // untorn needs a unique index to change a row through Citus, and that must include the
+        // distribution column. Citus supports no inheritance, and no partitions of a reference
+        // table.
         let is_partitioned = objects.is_partitioned(table);
-        let key = objects
-            .of_kind(table, Kind::Key)
-            .find(|(_, key)| key.definition.starts_with("PRIMARY KEY"));
+        let key = objects.of_kind(table, Kind::Key).find(|(_, key)| key.is_primary_key());
         Some(match key {
             _ if self.parents.contains(table) && !is_partitioned => Place::Coordinator,
             Some((_, key)) if key.has_part(&self.column) => Place::Spread,
@@ -101,35 +108,34 @@ impl<'a> Distributed<'a> {
     }
 
     fn enforcement(&self, id: &Id, object: &Object) -> Enforcement {
-        let definition = &*object.definition;
-        let is_complete = match id.kind {
-            Kind::Key | Kind::UniqueIndex => {
-                self.place(&id.parent) != Some(Place::Spread)
-                    || matches!(self.positions(definition)[..], [Some(_), ..])
+        match id.kind {
+            Kind::Key | Kind::UniqueIndex if self.place(&id.parent) == Some(Place::Spread) => {
+                let has_column = matches!(self.positions(&object.definition)[..], [Some(_), ..]);
+                if has_column { Enforcement::Complete } else { self.enforcement_across_servers() }
             }
-            Kind::ForeignKey => match self
-                .place(&id.parent)
-                .zip(tokens(definition).find_map(|name| self.place(name)))
-            {
-                Some((Place::Spread, Place::Spread)) => {
-                    matches!(self.positions(definition)[..], [Some(own), Some(referenced), ..] if own == referenced)
-                }
-                Some(
-                    (Place::Spread | Place::Everywhere, Place::Everywhere)
-                    | (Place::Coordinator, Place::Coordinator),
-                )
-                | None => true,
-                Some(_) => return Enforcement::Impossible,
-            },
-            _ => true,
-        };
-        if is_complete {
-            Enforcement::Complete
-        } else if self.is_for_citus {
-            Enforcement::Impossible
-        } else {
-            Enforcement::PerServer
+            Kind::ForeignKey => self.foreign_key_enforcement(&id.parent, &object.definition),
+            _ => Enforcement::Complete,
         }
+    }
+
+    fn foreign_key_enforcement(&self, table: &str, definition: &str) -> Enforcement {
+        let referenced = tokens(definition).find_map(|name| self.place(name));
+        let Some(places) = self.place(table).zip(referenced) else { return Enforcement::Complete };
+        match places {
+            // Both rows are on the same server if the key matches their distribution columns.
+            (Place::Spread, Place::Spread) => match self.positions(definition)[..] {
+                [Some(own), Some(referenced), ..] if own == referenced => Enforcement::Complete,
+                _ => self.enforcement_across_servers(),
+            },
+            (Place::Spread | Place::Everywhere, Place::Everywhere)
+            | (Place::Coordinator, Place::Coordinator) => Enforcement::Complete,
+            _ => Enforcement::Impossible,
+        }
+    }
+
+    /// What becomes of a constraint between rows that may be on different servers.
+    fn enforcement_across_servers(&self) -> Enforcement {
+        if self.is_for_citus { Enforcement::Impossible } else { Enforcement::PerServer }
     }
 
     /// Returns a sentence about a constraint that is omitted or weakened.
@@ -157,9 +163,10 @@ impl<'a> Distributed<'a> {
 /// Removes the constraints that the replica cannot have from a part of a catalog.
 pub(crate) fn omit_impossible(schema: &mut Schema, catalog: &Catalog, selection: &Selection) {
     let Some(distributed) = Distributed::new(catalog, selection) else { return };
-    let omitted = Vec::from_iter(schema.0.extract_if(.., |id, object| {
-        distributed.enforcement(id, object) == Enforcement::Impossible
-    }));
+    let omitted: Vec<_> = schema
+        .0
+        .extract_if(.., |id, object| distributed.enforcement(id, object) == Enforcement::Impossible)
+        .collect();
     // Their comments and settings go with them.
     for (constraint, _) in omitted {
         let properties = Id::new(&constraint.parent, Kind::Property, "")
@@ -174,7 +181,8 @@ pub struct Effects {
     pub distributed: BTreeSet<String>,
     pub everywhere: BTreeSet<String>,
     pub on_coordinator: BTreeSet<String>,
-    /// A sentence for each constraint that is omitted or weakened, or that keeps its table from being spread.
+    /// A sentence for each constraint that is omitted or weakened, or that keeps its table from
+    /// being spread.
     pub constraints: BTreeSet<String>,
 }
 
@@ -198,7 +206,10 @@ pub fn effects(catalogs: &SourceCatalogs, selection: &Selection, column: &str) -
             };
             list.insert(id.name.clone());
             if place != Place::Spread && distributed.has_column(&id.name) {
-                effects.constraints.insert(format!("{id} is not spread, because Citus needs a primary key with {column}, and no inheritance"));
+                effects.constraints.insert(format!(
+                    "{id} is not spread, because Citus needs a primary key with {column}, \
+                     and no inheritance"
+                ));
             }
         }
     }

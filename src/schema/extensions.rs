@@ -1,6 +1,6 @@
-//! Changes extensions. Any role with CREATE on the database may create a trusted one, but its members
-//! belong to a superuser, and so does an extension that `untorn init` has created. `init` therefore
-//! installs a function that changes trusted extensions for untorn's role.
+//! Changes extensions. Any role with CREATE on the database may create a trusted one, but its
+//! members belong to a superuser, and so does an extension that `untorn init` has created. `init`
+//! therefore installs a function that changes trusted extensions for untorn's role.
 
 use crate::object::Object;
 use untorn_pg_client::literal;
@@ -14,11 +14,12 @@ pub fn install_sql(role: &str) -> String {
     include_str!("extensions.sql").trim_end().replace(":role", role)
 }
 
+/// A change to an existing extension.
 #[derive(Clone, Copy)]
 pub(crate) enum Change<'a> {
-    /// To the schema with this quoted name.
+    /// Moves it to the schema with this quoted name.
     Move(&'a str),
-    /// To this version.
+    /// Updates it to this version.
     Update(&'a str),
     Drop,
 }
@@ -35,7 +36,8 @@ impl Change<'_> {
         }
     }
 
-    /// Returns a statement that uses the installed function if it can, so that a failure has one cause.
+    /// Returns a statement that uses the installed function if it can, so that a failure has one
+    /// cause.
     pub(crate) fn sql(self, extension: &str) -> String {
         let unquoted = |name| format!("(pg_catalog.parse_ident({}))[1]", literal(name));
         let arguments = match self {
@@ -57,15 +59,18 @@ impl Change<'_> {
     }
 }
 
-/// Returns the statement that creates an extension as its owner at the source, because no statement can change
-/// that later. Only a trusted extension has an ordinary owner. The role keeps no privilege that it lacked.
+/// Returns the statement that creates an extension as its owner at the source, because no statement
+/// can change that later. Only a trusted extension has an ordinary owner. The role keeps no
+/// privilege that it lacked.
 pub(crate) fn create_as_owner_sql(extension: &Object) -> String {
     let Object { owner, definition, .. } = extension;
     let name = literal(owner);
     let block = format!(
         "DECLARE
-             lacks boolean := NOT pg_catalog.has_database_privilege({name}::regrole, pg_catalog.current_database(), 'CREATE');
-             privilege text := pg_catalog.format('CREATE ON DATABASE %I', pg_catalog.current_database());
+             lacks boolean := NOT pg_catalog.has_database_privilege(
+                 {name}::regrole, pg_catalog.current_database(), 'CREATE');
+             privilege text :=
+                 pg_catalog.format('CREATE ON DATABASE %I', pg_catalog.current_database());
          BEGIN
              IF lacks THEN EXECUTE 'GRANT ' || privilege || ' TO ' || {name}; END IF;
              SET LOCAL ROLE {owner}; {definition}; RESET ROLE;

@@ -1,8 +1,8 @@
-//! What differs on purpose between a primary and its replica, and the steps that turn one into the other. It is
-//! pure.
+//! What differs on purpose between a primary and its replica, and the steps that turn one into the
+//! other. It is pure.
 //!
-//! At a replica, untorn's role owns the superusers' objects, no trigger fires for its writes, and it can update
-//! every identity column.
+//! At a replica, untorn's role owns the superusers' objects, no trigger fires for its writes, and
+//! it can update every identity column.
 
 use crate::catalog::{Catalog, Unit};
 use crate::object::{Id, Kind, Object, Schema};
@@ -49,12 +49,13 @@ impl<'a> Hindrance<'a> {
     }
 }
 
-/// A sequence that belongs to a column changes its owner with its table.
+/// Whether this is the owner of a column's sequence, which changes together with its table's.
 fn is_linked(schema: &Schema, owner: &Id) -> bool {
     schema.has(&Id::new(&owner.parent, Kind::Property, "OWNED BY"))
 }
 
-/// Returns the steps that finish a promoted replica. `writer` is the unquoted name of untorn's role there.
+/// Returns the steps that finish a promoted replica. `writer` is the unquoted name of untorn's role
+/// there.
 #[must_use]
 pub fn promotion_steps(sources: &[&Catalog], replica: &Catalog, writer: &str) -> Vec<Step> {
     steps_among(sources, replica, writer, |_| true)
@@ -77,18 +78,19 @@ fn steps_among(
 ) -> Vec<Step> {
     let replica = replica.select(|_, unit| is_relevant(unit));
     let writer = quote(writer);
-    // Details come first, while untorn's role still owns their tables. Event triggers come last, or they
-    // would fire for the other steps.
+    // Details come first, while untorn's role still owns their tables. Event triggers come last, or
+    // they would fire for the other steps.
     let mut details = BTreeMap::new();
     let mut owners = BTreeMap::new();
     let mut event_triggers = BTreeMap::new();
     // The first source counts, so it is inserted last.
     for catalog in sources.iter().rev() {
         for (_, unit) in catalog.units().filter(|(_, unit)| is_relevant(unit)) {
-            for (id, object) in &unit.objects.0 {
+            for (id, object) in unit.objects.iter() {
                 if id.kind == Kind::Owner && object.owner != writer {
-                    let step = owner_step(&unit.objects, (id, object), &replica);
-                    owners.extend(step.map(|step| (id, step)));
+                    if let Some(step) = owner_step(&unit.objects, id, object, &replica) {
+                        owners.insert(id, step);
+                    }
                 } else if id.event_trigger().is_some() && !replica.has_like(id, object) {
                     let step = Step {
                         sql: format!("{}; {};", object.removal, object.definition),
@@ -96,8 +98,8 @@ fn steps_among(
                         consequence: Some(format!("{id} does not fire at the replica")),
                     };
                     event_triggers.insert(id, step);
-                } else {
-                    details.extend(detail_step(id, &replica).map(|step| (id, step)));
+                } else if let Some(step) = detail_step(id, &replica) {
+                    details.insert(id, step);
                 }
             }
         }
@@ -105,10 +107,14 @@ fn steps_among(
     details.into_values().chain(owners.into_values()).chain(event_triggers.into_values()).collect()
 }
 
+/// Returns the step that gives a promoted replica one of a source's hindrances.
 fn detail_step(id: &Id, replica: &Schema) -> Option<Step> {
     let table = &id.parent;
-    let action = match Hindrance::of(id)? {
-        _ if replica.has(id) || !replica.has_named(table) => return None,
+    let hindrance = Hindrance::of(id)?;
+    if replica.has(id) || !replica.has_named(table) {
+        return None;
+    }
+    let action = match hindrance {
         Hindrance::FiresAlways(subject) => format!("ONLY {table} ENABLE ALWAYS {subject}"),
         Hindrance::FiresOnReplica(subject) => format!("ONLY {table} ENABLE REPLICA {subject}"),
         // A partition has its parent's identity.
@@ -121,21 +127,24 @@ fn detail_step(id: &Id, replica: &Schema) -> Option<Step> {
 }
 
 fn identity<'a>(schema: &'a Schema, table: &str, column: &str) -> Option<&'a Object> {
-    schema.0.get(&Id::new(table, Kind::Default, &format!("IDENTITY of {column}")))
+    schema.get(&Id::new(table, Kind::Default, &format!("IDENTITY of {column}")))
 }
 
-fn owner_step(source: &Schema, (id, wanted): (&Id, &Object), replica: &Schema) -> Option<Step> {
+/// Returns the step that gives an object to its owner at the source, if untorn's role or a stand-in
+/// has it.
+fn owner_step(source: &Schema, id: &Id, wanted: &Object, replica: &Schema) -> Option<Step> {
     let is_substitute =
         |known: &Object| known.owner.starts_with("\"untorn_as_") && known.owner != wanted.owner;
-    if !replica.0.get(id).is_none_or(is_substitute)
+    if !replica.get(id).is_none_or(is_substitute)
         || !replica.has_parent_of(id)
         || is_linked(source, id)
     {
         return None;
     }
+
     let function = Id::new("", Kind::Function, &id.parent);
     let mut consequence = None;
-    if let Some(object) = source.0.get(&function) {
+    if let Some(object) = source.get(&function) {
         // A superuser must get no other code than it has at the source.
         if !replica.has_like(&function, object) {
             return None;
@@ -148,6 +157,7 @@ fn owner_step(source: &Schema, (id, wanted): (&Id, &Object), replica: &Schema) -
             ));
         }
     }
+
     // The replica's superuser may have another name.
     let exists = replica.has(&Id::new("", Kind::Role, &wanted.owner));
     Some(Step {
@@ -165,10 +175,11 @@ pub fn extension_warnings(sources: &[&Catalog], replica: &Catalog) -> BTreeSet<S
     for source in sources {
         let source = source.select(|_, unit| unit.name.is_none());
         for (id, Object { owner, .. }) in source.of_kind("", Kind::Extension) {
-            let differs = replica.0.get(id).is_some_and(|known| known.owner != *owner);
+            let differs = replica.get(id).is_some_and(|known| known.owner != *owner);
             if differs && !source.role_is(owner, "superuser") {
                 warnings.insert(format!(
-                    "{id} does not belong to {owner} at the replica, so updating or dropping it needs an administrator"
+                    "{id} does not belong to {owner} at the replica, so updating or dropping it \
+                     needs an administrator"
                 ));
             }
         }
@@ -176,8 +187,8 @@ pub fn extension_warnings(sources: &[&Catalog], replica: &Catalog) -> BTreeSet<S
     warnings
 }
 
-/// Returns the steps that make a primary the replica of its successors. It must be described as untorn's role
-/// `writer` sees a replica.
+/// Returns the steps that make a primary the replica of its successors. It must be described as
+/// untorn's role `writer` sees a replica.
 #[must_use]
 pub fn demotion_steps(primary: &Catalog, successors: &[&Catalog], writer: &str) -> Vec<Step> {
     let objects = successors.iter().flat_map(|catalog| catalog.objects());
@@ -186,19 +197,18 @@ pub fn demotion_steps(primary: &Catalog, successors: &[&Catalog], writer: &str) 
     let primary = primary.schema();
     let writer = quote(writer);
     let mut steps = Vec::new();
-    for (id, object) in &primary.0 {
+    for (id, object) in primary.iter() {
         if let Some(name) = id.event_trigger() {
             steps.extend(disarm_event_trigger(name, object));
         } else if followed.contains(&*id.parent) {
-            steps.extend(
-                hand_over(&primary, (id, object), &writer).or_else(|| disarm(&primary, id)),
-            );
+            steps.extend(hand_over(&primary, id, object, &writer).or_else(|| disarm(&primary, id)));
         }
     }
     steps
 }
 
-/// Returns the steps that keep triggers and rules from repeating what the sources have sent already.
+/// Returns the steps that keep triggers and rules from repeating what the sources have sent
+/// already.
 #[must_use]
 pub fn triggers_that_fire_twice(primary: &Catalog) -> Vec<Step> {
     let twice = primary
@@ -207,6 +217,7 @@ pub fn triggers_that_fire_twice(primary: &Catalog) -> Vec<Step> {
     twice.filter_map(|(id, _)| disarm(&Schema::default(), id)).collect()
 }
 
+/// Returns the step that keeps an event trigger from firing in untorn's sessions.
 fn disarm_event_trigger(name: &str, trigger: &Object) -> Option<Step> {
     let state = match trigger.definition.rsplit_once(" ENABLE ")? {
         (_, "ALWAYS") => "ENABLE",
@@ -220,7 +231,8 @@ fn disarm_event_trigger(name: &str, trigger: &Object) -> Option<Step> {
     })
 }
 
-fn hand_over(primary: &Schema, (id, known): (&Id, &Object), writer: &str) -> Option<Step> {
+/// Returns the step after which untorn's role can change an object of a former primary.
+fn hand_over(primary: &Schema, id: &Id, known: &Object, writer: &str) -> Option<Step> {
     let owner = &known.owner;
     if id.kind != Kind::Owner || primary.role_is(owner, "inherited") || is_linked(primary, id) {
         return None;
@@ -229,10 +241,12 @@ fn hand_over(primary: &Schema, (id, known): (&Id, &Object), writer: &str) -> Opt
     if !primary.role_is(owner, "superuser") {
         // An administrator is a member of untorn's role, so the opposite is impossible.
         let block = format!(
-            "BEGIN GRANT {owner} TO {writer}; EXCEPTION WHEN invalid_grant_operation OR insufficient_privilege THEN {sql}; END"
+            "BEGIN GRANT {owner} TO {writer}; \
+             EXCEPTION WHEN invalid_grant_operation OR insufficient_privilege THEN {sql}; END"
         );
         sql = format!("DO {}", literal(&block));
     }
+
     // untorn's role inherits the privileges that the application has on a schema.
     let is_schema = primary.has(&Id::new("", Kind::Schema, &id.parent));
     let consequence =
@@ -244,12 +258,13 @@ fn hand_over(primary: &Schema, (id, known): (&Id, &Object), writer: &str) -> Opt
     })
 }
 
+/// Returns the step that removes a hindrance from a former primary.
 fn disarm(primary: &Schema, id: &Id) -> Option<Step> {
     let table = &id.parent;
     let action = match Hindrance::of(id)? {
         Hindrance::FiresAlways(subject) => format!("ONLY {table} ENABLE {subject}"),
         Hindrance::FiresOnReplica(subject) => format!("ONLY {table} DISABLE {subject}"),
-        // Its description is the one that a replica needs.
+        // An identity is described in the form that a replica needs.
         Hindrance::GeneratedAlways(column) => {
             if !identity(primary, table, column)?.definition.contains(" GENERATED BY DEFAULT ") {
                 return None;

@@ -1,9 +1,11 @@
-//! Finds what a migration of a few relations may have changed, without scanning the replica's catalog.
+//! Finds what a migration of a few relations may have changed, without scanning the replica's
+//! catalog.
 //!
-//! All rows wait for a migration, and it describes the replica after each round of statements. Comparing the
-//! fingerprints of 3,000 tables takes about 100 ms each time. But a statement on a table, view or sequence can only
-//! change the relation that it names, the objects that it locks, and what depends on those. So only these are
-//! described. Whatever somebody else has changed elsewhere is left to the watcher.
+//! All rows wait for a migration, and it describes the replica after each round of statements.
+//! Comparing the fingerprints of 3,000 tables takes about 100 ms each time. But a statement on a
+//! table, view or sequence can only change the relation that it names, the objects that it locks,
+//! and what depends on those. So only these are described. Whatever somebody else has changed
+//! elsewhere is left to the watcher.
 
 use crate::catalog::{Catalog, ROLES};
 use crate::object::{Id, Kind};
@@ -16,6 +18,7 @@ use untorn_pg_client::{Failure, Sql};
 /// If more objects are involved, comparing the fingerprints is faster.
 const OBJECTS_MAX: u16 = 200;
 
+/// The relations to which describing the replica is limited.
 #[derive(Clone)]
 pub(crate) struct Focus {
     /// Quoted names of tables, views and sequences.
@@ -39,11 +42,13 @@ impl Focus {
         earlier: &[Arc<Catalog>],
     ) -> Result<Option<Vec<u32>>, Failure> {
         let mut units = BTreeSet::from([ROLES]);
+        // A unit on which the last descriptions disagree may be outdated in `known`.
         for other in earlier {
             units.extend(
                 known.differing_from(other).chain(other.differing_from(known)).map(|(oid, _)| oid),
             );
         }
+
         if units.len() + self.names.len() > usize::from(OBJECTS_MAX) {
             return Ok(None);
         }
@@ -59,6 +64,7 @@ impl Focus {
         {
             changed.push(row.try_get("oid")?);
         }
+
         if changed.len() > usize::from(OBJECTS_MAX) {
             return Ok(None);
         }
@@ -76,9 +82,10 @@ pub(crate) fn relations_of(
     sources: &Sources,
     replica: &Catalog,
 ) -> Option<BTreeSet<String>> {
-    let names = scope.0.as_ref()? | &sources.suspects;
+    let Scope(Some(in_scope)) = scope else { return None };
+    let names: BTreeSet<String> = in_scope.union(&sources.suspects).cloned().collect();
     let mut found = BTreeSet::new();
-    for catalog in sources.catalogs.values().map(|catalog| &**catalog).chain([replica]) {
+    for catalog in sources.catalogs_with(replica) {
         for (_, unit) in catalog.units() {
             let Some(name) = unit.name.as_ref().filter(|name| names.contains(*name)) else {
                 continue;

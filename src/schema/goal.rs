@@ -1,14 +1,30 @@
 //! Chooses the schema that the replica may have at each stage of its rows.
+//!
+//! A source's catalog can be ahead of the rows that the replica is applying, so the merged schema
+//! cannot always be installed at once. Suppose that a source has run:
+//!
+//! ```sql
+//! UPDATE orders SET total = 0 WHERE total < 0;
+//! ALTER TABLE orders ALTER code TYPE varchar(20), ADD CHECK (total >= 0); -- was varchar(10)
+//! ```
+//!
+//! If the replica rejects a row now ([`Stage::Rejected`]), the goal has the wider column, which
+//! accepts both old and new rows. It lacks the check, which the rows from before the `UPDATE` may
+//! violate. The check becomes part of the goal at [`Stage::CaughtUp`].
+//!
+//! Every goal begins as a copy of the replica's schema, which the stage then edits.
 
-use crate::ledger::{Ledger, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX};
+mod column_order;
+
+use crate::ledger::{Ledger, PROVISIONAL_PREFIX};
 use crate::merge::{Merged, SourceSchemas, as_text, common_numeric, stores, with_labels_of};
 use crate::object::{ENUM, Id, Kind, Object, Schema};
 use crate::outline::Runner;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The first copy keeps the indexes if there are more. Dropping one takes a lock until the commit, and a
-/// server has room for about 6,000 by default.
+/// The most indexes that are dropped for the first copy. Dropping one takes a lock until the
+/// commit, and a server has room for about 6,000 locks by default.
 const DEFERRED_INDEXES_MAX: usize = 500;
 
 /// The tables whose rows are replicated. All names in this module's types are quoted.
@@ -29,9 +45,18 @@ pub struct CopiedTable {
     pub streams: BTreeSet<u32>,
 }
 
+impl CopiedTable {
+    /// Whether some of its rows may have a value of this base type in the column.
+    fn may_have_type(&self, column: &str, type_name: &str) -> bool {
+        let mut types = self.versions.iter().filter_map(|version| version.get(column));
+        self.versions.is_empty() || types.any(|name| name == type_name)
+    }
+}
+
+/// How far the replica's rows have come, which decides what a migration may change.
 pub enum Stage {
-    /// The replica has every row that was written under the sources' earlier schemas, and none under a
-    /// later one.
+    /// The replica has every row that was written under the sources' earlier schemas, and none
+    /// under a later one.
     CaughtUp,
     /// Copies are about to be written. `writers` has the streams whose rows each table contains.
     Copies {
@@ -42,13 +67,14 @@ pub enum Stage {
         is_first: bool,
         /// Whether indexes are dropped, because it is faster to build them afterward.
         defers_indexes: bool,
-        /// Whether the sources' schemas are those at the end of the transaction, and not later ones.
+        /// Whether the sources' schemas are those at the end of the transaction, and not later
+        /// ones.
         is_exact: bool,
     },
     /// A transaction needs types or enum labels, which must be committed before it.
     Prerequisites,
-    /// A transaction is about to alter tables, which must not affect the partitions and children that the
-    /// sources have detached by its end.
+    /// A transaction is about to alter tables, which must not affect the partitions and children
+    /// that the sources have detached by its end.
     Detach,
     /// Rows become visible although the replica cannot be migrated now. It only loses access.
     Access,
@@ -60,6 +86,7 @@ pub enum Stage {
     AsText { table: String, columns: Vec<String> },
 }
 
+/// The schema that a migration aims at, and what it may sacrifice to get there.
 #[derive(Default)]
 pub(crate) struct Goal {
     pub(crate) schema: Schema,
@@ -84,6 +111,7 @@ impl Goal {
     }
 }
 
+/// Everything from which a goal is chosen.
 pub(crate) struct Situation<'a> {
     pub(crate) sources: &'a SourceSchemas,
     pub(crate) merged: &'a Merged,
@@ -102,115 +130,145 @@ impl Situation<'_> {
             Stage::Copies { tables, writers, is_first, defers_indexes, is_exact, .. } => {
                 self.add_prerequisites(&mut goal.schema);
                 for (name, copy) in tables {
-                    let writers = writers.get(name);
-                    let fits = self.is_current(name, copy)
-                        || *is_exact && self.precedes_definition(name, copy);
-                    if fits && writers.is_none_or(|all| all.is_subset(&copy.streams)) {
-                        self.redefine(&mut goal.schema, name);
-                        goal.disposable.extend(writers.map(|_| name.clone()));
-                        goal.misplaced.extend(self.misplaced_columns(name));
+                    let fits_definition = self.is_current(name, copy)
+                        || (*is_exact && self.precedes_definition(name, copy));
+                    if fits_definition {
+                        self.redefine_for_copy(&mut goal, name, copy, writers.get(name));
                     }
                 }
                 for (name, copy) in tables {
                     let is_new = !is_first && !writers.contains_key(name);
                     self.withhold_defaults(&mut goal, name, copy, is_new);
                 }
-                let lineages: BTreeSet<_> =
-                    tables.keys().flat_map(|name| self.replica.lineage(name)).collect();
-                for table in lineages {
-                    // The catalog may be ahead of the copy, whose rows have none of its later types.
-                    let is_needed = |id: &Id, wanted: &Object| {
-                        tables.get(table).is_none_or(|copy| {
-                            copy.versions.is_empty()
-                                || copy.versions.iter().any(|types| {
-                                    types
-                                        .get(&id.name)
-                                        .is_some_and(|name| name == wanted.base_type_name())
-                                })
-                        })
-                    };
-                    self.widen(&mut goal.schema, table, |id, known, wanted| {
-                        is_needed(id, wanted).then(|| as_text(known))
-                    });
+                self.widen_for_copies(&mut goal.schema, tables);
+                if *defers_indexes {
+                    self.defer_indexes(&mut goal.schema);
                 }
-                let is_deferred = |id: &Id| id.kind == Kind::Index && self.merged.wanted.has(id);
-                if *defers_indexes
-                    && self.replica.0.keys().filter(|id| is_deferred(id)).count()
-                        <= DEFERRED_INDEXES_MAX
-                {
-                    goal.schema.0.retain(|id, _| !is_deferred(id));
-                }
-                goal.schema.0.retain(|id, object| {
+                goal.schema.retain(|id, object| {
                     !(tables.contains_key(&id.parent) && self.is_former_key(id, object))
                 });
             }
             Stage::Prerequisites => {
                 self.add_prerequisites(&mut goal.schema);
-                for (id, wanted) in self.merged.wanted.of_kind("", Kind::Type) {
-                    if let Some(known) =
-                        self.replica.0.get(id).filter(|known| known.definition == ENUM)
-                    {
-                        goal.schema.put((id, &with_labels_of(known, wanted)));
-                    }
-                }
+                self.add_enum_labels(&mut goal.schema);
             }
-
-            Stage::Detach => goal.schema.0.retain(|id, _| !self.is_detached(id)),
+            Stage::Detach => goal.schema.retain(|id, _| !self.is_detached(id)),
             Stage::Rejected => self.loosen(&mut goal.schema),
             Stage::Access | Stage::Remedy(_) => {}
             Stage::AsText { table, columns } => {
-                for table in self.replica.lineage(table) {
-                    for (id, column) in self
-                        .replica
-                        .of_kind(table, Kind::Column)
-                        .filter(|(id, _)| columns.contains(&id.name))
-                    {
-                        goal.schema.put((id, &as_text(column)));
-                    }
-                }
+                self.store_as_text(&mut goal.schema, table, columns)
             }
         }
         goal
     }
 
+    /// Gives a table its wanted definition, unless it has rows that the copy does not replace.
+    fn redefine_for_copy(
+        &self,
+        goal: &mut Goal,
+        table: &str,
+        copy: &CopiedTable,
+        writers: Option<&BTreeSet<u32>>,
+    ) {
+        if let Some(writers) = writers {
+            if !writers.is_subset(&copy.streams) {
+                return;
+            }
+            goal.disposable.insert(table.to_owned());
+        }
+        self.redefine(&mut goal.schema, table);
+        goal.misplaced.extend(self.misplaced_columns(table));
+    }
+
+    /// Makes the columns of the copied tables and of their ancestors accept the copies' values.
+    fn widen_for_copies(&self, goal: &mut Schema, copies: &BTreeMap<String, CopiedTable>) {
+        let tables: BTreeSet<_> =
+            copies.keys().flat_map(|name| self.replica.lineage(name)).collect();
+        for table in tables {
+            let copy = copies.get(table);
+            self.widen(goal, table, |id, known, wanted| {
+                // The catalog may be ahead of the copy, whose rows have none of its later types.
+                let needs_both_types =
+                    copy.is_none_or(|copy| copy.may_have_type(&id.name, wanted.base_type_name()));
+                needs_both_types.then(|| as_text(known))
+            });
+        }
+    }
+
+    /// Removes the plain indexes that a later migration will create again.
+    fn defer_indexes(&self, goal: &mut Schema) {
+        let is_deferred = |id: &Id| id.kind == Kind::Index && self.merged.wanted.has(id);
+        let count = self.replica.ids().filter(|id| is_deferred(id)).count();
+        if count <= DEFERRED_INDEXES_MAX {
+            goal.retain(|id, _| !is_deferred(id));
+        }
+    }
+
+    /// Adds the sources' new labels to the replica's enums, and keeps the old ones.
+    fn add_enum_labels(&self, goal: &mut Schema) {
+        for (id, wanted) in self.merged.wanted.of_kind("", Kind::Type) {
+            if let Some(known) = self.replica.get(id)
+                && known.definition == ENUM
+            {
+                goal.put(id, &with_labels_of(known, wanted));
+            }
+        }
+    }
+
+    fn store_as_text(&self, goal: &mut Schema, table: &str, columns: &[String]) {
+        // An inherited column can change its type only together with its ancestors' columns.
+        for table in self.replica.lineage(table) {
+            for (id, column) in self.replica.of_kind(table, Kind::Column) {
+                if columns.contains(&id.name) {
+                    goal.put(id, &as_text(column));
+                }
+            }
+        }
+    }
+
     /// Returns the old and new IDs of the tables or columns that every source has renamed. Rows
     /// never depend on this: a rename at a source is either an alteration or causes a copy.
     pub(crate) fn renames(&self, kind: Kind, stage: &Stage) -> Vec<(Id, Id)> {
-        let obsolete = self
-            .ledger
-            .entries
-            .iter()
-            .filter(|(id, _)| id.kind == kind && self.replica.has(id) && self.is_obsolete(id));
-        let by_origin: BTreeMap<_, _> = obsolete
-            .flat_map(|(id, entry)| entry.origins.iter().map(move |origin| (origin, id)))
-            .collect();
-        let former = |new: &Id| {
-            let old = self.sources.iter().find_map(|(server, schema)| {
-                by_origin.get(&(server, &schema.0.get(new)?.origin))
-            })?;
-            (old.parent == new.parent && self.may_rename(old, new, stage))
-                .then(|| ((*old).clone(), new.clone()))
-        };
-        self.merged
-            .wanted
-            .0
-            .keys()
-            .filter(|id| id.kind == kind && !self.replica.has(id))
-            .filter_map(former)
-            .collect()
+        // An object keeps its origin when it is renamed, so that links its two names.
+        let mut obsolete_by_origin = BTreeMap::new();
+        for (id, entry) in &self.ledger.entries {
+            if id.kind == kind && self.replica.has(id) && self.is_obsolete(id) {
+                for origin in &entry.origins {
+                    obsolete_by_origin.insert(origin, id);
+                }
+            }
+        }
+
+        let mut renames = Vec::new();
+        for new in self.merged.wanted.ids() {
+            if new.kind != kind || self.replica.has(new) {
+                continue;
+            }
+            let former_id = self.sources.iter().find_map(|(server, schema)| {
+                obsolete_by_origin.get(&(server, &schema.get(new)?.origin))
+            });
+            if let Some(&old) = former_id
+                && old.parent == new.parent
+                && self.may_rename(old, new, stage)
+            {
+                renames.push((old.clone(), new.clone()));
+            }
+        }
+        renames
     }
 
     fn may_rename(&self, old: &Id, new: &Id, stage: &Stage) -> bool {
-        // It would also rename the column of a partition that the sources have detached.
+        // Renaming a column would also rename it in a partition that the sources have detached.
         let is_detached = |id: &Id| {
             id.kind == Kind::Parent
                 && self.merged.wanted.has_named(&id.parent)
                 && self.is_obsolete(id)
                 && self.replica.lineage(&id.name).contains(&&*new.parent)
         };
-        if self.replica.0.keys().any(is_detached) {
+        if self.replica.ids().any(is_detached) {
             return false;
         }
+
         let Stage::Copies { tables, writers, .. } = stage else {
             return matches!(stage, Stage::CaughtUp) && !self.is_published(new);
         };
@@ -234,8 +292,8 @@ impl Situation<'_> {
             && !untrusted.has_named(&id.parent)
     }
 
-    /// Whether this is the link between two tables that the sources have separated, and whose rows they send
-    /// separately.
+    /// Whether this is the link between two tables that the sources have separated, and whose rows
+    /// they send separately.
     fn is_detached(&self, id: &Id) -> bool {
         let wanted = &self.merged.wanted;
         id.kind == Kind::Parent
@@ -249,7 +307,7 @@ impl Situation<'_> {
 
     fn is_outdated(&self, id: &Id, object: &Object) -> bool {
         self.is_obsolete(id)
-            || self.merged.wanted.0.get(id).is_some_and(|wanted| !wanted.is_like(object))
+            || self.merged.wanted.get(id).is_some_and(|wanted| !wanted.is_like(object))
     }
 
     fn is_published(&self, id: &Id) -> bool {
@@ -265,24 +323,23 @@ impl Situation<'_> {
     /// Whether a copy may have exactly the columns that the sources have now.
     pub(crate) fn is_current(&self, table: &str, copy: &CopiedTable) -> bool {
         let columns = self.merged.wanted.of_kind(table, Kind::Column);
-        copy.versions.contains(
-            &columns
-                .map(|(id, column)| (id.name.clone(), column.base_type_name().to_owned()))
-                .collect(),
-        )
+        let current_version = columns
+            .map(|(id, column)| (id.name.clone(), column.base_type_name().to_owned()))
+            .collect();
+        copy.versions.contains(&current_version)
     }
 
-    /// Whether a table that the replica lacks has only gained or lost columns since its copy. If it were
-    /// created from the copy's columns, the later ones could end up in another order than the source's.
+    /// Whether a table that the replica lacks has only gained or lost columns since its copy. If it
+    /// were created from the copy's columns, the later ones could end up in another order than the
+    /// source's.
     fn precedes_definition(&self, table: &str, copy: &CopiedTable) -> bool {
         let wanted = &self.merged.wanted;
-        let is_accepted = |(name, type_name): (&String, &String)| match wanted.0.get(&Id::new(
-            table,
-            Kind::Column,
-            name,
-        )) {
-            Some(column) => column.base_type_name() == type_name,
-            None => !wanted.has(&Id::new(table, Kind::Generated, name)),
+        let is_accepted = |(name, type_name): (&String, &String)| {
+            let id = Id::new(table, Kind::Column, name);
+            match wanted.get(&id) {
+                Some(column) => column.base_type_name() == type_name,
+                None => !wanted.has(&Id::new(table, Kind::Generated, name)),
+            }
         };
         !self.replica.has_named(table)
             && wanted.has(&Id::table(table))
@@ -324,77 +381,41 @@ impl Situation<'_> {
             })
     }
 
+    /// Aims at the wanted schema, except for what the replicated rows still need or have yet to
+    /// fill.
     fn catch_up(&self, goal: &mut Goal) {
-        goal.schema.0.retain(|id, object| {
+        goal.schema.retain(|id, object| {
             !self.is_obsolete(id) || self.is_published(id) || self.is_last_key(id, object)
         });
-        // The sources decide the details of their columns and constraints, as far as their versions have any.
+        // The sources decide the details of their columns and constraints, as far as their versions
+        // have any.
         let names_not_null = self.sources.values().all(|schema| schema.names_not_null());
-        goal.schema.0.retain(|id, _| {
+        goal.schema.retain(|id, _| {
             id.subject().is_none_or(|subject| !self.merged.wanted.has(&subject))
                 || id.is_about_not_null() && !names_not_null
         });
+
         // Only a copy may create these, or they would look complete without their values.
         let needs_copy = |id: &Id| {
             !self.replica.has(id)
                 && self.is_published(id)
                 && (id.kind == Kind::Table || self.lost.contains(id))
         };
-        self.merged
-            .wanted
-            .0
-            .iter()
-            .filter(|(id, _)| !needs_copy(id))
-            .for_each(|object| goal.schema.put(object));
+        for (id, object) in self.merged.wanted.iter() {
+            if !needs_copy(id) {
+                goal.schema.put(id, object);
+            }
+        }
 
-        let tables = self.replica.of_kind("", Kind::Table).filter(|(id, table)| {
-            self.is_outdated(id, table)
+        // No statement alters a partition key, so such a table has to be created again.
+        for (id, table) in self.replica.of_kind("", Kind::Table) {
+            if self.is_outdated(id, table)
                 && self.merged.wanted.is_partitioned(&id.name)
                 && !self.is_published(id)
-        });
-        goal.replaceable.extend(tables.map(|(id, _)| id.name.clone()));
-    }
-
-    /// Returns the columns of a table that must be added again to get the only source's order. That
-    /// source has replaced each of them with another of its name, or they were added ahead of a column that
-    /// only the copy brings.
-    fn misplaced_columns(&self, table: &str) -> Vec<Id> {
-        let Some((server, _)) = self.sources.first_key_value().filter(|_| self.sources.len() == 1)
-        else {
-            return Vec::new();
-        };
-        let mut columns = self.merged.wanted.columns(table);
-        let from_first_missing = columns.iter().skip_while(|(id, _)| self.replica.has(id));
-        let early: Vec<Id> = from_first_missing
-            .map(|(id, _)| (*id).clone())
-            .filter(|id| self.replica.has(id))
-            .collect();
-        let is_provisional = |id: &Id| {
-            let comment = Id::new(table, Kind::Property, &format!("COMMENT on {}", id.name));
-            self.replica.0.get(&comment).is_some_and(|found| found.has_part(PROVISIONAL_COMMENT))
-        };
-        columns.retain(|(id, _)| self.replica.has(id));
-        let rank = |id: &Id| self.replica.0.get(id).map(|column| column.rank);
-        let in_order =
-            columns.windows(2).take_while(|pair| rank(pair[0].0) < rank(pair[1].0)).count();
-        let misplaced = columns.get(in_order + 1..).unwrap_or_default();
-        let is_replaced = |(id, wanted): &(&Id, &Object)| {
-            let known = self.ledger.entries.get(id).and_then(|entry| entry.origins.get(server));
-            known.is_some_and(|origin| *origin != wanted.origin)
-        };
-        // A column that is inherited, either way, is not the table's alone.
-        let has_relatives = self
-            .replica
-            .0
-            .keys()
-            .any(|id| id.kind == Kind::Parent && (id.parent == table || id.name == table));
-        if has_relatives || !misplaced.iter().all(is_replaced) {
-            return Vec::new();
+            {
+                goal.replaceable.insert(id.name.clone());
+            }
         }
-        if misplaced.is_empty() && early.iter().all(is_provisional) {
-            return early;
-        }
-        misplaced.iter().map(|(id, _)| (*id).clone()).collect()
     }
 
     /// Adds the missing objects that tables may need. Readers do not notice them.
@@ -403,23 +424,31 @@ impl Situation<'_> {
         // A domain cannot get a constraint while a column has it within another type.
         let is_contained = |domain: &str| {
             let array = format!("{domain}[]");
-            wanted.0.iter().any(|(id, user)| match id.kind {
+            wanted.iter().any(|(id, user)| match id.kind {
                 Kind::Column => user.definition == array,
                 Kind::Type => id.name != domain && user.definition.contains(domain),
                 _ => false,
             })
         };
-        for (id, object) in
-            wanted.children("").filter(|(id, _)| id.kind.precedes_tables() && !self.replica.has(id))
-        {
-            goal.put((id, object));
-            wanted
-                .children(&id.name)
-                .filter(|(child, _)| !child.kind.is_constraint() || is_contained(&id.name))
-                .for_each(|child| goal.put(child));
+
+        for (id, object) in wanted.children("") {
+            if !id.kind.precedes_tables() || self.replica.has(id) {
+                continue;
+            }
+            goal.put(id, object);
+            for (child_id, child) in wanted.children(&id.name) {
+                if !child_id.kind.is_constraint() || is_contained(&id.name) {
+                    goal.put(child_id, child);
+                }
+            }
         }
+
         // A newer version of an extension may have more types and functions.
-        wanted.0.iter().filter(|(id, _)| id.kind == Kind::Version).for_each(|new| goal.put(new));
+        for (id, version) in wanted.iter() {
+            if id.kind == Kind::Version {
+                goal.put(id, version);
+            }
+        }
     }
 
     /// Gives a table its wanted definition, and adds its missing ancestors. New constraints wait,
@@ -427,29 +456,41 @@ impl Situation<'_> {
     fn redefine(&self, goal: &mut Schema, table: &str) {
         let wanted = &self.merged.wanted;
         let lineage = wanted.lineage(table);
-        let is_primary = |key: &Object| key.definition.starts_with("PRIMARY KEY");
-        for name in lineage.iter().filter(|name| **name == table || !self.replica.has_named(name)) {
-            for (id, _) in
-                self.replica.children(name).filter(|(id, object)| self.is_outdated(id, object))
-            {
-                goal.0.remove(id);
+        let has_ancestors = lineage.len() > 1;
+        for name in lineage {
+            if name != table && self.replica.has_named(name) {
+                continue;
             }
-            let is_needed = |(id, object): &(&Id, &Object)| match id.kind {
-                Kind::Key => is_primary(object),
-                Kind::Check => lineage.len() > 1,
-                // The key would add it under the default name.
-                Kind::Restriction => {
-                    lineage.len() > 1
-                        || wanted.of_kind(name, Kind::Key).any(|(_, key)| {
-                            is_primary(key)
-                                && key.parts.iter().any(|column| id.name.ends_with(column))
-                        })
+            for (id, object) in self.replica.children(name) {
+                if self.is_outdated(id, object) {
+                    goal.0.remove(id);
                 }
-                kind => !kind.examines_rows() || kind == Kind::Generated,
-            };
-            let own = wanted.0.get_key_value(&Id::table(name));
-            wanted.children(name).filter(is_needed).chain(own).for_each(|object| goal.put(object));
+            }
+
+            for (id, object) in wanted.children(name) {
+                let is_needed = match id.kind {
+                    Kind::Key => object.is_primary_key(),
+                    // A table cannot be attached without its parent's constraints.
+                    Kind::Check => has_ancestors,
+                    // The primary key would add a missing NOT NULL under the default name.
+                    Kind::Restriction => has_ancestors || self.is_implied_by_primary_key(id),
+                    Kind::Generated => true,
+                    kind => !kind.examines_rows(),
+                };
+                if is_needed {
+                    goal.put(id, object);
+                }
+            }
+            if let Some((id, object)) = wanted.0.get_key_value(&Id::table(name)) {
+                goal.put(id, object);
+            }
         }
+    }
+
+    fn is_implied_by_primary_key(&self, not_null: &Id) -> bool {
+        self.merged.wanted.of_kind(&not_null.parent, Kind::Key).any(|(_, key)| {
+            key.is_primary_key() && key.parts.iter().any(|column| not_null.name.ends_with(column))
+        })
     }
 
     /// Widens a table's columns to their wanted types. `otherwise` handles an unrelated type.
@@ -477,35 +518,39 @@ impl Situation<'_> {
     fn loosen(&self, goal: &mut Schema) {
         let wanted = &self.merged.wanted;
         self.add_prerequisites(goal);
-        goal.0.retain(|id, object| {
-            !(id.kind.examines_rows()
+        goal.retain(|id, object| {
+            let may_reject_newer_rows = id.kind.examines_rows()
                 && wanted.has_named(&id.parent)
-                && self.is_outdated(id, object))
-                || self.is_used_key(id, object)
+                && self.is_outdated(id, object);
+            !may_reject_newer_rows || self.is_used_key(id, object)
         });
+
         // An identity keeps its column NOT NULL.
-        goal.0.retain(|id, _| {
+        goal.retain(|id, _| {
             !(id.is_identity() && wanted.has_named(&id.parent) && self.is_obsolete(id))
         });
         for (id, object) in wanted.children("") {
-            match (id.kind, self.replica.0.get(id)) {
+            match (id.kind, self.replica.get(id)) {
                 (Kind::Type, Some(known)) if known.definition == ENUM => {
-                    goal.put((id, &with_labels_of(known, object)))
+                    goal.put(id, &with_labels_of(known, object))
                 }
                 (Kind::Function | Kind::Dictionary | Kind::Configuration, Some(_)) => {
-                    goal.put((id, object))
+                    goal.put(id, object)
                 }
                 (Kind::Table, Some(_)) => self.widen(goal, &id.name, |_, _, _| None),
-                // A partition whose rows are sent under an ancestor's name.
-                (Kind::Table, None)
-                    if wanted.lineage(&id.name)[1..].iter().any(|name| {
-                        wanted.is_partitioned(name) && self.published.contains_key(*name)
-                    }) =>
-                {
+                (Kind::Table, None) if self.is_sent_as_ancestor(&id.name) => {
                     self.redefine(goal, &id.name)
                 }
                 _ => {}
             }
         }
+    }
+
+    /// Whether a table is a partition whose rows are sent under an ancestor's name.
+    fn is_sent_as_ancestor(&self, table: &str) -> bool {
+        let wanted = &self.merged.wanted;
+        wanted
+            .ancestors(table)
+            .any(|name| wanted.is_partitioned(name) && self.published.contains_key(name))
     }
 }

@@ -1,11 +1,15 @@
-//! Gives a child's columns and constraints the origin that they have at the source. An inherited one is
-//! dropped together with its parent's, and a local one is kept.
+//! Gives a child's columns and constraints the origin that they have at the source. An inherited
+//! one is dropped together with its parent's, and a local one is kept.
 //!
-//! No statement sets that, so a scaffold acts as another parent for a moment. Nothing can make a local
-//! column or check an inherited one, so such a difference is only listed.
+//! No statement sets that, so a scaffold acts as another parent for a moment. Nothing can make a
+//! local column or check an inherited one, so such a difference is only listed.
+//!
+//! The scaffold is a table that exists only between a few statements. For example, to make the
+//! inherited column `a` local, the child also inherits `a` from the scaffold, which then drops the
+//! column with `ALTER TABLE ONLY`. PostgreSQL marks the child's column as local at that point.
 
+use crate::ddl::{column_sql, create_sql};
 use crate::object::{Id, Kind, Object, Schema};
-use crate::steps::{column_sql, create_sql};
 use crate::tokens::unquote;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_pg_client::quote;
@@ -25,25 +29,36 @@ pub(crate) fn create_child(goal: &Schema, table: &str, replica: &Schema) -> Opti
     }
     let columns = goal.columns(table);
     let parents = goal.parents(table);
-    let inherited = Vec::from_iter(parents.iter().flat_map(|parent| goal.columns(parent)));
+    let inherited: Vec<_> = parents.iter().flat_map(|parent| goal.columns(parent)).collect();
     let mut own = columns.clone();
     own.retain(|(column, _)| !goal.only_inherits(column));
     let create_table = |columns: Vec<(&Id, &Object)>, parents: &str| {
-        let mut elements: Vec<String> = columns.into_iter().map(column_sql).collect();
+        let mut elements: Vec<String> =
+            columns.into_iter().map(|(id, object)| column_sql(id, object)).collect();
         if replica.names_not_null() {
             elements.extend(local_not_nulls(goal, table));
         }
         format!("CREATE TABLE {table} ({}) INHERITS ({parents})", elements.join(", "))
     };
+
+    // `INHERITS` puts the parents' columns first, and merges those of the same name.
     let mut seen = BTreeSet::new();
-    let names = inherited.iter().chain(&columns).map(|(column, _)| &column.name);
-    if names.filter(|name| seen.insert(*name)).eq(columns.iter().map(|(column, _)| &column.name)) {
+    let mut natural_order = Vec::new();
+    for (column, _) in inherited.iter().chain(&columns) {
+        if seen.insert(&column.name) {
+            natural_order.push(&column.name);
+        }
+    }
+
+    let wanted_order = columns.iter().map(|(column, _)| &column.name);
+    if wanted_order.eq(natural_order) {
         return Some(create_table(own, &parents.join(", ")));
     }
-    // A parent has got a column since the child's creation, which would now precede the child's own.
+    // A parent has got a column since the child's creation, which would now precede the child's
+    // own.
     own.retain(|(column, _)| inherited.iter().any(|(other, _)| other.name == column.name));
     let mut statements = vec![create_scaffold(goal, table, replica), create_table(own, SCAFFOLD)];
-    let ancestors = goal.lineage(table).into_iter().skip(1);
+    let ancestors = goal.ancestors(table);
     let checks = ancestors.flat_map(|ancestor| replica.of_kind(ancestor, Kind::Check));
     for (name, check) in BTreeMap::from_iter(checks.map(|(id, check)| (&id.name, check))) {
         statements.push(create_sql(goal, &Id::new(SCAFFOLD, Kind::Check, name), check, replica));
@@ -53,8 +68,8 @@ pub(crate) fn create_child(goal: &Schema, table: &str, replica: &Schema) -> Opti
     Some(statements.join("; "))
 }
 
-/// Returns the NOT NULL constraints that a child has both of its own and from a parent. They cannot be
-/// renamed later.
+/// Returns the NOT NULL constraints that a child has both of its own and from a parent. They cannot
+/// be renamed later.
 fn local_not_nulls(goal: &Schema, table: &str) -> Vec<String> {
     let mut constraints = Vec::new();
     for (column, _) in goal.columns(table) {
@@ -68,12 +83,13 @@ fn local_not_nulls(goal: &Schema, table: &str) -> Vec<String> {
     constraints
 }
 
-/// It has all of a child's columns, and they are NOT NULL where a parent requires that.
+/// Returns the statement that creates the scaffold. It has all of a child's columns, and they are
+/// NOT NULL where a parent requires that.
 fn create_scaffold(goal: &Schema, table: &str, replica: &Schema) -> String {
     let ancestors = &goal.lineage(table)[1..];
     let mut columns = Vec::new();
     for (id, column) in goal.columns(table) {
-        let mut definition = column_sql((id, column));
+        let mut definition = column_sql(id, column);
         if ancestors.iter().any(|ancestor| replica.has(&Id::not_null(ancestor, &id.name)))
             && let Some(name) = not_null_name(goal, &Id::not_null(table, &id.name))
         {
@@ -88,16 +104,17 @@ fn remove_scaffold(table: &str) -> String {
     format!("ALTER TABLE {table} NO INHERIT {SCAFFOLD}; DROP TABLE {SCAFFOLD}")
 }
 
-/// Returns the statements after which an inherited column or constraint is also local. They read no rows.
+/// Returns the statements after which an inherited column or constraint is also local. They read no
+/// rows.
 pub(crate) fn make_local(id: &Id, replica: &Schema) -> Option<String> {
-    let known = replica.0.get(id)?;
+    let known = replica.get(id)?;
     match id.kind {
         // The server merges it with the inherited one.
         Kind::Check | Kind::Restriction => Some(create_sql(replica, id, known, replica)),
         Kind::Column => Some(format!(
             "CREATE TABLE {SCAFFOLD} ({}); ALTER TABLE {} INHERIT {SCAFFOLD}; \
              ALTER TABLE ONLY {SCAFFOLD} DROP {}; {}",
-            column_sql((id, known)),
+            column_sql(id, known),
             id.parent,
             id.name,
             remove_scaffold(&id.parent)
@@ -106,12 +123,13 @@ pub(crate) fn make_local(id: &Id, replica: &Schema) -> Option<String> {
     }
 }
 
-/// Returns the name that a column's NOT NULL constraint has, or would get from a server that names them.
+/// Returns the name that a column's NOT NULL constraint has, or would get from a server that names
+/// them.
 pub(crate) fn not_null_name(schema: &Schema, restriction: &Id) -> Option<String> {
-    if let Some(named) = schema.0.get(&restriction.naming()) {
+    if let Some(named) = schema.get(&restriction.naming()) {
         return named.parts.first().cloned();
     }
-    let table = schema.0.get(&Id::table(&restriction.parent))?.relation_name();
+    let table = schema.get(&Id::table(&restriction.parent))?.relation_name();
     let column = restriction.name.strip_prefix("NOT NULL of ")?;
     Some(quote(&format!("{}_{}_not_null", unquote(table), unquote(column))))
 }

@@ -1,4 +1,5 @@
-//! Wider integer columns. The server rewrites their table, but no value changes.
+//! Recognizes columns that get a wider integer type. The server rewrites their table, but no value
+//! changes, so the table needs no copy (rule "exact casts").
 
 use crate::object::{Id, Kind, Object, Schema};
 use std::collections::BTreeSet;
@@ -6,8 +7,11 @@ use std::collections::BTreeSet;
 const BY_WIDTH: [&str; 3] = ["smallint", "integer", "bigint"];
 
 fn is_wider(before: &Object, after: &Object) -> bool {
-    let mut wider = BY_WIDTH.into_iter().skip_while(|name| *name != before.definition).skip(1);
-    wider.any(|name| name == after.definition)
+    let width = |column: &Object| BY_WIDTH.iter().position(|name| *name == column.definition);
+    match (width(before), width(after)) {
+        (Some(old), Some(new)) => new > old,
+        _ => false,
+    }
 }
 
 /// Returns the columns of a table whose types differ, with their old and new definitions.
@@ -17,11 +21,12 @@ fn retyped<'a>(
     table: &'a str,
 ) -> impl Iterator<Item = (&'a Id, &'a Object, &'a Object)> {
     let columns = after.of_kind(table, Kind::Column);
-    let both = columns.filter_map(|(id, new)| Some((id, before.0.get(id)?, new)));
+    let both = columns.filter_map(|(id, new)| Some((id, before.get(id)?, new)));
     both.filter(|(_, old, new)| old.definition != new.definition)
 }
 
-/// Returns a statement that widens this column and others of its table in one rewrite, if there are others.
+/// Returns a statement that widens this column and others of its table in one rewrite, if there are
+/// others.
 pub(crate) fn widen_together(replica: &Schema, goal: &Schema, column: &Id) -> Option<String> {
     let retyped = retyped(replica, goal, &column.parent);
     let widened: Vec<_> = retyped.filter(|(_, old, new)| is_wider(old, new)).collect();
@@ -33,7 +38,8 @@ pub(crate) fn widen_together(replica: &Schema, goal: &Schema, column: &Id) -> Op
     Some(format!("ALTER TABLE {} {}", column.parent, Vec::from_iter(clauses).join(", ")))
 }
 
-/// Returns the OIDs of the replica's tables in which a migration has widened integers, and changed no other type.
+/// Returns the OIDs of the replica's tables in which a migration has widened integers, and changed
+/// no other type.
 pub(crate) fn widened_tables(before: &Schema, after: &Schema) -> BTreeSet<u32> {
     let is_widened = |(id, _): &(&Id, &Object)| {
         let mut retyped = retyped(before, after, &id.name).peekable();

@@ -1,8 +1,16 @@
 //! What the replica remembers about its objects, in `untorn.schema_ledger`. It is written in the
 //! transaction that changes them.
+//!
+//! Comparing catalogs cannot tell an index that a source has dropped from one that the replica's
+//! administrator has added. The ledger can: an object with an entry is *followed*, and is dropped
+//! when the sources drop it. Any other is the replica's own. To *adopt* an object is to give it an
+//! entry. The entry also has the object's identity at each source, which reveals a rename.
+
+mod former_primary;
+
+pub use former_primary::{History, adopt, never_arrived};
 
 use crate::catalog::{Catalog, SourceCatalogs};
-use crate::describe::Describer;
 use crate::goal::Published;
 use crate::merge::{SourceSchemas, variants};
 use crate::object::{INVALID, Id, Kind, Object, Schema};
@@ -52,32 +60,28 @@ impl Spelling {
     }
 }
 
-/// Has a row for each object that belongs to no other, with the entries of all that belong to it. The
+/// The table has a row for each top-level object, with the entries of all that belong to it. The
 /// key is a digest of its name, because a function's name may be too long for an index.
 const CREATE: &str = "DROP TABLE IF EXISTS untorn.schema_ledger;
     CREATE TABLE untorn.schema_ledger (digest bytea PRIMARY KEY, entries text NOT NULL)";
 
-/// Has no row if the table is missing. In version 0.2.0, it has no digests, and only one row.
+/// Tells the table from that of version 0.2.0, which has one row and no digests. The query returns
+/// no row if the table is missing.
 const HAS_DIGESTS: &str = "SELECT attname = 'digest' FROM pg_catalog.pg_attribute
     WHERE attrelid = pg_catalog.to_regclass('untorn.schema_ledger') AND attnum = 1";
 
-const LOAD: &str = "SELECT EXISTS (SELECT FROM untorn.schema_ledger), ARRAY(
-    SELECT entries FROM untorn.schema_ledger
-    WHERE digest = ANY (ARRAY(SELECT pg_catalog.sha256(pg_catalog.unnest($1::bytea[])))))";
-const LOAD_ALL: &str = "SELECT EXISTS (SELECT FROM untorn.schema_ledger), ARRAY(
-    SELECT entries FROM untorn.schema_ledger)";
+const LOAD: &str = "SELECT EXISTS (SELECT FROM untorn.schema_ledger) AS is_in_use, ARRAY(
+        SELECT entries FROM untorn.schema_ledger
+        WHERE digest = ANY (ARRAY(SELECT pg_catalog.sha256(pg_catalog.unnest($1::bytea[]))))
+    ) AS entry_lists";
+const LOAD_ALL: &str = "SELECT EXISTS (SELECT FROM untorn.schema_ledger) AS is_in_use,
+    ARRAY(SELECT entries FROM untorn.schema_ledger) AS entry_lists";
 
-const SAVE: &str = "
-    WITH changed (digest, entries) AS (
-        SELECT pg_catalog.sha256(name), entries
-        FROM ROWS FROM (pg_catalog.unnest($1::bytea[]), pg_catalog.unnest($2::text[])) AS c (name, entries)),
-    removed AS (
-        DELETE FROM untorn.schema_ledger WHERE digest = ANY (ARRAY(SELECT digest FROM changed WHERE entries IS NULL)))
-    INSERT INTO untorn.schema_ledger SELECT * FROM changed WHERE entries IS NOT NULL
-    ON CONFLICT (digest) DO UPDATE SET entries = excluded.entries";
+const SAVE: &str = include_str!("ledger/save.sql");
 
-/// Returns a statement that fails if one of the replica's own views uses this quoted table, or this column of
-/// it. If that were set aside, the view would stay with it instead of showing its successor.
+/// Returns a statement that fails if one of the replica's own views uses this quoted table, or this
+/// column of it. If that were set aside, the view would stay with it instead of showing its
+/// successor.
 #[must_use]
 pub fn forbid_own_views_sql(table: &str, column: Option<&str>) -> String {
     let block = format!(
@@ -86,71 +90,6 @@ pub fn forbid_own_views_sql(table: &str, column: Option<&str>) -> String {
         column = column.map_or_else(|| "NULL".to_owned(), literal)
     );
     format!("DO {}", literal(&block))
-}
-
-/// How a former primary's schema is related to the new primary's.
-#[derive(Clone, Copy, PartialEq)]
-pub enum History {
-    /// Every migration had arrived.
-    Same,
-    /// Its last migrations may be lost.
-    Diverged,
-}
-
-/// Records that a former primary's objects came from those of the same names at the sources, in the open
-/// transaction. `successor` is a session at its former replica, whose ledger has the opposite view.
-pub async fn adopt(
-    sql: &mut Sql,
-    sources: &SourceCatalogs,
-    successor: &mut Sql,
-    history: History,
-) -> Result<(), Failure> {
-    let replica = Describer::of_replica().describe(sql).await?.schema();
-    let sources =
-        sources.iter().map(|(name, catalog)| (name.clone(), Arc::new(catalog.schema()))).collect();
-    let mut ledger = Ledger::of_existing(&sources, &replica);
-    let opposite = Ledger::load(successor, None).await?;
-    for id in replica.0.keys() {
-        match opposite.entries.get(id) {
-            // The successor never had it, so its absence there is no migration.
-            Some(Entry { failure: Some(_), .. }) => {}
-            Some(Entry { spelling, .. }) => {
-                let entry = ledger.entries.entry(id.clone()).or_default();
-                entry.spelling = spelling.clone().map(|spelling| Spelling {
-                    source: spelling.replica,
-                    replica: spelling.source,
-                });
-            }
-            // A lost column or constraint could reject the successor's rows.
-            None if history == History::Diverged
-                && (id.kind == Kind::Column || id.kind.examines_rows())
-                && ledger.entries.contains_key(&Id::table(&id.parent)) =>
-            {
-                ledger.entries.entry(id.clone()).or_default();
-            }
-            None => {}
-        }
-    }
-    ledger.save(sql).await
-}
-
-/// Returns the quoted names of a former primary's tables whose creation never reached its successor. The session
-/// must be one at the successor.
-pub async fn never_arrived(
-    sql: &mut Sql,
-    former: &crate::Catalog,
-    successor: &crate::Catalog,
-    schemas: &crate::Selection,
-) -> Result<Vec<String>, Failure> {
-    let followed = Ledger::load(sql, None).await?.entries;
-    let successor = successor.schema();
-    let is_lost = |id: &&Id| {
-        id.kind == Kind::Table
-            && schemas.covers(id)
-            && !followed.contains_key(id)
-            && !successor.has(id)
-    };
-    Ok(former.objects().map(|(id, _)| id).filter(is_lost).map(|id| id.name.clone()).collect())
 }
 
 /// Returns those of the replica's tables whose OIDs no longer exist at the servers that had them.
@@ -182,6 +121,15 @@ pub(crate) struct Ledger {
     unloaded: BTreeMap<Id, Entry>,
 }
 
+/// What [`Ledger::adopt`] does with the origins that an entry has already.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Origins {
+    /// They are still needed to recognize a rename.
+    Keep,
+    /// The replica has caught up, so the sources' current objects are the ones that it has.
+    Replace,
+}
+
 /// Groups entries by the rows that store them.
 fn rows<'a>(
     entries: impl IntoIterator<Item = (&'a Id, &'a Entry)>,
@@ -211,18 +159,21 @@ impl Ledger {
         };
         let mut ledger = Self::default();
         let Some(row) = rows.first() else { return Ok(ledger) };
-        for json in row.try_get::<_, Vec<&str>>(1)? {
+        let entry_lists: Vec<&str> = row.try_get("entry_lists")?;
+        for json in entry_lists {
             let entries: Vec<(Id, Entry)> =
                 serde_json::from_str(json).map_err(Failure::connection)?;
             for (id, entry) in entries {
-                match names.is_none_or(|names| names.contains(id.top_name())) {
-                    true => ledger.entries.insert(id, entry),
-                    false => ledger.unloaded.insert(id, entry),
-                };
+                if names.is_none_or(|names| names.contains(id.top_name())) {
+                    ledger.entries.insert(id, entry);
+                } else {
+                    ledger.unloaded.insert(id, entry);
+                }
             }
         }
+
         if has_digests {
-            ledger.is_in_use = row.try_get(0)?;
+            ledger.is_in_use = row.try_get("is_in_use")?;
             ledger.stored = Some(ledger.entries.clone());
         } else {
             ledger.is_in_use = !(ledger.entries.is_empty() && ledger.unloaded.is_empty());
@@ -230,11 +181,12 @@ impl Ledger {
         Ok(ledger)
     }
 
-    /// Loads the entries for a migration. The objects of a schema that is no longer selected become the
-    /// replica's own, and so are never dropped.
+    /// Loads the entries for a migration. The objects of a schema that is no longer selected become
+    /// the replica's own, and so are never dropped.
     pub(crate) async fn load_scope(
         sql: &mut Sql,
-        (sources, scope): (&Sources, &Scope),
+        sources: &Sources,
+        scope: &Scope,
         replica: &Catalog,
     ) -> Result<Self, Failure> {
         let mut ledger = Self::load(sql, scope.ledger_names(sources, replica).as_ref()).await?;
@@ -247,7 +199,7 @@ impl Ledger {
     /// Returns a ledger in which those of the replica's objects are followed that a source has too.
     pub(crate) fn of_existing(sources: &SourceSchemas, replica: &Schema) -> Self {
         let mut ledger = Self::default();
-        ledger.adopt(sources, replica, true);
+        ledger.adopt(sources, replica, Origins::Replace);
         ledger.entries.retain(|id, _| replica.has(id));
         ledger
     }
@@ -265,6 +217,7 @@ impl Ledger {
             names.push(name.as_bytes());
             texts.push(None);
         }
+
         for (name, entries) in now.iter().filter(|(name, row)| before.get(*name) != Some(row)) {
             names.push(name.as_bytes());
             texts.push(Some(serde_json::to_string(entries).map_err(Failure::connection)?));
@@ -275,26 +228,27 @@ impl Ledger {
         Ok(())
     }
 
-    /// Returns a description of the replica in the sources' spelling. `created` are the objects that
-    /// were just created, with the definitions that were used.
+    /// Returns a description of the replica in the sources' spelling. `created` are the objects
+    /// that were just created, with the definitions that were used.
     pub(crate) fn respell(&mut self, mut schema: Schema, created: &[(&Id, &Object)]) -> Schema {
-        // GRANT only warns if it has no effect.
-        let has_expressions = |id: &Id| {
-            !matches!(
+        for &(id, wanted) in created {
+            // These kinds have no expressions, so another text is a real difference. For example,
+            // GRANT only warns if it has no effect.
+            if matches!(
                 id.kind,
                 Kind::Privileges | Kind::DefaultPrivileges | Kind::Column | Kind::Type
-            )
-        };
-        for &(id, Object { definition, .. }) in created.iter().filter(|(id, _)| has_expressions(id))
-        {
-            if let Some((entry, found)) = self.entries.get_mut(id).zip(schema.0.get(id)) {
-                entry.spelling =
-                    (![definition, INVALID].contains(&&*found.definition)).then(|| Spelling {
-                        source: definition.clone(),
-                        replica: found.definition.clone(),
-                    });
+            ) {
+                continue;
             }
+            let Some(entry) = self.entries.get_mut(id) else { continue };
+            let Some(found) = schema.get(id) else { continue };
+            let is_respelled = found.definition != wanted.definition && found.definition != INVALID;
+            entry.spelling = is_respelled.then(|| Spelling {
+                source: wanted.definition.clone(),
+                replica: found.definition.clone(),
+            });
         }
+
         for (id, entry) in &self.entries {
             if let Some(Spelling { source, replica }) = &entry.spelling
                 && let Some(found) =
@@ -318,20 +272,21 @@ impl Ledger {
             replica.children(&id.name).any(|(_, child)| child.has_part(PROVISIONAL_COMMENT))
         };
         let conflicts = |(id, object): &(&Id, &Object)| {
-            self.is_in_use
-                && !self.entries.contains_key(id)
-                && replica.has(id)
-                && match id.kind {
-                    Kind::Table => {
-                        !(published.contains_key(&id.name)
-                            || replica.is_partitioned(&id.name)
-                            || is_provisional(id))
-                    }
-                    Kind::Function | Kind::View | Kind::MaterializedView => {
-                        !replica.has_like(id, object)
-                    }
-                    _ => false,
+            let is_replicas_own = self.is_in_use && replica.has(id) && !self.has(id);
+            if !is_replicas_own {
+                return false;
+            }
+            match id.kind {
+                Kind::Table => {
+                    !(published.contains_key(&id.name)
+                        || replica.is_partitioned(&id.name)
+                        || is_provisional(id))
                 }
+                Kind::Function | Kind::View | Kind::MaterializedView => {
+                    !replica.has_like(id, object)
+                }
+                _ => false,
+            }
         };
         let mut sources = sources.clone();
         for schema in sources.values_mut() {
@@ -344,72 +299,95 @@ impl Ledger {
         sources
     }
 
-    /// Adds the objects that a source has, and the provisional ones. Known origins are replaced
-    /// only if `is_caught_up`, because they are needed to recognize a rename.
-    pub(crate) fn adopt(&mut self, sources: &SourceSchemas, replica: &Schema, is_caught_up: bool) {
+    /// Adds the objects that a source has, and the provisional ones.
+    pub(crate) fn adopt(&mut self, sources: &SourceSchemas, replica: &Schema, origins: Origins) {
         for (id, variants) in variants(sources) {
-            let origins = &mut self.entries.entry(id.clone()).or_default().origins;
-            if is_caught_up || origins.is_empty() {
-                *origins = variants
+            let entry = self.entries.entry(id.clone()).or_default();
+            if origins == Origins::Replace || entry.origins.is_empty() {
+                entry.origins = variants
                     .iter()
                     .map(|(server, object)| ((*server).to_owned(), object.origin.clone()))
                     .collect();
             }
         }
+        self.adopt_provisional(sources, replica);
+
+        // A partition keeps its inherited columns when it is detached.
+        for id in replica.ids().filter(|id| id.kind == Kind::Column) {
+            let is_inherited = replica
+                .ancestors(&id.parent)
+                .any(|ancestor| self.has(&Id::new(ancestor, id.kind, &id.name)));
+            if is_inherited {
+                self.add(id);
+            }
+        }
+    }
+
+    /// Adds what untorn has created for rows, which is marked by its name or by a comment.
+    fn adopt_provisional(&mut self, sources: &SourceSchemas, replica: &Schema) {
         let mut provisional = BTreeSet::new();
-        for (id, object) in &replica.0 {
+        for (id, object) in replica.iter() {
             if id.name.contains(PROVISIONAL_PREFIX) {
                 provisional.insert(id.clone());
-            } else if id.kind == Kind::Property && object.has_part(PROVISIONAL_COMMENT) {
-                match id.name.strip_prefix("COMMENT on ") {
-                    Some(column) => provisional.extend([
-                        id.clone(),
-                        Id::new(&id.parent, Kind::Column, column),
-                        Id::new(&id.parent, Kind::Default, &format!("DEFAULT of {column}")),
-                    ]),
-                    None => {
-                        if !self.entries.contains_key(id) {
-                            self.adopt_privileges(sources, replica, &id.parent);
-                        }
-                        let children = replica.children(&id.parent).map(|(child, _)| child.clone());
-                        provisional.extend(
-                            children
-                                .filter(|child| child.kind != Kind::Privileges)
-                                .chain([Id::table(&id.parent)]),
-                        );
+                continue;
+            }
+            if id.kind != Kind::Property || !object.has_part(PROVISIONAL_COMMENT) {
+                continue;
+            }
+
+            let table = &id.parent;
+            if let Some(column) = id.name.strip_prefix("COMMENT on ") {
+                provisional.insert(id.clone());
+                provisional.insert(Id::new(table, Kind::Column, column));
+                provisional.insert(Id::new(table, Kind::Default, &format!("DEFAULT of {column}")));
+            } else {
+                // Privileges are adopted only once, so that the administrator's later grants stay.
+                if !self.has(id) {
+                    self.adopt_privileges(sources, replica, table);
+                }
+                provisional.insert(Id::table(table));
+                for (child, _) in replica.children(table) {
+                    if child.kind != Kind::Privileges {
+                        provisional.insert(child.clone());
                     }
                 }
             }
         }
+
         // The children of a table got a provisional column's default together with it.
-        let is_inherited = |id: &&Id| {
-            let mut ancestors = replica.lineage(&id.parent).into_iter().skip(1);
-            ancestors.any(|ancestor| provisional.contains(&Id::new(ancestor, id.kind, &id.name)))
-        };
-        let defaults = replica.0.keys().filter(|id| id.kind == Kind::Default);
-        for id in defaults.filter(is_inherited).chain(&provisional) {
-            self.entries.entry(id.clone()).or_default();
-        }
-        // A partition keeps its inherited columns when it is detached.
-        for id in replica.0.keys().filter(|id| id.kind == Kind::Column) {
-            if replica.lineage(&id.parent)[1..]
-                .iter()
-                .any(|ancestor| self.entries.contains_key(&Id::new(ancestor, id.kind, &id.name)))
-            {
-                self.entries.entry(id.clone()).or_default();
+        for id in replica.ids().filter(|id| id.kind == Kind::Default) {
+            let is_inherited = replica
+                .ancestors(&id.parent)
+                .any(|ancestor| provisional.contains(&Id::new(ancestor, id.kind, &id.name)));
+            if is_inherited {
+                self.add(id);
             }
         }
+
+        for id in &provisional {
+            self.add(id);
+        }
+    }
+
+    /// Whether an object has an entry.
+    pub(crate) fn has(&self, id: &Id) -> bool {
+        self.entries.contains_key(id)
+    }
+
+    /// Gives an object an empty entry, unless it has one.
+    pub(crate) fn add(&mut self, id: &Id) {
+        self.entries.entry(id.clone()).or_default();
     }
 
     /// Like [`Self::adopt`], for only the objects that the replica has.
     pub(crate) fn adopt_existing(&mut self, sources: &SourceSchemas, replica: &Schema) {
         let known: BTreeSet<Id> = self.entries.keys().cloned().collect();
-        self.adopt(sources, replica, false);
+        self.adopt(sources, replica, Origins::Keep);
         self.entries.retain(|id, _| replica.has(id) || known.contains(id));
     }
 
-    /// Adds what the replica's default privileges have granted on the objects that are new since `before`,
-    /// so that it is revoked unless the sources grant it too.
+    /// Adds what the replica's default privileges have granted on the objects that are new since
+    /// `before`, so that it is revoked unless the sources grant it too.
     pub(crate) fn adopt_defaults(
         &mut self,
         sources: &SourceSchemas,
@@ -417,39 +395,39 @@ impl Ledger {
         replica: &Schema,
     ) {
         for (id, object) in replica.children("") {
-            if before.0.get(id).is_none_or(|known| known.origin != object.origin)
-                && self.entries.contains_key(id)
-            {
+            if before.get(id).is_none_or(|known| known.origin != object.origin) && self.has(id) {
                 self.adopt_privileges(sources, replica, &id.name);
             }
         }
     }
 
-    /// Adds the defaults and indexes that the server has passed on from a followed one to a followed table
-    /// since `before`. They would otherwise count as the replica's own, and outlive the source's.
+    /// Adds the defaults and indexes that the server has passed on from a followed one to a
+    /// followed table since `before`. They would otherwise count as the replica's own, and outlive
+    /// the source's.
     pub(crate) fn adopt_inherited(&mut self, before: &Schema, replica: &Schema) {
         let is_new = |id: &Id| {
             matches!(id.kind, Kind::Default | Kind::Key | Kind::UniqueIndex | Kind::Index)
                 && !before.has(id)
         };
-        for (id, object) in replica.0.iter().filter(|(id, _)| is_new(id)) {
+        for (id, object) in replica.iter().filter(|(id, _)| is_new(id)) {
             let is_original = |(other, known): (&Id, &Object)| {
                 let is_same = if id.kind == Kind::Default {
                     other.name == id.name
                 } else {
                     known.is_like(object)
                 };
-                is_same && self.entries.contains_key(other)
+                is_same && self.has(other)
             };
-            let ancestors = replica.lineage(&id.parent).into_iter().skip(1);
+            let ancestors = replica.ancestors(&id.parent);
             let mut inherited = ancestors.flat_map(|ancestor| replica.of_kind(ancestor, id.kind));
-            if self.entries.contains_key(&Id::table(&id.parent)) && inherited.any(is_original) {
-                self.entries.entry(id.clone()).or_default();
+            if self.has(&Id::table(&id.parent)) && inherited.any(is_original) {
+                self.add(id);
             }
         }
     }
 
-    /// The sources say nothing about the roles that only the replica has.
+    /// Adds the privileges on an object, except those of the roles that only the replica has. The
+    /// sources say nothing about those.
     pub(crate) fn adopt_privileges(
         &mut self,
         sources: &SourceSchemas,
@@ -459,7 +437,7 @@ impl Ledger {
         for (id, _) in replica.of_kind(name, Kind::Privileges) {
             let role = Id::new("", Kind::Role, id.grantee());
             if role.name == PUBLIC || sources.values().any(|schema| schema.has(&role)) {
-                self.entries.entry(id.clone()).or_default();
+                self.add(id);
             }
         }
     }
@@ -479,12 +457,13 @@ impl Ledger {
             })
     }
 
-    /// Whether none of the sources' objects that a replica's object came from has its name any more.
+    /// Whether none of the sources' objects that a replica's object came from has its name any
+    /// more.
     pub(crate) fn is_superseded(&self, id: &Id, sources: &SourceSchemas) -> bool {
         let is_gone = |(server, origin): (&String, &String)| {
             sources
                 .get(server)
-                .is_some_and(|schema| schema.0.get(id).is_none_or(|now| now.origin != *origin))
+                .is_some_and(|schema| schema.get(id).is_none_or(|now| now.origin != *origin))
         };
         self.entries.get(id).is_some_and(|entry| entry.origins.iter().all(is_gone))
     }
@@ -492,22 +471,23 @@ impl Ledger {
     /// Moves the entries of objects whose own or parent's name has changed.
     pub(crate) fn note_renames(&mut self, before: &Schema, after: &Schema) {
         let now: BTreeMap<_, _> =
-            after.0.iter().map(|(id, object)| ((id.kind, &object.origin), id)).collect();
+            after.iter().map(|(id, object)| ((id.kind, &object.origin), id)).collect();
         // One object may have got the name of another, so none is inserted before all are removed.
         let mut moved = Vec::new();
-        for (old, object) in &before.0 {
+        for (old, object) in before.iter() {
             let is_unchanged =
                 |found: &Object| found.origin == object.origin && found.is_like(object);
-            if after.0.get(old).is_some_and(is_unchanged) {
+            if after.get(old).is_some_and(is_unchanged) {
                 continue;
             }
-            let new = now.get(&(old.kind, &object.origin));
-            if let Some((&new, mut entry)) = new.zip(self.entries.remove(old)) {
-                if let Some((spelling, renamed)) = entry.spelling.as_mut().zip(after.0.get(new)) {
-                    spelling.follow_renames(&renamed.definition);
-                }
-                moved.push((new.clone(), entry));
+            let Some(mut entry) = self.entries.remove(old) else { continue };
+            let Some(&new) = now.get(&(old.kind, &object.origin)) else { continue };
+            if let Some(spelling) = &mut entry.spelling
+                && let Some(renamed) = after.get(new)
+            {
+                spelling.follow_renames(&renamed.definition);
             }
+            moved.push((new.clone(), entry));
         }
         self.entries.extend(moved);
     }

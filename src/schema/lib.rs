@@ -3,8 +3,8 @@
 //! **Owns** the description of a schema, the rules that merge several, and the DDL that leads from
 //! one to another. It compares definitions, and never sees a source's statements.
 //!
-//! **Uses** `untorn-core` and `untorn-pg-client`. It knows nothing about rows: the caller says at which [`Stage`]
-//! they are.
+//! **Uses** `untorn-core` and `untorn-pg-client`. It knows nothing about rows: the caller says at
+//! which [`Stage`] they are.
 //!
 //! 1. `describe` keeps a [`Catalog`] of each server, and reads only the objects that have changed.
 //!    A `timeline` adds the `note`s of the stream, and so has the catalog at the stream's position.
@@ -12,17 +12,20 @@
 //! 3. `names` gives the sources' objects the replica's names, and `merge` combines them.
 //! 4. `goal` chooses how much of that the replica may have now. A catalog is read later than the
 //!    rows that are being applied, so this is everything only once the replica has caught up.
-//! 5. `steps` writes the statements that lead to the goal, and `migrate` runs them.
-//! 6. `access` takes away what a role could do beyond the sources' rules. [`roles`] follow on their own.
+//! 5. `steps` chooses the statements (`ddl`) that lead to the goal, and `migrate` runs them.
+//! 6. `access` takes away what a role could do beyond the sources' rules. [`roles`] follow on their
+//!    own.
 //!
-//! `timeline`, `scope`, `merge`, `goal` and `steps` are pure. The `ledger` records which of the replica's
-//! objects came from a source. `first_build` takes the same steps for `untorn init`, and an `outline` for a
-//! table that only a stream describes. [`failover`] covers what differs on purpose between a primary and a replica.
+//! `timeline`, `scope`, `merge`, `goal` and `steps` are pure. The `ledger` records which of the
+//! replica's objects came from a source. `first_build` takes the same steps for `untorn init`, and
+//! an `outline` for a table that only a stream describes. [`failover`] covers what differs on
+//! purpose between a primary and a replica.
 
 mod access;
 mod builds;
 mod catalog;
 mod citus;
+mod ddl;
 mod describe;
 mod differences;
 mod displaced;

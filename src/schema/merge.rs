@@ -3,16 +3,25 @@
 //! - An object is added with the first server, and dropped with the last.
 //! - A constraint or default is added with the last server that has its table, and dropped with the
 //!   first.
-//! - So is an owner, a privilege or a permissive policy, because it applies to the rows of all servers.
+//! - So is an owner, a privilege or a permissive policy, because it applies to the rows of all
+//!   servers.
 //! - A column has the widest of its types, or `text` if none can store the others' values.
 //! - Any other definition changes with the last server.
+//!
+//! For example, while a migration has reached shard A but not shard B:
+//!
+//! | object           | shard A  | shard B   | merged   |
+//! |------------------|----------|-----------|----------|
+//! | column `id`      | `bigint` | `integer` | `bigint` |
+//! | column `note`    | `text`   | missing   | `text`   |
+//! | `CHECK (id > 0)` | present  | missing   | missing  |
 
 use crate::access::{ROW_SECURITY, grants};
 use crate::object::{ENUM, INVALID, Id, Kind, Object, Schema};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// By server name.
+/// The sources' schemas, by server name.
 pub(crate) type SourceSchemas = BTreeMap<String, Arc<Schema>>;
 
 /// An object as each server that has it defines it.
@@ -26,10 +35,11 @@ pub(crate) struct Merged {
     pub(crate) untrusted: Schema,
 }
 
+/// Returns each object's definitions at the servers that have it.
 pub(crate) fn variants(sources: &SourceSchemas) -> BTreeMap<&Id, Variants<'_>> {
     let mut all: BTreeMap<_, Variants<'_>> = BTreeMap::new();
     for (server, schema) in sources {
-        for (id, object) in &schema.0 {
+        for (id, object) in schema.iter() {
             // A superuser's objects belong to untorn's role at the replica.
             let is_superuser = id.kind == Kind::Owner && schema.role_is(&object.owner, "superuser");
             if id.kind != Kind::Role && object.definition != INVALID && !is_superuser {
@@ -47,7 +57,7 @@ pub(crate) fn merge(sources: &SourceSchemas, replica: &Schema) -> Merged {
     let mut merged = Merged::default();
     for (id, variants) in variants(sources) {
         if let Some((_, object)) = variants.iter().find(|variant| !is_trusted(variant)) {
-            merged.untrusted.put((id, object));
+            merged.untrusted.put(id, object);
         } else if let Some(object) = choose(id, &variants, sources, replica) {
             merged.wanted.0.insert(id.clone(), object);
         }
@@ -55,6 +65,7 @@ pub(crate) fn merge(sources: &SourceSchemas, replica: &Schema) -> Merged {
     merged
 }
 
+/// Returns the definition that suits all servers, or `None` if the replica must lack the object.
 fn choose(
     id: &Id,
     variants: &Variants<'_>,
@@ -68,16 +79,18 @@ fn choose(
         let common = widest.cloned().or_else(|| common_numeric(objects()));
         return Some(common.unwrap_or_else(|| as_text(first)));
     }
+
     if objects().all(|object| object.definition == ENUM) {
         return objects().cloned().reduce(|all, next| with_labels_of(&all, &next));
     }
-    let with_parent = || sources.values().filter(|schema| schema.has_named(&id.parent)).count();
+    let servers_with_parent =
+        || sources.values().filter(|schema| schema.has_named(&id.parent)).count();
     let must_agree = id.kind.is_constraint() || id.kind == Kind::Owner;
-    if (must_agree || matches!(id.kind, Kind::Default | Kind::Privileges))
-        && variants.len() < with_parent()
-    {
+    let needs_all_servers = must_agree || matches!(id.kind, Kind::Default | Kind::Privileges);
+    if needs_all_servers && variants.len() < servers_with_parent() {
         return None;
     }
+
     if must_agree && !objects().all(|object| object.is_like(first)) {
         return None;
     }
@@ -87,12 +100,15 @@ fn choose(
             grants::grants_any(common) || !objects().all(grants::grants_any)
         });
     }
+
+    // A permissive policy would also show the rows of a server that hides them.
     if id.kind == Kind::Policy && !objects().any(Object::is_restrictive) {
         let row_security = Id::new(&id.parent, Kind::Property, ROW_SECURITY);
         if sources.values().any(|schema| schema.has(&row_security) && !schema.has(id)) {
             return None;
         }
     }
+    // The replica keeps its definition for as long as any server has the same.
     Some(objects().find(|object| replica.has_like(id, object)).unwrap_or(first).clone())
 }
 
@@ -134,6 +150,7 @@ pub(crate) fn is_string(column: &Object) -> bool {
 
 /// Whether one column can store every value of another unchanged.
 pub(crate) fn stores(wide: &Object, narrow: &Object) -> bool {
+    // The modifiers of `numeric(5,2)` are 5 and 2.
     let modifiers = |column: &Object| -> Vec<i32> {
         let list = column.definition.split(['(', ')']).nth(1).unwrap_or_default();
         list.split(',').filter_map(|number| number.parse().ok()).collect()
@@ -153,6 +170,7 @@ pub(crate) fn stores(wide: &Object, narrow: &Object) -> bool {
         }
         // Its units, as in `interval day`, truncate values.
         ("interval", ..) if wide.definition.contains(' ') => false,
+        // These types have six fractional digits by default.
         (
             name @ ("time" | "timetz" | "timestamp" | "timestamptz" | "interval"),
             other,
@@ -219,11 +237,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_result_accepts_every_servers_rows_and_is_stable(sources in vec(schemas(), 1..4), replica in schemas()) {
+        fn the_result_accepts_every_servers_rows_and_is_stable(
+            sources in vec(schemas(), 1..4),
+            replica in schemas(),
+        ) {
             let sources = named(sources);
             let wanted = merge(&sources, &replica).wanted;
             for schema in sources.values() {
-                for (id, object) in &schema.0 {
+                for (id, object) in schema.iter() {
                     prop_assert!(match id.kind {
                         Kind::Column => stores(&wanted.0[id], object),
                         Kind::Type => object.parts.iter().all(|label| wanted.0[id].has_part(label)),
@@ -240,7 +261,7 @@ mod tests {
         #[test]
         fn servers_that_agree_give_their_schema(mut schema in schemas(), replica in schemas()) {
             let wanted = merge(&named(vec![schema.clone(); 3]), &replica).wanted;
-            schema.0.retain(|id, _| id.kind != Kind::Role);
+            schema.retain(|id, _| id.kind != Kind::Role);
             prop_assert_eq!(wanted, schema);
         }
     }

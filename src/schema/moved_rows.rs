@@ -1,7 +1,10 @@
 //! Finds the changes that show or hide rows or values without writing them.
 //!
-//! Their transaction may have written the same data elsewhere. Readers would count it twice, or miss it, if the
-//! replica applied those rows without the change.
+//! Their transaction may have written the same data elsewhere. Readers would count it twice, or
+//! miss it, if the replica applied those rows without the change.
+//!
+//! For example, one transaction copies a partition's rows into another table, and detaches or drops
+//! the partition.
 
 use crate::catalog::Catalog;
 use crate::goal::{Situation, Stage};
@@ -21,7 +24,8 @@ pub struct MovedRows {
     pub alters_table: bool,
 }
 
-/// Compares the replica's catalog with the sources'. A change that has failed before does not count.
+/// Compares the replica's catalog with the sources'. A change that has failed before does not
+/// count.
 pub async fn moved_rows(
     sql: &mut Sql,
     catalog: &Catalog,
@@ -29,7 +33,7 @@ pub async fn moved_rows(
 ) -> Result<MovedRows, Failure> {
     let scope = Scope::new(extent, sources, catalog, &Stage::CaughtUp);
     let bound = scope.of_sources(sources);
-    let ledger = &Ledger::load_scope(sql, (sources, &scope), catalog).await?;
+    let ledger = &Ledger::load_scope(sql, sources, &scope, catalog).await?;
     let replica = &catalog.select(|_, unit| scope.includes(unit));
     let published = &sources.published;
     let followed = &ledger.without_conflicts(&bound.sources, replica, published);
@@ -40,7 +44,7 @@ pub async fn moved_rows(
     let is_possible =
         |id: &&Id| ledger.entries.get(*id).is_none_or(|entry| entry.failure.is_none());
     let mut moved = MovedRows::default();
-    for id in replica.0.keys().filter(is_possible).filter(|id| situation.is_obsolete(id)) {
+    for id in replica.ids().filter(is_possible).filter(|id| situation.is_obsolete(id)) {
         match id.kind {
             Kind::Table => moved.drops_table = true,
             Kind::Column | Kind::Parent => {
@@ -49,7 +53,8 @@ pub async fn moved_rows(
             _ => {}
         }
     }
-    let mut links = merged.wanted.0.keys().filter(|id| id.kind == Kind::Parent).filter(is_possible);
+
+    let mut links = merged.wanted.ids().filter(|id| id.kind == Kind::Parent).filter(is_possible);
     moved.alters_table |= links.any(|id| !replica.has(id) && replica.has_named(&id.parent));
     Ok(moved)
 }

@@ -1,7 +1,12 @@
 //! Renames at the replica, and the sources that have yet to make them.
 //!
-//! The replica renames a table or column with the first server. Before the schemas are merged, those
-//! of the other servers get the replica's names, so that a rename is not mistaken for two objects.
+//! The replica renames a table or column with the first server. Before the schemas are merged,
+//! those of the other servers get the replica's names, so that a rename is not mistaken for two
+//! objects.
+//!
+//! For example, shard A has renamed the column `total` to `amount`, and shard B has not. Merging
+//! their schemas as they are would give the replica both columns. [`bind`] therefore rewrites B's
+//! description as if B had renamed the column too, and reports the name that B still uses.
 
 use crate::merge::SourceSchemas;
 use crate::object::{Id, Kind, Object, Schema};
@@ -63,6 +68,7 @@ struct Relabeling<'a> {
 }
 
 impl Relabeling<'_> {
+    /// Replaces the names of tables and schemas in SQL.
     fn text(&self, text: &str) -> String {
         let pieces: Vec<&str> = pieces(text).collect();
         let mut result = String::with_capacity(text.len());
@@ -76,15 +82,19 @@ impl Relabeling<'_> {
                     None => result.extend([schema.unwrap_or(first), ".", name]),
                 }
                 rest = after;
-            } else if let Some(literal) =
-                first.strip_prefix('\'').filter(|_| is_cast_to_name(after))
+            } else if let Some(literal) = first.strip_prefix('\'')
+                && is_cast_to_name(after)
             {
                 result.push('\'');
                 result.push_str(&self.text(literal.trim_end_matches('\'')));
                 result.push('\'');
+            } else if let Some(schema) = schema
+                && result.ends_with("SCHEMA ")
+            {
+                // Anywhere else, an unqualified name may be that of a column or a role.
+                result.push_str(schema);
             } else {
-                let is_schema = result.ends_with("SCHEMA ");
-                result.push_str(schema.filter(|_| is_schema).unwrap_or(first));
+                result.push_str(first);
             }
         }
         result
@@ -95,7 +105,7 @@ impl Relabeling<'_> {
         self.schemas.get(name).map_or_else(|| self.text(name), |schema| (*schema).to_owned())
     }
 
-    fn object(&self, (id, object): (&Id, &Object)) -> (Id, Object) {
+    fn object(&self, id: &Id, object: &Object) -> (Id, Object) {
         let name = if id.kind == Kind::Schema { self.name(&id.name) } else { self.text(&id.name) };
         let mut object = Object {
             definition: self.text(&object.definition),
@@ -118,6 +128,13 @@ fn is_cast_to_name(after: &[&str]) -> bool {
 pub(crate) fn bind(sources: &SourceSchemas, names: &[OtherNames]) -> Bound {
     let mut bound =
         Bound { sources: sources.clone(), differences: Vec::new(), tables: BTreeSet::new() };
+    // Columns are looked up under the replica's names for their tables.
+    bind_tables(&mut bound, sources, names);
+    bind_columns(&mut bound, names);
+    bound
+}
+
+fn bind_tables(bound: &mut Bound, sources: &SourceSchemas, names: &[OtherNames]) {
     for (server, schema) in &mut bound.sources {
         let relabeling = relabeling(sources, server, names);
         for (used, table) in &relabeling.tables {
@@ -125,9 +142,14 @@ pub(crate) fn bind(sources: &SourceSchemas, names: &[OtherNames]) -> Bound {
             bound.tables.insert((*table).to_owned());
         }
         if !relabeling.tables.is_empty() {
-            *schema = Arc::new(Schema(schema.0.iter().map(|one| relabeling.object(one)).collect()));
+            *schema = Arc::new(Schema(
+                schema.iter().map(|(id, object)| relabeling.object(id, object)).collect(),
+            ));
         }
     }
+}
+
+fn bind_columns(bound: &mut Bound, names: &[OtherNames]) {
     let mut all_aliases = Aliases::new();
     for (server, schema) in &mut bound.sources {
         let aliases = all_aliases.entry(server.clone()).or_default();
@@ -160,7 +182,6 @@ pub(crate) fn bind(sources: &SourceSchemas, names: &[OtherNames]) -> Bound {
     if !all_aliases.is_empty() {
         align_definitions(&mut bound.sources, &all_aliases);
     }
-    bound
 }
 
 fn relabeling<'a>(
@@ -177,6 +198,7 @@ fn relabeling<'a>(
             continue;
         }
         relabeling.tables.insert(used, table);
+        // The table may have moved because another server has renamed its whole schema.
         let old = namespace(used);
         let new = namespace(table);
         let has_renamed = |other: &Arc<Schema>| has_schema(other, new) && !has_schema(other, old);
@@ -187,8 +209,8 @@ fn relabeling<'a>(
     relabeling
 }
 
-/// Renames those of the columns that a server's schema still has under their old names, and returns them.
-/// `renamed` has the tables for which that is done, because partitions share their ancestors.
+/// Renames those of the columns that a server's schema still has under their old names, and returns
+/// them. `renamed` has the tables for which that is done, because partitions share their ancestors.
 fn rename_lagging<'a>(
     schema: &mut Arc<Schema>,
     server: &str,
@@ -197,7 +219,7 @@ fn rename_lagging<'a>(
     renamed: &mut BTreeSet<String>,
 ) -> Vec<&'a LaggingColumn> {
     let is_shown = |lagging: &&LaggingColumn| {
-        let found = schema.0.get(&Id::new(table, Kind::Column, &lagging.name));
+        let found = schema.get(&Id::new(table, Kind::Column, &lagging.name));
         lagging.server == server
             && found.is_some_and(|column| column.rank == i64::from(lagging.number))
     };
@@ -205,8 +227,10 @@ fn rename_lagging<'a>(
     if shown.is_empty() {
         return shown;
     }
+
     let mut tables = lineage(schema, table);
-    tables.retain(|table| renamed.insert(table.clone()));
+    tables.retain(|table| !renamed.contains(table));
+    renamed.extend(tables.iter().cloned());
     // Two columns may exchange their names, and a name without quotes is always free.
     for LaggingColumn { name, number, .. } in &shown {
         rename_column(Arc::make_mut(schema), &tables, name, &format!("#{number}"));
@@ -260,11 +284,11 @@ fn align_definitions(sources: &mut SourceSchemas, all_aliases: &Aliases<'_>) {
     for (server, schema) in sources {
         let Some(aliases) = all_aliases.get(server) else { continue };
         let newer = |(id, old): (&Id, &Object)| {
-            let mut variants = all.values().filter_map(|other| other.0.get(id));
+            let mut variants = all.values().filter_map(|other| other.get(id));
             let new = variants.find(|new| is_renamed_in(aliases, old, new))?;
             Some((id.clone(), Object { origin: old.origin.clone(), ..new.clone() }))
         };
-        let aligned: Vec<(Id, Object)> = schema.0.iter().filter_map(newer).collect();
+        let aligned: Vec<(Id, Object)> = schema.iter().filter_map(newer).collect();
         if !aligned.is_empty() {
             Arc::make_mut(schema).0.extend(aligned);
         }

@@ -27,6 +27,7 @@ pub(crate) struct Note {
     pub(crate) objects: Vec<(u32, Id, Object)>,
 }
 
+/// A note as the trigger writes it.
 #[derive(Deserialize)]
 struct Json {
     format: String,
@@ -37,8 +38,8 @@ struct Json {
 }
 
 impl Note {
-    /// Returns `None` if another version of untorn installed the trigger, or if an object was dropped
-    /// while it was described.
+    /// Parses a note. Returns `None` if another version of untorn installed the trigger, or if an
+    /// object was dropped while it was described.
     pub(crate) fn parse(json: &[u8]) -> Option<Self> {
         let Json { format, began, snapshot, units, objects } = serde_json::from_slice(json).ok()?;
         if format != QUERY.format() {

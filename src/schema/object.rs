@@ -1,30 +1,45 @@
 //! A schema as a set of objects, each of which is created and dropped separately. All names are
 //! quoted, and qualified where SQL allows it.
+//!
+//! For example, `CREATE TABLE s.t (id int PRIMARY KEY)` gives these objects, among others:
+//!
+//! | parent    | kind          | name               | definition                   |
+//! |-----------|---------------|--------------------|------------------------------|
+//! |           | `Table`       | `"s"."t"`          |                              |
+//! | `"s"."t"` | `Column`      | `"id"`             | `integer`                    |
+//! | `"s"."t"` | `Restriction` | `NOT NULL of "id"` | `ALTER TABLE … SET NOT NULL` |
+//! | `"s"."t"` | `Key`         | `"t_pkey"`         | `PRIMARY KEY ("id")`         |
+//!
+//! Where this crate compares two versions of an object, `known` is the replica's, and `wanted` is
+//! the one that it should get.
 
 use crate::tokens::{are_equivalent, tokens};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// In the order of creation.
+/// The kinds of objects, in the order in which they are created. The kind also decides what an
+/// object's `parts` mean.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Kind {
-    /// Never followed. Its parts say how the session's role is related to it.
+    /// A role, which is not followed as an object. Its parts say how the session's role is related
+    /// to it.
     Role,
     Schema,
     /// The part is its schema.
     Extension,
-    /// Of an extension. The parts are the extension's name and its version.
+    /// An extension's version. The parts are the extension's name and its version.
     Version,
     /// The parts are the labels of an enum.
     Type,
     Sequence,
-    /// For text search. The definition names its template, and the parts are its options.
+    /// A text search dictionary. The definition names its template, and the parts are its options.
     Dictionary,
-    /// For text search. The definition names its parser, and the parts are its mappings.
+    /// A text search configuration. The definition names its parser, and the parts are its
+    /// mappings.
     Configuration,
-    /// Or a procedure, or an aggregate.
+    /// A function, a procedure or an aggregate.
     Function,
     Operator,
     Cast,
@@ -42,11 +57,12 @@ pub(crate) enum Kind {
     Check,
     /// A constraint with an index. The parts are its columns, if they can identify a row.
     Key,
-    /// With the same parts as a key.
+    /// A unique index without a constraint. It has the same parts as a key.
     #[serde(rename = "unique index")]
     UniqueIndex,
     Index,
-    /// That a table is a partition or a child of the named table. In an outline, the part is its bound.
+    /// That a table is a partition or a child of the named table. In an outline, the part is its
+    /// bound.
     Parent,
     #[serde(rename = "foreign key")]
     ForeignKey,
@@ -60,15 +76,16 @@ pub(crate) enum Kind {
     Owner,
     /// A setting or a comment.
     Property,
-    /// One role's, on an object or on the sequence of a table's identity column.
+    /// One role's privileges on an object or on the sequence of a table's identity column.
     Privileges,
     /// One privilege that a role's future objects get, or lack.
     #[serde(rename = "default privileges")]
     DefaultPrivileges,
     /// An object or detail that is only compared. It has a part if a difference is harmless.
     Other,
-    /// What has no statement of its own, or must not follow: that a column is inherited, that a trigger also fires
-    /// for untorn, or a table of an extension. A difference is harmless. The name of a NOT NULL constraint is a part.
+    /// What has no statement of its own, or must not follow: that a column is inherited, that a
+    /// trigger also fires for untorn, or a table of an extension. A difference is harmless. The
+    /// name of a NOT NULL constraint is a part.
     Detail,
 }
 
@@ -107,6 +124,7 @@ impl Kind {
     }
 }
 
+/// Identifies an object by its name, which unlike its OID is the same on every server.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct Id {
     /// The name of the object that this one belongs to, or empty.
@@ -156,10 +174,16 @@ impl Id {
             ("the name of ", Kind::Restriction),
             ("the local copy of ", Kind::Restriction),
         ];
-        let subject = |(prefix, kind)| {
-            Some(Self::new(&self.parent, kind, self.name.strip_prefix::<&str>(prefix)?))
-        };
-        if self.kind == Kind::Detail { prefixes.into_iter().find_map(subject) } else { None }
+        if self.kind != Kind::Detail {
+            return None;
+        }
+
+        for (prefix, kind) in prefixes {
+            if let Some(name) = self.name.strip_prefix(prefix) {
+                return Some(Self::new(&self.parent, kind, name));
+            }
+        }
+        None
     }
 
     /// Whether it is a detail that a server has only if [`Schema::names_not_null`].
@@ -206,13 +230,14 @@ impl fmt::Display for Id {
 pub(crate) const UNNAMED: &str = "";
 /// The definition of every enum.
 pub(crate) const ENUM: &str = "ENUM";
-/// The definition of an index or a key whose concurrent build has failed or is not finished, or that lacks
-/// the index of a partition.
+/// The definition of an index or a key whose concurrent build has failed or is not finished, or
+/// that lacks the index of a partition.
 pub(crate) const INVALID: &str = "INVALID";
 /// The definition of a replica's object that cannot be read while a materialized view is refreshed.
 /// It is like any other, so the object is left alone.
 pub(crate) const LOCKED: &str = "LOCKED";
 
+/// One server's description of an object, from a row of `describe.sql`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Object {
     /// The statement that creates it, or the clause from which `steps` builds that.
@@ -232,11 +257,25 @@ pub(crate) struct Object {
 }
 
 impl Object {
+    /// Whether the two define the same thing, regardless of their owners, origins and ranks.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
-        let is_locked = || self.definition == LOCKED || other.definition == LOCKED;
-        self.parts == other.parts
-            && self.maintain.as_ref().zip(other.maintain.as_ref()).is_none_or(|(a, b)| a == b)
-            && (are_equivalent(&self.definition, &other.definition) || is_locked())
+        if self.parts != other.parts {
+            return false;
+        }
+        // MAINTAIN can be compared only if both servers have that privilege.
+        if let Some(own) = &self.maintain
+            && let Some(others) = &other.maintain
+            && own != others
+        {
+            return false;
+        }
+        are_equivalent(&self.definition, &other.definition)
+            || self.definition == LOCKED
+            || other.definition == LOCKED
+    }
+
+    pub(crate) fn is_primary_key(&self) -> bool {
+        self.definition.starts_with("PRIMARY KEY")
     }
 
     /// Whether a constraint is the same as `other`, except that only this one is validated.
@@ -293,10 +332,27 @@ impl Object {
     }
 }
 
+/// A set of objects. They are sorted by parent and kind, so a table's objects are adjacent.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Schema(pub(crate) BTreeMap<Id, Object>);
 
 impl Schema {
+    pub(crate) fn get(&self, id: &Id) -> Option<&Object> {
+        self.0.get(id)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Id, &Object)> {
+        self.0.iter()
+    }
+
+    pub(crate) fn retain(&mut self, is_kept: impl FnMut(&Id, &mut Object) -> bool) {
+        self.0.retain(is_kept);
+    }
+
+    pub(crate) fn ids(&self) -> impl Iterator<Item = &Id> {
+        self.0.keys()
+    }
+
     pub(crate) fn has(&self, id: &Id) -> bool {
         self.0.contains_key(id)
     }
@@ -358,6 +414,7 @@ impl Schema {
         id.parent.is_empty() || self.has_named(&id.parent)
     }
 
+    /// Returns the objects that belong to `parent`. The empty name gives the top-level objects.
     pub(crate) fn children<'a>(
         &'a self,
         parent: &'a str,
@@ -367,6 +424,7 @@ impl Schema {
             .take_while(move |(id, _)| id.parent == parent)
     }
 
+    /// Returns those [children](Self::children) that are of one kind.
     pub(crate) fn of_kind<'a>(
         &'a self,
         parent: &'a str,
@@ -401,9 +459,14 @@ impl Schema {
         found
     }
 
+    /// Returns a table's direct and indirect parents, the nearest first.
+    pub(crate) fn ancestors<'a>(&'a self, table: &'a str) -> impl Iterator<Item = &'a str> {
+        self.lineage(table).into_iter().skip(1)
+    }
+
     /// Returns a table's parents in order.
     pub(crate) fn parents<'a>(&'a self, table: &'a str) -> Vec<&'a str> {
-        let mut links = Vec::from_iter(self.of_kind(table, Kind::Parent));
+        let mut links: Vec<_> = self.of_kind(table, Kind::Parent).collect();
         links.sort_by_key(|(_, link)| link.rank);
         links.into_iter().map(|(parent, _)| &*parent.name).collect()
     }
@@ -426,11 +489,13 @@ impl Schema {
         format!("DELETE FROM {}{table}", if self.is_partitioned(table) { "" } else { "ONLY " })
     }
 
+    /// Whether a role is a `superuser`, or the session's role is a `member` of it or has
+    /// `inherited` its privileges.
     pub(crate) fn role_is(&self, role: &str, what: &str) -> bool {
         self.0.get(&Id::new("", Kind::Role, role)).is_some_and(|role| role.has_part(what))
     }
 
-    pub(crate) fn put(&mut self, (id, object): (&Id, &Object)) {
+    pub(crate) fn put(&mut self, id: &Id, object: &Object) {
         self.0.insert(id.clone(), object.clone());
     }
 }

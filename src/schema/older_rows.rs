@@ -1,8 +1,11 @@
 //! Keeps defaults out of the rows that were written before their table got a column.
 //!
-//! Such a row is inserted without that column, and must have NULL in it. But a copy's table gets its
-//! definition before its rows, and the source may have set a default since. That default therefore
-//! waits until the replica has caught up.
+//! Such a row is inserted without that column, and must have NULL in it. But a copy's table gets
+//! its definition before its rows, and the source may have set a default since. That default
+//! therefore waits until the replica has caught up.
+//!
+//! For example, a source runs `ADD COLUMN state text`, and later `ALTER state SET DEFAULT 'new'`.
+//! Rows from before the first statement have NULL at the source, but would get `'new'` here.
 
 use crate::goal::{CopiedTable, Goal, Situation};
 use crate::object::{Id, Kind, Object};
@@ -11,7 +14,10 @@ use crate::object::{Id, Kind, Object};
 const SET_NULL: &str = "SET DEFAULT NULL";
 
 impl Situation<'_> {
-    /// `is_new` says that the copy may be an empty one, whose rows have yet to arrive with any columns.
+    /// Removes from the goal the defaults of the columns that a copy's rows may lack.
+    ///
+    /// `is_new` says that the copy may be an empty one, whose rows have yet to arrive with any
+    /// columns.
     pub(crate) fn withhold_defaults(
         &self,
         goal: &mut Goal,
@@ -35,14 +41,16 @@ impl Situation<'_> {
                 }
             }
             let default = Id::new(table, Kind::Default, &name);
-            // A default that the replica already has is older than the rows, unless it was another column's.
+            // A default that the replica already has is older than the rows, unless it was another
+            // column's.
             if self.replica.has(&column) && !self.ledger.is_superseded(&column, self.sources) {
-                let known = self.replica.0.get(&default);
+                let known = self.replica.get(&default);
                 if let Some(null) = known.filter(|known| known.definition.contains(SET_NULL)) {
-                    goal.schema.put((&default, null));
+                    goal.schema.put(&default, null);
                 }
                 continue;
             }
+            // An existing default, also that of the column's domain, has to be overridden.
             let of_domain = Id::new(&column_type, Kind::Default, "DEFAULT");
             if !is_lacked && !self.replica.has(&default) && !goal.schema.has(&of_domain) {
                 continue;
@@ -53,7 +61,7 @@ impl Situation<'_> {
                 removal: format!("{alter} DROP DEFAULT"),
                 ..Object::default()
             };
-            goal.schema.put((&default, &null));
+            goal.schema.put(&default, &null);
             goal.provisional.insert(default);
         }
     }

@@ -1,7 +1,8 @@
 //! Orders steps so that an object is created after those that its definition names.
 //!
-//! Definitions name every object with its schema, so they contain the dependencies that `pg_depend` has,
-//! under names that hold for all servers. A dependency that this misses costs only another pass.
+//! Definitions name every object with its schema, so they contain the dependencies that `pg_depend`
+//! has, under names that hold for all servers. A dependency that this misses costs only another
+//! pass.
 
 use crate::object::{Id, Object};
 use crate::tokens::tokens;
@@ -11,25 +12,28 @@ use std::collections::BTreeMap;
 pub(crate) fn by_dependencies<'a>(objects: Vec<(&'a Id, &'a Object)>) -> Vec<(&'a Id, &'a Object)> {
     // The overloads of a function share a name.
     let mut named: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-    for (index, (id, _)) in objects
-        .iter()
-        .enumerate()
-        .filter(|(_, (id, _))| id.parent.is_empty() && id.kind.is_numerous())
-    {
+    for (index, (id, _)) in objects.iter().enumerate() {
+        if !id.parent.is_empty() || !id.kind.is_numerous() {
+            continue;
+        }
         if let Some(name) = tokens(&id.name).find(|token| token.starts_with('"')) {
             named.entry(name).or_default().push(index);
         }
     }
+
     let needs = |index: usize| {
-        let names = tokens(&objects[index].1.definition);
+        let (_, object) = objects[index];
+        let names = tokens(&object.definition);
         names.filter_map(|name| named.get(name)).flatten().copied()
     };
     let mut is_seen = vec![false; objects.len()];
     let mut ordered = Vec::with_capacity(objects.len());
-    // A chain of views may be too long for recursion.
+    // A depth-first search emits each object after all that it needs. It has its own stack, because
+    // a chain of views may be too long for recursion.
     let mut path = Vec::new();
     for first in 0..objects.len() {
-        if !std::mem::replace(&mut is_seen[first], true) {
+        if !is_seen[first] {
+            is_seen[first] = true;
             path.push((first, needs(first)));
         }
         while let Some((index, remaining)) = path.last_mut() {

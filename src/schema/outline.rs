@@ -1,6 +1,6 @@
 //! Gives the planner a table of which only a part is known, such as the columns and the key that a
-//! stream sends. It needs no source's catalog, so it also serves replicas whose schema does not follow,
-//! and tables that the source has dropped since.
+//! stream sends. It needs no source's catalog, so it also serves replicas whose schema does not
+//! follow, and tables that the source has dropped since.
 
 use crate::goal::Goal;
 use crate::object::{Id, Kind, Object, Schema, UNNAMED};
@@ -63,19 +63,20 @@ impl Outline {
         self.add_constraint(Kind::Check, name, definition.to_owned());
     }
 
-    /// Without a name, the server chooses one.
+    /// Adds the primary key. Without a name, the server chooses one.
     pub fn add_primary_key(&mut self, name: Option<&str>, columns: &[String]) {
         let definition = format!("PRIMARY KEY ({})", columns.join(", "));
         self.add_constraint(Kind::Key, name.unwrap_or(UNNAMED), definition);
     }
 
-    /// Without a name, the server chooses one.
+    /// Adds a unique index. Without a name, the server chooses one.
     pub fn add_unique_index(&mut self, name: Option<&str>, columns: &[String]) {
         let index = defined(format!("({})", columns.join(", ")));
         self.add(Kind::UniqueIndex, name.unwrap_or(UNNAMED), index);
     }
 
-    /// Makes it a partition. If it has to be created, it gets the parent's columns instead of its own.
+    /// Makes it a partition. If it has to be created, it gets the parent's columns instead of its
+    /// own.
     pub fn add_parent(&mut self, parent: &str, bound: &str) {
         let link = Object {
             removal: format!("ALTER TABLE {parent} DETACH PARTITION {}", self.table),
@@ -101,8 +102,8 @@ impl Outline {
         self.plan(&Schema::default(), runner)
     }
 
-    /// Returns the statements that lead to it from another outline of the table. They leave alone what
-    /// neither has.
+    /// Returns the statements that lead to it from another outline of the table. They leave alone
+    /// what neither has.
     #[must_use]
     pub fn alter(&self, found: &Self, runner: Runner) -> Vec<String> {
         self.plan(&found.objects, runner)
@@ -118,12 +119,17 @@ impl Outline {
         for phase in [Phase::Drop, Phase::Create, Phase::Create] {
             let planner = Planner { goal, replica: &replica, initial, large_tables, building: &[] };
             for Step { id, attempts } in planner.steps(phase) {
-                statements.extend(attempts.first().map(|statement| format!("{statement};")));
+                if let Some(statement) = attempts.first() {
+                    statements.push(format!("{statement};"));
+                }
+
+                // No server describes the result, so the step's effect is simulated.
                 replica.0.remove(&id);
-                let is_created = |(other, _): &(&Id, &Object)| {
-                    **other == id || id.kind == Kind::Table && comes_with_table(other)
-                };
-                self.objects.0.iter().filter(is_created).for_each(|object| replica.put(object));
+                for (other, object) in self.objects.iter() {
+                    if *other == id || (id.kind == Kind::Table && comes_with_table(other)) {
+                        replica.put(other, object);
+                    }
+                }
             }
         }
         statements

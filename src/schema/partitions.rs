@@ -11,7 +11,8 @@ pub(crate) fn attach_sql(parent: &str, link: &Object) -> String {
     format!("DO {}; {}", literal(&lock), link.definition)
 }
 
-/// Returns the statements that create a table with its parent's columns, if it is an outline's partition.
+/// Returns the statements that create a table with its parent's columns, if it is an outline's
+/// partition.
 pub(crate) fn create_like_parent(goal: &Goal, table: &str) -> Option<String> {
     let (id, link) = goal.schema.of_kind(table, Kind::Parent).next()?;
     let bound = link.parts.first()?;
@@ -19,9 +20,9 @@ pub(crate) fn create_like_parent(goal: &Goal, table: &str) -> Option<String> {
     if goal.runner == Runner::Administrator {
         return Some(format!("CREATE TABLE {table} PARTITION OF {parent} {bound}"));
     }
-    // ATTACH does not block the parent's readers, unlike PARTITION OF. It fails while another partition
-    // overlaps the bounds or the default one has such rows. The table is then used on its own, so that
-    // replication continues, and status reports it.
+    // ATTACH does not block the parent's readers, unlike PARTITION OF. It fails while another
+    // partition overlaps the bounds or the default one has such rows. The table is then used on its
+    // own, so that replication continues, and status reports it.
     let attach = literal(&format!(
         "BEGIN {} {}; EXCEPTION WHEN check_violation OR invalid_object_definition THEN NULL; END",
         lock_before_attaching(parent),
@@ -35,8 +36,8 @@ pub(crate) fn create_like_parent(goal: &Goal, table: &str) -> Option<String> {
 /// Returns the PL/pgSQL statement that must precede `ATTACH PARTITION` on this quoted table.
 ///
 /// That command locks the default partition, but not the table. A reader that waits for the default
-/// partition has already listed the others, and would miss the rows that moved from it to the new one.
-/// Without a default partition, readers are not blocked at all.
+/// partition has already listed the others, and would miss the rows that moved from it to the new
+/// one. Without a default partition, readers are not blocked at all.
 fn lock_before_attaching(parent: &str) -> String {
     format!(
         "IF EXISTS (SELECT FROM pg_catalog.pg_partitioned_table \

@@ -7,7 +7,8 @@ use crate::object::{Id, Kind};
 use crate::tokens::{split_name, tokens};
 use std::collections::BTreeMap;
 
-/// The kinds that are renamed, each in a round of its own. A function's name includes those of types.
+/// The kinds that are renamed, each in a round of its own. A function's name includes those of
+/// types.
 pub(crate) const RENAMED_KINDS: [Kind; 9] = [
     Kind::Extension,
     Kind::Type,
@@ -48,19 +49,25 @@ impl<'a> Name<'a> {
         Some(Self { after: "", ..Self::parse(options)? })
     }
 
+    /// Returns the statements that lead to the name `new`, unless more or less than the name
+    /// differs. `class` is the word after `ALTER`, for a name that does not begin with its own.
     fn rename_sql(&self, class: &str, new: &Self) -> Option<String> {
         let Self { before, schema, name, after } = *self;
+        if before != new.before || after != new.after {
+            return None;
+        }
         let class = if before.is_empty() { class } else { before.trim_end() };
-        let moved = (schema != new.schema).then(|| {
-            format!(
-                "CREATE SCHEMA IF NOT EXISTS {0}; ALTER {class} {schema}.{name}{after} SET SCHEMA {0};",
-                new.schema
-            )
-        });
-        let renamed = (name != new.name)
-            .then(|| format!("ALTER {class} {}.{name}{after} RENAME TO {}", new.schema, new.name));
-        let sql: String = moved.into_iter().chain(renamed).collect();
-        ((before, after) == (new.before, new.after) && !sql.is_empty()).then_some(sql)
+
+        let mut sql = String::new();
+        if schema != new.schema {
+            sql += &format!("CREATE SCHEMA IF NOT EXISTS {}; ", new.schema);
+            sql += &format!("ALTER {class} {schema}.{name}{after} SET SCHEMA {};", new.schema);
+        }
+        if name != new.name {
+            sql += &format!("ALTER {class} {}.{name}{after} RENAME TO {}", new.schema, new.name);
+        }
+
+        if sql.is_empty() { None } else { Some(sql) }
     }
 }
 
@@ -83,6 +90,7 @@ impl Situation<'_> {
         }
     }
 
+    /// Pairs each missing object with the obsolete one that has the same origin at a source.
     fn renames_by_origin(&self, kind: Kind, class: &str) -> Vec<String> {
         let obsolete = self.replica.of_kind("", kind).filter(|(id, _)| self.is_obsolete(id));
         let by_origin: BTreeMap<_, _> = obsolete
@@ -90,48 +98,52 @@ impl Situation<'_> {
             .flat_map(|(id, entry)| entry.origins.iter().map(move |origin| (origin, id)))
             .collect();
         let statement = |new: &Id| {
-            let old = self.sources.iter().find_map(|(server, schema)| {
-                by_origin.get(&(server, &schema.0.get(new)?.origin))
-            })?;
+            let old = self
+                .sources
+                .iter()
+                .find_map(|(server, schema)| by_origin.get(&(server, &schema.get(new)?.origin)))?;
             Name::parse(&old.name)?.rename_sql(class, &Name::parse(&new.name)?)
         };
         let wanted = self.merged.wanted.of_kind("", kind).map(|(id, _)| id);
         wanted.filter(|id| !self.replica.has(id)).filter_map(statement).collect()
     }
 
-    /// An identity's sequence is identified by its column, and moves only with its table.
+    /// Renames the sequences of identities. Such a sequence is identified by its column, and
+    /// changes its schema only with its table.
     fn identity_renames(&self) -> Vec<String> {
-        let identities = self.merged.wanted.0.iter().filter(|(id, _)| id.is_identity()).filter_map(
-            |(id, wanted)| {
-                let old = Name::of_identity(&self.replica.0.get(id)?.definition)?;
-                let new = Name::of_identity(&wanted.definition)?;
-                old.rename_sql("SEQUENCE", &new).filter(|_| old.schema == new.schema)
-            },
-        );
-        identities.collect()
+        let mut statements = Vec::new();
+        for (id, wanted) in self.merged.wanted.iter() {
+            if id.is_identity()
+                && let Some(known) = self.replica.get(id)
+                && let Some(old) = Name::of_identity(&known.definition)
+                && let Some(new) = Name::of_identity(&wanted.definition)
+                && old.schema == new.schema
+            {
+                statements.extend(old.rename_sql("SEQUENCE", &new));
+            }
+        }
+        statements
     }
 
     /// A multirange type is described only by its range's definition.
     fn multirange_renames(&self) -> Vec<String> {
         let types = self.merged.wanted.of_kind("", Kind::Type);
         let statements = types.filter_map(|(id, wanted)| {
-            let old = Name::of_multirange(&self.replica.0.get(id)?.definition)?;
+            let old = Name::of_multirange(&self.replica.get(id)?.definition)?;
             old.rename_sql("TYPE", &Name::of_multirange(&wanted.definition)?)
         });
         statements.collect()
     }
 
     fn extension_moves(&self) -> Vec<String> {
-        let moved = self
-            .merged
-            .wanted
-            .of_kind("", Kind::Extension)
-            .filter(|(id, wanted)| self.replica.has(id) && !self.replica.has_like(id, wanted));
-        moved
-            .map(|(id, wanted)| {
-                let alter = extensions::Change::Move(wanted.namespace()).sql(&id.name);
-                format!("CREATE SCHEMA IF NOT EXISTS {}; {alter}", wanted.namespace())
-            })
-            .collect()
+        let mut statements = Vec::new();
+        for (id, wanted) in self.merged.wanted.of_kind("", Kind::Extension) {
+            if self.replica.has(id) && !self.replica.has_like(id, wanted) {
+                let schema = wanted.namespace();
+                let alter = extensions::Change::Move(schema).sql(&id.name);
+                statements.push(format!("CREATE SCHEMA IF NOT EXISTS {schema}; {alter}"));
+            }
+        }
+        statements
     }
 }

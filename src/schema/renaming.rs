@@ -1,4 +1,7 @@
 //! Keeps following the objects that the caller renames at the replica.
+//!
+//! The ledger knows objects by name. Unless their entries move too, renamed objects would count as
+//! the replica's own.
 
 use crate::catalog::Catalog;
 use crate::describe::Describer;
@@ -28,7 +31,7 @@ impl Renaming {
         let is_provisional = children.any(|(_, child)| child.has_part(PROVISIONAL_COMMENT));
         let kinds = [Kind::Table, Kind::View, Kind::MaterializedView, Kind::Sequence, Kind::Type];
         let mut ids = kinds.into_iter().map(|kind| Id::new("", kind, name));
-        Ok(!is_provisional && ids.any(|id| schema.has(&id) && !ledger.entries.contains_key(&id)))
+        Ok(!is_provisional && ids.any(|id| schema.has(&id) && !ledger.has(&id)))
     }
 
     /// Records the new names.

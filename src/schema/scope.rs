@@ -1,9 +1,14 @@
 //! Chooses the part of the catalogs that a migration has to look at: the units that have changed
 //! on any server since the replica was last found to be equal, and those that differed then.
+//!
+//! For example, after a source has added an index to one partition among 3,000 tables, the scope
+//! has that partition and its ancestors. Schemas, extensions and roles are few, and always in
+//! scope.
 
 use crate::catalog::{Catalog, SourceCatalogs, Unit};
 use crate::distribution;
 use crate::goal::{Published, Stage};
+use crate::merge::SourceSchemas;
 use crate::names::{Bound, OtherNames, bind};
 use crate::object::Kind;
 use crate::roles::RoleState;
@@ -27,6 +32,16 @@ pub struct Sources {
     pub suspects: BTreeSet<String>,
     /// Whether the replica's tables have no rows yet, so that repeating a statement costs little.
     pub is_first_build: bool,
+}
+
+impl Sources {
+    /// Returns the sources' catalogs, followed by the replica's.
+    pub(crate) fn catalogs_with<'a>(
+        &'a self,
+        replica: &'a Catalog,
+    ) -> impl Iterator<Item = &'a Catalog> {
+        self.catalogs.values().map(Arc::as_ref).chain([replica])
+    }
 }
 
 /// A state in which a migration found nothing left to do.
@@ -66,6 +81,7 @@ impl Baseline {
             }
             names.extend(old.changed_names(new));
         }
+
         if !Arc::ptr_eq(published, &now.published) {
             for (one, other) in [(published, &now.published), (&now.published, published)] {
                 let changed = one.iter().filter(|(name, table)| other.get(*name) != Some(table));
@@ -104,7 +120,9 @@ impl Scope {
                 }
                 names.extend(tables);
             }
-            Stage::AsText { table, .. } => _ = names.insert(table.clone()),
+            Stage::AsText { table, .. } => {
+                names.insert(table.clone());
+            }
             Stage::CaughtUp
             | Stage::Access
             | Stage::Prerequisites
@@ -112,6 +130,7 @@ impl Scope {
             | Stage::Rejected
             | Stage::Remedy(_) => {}
         }
+
         if sources.selection.distribution_column.is_some() {
             for catalog in sources.catalogs.values() {
                 names.extend(referencing_tables(catalog, &names));
@@ -125,6 +144,7 @@ impl Scope {
         let Some(mut names) = self.0 else { return Self::ALL };
         names.extend(more);
         names.extend(users_of_types(replica, &names));
+        // A table brings its other names and its parents, which may in turn have more of both.
         loop {
             let mut related = BTreeSet::new();
             for table in sources.other_names.iter() {
@@ -132,7 +152,7 @@ impl Scope {
                     related.extend(table.tables());
                 }
             }
-            for catalog in sources.catalogs.values().map(|catalog| &**catalog).chain([replica]) {
+            for catalog in sources.catalogs_with(replica) {
                 for (name, unit) in named(catalog, &names) {
                     related
                         .extend(unit.objects.of_kind(name, Kind::Parent).map(|(id, _)| &id.name));
@@ -147,17 +167,22 @@ impl Scope {
     }
 
     pub(crate) fn includes(&self, unit: &Unit) -> bool {
-        self.0.as_ref().zip(unit.name.as_ref()).is_none_or(|(names, name)| names.contains(name))
+        match (&self.0, &unit.name) {
+            (Some(names), Some(name)) => names.contains(name),
+            _ => true,
+        }
     }
 
     /// Returns the sources' objects, under the replica's names.
     pub(crate) fn of_sources(&self, sources: &Sources) -> Bound {
-        let select = |(server, catalog): (&String, &Arc<Catalog>)| {
-            let mut schema = sources.selection.apply(catalog.select(|_, unit| self.includes(unit)));
+        let mut schemas = SourceSchemas::new();
+        for (server, catalog) in &sources.catalogs {
+            let in_scope = catalog.select(|_, unit| self.includes(unit));
+            let mut schema = sources.selection.apply(in_scope);
             distribution::omit_impossible(&mut schema, catalog, &sources.selection);
-            (server.clone(), Arc::new(sources.roles.translate(schema)))
-        };
-        bind(&sources.catalogs.iter().map(select).collect(), &sources.other_names)
+            schemas.insert(server.clone(), Arc::new(sources.roles.translate(schema)));
+        }
+        bind(&schemas, &sources.other_names)
     }
 
     /// Returns the names whose entries in the ledger are needed, or `None` for all.
@@ -167,7 +192,7 @@ impl Scope {
         replica: &'a Catalog,
     ) -> Option<BTreeSet<&'a str>> {
         let mut names: BTreeSet<&str> = self.0.as_ref()?.iter().map(String::as_str).collect();
-        for catalog in sources.catalogs.values().map(|catalog| &**catalog).chain([replica]) {
+        for catalog in sources.catalogs_with(replica) {
             let included = catalog.units().filter(|(_, unit)| self.includes(unit));
             names.extend(included.flat_map(|(_, unit)| unit.top_names()));
         }
@@ -184,7 +209,8 @@ fn named<'a>(
     with_name.filter(|(name, _)| names.contains(*name))
 }
 
-/// Returns the tables with a foreign key to one of these. Whether the replica can have it depends on the places of both.
+/// Returns the tables with a foreign key to one of these. Whether the replica can have it depends
+/// on the places of both.
 fn referencing_tables(catalog: &Catalog, names: &BTreeSet<String>) -> Vec<String> {
     let keys = catalog.objects().filter(|(id, key)| {
         id.kind == Kind::ForeignKey && tokens(&key.definition).any(|name| names.contains(name))
@@ -202,8 +228,8 @@ fn domains_with_defaults(catalog: &Catalog, tables: &BTreeSet<String>) -> Vec<St
     named(catalog, &types).filter(has_default).map(|(name, _)| name.to_owned()).collect()
 }
 
-/// Returns the tables and types that use one of these names as a type. It must not be dropped before
-/// them, and they are converted if it is replaced.
+/// Returns the tables and types that use one of these names as a type. It must not be dropped
+/// before them, and they are converted if it is replaced.
 fn users_of_types(replica: &Catalog, names: &BTreeSet<String>) -> Vec<String> {
     let is_type = |(_, unit): &(&str, &Unit)| unit.objects.of_kind("", Kind::Type).next().is_some();
     let types: Vec<&str> = named(replica, names).filter(is_type).map(|(name, _)| name).collect();

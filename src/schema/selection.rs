@@ -34,11 +34,14 @@ fn namespace(id: &Id) -> Option<&str> {
     if let [schema] = pieces[..] {
         return Some(schema);
     }
-    let found = (0..pieces.len()).find(|&index| {
-        pieces[index].starts_with('"')
-            && (pieces.get(index + 1) == Some(&".") || pieces[..index].ends_with(&["SCHEMA", " "]))
-    });
-    found.map(|index| pieces[index])
+    for (index, piece) in pieces.iter().enumerate() {
+        let is_qualifier = pieces.get(index + 1) == Some(&".");
+        let follows_keyword = pieces[..index].ends_with(&["SCHEMA", " "]);
+        if piece.starts_with('"') && (is_qualifier || follows_keyword) {
+            return Some(piece);
+        }
+    }
+    None
 }
 
 impl Selection {
@@ -57,8 +60,8 @@ impl Selection {
         namespace(id).is_none_or(|schema| self.has(&unquote(schema)))
     }
 
-    /// Removes the objects that are not followed. Any table may need an extension, so that and its schema
-    /// stay, unless the schema is excluded.
+    /// Removes the objects that are not followed. Any table may need an extension, so that and its
+    /// schema stay, unless the schema is excluded.
     pub(crate) fn apply(&self, mut schema: Schema) -> Schema {
         if self.is_complete() {
             return schema;
@@ -72,7 +75,7 @@ impl Selection {
                 needed.insert(extension.namespace().to_owned());
             }
         }
-        schema.0.retain(|id, _| match id.kind {
+        schema.retain(|id, _| match id.kind {
             Kind::Extension => !omitted.contains(&format!("EXTENSION {}", id.name)),
             _ => {
                 !omitted.contains(&id.parent) && (self.covers(id) || needed.contains(id.top_name()))

@@ -2,21 +2,33 @@
 //!
 //! Steps are ordered by their dependencies. One that still comes too early fails and is tried again
 //! in the next pass, and that pass also restores what a `CASCADE` has dropped.
+//!
+//! Suppose that the replica has `t (a integer)` with the index `old` on `a`, and that the goal has
+//! `t (a bigint)` with the same index under the name `new`. Both have a view that shows `a`.
+//!
+//! 1. [`Phase::Rename`] finds that the indexes are alike, and renames `old`.
+//! 2. [`Phase::Create`] has a step for the column. Its first attempt, a plain `ALTER … TYPE`, fails
+//!    because of the view. The second attempt drops the view first, and succeeds.
+//! 3. The next pass finds that the view is missing, and creates it.
+//!
+//! This module decides which statements to try, and in which order. `ddl` has their text.
 
+use crate::ddl::{
+    add_labels, change_owner, column_sql, create_sql, drop_sql, in_place, retype, set_aside_sql,
+    text_search_change,
+};
 use crate::extensions::Change;
 use crate::goal::Goal;
 use crate::inheritance::{create_child, inherits_anything, make_local, not_null_name};
 use crate::integers::widen_together;
 use crate::ledger::PROVISIONAL_PREFIX;
-use crate::merge::{is_string, stores};
-use crate::object::{ENUM, Id, Kind, Object, Schema, UNNAMED};
+use crate::merge::stores;
+use crate::object::{Id, Kind, Object, Schema};
 use crate::order::by_dependencies;
 use crate::outline::Runner;
 use crate::partitions::{attach_sql, create_like_parent};
-use crate::tokens::{split_name, tokens};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use untorn_pg_client::{literal, quote};
 
 /// The parts of a pass. The replica is described again after each.
 #[derive(Clone, Copy, PartialEq)]
@@ -47,13 +59,14 @@ pub struct Build {
     pub(crate) cleanup: String,
 }
 
-/// The statements also depend on what an earlier attempt has left.
+/// Ignores the statements, because they also depend on what an earlier attempt has left.
 impl PartialEq for Build {
     fn eq(&self, other: &Self) -> bool {
         self.id == other.id && self.object.is_like(&other.object)
     }
 }
 
+/// Compares one description of the replica with the goal.
 pub(crate) struct Planner<'a> {
     pub(crate) goal: &'a Goal,
     pub(crate) replica: &'a Schema,
@@ -66,46 +79,58 @@ pub(crate) struct Planner<'a> {
 
 impl Planner<'_> {
     pub(crate) fn steps(&self, phase: Phase) -> Vec<Step> {
-        let step = |id: &Id, attempts| Step { id: id.clone(), attempts };
         match phase {
-            Phase::Rename => {
-                let unmet = self.unmet().into_iter();
-                let renames =
-                    unmet.filter_map(|(id, object)| Some(step(id, vec![self.rename(id, object)?])));
-                let all = self.replica.0.keys().chain(self.goal.schema.0.keys());
-                let details: BTreeSet<&Id> = all.filter(|id| id.kind == Kind::Detail).collect();
-                renames.chain(details.into_iter().filter_map(|id| self.adjust(id))).collect()
-            }
-            Phase::Create => {
-                let built: BTreeSet<_> = self.builds().into_iter().map(|build| build.id).collect();
-                // On a partitioned table, it would not wait for those of the partitions.
-                let awaits_builds = |id: &Id| {
-                    id.kind.examines_rows()
-                        && !built.is_empty()
-                        && self.replica.is_partitioned(&id.parent)
-                };
-                let now = self
-                    .unmet()
-                    .into_iter()
-                    .filter(|(id, _)| !built.contains(id) && !awaits_builds(id));
-                by_dependencies(now.collect())
-                    .into_iter()
-                    .map(|(id, object)| step(id, self.attempts(id, object)))
-                    .collect()
-            }
-            Phase::Drop | Phase::CleanUp => {
-                let is_due = |id: &Id| id.kind.precedes_tables() == (phase == Phase::CleanUp);
-                let surplus = self.replica.0.iter().filter(|(id, object)| {
-                    is_due(id) && !object.removal.is_empty() && self.is_surplus(id)
-                });
-                let mut steps: Vec<_> =
-                    surplus.map(|(id, object)| step(id, vec![drop_sql(id, object)])).collect();
-                steps.sort_by_key(|step| Reverse(step.id.kind));
-                steps
-            }
+            Phase::Rename => self.rename_steps(),
+            Phase::Create => self.create_steps(),
+            Phase::Drop | Phase::CleanUp => self.drop_steps(phase),
         }
     }
 
+    fn rename_steps(&self) -> Vec<Step> {
+        let mut steps = Vec::new();
+        for (id, object) in self.unmet() {
+            if let Some(statement) = self.rename(id, object) {
+                steps.push(Step { id: id.clone(), attempts: vec![statement] });
+            }
+        }
+
+        let ids = self.replica.ids().chain(self.goal.schema.ids());
+        let details: BTreeSet<&Id> = ids.filter(|id| id.kind == Kind::Detail).collect();
+        steps.extend(details.into_iter().filter_map(|detail| self.adjust(detail)));
+        steps
+    }
+
+    fn create_steps(&self) -> Vec<Step> {
+        let built_later: BTreeSet<_> = self.builds().into_iter().map(|build| build.id).collect();
+        let mut due = self.unmet();
+        due.retain(|(id, _)| {
+            // A partitioned table's index or constraint would be created on the partitions at once,
+            // instead of waiting for their builds.
+            let awaits_builds = id.kind.examines_rows()
+                && !built_later.is_empty()
+                && self.replica.is_partitioned(&id.parent);
+            !built_later.contains(id) && !awaits_builds
+        });
+        by_dependencies(due)
+            .into_iter()
+            .map(|(id, object)| Step { id: id.clone(), attempts: self.attempts(id, object) })
+            .collect()
+    }
+
+    fn drop_steps(&self, phase: Phase) -> Vec<Step> {
+        let mut steps = Vec::new();
+        for (id, object) in self.replica.iter() {
+            // A table may use a type or a function until the phase `Create` has changed the table.
+            let due_in = if id.kind.precedes_tables() { Phase::CleanUp } else { Phase::Drop };
+            if due_in == phase && !object.removal.is_empty() && self.is_surplus(id) {
+                steps.push(Step { id: id.clone(), attempts: vec![drop_sql(id, object)] });
+            }
+        }
+        steps.sort_by_key(|step| Reverse(step.id.kind));
+        steps
+    }
+
+    /// Returns the indexes and constraints that are left until after the migration's commit.
     pub(crate) fn builds(&self) -> Vec<Build> {
         let is_large =
             |table| self.large_tables.contains(table) && !self.goal.disposable.contains(table);
@@ -115,34 +140,38 @@ impl Planner<'_> {
 
     /// Returns the objects that are missing or different, in the order of creation.
     fn unmet(&self) -> Vec<(&Id, &Object)> {
-        let goal = &self.goal.schema;
-        let has_parent = |id: &Id| goal.has_parent_of(id) && self.replica.has_parent_of(id);
-        let unmet = goal.0.iter().filter(|(id, object)| !self.replica.satisfies(id, object));
-        let mut unmet: Vec<_> = unmet
-            .filter(|(id, _)| {
-                id.kind.is_followed()
-                    && has_parent(id)
-                    && !self.is_inherited(id)
-                    && !self.comes_from_parent(id)
-            })
-            .collect();
-        // A partitioned table's index adopts those of its partitions, so they come first.
-        unmet.sort_by_cached_key(|(id, object)| {
-            // A replaced function is called at once, so what it newly uses comes first.
-            if id.kind == Kind::Function && self.replica.has(id) {
-                return (Kind::Table, 0, object.rank);
+        let mut unmet = Vec::new();
+        for (id, object) in self.goal.schema.iter() {
+            if !id.kind.is_followed() || self.replica.satisfies(id, object) {
+                continue;
             }
-            // A child inherits only the columns that its parents have by then.
-            if id.kind == Kind::Table && inherits_anything(goal, &id.name) {
-                return (Kind::Column, goal.lineage(&id.name).len() as i64, object.rank);
+            // The objects of a new table wait for the pass after the one that creates the table.
+            let has_parent = self.goal.schema.has_parent_of(id) && self.replica.has_parent_of(id);
+            if has_parent && !self.is_inherited(id) && !self.comes_from_parent(id) {
+                unmet.push((id, object));
             }
-            let kind = if id.kind == Kind::Generated { Kind::Column } else { id.kind };
-            let depth = goal.lineage(&id.parent).len() as i64;
-            (kind, if kind >= Kind::Key { -depth } else { depth }, object.rank)
-        });
+        }
+        unmet.sort_by_cached_key(|(id, object)| (self.creation_order(id), object.rank));
         unmet
     }
 
+    /// Returns the kind among which an object is created, and its place within that kind.
+    fn creation_order(&self, id: &Id) -> (Kind, i64) {
+        let goal = &self.goal.schema;
+        let depth = |table: &str| goal.lineage(table).len() as i64;
+        match id.kind {
+            // A replaced function is called at once, so what it newly uses comes first.
+            Kind::Function if self.replica.has(id) => (Kind::Table, 0),
+            // A child inherits only the columns that its parents have by then.
+            Kind::Table if inherits_anything(goal, &id.name) => (Kind::Column, depth(&id.name)),
+            Kind::Generated => (Kind::Column, depth(&id.parent)),
+            // A partitioned table's index adopts those of its partitions, so they come first.
+            kind if kind >= Kind::Key => (kind, -depth(&id.parent)),
+            kind => (kind, depth(&id.parent)),
+        }
+    }
+
+    /// Whether this is a column that changes together with a parent table's.
     fn is_inherited(&self, id: &Id) -> bool {
         let parent_has = |(parent, _): (&Id, _)| {
             let column = Id::new(&parent.name, id.kind, &id.name);
@@ -152,7 +181,8 @@ impl Planner<'_> {
             && self.replica.of_kind(&id.parent, Kind::Parent).any(parent_has)
     }
 
-    /// Whether a child gets a constraint with its parent's. A statement of its own would make it local.
+    /// Whether a child gets a constraint with its parent's. A statement of its own would make it
+    /// local.
     fn comes_from_parent(&self, id: &Id) -> bool {
         let goal = &self.goal.schema;
         let is_due = |(parent, _): (&Id, _)| {
@@ -163,21 +193,24 @@ impl Planner<'_> {
             && self.replica.of_kind(&id.parent, Kind::Parent).any(is_due)
     }
 
-    /// Returns the statement that creates an object with what cannot be added later, if there is any.
+    /// Returns the statement that creates an object with what cannot be added later, if there is
+    /// any.
     fn create_exactly(&self, id: &Id) -> Option<String> {
         let goal = &self.goal.schema;
-        if id.kind == Kind::Restriction {
-            return goal.0.get(&id.naming()).map(|named| named.definition.clone());
+        match id.kind {
+            Kind::Restriction => goal.get(&id.naming()).map(|named| named.definition.clone()),
+            Kind::Type => {
+                // A domain cannot get a constraint once a table has an array of it, so the next
+                // pass could be too late.
+                let mut statements = vec![goal.get(id)?.definition.as_str()];
+                for (_, constraint) in goal.of_kind(&id.name, Kind::Restriction) {
+                    statements.push(&constraint.definition);
+                }
+                (statements.len() > 1).then(|| statements.join("; "))
+            }
+            Kind::Table => create_child(goal, &id.name, self.replica),
+            _ => None,
         }
-        if id.kind == Kind::Type {
-            // The next pass would be too late, if a table of this one has an array of the domain.
-            let constraints =
-                goal.of_kind(&id.name, Kind::Restriction).map(|(_, added)| &*added.definition);
-            let statements =
-                Vec::from_iter([&*goal.0.get(id)?.definition].into_iter().chain(constraints));
-            return (statements.len() > 1).then(|| statements.join("; "));
-        }
-        if id.kind == Kind::Table { create_child(goal, &id.name, self.replica) } else { None }
     }
 
     /// Returns the step for a column or a constraint that differs only in this detail.
@@ -205,7 +238,8 @@ impl Planner<'_> {
     fn rename_not_null(&self, id: &Id) -> Option<String> {
         let old = not_null_name(self.replica, id)?;
         let new = not_null_name(&self.goal.schema, id)?;
-        // The server renames an inherited constraint only with its parent's. A refusal would still wait for a lock.
+        // The server renames an inherited constraint only with its parent's. A refusal would still
+        // wait for a lock.
         let mut parents = self.replica.of_kind(&id.parent, Kind::Parent);
         let is_inherited =
             parents.any(|(parent, _)| self.replica.has(&Id::new(&parent.name, id.kind, &id.name)));
@@ -213,15 +247,17 @@ impl Planner<'_> {
             .then(|| format!("ALTER TABLE {} RENAME CONSTRAINT {old} TO {new}", id.parent))
     }
 
+    /// Whether one of the replica's objects is to be dropped now.
     fn is_surplus(&self, id: &Id) -> bool {
         // CASCADE would drop the columns that have the type.
         let is_used = || {
-            let mut users =
-                self.replica.0.iter().filter(|(user, _)| {
-                    matches!(user.kind, Kind::Column | Kind::Type) && *user != id
-                });
+            let mut users = self
+                .replica
+                .iter()
+                .filter(|(user, _)| matches!(user.kind, Kind::Column | Kind::Type) && *user != id);
             users.any(|(_, user)| user.definition.contains(&id.name))
         };
+
         // A key's index exists before its constraint.
         let is_building = |build: &Build| {
             build.id.parent == id.parent
@@ -238,51 +274,54 @@ impl Planner<'_> {
 
     /// Returns the qualified name of a table's index.
     fn index_name(&self, id: &Id) -> Option<String> {
-        Some(format!("{}.{}", self.replica.0.get(&Id::table(&id.parent))?.namespace(), id.name))
+        Some(format!("{}.{}", self.replica.get(&Id::table(&id.parent))?.namespace(), id.name))
     }
 
+    /// Returns the statement that turns an unwanted index or constraint into this wanted one.
     fn rename(&self, id: &Id, object: &Object) -> Option<String> {
-        let find = || {
-            self.replica
-                .of_kind(&id.parent, id.kind)
-                .find(|(old, known)| known.is_like(object) && !self.goal.schema.has(old))
-                .map(|(old, _)| old)
-        };
+        let Id { parent, name, .. } = id;
         match id.kind {
             Kind::Index | Kind::UniqueIndex => {
-                Some(format!("ALTER INDEX {} RENAME TO {}", self.index_name(find()?)?, id.name))
+                let old_name = self.index_name(self.unwanted_twin(id, object)?)?;
+                Some(format!("ALTER INDEX {old_name} RENAME TO {name}"))
             }
-            Kind::Key if find().is_none() => self.adopt_index(id, object),
-            Kind::Key | Kind::Check | Kind::ForeignKey => Some(format!(
-                "ALTER TABLE {} RENAME CONSTRAINT {} TO {}",
-                id.parent,
-                find()?.name,
-                id.name
-            )),
+            Kind::Key if self.unwanted_twin(id, object).is_none() => self.adopt_index(id, object),
+            Kind::Key | Kind::Check | Kind::ForeignKey => {
+                let old_name = &self.unwanted_twin(id, object)?.name;
+                Some(format!("ALTER TABLE {parent} RENAME CONSTRAINT {old_name} TO {name}"))
+            }
             _ => None,
         }
     }
 
-    /// Returns the statements that turn a unique index into a key, as the source's `USING INDEX` has.
+    /// Finds an object of the same table, kind and definition whose name the goal lacks.
+    fn unwanted_twin<'a>(&'a self, id: &'a Id, object: &Object) -> Option<&'a Id> {
+        self.replica
+            .of_kind(&id.parent, id.kind)
+            .find(|(old, known)| known.is_like(object) && !self.goal.schema.has(old))
+            .map(|(old, _)| old)
+    }
+
+    /// Returns the statements that turn a unique index into a key, as the source's `USING INDEX`
+    /// has.
     fn adopt_index(&self, id: &Id, key: &Object) -> Option<String> {
         let (clause, columns) = key.definition.split_once(" (")?;
         let definition = format!("USING \"btree\" ({columns}");
         let mut indexes = self.replica.of_kind(&id.parent, Kind::UniqueIndex);
         let (index, _) = indexes
             .find(|(index, known)| known.definition == definition && self.is_surplus(index))?;
-        let is_in_the_way = |(old, known): &(&Id, &Object)| {
-            *old == id || known.definition.starts_with("PRIMARY KEY") && self.is_surplus(old)
-        };
-        let drops = self
-            .replica
-            .of_kind(&id.parent, Kind::Key)
-            .filter(is_in_the_way)
-            .map(|(_, known)| format!("{}; ", known.removal));
-        let add = format!(
+        let mut statements = Vec::new();
+        for (old, known) in self.replica.of_kind(&id.parent, Kind::Key) {
+            // The name must be free, and a table can have only one primary key.
+            if old == id || (known.is_primary_key() && self.is_surplus(old)) {
+                statements.push(known.removal.clone());
+            }
+        }
+        statements.push(format!(
             "ALTER TABLE {} ADD CONSTRAINT {} {clause} USING INDEX {}",
             id.parent, id.name, index.name
-        );
-        Some(drops.chain([add]).collect())
+        ));
+        Some(statements.join("; "))
     }
 
     /// Returns the statements that create an object, in the form that suits whoever runs them.
@@ -293,10 +332,7 @@ impl Planner<'_> {
             (Kind::Table, _) => create_like_parent(self.goal, name).unwrap_or_else(plain),
             (Kind::Parent, Runner::Untorn) => attach_sql(name, object),
             (Kind::Column, Runner::Administrator) => {
-                format!(
-                    "ALTER TABLE {parent} ADD COLUMN IF NOT EXISTS {}",
-                    column_sql((id, object))
-                )
+                format!("ALTER TABLE {parent} ADD COLUMN IF NOT EXISTS {}", column_sql(id, object))
             }
             (Kind::Check, Runner::Administrator) => {
                 format!("ALTER TABLE {parent} DROP CONSTRAINT IF EXISTS {name}; {}", plain())
@@ -305,21 +341,40 @@ impl Planner<'_> {
         }
     }
 
+    /// Returns the ways to give the replica an object, beginning with the gentlest.
     fn attempts(&self, id: &Id, object: &Object) -> Vec<String> {
-        let Id { parent, name, .. } = id;
-        let create = self.create(id, object);
         if id.kind == Kind::Owner {
             return change_owner(object);
         }
-        let is_disposable = self.goal.disposable.contains(parent);
-        let after_delete = |sql: &str| format!("{}; {sql}", self.replica.delete_sql(parent));
-        let Some(known) = self.replica.0.get(id) else {
-            if id.kind == Kind::Extension && self.replica.role_is(&object.owner, "inherited") {
-                return vec![crate::extensions::create_as_owner_sql(object), create];
-            }
-            let emptied = (is_disposable && id.kind == Kind::Key).then(|| after_delete(&create));
-            return self.create_exactly(id).into_iter().chain([create]).chain(emptied).collect();
-        };
+        match self.replica.get(id) {
+            Some(known) => self.attempts_to_change(id, known, object),
+            None => self.attempts_to_create(id, object),
+        }
+    }
+
+    fn attempts_to_create(&self, id: &Id, object: &Object) -> Vec<String> {
+        let create = self.create(id, object);
+        if id.kind == Kind::Extension && self.replica.role_is(&object.owner, "inherited") {
+            return vec![crate::extensions::create_as_owner_sql(object), create];
+        }
+
+        let mut attempts = Vec::new();
+        attempts.extend(self.create_exactly(id));
+        attempts.push(create.clone());
+        // Old rows may violate a new key, and a copy is about to replace them anyway.
+        if id.kind == Kind::Key && self.goal.disposable.contains(&id.parent) {
+            attempts.push(self.after_emptying(&id.parent, &create));
+        }
+        attempts
+    }
+
+    fn after_emptying(&self, table: &str, statement: &str) -> String {
+        format!("{}; {statement}", self.replica.delete_sql(table))
+    }
+
+    fn attempts_to_change(&self, id: &Id, known: &Object, object: &Object) -> Vec<String> {
+        let Id { parent, name, .. } = id;
+        let create = self.create(id, object);
         let replace = format!("{}; {create}", drop_sql(id, known));
         match id.kind {
             // Moving it has failed already, and is repeated to report why.
@@ -339,18 +394,23 @@ impl Planner<'_> {
             }
             Kind::Table if self.goal.disposable.contains(name) => vec![replace],
             Kind::Table if self.goal.may_replace(name) => {
-                let links = self
-                    .replica
-                    .0
-                    .iter()
-                    .filter(|(link, _)| link.kind == Kind::Parent && link.name == *name);
-                vec![
-                    links.map(|(_, link)| format!("{}; ", link.removal)).chain([replace]).collect(),
-                ]
+                // The partitions have the rows, and would be dropped together with their parent.
+                let mut statements = Vec::new();
+                for (link_id, link) in self.replica.iter() {
+                    if link_id.kind == Kind::Parent && link_id.name == *name {
+                        statements.push(link.removal.as_str());
+                    }
+                }
+                statements.push(&replace);
+                vec![statements.join("; ")]
             }
+            // Replacing the table would lose its rows. A step without attempts reports that.
             Kind::Table => Vec::new(),
-            Kind::Column if is_disposable && !stores(object, known) => {
-                retype(id, known, object).iter().map(|sql| after_delete(sql)).collect()
+            Kind::Column if self.goal.disposable.contains(parent) && !stores(object, known) => {
+                retype(id, known, object)
+                    .iter()
+                    .map(|sql| self.after_emptying(parent, sql))
+                    .collect()
             }
             Kind::Column => {
                 let together = widen_together(self.replica, &self.goal.schema, id);
@@ -359,11 +419,14 @@ impl Planner<'_> {
             // The next pass converts the columns that have the old type.
             Kind::Type => vec![
                 add_labels(name, known, object)
-                    .unwrap_or_else(|| format!("{}; {create}", set_aside_sql((id, known)))),
+                    .unwrap_or_else(|| format!("{}; {create}", set_aside_sql(id, known))),
             ],
-            Kind::Sequence => ["", " RESTART"]
-                .map(|more| format!("ALTER SEQUENCE {name} {}{more}", object.definition))
-                .into(),
+            Kind::Sequence => {
+                // The server rejects new bounds that exclude the current value.
+                let alter = format!("ALTER SEQUENCE {name} {}", object.definition);
+                let restart = format!("{alter} RESTART");
+                vec![alter, restart]
+            }
             Kind::Function => vec![in_place(id, &create), replace],
             // Only the removal revokes what another role than the owner has granted.
             Kind::Privileges | Kind::DefaultPrivileges => vec![replace],
@@ -371,6 +434,7 @@ impl Planner<'_> {
         }
     }
 
+    /// Returns how to create an object without blocking writes, if its kind allows that.
     fn build(&self, id: &Id, object: &Object) -> Option<Build> {
         let Id { parent, name, .. } = id;
         let definition = &object.definition;
@@ -380,8 +444,8 @@ impl Planner<'_> {
         let add = |clause: &str| format!("ALTER TABLE {parent} ADD CONSTRAINT {name} {clause}");
         let validate = format!("ALTER TABLE {parent} VALIDATE CONSTRAINT {name}");
         // An inherited constraint cannot be dropped and added again.
-        let is_added = self.replica.0.get(id).is_some_and(|known| object.validates(known));
-        let statements = match id.kind {
+        let is_added = self.replica.get(id).is_some_and(|known| object.validates(known));
+        let mut statements = match id.kind {
             Kind::Check | Kind::ForeignKey if is_added => vec![validate],
             Kind::Index => vec![index("", definition)],
             Kind::UniqueIndex => vec![index("UNIQUE ", definition)],
@@ -398,211 +462,13 @@ impl Planner<'_> {
             Kind::Check | Kind::ForeignKey => object.removal.clone(),
             _ => format!("DROP INDEX CONCURRENTLY {}", self.index_name(id)?),
         };
+
         // An interrupted build of a key leaves its index.
-        let old = self
-            .replica
-            .0
-            .get(id)
-            .or_else(|| self.replica.0.get(&Id::new(parent, Kind::UniqueIndex, name)))
-            .filter(|_| !is_added);
-        let statements = old.map(|old| old.removal.clone()).into_iter().chain(statements).collect();
+        let index_of_key = Id::new(parent, Kind::UniqueIndex, name);
+        let old = self.replica.get(id).or_else(|| self.replica.get(&index_of_key));
+        if !is_added && let Some(old) = old {
+            statements.insert(0, old.removal.clone());
+        }
         Some(Build { id: id.clone(), object: object.clone(), statements, cleanup })
     }
-}
-
-/// Returns the statements that create an object of `schema` at the replica.
-pub(crate) fn create_sql(schema: &Schema, id: &Id, object: &Object, replica: &Schema) -> String {
-    let Id { parent, name, .. } = id;
-    let definition = &object.definition;
-    match id.kind {
-        Kind::Type if definition == ENUM => {
-            format!("CREATE TYPE {name} AS ENUM ({})", object.parts.join(", "))
-        }
-        Kind::Sequence => format!("CREATE SEQUENCE {name} {definition}"),
-        Kind::Table => {
-            let mut elements: Vec<_> = schema.columns(name).into_iter().map(column_sql).collect();
-            let key = schema.0.get(&Id::new(name, Kind::Key, UNNAMED));
-            elements.extend(key.map(|key| key.definition.clone()));
-            let create = format!("CREATE TABLE {name} ({}) {definition}", elements.join(", "));
-            create.trim_end().to_owned()
-        }
-        Kind::Column | Kind::Generated => {
-            format!("ALTER TABLE {parent} ADD {}", column_sql((id, object)))
-        }
-        Kind::Key if name == UNNAMED => format!("ALTER TABLE {parent} ADD {definition}"),
-        Kind::UniqueIndex if name == UNNAMED => {
-            format!("CREATE UNIQUE INDEX ON {parent} {definition}")
-        }
-        Kind::Check | Kind::Key | Kind::ForeignKey => {
-            format!("ALTER TABLE {parent} ADD CONSTRAINT {name} {definition}")
-        }
-        Kind::UniqueIndex => format!("CREATE UNIQUE INDEX {name} ON {parent} {definition}"),
-        Kind::Index => format!("CREATE INDEX {name} ON {parent} {definition}"),
-        Kind::Dictionary => {
-            let options = object.parts.iter().map(|option| format!(", {option}"));
-            format!("CREATE {name} ({definition}{})", String::from_iter(options))
-        }
-        Kind::Configuration => {
-            format!(
-                "CREATE {name} ({definition}); {}",
-                text_search_change(id, &Object::default(), object)
-            )
-        }
-        Kind::Privileges if replica.has_maintain() => {
-            format!("{definition}{}", object.maintain.as_deref().unwrap_or_default())
-        }
-        _ => definition.clone(),
-    }
-}
-
-/// Only a superuser can give an object to a role that lacks CREATE on its schema, so the new owner may have
-/// to get that privilege for a moment.
-fn change_owner(Object { definition, owner, .. }: &Object) -> Vec<String> {
-    let with_privilege = tokens(definition).find_map(split_name).map(|(schema, _)| {
-        format!("GRANT CREATE ON SCHEMA {schema} TO {owner}; {definition}; REVOKE CREATE ON SCHEMA {schema} FROM {owner}")
-    });
-    [definition.clone()].into_iter().chain(with_privilege).collect()
-}
-
-pub(crate) fn column_sql((id, column): (&Id, &Object)) -> String {
-    format!("{} {}{}", id.name, column.definition, column.collate_clause())
-}
-
-fn drop_sql(id: &Id, known: &Object) -> String {
-    if id.kind == Kind::Extension { Change::Drop.sql(&id.name) } else { known.removal.clone() }
-}
-
-/// Returns the statements that replace a dictionary's options or a configuration's mappings.
-pub(crate) fn text_search_change(
-    Id { kind, name, .. }: &Id,
-    known: &Object,
-    wanted: &Object,
-) -> String {
-    let old = known.parts.iter().filter_map(|part| tokens(part).next());
-    let new = wanted.parts.iter().map(String::as_str);
-    if *kind == Kind::Dictionary {
-        // An option without a value is removed, so the others end up in the source's order.
-        return format!("ALTER {name} ({})", Vec::from_iter(old.chain(new)).join(", "));
-    }
-    let dropped = old.map(|token| format!("ALTER {name} DROP MAPPING FOR {token}"));
-    let added = new.map(|mapping| format!("ALTER {name} ADD MAPPING FOR {mapping}"));
-    Vec::from_iter(dropped.chain(added)).join("; ")
-}
-
-/// Wraps the statement that changes a function or an object of text search, so that indexes and
-/// generated columns agree with it afterward.
-fn in_place(id: &Id, statement: &str) -> String {
-    let (catalog, name_type) = match id.kind {
-        Kind::Dictionary => ("pg_ts_dict", "regdictionary"),
-        Kind::Configuration => ("pg_ts_config", "regconfig"),
-        _ => ("pg_proc", "regprocedure"),
-    };
-    let name = id.name.trim_start_matches(|letter| letter != '"');
-    let block = format!(
-        include_str!("change_in_place.sql"),
-        catalog = catalog,
-        object = format_args!("{}::pg_catalog.{name_type}", literal(name)),
-        statement = literal(statement)
-    );
-    format!("DO {}", literal(&block))
-}
-
-/// Returns the statements that rename a column, or a table that has the definition `known`.
-pub(crate) fn rename_sql((old, known): (&Id, &Object), (new, wanted): (&Id, &Object)) -> String {
-    if old.kind == Kind::Column {
-        return format!("ALTER TABLE {} RENAME {} TO {}", old.parent, old.name, new.name);
-    }
-    let schema = wanted.namespace();
-    let name = wanted.relation_name();
-    let moved = (known.namespace() != schema).then(|| {
-        format!(
-            "CREATE SCHEMA IF NOT EXISTS {schema}; ALTER TABLE {} SET SCHEMA {schema};",
-            old.name
-        )
-    });
-    let renamed = (known.relation_name() != name)
-        .then(|| format!("ALTER TABLE {schema}.{} RENAME TO {name}", known.relation_name()));
-    moved.into_iter().chain(renamed).collect()
-}
-
-/// Returns the statement that frees the name of a type or a view, and keeps what depends on it.
-pub(crate) fn set_aside_sql((id, known): (&Id, &Object)) -> String {
-    let class = if id.kind == Kind::Type { "TYPE" } else { "TABLE" };
-    format!("ALTER {class} {} RENAME TO {PROVISIONAL_PREFIX}{}", id.name, known.origin)
-}
-
-/// Returns `None` unless the types are enums that differ only by additional labels.
-pub(crate) fn add_labels(name: &str, known: &Object, wanted: &Object) -> Option<String> {
-    let kept = wanted.parts.iter().filter(|label| known.has_part(label));
-    if known.definition != ENUM || wanted.definition != ENUM || !kept.eq(&known.parts) {
-        return None;
-    }
-    let add = |(index, label): (usize, &String)| {
-        let before = wanted.parts.get(index + 1).map(|next| format!(" BEFORE {next}"));
-        format!("ALTER TYPE {name} ADD VALUE {label}{};", before.unwrap_or_default())
-    };
-    Some(
-        wanted
-            .parts
-            .iter()
-            .enumerate()
-            .rev()
-            .filter(|(_, label)| !known.has_part(label))
-            .map(add)
-            .collect(),
-    )
-}
-
-fn retype(Id { parent, name, .. }: &Id, known: &Object, wanted: &Object) -> Vec<String> {
-    let to = &wanted.definition;
-    let collation = wanted.collate_clause();
-    // untorn's own index hashes the column, which may be impossible for the new type. On an empty table, only the
-    // next insert would fail.
-    let drop_index = format!(include_str!("drop_row_indexes.sql"), table = literal(parent));
-    let mut alter = format!(
-        "DO {}; ALTER TABLE {parent} ALTER {name} TYPE {to}{collation}",
-        literal(&drop_index)
-    );
-    let has_exact_cast = if is_string(wanted) { is_string(known) } else { stores(wanted, known) };
-    // The server need not rewrite these, or a domain's values for its base type.
-    let is_stored_alike = match (known.base_type_name(), wanted.base_type_name()) {
-        ("timestamptz", "timestamp")
-        | ("text" | "varchar" | "citext", "text" | "varchar" | "citext") => true,
-        (before, now) => before == now,
-    };
-    let without_rewrite = (is_stored_alike && !has_exact_cast).then(|| alter.clone());
-    if !has_exact_cast {
-        // An explicit cast would cut a value short, where the assignment fails.
-        let cast = match wanted.base_type_name().trim_start_matches('_') {
-            "bpchar" | "varchar" | "bit" | "varbit" => {
-                format!("pg_catalog.{}", quote(wanted.base_type_name()))
-            }
-            _ => to.clone(),
-        };
-        // `concat` uses the output function, as the stream does. A cast to text may differ.
-        alter += &format!(
-            " USING (CASE pg_catalog.num_nulls({name}) WHEN 0 THEN pg_catalog.concat({name}) END)::{cast}"
-        );
-    }
-    let after_dropping = |catalogs: &str, alter: &str| {
-        let block = format!(
-            include_str!("drop_dependents.sql"),
-            table = literal(parent),
-            column = literal(name),
-            catalogs = catalogs
-        );
-        format!("DO {}; {alter}", literal(&block))
-    };
-    // The server refuses to change a column that these use. It adapts the others if it can.
-    let blockers = "pg_rewrite,pg_policy,pg_trigger,pg_proc,pg_attrdef";
-    let attempts = [
-        alter.clone(),
-        after_dropping(blockers, &alter),
-        after_dropping(&format!("{blockers},pg_constraint,pg_class"), &alter),
-    ];
-    without_rewrite
-        .into_iter()
-        .flat_map(|alter| [alter.clone(), after_dropping(blockers, &alter)])
-        .chain(attempts)
-        .collect()
 }

@@ -1,7 +1,7 @@
 //! Puts other tables in the place of the replica's, and creates again what was dropped with those.
 //!
-//! The goal is the replica's own description from before, so its own grants and indexes are kept. If anything differs
-//! in the end, the result is an error, and the caller rolls back.
+//! The goal is the replica's own description from before, so its own grants and indexes are kept.
+//! If anything differs in the end, the result is an error, and the caller rolls back.
 
 use crate::describe::Describer;
 use crate::goal::Goal;
@@ -29,8 +29,48 @@ fn mismatch(message: String) -> Failure {
     Failure::new(SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE.code(), message)
 }
 
+async fn replace_tables(
+    sql: &mut Sql,
+    before: &Schema,
+    pairs: &[(String, String)],
+) -> Result<(), Failure> {
+    let ownerships: Vec<_> = before.iter().filter(|(id, _)| id.name == "OWNED BY").collect();
+    for (name, replacement) in pairs {
+        let Some(table) = before.get(&Id::table(name)) else {
+            return Err(mismatch(format!("table {name} is missing")));
+        };
+
+        // A sequence that belongs to a column would be dropped with the table, and lose its value.
+        for (id, ownership) in &ownerships {
+            let owned_by_table = format!("ALTER SEQUENCE {} OWNED BY {name}.", id.parent);
+            if ownership.definition.starts_with(&owned_by_table) {
+                sql.text(&ownership.removal).await?;
+            }
+        }
+
+        let schema = table.namespace();
+        let replace = format!(
+            "{}; ALTER TABLE untorn.{replacement} SET SCHEMA {schema}; \
+             ALTER TABLE {schema}.{replacement} RENAME TO {}",
+            table.removal,
+            table.relation_name()
+        );
+        sql.text(&replace).await?;
+    }
+    Ok(())
+}
+
+fn have_same_columns(before: &Schema, after: &Schema, table: &str) -> bool {
+    let old_columns = before.columns(table);
+    let new_columns = after.columns(table);
+    let mut pairs = old_columns.iter().zip(&new_columns);
+    old_columns.len() == new_columns.len()
+        && pairs.all(|((old_id, old), (new_id, new))| old_id == new_id && old.is_like(new))
+}
+
 impl Swap {
-    /// Each pair has a quoted table, and the name of its replacement in untorn's schema.
+    /// Drops tables and puts others in their place. Each pair has a quoted table, and the name of
+    /// its replacement in untorn's schema.
     pub async fn begin(
         sql: &mut Sql,
         describer: &mut Describer,
@@ -38,36 +78,12 @@ impl Swap {
     ) -> Result<Self, Failure> {
         let catalog = describer.describe(sql).await?;
         let before = catalog.schema();
-        let ownerships = Vec::from_iter(before.0.iter().filter(|(id, _)| id.name == "OWNED BY"));
-        for (name, replacement) in pairs {
-            let table = before
-                .0
-                .get(&Id::table(name))
-                .ok_or_else(|| mismatch(format!("table {name} is missing")))?;
-            // Such a sequence keeps its value.
-            for (id, ownership) in &ownerships {
-                if ownership
-                    .definition
-                    .starts_with(&format!("ALTER SEQUENCE {} OWNED BY {name}.", id.parent))
-                {
-                    sql.text(&ownership.removal).await?;
-                }
-            }
-            let schema = table.namespace();
-            sql.text(&format!(
-                "{}; ALTER TABLE untorn.{replacement} SET SCHEMA {schema}; ALTER TABLE {schema}.{replacement} RENAME TO {}",
-                table.removal,
-                table.relation_name()
-            ))
-            .await?;
-        }
+        replace_tables(sql, &before, pairs).await?;
+
         let swapped = describer.describe(sql).await?;
         let after = swapped.schema();
         for (name, _) in pairs {
-            let [old, new] = [&before, &after].map(|schema| schema.columns(name));
-            if old.len() != new.len()
-                || old.iter().zip(&new).any(|(old, new)| old.0 != new.0 || !old.1.is_like(new.1))
-            {
+            if !have_same_columns(&before, &after, name) {
                 return Err(mismatch(format!("the columns of table {name} have changed")));
             }
         }
@@ -75,19 +91,18 @@ impl Swap {
         let affected = catalog.changed_names(&swapped);
         let gone =
             before.children("").filter(|(id, _)| !after.has(id)).map(|(id, _)| id.name.clone());
-        let dropped = BTreeSet::from_iter(gone.chain(pairs.iter().map(|(name, _)| name.clone())));
+        let dropped: BTreeSet<_> = gone.chain(pairs.iter().map(|(name, _)| name.clone())).collect();
         let ledger =
             Ledger::load(sql, Some(&affected.iter().map(String::as_str).collect())).await?;
         let mut lost = Schema::default();
-        for (id, object) in &before.0 {
+        for (id, object) in before.iter() {
             if !dropped.contains(id.top_name()) && after.has_like(id, object) {
                 continue;
             }
             let mut object = object.clone();
-            // The next migration validates it, without locking out readers.
-            let is_validated_later = id.kind == Kind::ForeignKey
-                && ledger.entries.contains_key(id)
-                && !before.is_partitioned(&id.parent);
+            // The next migration validates a followed foreign key, without locking out readers.
+            let is_validated_later =
+                id.kind == Kind::ForeignKey && ledger.has(id) && !before.is_partitioned(&id.parent);
             if is_validated_later && !object.definition.ends_with(" NOT VALID") {
                 object.definition += " NOT VALID";
             }
@@ -96,13 +111,21 @@ impl Swap {
         Ok(Self { affected, dropped, lost })
     }
 
-    /// Creates the lost objects. The tables that their constraints refer to must have their rows by now.
+    /// Creates the lost objects. The tables that their constraints refer to must have their rows by
+    /// now.
     pub async fn finish(self, sql: &mut Sql, describer: &mut Describer) -> Result<(), Failure> {
-        let scans = sql.text("SHOW enable_seqscan; SET LOCAL enable_seqscan = on; SET LOCAL check_function_bodies = off").await?;
+        let scans = sql
+            .text(
+                "SHOW enable_seqscan; SET LOCAL enable_seqscan = on; \
+                 SET LOCAL check_function_bodies = off",
+            )
+            .await?;
         let mut replica = self.describe(sql, describer).await?;
         let mut goal = Goal::unchanged(&replica);
-        goal.schema.0.retain(|id, _| !self.dropped.contains(id.top_name()));
-        self.lost.0.iter().for_each(|object| goal.schema.put(object));
+        goal.schema.retain(|id, _| !self.dropped.contains(id.top_name()));
+        for (id, object) in self.lost.iter() {
+            goal.schema.put(id, object);
+        }
 
         let mut errors = BTreeMap::new();
         for _ in 0..PASSES_MAX {
@@ -120,7 +143,7 @@ impl Swap {
                 for Step { id, attempts } in &steps {
                     for statements in attempts {
                         let Err(error) = attempt(sql, statements).await? else { break };
-                        errors.insert(id.clone(), error);
+                        errors.insert(id.clone(), error.message);
                     }
                 }
                 if !steps.is_empty() {
@@ -132,16 +155,14 @@ impl Swap {
             }
         }
 
-        let unmet = goal.schema.0.iter().find(|(id, object)| !replica.satisfies(id, object));
-        if let Some((id, _)) =
-            unmet.or_else(|| replica.0.iter().find(|(id, _)| !goal.schema.has(id)))
+        let unmet = goal.schema.iter().find(|(id, object)| !replica.satisfies(id, object));
+        if let Some((id, _)) = unmet.or_else(|| replica.iter().find(|(id, _)| !goal.schema.has(id)))
         {
             let cause = errors.get(id).map_or("it differs", String::as_str);
             return Err(mismatch(format!("could not restore {id}: {cause}")));
         }
-        sql.text(&format!("SET LOCAL enable_seqscan = {}", scans.unwrap_or_default()))
-            .await
-            .map(drop)
+        sql.text(&format!("SET LOCAL enable_seqscan = {}", scans.unwrap_or_default())).await?;
+        Ok(())
     }
 
     async fn describe(&self, sql: &mut Sql, describer: &mut Describer) -> Result<Schema, Failure> {

@@ -4,6 +4,11 @@
 //! it. From then on, notes keep it current. A transaction without definitions makes the schema
 //! unknown, until the stream passes a reading that has seen that transaction. A stream that is
 //! opened again continues from the timeline's [`Past`].
+//!
+//! For example, a reading at WAL position 100 becomes the known schema when the stream reaches 100.
+//! A transaction that ends at 120 adds a column, and its note updates that table. One at 130
+//! changes too many objects to describe them, so the schema is unknown until the stream passes the
+//! next reading, at 150.
 
 mod past;
 
@@ -31,7 +36,8 @@ pub enum Effect {
     /// The schema after it is unknown.
     Unknown,
     Known {
-        /// The old and new names of the changed objects, or `None` if the schema was unknown before.
+        /// The old and new names of the changed objects, or `None` if the schema was unknown
+        /// before.
         names: Option<BTreeSet<String>>,
         /// Whether it may matter for the rows of a published table.
         affects_rows: bool,
@@ -57,7 +63,8 @@ struct Known {
     renamer: Option<u32>,
     /// The transactions that no later note has seen. A commit is in the WAL before it is visible.
     recent: Vec<u32>,
-    /// Those of the milestone that this continues, which may have changed any unit.
+    /// The recent transactions of the milestone that this continues. They may have changed any
+    /// unit.
     inherited: Vec<u32>,
 }
 
@@ -67,15 +74,17 @@ impl Known {
         Self { catalog, read_at, writers: BTreeMap::new(), renamer: None, recent, inherited }
     }
 
+    /// Applies a transaction's notes, or returns `None` if they do not give the schema after it.
+    ///
     /// A note is written before its transaction commits. If another transaction changed one of its
     /// units meanwhile, as two concurrent `CREATE INDEX` do, neither note has the result.
     fn after(mut self, Transaction { xid, notes, .. }: &Transaction) -> Option<Self> {
         for Note { began, snapshot, units, objects } in notes.as_ref()? {
             let writers = units.iter().filter_map(|unit| self.writers.get(unit));
             let mut writers = writers.chain(&self.renamer).chain(&self.inherited);
-            if *began < self.read_at
-                || writers.any(|writer| writer != xid && !snapshot.contains(*writer))
-            {
+            let missed_a_writer =
+                writers.any(|writer| writer != xid && !snapshot.contains(*writer));
+            if *began < self.read_at || missed_a_writer {
                 return None;
             }
             if objects.iter().any(|object| is_renamed(&self.catalog, object)) {
@@ -90,6 +99,7 @@ impl Known {
     }
 }
 
+/// Combines the readings of a source's catalog with the notes in its stream.
 #[derive(Default)]
 pub struct Timeline {
     known: Option<Known>,
@@ -177,7 +187,8 @@ impl Timeline {
         self.newest.as_ref().is_none_or(|reading| reading.has_notes)
     }
 
-    /// Whether the newest reading has seen every change that the stream has sent. `None` unless the notes can tell.
+    /// Whether the newest reading has seen every change that the stream has sent. `None` unless the
+    /// notes can tell.
     #[must_use]
     pub fn is_read(&self) -> Option<bool> {
         let newest = self.newest.as_ref().filter(|reading| reading.has_notes)?;
@@ -189,6 +200,7 @@ impl Timeline {
         self.last_read = Some(reading.clone());
     }
 
+    /// Records a reading, which is used once the stream has passed it.
     pub fn add_reading(&mut self, reading: &Reading) {
         self.last_read = Some(reading.clone());
         self.newest = Some(reading.clone());
@@ -240,13 +252,15 @@ impl Timeline {
         } else {
             self.unread.push(transaction);
         }
-        match before.zip(self.known.as_ref()) {
-            None => Effect::Unknown,
-            Some(_) if !was_known => Effect::Known { names: None, affects_rows: true },
-            Some((before, Known { catalog, .. })) => Effect::Known {
-                names: Some(before.changed_names(catalog)),
-                affects_rows: affects_rows(&before, catalog),
-            },
+
+        let Some(before) = before else { return Effect::Unknown };
+        let Some(Known { catalog: after, .. }) = &self.known else { return Effect::Unknown };
+        if !was_known {
+            return Effect::Known { names: None, affects_rows: true };
+        }
+        Effect::Known {
+            names: Some(before.changed_names(after)),
+            affects_rows: affects_rows(&before, after),
         }
     }
 
@@ -267,6 +281,7 @@ impl Timeline {
         }
     }
 
+    /// Whether a migration has used a reading that is ahead of the stream and of the known schema.
     fn lacks_used(&self) -> bool {
         self.past.used_at > self.passed
             && self.known.as_ref().map(|known| &known.catalog) != self.used.as_ref()
@@ -288,7 +303,8 @@ impl Timeline {
         self.end <= position
     }
 
-    /// Records that all transactions up to a WAL position have been added, and will not be repeated.
+    /// Records that all transactions up to a WAL position have been added, and will not be
+    /// repeated.
     pub fn advance(&mut self, position: u64) {
         self.pass(position);
         self.past.forget_before(position);
@@ -328,8 +344,8 @@ impl Timeline {
 
     fn continue_from(&mut self, Reading { catalog, snapshot, wal, .. }: Reading) {
         self.forget_unread(&snapshot);
-        // If the reading only confirms the notes, they stay the basis. Starting from the reading would
-        // reject the notes of every transaction that was running at its time.
+        // If the reading only confirms the notes, they stay the basis. Starting from the reading
+        // would reject the notes of every transaction that was running at its time.
         if let Some(known) = self.known.as_mut().filter(|known| known.writers.len() < WRITERS_MAX) {
             let mut expected = Catalog::clone(&catalog);
             for note in self.unread.iter().flat_map(|unread| unread.notes.iter().flatten()) {
@@ -341,6 +357,7 @@ impl Timeline {
                 return;
             }
         }
+
         let read = Known::new(catalog, wal, Vec::new());
         self.known = self.unread.iter().try_fold(read, Known::after);
     }
@@ -359,10 +376,11 @@ fn is_renamed(before: &Catalog, (unit, id, object): &(u32, Id, Object)) -> bool 
             && known.origin == object.origin
             && (old.name != id.name || id.kind == Kind::Type && known.parts != object.parts)
     };
-    (id.parent.is_empty() || id.kind == Kind::Column) && known.0.iter().any(has_other_name)
+    (id.parent.is_empty() || id.kind == Kind::Column) && known.iter().any(has_other_name)
 }
 
-/// Whether the transaction leader may have to copy, alter, add or remove a table because of a change.
+/// Whether the transaction leader may have to copy, alter, add or remove a table because of a
+/// change.
 fn affects_rows(before: &Catalog, after: &Catalog) -> bool {
     let mut changed = before.differing_from(after).chain(after.differing_from(before));
     changed.any(|(oid, _)| match (before.unit(oid), after.unit(oid)) {
@@ -380,10 +398,10 @@ fn is_table(unit: &Unit) -> bool {
 /// Returns the objects that decide which rows a unit sends, or what its values look like.
 fn row_format(unit: &Unit) -> impl Iterator<Item = (&Id, &Object)> {
     let has = |kind, name: &str| {
-        unit.objects.0.keys().any(|id| id.kind == kind && id.name.starts_with(name))
+        unit.objects.ids().any(|id| id.kind == kind && id.name.starts_with(name))
     };
     let is_sent = !has(Kind::Property, "UNLOGGED") || has(Kind::Parent, "");
-    unit.objects.0.iter().filter(move |(id, _)| {
+    unit.objects.iter().filter(move |(id, _)| {
         is_sent
             && match id.kind {
                 Kind::Type | Kind::Table | Kind::Column | Kind::Generated | Kind::Parent => true,

@@ -1,4 +1,7 @@
 //! Compares SQL as the servers print it, which depends on their versions.
+//!
+//! This is no parser. It relies on the servers quoting every name, so that `"s"."t"` is one token,
+//! and cannot be confused with a keyword or with the contents of a literal.
 
 use std::iter::from_fn;
 
@@ -36,6 +39,7 @@ fn token_length(sql: &str) -> Option<usize> {
         '\'' => enclosed(0, "'"),
         '"' => {
             let mut end = enclosed(0, "\"");
+            // The name continues after a doubled quote, and after a qualifier's dot.
             while let Some(more) = ["\"", ".\""].iter().find(|more| sql[end..].starts_with(**more))
             {
                 end = enclosed(end + more.len() - 1, "\"");
@@ -69,21 +73,28 @@ pub(crate) fn are_equivalent(first: &str, second: &str) -> bool {
         .any(|start| first.starts_with(start));
     let mut others = tokens(second);
     let mut own = tokens(first).peekable();
-    let mut previous = ["", ""];
+    let mut previous = "";
+    let mut before_previous = "";
     while let Some(token) = own.next() {
         let Some(other) = others.next() else { return false };
-        let may_be_column = is_view && previous[1] != ":" && own.peek() != Some(&"(");
-        let is_equal = token == other
-            || previous == ["EXTRACT", "("] && token.trim_matches('"') == other.trim_matches('"')
-            || may_be_column && (qualifies(token, other) || qualifies(other, token));
-        if !is_equal {
+        // Only some versions quote the field in `EXTRACT(year FROM …)`.
+        let is_same_field = before_previous == "EXTRACT"
+            && previous == "("
+            && token.trim_matches('"') == other.trim_matches('"');
+        // A name after `::` is a type's, and one before `(` is a function's.
+        let may_be_column = is_view && previous != ":" && own.peek() != Some(&"(");
+        let is_same_column = may_be_column && (qualifies(token, other) || qualifies(other, token));
+        if token != other && !is_same_field && !is_same_column {
             return false;
         }
-        previous = [previous[1], token];
+        before_previous = previous;
+        previous = token;
     }
     others.next().is_none()
 }
 
+/// Whether `long` is the column `short` with a qualifier.
+///
 /// Version 15 qualifies a view's columns even if it has only one table. The only tables that are
 /// printed without a qualifier are those of the catalog.
 fn qualifies(long: &str, short: &str) -> bool {
@@ -92,6 +103,7 @@ fn qualifies(long: &str, short: &str) -> bool {
 
 /// Splits a quoted name after its first qualifier.
 pub(crate) fn split_name(name: &str) -> Option<(&str, &str)> {
+    // A dot after an odd number of quotes is part of an identifier.
     let is_outside = |dot: &usize| name[..*dot].matches('"').count().is_multiple_of(2);
     let dot = name.match_indices('.').map(|(dot, _)| dot).find(is_outside)?;
     name.starts_with('"').then(|| (&name[..dot], &name[dot + 1..]))

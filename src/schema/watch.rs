@@ -1,4 +1,5 @@
-//! Keeps the description of a source's schema current, as its [watcher](Target::watcher) finds changes.
+//! Keeps the description of a source's schema current, as its [watcher](Target::watcher) finds
+//! changes.
 
 use crate::catalog::Catalog;
 use crate::describe::Describer;
@@ -25,8 +26,8 @@ pub struct Reading {
     pub(crate) total: Option<i64>,
 }
 
-/// The populated materialized views by their quoted names. Each has the XID that has last written its row in
-/// `pg_class`, as every refresh does, also a concurrent one.
+/// The populated materialized views by their quoted names. Each has the XID that has last written
+/// its row in `pg_class`, as every refresh does, also a concurrent one.
 pub type ViewVersions = BTreeMap<String, i64>;
 
 async fn view_versions(sql: &Sql, catalog: &Catalog) -> Result<ViewVersions, Failure> {
@@ -36,7 +37,8 @@ async fn view_versions(sql: &Sql, catalog: &Catalog) -> Result<ViewVersions, Fai
     if oids.is_empty() {
         return Ok(versions);
     }
-    let query = "SELECT oid, xmin::text::int8 AS version FROM pg_class WHERE oid = ANY ($1) AND relispopulated";
+    let query = "SELECT oid, xmin::text::int8 AS version FROM pg_class \
+                 WHERE oid = ANY ($1) AND relispopulated";
     for row in sql.query_cached(query, &[&oids]).await? {
         if let Some(name) = catalog.unit(row.try_get("oid")?).and_then(|unit| unit.name.clone()) {
             versions.insert(name, row.try_get("version")?);
@@ -45,12 +47,14 @@ async fn view_versions(sql: &Sql, catalog: &Catalog) -> Result<ViewVersions, Fai
     Ok(versions)
 }
 
-/// A server's schema, with a session in which it is described. That may wait for a lock, so no stream shares it.
+/// A server's schema, with a session in which it is described. That may wait for a lock, so no
+/// stream shares it.
 pub struct Watch {
     pub target: Target,
     sql: Option<Sql>,
     describer: Describer,
-    /// The newest observation for which the description is valid, and a time after its snapshot was taken.
+    /// The newest observation for which the description is valid, and a time after its snapshot was
+    /// taken.
     observed: Option<(Arc<Observation>, Instant)>,
     roles: PolledRoles,
     /// `None` until they have been read for the current description.
@@ -77,7 +81,8 @@ impl Watch {
         Self { describer: Describer::of_replica(), ..Self::new(target) }
     }
 
-    /// Supplies an earlier process's description, which is used if the catalog has not changed since.
+    /// Supplies an earlier process's description, which is used if the catalog has not changed
+    /// since.
     pub fn offer(&mut self, catalog: &Arc<Catalog>, total: i64) {
         self.describer.offer(catalog, total);
     }
@@ -95,7 +100,8 @@ impl Watch {
         })
     }
 
-    /// Returns the server's roles. [`Self::read`] updates them even if a lock keeps it from the schema.
+    /// Returns the server's roles. [`Self::read`] updates them even if a lock keeps it from the
+    /// schema.
     #[must_use]
     pub fn roles(&self) -> Option<Arc<Roles>> {
         self.roles.roles.clone()
@@ -107,7 +113,8 @@ impl Watch {
         self.views.clone()
     }
 
-    /// Like [`Self::read`], but asks the server nothing if its watcher has found it unchanged within this time.
+    /// Like [`Self::read`], but asks the server nothing if its watcher has found it unchanged
+    /// within this time.
     pub async fn read_unless_observed(&mut self, age: Duration) -> Result<Arc<Catalog>, Failure> {
         if let Some(recent) = self.target.watcher().recent(age)
             && let Some((_, read_at)) = self.observed
@@ -132,6 +139,7 @@ impl Watch {
             Some(sql) => sql,
             None => self.target.sql_with(&[("search_path", ""), ("lock_timeout", "300ms")]).await?,
         };
+        // If the server has written nothing, its catalog cannot have changed.
         let observation = match observed {
             Some((last, _)) if sql.text(WAL).await?.as_ref() == Some(&last.activity) => last,
             _ => self.observe(&mut sql).await?,

@@ -15,8 +15,8 @@ fn call(text: &str) -> Option<String> {
     words(text).last().map(|word| word + "(")
 }
 
-/// The server does not know what a function's body uses, so each of its words may be a view, and each
-/// one before a parenthesis a function.
+/// Returns the names that an object may use. The server does not know what a function's body uses,
+/// so each of its words may be a view, and each one before a parenthesis a function.
 fn mentions(id: &Id, object: &Object) -> Vec<String> {
     match id.kind {
         Kind::Function => {
@@ -30,8 +30,8 @@ fn mentions(id: &Id, object: &Object) -> Vec<String> {
     }
 }
 
-/// Returns the views and functions that use one of these, directly or not, and the tables whose policies
-/// do. Each comes with the one that it uses.
+/// Returns the views and functions that use one of these, directly or not, and the tables whose
+/// policies do. Each comes with the one that it uses.
 pub(super) fn of<'a>(catalog: &'a Catalog, names: &[&'a str]) -> BTreeMap<&'a str, &'a str> {
     let mut found = BTreeMap::new();
     if names.is_empty() {
@@ -43,14 +43,20 @@ pub(super) fn of<'a>(catalog: &'a Catalog, names: &[&'a str]) -> BTreeMap<&'a st
             users.entry(mention).or_default().push(id);
         }
     }
+
     let mut pending: Vec<(&str, &str)> = names.iter().map(|name| (*name, *name)).collect();
     while let Some((name, cause)) = pending.pop() {
         let qualified = tokens(name).next().unwrap_or_default();
+        // A function's name continues with the types of its arguments.
         let is_function = name != qualified;
         let bare = if is_function { call(qualified) } else { words(qualified).last() };
-        let spellings = [qualified.to_owned()].into_iter().chain(bare);
-        for user in spellings.filter_map(|spelling| users.remove(&spelling)).flatten() {
-            if found.insert(user.top_name(), cause).is_none() && user.kind != Kind::Policy {
+        let mut direct_users = users.remove(qualified).unwrap_or_default();
+        if let Some(bare) = bare {
+            direct_users.extend(users.remove(&bare).unwrap_or_default());
+        }
+        for user in direct_users {
+            let is_new = found.insert(user.top_name(), cause).is_none();
+            if is_new && user.kind != Kind::Policy {
                 pending.push((&user.name, cause));
             }
         }

@@ -1,4 +1,8 @@
 //! Compares what a role may do with an object on several servers.
+//!
+//! A role's privileges are described as `REVOKE ALL …; GRANT …; GRANT …`, with one privilege in
+//! each GRANT. If one source grants `SELECT` and another `SELECT (a)`, they have `SELECT (a)` in
+//! common.
 
 use crate::object::Object;
 use crate::tokens::tokens;
@@ -7,7 +11,7 @@ use std::collections::BTreeSet;
 /// One statement of an object of the kind `Privileges`.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Grant<'a> {
-    /// From its leading semicolon.
+    /// The whole text, including the semicolon before it.
     statement: &'a str,
     privilege: &'a str,
     column: Option<&'a str>,
@@ -86,9 +90,18 @@ pub(crate) fn grants_any(privileges: &Object) -> bool {
 
 /// Whether `wide` allows everything that `narrow` does.
 pub(super) fn includes(wide: &Object, narrow: &Object) -> bool {
-    let maintain = wide.maintain.as_ref().zip(narrow.maintain.as_ref());
-    let mut pairs = [(&wide.definition, &narrow.definition)].into_iter().chain(maintain);
-    pairs.all(|(wide, narrow)| wide == narrow || grants(narrow).all(|grant| allows(wide, &grant)))
+    // MAINTAIN can be compared only if both servers have that privilege.
+    if let Some(wide) = &wide.maintain
+        && let Some(narrow) = &narrow.maintain
+        && !allows_all(wide, narrow)
+    {
+        return false;
+    }
+    allows_all(&wide.definition, &narrow.definition)
+}
+
+fn allows_all(wide: &str, narrow: &str) -> bool {
+    wide == narrow || grants(narrow).all(|grant| allows(wide, &grant))
 }
 
 /// Whether the privileges on a table allow, for all of its columns, what those on a view do.

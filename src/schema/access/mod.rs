@@ -1,11 +1,11 @@
 //! Keeps every role from doing more with a replicated object at the replica than at a source.
 //!
-//! It does not depend on what a migration has tried, or why that failed. It compares the replica as it is
-//! with the sources, in the transaction that makes newer rows visible, and takes three steps:
+//! It does not depend on what a migration has tried, or why that failed. It compares the replica as
+//! it is with the sources, in the transaction that makes newer rows visible, and takes three steps:
 //!
 //! 1. It revokes the privileges that a source does not grant.
-//! 2. It closes an object whose owner, policies or definition could show more than a source's: it revokes
-//!    all privileges on it. The next migration grants them again.
+//! 2. It closes an object whose owner, policies or definition could show more than a source's: it
+//!    revokes all privileges on it. The next migration grants them again.
 //! 3. If that fails or is not enough, it returns an [`Exposure`], and the rows must wait.
 //!
 //! What only the replica's administrator has granted is not in the ledger, and stays.
@@ -56,7 +56,7 @@ pub(crate) fn changed_names(before: &Catalog, after: &Catalog) -> BTreeSet<Strin
     };
     let changed = after.differing_from(before).filter(|(oid, unit)| {
         let old = before.unit(*oid).into_iter().flat_map(|old| &old.objects.0);
-        old.filter(matters).ne(unit.objects.0.iter().filter(matters))
+        old.filter(matters).ne(unit.objects.iter().filter(matters))
     });
     changed.filter_map(|(_, unit)| unit.name.clone()).collect()
 }
@@ -74,6 +74,7 @@ fn plan(
         schemas = ledger.without_conflicts(&schemas, &replica, &sources.published);
         ledger.adopt_existing(&schemas, &replica);
     }
+
     let planner = Planner {
         sources: &schemas,
         replica: &replica,
@@ -85,8 +86,8 @@ fn plan(
     planner.plan()
 }
 
-/// Restricts access in the open transaction. The describer must be up to date. `may_reopen` is whether
-/// an exclusive lock may be taken to give access back.
+/// Restricts access in the open transaction. The describer must be up to date. `may_reopen` is
+/// whether an exclusive lock may be taken to give access back.
 pub(crate) async fn restrict(
     sql: &mut Sql,
     describer: &mut Describer,
@@ -100,21 +101,29 @@ pub(crate) async fn restrict(
     if plan(&scope, sources, &catalog, None).is_empty() {
         return Ok(summarize(Plan::default(), sources));
     }
+
     let mut attempted = BTreeSet::new();
     loop {
-        let mut ledger = Ledger::load_scope(sql, (sources, &scope), &catalog).await?;
+        let mut ledger = Ledger::load_scope(sql, sources, &scope, &catalog).await?;
         let plan = plan(&scope, sources, &catalog, Some(&mut ledger));
         let wider = scope.clone().with(plan.suspects.clone(), sources, &catalog);
         if wider != scope {
             scope = wider;
             continue;
         }
-        let restrictions = plan.restrictions.iter().map(|restriction| restriction.attempts.clone());
-        let reopenings =
-            plan.reopenings.iter().filter(|_| may_reopen).map(|statement| vec![statement.clone()]);
+        let mut planned: Vec<Vec<String>> =
+            plan.restrictions.iter().map(|restriction| restriction.attempts.clone()).collect();
+        if may_reopen {
+            planned.extend(plan.reopenings.iter().map(|statement| vec![statement.clone()]));
+        }
         // One restriction can call for another, as when a view gets untorn's role as its owner.
-        let steps: Vec<_> =
-            restrictions.chain(reopenings).filter(|step| attempted.insert(step.clone())).collect();
+        // Each is tried only once, so the loop ends even if some fail.
+        let mut steps = Vec::new();
+        for step in planned {
+            if attempted.insert(step.clone()) {
+                steps.push(step);
+            }
+        }
         if steps.is_empty() {
             if !attempted.is_empty() {
                 ledger.save(sql).await?;
@@ -132,21 +141,27 @@ pub(crate) async fn restrict(
     }
 }
 
-/// The plan's restrictions have been tried, so they are what remains open.
-fn summarize(Plan { restrictions, mut suspects, denied, .. }: Plan, sources: &Sources) -> Access {
+/// Reports the last plan. Its restrictions have all been tried, so they are the ones that failed.
+fn summarize(plan: Plan, sources: &Sources) -> Access {
+    let Plan { restrictions, mut suspects, denied, .. } = plan;
     suspects.extend(restrictions.iter().map(|restriction| restriction.object.name.clone()));
-    let worst = restrictions.iter().min_by_key(|restriction| !restriction.hides_rows);
-    let exposure = worst.map(|Restriction { object, hides_rows, .. }| {
-        let statements = restrictions
-            .iter()
-            .filter_map(|restriction| Some(format!("{};", restriction.attempts.first()?)));
-        let sql = sources.roles.revocations.iter().cloned().chain(statements).collect();
-        Exposure { object: object.to_string(), shows_rows: *hides_rows, sql }
-    });
-    let login = sources.roles.has_excess_login.then(|| Exposure {
-        object: "the database".to_owned(),
-        shows_rows: false,
-        sql: sources.roles.revocations.clone(),
-    });
-    Access { suspects, denied, exposure: exposure.or(login) }
+    Access { suspects, denied, exposure: exposure(&restrictions, sources) }
+}
+
+fn exposure(failed: &[Restriction], sources: &Sources) -> Option<Exposure> {
+    let mut sql = sources.roles.revocations.clone();
+    for restriction in failed {
+        if let Some(statement) = restriction.attempts.first() {
+            sql.push(format!("{statement};"));
+        }
+    }
+
+    let worst = failed.iter().find(|restriction| restriction.hides_rows).or(failed.first());
+    if let Some(worst) = worst {
+        Some(Exposure { object: worst.object.to_string(), shows_rows: worst.hides_rows, sql })
+    } else if sources.roles.has_excess_login {
+        Some(Exposure { object: "the database".to_owned(), shows_rows: false, sql })
+    } else {
+        None
+    }
 }

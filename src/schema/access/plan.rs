@@ -1,13 +1,19 @@
 //! Finds what a role can do at the replica but not at a source, and how to prevent it. It is pure.
+//!
+//! Suppose that a source has added a restrictive policy to a table, and the replica could not
+//! create it. The replica would then show rows that the source hides. So the table is *closed*: the
+//! plan revokes the privileges that came from the sources. If a role needs no privilege, as a
+//! member of `pg_read_all_data` does not, the table is also *sealed* with a policy that hides every
+//! row.
 
 use super::dependents;
 use super::grants::{common, covers_view, grants_any, includes};
 use crate::catalog::Catalog;
+use crate::ddl::create_sql;
 use crate::ledger::Ledger;
 use crate::merge::SourceSchemas;
 use crate::object::{Id, Kind, Object, Schema};
 use crate::roles::{PUBLIC, RoleState, named_roles};
-use crate::steps::create_sql;
 use crate::tokens::{split_name, tokens};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,8 +27,8 @@ const FORCED: &str = "FORCE ROW LEVEL SECURITY";
 #[derive(PartialEq)]
 pub(super) struct Restriction {
     pub(super) object: Id,
-    /// Alternatives, beginning with the one that takes the least. There is none if only a change of the
-    /// roles would help.
+    /// Alternatives, beginning with the one that takes the least. There is none if only a change of
+    /// the roles would help.
     pub(super) attempts: Vec<String>,
     /// Whether somebody could read too many rows without it.
     pub(super) hides_rows: bool,
@@ -40,6 +46,11 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    fn add_restriction(&mut self, id: &Id, object: &Object, attempts: Vec<String>) {
+        let hides_rows = shows_rows(id, object);
+        self.restrictions.push(Restriction { object: id.clone(), attempts, hides_rows });
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.restrictions.is_empty() && self.reopenings.is_empty() && self.suspects.is_empty()
     }
@@ -67,6 +78,7 @@ fn acts_as_owner(id: &Id, object: &Object) -> bool {
     match id.kind {
         Kind::Function => header.any(|token| token == "DEFINER"),
         Kind::View => {
+            // The option is followed by `=` and its value.
             let value = header.skip_while(|token| *token != "security_invoker").nth(2);
             !matches!(value, Some("true" | "on" | "yes" | "1"))
         }
@@ -97,6 +109,7 @@ impl<'a> Planner<'a> {
                 }
             }
         }
+
         // Without the ledger, the plan only has to say whether there may be anything to do.
         if self.ledger.is_some() {
             for (user, used) in dependents::of(self.catalog, &outdated) {
@@ -105,15 +118,15 @@ impl<'a> Planner<'a> {
                     .or_insert_with(|| format!("it uses {used}, which differs from a source's"));
             }
         }
+
         let mut plan = Plan {
             suspects: causes.keys().map(|name| (*name).to_owned()).collect(),
             ..Plan::default()
         };
         for (id, object) in followed {
-            let cause = causes
-                .get(&*id.name)
-                .filter(|_| shows_rows(id, object) || self.is_made_invoker(id, object));
-            self.restrict(&mut plan, (id, object), cause);
+            let may_be_closed = shows_rows(id, object) || self.is_made_invoker(id, object);
+            let cause = if may_be_closed { causes.get(&*id.name) } else { None };
+            self.restrict(&mut plan, id, object, cause);
         }
         plan
     }
@@ -126,7 +139,7 @@ impl<'a> Planner<'a> {
     fn holders(&self, id: &Id) -> impl Iterator<Item = (&'a String, &'a Schema, &'a Object)> {
         self.sources
             .iter()
-            .filter_map(move |(server, schema)| Some((server, &**schema, schema.0.get(id)?)))
+            .filter_map(move |(server, schema)| Some((server, &**schema, schema.get(id)?)))
     }
 
     /// Whether untorn's role stands for a source's owner.
@@ -178,6 +191,7 @@ impl<'a> Planner<'a> {
                 return Some(format!("it lacks the row security that it has at {server}"));
             }
         }
+
         let differs =
             |id: &Id| Some(format!("its policy {} differs from that at {server}", id.name));
         let role_in = |roles: &BTreeSet<String>, id, policy| {
@@ -196,6 +210,7 @@ impl<'a> Planner<'a> {
                 ));
             }
         }
+
         for (id, policy) in
             self.replica.of_kind(table, Kind::Policy).filter(|(id, _)| self.follows(id))
         {
@@ -214,73 +229,79 @@ impl<'a> Planner<'a> {
         None
     }
 
-    /// `cause` is why the object is closed, if it is.
-    fn restrict(&self, plan: &mut Plan, (id, object): (&Id, &Object), cause: Option<&String>) {
+    /// Adds the restrictions for one object. `cause` is why the object is closed, if it is.
+    fn restrict(&self, plan: &mut Plan, id: &Id, object: &Object, cause: Option<&String>) {
         let name = &id.name;
-        let mut add = |attempts: Vec<String>| {
-            plan.restrictions.push(Restriction {
-                object: id.clone(),
-                attempts,
-                hides_rows: shows_rows(id, object),
-            });
-        };
-        let refusal = |grant: &Id, privileges: &Object| {
-            if self.roles.excess.contains(grant.grantee()) {
-                return Some(format!("{} has a member that a source has removed", grant.grantee()));
-            }
-            cause
-                .filter(|_| !self.gains_nothing((id, object), grant.grantee(), privileges))
-                .cloned()
-        };
-        for (grant, known) in self.replica.of_kind(name, Kind::Privileges) {
-            if !self.follows(grant)
-                || !grants_any(known)
-                || self.replica.role_is(grant.grantee(), "superuser")
-            {
-                continue;
-            }
-            if refusal(grant, known).is_some() {
-                add(vec![known.removal.clone()]);
-            } else if let Some(attempts) = self.narrowing(id, (grant, known)) {
-                add(attempts);
-            }
+        self.revoke_privileges(plan, id, object, cause);
+        if let Some(statement) = self.dispossession(id, object) {
+            plan.add_restriction(id, object, vec![statement]);
         }
+        if self.is_beyond_privileges(id, object) {
+            // No statement on the table helps, so this restriction is reported as an exposure.
+            plan.add_restriction(id, object, Vec::new());
+        }
+
         let granted =
             self.holders(id).flat_map(|(_, source, _)| source.of_kind(name, Kind::Privileges));
         let mut denial = granted
             .filter(|(_, wanted)| grants_any(wanted))
-            .find_map(|(grant, wanted)| refusal(grant, wanted));
-        if let Some(statement) = self.dispossession(id, object) {
-            add(vec![statement]);
-        }
-        if self.is_beyond_privileges(id, object) {
-            add(Vec::new());
-        }
-        let deny_all = self.replica.0.get(&Id::new(name, Kind::Policy, DENY_ALL));
-        match cause.and_then(|_| self.sealing(id, object)) {
-            Some(statements) => {
-                denial = cause.cloned();
-                if !statements.is_empty() {
-                    add(vec![statements.join("; ")]);
-                }
+            .find_map(|(grant, wanted)| self.refusal(id, object, cause, grant.grantee(), wanted));
+
+        if cause.is_some()
+            && let Some(statements) = self.sealing(id, object)
+        {
+            denial = cause.cloned();
+            if !statements.is_empty() {
+                plan.add_restriction(id, object, vec![statements.join("; ")]);
             }
-            None => {
-                if let Some(policy) = deny_all {
-                    plan.reopenings.push(policy.removal.clone());
-                    plan.suspects.insert(name.clone());
-                }
-            }
+        } else if let Some(seal) = self.replica.get(&Id::new(name, Kind::Policy, DENY_ALL)) {
+            plan.reopenings.push(seal.removal.clone());
+            plan.suspects.insert(name.clone());
         }
+
         if let Some(denial) = denial.or_else(|| self.missing_owner(id, object)) {
             plan.suspects.insert(name.clone());
             plan.denied.insert(name.clone(), denial);
         }
     }
 
+    fn revoke_privileges(&self, plan: &mut Plan, id: &Id, object: &Object, cause: Option<&String>) {
+        for (grant, known) in self.replica.of_kind(&id.name, Kind::Privileges) {
+            let role = grant.grantee();
+            if !self.follows(grant) || !grants_any(known) || self.replica.role_is(role, "superuser")
+            {
+                continue;
+            }
+            if self.refusal(id, object, cause, role, known).is_some() {
+                plan.add_restriction(id, object, vec![known.removal.clone()]);
+            } else if let Some(attempts) = self.narrowing(id, grant, known) {
+                plan.add_restriction(id, object, attempts);
+            }
+        }
+    }
+
+    /// Returns why a role must not have these privileges on an object, even if the sources grant
+    /// them.
+    fn refusal(
+        &self,
+        id: &Id,
+        object: &Object,
+        cause: Option<&String>,
+        role: &str,
+        privileges: &Object,
+    ) -> Option<String> {
+        if self.roles.excess.contains(role) {
+            return Some(format!("{role} has a member that a source has removed"));
+        }
+
+        let cause = cause?;
+        if self.gains_nothing(id, object, role, privileges) { None } else { Some(cause.clone()) }
+    }
+
     /// Returns how to revoke those of a role's privileges that a source does not grant.
-    fn narrowing(&self, id: &Id, (grant, known): (&Id, &Object)) -> Option<Vec<String>> {
+    fn narrowing(&self, id: &Id, grant: &Id, known: &Object) -> Option<Vec<String>> {
         let wanted: Option<Vec<&Object>> =
-            self.holders(id).map(|(_, source, _)| source.0.get(grant)).collect();
+            self.holders(id).map(|(_, source, _)| source.get(grant)).collect();
         let Some(mut all) = wanted else { return Some(vec![known.removal.clone()]) };
         if all.iter().all(|wanted| includes(wanted, known)) {
             return None;
@@ -294,7 +315,7 @@ impl<'a> Planner<'a> {
     /// Returns the statement that takes an object from a role that does not own it at a source.
     fn dispossession(&self, id: &Id, object: &Object) -> Option<String> {
         let ownership = &Id::new(&id.name, Kind::Owner, "OWNER");
-        let known = self.replica.0.get(ownership)?;
+        let known = self.replica.get(ownership)?;
         let owner = &object.owner;
         let is_sources = self.replica.role_is(owner, "inherited")
             || self.sources.values().any(|source| source.has(&Id::new("", Kind::Role, owner)));
@@ -318,19 +339,20 @@ impl<'a> Planner<'a> {
         is_missing.then(|| format!("it does not belong to {owner}, as at {server}"))
     }
 
-    /// Whether a role has kept something with which it reads a table whatever the privileges and policies say.
+    /// Whether a role has kept something with which it reads a table whatever the privileges and
+    /// policies say.
     fn is_beyond_privileges(&self, id: &Id, object: &Object) -> bool {
-        id.kind == Kind::Table
-            && (self.roles.has_excess_of_all_data()
-                || self.roles.excess.contains(&object.owner)
-                || self.roles.has_excess_bypass
-                    && self
-                        .holders(id)
-                        .any(|(_, source, _)| has_property(source, &id.name, ROW_SECURITY)))
+        if id.kind != Kind::Table {
+            return false;
+        }
+        let bypasses_policies = self.roles.has_excess_bypass
+            && self.holders(id).any(|(_, source, _)| has_property(source, &id.name, ROW_SECURITY));
+        let can_act_as_owner = self.roles.excess.contains(&object.owner);
+        self.roles.has_excess_of_all_data() || can_act_as_owner || bypasses_policies
     }
 
-    /// Returns what is left to do if revoking its privileges does not close an object. Unlike REVOKE, these
-    /// statements need an exclusive lock.
+    /// Returns what is left to do if revoking its privileges does not close an object. Unlike
+    /// REVOKE, these statements need an exclusive lock.
     fn sealing(&self, id: &Id, object: &Object) -> Option<Vec<String>> {
         let name = &id.name;
         if self.is_made_invoker(id, object) {
@@ -346,6 +368,7 @@ impl<'a> Planner<'a> {
             return lends_privileges
                 .then(|| vec![format!("ALTER ROUTINE {name} SECURITY INVOKER")]);
         }
+
         if id.kind == Kind::View {
             let may_hide_rows = |(table, unit): (&str, &Schema)| {
                 !unit.has(&Id::table(table)) || has_property(unit, table, ROW_SECURITY)
@@ -356,6 +379,12 @@ impl<'a> Planner<'a> {
             return is_needed
                 .then(|| vec![format!("ALTER VIEW {name} SET (security_invoker = true)")]);
         }
+        self.table_sealing(id, object)
+    }
+
+    /// Returns the statements that hide a table's rows from its owner and from unchecked readers.
+    fn table_sealing(&self, id: &Id, object: &Object) -> Option<Vec<String>> {
+        let name = &id.name;
         let is_set =
             |property| self.holders(id).any(|(_, source, _)| has_property(source, name, property));
         let binds_owner = is_set(FORCED) && object.owner != self.roles.writer;
@@ -368,6 +397,7 @@ impl<'a> Planner<'a> {
                 statements.push(format!("ALTER TABLE {name} {clause}"));
             }
         }
+
         if !self.replica.has(&Id::new(name, Kind::Policy, DENY_ALL)) {
             statements
                 .push(format!("CREATE POLICY {DENY_ALL} ON {name} AS RESTRICTIVE USING (false)"));
@@ -390,8 +420,9 @@ impl<'a> Planner<'a> {
             .map(|(name, unit)| (*name, *unit))
     }
 
-    /// Whether a role may use all that a view reads, so that the view's definition hides nothing from it.
-    fn gains_nothing(&self, (id, view): (&Id, &Object), role: &str, privileges: &Object) -> bool {
+    /// Whether a role may use all that a view reads, so that the view's definition hides nothing
+    /// from it.
+    fn gains_nothing(&self, id: &Id, view: &Object, role: &str, privileges: &Object) -> bool {
         let schema = |name| split_name(name).map(|(schema, _)| schema);
         id.kind == Kind::View
             && self.relations_of(id, view).all(|(table, unit)| {

@@ -1,10 +1,11 @@
-//! The part of a schema that untorn's role may not create, and that `untorn init` creates as an administrator.
+//! The part of a schema that untorn's role may not create, and that `untorn init` creates as an
+//! administrator.
 
 use super::Blueprint;
+use crate::ddl::create_sql;
 use crate::ledger::Ledger;
 use crate::merge::variants;
 use crate::object::{Id, Kind, Object, Schema};
-use crate::steps::create_sql;
 use std::collections::BTreeMap;
 use untorn_pg_client::{Failure, Sql};
 
@@ -33,18 +34,19 @@ impl OtherDefinitions {
         for row in sql.query(include_str!("others.sql"), &[]).await? {
             self.0.entry(row.try_get("name")?).or_insert(row.try_get("definition")?);
         }
-        sql.text("COMMIT").await.map(drop)
+        sql.text("COMMIT").await?;
+        Ok(())
     }
 }
 
 impl Blueprint<'_> {
-    /// Returns the changes of owner after which untorn's role can alter the objects that exist already.
-    /// Once replication has started, the owners are the administrator's decision, except that no superuser
-    /// keeps the objects of a source's ordinary role.
+    /// Returns the changes of owner after which untorn's role can alter the objects that exist
+    /// already. Once replication has started, the owners are the administrator's decision, except
+    /// that no superuser keeps the objects of a source's ordinary role.
     pub(super) fn handovers(&self, replica: &Schema, is_started: bool) -> Vec<Task> {
         let roles = &self.sources.roles;
         let mut tasks = Vec::new();
-        for (id, known) in replica.0.iter().filter(|(id, _)| id.kind == Kind::Owner) {
+        for (id, known) in replica.iter().filter(|(id, _)| id.kind == Kind::Owner) {
             // Such a sequence changes its owner with its table.
             let is_linked = replica.has(&Id::new(&id.parent, Kind::Property, "OWNED BY"));
             if is_linked || replica.role_is(&known.owner, "inherited") {
@@ -52,7 +54,7 @@ impl Blueprint<'_> {
             }
             let mut sources = self.schemas.values();
             let owner = if is_started {
-                let wanted = sources.find_map(|schema| schema.0.get(id));
+                let wanted = sources.find_map(|schema| schema.get(id));
                 roles
                     .stand_ins
                     .get(&known.owner)
@@ -60,9 +62,12 @@ impl Blueprint<'_> {
             } else {
                 sources.any(|schema| schema.has_named(&id.parent)).then_some(&roles.writer)
             };
-            tasks.extend(owner.map(|owner| Task::new(id, known.give_to_sql(owner))));
+            if let Some(owner) = owner {
+                tasks.push(Task::new(id, known.give_to_sql(owner)));
+            }
         }
-        // A new owner needs a privilege on the object's schema.
+
+        // Schemas come first, because a new owner needs a privilege on the object's schema.
         tasks.sort_by_key(|task| !replica.has(&Id::new("", Kind::Schema, &task.id.parent)));
         tasks
     }
@@ -89,11 +94,12 @@ impl Blueprint<'_> {
                 }
                 // Later, such a definition could be newer than the rows.
                 kind if kind.precedes_tables() && has_failed && !is_started && !replica.has(id) => {
-                    tasks.extend(self.creation_task(&self.schemas[server], (id, object), replica));
+                    tasks.extend(self.creation_task(&self.schemas[server], id, object, replica));
                 }
                 _ => {}
             }
         }
+
         for (id, known) in replica.of_kind("", Kind::DefaultPrivileges) {
             if ledger.follows(id, &self.schemas) && !all.contains_key(id) {
                 tasks.push(Task::new(id, known.removal.clone()));
@@ -110,17 +116,20 @@ impl Blueprint<'_> {
         Some(Task { id: id.clone(), statements, is_secret: true })
     }
 
-    /// The object changes its owner in the same transaction, so it never has the administrator's privileges.
+    /// Returns the task that creates an object. It changes its owner in the same transaction, so it
+    /// never has the administrator's privileges.
     fn creation_task(
         &self,
         source: &Schema,
-        (id, object): (&Id, &Object),
+        id: &Id,
+        object: &Object,
         replica: &Schema,
     ) -> Option<Task> {
         let create = create_sql(source, id, object, replica);
         if id.kind == Kind::Cast {
             return Some(Task::new(id, create));
         }
+
         let (_, ownership) = source.of_kind(&id.name, Kind::Owner).next()?;
         let handover = ownership.give_to_sql(&self.sources.roles.writer);
         Some(Task::new(id, format!("{create}\n; {handover}")))

@@ -1,13 +1,15 @@
 //! Gives a replica its sources' schema before replication starts, for `untorn init`.
 //!
-//! It runs the same migrations as the daemon, and as the same role, but in many transactions, because one
-//! can lock only a few thousand objects. Each of them leaves a valid ledger, so a build can be interrupted.
+//! It runs the same migrations as the daemon, and as the same role, but in many transactions,
+//! because one can lock only a few thousand objects. Each of them leaves a valid ledger, so a build
+//! can be interrupted.
 
 mod administrator;
 
 pub use administrator::OtherDefinitions;
 
 use crate::catalog::{Catalog, SourceCatalogs};
+use crate::ddl::create_sql;
 use crate::describe::Describer;
 use crate::differences::{Difference, compare_changed};
 use crate::extensions::create_as_owner_sql;
@@ -20,7 +22,6 @@ use crate::order::by_dependencies;
 use crate::roles::{self, Roles, SetupStep};
 use crate::scope::{Extent, Scope, Sources};
 use crate::selection::Selection;
-use crate::steps::create_sql;
 use crate::tokens::unquote;
 use administrator::Task;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,12 +35,16 @@ const LOCKS_OF_UNIT: usize = 4;
 /// A round resolves at least one level of dependencies between batches, or between the two roles.
 const ROUNDS_MAX: usize = 10;
 
-/// From then on, the schema may change only together with the rows.
+/// Returns a value once replication has started. From then on, the schema may change only together
+/// with the rows.
 const IS_STARTED: &str = "SELECT pg_catalog.to_regclass('untorn.progress')";
+/// Returns the user tables whose files are not empty, and whether this role sees all their rows.
 const TABLES_WITH_PAGES: &str = "SELECT oid,
-        pg_catalog.has_schema_privilege(relnamespace, 'USAGE') AND pg_catalog.has_table_privilege(oid, 'SELECT')
+        pg_catalog.has_schema_privilege(relnamespace, 'USAGE')
+            AND pg_catalog.has_table_privilege(oid, 'SELECT')
             AND NOT pg_catalog.row_security_active(oid) AS is_readable
-    FROM pg_catalog.pg_class WHERE oid >= 16384 AND relkind = 'r' AND pg_catalog.pg_relation_size(oid) > 0";
+    FROM pg_catalog.pg_class
+    WHERE oid >= 16384 AND relkind = 'r' AND pg_catalog.pg_relation_size(oid) > 0";
 
 /// What has been read from the sources.
 #[derive(Default)]
@@ -79,7 +84,7 @@ struct Progress {
 }
 
 impl<'a> Blueprint<'a> {
-    /// `sql` is a session at the replica.
+    /// Selects the sources' objects, and reads the replica's roles in the session `sql`.
     pub async fn new(
         sql: &mut Sql,
         described: &'a SourceDescriptions,
@@ -105,12 +110,13 @@ impl<'a> Blueprint<'a> {
         ownerships.flat_map(|(_, variants)| variants).map(|(_, object)| &*object.owner).collect()
     }
 
-    /// Returns the unquoted name of each extension with the step that creates it, in the order of creation.
+    /// Returns the unquoted name of each extension with the step that creates it, in the order of
+    /// creation.
     #[must_use]
     pub fn extensions(&self) -> Vec<(String, SetupStep)> {
         let mut found: Vec<(String, SetupStep)> = Vec::new();
         for schema in self.schemas.values() {
-            let mut extensions = Vec::from_iter(schema.of_kind("", Kind::Extension));
+            let mut extensions: Vec<_> = schema.of_kind("", Kind::Extension).collect();
             extensions.sort_by_key(|(_, extension)| extension.rank);
             for (id, extension) in extensions {
                 let namespace = extension.namespace();
@@ -142,13 +148,14 @@ impl<'a> Blueprint<'a> {
         describer: &mut Describer,
     ) -> Result<Progress, Failure> {
         let catalog = describer.describe(sql).await?;
-        let mut ledger = Ledger::load_scope(sql, (&self.sources, &Scope::ALL), &catalog).await?;
+        let mut ledger = Ledger::load_scope(sql, &self.sources, &Scope::ALL, &catalog).await?;
         let replica = ledger.respell(catalog.schema(), &[]);
         let is_started = sql.text(IS_STARTED).await?.is_some();
         Ok(Progress { catalog, replica, ledger, is_started })
     }
 
-    /// Returns what [`Self::build`] would do. The session must be in a transaction, and have untorn's role.
+    /// Returns what [`Self::build`] would do. The session must be in a transaction, and have
+    /// untorn's role.
     pub async fn preview(&self, sql: &mut Sql) -> Result<Preview, Failure> {
         let Progress { catalog, replica, ledger, is_started } =
             self.progress(sql, &mut Describer::of_replica()).await?;
@@ -164,6 +171,7 @@ impl<'a> Blueprint<'a> {
             preview.occupied =
                 populated.into_iter().filter(is_sources).map(str::to_owned).collect();
         }
+
         for Task { id, statements, is_secret, .. } in
             self.administrator_tasks(&replica, &ledger, is_started)
         {
@@ -175,8 +183,8 @@ impl<'a> Blueprint<'a> {
         Ok(preview)
     }
 
-    /// Creates what is missing, and returns what still differs. Neither session may be in a transaction.
-    /// Once replication has started, only the administrator acts.
+    /// Creates what is missing, and returns what still differs. Neither session may be in a
+    /// transaction. Once replication has started, only the administrator acts.
     pub async fn build(
         &self,
         writer: &mut Sql,
@@ -200,7 +208,7 @@ impl<'a> Blueprint<'a> {
             if !is_started {
                 let mut batches = self.batches(writer, &progress).await?;
                 if round == 0 && batches.is_empty() {
-                    // It may still have to revoke something.
+                    // Even if nothing is missing, a migration may have to revoke something.
                     batches.push(BTreeSet::new());
                 }
                 for names in batches {
@@ -211,14 +219,25 @@ impl<'a> Blueprint<'a> {
                 break;
             }
         }
+        self.remaining_differences(writer, &mut describer, failures).await
+    }
+
+    /// Returns the differences that matter. `failures` has the errors of the administrator's tasks.
+    async fn remaining_differences(
+        &self,
+        writer: &mut Sql,
+        describer: &mut Describer,
+        mut failures: BTreeMap<String, String>,
+    ) -> Result<Vec<Difference>, Failure> {
         let is_started = writer.text(IS_STARTED).await?.is_some();
         let inputs = (&self.sources, None);
         let mut found =
-            compare_changed(writer, &mut describer, inputs, Some(self.role)).await?.differences;
+            compare_changed(writer, describer, inputs, Some(self.role)).await?.differences;
         // The daemon reports the others, which may only be waiting for their rows.
         found.retain(|difference| {
             !difference.harmless && (!is_started || failures.contains_key(&difference.object))
         });
+
         for difference in &mut found {
             if let Some(reason) = failures.remove(&difference.object) {
                 difference.cause = format!("could not be set up: {reason}");
@@ -244,7 +263,7 @@ impl<'a> Blueprint<'a> {
         let populated = populated_tables(sql, catalog).await?;
         let wanted = merge(&self.schemas, replica).wanted;
         let mut locks: BTreeMap<&str, usize> = BTreeMap::new();
-        for (id, object) in &wanted.0 {
+        for (id, object) in wanted.iter() {
             if id.kind.is_followed()
                 && !replica.satisfies(id, object)
                 && !populated.contains(id.top_name())
@@ -252,6 +271,7 @@ impl<'a> Blueprint<'a> {
                 *locks.entry(id.top_name()).or_insert(LOCKS_OF_UNIT) += 1;
             }
         }
+
         let mut units: Vec<(&Id, &Object)> =
             wanted.children("").filter(|(id, _)| locks.contains_key(&*id.name)).collect();
         // In the source's order of creation, most objects follow those that they need.
@@ -271,7 +291,7 @@ impl<'a> Blueprint<'a> {
         Ok(batches)
     }
 
-    /// Returns whether the replica has changed.
+    /// Migrates one batch in a transaction of its own, and returns whether the replica has changed.
     async fn migrate(
         &self,
         sql: &mut Sql,
@@ -279,15 +299,18 @@ impl<'a> Blueprint<'a> {
         names: &BTreeSet<String>,
     ) -> Result<bool, Failure> {
         if sql.text(&format!("BEGIN; {IS_STARTED}")).await?.is_some() {
-            return sql.text("COMMIT").await.map(|_| false);
+            sql.text("COMMIT").await?;
+            return Ok(false);
         }
+
         let inputs = (&self.sources, Extent::Named(names));
         let outcome =
             Box::pin(migrate(sql, describer, inputs, self.role, &Stage::CaughtUp)).await?;
         if let Some(refusal) = outcome.refusal {
             return Err(Failure::connection(refusal));
         }
-        sql.text("COMMIT").await.map(|_| outcome.has_changed)
+        sql.text("COMMIT").await?;
+        Ok(outcome.has_changed)
     }
 }
 
@@ -300,12 +323,13 @@ impl Preview {
                 // The table's own statement has its columns.
                 && (!matches!(id.kind, Kind::Column | Kind::Generated) || replica.has_parent_of(id))
         };
-        let mut missing = Vec::from_iter(wanted.0.iter().filter(|(id, _)| is_missing(id)));
+        let mut missing: Vec<_> = wanted.iter().filter(|(id, _)| is_missing(id)).collect();
         missing.sort_by_key(|(id, object)| (id.kind, object.rank));
         for (id, object) in by_dependencies(missing) {
-            match id.kind {
-                Kind::Table => self.tables += 1,
-                _ => self.other_objects += usize::from(id.parent.is_empty()),
+            if id.kind == Kind::Table {
+                self.tables += 1;
+            } else if id.parent.is_empty() {
+                self.other_objects += 1;
             }
             let statement = create_sql(wanted, id, object, replica);
             self.statements.push(format!("{};", statement.trim_end_matches([';', '\n'])));
@@ -343,7 +367,9 @@ async fn run_tasks(
         match sql.text(&format!("SET LOCAL check_function_bodies = off; {statements}")).await {
             Ok(_) => has_advanced = true,
             Err(failure) if is_transient(&failure) => return Err(failure),
-            Err(failure) => _ = failures.insert(id.to_string(), failure.message),
+            Err(failure) => {
+                failures.insert(id.to_string(), failure.message);
+            }
         }
     }
     Ok(has_advanced)

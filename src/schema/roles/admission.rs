@@ -1,5 +1,5 @@
-//! Finds what a replica's roles and database may lack on purpose, and an application needs after a promotion.
-//! It is pure.
+//! Finds what a replica's roles and database may lack on purpose, and an application needs after a
+//! promotion. It is pure.
 
 use super::ledger::RoleLedger;
 use super::lock_out::LockOut;
@@ -15,7 +15,8 @@ pub struct Obstacle {
     pub sql: Option<String>,
 }
 
-/// `lock_out` is the replica's, which a promotion lifts.
+/// Lists what would keep an application from working after a promotion. `lock_out` is the
+/// replica's, which a promotion lifts.
 #[must_use]
 pub fn obstacles(
     sources: &[Arc<Roles>],
@@ -36,13 +37,13 @@ pub fn obstacles(
         if !planner.replica.facts.contains(&login) {
             found.push(Obstacle {
                 description: format!("role {role} cannot log in at the replica"),
-                remedy: "run `untorn init` again with --with-logins, or run this and set its password",
+                remedy: "run `untorn init` again with --with-logins, or run this and set its \
+                         password",
                 sql: Some(Change::Grant(login).plain_sql(replica)),
             });
         }
-        if planner.sources.iter().all(|source| source.may_connect(&role))
-            && !planner.replica.may_connect(&role)
-        {
+        let connects_to_sources = planner.sources.iter().all(|source| source.may_connect(&role));
+        if connects_to_sources && !planner.replica.may_connect(&role) {
             found.push(Obstacle {
                 description: format!("role {role} may not connect to the replica's database"),
                 remedy: "run this there",
@@ -50,6 +51,7 @@ pub fn obstacles(
             });
         }
     }
+
     for role in planner.missing_creators() {
         found.push(Obstacle {
             description: format!("{role} may not create schemas and extensions at the replica"),
@@ -79,8 +81,8 @@ impl Roles {
 }
 
 impl Planner {
-    /// Returns the grantees that have CREATE on the database at all sources, and not at the replica. An owner
-    /// gets it with the database.
+    /// Returns the grantees that have CREATE on the database at all sources, and not at the
+    /// replica. An owner gets it with the database.
     pub(super) fn missing_creators(&self) -> Vec<String> {
         let is_missing = |role: &String| {
             self.sources.iter().all(|source| source.creators.contains(role))

@@ -1,13 +1,15 @@
 //! One change of the replica's roles, as an administrator and as the daemon makes it.
 //!
-//! The daemon's role must not have CREATEROLE, which before version 16 is nearly a superuser's power.
-//! It calls `untorn.change_role`, which `untorn init` installs, and which changes only the sources' roles.
+//! The daemon's role must not have CREATEROLE, which before version 16 is nearly a superuser's
+//! power. It calls `untorn.change_role`, which `untorn init` installs, and which changes only the
+//! sources' roles.
 
 use super::settings::alter_sql;
 use super::{Fact, PUBLIC, Roles};
 use std::fmt;
 use untorn_pg_client::{literal, quote};
 
+/// A change to one role. The variants are in the order in which changes are made.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Change {
     Create(String),
@@ -31,6 +33,7 @@ impl Change {
         }
     }
 
+    /// Returns the name under which `untorn.change_role` knows the change.
     fn keywords(&self) -> &'static str {
         match self {
             Self::Create(_) => "CREATE",

@@ -11,7 +11,16 @@ use tokio_postgres::error::SqlState;
 use tracing::info;
 use untorn_pg_client::{Failure, Sql};
 
-const ADMINISTRATORS_ONLY: &str = "only an administrator may change that";
+/// Why a change was not made.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Refusal {
+    #[error("only an administrator may change that")]
+    AdministratorsOnly,
+    #[error("untorn.change_role is not installed")]
+    FunctionMissing,
+    #[error("{}", .0.message)]
+    Server(Failure),
+}
 
 impl Planner {
     pub(super) async fn read(
@@ -34,29 +43,30 @@ pub(crate) async fn compare(
     Ok(Planner::read(sql, sources, writer).await?.state(&BTreeMap::new()))
 }
 
-/// The inner error is the reason why the change was not made.
+/// Tries to make a change. The transaction survives a refusal.
 async fn attempt(
     sql: &mut Sql,
     change: &Change,
     replica: &Roles,
-) -> Result<Result<(), String>, Failure> {
-    let statement = match change {
-        _ if change.fact().is_some_and(Fact::is_left_to_init) => {
-            return Ok(Err(ADMINISTRATORS_ONLY.to_owned()));
-        }
-        _ if replica.function.is_some() => change.call_sql(),
+) -> Result<Result<(), Refusal>, Failure> {
+    if change.fact().is_some_and(Fact::is_left_to_init) {
+        return Ok(Err(Refusal::AdministratorsOnly));
+    }
+    let statement = if replica.function.is_some() {
+        change.call_sql()
+    } else if matches!(change, Change::Grant(fact) if !fact.admits()) {
         // Nothing would check that the change affects only this database.
-        Change::Grant(fact) if !fact.admits() => {
-            return Ok(Err("untorn.change_role is not installed".to_owned()));
-        }
-        _ => change.plain_sql(replica),
+        return Ok(Err(Refusal::FunctionMissing));
+    } else {
+        change.plain_sql(replica)
     };
+
     match sql.attempt(&statement).await? {
         Err(failure) if is_transient(&failure) => Err(failure),
         Err(failure) if failure.code == SqlState::INSUFFICIENT_PRIVILEGE.code() => {
-            Ok(Err(ADMINISTRATORS_ONLY.to_owned()))
+            Ok(Err(Refusal::AdministratorsOnly))
         }
-        result => Ok(result.map_err(|failure| failure.message)),
+        result => Ok(result.map_err(Refusal::Server)),
     }
 }
 
@@ -76,11 +86,13 @@ pub async fn follow(
             failures.insert(change.clone(), reason);
         }
     }
+
     if !changes.is_empty() {
-        // GRANT and REVOKE only warn if they have no effect.
+        // GRANT and REVOKE only warn if they have no effect, so the roles are read again.
         planner.observe(Roles::read(sql).await?);
         for change in changes.difference(&planner.changes()) {
-            info!(parent: None, statement = change.plain_sql(&planner.replica), "changed a role at the replica");
+            let statement = change.plain_sql(&planner.replica);
+            info!(parent: None, statement, "changed a role at the replica");
         }
     }
     planner.forget_dropped();
@@ -90,8 +102,9 @@ pub async fn follow(
     Ok(planner.state(&failures))
 }
 
-/// Gives back the logins and CONNECT privileges that the sources have revoked within the last hour, in
-/// the open transaction. That is how an application is kept out before a promotion. Returns warnings.
+/// Gives back the logins and CONNECT privileges that the sources have revoked within the last hour,
+/// in the open transaction. That is how an application is kept out before a promotion. Returns
+/// warnings.
 pub async fn undo_lock_out(sql: &mut Sql) -> Result<Vec<String>, Failure> {
     let mut warnings = Vec::new();
     let recent = RoleLedger::load(sql).await?.recent;

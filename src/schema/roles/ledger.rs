@@ -1,5 +1,5 @@
-//! `untorn.role_ledger`: what the replica's roles have because a source's have it. Anything else was
-//! granted by the replica's administrator, and is never revoked.
+//! `untorn.role_ledger`: what the replica's roles have because a source's have it. Anything else
+//! was granted by the replica's administrator, and is never revoked.
 
 use super::Fact;
 use serde::{Deserialize, Serialize};
@@ -10,15 +10,10 @@ const EXISTS: &str = "SELECT pg_catalog.to_regclass('untorn.role_ledger')";
 const CREATE: &str =
     "CREATE TABLE untorn.role_ledger (fact text PRIMARY KEY, revoked_at timestamptz)";
 
-const LOAD: &str = "SELECT fact, revoked_at > pg_catalog.now() - interval '1 hour' AS is_recent FROM untorn.role_ledger";
+const LOAD: &str = "SELECT fact, revoked_at > pg_catalog.now() - interval '1 hour' AS is_recent
+    FROM untorn.role_ledger";
 
-const SAVE: &str = "
-    WITH facts (fact, revoked_at) AS (
-        SELECT pg_catalog.unnest($1::text[]), NULL UNION ALL SELECT pg_catalog.unnest($2::text[]), pg_catalog.now()),
-    removed AS (DELETE FROM untorn.role_ledger WHERE fact NOT IN (SELECT fact FROM facts))
-    INSERT INTO untorn.role_ledger AS known TABLE facts
-    ON CONFLICT (fact) DO UPDATE SET revoked_at = excluded.revoked_at
-    WHERE (known.revoked_at IS NULL) <> (excluded.revoked_at IS NULL)";
+const SAVE: &str = include_str!("save_ledger.sql");
 
 #[derive(Clone, PartialEq, Default)]
 pub(super) struct RoleLedger {
@@ -28,8 +23,8 @@ pub(super) struct RoleLedger {
     pub(super) revoked: BTreeSet<Fact>,
     /// Those of them that it has revoked within the last hour.
     pub(super) recent: BTreeSet<Fact>,
-    /// The roles that `untorn init` has created, and that the daemon has not seen at a source yet. They may be
-    /// those of a shard that it learns of only at its next start.
+    /// The roles that `untorn init` has created, and that the daemon has not seen at a source yet.
+    /// They may be those of a shard that it learns of only at its next start.
     pub(super) expected: BTreeSet<String>,
 }
 
@@ -56,6 +51,7 @@ impl RoleLedger {
                         continue;
                     }
                 };
+            // The column is NULL for a fact that has not been revoked.
             let Some(is_recent) = row.try_get("is_recent")? else {
                 ledger.followed.insert(fact);
                 continue;
@@ -75,7 +71,8 @@ impl RoleLedger {
         let expected = self.expected.iter().cloned().map(|expected| Entry::Expected { expected });
         let current = texts(self.followed.iter().cloned().map(Entry::Fact).chain(expected))?;
         let revoked = texts(self.revoked.iter().cloned().map(Entry::Fact))?;
-        sql.query(SAVE, &[&current, &revoked]).await.map(drop)
+        sql.query(SAVE, &[&current, &revoked]).await?;
+        Ok(())
     }
 }
 

@@ -62,7 +62,8 @@ impl Locale {
         if self.encoding != source.encoding {
             let consequence = match (&*self.encoding, &*source.encoding) {
                 ("SQL_ASCII", _) => {
-                    "lengths count bytes there, so a value that fills its column makes that column text"
+                    "lengths count bytes there, so a value that fills its column makes that \
+                     column text"
                 }
                 ("UTF8", "SQL_ASCII") => "a value that is not valid UTF-8 stops replication",
                 ("UTF8", _) => "text may take more bytes there, and sort differently",
@@ -74,10 +75,11 @@ impl Locale {
             );
             found.push(("the database's encoding", cause));
         }
+
         if !self.orders_like(source) {
             let cause = format!(
-                "is {} at the replica and {} at a source; sorting, ILIKE, lower() and upper() may give \
-                 other results, also in generated columns and unique indexes",
+                "is {} at the replica and {} at a source; sorting, ILIKE, lower() and upper() \
+                 may give other results, also in generated columns and unique indexes",
                 self.locale_sql(),
                 source.locale_sql()
             );

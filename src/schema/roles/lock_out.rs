@@ -1,5 +1,6 @@
-//! Keeps the application out of a former primary. `untorn.locked_out` lists what it has lost there, and gets
-//! back when that database is promoted. Only a database with a prepared way back has the table.
+//! Keeps the application out of a former primary. `untorn.locked_out` lists what it has lost there,
+//! and gets back when that database is promoted. Only a database with a prepared way back has the
+//! table.
 //!
 //! The functions that change something must run in a transaction of untorn's role.
 
@@ -20,13 +21,10 @@ impl LockOut {
     async fn read_where(sql: &mut Sql, condition: &str) -> Result<Self, Failure> {
         let mut facts = BTreeSet::new();
         if sql.text("SELECT pg_catalog.to_regclass('untorn.locked_out')").await?.is_some() {
-            for row in sql
-                .query(&format!("SELECT fact FROM untorn.locked_out WHERE {condition}"), &[])
-                .await?
-            {
-                facts.insert(
-                    serde_json::from_str(row.try_get("fact")?).map_err(Failure::connection)?,
-                );
+            let query = format!("SELECT fact FROM untorn.locked_out WHERE {condition}");
+            for row in sql.query(&query, &[]).await? {
+                let json = row.try_get("fact")?;
+                facts.insert(serde_json::from_str(json).map_err(Failure::connection)?);
             }
         }
         Ok(Self(facts))
@@ -61,7 +59,8 @@ fn texts(facts: &[&Fact]) -> Result<Vec<String>, Failure> {
 async fn record(sql: &mut Sql, facts: &[&Fact]) -> Result<(), Failure> {
     let insert = "INSERT INTO untorn.locked_out SELECT DISTINCT pg_catalog.unnest($1::text[])
         ON CONFLICT (fact) DO UPDATE SET revoked_at = NULL";
-    sql.query(insert, &[&texts(facts)?]).await.map(drop)
+    sql.query(insert, &[&texts(facts)?]).await?;
+    Ok(())
 }
 
 /// Keeps the list in step with what the primary grants and revokes meanwhile.
@@ -75,8 +74,10 @@ pub(super) async fn follow(sql: &mut Sql, planner: &Planner) -> Result<(), Failu
         .filter(|fact| planner.lock_out.withholds(fact) && planner.is_wanted(fact))
         .collect();
     record(sql, &wanted).await?;
-    let revoke = "UPDATE untorn.locked_out SET revoked_at = pg_catalog.now() WHERE revoked_at IS NULL AND fact <> ALL ($1)";
-    sql.query(revoke, &[&texts(&wanted)?]).await.map(drop)
+    let revoke = "UPDATE untorn.locked_out SET revoked_at = pg_catalog.now()
+        WHERE revoked_at IS NULL AND fact <> ALL ($1)";
+    sql.query(revoke, &[&texts(&wanted)?]).await?;
+    Ok(())
 }
 
 /// Revokes CONNECT from all roles but untorn's own. Superusers do not need it.
@@ -97,15 +98,16 @@ pub async fn begin(sql: &mut Sql) -> Result<(), Failure> {
     }
 }
 
-/// Records a lock-out that an administrator has made by hand, as far as the new primary does not have it.
+/// Records a lock-out that an administrator has made by hand, as far as the new primary does not
+/// have it.
 pub async fn adopt(sql: &mut Sql, successor: &Roles) -> Result<(), Failure> {
     let roles = Roles::read(sql).await?;
     let lacking = successor.facts.difference(&roles.facts);
     record(sql, &Vec::from_iter(lacking.filter(|fact| concerns_application(&roles, fact)))).await
 }
 
-/// Gives back what the primary has not revoked since, and returns a warning for each change that is refused. Before a
-/// promotion, its revocations of the last hour count as its own lock-out.
+/// Gives back what the primary has not revoked since, and returns a warning for each change that is
+/// refused. Before a promotion, its revocations of the last hour count as its own lock-out.
 pub async fn lift(sql: &mut Sql, is_promotion: bool) -> Result<Vec<String>, Failure> {
     let mut warnings = Vec::new();
     if LockOut::read(sql).await?.is_empty() {

@@ -3,8 +3,8 @@
 //! Roles belong to a whole server, and changing one fires no event trigger. So they are polled, and
 //! changed in transactions of their own, however far the rows are behind.
 //!
-//! `plan` is pure: it compares the servers' [`Roles`], and returns `change`s. `follow` makes those. What
-//! remains is in the [`RoleState`], by which `crate::access` denies what a role must not have.
+//! `plan` is pure: it compares the servers' [`Roles`], and returns `change`s. `follow` makes those.
+//! What remains is in the [`RoleState`], by which `crate::access` denies what a role must not have.
 
 mod admission;
 mod change;
@@ -16,16 +16,17 @@ mod plan;
 mod settings;
 mod setup;
 mod stand_ins;
+mod state;
 
 pub use admission::{Obstacle, obstacles};
 pub(crate) use change::Change;
 pub(crate) use follow::compare;
 pub use follow::{follow, undo_lock_out};
 pub use locale::Locale;
-pub use plan::RoleState;
 pub use settings::SettingValues;
-pub use setup::{Setup, SetupStep};
+pub use setup::{PrivilegedOwner, Setup, SetupStep};
 pub(crate) use stand_ins::named_roles;
+pub use state::RoleState;
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +43,7 @@ pub(crate) const PUBLIC: &str = "PUBLIC";
 /// Their members need no privilege on a table, but row security applies to them.
 const ALL_DATA: [&str; 2] = ["\"pg_read_all_data\"", "\"pg_write_all_data\""];
 
+/// What kind of role a name stands for. Only ordinary and created roles follow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Class {
@@ -68,7 +70,8 @@ pub(crate) enum Fact {
     },
     Connect(String),
     Login(String),
-    /// It is the database's if the role is [`PUBLIC`]. A value may be a secret, so only its digest is kept.
+    /// It is the database's if the role is [`PUBLIC`]. A value may be a secret, so only its digest
+    /// is kept.
     Setting {
         role: String,
         name: String,
@@ -97,7 +100,8 @@ impl Fact {
         }
     }
 
-    /// Whether only `untorn init` changes it. The daemon's role could use it to become another role.
+    /// Whether only `untorn init` changes it. The daemon's role could use it to become another
+    /// role.
     fn is_left_to_init(&self) -> bool {
         matches!(self, Self::Setting { .. } | Self::OwnsDatabase(_))
     }
@@ -152,10 +156,11 @@ impl Roles {
 
     /// Returns the fact that gives a role's setting its value, if it has one.
     fn setting(&self, role: &str, name: &str) -> Option<&Fact> {
+        // Facts are sorted, and the empty digest precedes every other.
         let first = Fact::Setting { role: role.into(), name: name.into(), digest: String::new() };
-        self.facts.range(first..).next().filter(
-            |fact| matches!(fact, Fact::Setting { role: r, name: n, .. } if r == role && n == name),
-        )
+        let next = self.facts.range(first..).next()?;
+        let Fact::Setting { role: next_role, name: next_name, .. } = next else { return None };
+        (next_role == role && next_name == name).then_some(next)
     }
 
     fn has(&self, role: &str) -> bool {
@@ -211,6 +216,7 @@ impl Roles {
     }
 }
 
+/// Adds to `found` every role that a chain of edges leads to.
 fn reachable<'a>(
     mut found: BTreeSet<String>,
     edges: impl Iterator<Item = (&'a String, &'a String)>,

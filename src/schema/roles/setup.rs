@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_pg_client::{Failure, Sql, literal, quote};
 
-/// The roles that own or may use something outside this database, or that another replica has created.
-const USED_ELSEWHERE: &str = "
-    SELECT rolname FROM pg_catalog.pg_roles r, pg_catalog.pg_database here
-    WHERE datname = pg_catalog.current_database() AND (
-        EXISTS (SELECT FROM pg_catalog.pg_shdepend WHERE refobjid = r.oid AND dbid <> here.oid
-            AND classid NOT IN ('pg_catalog.pg_auth_members'::regclass, 'pg_catalog.pg_db_role_setting'::regclass)
-            AND (classid, objid) <> (here.tableoid, here.oid))
-        OR pg_catalog.shobj_description(r.oid, 'pg_authid') IN (
-            SELECT 'created by untorn for database ' || oid FROM pg_catalog.pg_database WHERE oid <> here.oid))";
+/// An owner that untorn's role must not become a member of.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "role {owner} owns objects of a source and can become a superuser here, so untorn must \
+     not act as that role; revoke its membership in the superuser"
+)]
+pub struct PrivilegedOwner {
+    owner: String,
+}
 
 /// One change that an administrator makes, if it may.
 pub struct SetupStep {
@@ -35,16 +35,18 @@ impl SetupStep {
     }
 }
 
+/// The planned changes. Its methods return them in groups, which `untorn init` shows and runs.
 pub struct Setup {
     planner: Planner,
     state: RoleState,
-    /// The roles that the server's other databases use. A source's role of the same name may be somebody
-    /// else, so nothing is changed that would have an effect there.
+    /// The roles that the server's other databases use. A source's role of the same name may be
+    /// somebody else, so nothing is changed that would have an effect there.
     foreign: BTreeSet<String>,
 }
 
 impl Setup {
-    /// `named` has the unquoted names of the roles that the sources' databases use.
+    /// Compares the replica's roles with the sources'. `named` has the unquoted names of the roles
+    /// that the sources' databases use.
     pub async fn plan(
         sql: &mut Sql,
         sources: &[Arc<Roles>],
@@ -60,14 +62,17 @@ impl Setup {
             !planner.replica.has(role) && (is_first || !state.untorns.contains(role))
         });
         planner.is_first = is_first;
-        let used = sql.rows(USED_ELSEWHERE).await?;
-        let foreign = planner
-            .replica
-            .with_members(used.iter().flatten().flatten().map(|role| quote(role)).collect());
+        let mut used_elsewhere = BTreeSet::new();
+        for row in sql.query(include_str!("used_elsewhere.sql"), &[]).await? {
+            used_elsewhere.insert(quote(row.try_get("role")?));
+        }
+
+        let foreign = planner.replica.with_members(used_elsewhere);
         Ok(Self { planner, state, foreign })
     }
 
-    /// Returns how the replica's encoding and locale differ from the sources', with the consequences.
+    /// Returns how the replica's encoding and locale differ from the sources', with the
+    /// consequences.
     pub fn locale_warnings(&self) -> impl Iterator<Item = String> {
         let differences = self.planner.locale_differences().into_iter();
         differences.map(|(object, cause)| format!("{object} {cause}"))
@@ -96,7 +101,8 @@ impl Setup {
         })
     }
 
-    /// Names the changes that are left to the administrator, because other databases use their roles.
+    /// Names the changes that are left to the administrator, because other databases use their
+    /// roles.
     pub fn withheld(&self) -> impl Iterator<Item = String> {
         let changes = self.planner.changes().into_iter();
         let withheld = changes
@@ -148,7 +154,7 @@ impl Setup {
     ///
     /// # Errors
     /// An owner that untorn's role must not join.
-    pub fn trust(&self, owners: &BTreeSet<&str>) -> Result<Vec<SetupStep>, String> {
+    pub fn trust(&self, owners: &BTreeSet<&str>) -> Result<Vec<SetupStep>, PrivilegedOwner> {
         let Planner { replica, writer, .. } = &self.planner;
         let privileged = replica.privileged();
         let groups = replica.memberships().filter(|(_, member)| *member == writer);
@@ -156,10 +162,7 @@ impl Setup {
         let mut steps = Vec::new();
         for owner in owners {
             if privileged.contains(*owner) {
-                return Err(format!(
-                    "role {owner} owns objects of a source and can become a superuser here, so untorn must \
-                     not act as that role; revoke its membership in the superuser"
-                ));
+                return Err(PrivilegedOwner { owner: (*owner).to_owned() });
             }
             if !trusted.contains(owner) {
                 let subject = format!("the membership of {writer} in the owner {owner}");
@@ -179,7 +182,8 @@ impl Setup {
                 Change::Revoke(Fact::Setting { .. }) => steps.push(step),
                 Change::Grant(Fact::Setting { role, name, digest }) => {
                     let altered = alter_sql(role, &self.planner.replica.database);
-                    // The value is unknown if it has just changed. The daemon then asks for another run.
+                    // The value is unknown if it has just changed. The daemon then asks for another
+                    // run.
                     if let Some(statement) = values.set_sql(&altered, name, digest) {
                         step.attempts = vec![statement];
                         steps.push(step);
@@ -222,8 +226,8 @@ impl Setup {
             && !self.planner.replica.privileged().contains(role)
     }
 
-    /// Returns the steps that give the database its owner. They must come last, because the administrator
-    /// may be its owner until then.
+    /// Returns the steps that give the database its owner. They must come last, because the
+    /// administrator may be its owner until then.
     #[must_use]
     pub fn database_owner(&self) -> Vec<SetupStep> {
         let mut steps = Vec::new();
@@ -236,8 +240,9 @@ impl Setup {
         steps
     }
 
-    /// Returns the unquoted names of the roles that can log in at the sources. Each comes with whether it may
-    /// get that login here: a role that untorn has not created for this database may be somebody else's.
+    /// Returns the unquoted names of the roles that can log in at the sources. Each comes with
+    /// whether it may get that login here: a role that untorn has not created for this database may
+    /// be somebody else's.
     #[must_use]
     pub fn logins(&self) -> BTreeMap<String, bool> {
         let replica = &self.planner.replica;
@@ -276,7 +281,8 @@ impl Setup {
              ALTER TABLE untorn.role_ledger OWNER TO {}",
             self.planner.writer
         );
-        sql.text(&finish).await.map(drop)
+        sql.text(&finish).await?;
+        Ok(())
     }
 }
 
@@ -294,8 +300,10 @@ impl Planner {
         Some(format!(
             "-- With this, untorn creates the sources' roles, and follows their memberships.\n\
              DROP FUNCTION IF EXISTS untorn.change_role;\n\
-             CREATE FUNCTION untorn.change_role(change text, role_name text, group_name text, inherits boolean, sets boolean)\n\
-             RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS {};\n\
+             CREATE FUNCTION untorn.change_role(change text, role_name text, group_name text, \
+             inherits boolean, sets boolean)\n\
+             RETURNS void LANGUAGE plpgsql SECURITY DEFINER \
+             SET search_path = pg_catalog, pg_temp AS {};\n\
              REVOKE ALL ON FUNCTION untorn.change_role FROM PUBLIC;\n\
              GRANT EXECUTE ON FUNCTION untorn.change_role TO {writer};",
             literal(&body)

@@ -1,5 +1,8 @@
-//! A source's ordinary role is never mapped to a superuser or an administrator of the same name. On hosted services,
-//! `postgres` is such a role. A stand-in without a login gets its objects, privileges and policies.
+//! Gives a source's role another name at the replica, if its own name is an administrator's there.
+//!
+//! On hosted services, `postgres` is an ordinary role. Its functions must not run as the replica's
+//! superuser `postgres`. So the stand-in `untorn_as_postgres`, which has no login, gets its
+//! objects, privileges and policies.
 
 use super::{Fact, RoleState, Roles};
 use crate::object::{Id, Kind, Object, Schema};
@@ -13,6 +16,7 @@ pub(crate) type StandIns = BTreeMap<String, String>;
 
 const NAME_BYTES_MAX: usize = 63;
 
+/// Names a stand-in for each role that is ordinary at a source, and privileged at the replica.
 pub(super) fn choose(sources: &[Arc<Roles>], replica: &Roles) -> StandIns {
     let privileged = replica.privileged();
     let mut stand_ins = StandIns::new();
@@ -51,7 +55,8 @@ pub(super) fn rename(source: &Roles, stand_ins: &StandIns) -> Roles {
     }
 }
 
-/// Splits the statements of an owner, a privilege or a policy into tokens, and says which are roles.
+/// Splits the statements of an owner, a privilege or a policy into tokens, and says which are
+/// roles.
 fn with_roles(sql: &str) -> impl Iterator<Item = (&str, bool)> {
     let mut depth = 0;
     let mut is_in_list = false;
@@ -91,8 +96,10 @@ impl RoleState {
                 object.owner.clone_from(&self.writer);
             }
         }
-        // The replica's description omits what untorn's role owns or may do, because that is the default.
-        schema.0.retain(|id, object| match id.kind {
+
+        // The replica's description omits what untorn's role owns or may do, because that is the
+        // default.
+        schema.retain(|id, object| match id.kind {
             Kind::Owner => object.owner != self.writer,
             Kind::DefaultPrivileges => named_roles(id, object)
                 .all(|role| role != self.writer && !self.untorns.contains(role)),
@@ -103,6 +110,7 @@ impl RoleState {
         if self.stand_ins.is_empty() {
             return schema;
         }
+
         let rename = |sql: &str| -> String {
             with_roles(sql)
                 .map(|(token, is_role)| if is_role { self.at_replica(token) } else { token })

@@ -1,7 +1,8 @@
 //! The part of a timeline that outlasts its stream and its process.
 //!
-//! A stream resumes after its checkpoint, and a server that has taken over may send other transactions
-//! from there. So the schema after each transaction is kept until a later one is durably reported.
+//! A stream resumes after its checkpoint, and a server that has taken over may send other
+//! transactions from there. So the schema after each transaction is kept until a later one is
+//! durably reported.
 
 use crate::catalog::Catalog;
 use serde::{Deserialize, Serialize};
@@ -16,9 +17,10 @@ const MILESTONES_MAX: usize = 256;
 pub(super) struct Milestone<C> {
     /// The end of that transaction in the WAL.
     pub(super) end: u64,
-    /// `None` if it is unknown.
+    /// The schema, if it is known.
     pub(super) catalog: Option<C>,
-    /// A note fits this schema if it was begun at or after this position, and has seen these transactions.
+    /// A note fits this schema if it was begun at or after this position, and has seen these
+    /// transactions.
     pub(super) read_at: u64,
     pub(super) recent: Vec<u32>,
     /// The total of the fingerprints of a reading that showed the same schema.
@@ -26,7 +28,8 @@ pub(super) struct Milestone<C> {
     pub(super) total: Option<i64>,
 }
 
-/// `C` is a catalog, or a reference to a stored one.
+/// The schemas at the positions from which a stream may resume. `C` is a catalog, or a reference to
+/// a stored one.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Past<C = Arc<Catalog>> {
     /// Oldest first. The schema before the first is unknown.
@@ -53,7 +56,8 @@ impl<C> Past<C> {
         Past { milestones: self.milestones.iter().map(convert).collect(), used_at: self.used_at }
     }
 
-    /// Returns the last schema, if a reading has shown it, with the total of that reading's fingerprints.
+    /// Returns the last schema, if a reading has shown it, with the total of that reading's
+    /// fingerprints.
     pub fn last_read(&self) -> Option<(&C, i64)> {
         let last = self.last()?;
         last.catalog.as_ref().zip(last.total)
@@ -66,6 +70,7 @@ impl<C> Past<C> {
     /// Adds a milestone, or replaces the one of the same transaction.
     pub(super) fn push(&mut self, milestone: Milestone<C>) {
         self.milestones.pop_back_if(|last| last.end == milestone.end);
+        // A schema that was unknown and stays so needs no milestone.
         if milestone.catalog.is_none() && self.last().is_none_or(|last| last.catalog.is_none()) {
             return;
         }

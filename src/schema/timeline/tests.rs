@@ -206,7 +206,8 @@ proptest! {
         let mut server = Server::new();
         let mut timeline = opened(Past::default(), 0);
         timeline.add_reading(&server.read());
-        // How many of the committed transactions the stream has sent, and how many it will not repeat.
+        // How many of the committed transactions the stream has sent, and how many it will not
+        // repeat.
         let mut sent = 0;
         let mut reported = 0;
         for (step, number) in steps {

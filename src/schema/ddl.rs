@@ -1,0 +1,231 @@
+//! The text of the statements that create, change and drop one object. `steps` chooses among them.
+
+use crate::extensions::Change;
+use crate::ledger::PROVISIONAL_PREFIX;
+use crate::merge::{is_string, stores};
+use crate::object::{ENUM, Id, Kind, Object, Schema, UNNAMED};
+use crate::tokens::{split_name, tokens};
+use untorn_pg_client::{literal, quote};
+
+/// Returns the statements that create an object of `schema` at the replica.
+pub(crate) fn create_sql(schema: &Schema, id: &Id, object: &Object, replica: &Schema) -> String {
+    let Id { parent, name, .. } = id;
+    let definition = &object.definition;
+    match id.kind {
+        Kind::Type if definition == ENUM => {
+            format!("CREATE TYPE {name} AS ENUM ({})", object.parts.join(", "))
+        }
+        Kind::Sequence => format!("CREATE SEQUENCE {name} {definition}"),
+        Kind::Table => {
+            let mut elements: Vec<_> = schema
+                .columns(name)
+                .into_iter()
+                .map(|(id, object)| column_sql(id, object))
+                .collect();
+            let key = schema.get(&Id::new(name, Kind::Key, UNNAMED));
+            elements.extend(key.map(|key| key.definition.clone()));
+            let create = format!("CREATE TABLE {name} ({}) {definition}", elements.join(", "));
+            create.trim_end().to_owned()
+        }
+        Kind::Column | Kind::Generated => {
+            format!("ALTER TABLE {parent} ADD {}", column_sql(id, object))
+        }
+        Kind::Key if name == UNNAMED => format!("ALTER TABLE {parent} ADD {definition}"),
+        Kind::UniqueIndex if name == UNNAMED => {
+            format!("CREATE UNIQUE INDEX ON {parent} {definition}")
+        }
+        Kind::Check | Kind::Key | Kind::ForeignKey => {
+            format!("ALTER TABLE {parent} ADD CONSTRAINT {name} {definition}")
+        }
+        Kind::UniqueIndex => format!("CREATE UNIQUE INDEX {name} ON {parent} {definition}"),
+        Kind::Index => format!("CREATE INDEX {name} ON {parent} {definition}"),
+        Kind::Dictionary => {
+            let options = object.parts.iter().map(|option| format!(", {option}"));
+            format!("CREATE {name} ({definition}{})", String::from_iter(options))
+        }
+        Kind::Configuration => {
+            format!(
+                "CREATE {name} ({definition}); {}",
+                text_search_change(id, &Object::default(), object)
+            )
+        }
+        Kind::Privileges if replica.has_maintain() => {
+            format!("{definition}{}", object.maintain.as_deref().unwrap_or_default())
+        }
+        _ => definition.clone(),
+    }
+}
+
+/// Returns the attempts to give an object its owner.
+pub(crate) fn change_owner(ownership: &Object) -> Vec<String> {
+    let Object { definition, owner, .. } = ownership;
+    let mut attempts = vec![definition.clone()];
+    // Only a superuser can give an object to a role that lacks CREATE on its schema, so the new
+    // owner may have to get that privilege for a moment.
+    if let Some((schema, _)) = tokens(definition).find_map(split_name) {
+        attempts.push(format!(
+            "GRANT CREATE ON SCHEMA {schema} TO {owner}; {definition}; \
+             REVOKE CREATE ON SCHEMA {schema} FROM {owner}"
+        ));
+    }
+    attempts
+}
+
+pub(crate) fn column_sql(id: &Id, column: &Object) -> String {
+    format!("{} {}{}", id.name, column.definition, column.collate_clause())
+}
+
+pub(crate) fn drop_sql(id: &Id, known: &Object) -> String {
+    if id.kind == Kind::Extension { Change::Drop.sql(&id.name) } else { known.removal.clone() }
+}
+
+/// Returns the statements that replace a dictionary's options or a configuration's mappings.
+pub(crate) fn text_search_change(
+    Id { kind, name, .. }: &Id,
+    known: &Object,
+    wanted: &Object,
+) -> String {
+    let old = known.parts.iter().filter_map(|part| tokens(part).next());
+    let new = wanted.parts.iter().map(String::as_str);
+    if *kind == Kind::Dictionary {
+        // An option without a value is removed, so the others end up in the source's order.
+        return format!("ALTER {name} ({})", Vec::from_iter(old.chain(new)).join(", "));
+    }
+
+    let dropped = old.map(|token| format!("ALTER {name} DROP MAPPING FOR {token}"));
+    let added = new.map(|mapping| format!("ALTER {name} ADD MAPPING FOR {mapping}"));
+    Vec::from_iter(dropped.chain(added)).join("; ")
+}
+
+/// Wraps the statement that changes a function or an object of text search, so that indexes and
+/// generated columns agree with it afterward.
+pub(crate) fn in_place(id: &Id, statement: &str) -> String {
+    let (catalog, name_type) = match id.kind {
+        Kind::Dictionary => ("pg_ts_dict", "regdictionary"),
+        Kind::Configuration => ("pg_ts_config", "regconfig"),
+        _ => ("pg_proc", "regprocedure"),
+    };
+    let name = id.name.trim_start_matches(|letter| letter != '"');
+    let block = format!(
+        include_str!("change_in_place.sql"),
+        catalog = catalog,
+        object = format_args!("{}::pg_catalog.{name_type}", literal(name)),
+        statement = literal(statement)
+    );
+    format!("DO {}", literal(&block))
+}
+
+/// Returns the statements that rename a column, or a table that has the definition `known`.
+pub(crate) fn rename_sql(old: &Id, known: &Object, new: &Id, wanted: &Object) -> String {
+    if old.kind == Kind::Column {
+        return format!("ALTER TABLE {} RENAME {} TO {}", old.parent, old.name, new.name);
+    }
+    let schema = wanted.namespace();
+    let name = wanted.relation_name();
+    let mut sql = String::new();
+    if known.namespace() != schema {
+        sql += &format!("CREATE SCHEMA IF NOT EXISTS {schema}; ");
+        sql += &format!("ALTER TABLE {} SET SCHEMA {schema};", old.name);
+    }
+
+    if known.relation_name() != name {
+        sql += &format!("ALTER TABLE {schema}.{} RENAME TO {name}", known.relation_name());
+    }
+    sql
+}
+
+/// Returns the statement that frees the name of a type or a view, and keeps what depends on it.
+pub(crate) fn set_aside_sql(id: &Id, known: &Object) -> String {
+    let class = if id.kind == Kind::Type { "TYPE" } else { "TABLE" };
+    format!("ALTER {class} {} RENAME TO {PROVISIONAL_PREFIX}{}", id.name, known.origin)
+}
+
+/// Returns the statements that add an enum's new labels, or `None` if anything else differs.
+pub(crate) fn add_labels(name: &str, known: &Object, wanted: &Object) -> Option<String> {
+    let kept = wanted.parts.iter().filter(|label| known.has_part(label));
+    if known.definition != ENUM || wanted.definition != ENUM || !kept.eq(&known.parts) {
+        return None;
+    }
+    // Each label is placed before its successor, which must therefore be added first.
+    let mut sql = String::new();
+    for (index, label) in wanted.parts.iter().enumerate().rev() {
+        if known.has_part(label) {
+            continue;
+        }
+        sql += &match wanted.parts.get(index + 1) {
+            Some(next) => format!("ALTER TYPE {name} ADD VALUE {label} BEFORE {next};"),
+            None => format!("ALTER TYPE {name} ADD VALUE {label};"),
+        };
+    }
+    Some(sql)
+}
+
+/// Returns the attempts to change a column's type, beginning with the cheapest.
+pub(crate) fn retype(column: &Id, known: &Object, wanted: &Object) -> Vec<String> {
+    // The server refuses to change a column that the objects in these catalogs use. It adapts
+    // constraints and indexes if it can.
+    const BLOCKERS: &str = "pg_rewrite,pg_policy,pg_trigger,pg_proc,pg_attrdef";
+
+    let Id { parent, name, .. } = column;
+    // untorn's own index hashes the column, which may be impossible for the new type. On an empty
+    // table, only the next insert would fail.
+    let drop_index = format!(include_str!("drop_row_indexes.sql"), table = literal(parent));
+    let mut alter = format!(
+        "DO {}; ALTER TABLE {parent} ALTER {name} TYPE {}{}",
+        literal(&drop_index),
+        wanted.definition,
+        wanted.collate_clause()
+    );
+
+    let mut attempts = Vec::new();
+    let has_exact_cast = if is_string(wanted) { is_string(known) } else { stores(wanted, known) };
+    if !has_exact_cast {
+        // A conversion through text rewrites the table, which these types may not need.
+        if is_stored_alike(known, wanted) {
+            attempts.push(alter.clone());
+            attempts.push(after_dropping_dependents(column, BLOCKERS, &alter));
+        }
+        alter += &using_text_clause(name, wanted);
+    }
+
+    attempts.push(alter.clone());
+    attempts.push(after_dropping_dependents(column, BLOCKERS, &alter));
+    let all_dependents = format!("{BLOCKERS},pg_constraint,pg_class");
+    attempts.push(after_dropping_dependents(column, &all_dependents, &alter));
+    attempts
+}
+
+/// Whether the server can keep a column's stored values, as between a domain and its base type.
+fn is_stored_alike(known: &Object, wanted: &Object) -> bool {
+    match (known.base_type_name(), wanted.base_type_name()) {
+        ("timestamptz", "timestamp")
+        | ("text" | "varchar" | "citext", "text" | "varchar" | "citext") => true,
+        (before, now) => before == now,
+    }
+}
+
+/// Returns the `USING` clause that converts a column's values through their text form.
+fn using_text_clause(column: &str, wanted: &Object) -> String {
+    // An explicit cast to a type with a length would cut a value short, where the assignment fails.
+    let cast = match wanted.base_type_name().trim_start_matches('_') {
+        "bpchar" | "varchar" | "bit" | "varbit" => {
+            format!("pg_catalog.{}", quote(wanted.base_type_name()))
+        }
+        _ => wanted.definition.clone(),
+    };
+    // `concat` uses the output function, as the stream does. A cast to text may differ.
+    let text =
+        format!("CASE pg_catalog.num_nulls({column}) WHEN 0 THEN pg_catalog.concat({column}) END");
+    format!(" USING ({text})::{cast}")
+}
+
+/// Precedes a statement with one that drops the column's dependents in these catalogs.
+fn after_dropping_dependents(column: &Id, catalogs: &str, statement: &str) -> String {
+    let block = format!(
+        include_str!("drop_dependents.sql"),
+        table = literal(&column.parent),
+        column = literal(&column.name),
+        catalogs = catalogs
+    );
+    format!("DO {}; {statement}", literal(&block))
+}

@@ -1,0 +1,77 @@
+//! Restores the order of a table's columns when a copy replaces its rows.
+//!
+//! If a source drops the first column of `t (a, b)` and adds another `a`, it has `t (b, a)`.
+//! PostgreSQL cannot move a column, so the replica must drop and add its `a` too.
+
+use super::Situation;
+use crate::ledger::PROVISIONAL_COMMENT;
+use crate::object::{Id, Kind, Object};
+
+impl Situation<'_> {
+    /// Returns the columns of a table that must be added again to get the only source's order. That
+    /// source has replaced each of them with another of its name, or they were added ahead of a
+    /// column that only the copy brings.
+    pub(super) fn misplaced_columns(&self, table: &str) -> Vec<Id> {
+        let Some(server) = self.sources.keys().next() else { return Vec::new() };
+        // Several servers need not agree on an order, and an inherited column is not one table's
+        // alone.
+        if self.sources.len() > 1 || self.has_parent_or_child(table) {
+            return Vec::new();
+        }
+
+        let out_of_order = self.columns_out_of_order(table);
+        if out_of_order.is_empty() {
+            return self.premature_columns(table);
+        }
+
+        let are_all_replaced = out_of_order.iter().all(|(id, wanted)| {
+            let known = self.ledger.entries.get(id).and_then(|entry| entry.origins.get(server));
+            known.is_some_and(|origin| *origin != wanted.origin)
+        });
+        if !are_all_replaced {
+            return Vec::new();
+        }
+        out_of_order.into_iter().map(|(id, _)| id.clone()).collect()
+    }
+
+    fn has_parent_or_child(&self, table: &str) -> bool {
+        let mut links = self.replica.ids().filter(|id| id.kind == Kind::Parent);
+        links.any(|link| link.parent == table || link.name == table)
+    }
+
+    /// Returns the wanted columns that the replica has, from the first one that it has too early.
+    fn columns_out_of_order<'a>(&'a self, table: &'a str) -> Vec<(&'a Id, &'a Object)> {
+        let mut columns = Vec::new();
+        let mut previous_rank = None;
+        for (id, wanted) in self.merged.wanted.columns(table) {
+            let Some(known) = self.replica.get(id) else { continue };
+            let is_too_early = previous_rank.is_some_and(|previous| known.rank <= previous);
+            if is_too_early || !columns.is_empty() {
+                columns.push((id, wanted));
+            }
+            previous_rank = Some(known.rank);
+        }
+        columns
+    }
+
+    /// Returns the replica's columns that belong after a missing one, if all of them are
+    /// provisional.
+    fn premature_columns(&self, table: &str) -> Vec<Id> {
+        let wanted = self.merged.wanted.columns(table);
+        let from_first_missing = wanted.into_iter().skip_while(|(id, _)| self.replica.has(id));
+        let mut columns = Vec::new();
+        for (id, _) in from_first_missing {
+            if !self.replica.has(id) {
+                continue;
+            }
+            let comment = Id::new(table, Kind::Property, &format!("COMMENT on {}", id.name));
+            let is_provisional =
+                self.replica.get(&comment).is_some_and(|found| found.has_part(PROVISIONAL_COMMENT));
+            if !is_provisional {
+                return Vec::new();
+            }
+            columns.push(id.clone());
+        }
+        columns
+    }
+}

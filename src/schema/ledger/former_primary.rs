@@ -1,0 +1,78 @@
+//! Gives a former primary a ledger, when it becomes the replica of its successor.
+//!
+//! The successor's ledger says which objects it had received. Those are the ones that the former
+//! primary must follow from now on.
+
+use super::{Entry, Ledger, Spelling};
+use crate::catalog::{Catalog, SourceCatalogs};
+use crate::describe::Describer;
+use crate::object::{Id, Kind};
+use crate::selection::Selection;
+use std::sync::Arc;
+use untorn_pg_client::{Failure, Sql};
+
+/// How a former primary's schema is related to the new primary's.
+#[derive(Clone, Copy, PartialEq)]
+pub enum History {
+    /// Every migration had arrived.
+    Same,
+    /// Its last migrations may be lost.
+    Diverged,
+}
+
+/// Records that a former primary's objects came from those of the same names at the sources, in the
+/// open transaction. `successor` is a session at its former replica, whose ledger has the opposite
+/// view.
+pub async fn adopt(
+    sql: &mut Sql,
+    sources: &SourceCatalogs,
+    successor: &mut Sql,
+    history: History,
+) -> Result<(), Failure> {
+    let replica = Describer::of_replica().describe(sql).await?.schema();
+    let sources =
+        sources.iter().map(|(name, catalog)| (name.clone(), Arc::new(catalog.schema()))).collect();
+    let mut ledger = Ledger::of_existing(&sources, &replica);
+    let opposite = Ledger::load(successor, None).await?;
+    for id in replica.ids() {
+        match opposite.entries.get(id) {
+            // The successor never had it, so its absence there is no migration.
+            Some(Entry { failure: Some(_), .. }) => {}
+            Some(Entry { spelling, .. }) => {
+                let entry = ledger.entries.entry(id.clone()).or_default();
+                entry.spelling = spelling.clone().map(|spelling| Spelling {
+                    source: spelling.replica,
+                    replica: spelling.source,
+                });
+            }
+            // A lost column or constraint could reject the successor's rows.
+            None if history == History::Diverged
+                && (id.kind == Kind::Column || id.kind.examines_rows())
+                && ledger.has(&Id::table(&id.parent)) =>
+            {
+                ledger.add(id);
+            }
+            None => {}
+        }
+    }
+    ledger.save(sql).await
+}
+
+/// Returns the quoted names of a former primary's tables whose creation never reached its
+/// successor. The session must be one at the successor.
+pub async fn never_arrived(
+    sql: &mut Sql,
+    former: &Catalog,
+    successor: &Catalog,
+    schemas: &Selection,
+) -> Result<Vec<String>, Failure> {
+    let followed = Ledger::load(sql, None).await?.entries;
+    let successor = successor.schema();
+    let is_lost = |id: &&Id| {
+        id.kind == Kind::Table
+            && schemas.covers(id)
+            && !followed.contains_key(id)
+            && !successor.has(id)
+    };
+    Ok(former.objects().map(|(id, _)| id).filter(is_lost).map(|id| id.name.clone()).collect())
+}

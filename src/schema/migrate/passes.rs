@@ -1,0 +1,537 @@
+//! Changes the objects of one scope.
+//!
+//! A migration first follows the sources' renames, and then repeats passes: it plans steps, tries
+//! each under a savepoint, and describes the replica again. If a statement turns out to affect an
+//! object outside the scope, as `DROP … CASCADE` can, everything is rolled back and repeated with a
+//! wider scope.
+
+use super::{Outcome, StepResults, attempt};
+use crate::catalog::{Catalog, Unit};
+use crate::citus;
+use crate::ddl::rename_sql;
+use crate::describe::Describer;
+use crate::goal::{Goal, Situation, Stage};
+use crate::integers::widened_tables;
+use crate::ledger::{Ledger, Origins};
+use crate::merge::{Merged, SourceSchemas, merge};
+use crate::object::{Id, Kind, Object, Schema};
+use crate::renames::RENAMED_KINDS;
+use crate::roles::{Change, named_roles};
+use crate::scope::{Scope, Sources};
+use crate::steps::{Build, Phase, Planner, Step};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tokio_postgres::error::SqlState;
+use untorn_pg_client::{Failure, Sql};
+
+/// A pass resolves at least one level of dependencies. What remains is left to the next migration.
+const PASSES_MAX: usize = 12;
+
+/// How often a migration is repeated with a wider scope, before it looks at everything.
+const WIDENINGS_MAX: usize = 3;
+
+/// How many steps share a round trip while the tables are empty.
+const FIRST_BUILD_STEPS: usize = 100;
+
+/// Those of these tables on which building an index would delay rows noticeably.
+const LARGE_TABLES: &str = "SELECT origin FROM pg_catalog.unnest($1::text[]) AS origin
+    WHERE pg_catalog.pg_relation_size(origin::oid) > 4 << 20";
+
+/// Runs the steps, and widens the scope as they require. The describer is up to date before and
+/// after.
+pub(super) async fn change(
+    sql: &mut Sql,
+    describer: &mut Describer,
+    sources: &Sources,
+    scope: &mut Scope,
+    stage: &Stage,
+) -> Result<Outcome, Failure> {
+    let mut initial = Arc::clone(describer.catalog());
+    let scans = sql.text("SHOW enable_seqscan").await?.unwrap_or_default();
+    let mut widenings = 0;
+    loop {
+        sql.text(
+            "SAVEPOINT migration; SET LOCAL check_function_bodies = off; \
+             SET LOCAL enable_seqscan = on",
+        )
+        .await?;
+        let bound = scope.of_sources(sources);
+        let mut ledger = Ledger::load_scope(sql, sources, scope, &initial).await?;
+        let before = ledger.respell(initial.select(|_, unit| scope.includes(unit)), &[]);
+        let followed = &ledger.without_conflicts(&bound.sources, &before, &sources.published);
+        let merged = merge(followed, &before);
+        let mut migration = Migration {
+            sql,
+            describer,
+            initial: &initial,
+            scope,
+            lost: ledger.lost_columns(&before, &merged.wanted),
+            inputs: sources,
+            sources: followed,
+            merged,
+            replica: before.clone(),
+            ledger,
+            failures: BTreeMap::new(),
+            results: StepResults::default(),
+        };
+        match migration.run(stage).await {
+            Err(Abort::Server(failure)) => return Err(failure),
+            Err(Abort::OutOfScope(names)) => {
+                roll_back(sql, describer).await?;
+                initial = Arc::clone(describer.catalog());
+                widenings += 1;
+                *scope = if widenings > WIDENINGS_MAX {
+                    Scope::ALL
+                } else {
+                    scope.clone().with(names, sources, &initial)
+                };
+            }
+            Err(Abort::Refused(cause)) => {
+                roll_back(sql, describer).await?;
+                return Ok(Outcome { refusal: Some(cause), ..Outcome::default() });
+            }
+            Ok(builds) => {
+                let outcome = migration.finish(&before, builds).await?;
+                sql.text(&format!("RELEASE migration; SET LOCAL enable_seqscan = {scans}")).await?;
+                return Ok(outcome);
+            }
+        }
+    }
+}
+
+async fn roll_back(sql: &mut Sql, describer: &mut Describer) -> Result<(), Failure> {
+    sql.text("ROLLBACK TO migration; RELEASE migration").await?;
+    describer.end_focus();
+    describer.describe(sql).await?;
+    Ok(())
+}
+
+fn has_changed(before: &Schema, after: &Schema) -> bool {
+    after.0.len() != before.0.len()
+        || before.iter().any(|(id, object)| {
+            !after.has_like(id, object)
+                || id.kind == Kind::Table && after.0[id].origin != object.origin
+        })
+}
+
+fn affects_sequences(before: &Schema, after: &Schema) -> bool {
+    let mut changed = after.iter().filter(|(id, object)| before.get(id) != Some(object));
+    changed.any(|(id, _)| match id.kind {
+        Kind::Sequence | Kind::Default | Kind::Property | Kind::ForeignKey | Kind::Parent => true,
+        Kind::Column => before.has(id),
+        _ => false,
+    })
+}
+
+/// Why a migration has stopped before its end.
+enum Abort {
+    Server(Failure),
+    Refused(String),
+    /// A statement has also changed or dropped these objects, which the plan knew nothing of.
+    OutOfScope(BTreeSet<String>),
+}
+
+impl From<Failure> for Abort {
+    fn from(failure: Failure) -> Self {
+        Self::Server(failure)
+    }
+}
+
+fn would_drop(id: &Id) -> Abort {
+    Abort::Refused(format!(
+        "the sources' changes would drop the replica's {id}; change or drop that first"
+    ))
+}
+
+/// One attempt to migrate the objects of a scope.
+struct Migration<'a> {
+    sql: &'a mut Sql,
+    describer: &'a mut Describer,
+    /// The whole replica before the first step.
+    initial: &'a Catalog,
+    scope: &'a Scope,
+    inputs: &'a Sources,
+    /// The sources' objects that are in scope, under the replica's names.
+    sources: &'a SourceSchemas,
+    merged: Merged,
+    /// The replica's objects that are in scope, after the last step.
+    replica: Schema,
+    ledger: Ledger,
+    lost: BTreeSet<Id>,
+    /// The errors of the last pass.
+    failures: BTreeMap<Id, String>,
+    results: StepResults,
+}
+
+impl Migration<'_> {
+    fn situation(&self) -> Situation<'_> {
+        let Self { sources, merged, replica, ledger, lost, .. } = self;
+        let published = &self.inputs.published;
+        Situation { sources, merged, replica, ledger, published, lost }
+    }
+
+    /// Describes the part of the replica that is in scope, and whatever the steps have added to it.
+    async fn describe(&mut self, created: &[(&Id, &Object)]) -> Result<Schema, Abort> {
+        let Self { initial, scope, .. } = *self;
+        let now = self.describer.describe(self.sql).await?;
+        let changed = initial.differing_from(&now).map(|(_, unit)| unit);
+        let outside = changed.filter(|unit| !scope.includes(unit));
+        let names: BTreeSet<String> = outside.filter_map(|unit| unit.name.clone()).collect();
+        if !names.is_empty() {
+            return Err(Abort::OutOfScope(names));
+        }
+
+        let is_included = |oid, _: &Unit| initial.unit(oid).is_none_or(|unit| scope.includes(unit));
+        Ok(self.ledger.respell(now.select(is_included), created))
+    }
+
+    /// Saves the ledger, without the objects that neither exist nor are expected.
+    async fn finish(self, before: &Schema, builds: Vec<Build>) -> Result<Outcome, Failure> {
+        let Self { sql, replica, mut ledger, lost, results, .. } = self;
+        let built: BTreeSet<_> = builds.iter().map(|build| &build.id).collect();
+        ledger.entries.retain(|id, entry| {
+            replica.has(id) || entry.failure.is_some() || built.contains(id) || lost.contains(id)
+        });
+        ledger.save(sql).await?;
+
+        Ok(Outcome {
+            has_changed: has_changed(before, &replica),
+            affects_sequences: affects_sequences(before, &replica),
+            widened: widened_tables(before, &replica),
+            builds,
+            steps: results,
+            ..Outcome::default()
+        })
+    }
+
+    async fn large_tables(&mut self) -> Result<BTreeSet<String>, Failure> {
+        let tables = self.replica.of_kind("", Kind::Table);
+        let names: BTreeMap<&str, &String> =
+            tables.map(|(id, table)| (&*table.origin, &id.name)).collect();
+        let rows = self.sql.query(LARGE_TABLES, &[&Vec::from_iter(names.keys())]).await?;
+        let mut large = BTreeSet::new();
+        for row in rows {
+            let origin: &str = row.try_get("origin")?;
+            if let Some(&name) = names.get(origin) {
+                large.insert(name.clone());
+            }
+        }
+        Ok(large)
+    }
+
+    /// Makes all changes that the stage allows, and returns the builds that remain.
+    async fn run(&mut self, stage: &Stage) -> Result<Vec<Build>, Abort> {
+        self.refuse_superuser()?;
+        self.ledger.adopt(self.sources, &self.replica, Origins::Keep);
+        self.create_roles().await?;
+        // The planner matches objects by name, so the names must be right before it starts.
+        self.follow_renames(stage).await?;
+
+        let initial = self.replica.clone();
+        let builds = if let Stage::Remedy(statements) = stage {
+            attempt(self.sql, statements).await?.ok();
+            self.replica = self.describe(&[]).await?;
+            Vec::new()
+        } else {
+            self.reach_goal_of(stage).await?
+        };
+
+        if let Stage::CaughtUp = stage {
+            self.ledger.adopt(self.sources, &self.replica, Origins::Replace);
+            for (id, entry) in &mut self.ledger.entries {
+                entry.failure = self.failures.remove(id);
+            }
+        } else {
+            self.restore(&initial).await?;
+        }
+        self.refuse_lost_objects(&initial, stage)?;
+        Ok(builds)
+    }
+
+    fn refuse_superuser(&self) -> Result<(), Abort> {
+        let mut roles = self.replica.of_kind("", Kind::Role);
+        if roles.any(|(_, role)| role.has_part("superuser") && role.has_part("member")) {
+            let cause = "untorn's role is a superuser or can become one, so whoever defines a \
+                         table at a source could too; use an ordinary role";
+            return Err(Abort::Refused(cause.into()));
+        }
+        Ok(())
+    }
+
+    /// Frees the names that other objects need, and renames what the sources have renamed.
+    async fn follow_renames(&mut self, stage: &Stage) -> Result<(), Abort> {
+        self.rename(self.situation().displacements(stage)).await?;
+        // A displaced object has taken its entry along, so its successor needs a new one.
+        self.ledger.adopt(self.sources, &self.replica, Origins::Keep);
+
+        self.rename(self.renames(Kind::Table, stage)).await?;
+        self.rename(self.renames(Kind::Column, stage)).await?;
+        for kind in RENAMED_KINDS {
+            self.rename(self.situation().object_renames(kind, stage)).await?;
+        }
+
+        let displaced = self.situation().displaced_types(stage);
+        if !displaced.is_empty() {
+            self.rename(displaced).await?;
+            self.ledger.adopt(self.sources, &self.replica, Origins::Keep);
+        }
+        Ok(())
+    }
+
+    async fn reach_goal_of(&mut self, stage: &Stage) -> Result<Vec<Build>, Abort> {
+        let goal = self.situation().goal(stage);
+        // Only an object in the ledger is ever dropped, as these must be later.
+        for id in &goal.provisional {
+            self.ledger.add(id);
+        }
+        self.drop_misplaced(&goal).await?;
+        let builds = self.reach(&goal).await?;
+
+        // At other stages, a table may still need changes that Citus allows only on the
+        // coordinator.
+        if matches!(stage, Stage::CaughtUp | Stage::Copies { .. }) {
+            citus::distribute(self.sql, self.inputs, &self.replica).await?;
+        }
+        Ok(builds)
+    }
+
+    /// Fails if the statements have dropped one of the replica's own objects.
+    fn refuse_lost_objects(&self, initial: &Schema, stage: &Stage) -> Result<(), Abort> {
+        for id in initial.ids() {
+            if self.replica.has(id) || self.ledger.has(id) {
+                continue;
+            }
+            let is_protected = match id.kind {
+                Kind::Role | Kind::Sequence => false,
+                Kind::Trigger | Kind::Rule | Kind::Policy => true,
+                // Indexes and constraints disappear with their columns, as they would for a user.
+                _ => id.parent.is_empty() || matches!(stage, Stage::Remedy(_)),
+            };
+            if is_protected && self.replica.has_parent_of(id) {
+                return Err(would_drop(id));
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates the roles that a source's objects name, without a login. If that fails, so do their
+    /// steps.
+    async fn create_roles(&mut self) -> Result<(), Abort> {
+        let Merged { wanted, untrusted } = &self.merged;
+        let missing: BTreeSet<Change> = (wanted.iter().chain(&untrusted.0))
+            .flat_map(|(id, object)| named_roles(id, object))
+            .filter(|role| {
+                !self.replica.has(&Id::new("", Kind::Role, role))
+                    && self.inputs.roles.may_create(role)
+            })
+            .map(|role| Change::Create(role.to_owned()))
+            .collect();
+        for role in &missing {
+            attempt(self.sql, &role.call_sql()).await?.ok();
+        }
+
+        if !missing.is_empty() {
+            self.replica = self.describe(&[]).await?;
+        }
+        Ok(())
+    }
+
+    fn renames(&self, kind: Kind, stage: &Stage) -> Vec<String> {
+        let statement = |(old, new): &(Id, Id)| {
+            let sql = rename_sql(old, &self.replica.0[old], new, &self.merged.wanted.0[new]);
+            match (kind, stage) {
+                (Kind::Table, Stage::Copies { writers, .. }) if writers.contains_key(&old.name) => {
+                    format!("{}; {sql}", self.replica.delete_sql(&old.name))
+                }
+                _ => sql,
+            }
+        };
+        self.situation().renames(kind, stage).iter().map(statement).collect()
+    }
+
+    async fn rename(&mut self, statements: Vec<String>) -> Result<(), Abort> {
+        for statement in &statements {
+            // If a rename fails, the planner creates the new object and drops the old one.
+            attempt(self.sql, statement).await?.ok();
+        }
+        if !statements.is_empty() {
+            // A rename may also create a schema, or concern another kind of object.
+            self.describer.end_focus();
+            let renamed = self.describe(&[]).await?;
+            self.ledger.note_renames(&self.replica, &renamed);
+            self.replica = renamed;
+        }
+        Ok(())
+    }
+
+    /// Drops the columns that the goal has in another place, so that they are added again. One that
+    /// a view depends on stays where it is.
+    async fn drop_misplaced(&mut self, goal: &Goal) -> Result<(), Abort> {
+        for Id { parent, name, .. } in &goal.misplaced {
+            attempt(self.sql, &format!("ALTER TABLE {parent} DROP {name}")).await?.ok();
+        }
+        if !goal.misplaced.is_empty() {
+            self.replica = self.describe(&[]).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the views and policies whose old definitions no longer fit, from their new ones.
+    async fn restore(&mut self, initial: &Schema) -> Result<(), Abort> {
+        let mut goal = Goal::unchanged(&self.replica);
+        for (id, object) in self.merged.wanted.iter() {
+            if id.kind >= Kind::View && initial.has(id) && !self.replica.has(id) {
+                goal.schema.put(id, object);
+            }
+        }
+        self.reach(&goal).await?;
+        Ok(())
+    }
+
+    /// Repeats passes until one changes nothing, and returns the builds that remain.
+    async fn reach(&mut self, goal: &Goal) -> Result<Vec<Build>, Abort> {
+        if goal.schema == self.replica {
+            return Ok(Vec::new());
+        }
+        let mut large_tables = self.large_tables().await?;
+        if self.sql.has_citus() {
+            large_tables.extend(citus::large_tables(self.sql, &goal.schema, &self.replica).await?);
+        }
+        let large_tables = &large_tables;
+        let initial = &self.replica.clone();
+        let building = &self.inputs.building;
+        for _ in 0..PASSES_MAX {
+            self.failures.clear();
+            let mut has_advanced = false;
+            for phase in [Phase::Rename, Phase::Drop, Phase::Create, Phase::CleanUp] {
+                let steps =
+                    Planner { goal, replica: &self.replica, initial, large_tables, building }
+                        .steps(phase);
+                has_advanced |= self.run_steps(steps, goal).await?;
+            }
+            if !has_advanced {
+                break;
+            }
+        }
+        Ok(Planner { goal, replica: &self.replica, initial, large_tables, building }.builds())
+    }
+
+    /// Tries each step's attempts in turn, and returns the objects whose steps have succeeded.
+    async fn attempt_steps(&mut self, steps: &[Step]) -> Result<Vec<Id>, Failure> {
+        // Trying all first attempts together saves round trips. If any fails, all are rolled back.
+        let first_attempts: Option<Vec<&str>> =
+            steps.iter().map(|step| step.attempts.first().map(String::as_str)).collect();
+        if steps.len() > 1
+            && let Some(statements) = first_attempts
+            && attempt(self.sql, &statements.join("\n;")).await?.is_ok()
+        {
+            return Ok(steps.iter().map(|step| step.id.clone()).collect());
+        }
+
+        let mut done = Vec::new();
+        for Step { id, attempts } in steps {
+            // This is the result of a step that has no attempts.
+            let mut result =
+                Err(Failure::new(SqlState::DATA_EXCEPTION.code(), "its rows would be lost"));
+            for statements in attempts {
+                result = attempt(self.sql, statements).await?;
+                if result.is_ok() {
+                    break;
+                }
+            }
+            match result {
+                Ok(()) => {
+                    self.results.rejected.remove(id);
+                    self.results.done.insert(id.clone());
+                    done.push(id.clone());
+                }
+                Err(Failure { code, message, .. }) => {
+                    self.results.done.remove(id);
+                    // An error of class 22 (data) or 23 (constraint) is caused by this server's
+                    // rows.
+                    if !code.starts_with("22") && !code.starts_with("23") {
+                        self.results.rejected.insert(id.clone(), message.clone());
+                    }
+                    self.failures.insert(id.clone(), message);
+                }
+            }
+        }
+        Ok(done)
+    }
+
+    /// Runs the steps of one phase, and returns whether the replica has changed.
+    async fn run_steps(&mut self, steps: Vec<Step>, goal: &Goal) -> Result<bool, Abort> {
+        let mut done = Vec::new();
+        let steps_at_once = if self.inputs.is_first_build { FIRST_BUILD_STEPS } else { 1 };
+
+        // A foreign key restricts how its tables can be distributed, so that is done first.
+        let first_link = steps.iter().position(|step| step.id.kind == Kind::ForeignKey);
+        let (tables, others) = steps.split_at(first_link.unwrap_or(steps.len()));
+        for steps in tables.chunks(steps_at_once) {
+            done.extend(self.attempt_steps(steps).await?);
+        }
+        if !others.is_empty() {
+            citus::distribute(self.sql, self.inputs, &goal.schema).await?;
+        }
+
+        for steps in others.chunks(steps_at_once) {
+            done.extend(self.attempt_steps(steps).await?);
+        }
+        if done.is_empty() {
+            return Ok(false);
+        }
+        for id in &done {
+            self.describer.note_change(id);
+        }
+
+        let created: Vec<_> =
+            done.iter().filter_map(|id| goal.schema.0.get_key_value(id)).collect();
+        let now = self.describe(&created).await?;
+        self.adopt_side_effects(&done, &now);
+        self.refuse_lost_values(&done, &now, goal)?;
+
+        let has_changed = now != self.replica;
+        self.replica = now;
+        Ok(has_changed)
+    }
+
+    /// Adds to the ledger what the server has created by itself during the steps.
+    fn adopt_side_effects(&mut self, done: &[Id], now: &Schema) {
+        self.ledger.adopt_defaults(self.sources, &self.replica, now);
+        self.ledger.adopt_inherited(&self.replica, now);
+        // A detached partition keeps its parent's foreign keys as its own.
+        for link in done.iter().filter(|id| id.kind == Kind::Parent) {
+            for (id, _) in now.of_kind(&link.parent, Kind::ForeignKey) {
+                if !self.replica.has(id) {
+                    self.ledger.add(id);
+                }
+            }
+        }
+    }
+
+    /// Fails if the steps have dropped an object of the goal that had values. The next pass would
+    /// create it again, but empty.
+    fn refuse_lost_values(&self, done: &[Id], now: &Schema, goal: &Goal) -> Result<(), Abort> {
+        for id in self.replica.ids() {
+            if now.has(id) || !goal.schema.has(id) {
+                continue;
+            }
+            let table = id.top_name();
+            let is_own_view = id.kind == Kind::MaterializedView && !self.ledger.has(id);
+            let had_values = (id.kind.stores_values() || is_own_view)
+                && goal.schema.has_named(table)
+                && !goal.may_replace(table);
+            if had_values && !self.was_dropped_with_ancestor(id, done) {
+                return Err(would_drop(id));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether an unwanted column has disappeared because of a step for an ancestor's column.
+    fn was_dropped_with_ancestor(&self, id: &Id, done: &[Id]) -> bool {
+        let mut ancestors = self.replica.ancestors(&id.parent);
+        ancestors.any(|ancestor| done.contains(&Id::new(ancestor, id.kind, &id.name)))
+            && !self.merged.wanted.has(id)
+    }
+}
