@@ -35,7 +35,10 @@ impl Adopter {
         let mut adopted: FxHashSet<String> = resume.streams.iter().cloned().collect();
         let read = configured.iter().filter(|(_, stream)| adopted.contains(*stream));
         let mut known: FxHashSet<String> = read.map(|(tablet, _)| tablet.clone()).collect();
-        client.entries.iter().for_each(|entry| _ = adopted.remove(&entry.name));
+        // A stream that is not configured was adopted, and has the name of its tablet.
+        for entry in client.entries.iter() {
+            adopted.remove(&entry.name);
+        }
         known.extend(adopted);
         let is_from_beginning = resume.terms.copied_at == HybridTime::MIN;
         Self {
@@ -83,13 +86,11 @@ impl Adopter {
             let at = record.at.map_or(after, OpId::from);
             match &record.record {
                 Some(Record::Split(split)) => {
-                    new.extend(
-                        split
-                            .children
-                            .iter()
-                            .filter(|child| self.known.insert((*child).clone()))
-                            .cloned(),
-                    );
+                    for child in &split.children {
+                        if self.known.insert(child.clone()) {
+                            new.push(child.clone());
+                        }
+                    }
                 }
                 Some(Record::Commit(commit)) => {
                     let is_relevant = || {
@@ -123,9 +124,15 @@ impl Adopter {
             return Vec::new();
         }
         self.next_list_at = Instant::now() + Duration::from_millis(CDC_LIST_EVERY_MS);
-        let mut all = self.client.list().await.map(|listed| listed.all_tablets).unwrap_or_default();
-        all.retain(|tablet| self.known.insert(tablet.clone()));
-        all
+        let Ok(listed) = self.client.list().await else { return Vec::new() };
+
+        let mut new = Vec::new();
+        for tablet in listed.all_tablets {
+            if self.known.insert(tablet.clone()) {
+                new.push(tablet);
+            }
+        }
+        new
     }
 
     /// Checks that a tablet exists. A Commit record may name a child before its parent's Split
@@ -133,20 +140,14 @@ impl Adopter {
     /// name must not create one.
     async fn check_exists(&self, at: OpId, tablet: &String) -> Result<(), SourceError> {
         let errors = self.client.errors();
-        match self
-            .client
-            .find(tablet)
-            .await
-            .map_err(|status| errors.status(&status, "ListTablets"))?
-        {
-            None => Err(errors.unreadable_tablet(at, tablet, "no server lists it")),
-            Some(listed) if listed.all_tablets.is_empty() && !self.is_from_beginning => Err(errors
-                .unreadable_tablet(
-                    at,
-                    tablet,
-                    "the copy may lack its rows because `all_tablets` is empty",
-                )),
-            Some(_) => Ok(()),
+        let found = self.client.find(tablet).await;
+        let Some(listed) = found.map_err(|status| errors.status(&status, "ListTablets"))? else {
+            return Err(errors.unreadable_tablet(at, tablet, "no server lists it"));
+        };
+        if listed.all_tablets.is_empty() && !self.is_from_beginning {
+            let cause = "the copy may lack its rows because `all_tablets` is empty";
+            return Err(errors.unreadable_tablet(at, tablet, cause));
         }
+        Ok(())
     }
 }

@@ -126,14 +126,15 @@ impl TabletClient {
             request.set_timeout(Duration::from_millis(LONG_POLL_MS + CALL_MS));
             complete_response(call(self.server().client, request))
         };
-        let response = match once(message.clone()).await {
-            Err(status)
-                if status.code() != Code::Unimplemented && self.relocate(&status).await? =>
-            {
-                once(message).await
+        let mut response = once(message.clone()).await;
+        if let Err(status) = &response
+            && status.code() != Code::Unimplemented
+        {
+            let is_found = self.relocate(status).await?;
+            if is_found {
+                response = once(message).await;
             }
-            response => response,
-        };
+        }
         response.map(Response::into_inner)
     }
 
@@ -155,8 +156,13 @@ impl TabletClient {
 
     /// Returns the tablet list from a server of the store, preferably the tablet's own.
     pub(super) async fn list(&self) -> Result<pb::ListTabletsResponse, Status> {
-        let own = self.server().list().await.inspect(|listed| self.store_addresses(listed));
-        let Err(status) = own else { return own };
+        let status = match self.server().list().await {
+            Ok(listed) => {
+                self.store_addresses(&listed);
+                return Ok(listed);
+            }
+            Err(status) => status,
+        };
         self.list_all(Search::OwnStore)
             .await
             .into_iter()
@@ -230,7 +236,7 @@ impl TabletClient {
                     Err(_) => unreachable = Some(server.url),
                 }
             }
-            if let Some(url) = unreachable.filter(|_| has_moved) {
+            if has_moved && let Some(url) = unreachable {
                 return Err(Status::unavailable(format!(
                     "the tablet is not on this server, and {url} does not respond"
                 )));
@@ -257,21 +263,34 @@ impl TabletClient {
                 .filter_map(|(url, keys)| CdcServer::new(&url, keys).ok())
                 .collect();
             let responses = join_all(servers.iter().map(CdcServer::list)).await;
-            responses.iter().flatten().for_each(|listed| self.store_addresses(listed));
+            for listed in responses.iter().flatten() {
+                self.store_addresses(listed);
+            }
             lists.extend(servers.into_iter().zip(responses));
         }
         lists
     }
 
+    /// Returns the distinct addresses of a search, in order, each with the TLS keys to use there.
     fn addresses(&self, search: Search) -> Vec<(String, Option<Arc<ClientKeys>>)> {
         let advertised = self.advertised.lock();
-        let own = self.entry.urls.iter().chain(advertised.iter()).map(|url| (url, &self.entry));
-        let others = self.entries.iter().filter(|_| search == Search::AllEntries);
         let mut seen = std::collections::BTreeSet::new();
-        own.chain(others.flat_map(|entry| entry.urls.iter().map(move |url| (url, entry))))
-            .filter(|(url, _)| seen.insert(*url))
-            .map(|(url, entry)| (url.clone(), entry.keys.clone()))
-            .collect()
+        let mut addresses = Vec::new();
+        for url in self.entry.urls.iter().chain(advertised.iter()) {
+            if seen.insert(url) {
+                addresses.push((url.clone(), self.entry.keys.clone()));
+            }
+        }
+        if search == Search::AllEntries {
+            for entry in self.entries.iter() {
+                for url in &entry.urls {
+                    if seen.insert(url) {
+                        addresses.push((url.clone(), entry.keys.clone()));
+                    }
+                }
+            }
+        }
+        addresses
     }
 
     /// Stores the addresses that a server advertises. Without TLS, remote addresses are accepted
@@ -301,7 +320,12 @@ impl PollTimer {
     }
 
     pub(super) fn finish(&mut self, got_response: bool) {
-        self.failing_since = self.failing_since.or(self.sent_at.take()).filter(|_| !got_response);
+        let sent_at = self.sent_at.take();
+        if got_response {
+            self.failing_since = None;
+        } else if self.failing_since.is_none() {
+            self.failing_since = sent_at;
+        }
     }
 
     /// Returns how long the stream has waited, if that is long enough to report.

@@ -82,7 +82,8 @@ async fn fetch_page(
     let response = get_rows(client, request)
         .await
         .map_err(|status| client.errors().status(&status, "GetRows"))?;
-    client.check_history("GetRows", &response.history).map(|()| response)
+    client.check_history("GetRows", &response.history)?;
+    Ok(response)
 }
 
 impl CdcSnapshot {
@@ -93,9 +94,9 @@ impl CdcSnapshot {
         let mut listed = fetch_page(&client, request(&client, time, "")).await?.schemas;
         listed.sort_by_key(|schema| schema.version);
         let mut schemas: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        listed
-            .into_iter()
-            .for_each(|schema| schemas.entry(schema.table.clone()).or_default().push(schema));
+        for schema in listed {
+            schemas.entry(schema.table.clone()).or_default().push(schema);
+        }
         let published =
             schemas.keys().map(|name| PublishedTable { name: name.clone(), ..Default::default() });
         let tables =
@@ -127,12 +128,8 @@ impl SourceSnapshot for CdcSnapshot {
         let mut tables = AnnouncedTables::new(catalog, self.client.entry.key_format);
         let mut older = Vec::new();
         for schema in self.schemas.get(table).cloned().unwrap_or_default() {
-            older.push(
-                tables
-                    .register(schema)
-                    .await
-                    .map_err(|error| errors.reject("GetRows", error, None))?,
-            );
+            let registered = tables.register(schema).await;
+            older.push(registered.map_err(|error| errors.reject("GetRows", error, None))?);
         }
         let newest = older
             .pop()

@@ -88,8 +88,7 @@ impl CdcDecoder {
             let at = op_id("records.at", record.at)
                 .map_err(|error| errors.record(batch.upto, error.into(), None))?;
             let reject = |error| errors.record(at, error, None);
-            self.check_position(after, batch.upto, at)
-                .map_err(|error| reject(RecordError::Violation("order", error)))?;
+            self.check_position(after, batch.upto, at).map_err(reject)?;
             batch.upto = at;
             let record = match record.record {
                 Some(PbRecord::Schema(schema)) => {
@@ -133,20 +132,21 @@ impl CdcDecoder {
         Ok(batch)
     }
 
-    fn check_position(&self, after: OpId, last: OpId, at: OpId) -> Result<(), String> {
-        if at <= after {
-            return Err(format!("the record is not after the requested position {after}"));
-        }
-        if at == last {
-            return Err("two records have this position".to_owned());
-        }
-        if at < last {
-            return Err(format!("the position moves backward from {last}"));
-        }
-        if self.has_ended {
-            return Err("the record follows a Split record, which ends a stream".to_owned());
-        }
-        Ok(())
+    /// Checks that a record at `at` may follow the one at `last`, in the response to a request for
+    /// the records after `after`.
+    fn check_position(&self, after: OpId, last: OpId, at: OpId) -> Result<(), RecordError> {
+        let message = if at <= after {
+            format!("the record is not after the requested position {after}")
+        } else if at == last {
+            "two records have this position".to_owned()
+        } else if at < last {
+            format!("the position moves backward from {last}")
+        } else if self.has_ended {
+            "the record follows a Split record, which ends a stream".to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(RecordError::Violation("order", message))
     }
 
     fn check_time(&self, time: HybridTime) -> Result<(), RecordError> {

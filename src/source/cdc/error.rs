@@ -74,13 +74,12 @@ impl ServiceErrors {
                 )
             }
         };
-        let remedies = of.map_or_else(String::new, |transaction| {
-            format!(", {}", dispute_remedies(&self.name, transaction))
-        });
+
         let problem =
             Problem::from(format!("{} {what}; the response was discarded", self.subject()));
-        let problem = of.into_iter().fold(problem, Problem::with_transaction);
-        SourceError::Stop(problem.with_remedy(format!("{remedy}{remedies}")))
+        let Some(transaction) = of else { return SourceError::Stop(problem.with_remedy(remedy)) };
+        let remedy = format!("{remedy}, {}", dispute_remedies(&self.name, transaction));
+        SourceError::Stop(problem.with_transaction(transaction).with_remedy(remedy))
     }
 
     /// A response belongs to a history that lacks records which the replica has.
@@ -179,12 +178,14 @@ impl ServiceErrors {
                     "stream {name}: the CDC service at {url} does not respond to {call} ({})",
                     describe(status)
                 );
-                SourceError::Retry(match is_certificate_error(status) {
-                    true => Problem::new(Kind::SourceCertificate, message).with_remedy(
+                let problem = if is_certificate_error(status) {
+                    Problem::new(Kind::SourceCertificate, message).with_remedy(
                         "check `tls.ca`, and that the server's certificate matches the URL's host",
-                    ),
-                    false => Problem::new(Kind::SourceUnavailable, message),
-                })
+                    )
+                } else {
+                    Problem::new(Kind::SourceUnavailable, message)
+                };
+                SourceError::Retry(problem)
             }
         }
     }

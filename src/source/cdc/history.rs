@@ -12,6 +12,20 @@ pub(super) struct Identity {
     pub(super) history: String,
 }
 
+/// Why a stream cannot follow a history. Each message continues a sentence that names the service.
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum HistoryError {
+    #[error(
+        "reported a history name of {bytes} bytes, which exceeds the limit of {CDC_NAME_BYTES_MAX}"
+    )]
+    NameTooLong { bytes: usize },
+    #[error(
+        "has a different history{}: {reported:?}, but the replica has read {read:?} up to {stored}",
+        .shared.map(|shared| format!(" after {shared}")).unwrap_or_default()
+    )]
+    Diverged { reported: String, read: String, shared: Option<OpId>, stored: OpId },
+}
+
 impl Identity {
     pub(super) fn parse(text: &str) -> Self {
         let (reader, history) = text.split_once(' ').unwrap_or((text, ""));
@@ -28,24 +42,20 @@ impl Identity {
         history: &str,
         shared: Option<OpId>,
         stored: OpId,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, HistoryError> {
         if history == self.history {
             return Ok(false);
         }
         if history.len() > CDC_NAME_BYTES_MAX {
-            return Err(format!(
-                "reported a history name of {} bytes, which exceeds the limit of \
-                 {CDC_NAME_BYTES_MAX}",
-                history.len()
-            ));
+            return Err(HistoryError::NameTooLong { bytes: history.len() });
         }
         if !self.history.is_empty() && shared.is_none_or(|shared| shared < stored) {
-            let shares = shared.map_or_else(String::new, |shared| format!(" after {shared}"));
-            return Err(format!(
-                "has a different history{shares}: {history:?}, but the replica has read {:?} up to \
-                 {stored}",
-                self.history
-            ));
+            return Err(HistoryError::Diverged {
+                reported: history.to_owned(),
+                read: self.history.clone(),
+                shared,
+                stored,
+            });
         }
         history.clone_into(&mut self.history);
         Ok(true)

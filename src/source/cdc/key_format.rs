@@ -9,8 +9,8 @@ pub enum KeyFormat {
     /// It stores each key beside its row, as the built-in store does.
     #[default]
     AsSent,
-    /// It searches the table's key columns, as PostgreSQL does. A key must list them in the table's order, and a table
-    /// without any gets a column for the service's key.
+    /// It searches the table's key columns, as PostgreSQL does. A key must list them in the table's
+    /// order, and a table without any gets a column for the service's key.
     Columns,
 }
 
@@ -19,7 +19,8 @@ pub(super) fn added_column() -> Column {
     Column { name: "untorn_key".to_owned(), type_name: "text".to_owned(), key: true }
 }
 
-/// Returns the value of [`added_column`]. Percent-encoding keeps distinct keys distinct, whatever bytes they have.
+/// Returns the value of [`added_column`]. Percent-encoding keeps distinct keys distinct, whatever
+/// bytes they have.
 pub(super) fn added_value(key: &[Bytes]) -> Bytes {
     let mut text = Vec::new();
     for (index, part) in key.iter().enumerate() {

@@ -60,13 +60,13 @@ impl Stream for CdcStream {
         if let Some(error) = &self.error {
             return Err(error.clone());
         }
-        let task_exited =
-            || Err(SourceError::Retry("the task that polls the CDC service has exited".into()));
-        self.events
-            .recv()
-            .await
-            .unwrap_or_else(task_exited)
-            .inspect_err(|error| self.error = Some(error.clone()))
+        let error = match self.events.recv().await {
+            Some(Ok(event)) => return Ok(event),
+            Some(Err(error)) => error,
+            None => SourceError::Retry("the task that polls the CDC service has exited".into()),
+        };
+        self.error = Some(error.clone());
+        Err(error)
     }
 
     fn acknowledge(&mut self, upto: OpId) {
@@ -98,7 +98,9 @@ impl Poller {
         self.poll_timer.lock().start();
         let task = async move {
             tokio::select! {
-                Err(error) = self.run(channels) => drop(sender.send(Err(error)).await),
+                Err(error) = self.run(channels) => {
+                    sender.send(Err(error)).await.ok();
+                }
                 () = sender.closed() => {}
             }
         };
@@ -112,22 +114,28 @@ impl Poller {
             // Wait for capacity before polling, so that at most one batch is prefetched.
             drop(channels.events.reserve().await);
             let started_at = Instant::now();
-            let Some(batch) = self.next(&channels, std::mem::take(&mut need_schemas)).await? else {
+            let Some(batch) = self.next(&channels, need_schemas).await? else {
                 channels.send(StreamEvent::Notice(Notice::RowsChanged)).await;
                 return Ok(());
             };
-            let is_idle = std::mem::replace(&mut self.resume.after, batch.upto) == batch.upto;
+            need_schemas = false;
+
+            let is_idle = batch.upto == self.resume.after;
+            self.resume.after = batch.upto;
             channels.send(StreamEvent::Batch(batch)).await;
             if is_idle {
                 // If the service long-polled as requested, this time has already passed.
                 tokio::time::sleep_until(started_at + Duration::from_millis(pause)).await;
-            }
-            pause = if is_idle {
-                (pause * 2).min(EMPTY_POLL_PAUSE_MS_MAX)
+                pause = (pause * 2).min(EMPTY_POLL_PAUSE_MS_MAX);
             } else {
-                EMPTY_POLL_PAUSE_MS
-            };
+                pause = EMPTY_POLL_PAUSE_MS;
+            }
         }
+        self.acknowledge_end(&mut channels).await
+    }
+
+    /// Waits until the consumer has acknowledged the end of the stream, and tells the service.
+    async fn acknowledge_end(&self, channels: &mut Channels) -> Result<(), SourceError> {
         let end = self.resume.after;
         if channels.acknowledge.wait_for(|upto| *upto >= Some(end)).await.is_ok() {
             // A tablet that no longer exists needs no acknowledgment.
@@ -173,7 +181,8 @@ impl Poller {
             _ => false,
         };
         if response.records.iter().any(requests_recopy) {
-            return super::copy::check_serves_copies(&self.client).await.map(|()| None);
+            super::copy::check_serves_copies(&self.client).await?;
+            return Ok(None);
         }
         if self.is_older_than_the_copy(&response) {
             return Err(self.client.errors().not_copied());
@@ -249,6 +258,7 @@ impl Poller {
         match followed {
             Ok(has_changed) => Ok(has_changed.then(|| self.client.identity.lock().to_string())),
             Err(cause) => {
+                let cause = cause.to_string();
                 let error = self.client.errors().history_mismatch(&cause);
                 // The next attempt uses another server, which may have the right history.
                 self.client.relocate(&Status::data_loss(cause)).await.ok();
@@ -278,14 +288,16 @@ impl Poller {
             let ahead = self.poll(self.request(after)).await?;
             self.client.check_history("GetCdcRecords", &ahead.history)?;
             let upto = ahead.upto.map_or(after, OpId::from);
-            let mut is_done = std::mem::replace(&mut after, upto) >= upto;
+            let mut is_done = upto <= after;
+            after = upto;
             for record in ahead.records {
                 match record.record {
                     Some(Record::Commit(later)) => {
-                        let earlier = commits
-                            .iter_mut()
-                            .filter(|commit| commit.transaction == later.transaction);
-                        earlier.for_each(|commit| commit.clone_from(&later));
+                        for commit in &mut commits {
+                            if commit.transaction == later.transaction {
+                                commit.clone_from(&later);
+                            }
+                        }
                     }
                     Some(Record::SafeTime(safe)) => is_done |= now > 0 && safe.hybrid_time >= now,
                     _ => {}

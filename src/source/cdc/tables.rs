@@ -93,8 +93,8 @@ impl AnnouncedTables {
 }
 
 impl KnownTable {
-    /// Converts a row to the catalog's schema version. Also returns its key, and the old key from which
-    /// its unchanged columns are filled.
+    /// Converts a row to the catalog's schema version. Also returns its key, and the old key from
+    /// which its unchanged columns are filled.
     pub(super) fn row(
         &self,
         key: &[Bytes],
@@ -156,8 +156,8 @@ impl KnownTable {
                 row.values[index] = text.clone();
             } else if row.values[index] != *text {
                 return Err(violation(format!(
-                    "the key {:?} of table {:?} does not list its columns in the order of the Schema record, \
-                     which a PostgreSQL replica requires",
+                    "the key {:?} of table {:?} does not list its columns in the order of the \
+                     Schema record, which a PostgreSQL replica requires",
                     key_of(key),
                     self.name
                 )));
@@ -199,13 +199,19 @@ impl KnownVersion {
         if self.keys.iter().zip(key).all(|(index, text)| row.values[*index] == *text) {
             return true;
         }
-        let mut texts: Vec<&Bytes> = key.iter().collect();
-        let mut sent =
-            self.keys.iter().filter(|index| !row.unchanged_columns.contains(&(**index as u32)));
-        sent.all(|index| {
-            let found = texts.iter().position(|text| **text == row.values[*index]);
-            found.map(|found| texts.swap_remove(found)).is_some()
-        })
+
+        // Each key column that was sent must match a different part of the key.
+        let mut unmatched: Vec<&Bytes> = key.iter().collect();
+        for &index in &self.keys {
+            if row.unchanged_columns.contains(&(index as u32)) {
+                continue;
+            }
+            let Some(found) = unmatched.iter().position(|text| **text == row.values[index]) else {
+                return false;
+            };
+            unmatched.swap_remove(found);
+        }
+        true
     }
 }
 
