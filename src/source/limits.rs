@@ -135,10 +135,11 @@ pub const VISIBILITY_POLL: Duration = Duration::from_millis(10);
 /// The whole wait if the source cannot commit without untorn as a synchronous standby.
 pub const VISIBILITY_WAIT_AS_STANDBY: Duration = Duration::from_millis(100);
 
-/// How long a copy first waits for the open transactions that have written to its table. Then the other
-/// tables are copied, and those transactions are reported.
+/// How long a copy first waits for the open transactions that have written to its table. Then the
+/// other tables are copied, and those transactions are reported.
 pub const WRITERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The first and the longest pause between its checks. Each one briefly locks the server's lock table.
+/// The first and the longest pause between its checks. Each one briefly locks the server's lock
+/// table.
 pub const WRITERS_POLL: (Duration, Duration) =
     (Duration::from_millis(5), Duration::from_millis(500));
 /// The copy of a smaller table starts again after it has given way, which costs less than resuming.
@@ -146,14 +147,16 @@ pub const RESUMED_COPY_BYTES_MIN: u64 = 1 << 20;
 /// How long a read whose session has ended waits to learn whether it has given way.
 pub const GUARD_REPORT_WAIT: Duration = Duration::from_millis(300);
 
-/// How much of a transaction is buffered to find its notes before its rows are decoded. A larger one that changes
-/// a table needs a reading of the publication.
+/// How much of a transaction is buffered to find its notes before its rows are decoded. A larger
+/// one that changes a table needs a reading of the publication.
 pub const READ_AHEAD_BYTES: usize = 16 << 20;
 
-/// For more objects, the publication's queries are planned again. A plan for a few could take quadratic time.
+/// For more objects, the publication's queries are planned again. A plan for a few could take
+/// quadratic time.
 pub const CACHED_PLAN_OBJECTS_MAX: usize = 100;
 
-/// How long the slot of a switchover waits for any one transaction. The application cannot write meanwhile.
+/// How long the slot of a switchover waits for any one transaction. The application cannot write
+/// meanwhile.
 pub const STARTING_POINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often the replica's standby is checked while a position waits for it.
@@ -162,8 +165,10 @@ pub const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a position waits for that standby before the status warns.
 pub const STANDBY_WARNING_AFTER: Duration = Duration::from_secs(5);
 
-/// How long it waits at most. That covers a restart. A standby that is gone must not fill the sources' disks.
+/// How long it waits at most. That covers a restart. A standby that is gone must not fill the
+/// sources' disks.
 pub const STANDBY_WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// The text of the small tables that are read together. Compressed values can far exceed their size on disk.
+/// The text of the small tables that are read together. Compressed values can far exceed their size
+/// on disk.
 pub const SMALL_TABLES_TEXT_BYTES_MAX: u64 = 8 << 20;

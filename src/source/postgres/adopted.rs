@@ -1,12 +1,14 @@
 //! Begins replication into a replica that has the source's rows already.
 //!
-//! Only the creation of the slot needs a moment in which nothing is written. The transaction log is created
-//! afterward, from a source that stands still at that slot's start, and whose tables are empty.
+//! Only the creation of the slot needs a moment in which nothing is written. The transaction log is
+//! created afterward, from a source that stands still at that slot's start, and whose tables are
+//! empty.
 
 use super::PostgresSource;
+use super::server::growing_timeout::GrowingTimeout;
 use super::server::session::SourceSessions;
-use super::server::slot::{self, GrowingTimeout, SlotWithSnapshot};
-use super::tables::relation::{self, PublishedRelation};
+use super::server::slot::{self, SlotWithSnapshot};
+use super::tables::published::{self, PublishedRelation};
 use super::tables::snapshot::current_snapshot;
 use crate::limits::STARTING_POINT_TIMEOUT;
 use async_trait::async_trait;
@@ -36,15 +38,16 @@ impl StartingPoint {
     pub async fn rehearse(source: &PostgresSource) -> Result<(), SourceError> {
         let mut session = source.target.replication(STARTING_POINT_TIMEOUT).await?;
         let name = format!("untorn_rehearsal_{}", SmallRng::from_os_rng().next_u64());
-        for command in [
-            format!(
-                "CREATE_REPLICATION_SLOT {name} TEMPORARY LOGICAL pgoutput (SNAPSHOT 'nothing')"
-            ),
-            format!("DROP_REPLICATION_SLOT {name}"),
-        ] {
+        let create = format!(
+            "CREATE_REPLICATION_SLOT {name} TEMPORARY LOGICAL pgoutput (SNAPSHOT 'nothing')"
+        );
+        let drop = format!("DROP_REPLICATION_SLOT {name}");
+        for command in [create, drop] {
             session.command(&command).await.map_err(|mut failure| {
                 if failure.is_lock_conflict() {
-                    failure.message = "a new slot would wait for an open or prepared transaction of this server; end it".to_owned();
+                    failure.message = "a new slot would wait for an open or prepared transaction \
+                        of this server; end it"
+                        .to_owned();
                 }
                 source.source_error(&failure)
             })?;
@@ -52,7 +55,7 @@ impl StartingPoint {
         Ok(())
     }
 
-    /// Replaces an inactive slot of the same name.
+    /// Creates the slot, which replaces an inactive slot of the same name.
     pub async fn create(source: Arc<PostgresSource>) -> Result<Self, SourceError> {
         let slot = slot::create(
             &source.target,
@@ -74,11 +77,11 @@ impl StartingPoint {
         let Self { source, slot: SlotWithSnapshot { start, identity, snapshot: mut sql } } = self;
         let to_error = |failure| source.source_error(&failure);
         let label = source.target.label();
-        let mut relations = relation::published_among(&sql, &source.options.publication, None)
+        let mut relations = published::list_among(&sql, &source.options.publication, None)
             .await
             .map_err(to_error)?;
-        relation::retain_replicated(&mut relations, &source.options.tables)
-            .map_err(|clash| super::error::fatal(&label, clash))?;
+        published::retain_replicated(&mut relations, &source.options.tables)
+            .map_err(|clash| super::error::fatal(&label, clash.to_string()))?;
         relations.retain(|table| adopted.contains(&table.name));
         relations.sort_by(|one, other| one.name.cmp(&other.name));
         let start = OpId::end_of_term(start);
@@ -104,6 +107,7 @@ impl StartingPoint {
     }
 }
 
+/// A source that stays at its slot's start, and never sends a change.
 struct StillSource {
     name: String,
     start: OpId,
@@ -164,6 +168,7 @@ impl Stream for StillStream {
     }
 }
 
+/// A snapshot with the adopted tables but none of their rows, which the replica has already.
 struct EmptySnapshot {
     start: OpId,
     visible_xids: XidSnapshot,

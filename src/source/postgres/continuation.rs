@@ -94,6 +94,19 @@ impl PostgresSource {
                 start: None,
             });
         }
+        self.check_upgraded(sql, server, identity, logged, resume).await
+    }
+
+    /// Checks that a server with another system identifier is the `logged` one after `pg_upgrade`.
+    async fn check_upgraded(
+        &self,
+        sql: &mut Sql,
+        server: &ServerInfo,
+        identity: &ServerIdentity,
+        logged: ServerIdentity,
+        resume: &Resume,
+    ) -> Result<Continuation, SourceError> {
+        let to_error = |failure: Failure| self.source_error(&failure);
         let last_read = self.server_tracker.last_read(&logged);
         let evidence = Evidence {
             has_read_old_server: last_read.is_some(),
@@ -112,12 +125,8 @@ impl PostgresSource {
             evidence,
         ) {
             self.server_tracker.require_confirmation(&identity.system);
-            return Err(stop(error.problem(
-                identity,
-                &logged,
-                self.target.name(),
-                &self.options.slot,
-            )));
+            let problem = error.problem(identity, &logged, self.target.name(), &self.options.slot);
+            return Err(SourceError::Stop(problem.at(&self.target.label())));
         }
         self.server_tracker.accept(&identity.system);
         tracing::info!(
@@ -127,14 +136,10 @@ impl PostgresSource {
             before = %logged,
             "the server was upgraded; the stream continues"
         );
+
+        // `pg_upgrade` has moved the slot to a position in the new cluster's WAL.
         let start = server.slot.as_ref().map(|slot| OpId::end_of_term(slot.confirmed));
-        Ok(Continuation {
-            encoded_identity: ServerIdentity {
-                xmin: upgrade_history.upgraded_at,
-                ..identity.clone()
-            }
-            .encode(),
-            start,
-        })
+        let upgraded = ServerIdentity { xmin: upgrade_history.upgraded_at, ..identity.clone() };
+        Ok(Continuation { encoded_identity: upgraded.encode(), start })
     }
 }

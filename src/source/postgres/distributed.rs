@@ -3,7 +3,7 @@
 use super::server::citus;
 use super::source::{PostgresSource, SourceOptions};
 use super::stream::citus::CitusStream;
-use super::tables::relation::PublishedRelation;
+use super::tables::published::PublishedRelation;
 use untorn_api::source::{Catalog, SourceError};
 use untorn_core::problem::Kind;
 use untorn_pg_client::Sql;

@@ -61,9 +61,9 @@ impl PostgresSource {
                 && slot.positions.contains(&found.confirmed)
                 && ServerIdentity::parse(&slot.identity).system == here.system
         });
-        Ok(index.map_or(SlotOwner::Unknown { is_active }, |index| SlotOwner::Logged {
-            index,
-            is_active,
-        }))
+        match index {
+            Some(index) => Ok(SlotOwner::Logged { index, is_active }),
+            None => Ok(SlotOwner::Unknown { is_active }),
+        }
     }
 }

@@ -42,7 +42,8 @@ impl PostgresSource {
         let stored = self.reports.timeline().read.clone();
         let Poll { result, seen, after } = self
             .query_within(self.reading_timeout.current(), is_followed, async |sql| {
-                // A large catalog, a busy server or a distant one needs longer at the next attempt, if this one is cut off.
+                // A large catalog, a busy server or a distant one needs longer at the next attempt,
+                // if this one is cut off.
                 self.reading_timeout.grow();
                 let read = self.publication_watch.read(
                     sql,
@@ -62,7 +63,7 @@ impl PostgresSource {
             PublicationError::Missing => {
                 SourceError::Retry(inspect::no_publication(&label, publication))
             }
-            PublicationError::NameClash(clash) => fatal(&label, clash),
+            PublicationError::NameClash(clash) => fatal(&label, clash.to_string()),
         })?;
         Ok(Polled { publication, server: server.into_inner(), seen, after })
     }

@@ -1,7 +1,8 @@
-//! `replica.standby`: confirms a position to a source only once the replica's standby has flushed it.
+//! `replica.standby`: confirms a position to a source only once the replica's standby has flushed
+//! it.
 //!
-//! The rows, the transaction log and the staged rows are in one WAL. A standby that takes over therefore has an
-//! older state that is consistent, and the sources can send the rest again.
+//! The rows, the transaction log and the staged rows are in one WAL. A standby that takes over
+//! therefore has an older state that is consistent, and the sources can send the rest again.
 
 use super::stream::connection::Positions;
 use crate::limits::{STANDBY_POLL_INTERVAL, STANDBY_WAIT_MAX, STANDBY_WARNING_AFTER};
@@ -12,13 +13,9 @@ use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_pg_client::{Failure, Sql, Target};
 
 /// A slot shows its standby's position to every role, and also while that is disconnected.
-const POSITIONS: &str = "
-    SELECT pg_catalog.pg_current_wal_flush_lsn()::text AS own, coalesce(
-        (SELECT restart_lsn FROM pg_catalog.pg_replication_slots WHERE slot_name = $1::text AND slot_type = 'physical'),
-        (SELECT pg_catalog.min(flush_lsn) FROM pg_catalog.pg_stat_replication WHERE application_name = $1))::text AS standby,
-        EXISTS (SELECT FROM pg_catalog.pg_stat_replication WHERE application_name = $1 AND state IS NULL) AS is_hidden";
+const POSITIONS: &str = include_str!("replica_standby.sql");
 
-/// All sources share it.
+/// Tracks how far the replica's standby has flushed its WAL. All sources share one instance.
 pub struct ReplicaStandby {
     replica: Target,
     name: String,
@@ -61,7 +58,8 @@ impl ReplicaStandby {
         let cause = match reading {
             Reading { standby: Some(_), .. } => "is behind".to_owned(),
             Reading { is_hidden: true, .. } => format!(
-                "is hidden from untorn (name its slot instead, or run: GRANT pg_read_all_stats TO {};)",
+                "is hidden from untorn (name its slot instead, or run: GRANT pg_read_all_stats TO \
+                 {};)",
                 untorn_pg_client::quote(self.replica.user())
             ),
             Reading { .. } => "is not connected".to_owned(),
@@ -74,7 +72,8 @@ impl ReplicaStandby {
 
     /// Releases a connection's positions, for as long as it is polled.
     pub(super) async fn release(&self, positions: &Positions) -> Infallible {
-        // A source's position, and the end of the replica's WAL after that position had become durable.
+        // A source's position, and the end of the replica's WAL after that position had become
+        // durable.
         let mut awaited = None;
         loop {
             sleep(STANDBY_POLL_INTERVAL).await;

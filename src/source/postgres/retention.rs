@@ -29,7 +29,8 @@ pub enum DropOutcome {
 const READER_EXIT_WAIT: Duration = Duration::from_millis(2);
 
 impl PostgresSource {
-    /// Drops the event triggers that write notes, if any. They do no harm, so a failure is only logged.
+    /// Drops the event triggers that write notes, if any. They do no harm, so a failure is only
+    /// logged.
     pub async fn drop_event_triggers(&self) {
         let dropped = async {
             let mut sql = self.target.sql().await?;
@@ -142,18 +143,13 @@ impl PostgresSource {
     /// Returns what the slot retains. Returns `None` before the slot exists and once it is lost,
     /// which stops the stream.
     pub(super) async fn slot_retention(&self) -> Result<Option<Retention>, SourceError> {
-        let query =
-            "SELECT greatest(pg_catalog.pg_wal_lsn_diff(pg_catalog.pg_current_wal_lsn(), s.restart_lsn), 0)::int8,
-                    s.safe_wal_size, s.wal_status,
-                    COALESCE((SELECT EXTRACT(EPOCH FROM now() - min(p.prepared)) FROM pg_catalog.pg_prepared_xacts p
-                              WHERE p.database = pg_catalog.current_database()), 0)::float8
-             FROM pg_catalog.pg_replication_slots s WHERE s.slot_name = $1 AND s.wal_status <> 'lost'";
+        let query = include_str!("retention.sql");
         let name = self.options.slot.clone();
         let rows = self.query(async |sql| sql.query(query, &[&name]).await).await?;
         let to_retention = |row: &tokio_postgres::Row| {
-            let retained: Option<i64> = row.get(0);
-            let safe: Option<i64> = row.get(1);
-            let status: &str = row.get(2);
+            let retained: Option<i64> = row.get("retained");
+            let safe: Option<i64> = row.get("safe_wal_size");
+            let status: &str = row.get("wal_status");
             // A slot that exceeds its limit survives only until the server's next checkpoint.
             let is_unreserved = status == "unreserved";
             Retention {
@@ -163,7 +159,7 @@ impl PostgresSource {
                 } else {
                     safe.map(|bytes| u64::try_from(bytes).unwrap_or_default())
                 },
-                prepared_oldest_seconds: row.get(3),
+                prepared_oldest_seconds: row.get("prepared_seconds"),
             }
         };
         Ok(rows.first().map(to_retention))

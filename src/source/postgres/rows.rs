@@ -4,7 +4,7 @@ use super::source::PostgresSource;
 use crate::postgres::error::{SourceFailure, fatal};
 use crate::postgres::server::session::SourceSessions;
 use crate::postgres::tables::copy::TableReader;
-use crate::postgres::tables::relation::{self, PublishedRelation};
+use crate::postgres::tables::published::{self, PublishedRelation};
 use async_trait::async_trait;
 use std::sync::Arc;
 use untorn_api::source::{Catalog, CopyReader, SourceError};
@@ -31,13 +31,9 @@ impl Catalog for UnloggedCatalog {
 /// or object name that no longer exists is invalid input for its type and would raise an error, so
 /// such columns are compared as text.
 async fn comparable(sql: &mut Sql, table: u32, columns: &[&str]) -> Result<Vec<String>, Failure> {
-    let query = "SELECT a.attname::text FROM pg_catalog.pg_attribute a
-         JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
-         JOIN pg_catalog.pg_type b ON b.oid = CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.oid END
-         WHERE a.attrelid = $1 AND a.attnum > 0
-           AND (b.oid >= 16384 AND (b.typtype <> 'b' OR b.typcategory = 'A') OR b.typname ~ '^_?reg' AND b.oid < 16384)";
+    let query = include_str!("compared_as_text.sql");
     let rows = sql.query(query, &[&table]).await?;
-    let text_columns: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
+    let text_columns: Vec<&str> = rows.iter().map(|row| row.get("attname")).collect();
     let column = |name: &&str| {
         quote(name) + if text_columns.contains(name) { "::pg_catalog.text" } else { "" }
     };
@@ -48,7 +44,7 @@ impl PostgresSource {
     /// Returns the replica's names for the replicated tables.
     pub(super) async fn published_names(&self) -> Result<Vec<String>, SourceError> {
         let publication = self.options.publication.clone();
-        let tables = self.query(async |sql| relation::published(sql, &publication).await).await?;
+        let tables = self.query(async |sql| published::list(sql, &publication).await).await?;
         Ok(tables.iter().filter_map(|table| self.name_of(table)).collect())
     }
 
@@ -56,14 +52,14 @@ impl PostgresSource {
     pub(super) async fn schemas(&self, sql: &mut Sql) -> Result<Vec<TableSchema>, SourceError> {
         let label = self.target.label();
         let catalog = self.renaming_catalog(Arc::new(UnloggedCatalog));
-        let tables = relation::published(sql, &self.options.publication)
+        let tables = published::list(sql, &self.options.publication)
             .await
             .map_err(|failure| failure.to_source_error(&label))?;
         let mut schemas = Vec::new();
         for table in tables {
             if self.name_of(&table).is_some() {
-                schemas
-                    .push(table.relation.layout(sql, &label, catalog.as_ref(), None).await?.schema);
+                let layout = table.relation.layout(sql, &label, catalog.as_ref(), None).await?;
+                schemas.push(layout.schema);
             }
         }
         Ok(schemas)
@@ -82,8 +78,7 @@ impl PostgresSource {
     ) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
         let to_error = |failure: Failure| failure.to_source_error(&self.target.label());
         let mut sql = self.target.session().await?;
-        let found =
-            relation::published_as(&sql, &self.options.publication, &self.options.tables, table);
+        let found = published::find(&sql, &self.options.publication, &self.options.tables, table);
         let Some(mut found) = found.await.map_err(to_error)? else { return Ok(None) };
         if let Some(keys) = keys {
             let columns = found.relation.columns.iter().filter(|column| column.key);
@@ -91,15 +86,13 @@ impl PostgresSource {
             settings::add_operator_schemas(&mut sql, &found.relation.quoted(), &columns)
                 .await
                 .map_err(to_error)?;
-            let key_filter = key_condition(
-                &comparable(&mut sql, found.relation.id, &columns).await.map_err(to_error)?,
-                keys,
-            );
-            found.filter = Some(
-                found
-                    .filter
-                    .map_or(key_filter.clone(), |filter| format!("({filter}) AND {key_filter}")),
-            );
+            let expressions =
+                comparable(&mut sql, found.relation.id, &columns).await.map_err(to_error)?;
+            let key_filter = key_condition(&expressions, keys);
+            found.filter = match found.filter {
+                Some(filter) => Some(format!("({filter}) AND {key_filter}")),
+                None => Some(key_filter),
+            };
         }
         let catalog = self.renaming_catalog(Arc::new(UnloggedCatalog));
         let mut guard = None;
@@ -115,7 +108,8 @@ impl PostgresSource {
     /// Returns the XID of the cluster's oldest open transaction, including prepared ones, and the
     /// next XID.
     pub(super) async fn open_xid_range(&self) -> Result<(u64, u64), SourceError> {
-        let query = "SELECT pg_catalog.pg_snapshot_xmin(s)::text || ' ' || pg_catalog.pg_snapshot_xmax(s)::text
+        let query = "SELECT pg_catalog.pg_snapshot_xmin(s)::text
+            || ' ' || pg_catalog.pg_snapshot_xmax(s)::text
              FROM pg_catalog.pg_current_snapshot() s";
         let text = self.query(async |sql| sql.text(query).await).await?.unwrap_or_default();
         let xids = text

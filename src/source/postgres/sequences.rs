@@ -1,8 +1,8 @@
 //! Reads the values of a server's sequences.
 //!
-//! They are read as relations. `pg_sequence_last_value` is ten times as fast, but it returns NULL after a
-//! RESTART, and its lock conflicts with that of `ALTER SEQUENCE`. So it is tried only while the database has no
-//! clients, as in the pause of a switchover.
+//! They are read as relations. `pg_sequence_last_value` is ten times as fast, but it returns NULL
+//! after a RESTART, and its lock conflicts with that of `ALTER SEQUENCE`. So it is tried only while
+//! the database has no clients, as in the pause of a switchover.
 
 use super::PostgresSource;
 use crate::limits::{SEQUENCE_LISTINGS_MAX, SEQUENCES_AT_ONCE, SEQUENCES_PER_UNION};
@@ -17,12 +17,12 @@ use untorn_pg_client::{Failure, Sql, quote};
 const LIST: &str = "
     SELECT c.oid, nspname::text, relname::text, seqincrement,
         coalesce(pg_catalog.has_sequence_privilege(c.oid, 'SELECT')
-            AND pg_catalog.has_schema_privilege(n.oid, 'USAGE'), false)
+            AND pg_catalog.has_schema_privilege(n.oid, 'USAGE'), false) AS is_readable
     FROM pg_catalog.pg_sequence JOIN pg_catalog.pg_class c ON c.oid = seqrelid
     JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
     WHERE seqrelid > $1 AND relpersistence <> 't' ORDER BY seqrelid";
 
-struct Listed {
+struct Sequence {
     oid: u32,
     schema: String,
     name: String,
@@ -31,6 +31,8 @@ struct Listed {
 }
 
 impl PostgresSource {
+    /// Reads all sequences in batches, in the order of their OIDs. If one has been dropped or
+    /// renamed meanwhile, those that have not been read yet are listed again.
     pub(super) async fn read_sequences(&self) -> Result<Vec<SequenceValue>, SourceError> {
         let mut values = Vec::new();
         let mut after = 0;
@@ -38,19 +40,20 @@ impl PostgresSource {
         'list: loop {
             let listed = self.query_followed(async |sql| list(sql, after).await).await?;
             listings += 1;
-            let is_deserted =
+            let has_no_clients =
                 listed.len() > SEQUENCES_AT_ONCE && self.other_clients().await?.is_empty();
             // Discovery uses the same session, and gets its turn between the batches.
             for batch in listed.chunks(SEQUENCES_AT_ONCE) {
                 let read =
-                    self.query_followed(async |sql| match read(sql, batch, is_deserted).await {
+                    self.query_followed(async |sql| match read(sql, batch, has_no_clients).await {
                         Err(failure) if is_gone(&failure) && listings < SEQUENCE_LISTINGS_MAX => {
                             Ok(None)
                         }
                         result => result.map(Some),
                     });
                 let Some(read) = read.await? else { continue 'list };
-                for (Listed { oid, schema, name, is_readable, .. }, last) in batch.iter().zip(read)
+                for (Sequence { oid, schema, name, is_readable, .. }, last) in
+                    batch.iter().zip(read)
                 {
                     let renamed = self.options.tables.name_of(schema, name);
                     let name = renamed.unwrap_or_else(|| table_name(schema, name));
@@ -69,29 +72,30 @@ fn is_gone(failure: &Failure) -> bool {
         .contains(&SqlState::from_code(&failure.code))
 }
 
-async fn list(sql: &mut Sql, after: u32) -> Result<Vec<Listed>, Failure> {
+async fn list(sql: &mut Sql, after: u32) -> Result<Vec<Sequence>, Failure> {
     let mut listed = Vec::new();
     for row in sql.query(LIST, &[&after]).await? {
-        listed.push(Listed {
-            oid: row.try_get(0)?,
-            schema: row.try_get(1)?,
-            name: row.try_get(2)?,
-            step: row.try_get(3)?,
-            is_readable: row.try_get(4)?,
+        listed.push(Sequence {
+            oid: row.try_get("oid")?,
+            schema: row.try_get("nspname")?,
+            name: row.try_get("relname")?,
+            step: row.try_get("seqincrement")?,
+            is_readable: row.try_get("is_readable")?,
         });
     }
     Ok(listed)
 }
 
 /// Returns the last value of each sequence that is readable and has been used.
-async fn last_values(sql: &mut Sql, batch: &[Listed]) -> Result<Vec<Option<i64>>, Failure> {
+async fn last_values(sql: &mut Sql, batch: &[Sequence]) -> Result<Vec<Option<i64>>, Failure> {
     let oids: Vec<Option<u32>> =
         batch.iter().map(|listed| listed.is_readable.then_some(listed.oid)).collect();
     let query =
         "SELECT ARRAY(SELECT pg_catalog.pg_sequence_last_value(pg_catalog.unnest($1::oid[])))
+            AS last_values
         FROM pg_catalog.set_config('lock_timeout', '20ms', true)";
     match sql.query_cached(query, &[&oids]).await?.first() {
-        Some(row) => Ok(row.try_get(0)?),
+        Some(row) => Ok(row.try_get("last_values")?),
         None => Ok(Vec::new()),
     }
 }
@@ -99,19 +103,23 @@ async fn last_values(sql: &mut Sql, batch: &[Listed]) -> Result<Vec<Option<i64>>
 /// Returns for each sequence the value before its next one, if it is readable.
 async fn read(
     sql: &mut Sql,
-    batch: &[Listed],
-    is_deserted: bool,
+    batch: &[Sequence],
+    has_no_clients: bool,
 ) -> Result<Vec<Option<i64>>, Failure> {
-    // If one has been dropped or is locked, reading it as a relation gives the error that the caller knows.
+    // If one has been dropped or is locked, reading it as a relation gives the error that the
+    // caller knows.
     let mut values =
-        if is_deserted { last_values(sql, batch).await.unwrap_or_default() } else { Vec::new() };
+        if has_no_clients { last_values(sql, batch).await.unwrap_or_default() } else { Vec::new() };
     values.resize(batch.len(), None);
-    let select = |(index, Listed { schema, name, is_readable, .. }): (usize, &Listed)| {
-        (*is_readable && values[index].is_none()).then(|| {
-            format!("SELECT {index}, last_value, is_called FROM {}.{}", quote(schema), quote(name))
-        })
-    };
-    let selects: Vec<_> = batch.iter().enumerate().filter_map(select).collect();
+
+    let mut selects = Vec::new();
+    for (index, sequence) in batch.iter().enumerate() {
+        if sequence.is_readable && values[index].is_none() {
+            let schema = quote(&sequence.schema);
+            let name = quote(&sequence.name);
+            selects.push(format!("SELECT {index}, last_value, is_called FROM {schema}.{name}"));
+        }
+    }
     if selects.is_empty() {
         return Ok(values);
     }
@@ -120,11 +128,13 @@ async fn read(
         .chunks(SEQUENCES_PER_UNION)
         .map(|selects| format!("({} OFFSET 0)", selects.join(" UNION ALL ")))
         .collect();
-    // An open migration must not delay discovery. The statements of one message are one transaction.
+    // An open migration must not delay discovery. The statements of one message are one
+    // transaction.
     let statements = format!("SET LOCAL lock_timeout = '20ms'; {}", unions.join(" UNION ALL "));
     for row in sql.rows(&statements).await? {
         if let [Some(index), Some(last), Some(is_called)] = &row[..]
-            && let (Ok(index), Ok(last)) = (index.parse::<usize>(), last.parse::<i64>())
+            && let Ok(index) = index.parse::<usize>()
+            && let Ok(last) = last.parse::<i64>()
             && let Some((value, listed)) = values.get_mut(index).zip(batch.get(index))
         {
             // After a RESTART, `last_value` is the next value.

@@ -1,53 +1,42 @@
-//! A PostgreSQL server as a source: its stream, its slot, and other queries.
+//! A PostgreSQL server as a source: the state that outlives its connections, its cached session,
+//! and its slot. The `open` module opens its stream, and `probe` reports on the server.
 
-use super::decoding::assemble::TransactionAssembler;
-use super::decoding::charset::Charset;
-use super::decoding::commit_watch::CommitWatch;
 use super::decoding::gid::GidPattern;
 use super::decoding::gid_watch::GidWatch;
 use super::lag::FlushHistory;
 use super::replica_standby::ReplicaStandby;
 use super::server::failover::ServerIdentity;
+use super::server::growing_timeout::GrowingTimeout;
 use super::server::last_response::LastResponse;
-use super::server::slot::{self, GrowingTimeout, SlotReadOptions};
-use super::server::stream_session::{CachedSession, StreamSessions};
-use super::server::tracker::{Continuation, ServerTracker};
+use super::server::slot;
+use super::server::stream_session::CachedSession;
+use super::server::tracker::ServerTracker;
 use super::server::{inspect, slot_sessions};
-use super::stream::connection::{BlockAttempts, Connection, Positions};
-use super::stream::decoded::{DecodeState, PostgresStream};
-use super::stream::schema_changes::read_signer;
+use super::stream::connection::{BlockAttempts, Positions};
 use super::tables::described::Tables;
 use super::tables::guard::ReadGuards;
-use super::tables::publication_watch::{PublicationWatch, are_notes_reliable};
+use super::tables::publication_watch::PublicationWatch;
 use super::tables::reports::Reports;
 use super::tables::rules::{RenamingCatalog, TableRules};
 use super::tables::snapshot::PostgresSnapshot;
 use super::tables::writers::Writers;
-use super::wal::EMIT_MESSAGE;
-use crate::limits::FRAME_GROUPS;
 use crate::limits::WRITERS_TIMEOUT;
 use crate::postgres::error::{SourceFailure, transient};
 use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
-use futures::future::{join, try_join};
 use parking_lot::Mutex;
-use rand::{RngCore, SeedableRng};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tokio::sync::mpsc;
-use untorn_api::source::tables::SourceTables;
 use untorn_api::source::wal::Wal;
 use untorn_api::source::{
-    Catalog, ConnectionTask, CopyReader, NewSlot, Prepared, Probe, Resume, SlotCreationGuard,
-    SlotSession, Source, SourceError, SourceSnapshot, Stream,
+    Catalog, ConnectionTask, NewSlot, Resume, SlotCreationGuard, SlotSession, Source, SourceError,
+    SourceSnapshot, Stream,
 };
-use untorn_core::flow::Retention;
 use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_core::pg_text::lsn::parse_lsn;
-use untorn_core::problem::{Kind, Problem};
-use untorn_core::record::{HybridTime, Key, OpId, SourceTransactionId};
+use untorn_core::record::OpId;
 use untorn_pg_client::catalog_changes::Watcher;
 use untorn_pg_client::{Failure, Sql, Target};
 
@@ -82,9 +71,9 @@ pub struct PostgresSource {
     /// A cached session for recurring queries, and the identity of its server. Used by one task at
     /// a time.
     pub(super) sql: CachedSession,
-    last_response: LastResponse,
-    /// That of the source with which this process replicates the same server.
-    applier_response: LastResponse,
+    pub(super) last_response: LastResponse,
+    /// The server's last response to another source, with which this process replicates it.
+    pub(super) applier_response: LastResponse,
     /// The server that the stream is read from, once known. Responses from any other server are
     /// rejected: after a failover the old primary may still respond, and a transaction that is
     /// unknown to it may still be open.
@@ -101,7 +90,7 @@ pub struct PostgresSource {
     pub(super) successor_lsn: AtomicU64,
     /// How long slot creation waits for running transactions.
     pub(super) creation_timeout: GrowingTimeout,
-    /// How long a later copy waits for those that have written to its table.
+    /// How long a later copy waits for the transactions that have written to its table.
     writers_timeout: GrowingTimeout,
     /// How long a reading of the publication may take.
     pub(super) reading_timeout: GrowingTimeout,
@@ -114,8 +103,8 @@ pub struct PostgresSource {
     pub(super) reports: Arc<Reports>,
     /// The tables of the last reading that may be reported.
     pub(super) last_read: Mutex<Option<Arc<Tables>>>,
-    flushes: Mutex<FlushHistory>,
-    replica_standby: Option<Arc<ReplicaStandby>>,
+    pub(super) flushes: Mutex<FlushHistory>,
+    pub(super) replica_standby: Option<Arc<ReplicaStandby>>,
     pub(super) guards: ReadGuards,
 }
 
@@ -203,6 +192,8 @@ impl PostgresSource {
         self.query_within(CONNECT_TIMEOUT, check, run).await
     }
 
+    /// Runs a query on the cached session, if `check` accepts that session's server. The session is
+    /// taken out of the cache meanwhile, so it is not reused after a failed or canceled query.
     pub(super) async fn query_within<T>(
         &self,
         timeout: Duration,
@@ -316,6 +307,7 @@ impl Source for PostgresSource {
     }
 
     async fn slot_sessions(&self) -> Result<Vec<SlotSession>, SourceError> {
+        // Until the end of the WAL is known, any slot may belong to a successor.
         self.successor_lsn.store(0, Ordering::Relaxed);
         let end = self
             .query(async |sql| sql.text("SELECT pg_catalog.pg_current_wal_insert_lsn()").await)
@@ -327,32 +319,23 @@ impl Source for PostgresSource {
 
     async fn terminate_sessions(&self, sessions: &[SlotSession]) -> Result<(), SourceError> {
         // Without the privilege to terminate them, they eventually end on their own.
-        self.query(async |sql| slot_sessions::terminate(sql, sessions).await).await.map_err(
-            |error| {
-                SourceError::Retry(
-                    format!(
-                        "could not terminate a previous leader's sessions on the slot: {error}"
-                    )
-                    .into(),
-                )
-            },
-        )
+        let result = self.query(async |sql| slot_sessions::terminate(sql, sessions).await).await;
+        result.map_err(|error| {
+            let message =
+                format!("could not terminate a previous leader's sessions on the slot: {error}");
+            SourceError::Retry(message.into())
+        })
     }
 
     async fn create_slot(&self) -> Result<NewSlot, SourceError> {
         let SourceOptions { publication, slot, .. } = &self.options;
         self.distributed_tables(&mut self.target.session().await?).await?;
-        let creation_guard: SlotCreationGuard =
-            match slot::try_lock_creation(&self.target, slot).await? {
-                Some(creation_guard) => Some(Box::new(creation_guard)),
-                None => {
-                    let label = self.target.label();
-                    return Err(transient(
-                        &label,
-                        format!("another process is creating slot {slot:?}"),
-                    ));
-                }
-            };
+        let Some(lock_session) = slot::try_lock_creation(&self.target, slot).await? else {
+            let message = format!("another process is creating slot {slot:?}");
+            return Err(transient(&self.target.label(), message));
+        };
+        let creation_guard: SlotCreationGuard = Some(Box::new(lock_session));
+
         let successor_lsn = self.successor_lsn.load(Ordering::Relaxed);
         let created = slot::create(
             &self.target,
@@ -389,6 +372,8 @@ impl Source for PostgresSource {
         } else {
             self.writers_timeout.grow();
         }
+
+        // A transaction takes its snapshot at its first query, not at BEGIN.
         sql.text("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT")
             .await
             .map_err(to_error)?;
@@ -403,148 +388,7 @@ impl Source for PostgresSource {
         resume: Resume,
         catalog: Arc<dyn Catalog>,
     ) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
-        let SourceOptions { publication, slot, gids, slot_lock_timeout, .. } = &self.options;
-        let label = self.target.label();
-        self.set_expected_identity(&resume.identity);
-        let to_error = |failure| self.source_error(&failure);
-        // Each session takes many round trips, so they are opened concurrently.
-        let inspected = async {
-            let mut sql = self.target.session().await?;
-            let server = inspect::inspect(&mut sql, publication, slot).await.map_err(to_error)?;
-            server.check_usable(&label, publication)?;
-            Ok::<_, SourceError>((sql, server))
-        };
-        let identified = async {
-            let mut session = self.target.replication(*slot_lock_timeout).await?;
-            let identity = ServerIdentity::identify(&mut session).await.map_err(to_error)?;
-            Ok::<_, SourceError>((session, identity))
-        };
-        let (inspected, identified) = join(Box::pin(inspected), Box::pin(identified)).await;
-        let (mut sql, server) = inspected?;
-        let (mut session, identity) = identified?;
-        let Continuation { encoded_identity, start } =
-            self.check_continuation(&mut sql, &mut session, &server, &identity, &resume).await?;
-        let resumes_at = start.unwrap_or(resume.after);
-        // Checked after the server's identity, because a changed server explains a missing slot or
-        // a lost position.
-        server.check_resumable(&label, slot, resumes_at.term)?;
-        let has_notes = async { Ok(catalog.follows_schema() && are_notes_reliable(&sql).await?) };
-        let ((), has_notes) =
-            try_join(self.reports.new_tables.restart(&sql, publication), has_notes)
-                .await
-                .map_err(to_error)?;
-        // The stream then needs no query for its notes, even if the server is lost after it has sent them.
-        let mut signer = None;
-
-        if catalog.follows_schema() {
-            signer = Some(read_signer(&mut sql, &self.target).await.map_err(to_error)?);
-        }
-        let catalog = self.renaming_catalog(catalog);
-        let citus = self.open_citus(&mut sql, catalog.as_ref()).await?;
-        // The server cannot resume within a term. It resends that transaction, and the duplicate
-        // records are dropped here.
-        let after = if resumes_at.index == u64::MAX { resumes_at.term } else { 0 };
-        let in_binary = self.has_long_value.load(Ordering::Relaxed);
-        let charset = if in_binary { None } else { Charset::load(&self.target, &mut sql).await? };
-        if charset.is_some() {
-            session
-                .command("SET client_encoding TO 'SQL_ASCII'")
-                .await
-                .map_err(|failure| self.source_error(&failure))?;
-        }
-        let confirmed = server.slot.as_ref().map_or(0, |slot| slot.confirmed);
-        let resumed_at =
-            resumes_at.term.saturating_sub(u64::from(resumes_at.index != u64::MAX)).max(confirmed);
-        let has_long_value = self.has_long_value.clone();
-        let read_options = SlotReadOptions {
-            slot: slot.clone(),
-            publication: publication.clone(),
-            in_binary,
-            has_long_value,
-        };
-        if let Some(logged) = resume.last_commit.filter(|_| confirmed < resumed_at) {
-            self.check_history(&mut session, &read_options, logged, confirmed..resumed_at).await?;
-        }
-        session.watch_after(resumed_at).await.map_err(|failure| self.source_error(&failure))?;
-        let positions = Arc::new(match self.replica_standby {
-            Some(_) => Positions::withholding(),
-            None => Positions::default(),
-        });
-        positions.set_reached(resumed_at);
-        let (sender, groups) = mpsc::channel(FRAME_GROUPS);
-        let mut connection = Connection {
-            target: self.target.clone(),
-            identity: identity.clone(),
-            session,
-            read_options,
-            positions: positions.clone(),
-            groups: sender,
-            received: after,
-            resumed_at,
-            feedback_interval: server.feedback_interval,
-            attempts: (server.supports_blocks() && !in_binary && charset.is_none())
-                .then(|| self.block_attempts.clone()),
-        };
-        let may_begin = connection.attempts.as_ref().is_some_and(|attempts| attempts.may_begin());
-        let copy = match may_begin && server.is_far_ahead_of(after) {
-            true => connection.copy_slot().await?,
-            false => None,
-        };
-        if copy.is_none() {
-            connection.start().await?;
-        }
-        self.server_tracker.on_opened(&identity, ServerIdentity::parse(&encoded_identity).xmin);
-        let sessions = StreamSessions::new(self.target.clone(), identity.clone(), self.sql.clone());
-        self.reports.timeline().on_opened(&identity.to_string(), has_notes);
-        self.follow(identity);
-        *self.positions() = positions.clone();
-        let mut task: ConnectionTask = match copy {
-            Some(copy) => Box::pin(connection.catch_up_and_run(copy)),
-            None => Box::pin(connection.run()),
-        };
-        if let Some(standby) = self.replica_standby.clone() {
-            let positions = Arc::clone(&positions);
-            task = Box::pin(async move {
-                tokio::select! {
-                    () = task => {}
-                    never = standby.release(&positions) => match never {},
-                }
-            });
-        }
-        let connection_id = rand::rngs::SmallRng::from_os_rng().next_u64();
-        let stream = PostgresStream {
-            target: self.target.clone(),
-            groups,
-            positions,
-            catalog,
-            citus,
-            rules: Arc::clone(&self.options.tables),
-            publication: publication.clone(),
-            gids: gids.clone(),
-            gid_watch: self.options.gid_watch.clone(),
-            reports: Arc::clone(&self.reports),
-            sql: Some(sql),
-            sessions,
-            assembler: TransactionAssembler::new(
-                self.target.name(),
-                gids.clone(),
-                connection_id,
-                &resume,
-            ),
-            state: DecodeState::new(
-                in_binary.then(|| self.has_long_value.clone()),
-                charset,
-                resumed_at,
-                signer,
-            ),
-            commits: CommitWatch::new(resumed_at, resume.last_commit),
-            identity: encoded_identity,
-            start,
-            backlog_end: OpId::end_of_term(server.flushed),
-            has_notes,
-            may_send_generated: server.version >= 180_000,
-        };
-        Ok((Box::new(stream), task))
+        self.open_stream(resume, catalog).await
     }
 
     fn set_expected_identity(&self, identity: &str) {
@@ -573,120 +417,11 @@ impl Source for PostgresSource {
     }
 }
 
-#[async_trait]
-impl Probe for PostgresSource {
-    fn wal(&self) -> Option<&dyn Wal> {
-        Some(self)
-    }
-
-    async fn ping(&self) -> Result<(), SourceError> {
-        if !self.applier_response.is_recent() {
-            return self.flushed().await.map(drop);
-        }
-        if !self.last_response.is_recent() {
-            *self.sql.lock().await = None;
-        }
-        Ok(())
-    }
-
-    fn tables(&self) -> Option<&dyn SourceTables> {
-        Some(self)
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.publication_watch.hazards.lock().warnings(&self.target);
-        warnings.extend(self.guards.warnings());
-        warnings.extend(self.options.gid_watch.warning());
-        warnings.extend(self.replica_standby.as_ref().and_then(|standby| standby.warning()));
-        warnings
-    }
-
-    fn lag(&self) -> Duration {
-        let reached = self.positions().reached();
-        self.flushes.lock().lag(reached, Instant::now())
-    }
-
-    fn stall_reason(&self) -> Option<Problem> {
-        if let Some(problem) = self.positions().visibility.problem(&self.target) {
-            return Some(problem);
-        }
-        // Two statements, because both calls lock the positions.
-        let is_behind = self.lag() > Duration::ZERO;
-        let warning = self.positions().standby_warning().filter(|_| is_behind)?;
-        let problem = self.target.label().problem(
-            Kind::SourceWaitsForStandby,
-            format!("the server is holding back changes: {warning}"),
-        );
-        Some(problem.with_remedy(
-            "start that standby, or remove its slot from synchronized_standby_slots and reload",
-        ))
-    }
-
-    async fn flushed(&self) -> Result<Option<OpId>, SourceError> {
-        let query = self.query_followed(async |sql| {
-            sql.text("SELECT pg_catalog.pg_current_wal_flush_lsn()").await
-        });
-        let text = query.await?;
-        let position = text.as_deref().and_then(parse_lsn).unwrap_or_default();
-        self.note_flushed(position);
-        Ok(Some(OpId::end_of_term(position)))
-    }
-
-    async fn prepared(&self) -> Result<Vec<Prepared>, SourceError> {
-        let query = "SELECT gid, (EXTRACT(EPOCH FROM prepared) * 1000000)::int8
-             FROM pg_catalog.pg_prepared_xacts WHERE database = pg_catalog.current_database() ORDER BY prepared";
-        let rows = self.query_followed(async |sql| sql.query_cached(query, &[]).await).await?;
-        let to_prepared = |row: &tokio_postgres::Row| {
-            let gid: String = row.get(0);
-            let transaction =
-                SourceTransactionId::first(self.options.gids.transaction(&gid).as_bytes());
-            let since =
-                HybridTime::from_micros(u64::try_from(row.get::<_, i64>(1)).unwrap_or_default());
-            Prepared { gid, transaction, since }
-        };
-        Ok(rows.iter().map(to_prepared).collect())
-    }
-
-    /// A PostgreSQL stream carries the end of each of its branches, so there is never anything to
-    /// query.
-    async fn not_running(
-        &self,
-        _transactions: Vec<SourceTransactionId>,
-    ) -> Result<(Vec<SourceTransactionId>, OpId), SourceError> {
-        Ok((Vec::new(), OpId::ZERO))
-    }
-
-    async fn retention(&self) -> Result<Option<Retention>, SourceError> {
-        // While tables are being copied, nothing else samples the flush position.
-        self.flushed().await.ok();
-        self.slot_retention().await
-    }
-
-    async fn published_tables(&self) -> Result<Option<Vec<String>>, SourceError> {
-        self.published_names().await.map(Some)
-    }
-
-    async fn rows(
-        &self,
-        table: &str,
-        keys: Option<&[Key]>,
-    ) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
-        self.table_rows(table, keys).await
-    }
-
-    async fn open_transactions(&self) -> Result<(u64, u64), SourceError> {
-        self.open_xid_range().await
-    }
-
-    async fn nudge(&self) -> Result<(), SourceError> {
-        self.query(async |sql| sql.text(EMIT_MESSAGE).await).await?;
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use untorn_api::source::Probe;
+    use untorn_core::problem::Kind;
 
     #[tokio::test]
     async fn a_wait_for_a_standby_is_reported_while_changes_are_held_back() {

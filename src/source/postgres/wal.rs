@@ -40,18 +40,11 @@ impl Wal for PostgresSource {
     }
 
     async fn unpublished(&self) -> Result<Vec<String>, SourceError> {
-        let query = "WITH published AS (SELECT relid FROM pg_catalog.pg_get_publication_tables($1))
-            SELECT pg_catalog.format('unpublished tables: %s, such as %s',
-                pg_catalog.count(*), pg_catalog.min(oid::regclass::text))
-            FROM pg_catalog.pg_class WHERE relkind = 'r' AND relpersistence <> 't' AND oid >= 16384
-                AND oid NOT IN (TABLE published) AND relnamespace::regnamespace::text <> 'untorn'
-                AND coalesce(pg_catalog.pg_partition_root(oid), 0) NOT IN (TABLE published)
-            HAVING pg_catalog.count(*) > 0
-            UNION ALL (SELECT 'large objects' FROM pg_catalog.pg_largeobject_metadata LIMIT 1)";
+        let query = include_str!("unpublished_data.sql");
         let rows = self
             .query_followed(async |sql| sql.query(query, &[&self.options.publication]).await)
             .await?;
-        let mut found: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
+        let mut found: Vec<String> = rows.iter().map(|row| row.get("description")).collect();
         let rules = &self.options.tables;
         if !rules.include.is_empty() || !rules.exclude.is_empty() {
             found.push("the tables that source.include or source.exclude omits".to_owned());
@@ -65,11 +58,12 @@ impl Wal for PostgresSource {
 
     async fn check_archiving(&self) -> Result<(), SourceError> {
         let query = format!(
-            "SELECT pg_catalog.current_setting('archive_mode') <> 'off',
-                pg_catalog.current_setting('archive_timeout') <> '0' OR {MAY_SWITCH}"
+            "SELECT pg_catalog.current_setting('archive_mode') <> 'off' AS is_archiving,
+                pg_catalog.current_setting('archive_timeout') <> '0' OR {MAY_SWITCH} AS can_switch"
         );
         let rows = self.query_followed(async |sql| sql.query(query.as_str(), &[]).await).await?;
-        let message = match rows.first().map(|row| (row.get(0), row.get(1))) {
+        let message = match rows.first().map(|row| (row.get("is_archiving"), row.get("can_switch")))
+        {
             Some((false, _)) => {
                 "archive_mode is off, so a backup cannot be recovered to a cut. Set archive_mode \
                  and archive_command; or use --no-archive-wait if another program, such as \
@@ -149,8 +143,8 @@ async fn write_point(sql: &mut Sql) -> Result<WalPoint, Failure> {
     // Shards that were cloned from one backup have one system identifier.
     let started =
         sql.text("SELECT pg_catalog.pg_postmaster_start_time()").await?.unwrap_or_default();
-    let (position, system_identifier) =
-        position.zip(system.parse().ok()).ok_or_else(no_wal_position)?;
+    let position = position.ok_or_else(no_wal_position)?;
+    let system_identifier = system.parse().map_err(|_| no_wal_position())?;
     Ok(WalPoint {
         position,
         system_identifier,
@@ -161,6 +155,8 @@ async fn write_point(sql: &mut Sql) -> Result<WalPoint, Failure> {
     })
 }
 
+/// Returns a flushed position that follows everything written so far. It writes to the WAL only if
+/// some of that is not flushed yet.
 pub(super) async fn flush(sql: &mut Sql) -> Result<u64, Failure> {
     let flushed_end = "SELECT at FROM pg_catalog.pg_current_wal_insert_lsn() at WHERE at <= \
          pg_catalog.pg_current_wal_flush_lsn()";
@@ -189,12 +185,18 @@ struct ArchiverStatus {
 }
 
 async fn archiver_status(sql: &mut Sql, position: u64) -> Result<ArchiverStatus, Failure> {
-    let query = "SELECT pg_catalog.pg_walfile_name($1::text::pg_lsn), coalesce(last_archived_wal, ''),
-            CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity') THEN last_failed_wal END
-         FROM pg_catalog.pg_stat_archiver";
+    let query = "SELECT pg_catalog.pg_walfile_name($1::text::pg_lsn) AS needed,
+            coalesce(last_archived_wal, '') AS last,
+            CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity')
+                THEN last_failed_wal END AS failing
+        FROM pg_catalog.pg_stat_archiver";
     let rows = sql.query(query, &[&lsn(position)]).await?;
     let row = rows.first().ok_or_else(no_wal_position)?;
-    Ok(ArchiverStatus { needed: row.get(0), last: row.get(1), failing: row.get(2) })
+    Ok(ArchiverStatus {
+        needed: row.get("needed"),
+        last: row.get("last"),
+        failing: row.get("failing"),
+    })
 }
 
 fn no_wal_position() -> Failure {

@@ -3,7 +3,7 @@
 use super::Findings;
 use crate::postgres::server::citus;
 use crate::postgres::source::SourceOptions;
-use crate::postgres::tables::relation::PublishedRelation;
+use crate::postgres::tables::published::PublishedRelation;
 use crate::postgres::tables::shards::CitusNode;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_pg_client::{Failure, Sql};
@@ -20,6 +20,13 @@ pub struct CitusMember {
 }
 
 impl CitusMember {
+    /// Returns each distributed table with each group that its shards are read from.
+    fn shard_groups(&self) -> impl Iterator<Item = (&String, &u32)> {
+        self.tables
+            .iter()
+            .flat_map(|(table, groups)| groups.iter().map(move |group| (table, group)))
+    }
+
     /// Finds the nodes that are missing or duplicated among these named source servers. Returns an
     /// error and a remedy for each.
     #[must_use]
@@ -27,19 +34,17 @@ impl CitusMember {
         let mut errors = Vec::new();
         let mut reported = BTreeSet::new();
         for (_, member) in servers {
-            for (table, group) in member
-                .tables
-                .iter()
-                .flat_map(|(table, all)| all.iter().map(move |one| (table, one)))
-            {
+            for (table, group) in member.shard_groups() {
                 let providers = servers
                     .iter()
                     .filter(|(_, of)| of.group == *group && of.tables.contains_key(table));
                 let providers: Vec<&str> = providers.map(|(name, _)| *name).collect();
                 let address = member.addresses.get(group).map_or("unknown", String::as_str);
-                if providers.len() == 1 || !reported.insert(address) {
+                if providers.len() == 1 || reported.contains(address) {
                     continue;
                 }
+                reported.insert(address);
+
                 let shards = format!("the shards of {table} in Citus group {group} ({address})");
                 errors.push(match &providers[..] {
                     [] => (
@@ -88,9 +93,13 @@ pub(super) async fn check(
         findings
             .error(cause, "ALTER SYSTEM SET synchronous_commit = on;\nSELECT pg_reload_conf();");
     }
-    let nodes = "SELECT groupid::oid, nodename || ':' || nodeport FROM pg_catalog.pg_dist_node WHERE \
-         noderole = 'primary'";
-    let addresses =
-        sql.query(nodes, &[]).await?.iter().map(|row| (row.get(0), row.get(1))).collect();
+    let nodes = "SELECT groupid::oid, nodename || ':' || nodeport AS address
+        FROM pg_catalog.pg_dist_node WHERE noderole = 'primary'";
+    let addresses = sql
+        .query(nodes, &[])
+        .await?
+        .iter()
+        .map(|row| (row.get("groupid"), row.get("address")))
+        .collect();
     Ok(Some(CitusMember { group: node.group, tables, addresses }))
 }

@@ -12,7 +12,7 @@ pub use citus::CitusMember;
 pub use clock::ServerClock;
 
 use super::source::PostgresSource;
-use super::tables::relation;
+use super::tables::published;
 use crate::limits::SLOT_LOCK_TIMEOUT;
 use crate::postgres::error::SourceFailure;
 use crate::postgres::server::failover::ServerIdentity;
@@ -69,9 +69,8 @@ impl PostgresSource {
         result.map_err(|failure| failure.to_source_error(&label))?;
         // A table without read privileges still has a schema, so the replica can be checked for it
         // in the same run.
-        if findings.all.iter().filter(|finding| finding.is_error).count()
-            == findings.unreadable_tables
-        {
+        let errors = findings.all.iter().filter(|finding| finding.is_error).count();
+        if errors == findings.unreadable_tables {
             checked.tables = self.schemas(&mut sql).await?;
         }
         checked.findings = findings.all;
@@ -107,21 +106,22 @@ impl PostgresSource {
     /// Samples the prepared transactions repeatedly, because most branches exist for only
     /// milliseconds.
     async fn sample_gids(&self, sql: &mut Sql) -> Result<(), Failure> {
-        let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts WHERE database = pg_catalog.current_database()
+        let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts
+            WHERE database = pg_catalog.current_database()
              ORDER BY prepared DESC LIMIT 20";
         let mut sightings = std::collections::BTreeMap::<String, usize>::new();
         for _ in 0..GID_SAMPLES {
             for row in sql.query(prepared, &[]).await? {
-                *sightings.entry(row.get(0)).or_default() += 1;
+                *sightings.entry(row.get("gid")).or_default() += 1;
             }
             tokio::time::sleep(GID_SAMPLE_INTERVAL).await;
         }
         // A single short-lived gid proves nothing: its other branch may have been missed, and its
         // number may be a counter.
         if sightings.len() > 1 || sightings.values().all(|times| *times == GID_SAMPLES) {
-            sightings.keys().for_each(|gid| {
-                self.options.gid_watch.observe(&self.options.gids, self.target.name(), gid)
-            });
+            for gid in sightings.keys() {
+                self.options.gid_watch.observe(&self.options.gids, self.target.name(), gid);
+            }
         }
         Ok(())
     }
@@ -155,7 +155,7 @@ impl PostgresSource {
         slots::check(sql, slot, target, &server, findings).await?;
         let published = if server.has_publication {
             tables::check_publication(sql, publication, findings).await?;
-            let mut published = relation::published(sql, publication).await?;
+            let mut published = published::list(sql, publication).await?;
             tables::apply_rules(&mut published, &self.options.tables, findings);
             published
         } else {

@@ -66,8 +66,8 @@ pub(super) async fn check(
     if SynchronousStandbys::parse(&synchronous).includes_untorn() {
         let text = format!(
             "synchronous_standby_names is {synchronous:?}, which also matches untorn. A commit \
-             may wait for untorn instead of a standby, and a failover could then lose it. Set it to \
-             the application_name of each standby"
+             may wait for untorn instead of a standby, and a failover could then lose it. Set it \
+             to the application_name of each standby"
         );
         findings.warning(text, "");
     }

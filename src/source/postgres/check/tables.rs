@@ -3,7 +3,7 @@
 
 use super::Findings;
 use crate::postgres::tables::privileges;
-use crate::postgres::tables::relation::{self, PublishedRelation};
+use crate::postgres::tables::published::{self, PublishedRelation};
 use crate::postgres::tables::rules::TableRules;
 use untorn_pg_client::{Failure, Sql, Target, quote};
 
@@ -27,7 +27,8 @@ pub(super) async fn check_publication(
         findings.warning(format!("publication {publication:?} omits some kinds of changes"), set);
     }
     let query = "SELECT FROM pg_catalog.pg_publication p WHERE pubname = $1 AND NOT puballtables
-         AND NOT EXISTS (SELECT FROM pg_catalog.pg_publication_tables t WHERE t.pubname = p.pubname)";
+         AND NOT EXISTS (SELECT FROM pg_catalog.pg_publication_tables t
+             WHERE t.pubname = p.pubname)";
     if !sql.query(query, &[&publication]).await?.is_empty() {
         let add = format!("ALTER PUBLICATION {} ADD TABLES IN SCHEMA public;", quote(publication));
         findings.warning(format!("publication {publication:?} publishes no tables"), add);
@@ -49,8 +50,8 @@ pub(super) fn apply_rules(
     for (key, rule) in rules.unused(&names) {
         findings.warning(format!("`{key}` has {rule:?}, which matches no published table"), "");
     }
-    if let Err(clash) = relation::retain_replicated(published, rules) {
-        findings.error(clash, "");
+    if let Err(clash) = published::retain_replicated(published, rules) {
+        findings.error(clash.to_string(), "");
     }
 }
 
@@ -103,11 +104,7 @@ async fn check_identity(
     let name = relation.quoted();
     let keyless = !relation.columns.iter().any(|column| column.key);
     let published: Vec<&str> = relation.columns.iter().map(|column| column.name.as_str()).collect();
-    let generated =
-        "SELECT FROM pg_catalog.pg_attribute WHERE attrelid = $1 AND attgenerated <> '' AND attname <> ALL ($2::text[])
-         AND pg_catalog.current_setting('server_version_num')::int >= 180000
-         AND (attgenerated = 'v' OR NOT EXISTS (
-             SELECT FROM pg_catalog.pg_publication p WHERE pubname = $3 AND pg_catalog.to_jsonb(p) ->> 'pubgencols' = 's'))";
+    let generated = include_str!("unpublished_generated.sql");
     if let Some(problem) = &relation.unreadable {
         let changes =
             "SELECT FROM pg_catalog.pg_publication WHERE pubname = $1 AND (pubupdate OR pubdelete)";
@@ -169,15 +166,13 @@ async fn check_identity(
 /// new primary key column.
 async fn suggest_key(sql: &mut Sql, table: &PublishedRelation) -> Result<String, Failure> {
     let name = table.relation.quoted();
-    let query = "SELECT c.relname::text FROM pg_catalog.pg_index i
-         JOIN pg_catalog.pg_class c ON c.oid = i.indexrelid
-         WHERE i.indrelid = $1 AND i.indisunique AND i.indimmediate AND i.indisvalid AND i.indpred IS NULL AND i.indexprs IS NULL
-           AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = i.indrelid AND NOT a.attnotnull
-                           AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1]))
-         ORDER BY i.indnkeyatts, 1 LIMIT 1";
+    let query = include_str!("identity_index.sql");
     Ok(match sql.query(query, &[&table.relation.id]).await?.first() {
         Some(row) => {
-            format!("ALTER TABLE {name} REPLICA IDENTITY USING INDEX {};", quote(row.get(0)))
+            format!(
+                "ALTER TABLE {name} REPLICA IDENTITY USING INDEX {};",
+                quote(row.get("relname"))
+            )
         }
         // Citus refuses a key without the distribution column.
         None if table.distributed.is_some() => String::new(),

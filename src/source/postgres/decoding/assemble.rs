@@ -33,13 +33,15 @@
 //! ([`untorn_core::record::XidSnapshot`]).
 
 mod open;
+mod writes;
 
+use super::error::ProtocolError;
 use super::frame;
 use super::gid::GidPattern;
 use super::marker::marker;
-use super::transaction::{KnownRelation, OpenTransaction, UnreplicableChange, begins_chunk};
-use super::tuple::{RowOrigin, TableLayout, UnreadableChange, UpdateWrites};
-use crate::limits::{CHECKPOINT_IDLE_MS, CHUNK_BYTES};
+use super::transaction::{KnownRelation, OpenTransaction, UnreplicableChange};
+use super::tuple::TableLayout;
+use crate::limits::CHECKPOINT_IDLE_MS;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -47,8 +49,8 @@ use untorn_api::limits::BATCH_BYTES;
 use untorn_api::source::{Resume, StreamEvent};
 use untorn_core::planted::{Bug, planted};
 use untorn_core::record::{
-    BranchId, HybridTime, Involved, Key, Marker, OpId, Record, SourceBatch, SourceTabletId,
-    SourceTransactionId, StagedChunk, TableSchema, WriteOp,
+    BranchId, HybridTime, Involved, Marker, OpId, Record, SourceBatch, SourceTabletId,
+    SourceTransactionId, StagedChunk, TableSchema,
 };
 
 /// An open branch, keyed by its full gid.
@@ -113,18 +115,24 @@ impl TransactionAssembler {
     /// among the stream's connections.
     #[must_use]
     pub fn new(name: &str, gids: GidPattern, connection: u64, resume: &Resume) -> Self {
-        let open = resume.open_branches.iter().map(|branch| {
-            let id = || String::from_utf8_lossy(&branch.transaction.id).into_owned();
-            let gid = branch.label.clone().unwrap_or_else(id);
-            (gid, OpenBranch { transaction: branch.transaction.clone(), opened: branch.opened })
-        });
+        let mut branches = HashMap::new();
+        for branch in &resume.open_branches {
+            // A branch has a label only if its gid differs from its transaction's ID.
+            let gid = match &branch.label {
+                Some(label) => label.clone(),
+                None => String::from_utf8_lossy(&branch.transaction.id).into_owned(),
+            };
+            let transaction = branch.transaction.clone();
+            branches.insert(gid, OpenBranch { transaction, opened: branch.opened });
+        }
+
         Self {
             name: name.to_owned(),
             stream: resume.stream,
             connection,
             gids,
             position: resume.after.term,
-            branches: open.collect(),
+            branches,
             late: HashMap::new(),
             current: None,
             streamed: HashMap::new(),
@@ -161,14 +169,19 @@ impl TransactionAssembler {
     /// stream.
     pub fn keepalive(&mut self, end: u64, sent_at: HybridTime) {
         self.batch.sent_at = self.batch.sent_at.max(sent_at);
-        let since =
-            sent_at.micros().saturating_sub(self.advanced_at.get_or_insert(sent_at).micros());
-        let between = self.current.is_none() && self.block.is_none();
-        if end > self.position && between && since >= CHECKPOINT_IDLE_MS * 1000 {
+
+        let advanced_at = self.advanced_at.get_or_insert(sent_at);
+        let idle_micros = sent_at.micros().saturating_sub(advanced_at.micros());
+        let is_due = idle_micros >= CHECKPOINT_IDLE_MS * 1000;
+        let is_between_transactions = self.current.is_none() && self.block.is_none();
+        if end > self.position && is_between_transactions && is_due {
             self.advance(end);
             self.advanced_at = Some(sent_at);
         }
-        self.head = self.head.max(if end == 0 { OpId::ZERO } else { OpId::end_of_term(end) });
+
+        if end != 0 {
+            self.head = self.head.max(OpId::end_of_term(end));
+        }
         self.batch.head = self.head;
         self.got_keepalive = true;
     }
@@ -187,6 +200,7 @@ impl TransactionAssembler {
     }
 
     fn store_relation(&mut self, relation: u32, layout: Option<Arc<TableLayout>>) {
+        // A streamed transaction may have altered the table, which other transactions cannot see.
         let relations = match self.block.and_then(|xid| self.streamed.get_mut(&xid)) {
             Some(transaction) => &mut transaction.relations,
             None => &mut self.relations,
@@ -205,115 +219,92 @@ impl TransactionAssembler {
         change: Change,
         sent_at: HybridTime,
         message: Message,
-    ) -> Result<(), String> {
+    ) -> Result<(), ProtocolError> {
         self.batch.sent_at = self.batch.sent_at.max(sent_at);
         match message {
-            Message::Begin { xid, .. } => self.begin(xid),
-            Message::BeginPrepare { xid, .. } => self.begin(xid),
+            Message::Begin { xid, .. } | Message::BeginPrepare { xid, .. } => self.begin(xid)?,
             Message::Commit { end_lsn, timestamp, .. } => {
                 let transaction = self.take_current("COMMIT")?;
-                self.commit(transaction, end_lsn, frame::time(timestamp))
+                self.commit(transaction, end_lsn, frame::time(timestamp));
             }
             Message::Prepare { end_lsn, timestamp, gid, .. } => {
                 let transaction = self.take_current("PREPARE")?;
-                self.prepare(transaction, end_lsn, frame::time(timestamp), gid)
+                self.prepare(transaction, end_lsn, frame::time(timestamp), gid);
             }
             Message::CommitPrepared { end_lsn, timestamp, gid, .. } => {
-                self.commit_prepared(end_lsn, frame::time(timestamp), &gid)
+                self.commit_prepared(end_lsn, frame::time(timestamp), &gid);
             }
             Message::RollbackPrepared { rollback_end_lsn, gid, .. } => {
                 self.rollback_prepared(rollback_end_lsn, &gid);
-                Ok(())
             }
-            Message::StreamStart { xid, .. } => {
-                self.check_none_open(xid)?;
-                self.streamed.entry(xid).or_insert_with(|| OpenTransaction::new(xid));
-                self.block = Some(xid);
-                Ok(())
-            }
-            Message::StreamStop => {
-                // A transaction's writes use no memory between its blocks, however many
-                // transactions are in progress.
-                if let Some(mut transaction) =
-                    self.block.take().and_then(|xid| self.streamed.remove(&xid))
-                {
-                    self.stage(&mut transaction);
-                    self.streamed.insert(transaction.xid(), transaction);
-                }
-                Ok(())
-            }
+
+            Message::StreamStart { xid, .. } => self.start_block(xid)?,
+            Message::StreamStop => self.stop_block(),
             Message::StreamCommit { xid, end_lsn, timestamp, .. } => {
                 let transaction = self.take_streamed(xid, "STREAM COMMIT")?;
-                self.commit(transaction, end_lsn, frame::time(timestamp))
+                self.commit(transaction, end_lsn, frame::time(timestamp));
             }
             Message::StreamPrepare { xid, end_lsn, timestamp, gid, .. } => {
                 let transaction = self.take_streamed(xid, "STREAM PREPARE")?;
-                self.prepare(transaction, end_lsn, frame::time(timestamp), gid)
+                self.prepare(transaction, end_lsn, frame::time(timestamp), gid);
             }
             Message::StreamAbort { xid, subtransaction_xid, .. } => {
-                if xid == subtransaction_xid {
-                    let ended = self.streamed.remove(&xid);
-                    ended.iter().for_each(|transaction| self.discard(transaction));
-                } else if let Some(transaction) = self.streamed.get_mut(&xid) {
-                    let dropped = transaction.roll_back(self.connection, subtransaction_xid);
-                    self.ready.extend(dropped.map(StreamEvent::Dropped));
-                }
-                Ok(())
+                self.abort_streamed(xid, subtransaction_xid);
             }
-            Message::Insert { relation_id, tuple } => {
-                let Some(layout) = self.layout(relation_id)? else { return Ok(()) };
-                let origin = self.transaction(&layout)?.next_origin(change.wal_at);
-                match layout.insert(tuple, &self.name, origin) {
-                    Ok(inserted) => self.write(change.sub_xid, &layout, inserted, None),
-                    Err(cause) => self.leave_out(change.sub_xid, &layout, cause),
-                }
-            }
+
+            Message::Insert { relation_id, tuple } => self.insert(change, relation_id, tuple)?,
             Message::Update { relation_id, old_tuple, new_tuple, .. } => {
-                let Some(layout) = self.layout(relation_id)? else { return Ok(()) };
-                let origin = RowOrigin { wal_at: change.wal_at, ordinal: 0 };
-                let UpdateWrites { old, new } =
-                    match layout.update(old_tuple, new_tuple, &self.name, origin) {
-                        Ok(updated) => updated,
-                        Err(cause) => return self.leave_out(change.sub_xid, &layout, cause),
-                    };
-                // The new row comes first: its unchanged values are filled from the old key's
-                // latest earlier write, which must not be this update's own delete. A row without a
-                // key is the exception. It is sent in full, and its old version may contain a value
-                // that is unique on the replica.
-                let (first, second) = match old {
-                    Some(removal) if Key::is_content(&removal.0.0) => (removal, Some(new)),
-                    old => (new, old),
-                };
-                self.write(change.sub_xid, &layout, first, second)
+                self.update(change, relation_id, old_tuple, new_tuple)?;
             }
             Message::Delete { relation_id, old_tuple, .. } => {
-                let Some(layout) = self.layout(relation_id)? else { return Ok(()) };
-                match layout.delete(old_tuple, &self.name) {
-                    Ok(deleted) => self.write(change.sub_xid, &layout, deleted, None),
-                    Err(cause) => self.leave_out(change.sub_xid, &layout, cause),
-                }
+                self.delete(change, relation_id, old_tuple)?;
             }
-            Message::Truncate { relation_ids, .. } => {
-                for relation in relation_ids {
-                    let Some(layout) = self.layout(relation)? else { continue };
-                    self.write(change.sub_xid, &layout, (Key::default(), WriteOp::Truncate), None)?;
-                }
-                Ok(())
-            }
+            Message::Truncate { relation_ids, .. } => self.truncate(change, &relation_ids)?,
+
             Message::Message { flags, prefix, content, .. } => {
                 if let Some(marker) = marker(&prefix, &content) {
-                    self.add_marker(marker, flags & 1 == 1);
+                    self.add_marker(marker, flags);
                 }
-                Ok(())
             }
-            Message::Relation { .. } | Message::Type { .. } | Message::Origin { .. } => Ok(()),
+            Message::Relation { .. } | Message::Type { .. } | Message::Origin { .. } => {}
+        }
+        Ok(())
+    }
+
+    fn start_block(&mut self, xid: u32) -> Result<(), ProtocolError> {
+        self.check_none_open(xid)?;
+        self.streamed.entry(xid).or_insert_with(|| OpenTransaction::new(xid));
+        self.block = Some(xid);
+        Ok(())
+    }
+
+    /// Ends a block and emits its writes. A transaction's writes thus use no memory between its
+    /// blocks, however many transactions are in progress.
+    fn stop_block(&mut self) {
+        let Some(xid) = self.block.take() else { return };
+        if let Some(mut transaction) = self.streamed.remove(&xid) {
+            self.stage(&mut transaction);
+            self.streamed.insert(xid, transaction);
         }
     }
 
-    fn add_marker(&mut self, marker: Marker, is_transactional: bool) {
-        match self.active_transaction().filter(|_| is_transactional) {
-            Some(transaction) => transaction.markers.push(marker),
-            None => self.ignored_markers += 1,
+    /// Rolls back a subtransaction of a streamed transaction, or all of it if the XIDs are equal.
+    fn abort_streamed(&mut self, xid: u32, sub_xid: u32) {
+        if xid == sub_xid {
+            if let Some(transaction) = self.streamed.remove(&xid) {
+                self.discard(&transaction);
+            }
+        } else if let Some(transaction) = self.streamed.get_mut(&xid) {
+            let dropped = transaction.roll_back(self.connection, sub_xid);
+            self.ready.extend(dropped.map(StreamEvent::Dropped));
+        }
+    }
+
+    fn add_marker(&mut self, marker: Marker, message_flags: u8) {
+        let is_transactional = message_flags & 1 == 1;
+        match self.active_transaction() {
+            Some(transaction) if is_transactional => transaction.markers.push(marker),
+            _ => self.ignored_markers += 1,
         }
     }
 
@@ -322,67 +313,16 @@ impl TransactionAssembler {
         std::mem::take(&mut self.ignored_markers)
     }
 
-    fn begin(&mut self, xid: u32) -> Result<(), String> {
+    fn begin(&mut self, xid: u32) -> Result<(), ProtocolError> {
         self.check_none_open(xid)?;
         self.current = Some(OpenTransaction::new(xid));
         Ok(())
     }
 
-    fn check_none_open(&self, xid: u32) -> Result<(), String> {
-        match (&self.current, self.block) {
-            (None, None) => Ok(()),
-            _ => Err(format!("transaction {xid} begins inside another one")),
+    fn check_none_open(&self, xid: u32) -> Result<(), ProtocolError> {
+        if self.current.is_some() || self.block.is_some() {
+            return Err(ProtocolError::NestedTransaction { xid });
         }
-    }
-
-    /// Adds a write, and optionally a second one for the same row. Both stay in one chunk:
-    /// otherwise a replica that applies chunk by chunk would briefly have the row under both keys,
-    /// or under neither.
-    fn write(
-        &mut self,
-        sub_xid: u32,
-        layout: &Arc<TableLayout>,
-        (key, op): (Key, WriteOp),
-        second: Option<(Key, WriteOp)>,
-    ) -> Result<(), String> {
-        let in_block = self.block.is_some();
-        let connection = self.connection;
-        let transaction = self.transaction(layout)?;
-        let sub_xid = if in_block { sub_xid } else { transaction.xid() };
-        let before =
-            if begins_chunk(&op) { transaction.take_chunks(connection) } else { Vec::new() };
-        transaction.push(sub_xid, layout, key, op);
-        if let Some((key, op)) = second {
-            transaction.push(sub_xid, layout, key, op);
-        }
-        let after = if transaction.bytes() >= CHUNK_BYTES {
-            transaction.take_chunks(connection)
-        } else {
-            Vec::new()
-        };
-        self.emit_chunks(before);
-        self.emit_chunks(after);
-        Ok(())
-    }
-
-    /// Records an unreplicable change. Whether its transaction may continue without it is decided
-    /// at its end. See [`TransactionAssembler::left_out`].
-    fn leave_out(
-        &mut self,
-        sub_xid: u32,
-        layout: &TableLayout,
-        unreadable: UnreadableChange,
-    ) -> Result<(), String> {
-        let in_block = self.block.is_some();
-        let transaction = self.transaction(layout)?;
-        let sub_xid = if in_block { sub_xid } else { transaction.xid() };
-        let table = layout.schema.name.clone();
-        let message = format!("{table}: {}", unreadable.cause.message);
-        let cause = unreadable.cause.with_message(message);
-        transaction.leave_out(
-            sub_xid,
-            UnreplicableChange { cause, table, is_row_specific: unreadable.is_row_specific },
-        );
         Ok(())
     }
 
@@ -391,26 +331,22 @@ impl TransactionAssembler {
     /// processed.
     #[must_use]
     pub fn left_out(&self, message: &Message) -> Vec<(UnreplicableChange, Option<OpId>)> {
-        let (transaction, end, is_prepared) = match message {
-            Message::Commit { end_lsn, .. } => (self.current.as_ref(), *end_lsn, false),
-            Message::Prepare { end_lsn, .. } => (self.current.as_ref(), *end_lsn, true),
-            Message::StreamCommit { xid, end_lsn, .. } => (self.streamed.get(xid), *end_lsn, false),
-            Message::StreamPrepare { xid, end_lsn, .. } => (self.streamed.get(xid), *end_lsn, true),
+        let (transaction, commit_end) = match message {
+            Message::Commit { end_lsn, .. } => (self.current.as_ref(), Some(*end_lsn)),
+            Message::Prepare { .. } => (self.current.as_ref(), None),
+            Message::StreamCommit { xid, end_lsn, .. } => (self.streamed.get(xid), Some(*end_lsn)),
+            Message::StreamPrepare { xid, .. } => (self.streamed.get(xid), None),
             _ => return Vec::new(),
         };
-        // A late PREPARE is processed at its COMMIT PREPARED.
-        let is_new = end > self.position || is_prepared;
-        let at = (!is_prepared).then(|| OpId::end_of_term(end));
-        let left_out =
-            transaction.filter(|_| is_new).into_iter().flat_map(OpenTransaction::left_out);
-        left_out.map(|left_out| (left_out.clone(), at)).collect()
-    }
+        let Some(transaction) = transaction else { return Vec::new() };
 
-    /// Returns the transaction that a change belongs to.
-    fn transaction(&mut self, layout: &TableLayout) -> Result<&mut OpenTransaction, String> {
-        self.active_transaction().ok_or_else(|| {
-            format!("received a change of {} outside a transaction", layout.schema.name)
-        })
+        // Only a commit is recognized as a duplicate by its position. A PREPARE at an old position
+        // may be a late one, which is processed at its COMMIT PREPARED.
+        if commit_end.is_some_and(|end| end <= self.position) {
+            return Vec::new();
+        }
+        let end = commit_end.map(OpId::end_of_term);
+        transaction.left_out().map(|change| (change.clone(), end)).collect()
     }
 
     fn active_transaction(&mut self) -> Option<&mut OpenTransaction> {
@@ -420,15 +356,11 @@ impl TransactionAssembler {
         }
     }
 
-    fn commit(
-        &mut self,
-        mut transaction: OpenTransaction,
-        end: u64,
-        time: HybridTime,
-    ) -> Result<(), String> {
+    /// Handles the COMMIT of a transaction that was not prepared. A duplicate is discarded.
+    fn commit(&mut self, mut transaction: OpenTransaction, end: u64, time: HybridTime) {
         if end <= self.position {
             self.discard(&transaction);
-            return Ok(());
+            return;
         }
         let (id, involved) = match transaction.branch_of.take() {
             Some(id) => (id, Involved::Discovered),
@@ -439,7 +371,7 @@ impl TransactionAssembler {
         };
         let markers = std::mem::take(&mut transaction.markers);
         if !transaction.is_empty() || !markers.is_empty() {
-            let mut index = self.push_branch(transaction, end, &id, None, None)?;
+            let mut index = self.push_branch(transaction, end, &id, None, None);
             for marker in markers {
                 self.batch.records.push((
                     OpId::new(end, index),
@@ -455,20 +387,14 @@ impl TransactionAssembler {
             self.batch.records.push((OpId::new(end, index), commit));
         }
         self.advance(end);
-        Ok(())
     }
 
-    fn prepare(
-        &mut self,
-        transaction: OpenTransaction,
-        end: u64,
-        time: HybridTime,
-        gid: String,
-    ) -> Result<(), String> {
+    /// Handles a PREPARE, which opens a branch unless it is late or a duplicate.
+    fn prepare(&mut self, transaction: OpenTransaction, end: u64, time: HybridTime, gid: String) {
         if end <= self.position {
             if planted(Bug::LatePrepareDropped) {
                 self.discard(&transaction);
-                return Ok(());
+                return;
             }
             let is_duplicate = self.branches.get(&gid).is_some_and(|open| open.opened.term == end);
             if is_duplicate {
@@ -476,49 +402,51 @@ impl TransactionAssembler {
             } else {
                 self.late.insert(gid, LatePrepare { transaction, prepared_at: time });
             }
-            return Ok(());
+            return;
         }
         let id = SourceTransactionId::first(self.gids.transaction(&gid).as_bytes());
-        self.push_branch(transaction, end, &id, Some(time), Some(&gid))?;
+        self.push_branch(transaction, end, &id, Some(time), Some(&gid));
         self.branches.insert(gid, OpenBranch { transaction: id, opened: OpId::new(end, 1) });
         self.advance(end);
-        Ok(())
     }
 
-    fn commit_prepared(&mut self, end: u64, time: HybridTime, gid: &str) -> Result<(), String> {
+    fn commit_prepared(&mut self, end: u64, time: HybridTime, gid: &str) {
         let late = self.late.remove(gid);
         if end <= self.position {
-            late.iter().for_each(|late| self.discard(&late.transaction));
-            return Ok(());
-        }
-        let ended = match (late, self.branches.remove(gid)) {
-            (Some(late), _) => {
-                let id = SourceTransactionId::first(self.gids.transaction(gid).as_bytes());
-                let index = self.push_branch(
-                    late.transaction,
-                    end,
-                    &id,
-                    Some(late.prepared_at),
-                    Some(gid),
-                )?;
-                Some((OpenBranch { transaction: id, opened: OpId::new(end, 1) }, index))
+            if let Some(late) = late {
+                self.discard(&late.transaction);
             }
-            (None, Some(open)) => Some((open, 1)),
-            (None, None) => None,
-        };
-        if let Some((OpenBranch { transaction, opened }, index)) = ended {
-            let branch = Some(BranchId { stream: self.stream, opened });
-            let commit =
-                Record::Commit { transaction, branch, time, involved: Involved::Discovered };
-            self.batch.records.push((OpId::new(end, index), commit));
+            return;
+        }
+
+        let open = self.branches.remove(gid);
+        if let Some(LatePrepare { transaction, prepared_at }) = late {
+            // The branch opens and ends in the same term.
+            let id = SourceTransactionId::first(self.gids.transaction(gid).as_bytes());
+            let index = self.push_branch(transaction, end, &id, Some(prepared_at), Some(gid));
+            let branch = OpenBranch { transaction: id, opened: OpId::new(end, 1) };
+            self.push_branch_commit(branch, OpId::new(end, index), time);
+        } else if let Some(branch) = open {
+            self.push_branch_commit(branch, OpId::new(end, 1), time);
         }
         self.advance(end);
-        Ok(())
+    }
+
+    /// Adds the Commit record that ends a prepared branch to the batch.
+    fn push_branch_commit(&mut self, branch: OpenBranch, at: OpId, time: HybridTime) {
+        let commit = Record::Commit {
+            transaction: branch.transaction,
+            branch: Some(BranchId { stream: self.stream, opened: branch.opened }),
+            time,
+            involved: Involved::Discovered,
+        };
+        self.batch.records.push((at, commit));
     }
 
     fn rollback_prepared(&mut self, end: u64, gid: &str) {
-        let late = self.late.remove(gid);
-        late.iter().for_each(|late| self.discard(&late.transaction));
+        if let Some(late) = self.late.remove(gid) {
+            self.discard(&late.transaction);
+        }
         if end <= self.position {
             return;
         }
@@ -540,7 +468,8 @@ impl TransactionAssembler {
         id: &SourceTransactionId,
         prepared_at: Option<HybridTime>,
         gid: Option<&str>,
-    ) -> Result<u64, String> {
+    ) -> u64 {
+        // An ordinary commit has taken its markers, so these belong to a prepared transaction.
         self.ignored_markers += transaction.markers.len() as u64;
         if transaction.is_staged() {
             self.stage(&mut transaction);
@@ -551,9 +480,11 @@ impl TransactionAssembler {
                 self.flush();
             }
         }
-        let schemas =
-            self.unsent_schemas.drain(..).map(|schema| (OpId::new(end, 0), Record::Schema(schema)));
-        self.batch.records.extend(schemas);
+
+        for schema in self.unsent_schemas.drain(..) {
+            self.batch.records.push((OpId::new(end, 0), Record::Schema(schema)));
+        }
+
         let xid = transaction.xid();
         let ended = transaction.end(end, self.connection, id.clone());
         if ended.adopted.is_none() {
@@ -573,7 +504,7 @@ impl TransactionAssembler {
         };
         self.batch.records.push((OpId::new(end, ended.next_index), applying));
         self.batch.bytes += ended.bytes + RECORD_BYTES;
-        Ok(ended.next_index + 1)
+        ended.next_index + 1
     }
 
     /// Emits a transaction's writes as chunks, after everything that ended earlier.
@@ -607,23 +538,32 @@ impl TransactionAssembler {
         if self.batch.head < upto {
             self.batch.head = OpId::ZERO;
         }
-        if self.batch.bytes > 0 || std::mem::take(&mut self.got_keepalive) {
-            let next = SourceBatch { upto, ..SourceBatch::default() };
-            self.ready.push_back(StreamEvent::Batch(std::mem::replace(&mut self.batch, next)));
+        if self.batch.bytes == 0 {
+            if !self.got_keepalive {
+                return;
+            }
+            self.got_keepalive = false;
         }
+
+        let next = SourceBatch { upto, ..SourceBatch::default() };
+        let batch = std::mem::replace(&mut self.batch, next);
+        self.ready.push_back(StreamEvent::Batch(batch));
     }
 
-    fn take_current(&mut self, what: &str) -> Result<OpenTransaction, String> {
-        self.current.take().ok_or_else(|| format!("received {what} without a transaction"))
+    fn take_current(&mut self, message: &'static str) -> Result<OpenTransaction, ProtocolError> {
+        self.current.take().ok_or(ProtocolError::EndWithoutTransaction { message })
     }
 
     /// Removes a streamed transaction and merges its relations into the connection's, because the
     /// server may not resend them after a PREPARE or COMMIT.
-    fn take_streamed(&mut self, xid: u32, what: &str) -> Result<OpenTransaction, String> {
-        let mut transaction = self
-            .streamed
-            .remove(&xid)
-            .ok_or_else(|| format!("received {what} of transaction {xid}, which never began"))?;
+    fn take_streamed(
+        &mut self,
+        xid: u32,
+        message: &'static str,
+    ) -> Result<OpenTransaction, ProtocolError> {
+        let Some(mut transaction) = self.streamed.remove(&xid) else {
+            return Err(ProtocolError::UnknownTransaction { message, xid });
+        };
         // Another transaction may have received a newer description of the relation since.
         for (relation, known) in transaction.relations.drain() {
             let current = self.relations.entry(relation).or_insert_with(|| known.clone());
@@ -634,15 +574,14 @@ impl TransactionAssembler {
         Ok(transaction)
     }
 
-    pub(crate) fn layout(&self, relation: u32) -> Result<Option<Arc<TableLayout>>, String> {
-        let own = self
-            .block
-            .and_then(|xid| self.streamed.get(&xid))
-            .and_then(|t| t.relations.get(&relation));
-        let known = own.or_else(|| self.relations.get(&relation));
-        let known = known.ok_or_else(|| {
-            format!("received a change of relation {relation}, whose columns were never sent")
-        })?;
+    /// Returns a relation's layout as the arriving transaction sees it, or `None` if the relation
+    /// is not replicated.
+    pub(crate) fn layout(&self, relation: u32) -> Result<Option<Arc<TableLayout>>, ProtocolError> {
+        let streamed = self.block.and_then(|xid| self.streamed.get(&xid));
+        let known = streamed
+            .and_then(|transaction| transaction.relations.get(&relation))
+            .or_else(|| self.relations.get(&relation))
+            .ok_or(ProtocolError::UnknownRelation { relation })?;
         Ok(known.layout.clone())
     }
 }

@@ -37,9 +37,10 @@ impl Charset {
             return Ok(None);
         }
         let to_error = |failure: Failure| failure.to_source_error(&target.label());
-        let encoding = "SELECT CASE pg_catalog.pg_encoding_max_length(d.encoding) WHEN 1 THEN pg_catalog.pg_encoding_to_char(d.encoding) END
-             FROM pg_catalog.pg_database d WHERE d.datname = pg_catalog.current_database()";
-        let Some(encoding) = sql.text(encoding).await.map_err(to_error)? else { return Ok(None) };
+        let query = "SELECT CASE pg_catalog.pg_encoding_max_length(d.encoding)
+                WHEN 1 THEN pg_catalog.pg_encoding_to_char(d.encoding) END
+            FROM pg_catalog.pg_database d WHERE d.datname = pg_catalog.current_database()";
+        let Some(encoding) = sql.text(query).await.map_err(to_error)? else { return Ok(None) };
         let mut characters = Vec::with_capacity(128);
         for byte in 128..=u8::MAX {
             let query =
@@ -85,47 +86,64 @@ impl Charset {
     fn try_convert_message(&self, mut from: Bytes, in_block: bool) -> Option<Bytes> {
         let mut out = BytesMut::with_capacity(from.len() * 2);
         let kind = *from.first()?;
-        let head = if in_block { 9 } else { 5 };
+        // The header has the message's type, within a block an XID, and an OID.
+        let header_bytes = if in_block { 1 + 4 + 4 } else { 1 + 4 };
+        copy_bytes(&mut from, &mut out, header_bytes)?;
         match kind {
             b'R' | b'Y' => {
-                copy_bytes(&mut from, &mut out, head)?;
+                // A relation or type has its schema's name, and then its own.
                 self.convert_name(&mut from, &mut out)?;
                 self.convert_name(&mut from, &mut out)?;
                 if kind == b'R' {
-                    let columns = from.get(1..3)?.try_into().map(u16::from_be_bytes).ok()?;
-                    copy_bytes(&mut from, &mut out, 3)?;
-                    for _ in 0..columns {
-                        copy_bytes(&mut from, &mut out, 1)?;
-                        self.convert_name(&mut from, &mut out)?;
-                        copy_bytes(&mut from, &mut out, 8)?;
-                    }
+                    self.convert_columns(&mut from, &mut out)?;
                 }
             }
             b'I' | b'U' | b'D' => {
-                copy_bytes(&mut from, &mut out, head)?;
                 while from.has_remaining() {
-                    let columns = from.get(1..3)?.try_into().map(u16::from_be_bytes).ok()?;
-                    copy_bytes(&mut from, &mut out, 3)?;
-                    for _ in 0..columns {
-                        let is_text = *from.first()? == b't';
-                        copy_bytes(&mut from, &mut out, 1)?;
-                        if is_text {
-                            let length =
-                                from.get(..4)?.try_into().map(u32::from_be_bytes).ok()? as usize;
-                            let stored = from
-                                .get(4..length.checked_add(4)?)
-                                .map(|text| from.slice_ref(text))?;
-                            from.advance(4 + length);
-                            let text = self.convert_text(stored);
-                            out.put_u32(u32::try_from(text.len()).ok()?);
-                            out.put_slice(&text);
-                        }
-                    }
+                    self.convert_tuple(&mut from, &mut out)?;
                 }
             }
             _ => return None,
         }
         Some(out.freeze())
+    }
+
+    /// Converts the rest of a RELATION message: its replica identity and its columns.
+    fn convert_columns(&self, from: &mut Bytes, out: &mut BytesMut) -> Option<()> {
+        copy_bytes(from, out, 1)?;
+        let columns = from.try_get_u16().ok()?;
+        out.put_u16(columns);
+        for _ in 0..columns {
+            // A column has flags, a name, and its type's OID and modifier.
+            copy_bytes(from, out, 1)?;
+            self.convert_name(from, out)?;
+            copy_bytes(from, out, 4 + 4)?;
+        }
+        Some(())
+    }
+
+    /// Converts one row of a change, which begins with a byte that says whether it is old or new.
+    fn convert_tuple(&self, from: &mut Bytes, out: &mut BytesMut) -> Option<()> {
+        copy_bytes(from, out, 1)?;
+        let columns = from.try_get_u16().ok()?;
+        out.put_u16(columns);
+        for _ in 0..columns {
+            let format = from.try_get_u8().ok()?;
+            out.put_u8(format);
+            // A NULL or an unchanged value has no data.
+            if format != b't' {
+                continue;
+            }
+
+            let length = from.try_get_u32().ok()? as usize;
+            if length > from.len() {
+                return None;
+            }
+            let text = self.convert_text(from.split_to(length));
+            out.put_u32(u32::try_from(text.len()).ok()?);
+            out.put_slice(&text);
+        }
+        Some(())
     }
 
     fn convert_name(&self, from: &mut Bytes, out: &mut BytesMut) -> Option<()> {

@@ -24,6 +24,8 @@ pub fn end_of(message: &Message, begin_xid: u32) -> Option<LastCommit> {
     Some(LastCommit { end, xid, time: time(at) })
 }
 
+/// Finds the last transaction end of each batch. The transaction log stores it, so that a later
+/// connection can check that the server still has the same history.
 pub struct CommitWatch {
     /// Transactions that end at or before this position were already seen.
     position: u64,
@@ -41,12 +43,14 @@ impl CommitWatch {
     /// the transaction log.
     #[must_use]
     pub fn new(position: u64, logged: Option<LastCommit>) -> Self {
-        let ends =
-            logged.is_none().then_some(LastCommit::unknown_upto(position)).into_iter().collect();
+        let mut ends = VecDeque::new();
+        if logged.is_none() {
+            ends.push_back(LastCommit::unknown_upto(position));
+        }
         Self { position, current: 0, streamed: HashMap::new(), ends }
     }
 
-    /// `sub_xid` is zero outside of a streamed block.
+    /// Records the stream's next message. `sub_xid` is zero outside of a streamed block.
     pub fn observe(&mut self, message: &Message, sub_xid: u32) {
         match *message {
             Message::Insert { .. }
@@ -66,13 +70,15 @@ impl CommitWatch {
             Message::StreamAbort { xid, subtransaction_xid, .. } if xid != subtransaction_xid => {
                 // Everything since a subtransaction began is rolled back with it.
                 let senders = self.streamed.entry(xid).or_default();
-                while senders
-                    .pop_if(|sender| sender.wrapping_sub(subtransaction_xid).cast_signed() >= 0)
-                    .is_some()
-                {}
+                // XIDs wrap around, so they are compared by the sign of their difference.
+                let is_rolled_back =
+                    |sender: &u32| sender.wrapping_sub(subtransaction_xid).cast_signed() >= 0;
+                while senders.last().is_some_and(is_rolled_back) {
+                    senders.pop();
+                }
             }
             Message::StreamAbort { xid, .. } | Message::StreamPrepare { xid, .. } => {
-                drop(self.streamed.remove(&xid))
+                self.streamed.remove(&xid);
             }
             Message::StreamCommit { xid, .. } => {
                 let senders = self.streamed.remove(&xid).unwrap_or_default();

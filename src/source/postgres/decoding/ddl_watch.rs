@@ -29,6 +29,7 @@ pub(crate) struct SentTransaction {
     pub(crate) phase: Phase,
 }
 
+/// A committed transaction that has sent notes.
 pub(crate) struct NotedTransaction {
     pub(crate) xid: u32,
     /// Its end in the WAL.
@@ -46,17 +47,28 @@ pub(super) enum NoteKind<'a> {
     Other(&'a [u8]),
 }
 
+/// Returns the note in a message, if the message has the prefix of this role's event triggers.
 pub(super) fn note_of<'a>(message: &'a Message, role: &str) -> Option<NoteKind<'a>> {
     let Message::Message { flags, prefix, content, .. } = message else { return None };
-    if flags & 1 == 0 || prefix.strip_prefix(PREFIX) != Some(role) {
+    let is_transactional = flags & 1 == 1;
+    if !is_transactional || prefix.strip_prefix(PREFIX) != Some(role) {
         return None;
     }
-    let after = |prefix: &str| str::from_utf8(content.strip_prefix(prefix.as_bytes())?).ok();
-    let dropped = after(DROP_NOTE).and_then(DropNote::parse).map(NoteKind::Drop);
-    let rewritten = || after(REWRITE_NOTE).and_then(RewriteNote::parse).map(NoteKind::Rewrite);
-    Some(dropped.or_else(rewritten).unwrap_or(NoteKind::Other(content)))
+
+    let text_after = |tag: &str| str::from_utf8(content.strip_prefix(tag.as_bytes())?).ok();
+    if let Some(note) = text_after(DROP_NOTE).and_then(DropNote::parse) {
+        return Some(NoteKind::Drop(note));
+    }
+    if let Some(note) = text_after(REWRITE_NOTE).and_then(RewriteNote::parse) {
+        return Some(NoteKind::Rewrite(note));
+    }
+    Some(NoteKind::Other(content))
 }
 
+/// The signs of schema changes that one connection has received.
+///
+/// The `open_` fields hold them by XID until their transaction ends. They then move to the public
+/// fields, which the stream empties as it tells the transaction leader about them.
 #[derive(Default)]
 pub(crate) struct DdlWatch {
     /// The transaction whose changes are arriving.
@@ -68,10 +80,11 @@ pub(crate) struct DdlWatch {
     open_relations: HashMap<u32, BTreeMap<u32, Relation>>,
     open_truncated: HashMap<u32, Vec<TableId>>,
     open_rewritten: HashMap<u32, BTreeSet<RewriteNote>>,
-    /// The tables that committed transactions have rewritten, according to their notes, with their XIDs.
+    /// The tables that committed transactions have rewritten, according to their notes, with their
+    /// XIDs.
     pub(crate) rewritten: BTreeSet<(u32, RewriteNote)>,
-    /// The tables that may get changes which the stream does not carry. That includes those
-    /// of prepared transactions, because a later connection would not know their notes at the commit.
+    /// The tables that may get changes which the stream does not carry. That includes those of
+    /// prepared transactions, because a later connection would not know their notes at the commit.
     pub(crate) unreliable: BTreeSet<RewriteNote>,
     /// The uncommitted transactions that have sent columns which the publication does not list.
     open_altering: HashSet<u32>,
@@ -88,15 +101,13 @@ pub(crate) struct DdlWatch {
 }
 
 impl DdlWatch {
-    /// For a connection that continues after this position in the WAL.
+    /// Creates the watch for a connection that continues after this position in the WAL.
     pub(crate) fn after(position: u64) -> Self {
         Self { drops: DropNotes::after(position), ..Self::default() }
     }
 
+    /// Records the stream's next message. `role` is the user whose event triggers write notes.
     pub(crate) fn observe(&mut self, message: &Message, role: &str) {
-        if let Message::Commit { .. } = message {
-            self.is_committing = false;
-        }
         match message {
             Message::Begin { xid, .. } => self.begin(*xid, Phase::Committed),
             Message::BeginPrepare { xid, .. } => self.begin(*xid, Phase::Prepared),
@@ -106,12 +117,14 @@ impl DdlWatch {
                     self.add_note(note);
                 }
             }
-            Message::Commit { end_lsn, .. }
-                if !(self.open_notes.is_empty() && self.open_rewritten.is_empty()) =>
-            {
-                self.commit(self.current.xid, *end_lsn)
+            Message::Commit { end_lsn, .. } => {
+                self.is_committing = false;
+                if self.open_notes.is_empty() && self.open_rewritten.is_empty() {
+                    self.drops.end(self.current.xid, *end_lsn);
+                } else {
+                    self.commit(self.current.xid, *end_lsn);
+                }
             }
-            Message::Commit { end_lsn, .. } => self.drops.end(self.current.xid, *end_lsn),
             Message::Prepare { xid, end_lsn, .. } => self.prepare(*xid, *end_lsn),
             Message::StreamCommit { xid, end_lsn, .. }
             | Message::CommitPrepared { xid, end_lsn, .. } => self.commit(*xid, *end_lsn),
@@ -146,9 +159,9 @@ impl DdlWatch {
                 self.open_notes.entry(xid).or_default().add_rewrite(note);
             }
             NoteKind::Other(content) => {
-                let all =
-                    self.open_notes.values().chain(self.notes.iter().map(|noted| &noted.notes));
-                let room = DEFINITIONS_BYTES_MAX.saturating_sub(all.map(Notes::bytes).sum());
+                let open_bytes: usize = self.open_notes.values().map(Notes::bytes).sum();
+                let ended_bytes: usize = self.notes.iter().map(|noted| noted.notes.bytes()).sum();
+                let room = DEFINITIONS_BYTES_MAX.saturating_sub(open_bytes + ended_bytes);
                 self.open_notes.entry(xid).or_default().add(content, room);
             }
         }
@@ -159,7 +172,7 @@ impl DdlWatch {
         self.is_committing
     }
 
-    /// Returns the notes so far of such a transaction.
+    /// Returns the notes that the arriving transaction has sent so far, if it has committed.
     pub(crate) fn current_notes(&self) -> Option<&Notes> {
         if self.is_committing { self.open_notes.get(&self.current.xid) } else { None }
     }
@@ -182,6 +195,7 @@ impl DdlWatch {
         }
     }
 
+    /// Records that the current transaction writes to a table that the publication does not list.
     pub(crate) fn add_unlisted(&mut self, relation: Relation) {
         if self.current.phase == Phase::InProgress {
             self.open_relations.entry(self.current.xid).or_default().insert(relation.id, relation);

@@ -3,22 +3,24 @@
 use std::collections::{BTreeMap, HashMap};
 use untorn_core::coordinator::{DropNote, PassedDrops};
 
-/// How many columns are kept of one transaction. Any role can write notes, and a missing one costs only
-/// a copy.
+/// How many columns are kept of one transaction. Any role can write notes, and a missing one costs
+/// only a copy.
 const COLUMNS_MAX: usize = 100_000;
 
 #[derive(Default)]
 pub(crate) struct DropNotes {
-    /// By XID, and then by table and attribute number. Two notes show that a column has several.
+    /// The notes of open transactions, by XID and then by table and attribute number. Only a
+    /// column's first and last notes are kept, which is enough to show that it has several.
     open: HashMap<u32, BTreeMap<(u32, i16), Vec<DropNote>>>,
-    /// Those of committed or prepared transactions.
+    /// The notes of committed or prepared transactions.
     pub(crate) ended: Vec<DropNote>,
-    /// Every transaction with notes that ends at or before this position has arrived, and no later one.
+    /// Every transaction with notes that ends at or before this position has arrived, and no later
+    /// one.
     through: u64,
 }
 
 impl DropNotes {
-    /// For a connection that continues after this position in the WAL.
+    /// Creates the state for a connection that continues after this position in the WAL.
     pub(crate) fn after(through: u64) -> Self {
         Self { through, ..Self::default() }
     }
@@ -48,13 +50,17 @@ impl DropNotes {
 
     /// Returns the notes that precede a transaction's next changes to a table.
     pub(crate) fn passed(&self, xid: u32, relation: u32) -> PassedDrops {
-        let own = self
-            .open
-            .get(&xid)
-            .into_iter()
-            .flat_map(|columns| columns.range((relation, 0)..=(relation, i16::MAX)));
-        let ended = self.ended.iter().filter(|note| note.relation == relation);
-        let unreported = own.map(|((_, number), _)| *number).chain(ended.map(|note| note.number));
-        PassedDrops { through: self.through, unreported: unreported.collect() }
+        let mut numbers = Vec::new();
+        if let Some(columns) = self.open.get(&xid) {
+            for (&(_, number), _) in columns.range((relation, 0)..=(relation, i16::MAX)) {
+                numbers.push(number);
+            }
+        }
+        for note in &self.ended {
+            if note.relation == relation {
+                numbers.push(note.number);
+            }
+        }
+        PassedDrops { through: self.through, unreported: numbers.into_iter().collect() }
     }
 }

@@ -1,6 +1,15 @@
-//! Decodes the frames of the replication protocol.
+//! Decodes and builds the frames of the replication protocol. A frame's first byte is its type:
+//!
+//! | type | frame | fields |
+//! |---|---|---|
+//! | `w` | data | start position, end position, clock, and a message of pgoutput |
+//! | `k` | keepalive | end position, clock, and whether a reply is requested |
+//! | `r` | status update | received, flushed and applied positions, clock, and the same flag |
+//!
+//! Positions and clocks take eight bytes each.
 
 use super::charset::Charset;
+use super::error::ProtocolError;
 use bytes::Bytes;
 use pg_walstream::protocol::{
     LogicalReplicationMessage, LogicalReplicationParser, parse_keepalive_message,
@@ -12,6 +21,14 @@ const POSTGRES_EPOCH_MICROS: i64 = 946_684_800_000_000;
 
 /// The version of pgoutput's protocol that carries prepared transactions (PostgreSQL 15).
 pub const PROTOCOL_VERSION: u32 = 3;
+
+// The offsets of the fields in the frames that a server sends.
+const DATA_START: usize = 1;
+const DATA_END: usize = 9;
+const DATA_CLOCK: usize = 17;
+const DATA_MESSAGE: usize = 25;
+const KEEPALIVE_END: usize = 1;
+const KEEPALIVE_REPLY: usize = 17;
 
 /// One frame of the stream.
 #[derive(Debug)]
@@ -71,50 +88,57 @@ impl Decoder {
     ///
     /// # Errors
     /// The frame is malformed.
-    pub fn decode(&mut self, frame: Bytes) -> Result<Frame, String> {
+    pub fn decode(&mut self, frame: Bytes) -> Result<Frame, ProtocolError> {
         match frame.first() {
             Some(b'k') => {
-                let keepalive = parse_keepalive_message(&frame).map_err(|e| e.to_string())?;
+                let keepalive = parse_keepalive_message(&frame)
+                    .map_err(|error| ProtocolError::Unparsable { cause: error.to_string() })?;
                 Ok(Frame::Keepalive { end: keepalive.wal_end, sent_at: time(keepalive.timestamp) })
             }
-            // 'w', start, end and clock (8 bytes each), then pgoutput's message.
-            Some(b'w') if frame.len() > 25 => {
-                let wal_at = read_u64(&frame, 1);
-                let sent_at = time(read_u64(&frame, 17).cast_signed());
-                let payload = frame.slice(25..);
-                let sub_xid = match payload.first() {
-                    Some(b'I' | b'U' | b'D' | b'T' | b'R' | b'Y' | b'M') if self.in_block => {
-                        let bytes = payload.get(1..5).and_then(|b| b.try_into().ok());
-                        bytes
-                            .map(u32::from_be_bytes)
-                            .ok_or("a change within a streamed block is too short")?
-                    }
-                    _ => 0,
-                };
-                let payload = match &self.charset {
-                    Some(charset) => charset.convert_message(payload, self.in_block),
-                    None => payload,
-                };
-                let is_logical_message = payload.first() == Some(&b'M');
-                let message = match self.parser.parse_wal_message_bytes(payload) {
-                    Ok(parsed) => Box::new(parsed.message),
-                    // Another program's message, whose prefix is not UTF-8. It only shows that the
-                    // server is alive.
-                    Err(_) if is_logical_message => {
-                        return Ok(Frame::Keepalive { end: 0, sent_at });
-                    }
-                    Err(error) => return Err(error.to_string()),
-                };
-                match *message {
-                    LogicalReplicationMessage::StreamStart { .. } => self.in_block = true,
-                    LogicalReplicationMessage::StreamStop => self.in_block = false,
-                    _ => {}
-                }
-                Ok(Frame::Message { sent_at, wal_at, sub_xid, message })
+            Some(b'w') if frame.len() > DATA_MESSAGE => self.decode_data(&frame),
+            Some(b'w') => Err(ProtocolError::ShortFrame { bytes: frame.len() }),
+            Some(tag) => Err(ProtocolError::UnknownFrame { tag: char::from(*tag) }),
+            None => Err(ProtocolError::EmptyFrame),
+        }
+    }
+
+    /// Decodes a data frame that is longer than its header.
+    fn decode_data(&mut self, frame: &Bytes) -> Result<Frame, ProtocolError> {
+        let wal_at = read_u64(frame, DATA_START);
+        let sent_at = time(read_u64(frame, DATA_CLOCK).cast_signed());
+        let mut payload = frame.slice(DATA_MESSAGE..);
+        let sub_xid = self.sub_xid(&payload)?;
+        if let Some(charset) = &self.charset {
+            payload = charset.convert_message(payload, self.in_block);
+        }
+
+        let is_logical_message = payload.first() == Some(&b'M');
+        let message = match self.parser.parse_wal_message_bytes(payload) {
+            Ok(parsed) => Box::new(parsed.message),
+            // Another program may write a message whose prefix is not UTF-8. It only shows that
+            // the server is alive.
+            Err(_) if is_logical_message => return Ok(Frame::Keepalive { end: 0, sent_at }),
+            Err(error) => return Err(ProtocolError::Unparsable { cause: error.to_string() }),
+        };
+
+        match *message {
+            LogicalReplicationMessage::StreamStart { .. } => self.in_block = true,
+            LogicalReplicationMessage::StreamStop => self.in_block = false,
+            _ => {}
+        }
+        Ok(Frame::Message { sent_at, wal_at, sub_xid, message })
+    }
+
+    /// Returns the XID that follows the type of a change within a streamed block, or zero for any
+    /// other message.
+    fn sub_xid(&self, message: &[u8]) -> Result<u32, ProtocolError> {
+        match message {
+            // These are Insert, Update, Delete, Truncate, Relation, Type and Message.
+            [b'I' | b'U' | b'D' | b'T' | b'R' | b'Y' | b'M', rest @ ..] if self.in_block => {
+                let xid = rest.first_chunk().ok_or(ProtocolError::ShortChange)?;
+                Ok(u32::from_be_bytes(*xid))
             }
-            Some(b'w') => Err(format!("a data frame of {} bytes is too short", frame.len())),
-            Some(tag) => Err(format!("unknown frame type {:?}", char::from(*tag))),
-            None => Err("received an empty frame".into()),
+            _ => Ok(0),
         }
     }
 }
@@ -132,10 +156,10 @@ pub struct Header {
 pub fn header(frame: &[u8]) -> Header {
     match frame.first() {
         Some(b'k') => Header {
-            reply_requested: frame.get(17).is_some_and(|&requested| requested != 0),
-            position: read_u64(frame, 1),
+            reply_requested: frame.get(KEEPALIVE_REPLY).is_some_and(|&requested| requested != 0),
+            position: read_u64(frame, KEEPALIVE_END),
         },
-        Some(b'w') => Header { reply_requested: false, position: read_u64(frame, 9) },
+        Some(b'w') => Header { reply_requested: false, position: read_u64(frame, DATA_END) },
         _ => Header::default(),
     }
 }
@@ -144,7 +168,7 @@ pub fn header(frame: &[u8]) -> Header {
 #[must_use]
 pub fn message_kind(frame: &[u8]) -> Option<u8> {
     match frame.first() {
-        Some(b'w') => frame.get(25).copied(),
+        Some(b'w') => frame.get(DATA_MESSAGE).copied(),
         _ => None,
     }
 }

@@ -19,7 +19,10 @@ const NPGSQL: &str = r"^(?<txn>[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})/\d+$
 const XA: &str = r"^(?<txn>-?\d+_[A-Za-z0-9+/=]+)_[A-Za-z0-9+/=]*$";
 /// Like `XA`, but matches only strict base64, because an application's own gids may also have two
 /// underscores.
-const STRICT_XA: &str = r"^(?<txn>-?\d+_(?:[A-Za-z0-9+/]{4}){2,}(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?)_(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$";
+const STRICT_XA: &str = concat!(
+    r"^(?<txn>-?\d+_(?:[A-Za-z0-9+/]{4}){2,}(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?)",
+    r"_(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$",
+);
 
 /// The gid patterns of known coordinators.
 static KNOWN: LazyLock<Vec<Regex>> = LazyLock::new(|| {
@@ -34,6 +37,15 @@ static KNOWN: LazyLock<Vec<Regex>> = LazyLock::new(|| {
 #[derive(Clone, Debug, Default)]
 pub struct GidPattern(Option<Regex>);
 
+/// Why a configured value is not a [`GidPattern`].
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum GidPatternError {
+    #[error("{text:?} is neither \"citus\", \"pgdog\", \"xa\" nor a regular expression: {cause}")]
+    InvalidRegex { text: String, cause: regex::Error },
+    #[error("{text:?} has no group named `txn`; use a pattern such as '^(?<txn>.+)_[0-9]+$'")]
+    MissingGroup { text: String },
+}
+
 impl GidPattern {
     /// Parses the configured value: a regular expression with a group named `txn`, or the preset
     /// `citus`, `pgdog` or `xa`. The empty string selects the known coordinators' patterns, with
@@ -41,7 +53,7 @@ impl GidPattern {
     ///
     /// # Errors
     /// The text is not a regular expression, or lacks the group. The message suggests a fix.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, GidPatternError> {
         let expression = match text {
             "" => return Ok(Self::default()),
             "citus" => CITUS,
@@ -49,15 +61,10 @@ impl GidPattern {
             "xa" => XA,
             other => other,
         };
-        let regex = Regex::new(expression).map_err(|e| {
-            format!(
-                "{text:?} is neither \"citus\", \"pgdog\", \"xa\" nor a regular expression: {e}"
-            )
-        })?;
+        let regex = Regex::new(expression)
+            .map_err(|cause| GidPatternError::InvalidRegex { text: text.to_owned(), cause })?;
         if !regex.capture_names().any(|name| name == Some("txn")) {
-            return Err(format!(
-                "{text:?} has no group named `txn`; use a pattern such as '^(?<txn>.+)_[0-9]+$'"
-            ));
+            return Err(GidPatternError::MissingGroup { text: text.to_owned() });
         }
         Ok(Self(Some(regex)))
     }
@@ -174,7 +181,7 @@ mod tests {
 
     #[test]
     fn a_pattern_without_the_group_is_refused() {
-        assert!(GidPattern::parse("^(.+)$").unwrap_err().contains("`txn`"));
-        assert!(GidPattern::parse("(").unwrap_err().contains("regular expression"));
+        assert!(GidPattern::parse("^(.+)$").unwrap_err().to_string().contains("`txn`"));
+        assert!(GidPattern::parse("(").unwrap_err().to_string().contains("regular expression"));
     }
 }

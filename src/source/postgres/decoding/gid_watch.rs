@@ -28,15 +28,29 @@ impl RecentGids {
     /// Whether the number in which the two similar gids differ also changes on a single server. If
     /// so, it does not identify the server.
     fn differ_in_a_counter(&self) -> bool {
-        let Some(similar @ [(_, first), (_, second)]) = &self.similar else { return false };
+        let Some(similar) = &self.similar else { return false };
+        let [(_, first), (_, second)] = similar;
         let Some(index) = differing_number(first, second) else { return false };
         similar.iter().any(|(server, gid)| {
-            self.by_server
-                .get(server)
-                .into_iter()
-                .flatten()
-                .any(|own| differing_number(own, gid) == Some(index))
+            let Some(gids) = self.by_server.get(server) else { return false };
+            gids.iter().any(|own| differing_number(own, gid) == Some(index))
         })
+    }
+
+    /// Returns the first gid of another server that satisfies `matches`, after that server's name.
+    fn find_elsewhere(
+        &self,
+        server: &str,
+        matches: impl Fn(&str) -> bool,
+    ) -> Option<(String, String)> {
+        for (other, gids) in &self.by_server {
+            if other != server
+                && let Some(gid) = gids.iter().find(|gid| matches(gid))
+            {
+                return Some((other.clone(), gid.clone()));
+            }
+        }
+        None
     }
 }
 
@@ -48,22 +62,17 @@ impl GidWatch {
         if recent.has_shared_gid || pattern.transaction(gid) != gid {
             return;
         }
-        let others = recent.by_server.iter().filter(|(other, _)| *other != server);
-        let mut others = others.flat_map(|(other, gids)| gids.iter().map(move |gid| (other, gid)));
-        if others.clone().any(|(_, other)| other == gid) {
+
+        if recent.find_elsewhere(server, |other| other == gid).is_some() {
             *recent = RecentGids { has_shared_gid: true, ..RecentGids::default() };
             return;
         }
-        if recent.similar.is_none() {
-            let found = others.find(|(_, other)| {
-                differing_number(other, gid).is_some()
-                    || is_sqlalchemy_gid(other) && is_sqlalchemy_gid(gid)
-            });
-            let found = found.map(|(other, similar)| {
-                [(other.clone(), similar.clone()), (server.to_owned(), gid.to_owned())]
-            });
-            recent.similar = found;
+        if recent.similar.is_none()
+            && let Some(found) = recent.find_elsewhere(server, |other| are_similar(other, gid))
+        {
+            recent.similar = Some([found, (server.to_owned(), gid.to_owned())]);
         }
+
         let gids = recent.by_server.entry(server.to_owned()).or_default();
         if gids.len() == RECENT_GIDS_MAX {
             gids.pop_front();
@@ -95,6 +104,11 @@ impl GidWatch {
     }
 }
 
+/// Whether two gids look like those of one transaction's branches.
+fn are_similar(one: &str, other: &str) -> bool {
+    differing_number(one, other).is_some() || (is_sqlalchemy_gid(one) && is_sqlalchemy_gid(other))
+}
+
 /// Whether SQLAlchemy generated this gid at random (`create_xid` in its engine/default.py).
 fn is_sqlalchemy_gid(gid: &str) -> bool {
     gid.strip_prefix("_sa_")
@@ -104,11 +118,18 @@ fn is_sqlalchemy_gid(gid: &str) -> bool {
 /// Returns the index of the one run of digits in which two strings differ, if they are otherwise
 /// equal.
 fn differing_number(one: &str, other: &str) -> Option<usize> {
-    let [mut one, mut other] = [one, other]
-        .map(|text| text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()));
-    let (index, (first, second)) =
-        one.by_ref().zip(&mut other).enumerate().find(|(_, (a, b))| a != b)?;
-    (first[0].is_ascii_digit() && second[0].is_ascii_digit() && one.eq(other)).then_some(index)
+    let mut one = runs(one);
+    let mut other = runs(other);
+    let mut pairs = one.by_ref().zip(&mut other).enumerate();
+    let (index, (first, second)) = pairs.find(|(_, (a, b))| a != b)?;
+
+    let are_numbers = first[0].is_ascii_digit() && second[0].is_ascii_digit();
+    (are_numbers && one.eq(other)).then_some(index)
+}
+
+/// Splits text into runs of digits and runs of other characters.
+fn runs(text: &str) -> impl Iterator<Item = &[u8]> {
+    text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit())
 }
 
 #[cfg(test)]

@@ -75,11 +75,13 @@ impl TextConverter {
         tuple: &mut TupleData,
     ) -> Result<(), Failure> {
         let Some(types) = self.types.get(&relation) else { return Ok(()) };
-        for (column, &oid) in
-            tuple.columns.iter_mut().zip(types).filter(|(column, _)| column.data_type == b'b')
-        {
+        for (column, &oid) in tuple.columns.iter_mut().zip(types) {
+            if column.data_type != b'b' {
+                continue;
+            }
             let bytes = column.clone().into_bytes();
             let text = match Type::from_oid(oid) {
+                // The binary format of these types is their text.
                 Some(
                     Type::TEXT | Type::VARCHAR | Type::BPCHAR | Type::NAME | Type::JSON | Type::XML,
                 ) => Some(bytes),
@@ -102,14 +104,16 @@ impl TextConverter {
 /// Formats a `bytea` as text. Returns `None` if it is too long.
 fn to_hex(bytes: &[u8]) -> Option<Bytes> {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    (bytes.len() <= ROW_VALUE_BYTES_MAX).then(|| {
-        let mut text = BytesMut::with_capacity(2 + bytes.len() * 2);
-        text.put_slice(b"\\x");
-        for byte in bytes {
-            text.put_slice(&[DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]);
-        }
-        text.freeze()
-    })
+    if bytes.len() > ROW_VALUE_BYTES_MAX {
+        return None;
+    }
+
+    let mut text = BytesMut::with_capacity(2 + bytes.len() * 2);
+    text.put_slice(b"\\x");
+    for byte in bytes {
+        text.put_slice(&[DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]);
+    }
+    Some(text.freeze())
 }
 
 /// Has the server convert a value to text. Returns `None` if it cannot.
@@ -118,14 +122,14 @@ async fn convert_on_server(
     value_type: Type,
     value: BinaryValue,
 ) -> Result<Option<Bytes>, Failure> {
-    // Uses the type's output function, because a cast to text may give a different result.
+    // `format` calls the type's output function. A cast to text may give a different result.
     let result = async {
         let statement =
-            sql.prepare_typed("SELECT pg_catalog.format('%s', $1)", &[value_type]).await?;
+            sql.prepare_typed("SELECT pg_catalog.format('%s', $1) AS value", &[value_type]).await?;
         sql.query(&statement, &[&value]).await
     };
     match result.await {
-        Ok(rows) => Ok(rows.first().map(|row| row.get::<_, BinaryValue>(0).0)),
+        Ok(rows) => Ok(rows.first().map(|row| row.get::<_, BinaryValue>("value").0)),
         Err(failure) if failure.code.is_empty() => Err(failure),
         Err(_) => Ok(None),
     }

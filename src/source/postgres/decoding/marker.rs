@@ -33,25 +33,32 @@ pub(super) fn marker(prefix: &str, content: &[u8]) -> Option<Marker> {
     }))
 }
 
-fn parse(text: &str) -> Result<Marker, String> {
-    let json: MarkerJson = serde_json::from_str(text)
-        .map_err(|_| r#"is not of the form {"id": "t-42", "part": 1, "of": 2}"#)?;
+/// Why a marker is unreadable. Each message continues a sentence that quotes the marker.
+#[derive(Debug, thiserror::Error)]
+enum InvalidMarker {
+    #[error(r#"is not of the form {{"id": "t-42", "part": 1, "of": 2}}"#)]
+    Form,
+    #[error("needs an \"id\" of 1 to {MARKER_ID_BYTES_MAX} bytes, or a 64-bit integer")]
+    Id,
+    #[error("needs a \"part\" and an \"of\" from 1 to {MARKER_PARTS_MAX}")]
+    Counts,
+}
+
+fn parse(text: &str) -> Result<Marker, InvalidMarker> {
+    let json: MarkerJson = serde_json::from_str(text).map_err(|_| InvalidMarker::Form)?;
     let id = match json.id {
         Value::String(id) if (1..=MARKER_ID_BYTES_MAX).contains(&id.len()) => id,
         Value::Number(id) if !id.is_f64() => id.to_string(),
-        _ => {
-            return Err(format!(
-                "needs an \"id\" of 1 to {MARKER_ID_BYTES_MAX} bytes, or a 64-bit integer"
-            ));
-        }
+        _ => return Err(InvalidMarker::Id),
     };
     // Part numbers that start at 0 are accepted, because they are still distinct.
     match (count(&json.part), count(&json.of)) {
         (Some(number), Some(of @ 1..)) => Ok(Marker::Part { id, number, of }),
-        _ => Err(format!("needs a \"part\" and an \"of\" from 1 to {MARKER_PARTS_MAX}")),
+        _ => Err(InvalidMarker::Counts),
     }
 }
 
+/// Reads a part's number or the number of parts, from a JSON number or string.
 fn count(value: &Value) -> Option<u32> {
     let count = value.as_u64().or_else(|| value.as_str()?.trim().parse().ok())?;
     u32::try_from(count).ok().filter(|count| *count <= MARKER_PARTS_MAX)

@@ -11,6 +11,7 @@ pub(super) mod commit_watch;
 pub mod confirm;
 pub(super) mod ddl_watch;
 pub(super) mod drop_notes;
+pub mod error;
 pub mod frame;
 pub(super) mod gid;
 pub(super) mod gid_watch;

@@ -1,4 +1,5 @@
-//! Finds the remaining notes of a committed transaction among the frames that have not been processed.
+//! Finds the remaining notes of a committed transaction among the frames that have not been
+//! processed.
 
 use super::ddl_watch::{DEFINITIONS_BYTES_MAX, NoteKind, note_of};
 use super::frame::{Decoder, Frame, message_kind};
@@ -25,8 +26,8 @@ impl ReadAhead {
         self.bytes
     }
 
-    /// Returns the transaction's end and all its notes, once the frames reach its COMMIT. Frames may only be
-    /// appended between calls.
+    /// Returns the transaction's end and all its notes, once the frames reach its COMMIT. Frames
+    /// may only be appended between calls.
     pub(crate) fn search(&mut self, frames: &VecDeque<Bytes>, role: &str) -> Option<(u64, Notes)> {
         while self.end.is_none() {
             let frame = frames.get(self.frames)?;

@@ -112,6 +112,7 @@ impl OpenTransaction {
         self.last_origin
     }
 
+    /// Adds a write of a subtransaction.
     pub fn push(&mut self, sub_xid: u32, layout: &Arc<TableLayout>, key: Key, op: WriteOp) {
         self.last_index += 1;
         let bytes = WRITE_OVERHEAD + key.0.len() + op_bytes(&op);
@@ -138,11 +139,11 @@ impl OpenTransaction {
 
     /// Records that an unreplicable change was omitted.
     pub fn leave_out(&mut self, sub_xid: u32, left_out: UnreplicableChange) {
-        if !self
+        let is_recorded = self
             .left_out
             .iter()
-            .any(|(sub, known)| *sub == sub_xid && known.table == left_out.table)
-        {
+            .any(|(sub, known)| *sub == sub_xid && known.table == left_out.table);
+        if !is_recorded {
             self.left_out.push((sub_xid, left_out));
         }
     }
@@ -158,6 +159,8 @@ impl OpenTransaction {
         self.parts.retain(|part| part.sub_xid != sub_xid);
         self.left_out.retain(|(sub, _)| *sub != sub_xid);
         self.bytes = self.parts.iter().map(|part| part.bytes).sum();
+
+        // A subtransaction that has emitted no chunks leaves nothing to drop.
         self.staged.remove(&sub_xid)?;
         self.rolled_back.push(sub_xid);
         Some(DroppedChunks { connection, xid: self.xid, sub_xid: Some(sub_xid) })
@@ -257,8 +260,9 @@ pub fn begins_chunk(op: &WriteOp) -> bool {
 
 fn op_bytes(op: &WriteOp) -> usize {
     let (WriteOp::Put { row, .. } | WriteOp::Remove(row)) = op else { return 0 };
-    let cell = |cell: &Cell| {
-        std::mem::size_of::<Cell>() + if let Cell::Text(text) = cell { text.len() } else { 0 }
+    let cell_bytes = |cell: &Cell| match cell {
+        Cell::Text(text) => size_of::<Cell>() + text.len(),
+        Cell::Null | Cell::Unchanged => size_of::<Cell>(),
     };
-    row.cells.iter().map(cell).sum()
+    row.cells.iter().map(cell_bytes).sum()
 }

@@ -52,7 +52,7 @@ impl From<&str> for UnreadableChange {
 }
 
 /// A key and the operation on it.
-type KeyedOp = (Key, WriteOp);
+pub(super) type KeyedOp = (Key, WriteOp);
 
 /// Where a row was written, which distinguishes identical rows without a key. See
 /// [`Key::with_origin`].
@@ -80,15 +80,17 @@ pub struct TableLayout {
     pub identity: ReplicaIdentity,
     /// Why incoming updates and deletes cannot be replicated, and the remedy.
     pub unreadable: Option<Problem>,
-    /// Whether deletes name their schema version, so that the replica can follow a change of the key.
+    /// Whether deletes name their schema version, so that the replica can follow a change of the
+    /// key.
     pub versions_deletes: bool,
 }
 
 impl TableLayout {
     fn delete_op(&self) -> WriteOp {
-        match self.versions_deletes {
-            true => WriteOp::Remove(Row { schema_version: self.schema.version, cells: Vec::new() }),
-            false => WriteOp::Delete,
+        if self.versions_deletes {
+            WriteOp::Remove(Row { schema_version: self.schema.version, cells: Vec::new() })
+        } else {
+            WriteOp::Delete
         }
     }
 
@@ -176,10 +178,9 @@ impl TableLayout {
     ) -> Result<UpdateWrites, UnreadableChange> {
         if self.is_keyless() {
             self.check_old_rows()?;
-            let old = self.cells(
-                old.ok_or("an UPDATE of a table without a key does not include the old row")?,
-                None,
-            )?;
+            let old =
+                old.ok_or("an UPDATE of a table without a key does not include the old row")?;
+            let old = self.cells(old, None)?;
             let cells = self.cells(new, Some(&old))?;
             let key = self.row_key(&cells, stream, origin)?;
             let old = Some(self.remove(old, stream)?);
@@ -192,7 +193,12 @@ impl TableLayout {
         let cells = self.cells(new, old.as_deref())?;
         let key = self.key(&cells)?;
         let old_key = old_key.filter(|old_key| *old_key != key);
-        let fill_from = old_key.clone().filter(|_| cells.contains(&Cell::Unchanged));
+
+        // The server omits unchanged TOAST values, which the replica has under the old key.
+        let mut fill_from = None;
+        if old_key.is_some() && cells.contains(&Cell::Unchanged) {
+            fill_from = old_key.clone();
+        }
         let row = Row { schema_version: self.schema.version, cells };
         let op = WriteOp::Put { row, fill_from, is_insert: old_key.is_some() };
         Ok(UpdateWrites { old: old_key.map(|old| (old, self.delete_op())), new: (key, op) })
@@ -241,6 +247,7 @@ impl TableLayout {
     fn cells(&self, tuple: TupleData, old: Option<&[Cell]>) -> Result<Vec<Cell>, UnreadableChange> {
         let columns = &self.schema.columns;
         self.check_column_count(tuple.columns.len())?;
+        // A value is still binary only if `TextConverter` could not convert it.
         if let Some(position) = tuple.columns.iter().position(|column| column.data_type == b'b') {
             return Err(UnreadableChange::row_specific(too_long_message(self, &tuple, position)));
         }
@@ -248,8 +255,11 @@ impl TableLayout {
             b'n' => Ok(Cell::Null),
             b't' => Ok(Cell::Text(data.into_bytes())),
             b'u' => {
-                let known = self.identity == ReplicaIdentity::Full || columns[index].key;
-                Ok(old.filter(|_| known).map_or(Cell::Unchanged, |old| old[index].clone()))
+                let is_in_old_row = self.identity == ReplicaIdentity::Full || columns[index].key;
+                match old {
+                    Some(old) if is_in_old_row => Ok(old[index].clone()),
+                    _ => Ok(Cell::Unchanged),
+                }
             }
             other => {
                 Err(format!("column {:?} has unknown format {other}", columns[index].name).into())
@@ -259,15 +269,21 @@ impl TableLayout {
     }
 
     fn key(&self, cells: &[Cell]) -> Result<Key, UnreadableChange> {
-        let columns = self.schema.columns.iter().zip(cells).filter(|(column, _)| column.key);
-        let texts = columns.map(|(column, cell)| match cell {
-            Cell::Text(text) => Ok(text),
-            Cell::Null => {
-                Err(UnreadableChange::from(format!("the key column {:?} is NULL", column.name)))
+        let mut texts: Vec<&Bytes> = Vec::new();
+        for (column, cell) in self.schema.columns.iter().zip(cells) {
+            if !column.key {
+                continue;
             }
-            Cell::Unchanged => Err(format!("the key column {:?} was not sent", column.name).into()),
-        });
-        let texts: Vec<&Bytes> = texts.collect::<Result<_, _>>()?;
+            let name = &column.name;
+            match cell {
+                Cell::Text(text) => texts.push(text),
+                Cell::Null => return Err(format!("the key column {name:?} is NULL").into()),
+                Cell::Unchanged => {
+                    return Err(format!("the key column {name:?} was not sent").into());
+                }
+            }
+        }
+
         let key = Key::from_columns(texts.iter().map(|text| &text[..]));
         if key.0.len() > KEY_BYTES_MAX {
             let begin = texts
@@ -286,11 +302,14 @@ impl TableLayout {
 
 /// Returns the error message for a row with a value that has no text form.
 fn too_long_message(layout: &TableLayout, tuple: &TupleData, index: usize) -> String {
-    let key = layout.schema.columns.iter().zip(&tuple.columns).filter(|(column, _)| column.key);
-    let key = key.map(|(_, value)| {
-        String::from_utf8_lossy(&value.clone().into_bytes()).chars().take(40).collect()
-    });
-    let key: Vec<String> = key.collect();
+    let mut key: Vec<String> = Vec::new();
+    for (column, value) in layout.schema.columns.iter().zip(&tuple.columns) {
+        if column.key {
+            let text = String::from_utf8_lossy(value.as_bytes());
+            key.push(text.chars().take(KEY_BYTES_QUOTED).collect());
+        }
+    }
+
     let column = layout.schema.columns.get(index).map_or("", |column| &column.name);
     let bytes = tuple.columns.get(index).map_or(0, |value| value.clone().into_bytes().len());
     format!(

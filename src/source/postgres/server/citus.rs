@@ -1,7 +1,7 @@
 //! The requirements that a Citus node must meet before its distributed tables can be read.
 
 use crate::postgres::decoding::gid::GidPattern;
-use crate::postgres::tables::relation::{self, PublishedRelation};
+use crate::postgres::tables::published::{self, PublishedRelation};
 use crate::postgres::tables::rules::TableRules;
 use std::ops::RangeInclusive;
 use tokio_postgres::error::SqlState;
@@ -13,20 +13,12 @@ const VERSIONS: RangeInclusive<u32> = 12..=14;
 
 const OTHER_DECODER: &str =
     "SELECT FROM pg_catalog.current_setting('citus.enable_change_data_capture', true) AS capture
-     WHERE capture = 'on' AND NOT pg_catalog.has_parameter_privilege('dynamic_library_path', 'SET')";
+     WHERE capture = 'on'
+         AND NOT pg_catalog.has_parameter_privilege('dynamic_library_path', 'SET')";
 
 /// Lists what a publication lacks. Shards are created and dropped, so their entire schema must be
 /// published.
-const UNPUBLISHED: &str = "
-    SELECT pg_catalog.string_agg(lacks, ', ' ORDER BY lacks) FROM pg_catalog.pg_publication p, LATERAL (
-        SELECT pg_catalog.format('TABLES IN SCHEMA %I', n.nspname) FROM pg_catalog.pg_namespace n
-        WHERE n.nspname = ANY ($2) AND NOT EXISTS (
-            SELECT FROM pg_catalog.pg_publication_namespace WHERE pnpubid = p.oid AND pnnspid = n.oid)
-        UNION ALL SELECT 'TABLE ' || own FROM (VALUES ('pg_dist_placement'), ('pg_dist_transaction')) AS t (own)
-        WHERE NOT EXISTS (
-            SELECT FROM pg_catalog.pg_publication_rel WHERE prpubid = p.oid AND prrelid = own::regclass AND prqual IS NULL)
-    ) AS l (lacks)
-    WHERE p.pubname = $1 AND NOT p.puballtables";
+const UNPUBLISHED: &str = include_str!("citus_unpublished.sql");
 
 /// Restores the standard pgoutput. Citus's change data capture replaces it with a decoder that
 /// hides `pg_dist_transaction`. If the user lacks the privilege to undo that, [`setup_errors`]
@@ -52,7 +44,7 @@ pub async fn replicated(
     if citus_version(sql).await?.is_none() {
         return Ok(Vec::new());
     }
-    let mut tables = relation::published(sql, publication).await?;
+    let mut tables = published::list(sql, publication).await?;
     tables.retain(|PublishedRelation { relation, distributed, .. }| {
         distributed.is_some() && rules.name_of(&relation.namespace, &relation.name).is_some()
     });
@@ -108,9 +100,9 @@ async fn unpublished(
     schemas: &[&str],
 ) -> Result<Option<(String, String)>, Failure> {
     let missing = sql.query(UNPUBLISHED, &[&publication, &schemas]).await?;
-    let all_kinds = "SELECT FROM pg_catalog.pg_publication WHERE pubname = $1 AND pubinsert AND pubupdate \
-         AND pubdelete";
-    let change = match missing.first().and_then(|row| row.get::<_, Option<&str>>(0)) {
+    let all_kinds = "SELECT FROM pg_catalog.pg_publication
+        WHERE pubname = $1 AND pubinsert AND pubupdate AND pubdelete";
+    let change = match missing.first().and_then(|row| row.get::<_, Option<&str>>("missing")) {
         Some(missing) => format!("ADD {missing}"),
         None if sql.query(all_kinds, &[&publication]).await?.is_empty() => {
             "SET (publish = 'insert, update, delete, truncate')".to_owned()

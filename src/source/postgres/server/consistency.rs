@@ -38,9 +38,10 @@ impl ConsistencyWatch {
             .detail
             .as_ref()
             .is_none_or(|detail| detail.contains(|c: char| c.is_ascii_digit()));
-        let consistent =
-            position_in(&notice.message).filter(|_| notice.file == "snapbuild.c" && !waits);
-        if let Some(position) = consistent {
+        if notice.file == "snapbuild.c"
+            && !waits
+            && let Some(position) = position_in(&notice.message)
+        {
             self.on_position(position)?;
             self.is_building = false;
         }

@@ -74,31 +74,34 @@ impl ServerIdentity {
     /// Reads the server's identity over a replication session.
     pub async fn identify(session: &mut ReplicationSession) -> Result<Self, Failure> {
         let row = session.command("IDENTIFY_SYSTEM").await?;
-        let part = |index: usize| row.get(index).cloned().flatten().unwrap_or_default();
-        let more = "SELECT oid, pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()),
+        let [system, timeline, _flushed, database] = first_columns(row);
+
+        let query = "SELECT oid, pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()),
                 pg_catalog.current_setting('server_version_num')::int / 10000
              FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()";
-        let more = session.command(more).await?;
-        let number = |index: usize| more.get(index)?.as_deref()?.parse::<u64>().ok();
-        let small =
-            |index: usize| number(index).and_then(|number| u32::try_from(number).ok()).unwrap_or(0);
+        let [database_oid, xmin, version] = first_columns(session.command(query).await?);
         Ok(Self {
-            system: part(0),
-            timeline: part(1).parse().unwrap_or(0),
-            database: part(3),
-            database_oid: small(0),
-            version: small(2),
-            xmin: number(1).unwrap_or(0),
+            system,
+            timeline: timeline.parse().unwrap_or(0),
+            database,
+            database_oid: database_oid.parse().unwrap_or(0),
+            version: version.parse().unwrap_or(0),
+            xmin: xmin.parse().unwrap_or(0),
         })
     }
 
     /// Reads the server's identity over an SQL session. A server in recovery does not report its
     /// timeline.
     pub async fn query(sql: &mut Sql) -> Result<Self, Failure> {
-        let query = "SELECT s.system_identifier || '@' || CASE WHEN pg_catalog.pg_is_in_recovery() THEN 0 ELSE
-                ('x' || left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8))::bit(32)::int END
+        // The first eight hexadecimal digits of a WAL file's name are its timeline.
+        let query = "SELECT s.system_identifier || '@' ||
+                CASE WHEN pg_catalog.pg_is_in_recovery() THEN 0
+                    ELSE ('x' || left(pg_catalog.pg_walfile_name(
+                        pg_catalog.pg_current_wal_lsn()), 8))::bit(32)::int
+                END
                 || '.0.' || d.oid || '/' || d.datname
-             FROM pg_catalog.pg_control_system() s, pg_catalog.pg_database d WHERE d.datname = pg_catalog.current_database()";
+             FROM pg_catalog.pg_control_system() s, pg_catalog.pg_database d
+             WHERE d.datname = pg_catalog.current_database()";
         Ok(Self::parse(&sql.text(query).await?.unwrap_or_default()))
     }
 
@@ -190,7 +193,14 @@ pub async fn timeline_history(
         return Ok(String::new());
     }
     let row = session.command(&format!("TIMELINE_HISTORY {timeline}")).await?;
-    Ok(row.get(1).cloned().flatten().unwrap_or_default())
+    let [_file_name, content] = first_columns(row);
+    Ok(content)
+}
+
+/// Returns the first columns of a command's result. A NULL or missing column is empty.
+fn first_columns<const N: usize>(row: Vec<Option<String>>) -> [String; N] {
+    let mut columns = row.into_iter();
+    std::array::from_fn(|_| columns.next().flatten().unwrap_or_default())
 }
 
 /// Returns where a history forked from a timeline. Each line has a timeline, its end position, and
@@ -198,7 +208,10 @@ pub async fn timeline_history(
 fn fork_position(history: &str, timeline: u32) -> Option<u64> {
     history.lines().find_map(|line| {
         let mut words = line.split_whitespace();
-        (words.next()?.parse() == Ok(timeline)).then(|| words.next().and_then(parse_lsn)).flatten()
+        if words.next()?.parse() != Ok(timeline) {
+            return None;
+        }
+        parse_lsn(words.next()?)
     })
 }
 

@@ -26,8 +26,10 @@ pub async fn last_commit(
 ) -> Result<Option<LastCommit>, Failure> {
     // Disable encoding conversion, so that it cannot fail.
     sql.text("SET client_encoding = 'SQL_ASCII'").await?;
+    // The message types are Commit, Prepare, Commit Prepared and Rollback Prepared.
     let query = format!(
-        "SELECT xid::text, data FROM {} WHERE lsn <= '{}' AND substr(data, 1, 1) IN ('C', 'P', 'K', 'r')
+        "SELECT xid::text, data FROM {} WHERE lsn <= '{}'
+            AND substr(data, 1, 1) IN ('C', 'P', 'K', 'r')
          ORDER BY lsn DESC LIMIT 1",
         slot.peek_call(checkpoint),
         lsn(checkpoint)
@@ -35,16 +37,21 @@ pub async fn last_commit(
     let rows = sql.query(&query, &[]).await?;
     let Some(row) = rows.first() else { return Ok(None) };
     // A gid may be in any encoding, and is not needed.
-    let mut message: Vec<u8> = row.get(1);
-    let fixed = match message.first() {
+    let mut message: Vec<u8> = row.get("data");
+    let gid_offset = match message.first() {
         Some(b'r') => 38,
         _ => 30,
     };
-    message.iter_mut().skip(fixed).filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
+    for byte in message.iter_mut().skip(gid_offset) {
+        if !byte.is_ascii() {
+            *byte = b'?';
+        }
+    }
+
     let parsed = LogicalReplicationParser::with_protocol_version(PROTOCOL_VERSION)
         .parse_wal_message_bytes(message.into());
     let parsed = parsed.map_err(Failure::connection)?;
-    Ok(end_of(&parsed.message, row.get::<_, &str>(0).parse().unwrap_or_default()))
+    Ok(end_of(&parsed.message, row.get::<_, &str>("xid").parse().unwrap_or_default()))
 }
 
 /// Describes why decoding skips a part of the overlap, if it does. That looks like a different

@@ -113,8 +113,10 @@ pub fn copy_name(slot: &str) -> String {
 /// Reads what a stream needs to know about a server.
 pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<ServerInfo, Failure> {
     let query = format!(
-        "SELECT pg_catalog.current_setting('server_version_num'), pg_catalog.current_setting('wal_level'),
-            CASE WHEN NOT pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_current_wal_flush_lsn() END,
+        "SELECT pg_catalog.current_setting('server_version_num'),
+            pg_catalog.current_setting('wal_level'),
+            CASE WHEN NOT pg_catalog.pg_is_in_recovery()
+                THEN pg_catalog.pg_current_wal_flush_lsn() END,
             (SELECT setting FROM pg_catalog.pg_settings WHERE name = 'wal_sender_timeout'),
             (SELECT oid FROM pg_catalog.pg_publication WHERE pubname = {})",
         literal(publication)
@@ -209,7 +211,7 @@ impl ServerInfo {
     /// The first problem that must be fixed, with its remedy.
     pub fn check_usable(&self, server: &Server, publication: &str) -> Result<(), SourceError> {
         let error = |message: String| server.problem(Kind::SourceError, message);
-        Err(SourceError::Stop(if self.version < VERSION_MIN {
+        let problem = if self.version < VERSION_MIN {
             error(self.unsupported_version())
         } else if self.is_standby {
             error(STANDBY_MESSAGE.to_owned())
@@ -221,7 +223,8 @@ impl ServerInfo {
             no_publication(server, publication)
         } else {
             return Ok(());
-        }))
+        };
+        Err(SourceError::Stop(problem))
     }
 
     /// Checks that the slot still has everything after `after`.
@@ -235,7 +238,7 @@ impl ServerInfo {
         after: u64,
     ) -> Result<(), SourceError> {
         let lost = |message: String| server.problem(Kind::SlotLost, message);
-        Err(SourceError::Stop(match &self.slot {
+        let problem = match &self.slot {
             None => lost(format!(
                 "slot {name:?} no longer exists, and its unread changes are lost. {PATRONI_HINT}"
             )),
@@ -267,15 +270,16 @@ impl ServerInfo {
             ),
             Some(Slot { confirmed, .. }) if *confirmed > after => lost(format!(
                 "slot {name:?} was confirmed up to {}, but this data directory has changes only \
-                 up to {}. The directory is older than the slot, like a restored backup or a replica's \
-                 standby that was behind (see replica.standby), and the \
-                 server cannot resend the missing changes",
+                 up to {}. The directory is older than the slot, like a restored backup or a \
+                 replica's standby that was behind (see replica.standby), and the server cannot \
+                 resend the missing changes",
                 lsn(*confirmed),
                 lsn(after)
             ))
             .with_remedy("restore the newest data directory"),
             Some(_) => return Ok(()),
-        }))
+        };
+        Err(SourceError::Stop(problem))
     }
 }
 

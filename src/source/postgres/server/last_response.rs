@@ -5,7 +5,8 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Clones share it.
+/// The time of a server's last response. Clones share it, so that one source can rely on the
+/// queries of another.
 #[derive(Clone, Default)]
 pub struct LastResponse(Arc<Mutex<Option<Instant>>>);
 

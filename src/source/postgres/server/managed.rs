@@ -81,13 +81,14 @@ impl ManagedService {
         let roles: Vec<&str> = SERVICES.iter().map(|service| service.role).collect();
         let rows = sql
             .query_typed(
-// A replica also has the roles of a hosted source.
+                // A replica also has the roles of a hosted source.
                 "SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolname = ANY ($1)
-                    AND pg_catalog.starts_with(pg_catalog.shobj_description(oid, 'pg_authid'), 'created by untorn') IS NOT TRUE",
+                    AND pg_catalog.starts_with(pg_catalog.shobj_description(oid, 'pg_authid'),
+                        'created by untorn') IS NOT TRUE",
                 &[(&roles, Type::TEXT_ARRAY)],
             )
             .await?;
-        let found: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
+        let found: Vec<&str> = rows.iter().map(|row| row.get("rolname")).collect();
         Ok(SERVICES.iter().find(|service| found.contains(&service.role)))
     }
 }

@@ -40,8 +40,9 @@ impl SourceSessions for Target {
     async fn session(&self) -> Result<Sql, SourceError> {
         let session = self.sql_with(&SOURCE_SETTINGS).await;
         session.map_err(|failure| {
-            if pool::is_pooler_rejection(&failure) { pooler_error("") } else { failure }
-                .to_source_error(&self.label())
+            let failure =
+                if pool::is_pooler_rejection(&failure) { pooler_error("") } else { failure };
+            failure.to_source_error(&self.label())
         })
     }
 

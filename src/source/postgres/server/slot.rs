@@ -1,14 +1,15 @@
 //! Creating and reading replication slots.
 
 use super::failover::ServerIdentity;
-use super::inspect::{copy_name, inspect};
-use crate::limits::{GROWING_TIMEOUT_MAX, SLOT_LOCK_TIMEOUT};
+use super::growing_timeout::GrowingTimeout;
+use super::inspect::{Slot, copy_name, inspect};
+use crate::limits::SLOT_LOCK_TIMEOUT;
 use crate::postgres::decoding::charset::is_unencodable;
 use crate::postgres::decoding::long_values::is_too_long;
 use crate::postgres::error::{SourceFailure, fatal, transient};
 use crate::postgres::server::session::SourceSessions;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
 use untorn_api::source::SourceError;
@@ -33,10 +34,11 @@ pub struct SlotWithSnapshot {
 /// that holds the lock for its lifetime, or `None` if another session holds it.
 pub async fn try_lock_creation(target: &Target, slot: &str) -> Result<Option<Sql>, SourceError> {
     let mut sql = target.session().await?;
-    let query = "SELECT pg_catalog.pg_try_advisory_lock(pg_catalog.hashtextextended($1, 0))";
+    let query =
+        "SELECT pg_catalog.pg_try_advisory_lock(pg_catalog.hashtextextended($1, 0)) AS locked";
     let locked = sql.query(query, &[&creation_lock_name(slot)]).await;
     let locked = locked.map_err(|failure| failure.to_source_error(&target.label()))?;
-    Ok(locked.first().is_some_and(|row| row.get(0)).then_some(sql))
+    Ok(locked.first().is_some_and(|row| row.get("locked")).then_some(sql))
 }
 
 /// Returns the text whose hash is the advisory lock of [`try_lock_creation`].
@@ -64,29 +66,9 @@ pub async fn create(
     let server = inspect(&mut sql, publication, slot).await.map_err(to_error)?;
     server.check_usable(&label, publication)?;
     if let Some(old) = server.slot {
-        if let Some(pid) = old.active_pid {
-            return Err(transient(&label, format!("slot {slot:?} is in use by process {pid}")));
-        }
-        if old.plugin != "pgoutput" {
-            return Err(SourceError::Stop(label.problem(
-                Kind::SlotForeign,
-                format!(
-                    "slot {slot:?} belongs to another application (plugin {:?}); choose another \
-                     name",
-                    old.plugin
-                ),
-            )));
-        }
-        // One statement, because this process could be frozen between two.
-        let drop = "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots
-            WHERE slot_name = $1 AND (restart_lsn >= $2::text::pg_lsn) IS NOT TRUE";
-        if sql.query(drop, &[&slot, &lsn(successor_lsn)]).await.map_err(to_error)?.is_empty() {
-            return Err(transient(
-                &label,
-                format!("another process created slot {slot:?} concurrently"),
-            ));
-        }
+        drop_leftover(target, &mut sql, slot, &old, successor_lsn).await?;
     }
+
     let failover = if server.version >= FAILOVER_FROM { ", FAILOVER" } else { "" };
     let options = format!("LOGICAL pgoutput (SNAPSHOT 'export', TWO_PHASE{failover})");
     let lock_timeout = timeout.current();
@@ -95,6 +77,7 @@ pub async fn create(
     let command = format!("CREATE_REPLICATION_SLOT {} {options}", quote(slot));
     unfinished.store(true, Ordering::Release);
     let row = session.command(&command).await;
+    // An error with an SQLSTATE comes from the server, which then has not created the slot.
     if row.as_ref().is_err_and(|failure| !failure.code.is_empty()) {
         unfinished.store(false, Ordering::Release);
     }
@@ -109,7 +92,7 @@ pub async fn create(
         Err(failure) => return Err(to_error(failure)),
     };
     timeout.reset();
-    let (Some(Some(start)), Some(Some(snapshot))) = (row.get(1), row.get(2)) else {
+    let [_slot_name, Some(start), Some(snapshot), ..] = &row[..] else {
         return Err(fatal(&label, format!("the server created slot {slot:?} without a snapshot")));
     };
     let start = parse_lsn(start).ok_or_else(|| {
@@ -124,38 +107,42 @@ pub async fn create(
     Ok(SlotWithSnapshot { start, identity, snapshot: sql })
 }
 
-/// A timeout that doubles after each failed attempt.
-///
-/// Creating a slot waits twice for all transactions that are running at the time. If long
-/// transactions follow one another, a fixed timeout would expire on every attempt.
-#[derive(Debug)]
-pub struct GrowingTimeout {
-    initial: Duration,
-    failures: AtomicU32,
-}
-
-impl GrowingTimeout {
-    /// Creates a timeout with this initial duration.
-    #[must_use]
-    pub fn new(initial: Duration) -> Self {
-        Self { initial, failures: AtomicU32::new(0) }
+/// Drops the existing slot of this name, unless it is in use, belongs to another application, or
+/// may have been created by a successor of this process.
+async fn drop_leftover(
+    target: &Target,
+    sql: &mut Sql,
+    slot: &str,
+    old: &Slot,
+    successor_lsn: u64,
+) -> Result<(), SourceError> {
+    let label = target.label();
+    let to_error = |failure: Failure| failure.to_source_error(&label);
+    if let Some(pid) = old.active_pid {
+        return Err(transient(&label, format!("slot {slot:?} is in use by process {pid}")));
+    }
+    if old.plugin != "pgoutput" {
+        return Err(SourceError::Stop(label.problem(
+            Kind::SlotForeign,
+            format!(
+                "slot {slot:?} belongs to another application (plugin {:?}); choose another \
+                     name",
+                old.plugin
+            ),
+        )));
     }
 
-    /// Returns the current duration.
-    pub fn current(&self) -> Duration {
-        let times = 1_u32.checked_shl(self.failures.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
-        self.initial.saturating_mul(times).min(GROWING_TIMEOUT_MAX.max(self.initial))
+    // One statement checks and drops, because this process could be frozen between two.
+    let drop =
+        "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots
+            WHERE slot_name = $1 AND (restart_lsn >= $2::text::pg_lsn) IS NOT TRUE";
+    if sql.query(drop, &[&slot, &lsn(successor_lsn)]).await.map_err(to_error)?.is_empty() {
+        return Err(transient(
+            &label,
+            format!("another process created slot {slot:?} concurrently"),
+        ));
     }
-
-    /// Doubles the timeout after a failed attempt.
-    pub fn grow(&self) {
-        self.failures.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Restores the initial duration after a successful attempt.
-    pub fn reset(&self) {
-        self.failures.store(0, Ordering::Relaxed);
-    }
+    Ok(())
 }
 
 /// A prepared transaction that a slot's creation waits for.
@@ -175,16 +162,17 @@ pub struct PreparedTransaction {
 pub async fn prepared(sql: &mut Sql) -> Result<Vec<PreparedTransaction>, Failure> {
     let rows = sql
         .query(
-            "SELECT gid, database::text, EXTRACT(EPOCH FROM now() - prepared)::float8, database = current_database()
-             FROM pg_catalog.pg_prepared_xacts ORDER BY prepared LIMIT 5",
+            "SELECT gid, database::text, EXTRACT(EPOCH FROM now() - prepared)::float8 AS age,
+                    database = current_database() AS is_in_this_database
+                FROM pg_catalog.pg_prepared_xacts ORDER BY prepared LIMIT 5",
             &[],
         )
         .await?;
     let describe = |row: &tokio_postgres::Row| {
-        let gid: String = row.get(0);
-        let database: String = row.get(1);
-        let age: f64 = row.get(2);
-        let is_in_this_database: bool = row.get(3);
+        let gid: String = row.get("gid");
+        let database: String = row.get("database");
+        let age: f64 = row.get("age");
+        let is_in_this_database: bool = row.get("is_in_this_database");
         let text = format!("prepared transaction {gid:?} of database {database:?}, {age:.0} s old");
         let gid = literal(&gid);
         let elsewhere = if is_in_this_database {
@@ -213,15 +201,16 @@ async fn blockers(sql: &mut Sql, waited: Duration) -> Result<String, Failure> {
         prepared.map(|orphan| format!("{} ({})", orphan.text, orphan.sql)).collect();
     let running = sql
         .query(
-            "SELECT pid, EXTRACT(EPOCH FROM now() - xact_start)::float8
+            "SELECT pid, EXTRACT(EPOCH FROM now() - xact_start)::float8 AS age
              FROM pg_catalog.pg_stat_activity
-             WHERE backend_xid IS NOT NULL AND pid <> pg_catalog.pg_backend_pid() ORDER BY xact_start LIMIT 5",
+             WHERE backend_xid IS NOT NULL AND pid <> pg_catalog.pg_backend_pid()
+             ORDER BY xact_start LIMIT 5",
             &[],
         )
         .await?;
     let describe = |row: &tokio_postgres::Row| {
-        let pid: i32 = row.get(0);
-        let age: Option<f64> = row.get(1);
+        let pid: i32 = row.get("pid");
+        let age: Option<f64> = row.get("age");
         // Without pg_read_all_stats, only the existence of other users' transactions is visible.
         let age = age.map_or_else(String::new, |age| format!(", {age:.0} s old"));
         format!("the transaction of process {pid}{age}")

@@ -17,18 +17,25 @@ const SESSION: &str = "a.pid || ' ' || EXTRACT(EPOCH FROM a.backend_start)";
 /// Returns untorn's sessions that are reading the slot or its copy, or are creating it.
 pub async fn find(sql: &mut Sql, slot: &str) -> Result<Vec<SlotSession>, Failure> {
     let query = format!(
-        "SELECT {SESSION} FROM pg_catalog.pg_stat_activity a
-         WHERE a.application_name = 'untorn' AND a.usename = session_user AND a.datname = pg_catalog.current_database()
-           AND a.pid IN (SELECT active_pid FROM pg_catalog.pg_replication_slots WHERE slot_name IN ($1::text::name, {})
-                         UNION ALL
-                         SELECT pid FROM pg_catalog.pg_locks WHERE locktype = 'advisory' AND objsubid = 1 AND granted
-                           AND (classid::int8 << 32 | objid::int8) = pg_catalog.hashtextextended($2, 0))",
+        "SELECT {SESSION} AS session FROM pg_catalog.pg_stat_activity a
+            WHERE a.application_name = 'untorn' AND a.usename = session_user
+              AND a.datname = pg_catalog.current_database()
+              AND a.pid IN (
+                SELECT active_pid FROM pg_catalog.pg_replication_slots
+                WHERE slot_name IN ($1::text::name, {})
+                UNION ALL
+                SELECT pid FROM pg_catalog.pg_locks
+                WHERE locktype = 'advisory' AND objsubid = 1 AND granted
+                  AND (classid::int8 << 32 | objid::int8) = pg_catalog.hashtextextended($2, 0))",
         copy_name("$1")
     );
     let rows = sql
         .query_typed(&query, &[(&slot, Type::TEXT), (&creation_lock_name(slot), Type::TEXT)])
         .await?;
-    Ok(rows.iter().filter_map(|row| row.get::<_, Option<String>>(0).map(SlotSession)).collect())
+    Ok(rows
+        .iter()
+        .filter_map(|row| row.get::<_, Option<String>>("session").map(SlotSession))
+        .collect())
 }
 
 /// Terminates these sessions, and waits until they have exited.

@@ -22,7 +22,8 @@ impl<'a> SynchronousStandbys<'a> {
         self.includes("untorn")
     }
 
-    /// Whether the clients with these application names are too few to confirm a commit without untorn.
+    /// Whether the clients with these application names are too few to confirm a commit without
+    /// untorn.
     pub(crate) fn needs_untorn(&self, clients: &[&str]) -> bool {
         let others =
             clients.iter().filter(|name| !NOT_STANDBYS.contains(name) && self.includes(name));

@@ -27,10 +27,13 @@ pub struct StreamSessions {
     /// The server that the stream is read from.
     server: ServerIdentity,
     cached: CachedSession,
-    /// The stream's calls are canceled and repeated, more often than a distant server takes to log in.
+    /// The login in progress. It is kept because the stream's calls are canceled and repeated more
+    /// often than a distant server takes to log in.
     opening: Option<BoxFuture<'static, Result<Opened, SourceError>>>,
+    /// The identity with which the stream's session was cached, if the session is borrowed.
     borrowed: Option<ServerIdentity>,
-    /// A flag, because reading the clock for every row would cost too much.
+    /// Whether the stream has been active since `active_at`. Reading the clock for every row would
+    /// cost too much.
     has_received: bool,
     active_at: Instant,
 }
@@ -66,7 +69,8 @@ impl StreamSessions {
         self.has_received = true;
     }
 
-    /// Gives a borrowed session back, and closes that of an idle stream. No query may be waiting for it.
+    /// Gives a borrowed session back, and closes that of an idle stream. No query may be waiting
+    /// for it.
     pub fn release(&mut self, sql: &mut Option<Sql>) {
         if std::mem::take(&mut self.has_received) {
             self.active_at = Instant::now();
@@ -116,7 +120,8 @@ async fn connect(target: &Target, server: &ServerIdentity) -> Result<Sql, Source
     // After a failover, the stream may still be connected to the old primary.
     if !server.is_same_server(&identity) {
         let message = format!(
-            "connected to a different server than the stream follows: {identity} instead of {server}"
+            "connected to a different server than the stream follows: {identity} instead of \
+             {server}"
         );
         return Err(transient(&label, message));
     }

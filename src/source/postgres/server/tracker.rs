@@ -13,7 +13,9 @@ pub struct ServerTracker(Mutex<TrackerState>);
 #[derive(Default)]
 struct TrackerState {
     last_read: Option<ServerIdentity>,
+    /// The system identifier of the server that waits for an operator's confirmation.
     unverified: Option<String>,
+    /// The system identifier of the server that was confirmed or accepted.
     confirmed: Option<String>,
     quiet: Option<QuietPeriod>,
 }

@@ -37,24 +37,29 @@ pub struct UpgradeHistory {
 impl UpgradeHistory {
     /// Reads the upgrade's XID, and counts the commits between `since` and the upgrade.
     pub async fn query(sql: &mut Sql, since: u64) -> Result<Self, Failure> {
-        let numbers = "SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text, datfrozenxid::text
+        let numbers = "SELECT
+            pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text AS next_xid,
+            datfrozenxid::text
              FROM pg_catalog.pg_database WHERE datname = 'template0'";
         let rows = sql.query(numbers, &[]).await?;
         let number =
             |column| rows.first().and_then(|row| row.get::<_, &str>(column).parse::<u64>().ok());
-        let upgraded_at = number(0).zip(number(1)).map_or(0, |(next, low)| widen_xid(next, low));
+        let upgraded_at = match (number("next_xid"), number("datfrozenxid")) {
+            (Some(next), Some(frozen)) => widen_xid(next, frozen),
+            _ => 0,
+        };
+
         let span = since..upgraded_at.min(since.saturating_add(CHECKED_XIDS_MAX));
+        if span.is_empty() {
+            return Ok(Self { upgraded_at, committed_since: 0 });
+        }
         let committed = format!(
             "SELECT count(*) FROM pg_catalog.generate_series({}::int8, {}::int8 - 1) n
              WHERE pg_catalog.pg_xact_status(n::text::xid8) IS DISTINCT FROM 'aborted'",
             span.start, span.end
         );
-        let committed_since = match span.is_empty() {
-            true => 0,
-            false => {
-                sql.text(&committed).await?.and_then(|count| count.parse().ok()).unwrap_or(u64::MAX)
-            }
-        };
+        let count = sql.text(&committed).await?;
+        let committed_since = count.and_then(|count| count.parse().ok()).unwrap_or(u64::MAX);
         Ok(Self { upgraded_at, committed_since })
     }
 }

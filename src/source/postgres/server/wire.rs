@@ -26,6 +26,16 @@ const FRAME_BYTES_MAX: usize = 1 << 30;
 /// The largest frame that may share its allocation with the data that follows it.
 const FRAME_BYTES_SHARED: usize = 1 << 20;
 
+// The types of the server's messages that are read without `postgres_protocol`.
+const COPY_BOTH_RESPONSE: u8 = b'W';
+const COPY_DATA: u8 = b'd';
+const COPY_DONE: u8 = b'c';
+const COMMAND_COMPLETE: u8 = b'C';
+const ERROR_RESPONSE: u8 = b'E';
+const NOTICE_RESPONSE: u8 = b'N';
+const READY_FOR_QUERY: u8 = b'Z';
+
+/// A session in replication mode, which accepts replication commands and simple SQL queries.
 pub struct ReplicationSession {
     socket: Wire,
     input: BytesMut,
@@ -115,7 +125,7 @@ impl ReplicationSession {
             while self.input.is_empty() {
                 self.fill().await?;
             }
-            if self.input[0] == b'W' {
+            if self.input[0] == COPY_BOTH_RESPONSE {
                 while self.frame()?.is_none() {
                     self.fill().await?;
                 }
@@ -140,13 +150,15 @@ impl ReplicationSession {
         loop {
             while let Some((tag, body)) = self.frame()? {
                 match tag {
-                    b'd' => {
+                    COPY_DATA => {
                         self.consistency.on_position(frame::header(&body).position)?;
                         frames.push(body.freeze());
                     }
-                    b'E' => return Err(failure_of(&body)),
-                    b'N' => self.on_notice(&body)?,
-                    b'c' | b'C' => return Err(Failure::connection("the server ended the stream")),
+                    ERROR_RESPONSE => return Err(failure_of(&body)),
+                    NOTICE_RESPONSE => self.on_notice(&body)?,
+                    COPY_DONE | COMMAND_COMPLETE => {
+                        return Err(Failure::connection("the server ended the stream"));
+                    }
                     _ => {}
                 }
             }
@@ -179,18 +191,22 @@ impl ReplicationSession {
                 && let Some((tag, body)) = self.frame()?
             {
                 match tag {
-                    b'd' => rows.push(body),
-                    b'E' => return Err(failure_of(&body)),
-                    b'N' => self.on_notice(&body)?,
-                    b'Z' => {
+                    COPY_DATA => rows.push(body),
+                    ERROR_RESPONSE => return Err(failure_of(&body)),
+                    NOTICE_RESPONSE => self.on_notice(&body)?,
+                    READY_FOR_QUERY => {
                         self.consistency.on_block_end()?;
                         self.copy_ended = true;
                     }
                     _ => {}
                 }
             }
-            if !rows.is_empty() || std::mem::take(&mut self.copy_ended) {
+            if !rows.is_empty() {
                 return Ok(rows);
+            }
+            if self.copy_ended {
+                self.copy_ended = false;
+                return Ok(Vec::new());
             }
             self.fill().await?;
         }
@@ -314,8 +330,11 @@ impl ReplicationSession {
         login: &Login,
     ) -> Result<(&'static str, ChannelBinding), Failure> {
         let offered: Vec<&str> = offered.mechanisms().collect()?;
-        let end_point =
-            self.socket.server_end_point.clone().filter(|_| login.binding != BindingMode::Disable);
+        let end_point = if login.binding == BindingMode::Disable {
+            None
+        } else {
+            self.socket.server_end_point.clone()
+        };
         match end_point {
             Some(end_point) if offered.contains(&SCRAM_SHA_256_PLUS) => {
                 Ok((SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(end_point)))

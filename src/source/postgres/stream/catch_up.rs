@@ -72,25 +72,25 @@ impl SlotProgress {
     async fn query(sql: &mut Sql, slot: &str) -> Result<Option<Self>, Failure> {
         let query = format!(
             "SELECT pg_catalog.pg_current_wal_flush_lsn(), confirmed_flush_lsn, restart_lsn,
-                    (EXTRACT(EPOCH FROM pg_catalog.clock_timestamp() - '2000-01-01 00:00:00+00') * 1000000)::int8
+                    (EXTRACT(EPOCH FROM pg_catalog.clock_timestamp() - '2000-01-01 00:00:00+00')
+                        * 1000000)::int8
              FROM pg_catalog.pg_replication_slots WHERE slot_name = {}",
             literal(slot)
         );
         let rows = timeout(CONNECT_TIMEOUT, sql.rows(&query)).await;
         let rows =
             rows.unwrap_or_else(|_| Err(Failure::connection("the server does not respond")))?;
-        let text = |column: usize| rows.first()?.get(column)?.as_deref();
-        let parse = || {
-            let [flushed, confirmed, restart] =
-                [0, 1, 2].map(|column| text(column).and_then(parse_lsn));
-            Some(Self {
-                flushed: flushed?,
-                confirmed: confirmed?,
-                restart: restart?,
-                clock: text(3)?.parse().ok()?,
-            })
-        };
-        Ok(parse())
+        Ok(rows.first().and_then(|row| Self::parse(row)))
+    }
+
+    fn parse(row: &[Option<String>]) -> Option<Self> {
+        let [Some(flushed), Some(confirmed), Some(restart), Some(clock)] = row else { return None };
+        Some(Self {
+            flushed: parse_lsn(flushed)?,
+            confirmed: parse_lsn(confirmed)?,
+            restart: parse_lsn(restart)?,
+            clock: clock.parse().ok()?,
+        })
     }
 
     /// Returns the next block after `after`, covering at least `bytes` of WAL, or `None` if
@@ -113,7 +113,7 @@ impl Connection {
     /// The connection is lost.
     pub async fn copy_slot(&mut self) -> Result<Option<String>, SourceError> {
         if let Some(attempts) = &self.attempts {
-            // Reset once a block returns data.
+            // The limit is reset once a block returns data.
             attempts.streaming_limit.grow();
         }
         match self.session.command(&self.read_options.copy_query()).await {
@@ -252,15 +252,12 @@ impl BlockReader<'_> {
         let from = progress.map_or(0, |progress| progress.confirmed);
         self.released_upto = from;
         let mut bytes = BLOCK_BYTES_MIN;
-        let mut empty = 0;
-        let mut next =
-            self.request(progress.and_then(|progress| progress.next_block(from, bytes))).await?;
+        let mut empty_blocks = 0;
+        let mut next = self.request(progress, from, bytes).await?;
         while let Some(block) = next {
             // The server decodes the next block while this one is delivered.
             bytes = (bytes * 2).min(BLOCK_BYTES);
-            next = self
-                .request(progress.and_then(|progress| progress.next_block(block.upto, bytes)))
-                .await?;
+            next = self.request(progress, block.upto, bytes).await?;
             let last = next.unwrap_or(block);
             let reaches_the_end = progress.is_some_and(|progress| progress.flushed == last.upto);
             if reaches_the_end && self.successor.is_none() {
@@ -271,7 +268,7 @@ impl BlockReader<'_> {
             let delivered = self.deliver(block).await?;
             self.connection.received = self.connection.received.max(block.upto);
             let is_empty = delivered < (block.upto - block.after) / 256;
-            if let Some(attempts) = self.connection.attempts.as_ref().filter(|_| !is_empty) {
+            if !is_empty && let Some(attempts) = &self.connection.attempts {
                 attempts.streaming_limit.reset();
             }
             if self.successor.is_some() {
@@ -279,16 +276,14 @@ impl BlockReader<'_> {
             }
             // An empty block means that the WAL is unrelated to this stream, or that a large
             // transaction is in progress.
-            empty = if is_empty { empty + 1 } else { 0 };
-            if empty > 1 || self.failed_confirms > 2 {
+            empty_blocks = if is_empty { empty_blocks + 1 } else { 0 };
+            if empty_blocks > 1 || self.failed_confirms > 2 {
                 break;
             }
             self.release_wal().await?;
             progress = self.progress().await?;
             if next.is_none() {
-                next = self
-                    .request(progress.and_then(|progress| progress.next_block(block.upto, bytes)))
-                    .await?;
+                next = self.request(progress, block.upto, bytes).await?;
             }
         }
         Ok(())
@@ -299,18 +294,22 @@ impl BlockReader<'_> {
         progress.map_err(|failure| self.connection.source_error(&failure))
     }
 
-    /// Queues the request for a block after the earlier requests.
-    async fn request(&mut self, block: Option<Block>) -> Result<Option<Block>, SourceError> {
-        if let Some(block) = &block {
-            let query = self.connection.read_options.block_query(&self.copy, block.upto);
-            let sent = self
-                .connection
-                .session
-                .copy(&format!("COPY ({query}) TO STDOUT (FORMAT binary)"))
-                .await;
-            sent.map_err(|failure| self.connection.source_error(&failure))?;
-        }
-        Ok(block)
+    /// Queues the request for the block that follows `after`, behind the earlier requests. Returns
+    /// `None` if streaming is cheaper, or the slot's copy no longer exists.
+    async fn request(
+        &mut self,
+        progress: Option<SlotProgress>,
+        after: u64,
+        bytes: u64,
+    ) -> Result<Option<Block>, SourceError> {
+        let Some(block) = progress.and_then(|progress| progress.next_block(after, bytes)) else {
+            return Ok(None);
+        };
+        let query = self.connection.read_options.block_query(&self.copy, block.upto);
+        let statement = format!("COPY ({query}) TO STDOUT (FORMAT binary)");
+        let sent = self.connection.session.copy(&statement).await;
+        sent.map_err(|failure| self.connection.source_error(&failure))?;
+        Ok(Some(block))
     }
 
     /// Delivers the oldest requested block, and returns its size in bytes.
@@ -331,11 +330,11 @@ impl BlockReader<'_> {
             };
             let rows = rows.map_err(|failure| self.connection.source_error(&failure))?;
             let ended = rows.is_empty();
-            let frames: Vec<Bytes> = match ended {
-                true => vec![keepalive(block.upto, block.clock)],
-                false => {
-                    rows.into_iter().filter_map(|row| row_to_frame(row, block.clock)).collect()
-                }
+            let frames: Vec<Bytes> = if ended {
+                // A keepalive tells the assembler that it has everything up to the block's end.
+                vec![keepalive(block.upto, block.clock)]
+            } else {
+                rows.into_iter().filter_map(|row| row_to_frame(row, block.clock)).collect()
             };
             brought += frames.iter().map(|frame| frame.len() as u64).sum::<u64>();
             let deadline = (Instant::now() + BLOCK_STALL_TIMEOUT).min(started_at + BLOCK_TIMEOUT);
@@ -413,6 +412,8 @@ fn row_to_frame(mut row: BytesMut, clock: i64) -> Option<Bytes> {
         row.advance((SIGNATURE.len() + 8).min(row.len()));
     }
     let at: [u8; 8] = row.get(6..14)?.try_into().ok()?;
+
+    // A frame's header is one byte shorter than a row's. It has a type, two positions and a clock.
     let head = row.get_mut(..HEADER_BYTES)?;
     head[1] = b'w';
     head[2..10].copy_from_slice(&at);

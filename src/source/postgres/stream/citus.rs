@@ -11,6 +11,7 @@
 //! inserts the other branches' gids into `pg_dist_transaction`.
 
 use crate::postgres::decoding::assemble::{Change, TransactionAssembler};
+use crate::postgres::decoding::error::ProtocolError;
 use crate::postgres::decoding::tuple::UnreadableChange;
 use crate::postgres::tables::relation::Relation;
 use crate::postgres::tables::shards::{CitusNode, TableKind};
@@ -79,14 +80,14 @@ impl CitusStream {
         let Relation { id, namespace, name, columns, .. } = &*relation;
         let id = *id;
         if namespace == "pg_catalog" && name.starts_with("pg_dist_") {
-            let watched =
-                match (name.as_str(), columns.iter().position(|column| &*column.name == "gid")) {
-                    ("pg_dist_placement", _) => CitusRelation::Placements,
-                    ("pg_dist_transaction", Some(gid_column)) => {
-                        CitusRelation::Transactions { gid_column }
-                    }
-                    _ => return None,
-                };
+            let gid_column = columns.iter().position(|column| column.name == "gid");
+            let watched = match (name.as_str(), gid_column) {
+                ("pg_dist_placement", _) => CitusRelation::Placements,
+                ("pg_dist_transaction", Some(gid_column)) => {
+                    CitusRelation::Transactions { gid_column }
+                }
+                _ => return None,
+            };
             self.watched.insert(id, watched);
             return None;
         }
@@ -106,9 +107,14 @@ impl CitusStream {
         Some(table.identity)
     }
 
+    /// Makes the connection end with the arriving transaction, unless the node's metadata was read
+    /// after that transaction.
     fn invalidate(&mut self, assembler: &TransactionAssembler) {
-        self.invalidating_xids
-            .extend(assembler.open_xid().filter(|xid| !self.visible_xids.contains(*xid)));
+        if let Some(xid) = assembler.open_xid()
+            && !self.visible_xids.contains(xid)
+        {
+            self.invalidating_xids.insert(xid);
+        }
     }
 
     /// Inspects a message before the assembler receives it.
@@ -120,7 +126,7 @@ impl CitusStream {
         change: Change,
         message: &mut Message,
         assembler: &mut TransactionAssembler,
-    ) -> Result<MessageAction, String> {
+    ) -> Result<MessageAction, ProtocolError> {
         if self.watched.is_empty() && self.invalidating_xids.is_empty() {
             return Ok(MessageAction::Forward);
         }
@@ -154,7 +160,7 @@ impl CitusStream {
         relation: u32,
         message: &Message,
         assembler: &mut TransactionAssembler,
-    ) -> Result<MessageAction, String> {
+    ) -> Result<MessageAction, ProtocolError> {
         match (self.watched.get(&relation), message) {
             (None | Some(CitusRelation::Shard), _) => return Ok(MessageAction::Forward),
             // The change either predates the table's distribution, in which case a copy has it, or
@@ -164,10 +170,7 @@ impl CitusStream {
             }
             (Some(CitusRelation::Placements), _) => self.invalidate(assembler),
             (Some(CitusRelation::Transactions { gid_column }), Message::Insert { tuple, .. }) => {
-                let gid = tuple
-                    .columns
-                    .get(*gid_column)
-                    .ok_or("a row of pg_dist_transaction has no gid")?;
+                let gid = tuple.columns.get(*gid_column).ok_or(ProtocolError::MissingCitusGid)?;
                 assembler.join(&String::from_utf8_lossy(gid.as_bytes()));
             }
             (Some(CitusRelation::Transactions { .. }), _) => {}
@@ -182,7 +185,7 @@ impl CitusStream {
         change: Change,
         relations: &mut Vec<u32>,
         assembler: &mut TransactionAssembler,
-    ) -> Result<MessageAction, String> {
+    ) -> Result<MessageAction, ProtocolError> {
         for relation in relations.extract_if(.., |relation| self.watched.contains_key(relation)) {
             if matches!(self.watched.get(&relation), Some(CitusRelation::Shard)) {
                 let truncated = UnreadableChange {

@@ -6,7 +6,8 @@ use crate::limits::{BLOCK_BYTES, FRAME_GROUP_BYTES_LARGE, PING_INTERVAL, STREAMS
 use crate::postgres::decoding::frame;
 use crate::postgres::error::{SourceFailure, transient};
 use crate::postgres::server::failover::ServerIdentity;
-use crate::postgres::server::slot::{GrowingTimeout, SlotReadOptions};
+use crate::postgres::server::growing_timeout::GrowingTimeout;
+use crate::postgres::server::slot::SlotReadOptions;
 use crate::postgres::server::wire::ReplicationSession;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use untorn_pg_client::{Failure, Target};
 pub struct Positions {
     /// The position that may be confirmed to the server.
     confirmable: AtomicU64,
-    /// Set if positions also wait for the replica's standby: the highest one that only waits for that.
+    /// The highest position that is durable on the replica. It is present only if positions must
+    /// also reach the replica's standby before they are confirmed.
     durable: Option<AtomicU64>,
     /// The position that has been confirmed to the server.
     confirmed: AtomicU64,
@@ -82,8 +84,11 @@ impl Positions {
     /// position.
     pub fn has_newly_stalled(&self) -> bool {
         let reached = self.reached();
-        self.last_checked.swap(reached, Ordering::Relaxed) == reached
-            && self.last_stalled.swap(reached, Ordering::Relaxed) != reached
+        let previous = self.last_checked.swap(reached, Ordering::Relaxed);
+        if previous != reached {
+            return false;
+        }
+        self.last_stalled.swap(reached, Ordering::Relaxed) != reached
     }
 
     #[must_use]
@@ -125,7 +130,9 @@ impl Positions {
     /// Records that the server need not send anything up to `position` again.
     pub fn confirm(&self, position: u64) {
         match &self.durable {
-            Some(durable) => _ = durable.fetch_max(position, Ordering::Relaxed),
+            Some(durable) => {
+                durable.fetch_max(position, Ordering::Relaxed);
+            }
             None => self.release(position),
         }
     }
@@ -272,11 +279,13 @@ impl Feed {
             // frames.
             let reads = self.waiting.is_none() && !self.is_large;
             let is_behind = reads && self.ping_if_behind().await?;
-            let soon = (is_behind && self.got_response)
+            let is_status_urgent = (is_behind && self.got_response)
                 || self.connection.positions.has_unconfirmed()
                 || self.connection.positions.visibility.yields();
-            let due = self.last_status_at
-                + if soon { PING_INTERVAL } else { self.connection.feedback_interval };
+            let interval =
+                if is_status_urgent { PING_INTERVAL } else { self.connection.feedback_interval };
+            let due = self.last_status_at + interval;
+
             let Connection { session, positions, groups, received, .. } = &mut self.connection;
             let must_drain = self.is_large && self.waiting.is_none();
             let read = tokio::select! {
@@ -297,6 +306,7 @@ impl Feed {
                     self.last_received_at = Instant::now();
                     continue;
                 }
+                // The channel's entire capacity is free once the stream has taken the large group.
                 all = groups.reserve_many(groups.max_capacity()), if must_drain => {
                     if all.is_err() {
                         return Ok(());
@@ -313,7 +323,8 @@ impl Feed {
             let update = match read {
                 Some(read) => {
                     let group = read.map_err(|failure| self.connection.source_error(&failure))?;
-                    if !self.on_read(group) {
+                    let reply_requested = self.on_read(group);
+                    if !reply_requested {
                         continue;
                     }
                     StatusUpdate::Reply
@@ -384,7 +395,9 @@ impl Feed {
         let sent = send_status(session, positions, *received, update).await;
         sent.map_err(|failure| self.connection.source_error(&failure))?;
         self.last_status_at = Instant::now();
-        self.got_response &= update != StatusUpdate::Ping;
+        if update == StatusUpdate::Ping {
+            self.got_response = false;
+        }
         Ok(())
     }
 }
@@ -433,6 +446,7 @@ pub async fn send_status(
     update: StatusUpdate,
 ) -> Result<(), Failure> {
     let confirmable = positions.confirmable.load(Ordering::Relaxed);
+    // `StatusUpdate::Reply` and the `visibility` module explain why a flush position is omitted.
     let omits_flushed = update == StatusUpdate::Reply || positions.visibility.yields();
     let flushed = if omits_flushed && !positions.has_unconfirmed() { 0 } else { confirmable };
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

@@ -1,4 +1,7 @@
 //! A running stream: decodes its connection's frames, and assembles batches.
+//!
+//! The puller may cancel `next` at any await. Whatever waits for a query or for the transaction
+//! leader therefore stays in `DecodeState` until that wait has ended.
 
 use super::citus::{CitusStream, MessageAction, SHARDS_CHANGE};
 use super::connection::{FrameGroup, Positions};
@@ -9,6 +12,7 @@ use crate::postgres::decoding::charset::Charset;
 use crate::postgres::decoding::commit_watch::CommitWatch;
 use crate::postgres::decoding::confirm::ConfirmTracker;
 use crate::postgres::decoding::ddl_watch::DdlWatch;
+use crate::postgres::decoding::error::ProtocolError;
 use crate::postgres::decoding::frame::{Decoder, Frame};
 use crate::postgres::decoding::gid::GidPattern;
 use crate::postgres::decoding::gid_watch::GidWatch;
@@ -24,7 +28,7 @@ use untorn_pg_client::triggers::notes::Signer;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use pg_walstream::protocol::LogicalReplicationMessage;
+use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,6 +39,7 @@ use untorn_core::coordinator::MarkerError;
 use untorn_core::record::{HybridTime, OpId};
 use untorn_pg_client::{Failure, Sql, Target};
 
+/// The consumer of one replication connection, which turns its frames into the puller's events.
 pub struct PostgresStream {
     pub target: Target,
     /// Receives the frames from the connection task.
@@ -77,7 +82,7 @@ type MissingChanges = Vec<(UnreplicableChange, Option<OpId>)>;
 struct HeldMessage {
     change: Change,
     sent_at: HybridTime,
-    message: Box<LogicalReplicationMessage>,
+    message: Box<Message>,
 }
 
 /// The decoding state of one connection.
@@ -85,12 +90,14 @@ pub struct DecodeState {
     decoder: Decoder,
     pub(super) frames: VecDeque<Bytes>,
     /// A RELATION message whose layout must be resolved before the next frame is processed.
-    pub(super) relation: Option<Box<LogicalReplicationMessage>>,
-    /// What the source has said about it. It outlives a canceled wait for the transaction leader.
+    pub(super) relation: Option<Box<Message>>,
+    /// The table of that message, completed from the catalog or the last report. It outlives a
+    /// canceled wait for the transaction leader.
     pub(super) loaded: Option<LoadedRelation>,
-    /// The last transaction that may have waited for a reading of the publication, until its batch is ended.
+    /// The last transaction that may have waited for a reading of the publication, until its batch
+    /// is ended.
     pub(super) waited_in: Option<u32>,
-    /// The names in the TYPE messages that precede it, by OID.
+    /// The names in the TYPE messages that precede the RELATION message, by OID.
     pub(super) types: HashMap<u32, String>,
     /// The end of a transaction with unreplicable changes. It waits for permission to omit them.
     missing: Option<(MissingChanges, HeldMessage)>,
@@ -98,14 +105,16 @@ pub struct DecodeState {
     binary_row: Option<HeldMessage>,
     converter: TextConverter,
     ignored: IgnoredColumns,
-    /// The tables whose rows are identified by user-defined types. `ALTER TYPE` silently changes the text
-    /// by which their rows are found, so the catalog is checked before a removal is delivered.
+    /// The tables whose rows are identified by user-defined types. `ALTER TYPE` silently changes
+    /// the text by which their rows are found, so the catalog is checked before a removal is
+    /// delivered.
     pub(super) identified_by_types: BTreeSet<u32>,
+    /// Whether a row of such a table has been updated or deleted since the last check.
     needs_refresh: bool,
     pub(super) ddl: DdlWatch,
     pub(super) schema: SchemaChanges,
-    /// The event that waits until the leader knows of those changes.
-    unchecked: Option<StreamEvent>,
+    /// The next event, which waits until the leader knows of the changes in `ddl` and `schema`.
+    held_event: Option<StreamEvent>,
     /// Present while values arrive in binary format. The flag is cleared once that is no longer
     /// needed.
     in_binary: Option<Arc<AtomicBool>>,
@@ -113,6 +122,7 @@ pub struct DecodeState {
     text_from: Option<OpId>,
     /// Why no more frames will arrive. Those that have are still processed.
     pub(super) lost: Option<SourceError>,
+    /// Why no more frames are processed. It is returned after the events that are assembled.
     failed: Option<SourceError>,
     confirm_tracker: ConfirmTracker,
     /// Whether ignored markers have been logged, which happens once per connection.
@@ -143,7 +153,7 @@ impl DecodeState {
             needs_refresh: false,
             ddl: DdlWatch::after(resumed_at),
             schema: SchemaChanges::new(signer),
-            unchecked: None,
+            held_event: None,
             in_binary,
             text_from: None,
             lost: None,
@@ -170,64 +180,77 @@ impl DecodeState {
 }
 
 impl PostgresStream {
-    fn process_frame(&mut self, frame: Bytes) -> Result<(), String> {
+    fn process_frame(&mut self, frame: Bytes) -> Result<(), ProtocolError> {
         match self.state.decoder.decode(frame)? {
             Frame::Keepalive { end, sent_at } => self.assembler.keepalive(end, sent_at),
             Frame::Message { message, .. } if Relation::from_message(&message).is_some() => {
                 self.state.relation = Some(message);
             }
-            Frame::Message { sent_at, wal_at, sub_xid, mut message } => {
-                self.sessions.note_received();
-                self.state.ignored.remove_from(&mut message);
-                self.commits.observe(&message, sub_xid);
-                self.state.ddl.observe(&message, self.target.user());
-                if let LogicalReplicationMessage::Type { type_id, type_name, .. } = &*message {
-                    self.state.types.insert(*type_id, type_name.clone());
-                }
-                let change = Change { wal_at, sub_xid };
-                match self.citus.message(change, &mut message, &mut self.assembler)? {
-                    MessageAction::Forward => {}
-                    MessageAction::Consume => return Ok(()),
-                    MessageAction::Reconnect => {
-                        self.state.failed = Some(transient(&self.target.label(), SHARDS_CHANGE));
-                        return Ok(());
+            Frame::Message { sent_at, wal_at, sub_xid, message } => {
+                self.process_message(Change { wal_at, sub_xid }, sent_at, message)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes a message to the assembler, or holds it back if it needs a query first.
+    fn process_message(
+        &mut self,
+        change: Change,
+        sent_at: HybridTime,
+        mut message: Box<Message>,
+    ) -> Result<(), ProtocolError> {
+        self.sessions.note_received();
+        self.state.ignored.remove_from(&mut message);
+        self.commits.observe(&message, change.sub_xid);
+        self.state.ddl.observe(&message, self.target.user());
+
+        match self.citus.message(change, &mut message, &mut self.assembler)? {
+            MessageAction::Forward => self.observe(&message)?,
+            MessageAction::Consume => return Ok(()),
+            MessageAction::Reconnect => {
+                self.state.failed = Some(transient(&self.target.label(), SHARDS_CHANGE));
+                return Ok(());
+            }
+        }
+
+        let is_row = matches!(
+            *message,
+            Message::Insert { .. } | Message::Update { .. } | Message::Delete { .. }
+        );
+        if self.state.in_binary.is_some() && is_row {
+            self.state.binary_row = Some(HeldMessage { change, sent_at, message });
+            return Ok(());
+        }
+
+        let missing = self.assembler.left_out(&message);
+        if !missing.is_empty() {
+            self.state.missing = Some((missing, HeldMessage { change, sent_at, message }));
+            return Ok(());
+        }
+        self.assembler.message(change, sent_at, *message)
+    }
+
+    /// Records what the stream itself must remember of a message that goes to the assembler.
+    fn observe(&mut self, message: &Message) -> Result<(), ProtocolError> {
+        match message {
+            Message::Type { type_id, type_name, .. } => {
+                self.state.types.insert(*type_id, type_name.clone());
+            }
+            Message::Prepare { gid, .. } | Message::StreamPrepare { gid, .. } => {
+                self.gid_watch.observe(&self.gids, self.target.name(), gid);
+            }
+            Message::Update { relation_id, .. } | Message::Delete { relation_id, .. } => {
+                self.state.needs_refresh |= self.state.identified_by_types.contains(relation_id);
+            }
+            Message::Truncate { relation_ids, .. } => {
+                for &relation in relation_ids {
+                    if let Some(layout) = self.assembler.layout(relation)? {
+                        self.state.ddl.add_truncated(layout.schema.table);
                     }
-                }
-                if let LogicalReplicationMessage::Prepare { gid, .. }
-                | LogicalReplicationMessage::StreamPrepare { gid, .. } = &*message
-                {
-                    self.gid_watch.observe(&self.gids, self.target.name(), gid);
-                }
-                if let LogicalReplicationMessage::Update { relation_id, .. }
-                | LogicalReplicationMessage::Delete { relation_id, .. } = &*message
-                {
-                    self.state.needs_refresh |=
-                        self.state.identified_by_types.contains(relation_id);
-                }
-                if let LogicalReplicationMessage::Truncate { relation_ids, .. } = &*message {
-                    for layout in
-                        relation_ids.iter().filter_map(|id| self.assembler.layout(*id).transpose())
-                    {
-                        self.state.ddl.add_truncated(layout?.schema.table);
-                    }
-                }
-                let is_row = matches!(
-                    &*message,
-                    LogicalReplicationMessage::Insert { .. }
-                        | LogicalReplicationMessage::Update { .. }
-                        | LogicalReplicationMessage::Delete { .. }
-                );
-                if self.state.in_binary.is_some() && is_row {
-                    self.state.binary_row = Some(HeldMessage { change, sent_at, message });
-                    return Ok(());
-                }
-                let missing = self.assembler.left_out(&message);
-                if missing.is_empty() {
-                    self.assembler.message(change, sent_at, *message)?;
-                } else {
-                    self.state.missing = Some((missing, HeldMessage { change, sent_at, message }));
                 }
             }
+            _ => {}
         }
         Ok(())
     }
@@ -235,7 +258,9 @@ impl PostgresStream {
     /// Runs the query that the pending message is waiting for.
     async fn resolve_pending(&mut self) -> Result<(), SourceError> {
         if self.state.relation.is_some() {
-            Box::pin(self.resolve_layout()).await.inspect(|()| self.state.types.clear())
+            Box::pin(self.resolve_layout()).await?;
+            self.state.types.clear();
+            Ok(())
         } else if self.state.binary_row.is_some() {
             self.convert_binary_row().await
         } else {
@@ -245,15 +270,16 @@ impl PostgresStream {
 
     /// Ends the transaction with unreplicable changes, if they may be omitted.
     async fn end_incomplete(&mut self) -> Result<(), SourceError> {
-        for (UnreplicableChange { table, cause, is_row_specific }, end) in
-            self.state.missing.iter().flat_map(|(missing, _)| missing)
-        {
+        let Some((missing, _)) = &self.state.missing else { return Ok(()) };
+        for (change, end) in missing {
+            let UnreplicableChange { table, cause, is_row_specific } = change;
             let cause = cause.clone().at(&self.target.label()).with_table(table);
-            let cause = match is_row_specific {
-                true => cause.with_remedy(
+            let cause = if *is_row_specific {
+                cause.with_remedy(
                     "the table is recopied automatically, which succeeds once the cause is fixed",
-                ),
-                false => cause.with_recopy(table),
+                )
+            } else {
+                cause.with_recopy(table)
             };
             self.catalog.leave_out(table, *end, (&cause, *is_row_specific)).await?;
             if self.state.in_binary.is_some() {
@@ -267,7 +293,7 @@ impl PostgresStream {
     /// Passes a held message to the assembler.
     fn release(&mut self, held: HeldMessage) -> Result<(), SourceError> {
         let result = self.assembler.message(held.change, held.sent_at, *held.message);
-        result.map_err(|violation| fatal(&self.target.label(), violation))
+        result.map_err(|violation| fatal(&self.target.label(), violation.to_string()))
     }
 
     /// Converts the pending change's binary values to text, and passes it to the assembler.
@@ -289,6 +315,7 @@ impl PostgresStream {
         self.release(held)
     }
 
+    /// Queues the frames from the connection task, or records why it has ended.
     pub(super) fn on_received(&mut self, group: Option<FrameGroup>) {
         match group {
             Some(Ok(frames)) => {
@@ -307,6 +334,7 @@ impl PostgresStream {
         }
     }
 
+    /// Records the positions of an event that is about to be returned to the puller.
     fn deliver(&mut self, mut event: StreamEvent) -> StreamEvent {
         if let StreamEvent::Batch(batch) = &mut event {
             batch.last_commit = self.commits.take_upto(batch.upto.term);
@@ -319,10 +347,15 @@ impl PostgresStream {
     }
 
     fn count_ignored_markers(&mut self) {
-        let ignored @ 1.. = self.assembler.take_ignored_markers() else { return };
+        let ignored = self.assembler.take_ignored_markers();
+        if ignored == 0 {
+            return;
+        }
+
         ::metrics::counter!(MARKER_FAULTS, CAUSE => MarkerError::Ignored.to_string())
             .increment(ignored);
-        if !std::mem::replace(&mut self.state.has_logged_markers, true) {
+        if !self.state.has_logged_markers {
+            self.state.has_logged_markers = true;
             let remedy = "write it with pg_logical_emit_message(true, …) in a transaction that \
                           ends with COMMIT, not PREPARE";
             tracing::warn!(
@@ -342,15 +375,48 @@ impl PostgresStream {
         }
     }
 
-    /// Whether the first transaction after an awaited reading of the publication has begun. More frames
-    /// arrive during each reading, so a series of migrations would otherwise never end its batch.
+    /// Whether the first transaction after an awaited reading of the publication has begun. More
+    /// frames arrive during each reading, so a series of migrations would otherwise never end its
+    /// batch.
     fn has_passed_reading(&mut self) -> bool {
         let xid = self.state.ddl.current.xid;
-        let is_passed =
-            |waited: &mut u32| *waited != xid && !self.positions.visibility.is_reported(xid);
-        self.state.waited_in.take_if(is_passed).is_some()
+        let Some(waited_in) = self.state.waited_in else { return false };
+        if waited_in == xid || self.positions.visibility.is_reported(xid) {
+            return false;
+        }
+        self.state.waited_in = None;
+        true
     }
 
+    /// Tells the transaction leader what it must know about tables before it gets the held event.
+    /// Each item is cleared only after its call has returned, so that a canceled call is repeated.
+    async fn announce_table_changes(&mut self) -> Result<(), SourceError> {
+        let DecodeState { ddl, schema, needs_refresh, .. } = &mut self.state;
+        if !ddl.drops.ended.is_empty() {
+            self.catalog.dropped_columns(&ddl.drops.ended).await?;
+            ddl.drops.ended.clear();
+        }
+        if *needs_refresh {
+            self.catalog.refresh().await;
+            *needs_refresh = false;
+        }
+        if !ddl.truncated.is_empty() {
+            self.catalog.truncated(&ddl.truncated).await?;
+            ddl.truncated.clear();
+        }
+        if !ddl.unreliable.is_empty() {
+            self.catalog.rewritten(&ddl.unreliable, false).await?;
+            ddl.unreliable.clear();
+        }
+        if ddl.has_news() || !schema.unannounced.is_empty() {
+            // The session may be unusable after an error.
+            Box::pin(self.announce_ddl()).await.inspect_err(|_| self.sql = None)?;
+        }
+        Ok(())
+    }
+
+    /// Processes frames until the assembler has an event. An error that ends the stream is returned
+    /// only after everything that was assembled before it.
     async fn assemble_next(&mut self) -> Result<StreamEvent, SourceError> {
         loop {
             let ends_batch = self.has_passed_reading();
@@ -370,7 +436,7 @@ impl PostgresStream {
                 && let Some(frame) = self.state.frames.pop_front()
             {
                 if let Err(violation) = self.process_frame(frame) {
-                    self.state.failed = Some(fatal(&self.target.label(), violation));
+                    self.state.failed = Some(fatal(&self.target.label(), violation.to_string()));
                 }
                 continue;
             }
@@ -399,34 +465,16 @@ impl PostgresStream {
 #[async_trait]
 impl Stream for PostgresStream {
     async fn next(&mut self) -> Result<StreamEvent, SourceError> {
-        if !self.state.has_pending() && self.state.unchecked.is_none() {
+        if !self.state.has_pending() && self.state.held_event.is_none() {
             self.sessions.release(&mut self.sql);
         }
         loop {
-            if self.state.unchecked.is_some() && !self.state.ddl.drops.ended.is_empty() {
-                self.catalog.dropped_columns(&self.state.ddl.drops.ended).await?;
-                self.state.ddl.drops.ended.clear();
+            if self.state.held_event.is_some() {
+                self.announce_table_changes().await?;
             }
-            if self.state.unchecked.is_some() && self.state.needs_refresh {
-                self.catalog.refresh().await;
-                self.state.needs_refresh = false;
-            }
-            if self.state.unchecked.is_some() && !self.state.ddl.truncated.is_empty() {
-                self.catalog.truncated(&self.state.ddl.truncated).await?;
-                self.state.ddl.truncated.clear();
-            }
-            if self.state.unchecked.is_some() && !self.state.ddl.unreliable.is_empty() {
-                self.catalog.rewritten(&self.state.ddl.unreliable, false).await?;
-                self.state.ddl.unreliable.clear();
-            }
-            if self.state.unchecked.is_some()
-                && (self.state.ddl.has_news() || !self.state.schema.unannounced.is_empty())
-            {
-                Box::pin(self.announce_ddl()).await.inspect_err(|_| self.sql = None)?;
-            }
-            match self.state.unchecked.take() {
+            match self.state.held_event.take() {
                 Some(event) => return Ok(self.deliver(event)),
-                None => self.state.unchecked = Some(self.assemble_next().await?),
+                None => self.state.held_event = Some(self.assemble_next().await?),
             }
         }
     }
@@ -435,8 +483,10 @@ impl Stream for PostgresStream {
         self.state.confirm_tracker.acknowledge(upto);
         self.confirm();
         if let Some(in_binary) = &self.state.in_binary
-            && self.state.text_from.take_if(|from| *from <= upto).is_some()
+            && self.state.text_from.is_some_and(|from| from <= upto)
         {
+            // The format is an option of START_REPLICATION, so changing it takes a new connection.
+            self.state.text_from = None;
             in_binary.store(false, Ordering::Relaxed);
             let cause =
                 "the stream has passed the oversized value; switching back to the text format";

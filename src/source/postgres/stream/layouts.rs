@@ -1,7 +1,7 @@
 //! Resolves the layout of a table that a RELATION message describes.
 //!
-//! The message lacks the types' names and often the key. They come from the table's entry in the last report if
-//! notes show that it is current, and otherwise from the catalog.
+//! The message lacks the types' names and often the key. They come from the table's entry in the
+//! last report if notes show that it is current, and otherwise from the catalog.
 
 use super::decoded::PostgresStream;
 use super::schema_changes::read_signer;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use untorn_api::source::SourceError;
 use untorn_core::record::split_table_name;
 
-/// A RELATION message with what it lacks.
+/// The table of a RELATION message, completed with its key and the names of its types.
 #[derive(Clone)]
 pub(super) struct LoadedRelation {
     relation: Relation,
@@ -57,38 +57,49 @@ impl PostgresStream {
             // The session may be unusable after an error.
             self.state.loaded = self.load_relation().await.inspect_err(|_| self.sql = None)?;
         }
-        if let Some(LoadedRelation { relation, id, logged_id, types, is_known }) =
-            self.state.loaded.clone()
-        {
-            // Otherwise readers would see a new table before its first rows.
-            if !is_known && self.is_changing_schema() {
-                self.catalog.schema_changing().await?;
-            }
-            if !is_known {
-                self.state.waited_in = Some(self.state.ddl.current.xid);
-            }
-            let layout = relation.register(&types.names, self.catalog.as_ref(), logged_id).await?;
-            self.reports.new_tables.note_streamed(id, &layout.schema.name);
-            match types.identify_rows {
-                true => self.state.identified_by_types.insert(id),
-                false => self.state.identified_by_types.remove(&id),
-            };
-            self.assembler.relation(id, Arc::new(layout));
+        // The original stays in the state, so that a canceled call need not query the server again.
+        if let Some(loaded) = self.state.loaded.clone() {
+            self.register_layout(loaded).await?;
         }
         self.state.loaded = None;
         self.state.relation = None;
         Ok(())
     }
 
-    /// Whether the last report has the table with these columns, and no column has been dropped since.
+    /// Registers a table's columns in the transaction log, and gives its layout to the assembler.
+    async fn register_layout(&mut self, loaded: LoadedRelation) -> Result<(), SourceError> {
+        let LoadedRelation { relation, id, logged_id, types, is_known } = loaded;
+        if !is_known {
+            // The leader is told first, or readers would see a new table before its first rows.
+            if self.is_changing_schema() {
+                self.catalog.schema_changing().await?;
+            }
+            self.state.waited_in = Some(self.state.ddl.current.xid);
+        }
+
+        let layout = relation.register(&types.names, self.catalog.as_ref(), logged_id).await?;
+        self.reports.new_tables.note_streamed(id, &layout.schema.name);
+        if types.identify_rows {
+            self.state.identified_by_types.insert(id);
+        } else {
+            self.state.identified_by_types.remove(&id);
+        }
+        self.assembler.relation(id, Arc::new(layout));
+        Ok(())
+    }
+
+    /// Whether the last report has the table with these columns, and no column has been dropped
+    /// since.
     fn is_known(&self, relation: &Relation) -> bool {
         self.reports.new_tables.is_listed(relation)
             && self.reports.columns.is_published(relation)
             && relation.passed_drops.unreported.is_empty()
     }
 
-    /// Returns `None` if the pending relation is not replicated. If canceled, it restarts but keeps its
-    /// session. Otherwise a server whose latency exceeds the caller's timeout would be reconnected to forever.
+    /// Completes the pending RELATION message. Returns `None` if its table is not replicated.
+    ///
+    /// A canceled call restarts but keeps its session. Otherwise a server whose latency exceeds the
+    /// caller's timeout would be reconnected to forever.
     async fn load_relation(&mut self) -> Result<Option<LoadedRelation>, SourceError> {
         let Some(mut relation) = self.state.relation.as_deref().and_then(Relation::from_message)
         else {
@@ -96,10 +107,9 @@ impl PostgresStream {
         };
         let id = relation.id;
         relation.passed_drops = self.state.ddl.drops.passed(self.state.ddl.current.xid, id);
-        self.follow_notes(
-            !self.is_known(&relation) || self.reports.columns.has_other_key(&relation),
-        )
-        .await?;
+        let differs_from_report =
+            !self.is_known(&relation) || self.reports.columns.has_other_key(&relation);
+        self.follow_notes(differs_from_report).await?;
         self.state.set_columns(id, &relation, Vec::new());
         let xid = self.state.ddl.current.xid;
         // No reader will see these rows, and the leader would wait for a copy of their table.
@@ -135,7 +145,8 @@ impl PostgresStream {
         Ok(Some(LoadedRelation { relation, id, logged_id, types, is_known }))
     }
 
-    /// Returns `None` unless the last report is as good as a query now.
+    /// Completes a RELATION message from the last report. Returns `None` unless that report is as
+    /// good as a query now.
     fn complete_from_report(&mut self, message: &Relation) -> Option<(Relation, Types)> {
         let tables = Arc::clone(self.reports.timeline().reported()?);
         let entry = tables.get(message.id).map(|table| &table.entry);
@@ -149,8 +160,8 @@ impl PostgresStream {
             relation.is_committed = true;
             relation.is_reported = true;
         } else {
-            // The stream does not show such a key. The note that drops it is missed if a connection ends between
-            // its PREPARE and its COMMIT.
+            // Under REPLICA IDENTITY FULL, the stream does not show the key. The note that drops
+            // the key is missed if a connection ends between its PREPARE and its COMMIT.
             let has_hidden_key =
                 relation.replident == b'f' && relation.columns.iter().any(|column| column.key);
             let is_same =
@@ -165,6 +176,8 @@ impl PostgresStream {
         Some((relation, types))
     }
 
+    /// Completes a RELATION message by querying the server. If the table differs from the last
+    /// report, this first waits for the catalog to show the arriving transaction.
     async fn complete_from_catalog(
         &mut self,
         id: u32,

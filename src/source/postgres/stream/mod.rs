@@ -1,7 +1,7 @@
 //! A running stream. `connection` reads the slot and confirms positions to the server, `catch_up`
-//! reads a large backlog, and `decoded` turns their frames into batches. It has `layouts` resolve the
-//! tables that rows belong to, and `schema_changes` announce migrations. `citus` maps shards to their
-//! distributed table.
+//! reads a large backlog, and `decoded` turns their frames into batches. It has `layouts` resolve
+//! the tables that rows belong to, and `schema_changes` announce migrations. `citus` maps shards to
+//! their distributed table.
 
 mod catch_up;
 pub mod citus;

@@ -1,7 +1,8 @@
-//! Tells the transaction leader how a stream's transactions change the schema, before it gets their rows.
+//! Tells the transaction leader how a stream's transactions change the schema, before it gets their
+//! rows.
 //!
-//! Their notes go to the publication's timeline in the order of the commits. If the timeline can use them,
-//! the server is not asked anything. All calls may be canceled and repeated.
+//! Their notes go to the publication's timeline in the order of the commits. If the timeline can
+//! use them, the server is not asked anything. All calls may be canceled and repeated.
 
 use super::decoded::{DecodeState, PostgresStream};
 use crate::limits::READ_AHEAD_BYTES;
@@ -16,18 +17,24 @@ use untorn_pg_client::triggers::Triggers;
 use untorn_pg_client::triggers::notes::{Notes, Signer};
 use untorn_pg_client::{Failure, Sql, Target};
 
-/// Reads what identifies the triggers' notes. Only a connection failure is an error, because polling
-/// finds a change whose notes are ignored.
+/// Reads what identifies the triggers' notes. Only a connection failure is an error, because
+/// polling finds a change whose notes are ignored.
 pub async fn read_signer(sql: &mut Sql, target: &Target) -> Result<Signer, Failure> {
-    match async { Triggers::read(sql, target.user()).await?.signer(sql).await }.await {
+    let read = async {
+        let triggers = Triggers::read(sql, target.user()).await?;
+        triggers.signer(sql).await
+    };
+    match read.await {
         Err(failure) if failure.code.is_empty() || !sql.is_alive() => Err(failure),
         read => Ok(read.unwrap_or_default()),
     }
 }
 
+/// A connection's progress in verifying schema changes and announcing them.
 #[derive(Default)]
 pub(super) struct SchemaChanges {
-    /// It is read when the stream is opened or for its first note, and again for notes that do not match it.
+    /// Recognizes genuine notes. It is read when the stream is opened or for its first note, and
+    /// again for notes that do not match it.
     pub(super) signer: Option<Signer>,
     /// The committed transactions with genuine notes, until they are announced.
     pub(super) unannounced: Vec<SchemaChange>,
@@ -58,13 +65,19 @@ impl PostgresStream {
     /// Whether the transaction that is arriving has committed, and changes the schema.
     pub(super) fn is_changing_schema(&self) -> bool {
         let DecodeState { ddl, schema, .. } = &self.state;
-        let marked = ddl.current_notes().zip(schema.signer.as_ref());
-        ddl.is_committing() && schema.changing == Some(ddl.current.xid)
-            || marked.is_some_and(|(notes, signer)| notes.has_mark(signer))
+        if ddl.is_committing() && schema.changing == Some(ddl.current.xid) {
+            return true;
+        }
+        match (ddl.current_notes(), &schema.signer) {
+            (Some(notes), Some(signer)) => notes.has_mark(signer),
+            _ => false,
+        }
     }
 
-    /// Makes the leader's tables those after the transactions that have ended. With `is_needed`, or if the
-    /// arriving transaction has notes, it adds that one's too. Its rows may precede their table's note.
+    /// Updates the leader's tables with the notes of the transactions that have ended.
+    ///
+    /// With `is_needed`, or if the arriving transaction has sent a note, this also reads ahead for
+    /// all notes of that transaction, because rows may precede the note about their table.
     pub(super) async fn follow_notes(&mut self, is_needed: bool) -> Result<(), SourceError> {
         if !self.catalog.follows_schema() {
             return Ok(());
@@ -72,8 +85,8 @@ impl PostgresStream {
         self.add_ended().await?;
         let xid = self.state.ddl.current.xid;
         let is_new = self.state.schema.read_ahead.is_none_or(|(known, _)| known != xid);
-        let is_due =
-            is_needed && self.state.ddl.is_committing() || self.state.ddl.current_notes().is_some();
+        let is_due = (is_needed && self.state.ddl.is_committing())
+            || self.state.ddl.current_notes().is_some();
         if is_new && is_due && self.reports.timeline().is_current() {
             let is_included = match self.read_ahead().await {
                 Some((end, notes)) if !notes.is_empty() => {
@@ -91,7 +104,8 @@ impl PostgresStream {
         Ok(())
     }
 
-    /// Returns the end of the arriving transaction and all its notes, unless it is too large for that.
+    /// Returns the end of the arriving transaction and all its notes, unless it is too large for
+    /// that.
     async fn read_ahead(&mut self) -> Option<(u64, Notes)> {
         loop {
             let state = &mut self.state;
@@ -120,6 +134,18 @@ impl PostgresStream {
         Ok(())
     }
 
+    /// Parses a transaction's notes. Returns `None` unless they are genuine, and all have usable
+    /// definitions.
+    fn parse_notes(&self, notes: &Notes) -> Option<Vec<Note>> {
+        let signer = self.state.schema.signer.as_ref()?;
+        if !notes.has_mark(signer) {
+            return None;
+        }
+        let definitions = notes.definitions(signer)?;
+        definitions.iter().map(|json| Note::parse(json, &self.publication, &self.rules)).collect()
+    }
+
+    /// Adds a committed transaction to the timeline.
     async fn add_transaction(
         &mut self,
         xid: u32,
@@ -130,18 +156,17 @@ impl PostgresStream {
             let timeline = self.reports.timeline();
             timeline.is_current() && !timeline.includes(xid, end)
         };
-        let signer =
-            self.state.schema.signer.as_ref().filter(|signer| is_new && notes.has_mark(signer));
-        let parse = |json: &bytes::Bytes| Note::parse(json, &self.publication, &self.rules);
-        let definitions = signer.and_then(|signer| notes.definitions(signer));
-        let parsed: Option<Vec<Note>> = definitions.and_then(|all| all.iter().map(parse).collect());
+        let parsed = if is_new { self.parse_notes(notes) } else { None };
         if let Some(parsed) = &parsed {
-            // Otherwise readers could see a new table before its first rows.
+            // The leader is told first, or readers could see a new table before its first rows.
             if self.state.schema.changing != Some(xid) {
                 self.catalog.schema_changing().await?;
                 self.state.schema.changing = Some(xid);
             }
             self.report_before(parsed).await;
+
+            // The leader gets a table's new file in a report of its own, before the new types
+            // (rule "exact casts").
             let widened =
                 self.reports.timeline().add_new_files(end, parsed, notes.rewrites(), &self.rules);
             self.state.schema.widened.extend(widened.into_iter().map(|oid| (xid, oid)));
@@ -150,13 +175,15 @@ impl PostgresStream {
         Ok(self.reports.timeline().add_transaction(xid, end, parsed.as_deref()))
     }
 
+    /// Reports the earlier changes of the tables that these notes change again. The leader can
+    /// often follow two changes without a copy, but not their sum.
     async fn report_before(&mut self, notes: &[Note]) {
         if self.reports.timeline().changes_unreported(notes) {
             self.catalog.tables_noted().await;
         }
     }
 
-    /// Returns the session for queries, which an idle stream has closed.
+    /// Returns the session for queries, and opens one if the stream has released it.
     pub(super) async fn session(&mut self) -> Result<&mut Sql, SourceError> {
         let session = match self.sql.take() {
             Some(session) => session,
@@ -182,6 +209,8 @@ impl PostgresStream {
                 self.catalog.tables_noted().await;
             }
         }
+
+        // Each item is removed only after its wait, because the call may be canceled.
         while let Some(&transaction) = self.state.ddl.ended.last() {
             self.wait_until_visible(transaction).await?;
             self.state.ddl.ended.pop();
@@ -200,6 +229,12 @@ impl PostgresStream {
         }
         self.announce_rewrites().await?;
         self.verify_notes().await?;
+        self.announce_noted().await
+    }
+
+    /// Announces the transactions with genuine notes. If they are not accepted at once, this waits
+    /// until the catalog shows them, and announces them again.
+    async fn announce_noted(&mut self) -> Result<(), SourceError> {
         while !self.state.schema.unannounced.is_empty() {
             let SchemaChanges { unannounced, invisible, .. } = &self.state.schema;
             let is_changing = self.is_changing_schema();

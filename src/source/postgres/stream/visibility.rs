@@ -1,10 +1,11 @@
 //! Waits until the catalog shows a transaction that the stream has received.
 //!
-//! The server sends a COMMIT or PREPARE as soon as it is flushed. Other sessions see it later, after
-//! any synchronous standby has confirmed it. Until then its new tables and types look like dropped ones.
+//! The server sends a COMMIT or PREPARE as soon as it is flushed. Other sessions see it later,
+//! after any synchronous standby has confirmed it. Until then its new tables and types look like
+//! dropped ones.
 //!
-//! The server may have chosen this stream as that standby. It chooses only among clients that report
-//! a flush position, so a waiting stream yields to another standby by reporting none.
+//! The server may have chosen this stream as that standby. It chooses only among clients that
+//! report a flush position, so a waiting stream yields to another standby by reporting none.
 
 use crate::limits::{VISIBILITY_POLL, VISIBILITY_WAIT, VISIBILITY_WAIT_AS_STANDBY};
 use crate::postgres::decoding::ddl_watch::{Phase, SentTransaction};
@@ -18,13 +19,15 @@ use untorn_pg_client::{Failure, Sql, Target};
 
 /// A transaction holds this lock until it is visible. Once prepared, it has no process.
 const XID_LOCK: &str = "
-    SELECT pid IS NULL, pg_catalog.current_setting('synchronous_standby_names'),
-           ARRAY(SELECT coalesce(application_name, '') FROM pg_catalog.pg_stat_replication)
+    SELECT pid IS NULL AS is_prepared,
+        pg_catalog.current_setting('synchronous_standby_names') AS standby_names,
+        ARRAY(SELECT coalesce(application_name, '') FROM pg_catalog.pg_stat_replication) AS clients
     FROM pg_catalog.pg_locks
     WHERE transactionid = $1::text::xid AND mode = 'ExclusiveLock' AND granted";
 
-/// The server releases waiting commits only when a standby replies, which an idle one does every 10 s.
-/// This gives it a commit record to reply to. A transaction without changes waits for no standby.
+/// The server releases waiting commits only when a standby replies, which an idle one does every 10
+/// s. This gives it a commit record to reply to. A transaction without changes waits for no
+/// standby.
 const WRITE_COMMIT_RECORD: &str = "SELECT pg_catalog.pg_current_xact_id()";
 
 #[derive(Default)]
@@ -46,7 +49,8 @@ struct State {
     read: XidSnapshot,
     /// Likewise for the last one that the transaction leader has received.
     reported: XidSnapshot,
-    /// Expires, because a canceled wait may never be repeated.
+    /// Until when the stream yields to another standby. This expires, because a canceled wait may
+    /// never be repeated.
     yields_until: Option<Instant>,
 }
 
@@ -65,14 +69,14 @@ impl VisibilityWait {
             }
             let locks = sql.query_cached(XID_LOCK, &[&xid]).await?;
             let Some(lock) = locks.first() else { break true };
-            let is_prepared: bool = lock.get(0);
-            let clients: Vec<&str> = lock.get(2);
+            let is_prepared: bool = lock.get("is_prepared");
+            let clients: Vec<&str> = lock.get("clients");
             match transaction.phase {
                 Phase::InProgress => break false,
                 Phase::Prepared if is_prepared => break false,
                 Phase::Prepared | Phase::Committed => {}
             }
-            let standbys = SynchronousStandbys::parse(lock.get(1));
+            let standbys = SynchronousStandbys::parse(lock.get("standby_names"));
             let waited = started_at.elapsed();
             if standbys.needs_untorn(&clients) {
                 // Waiting for a commit that waits for this stream would block the server forever.
@@ -89,7 +93,8 @@ impl VisibilityWait {
             sleep(if is_overdue { VISIBILITY_WAIT / 4 } else { VISIBILITY_POLL }).await;
         };
         let mut state = self.state.lock();
-        (state.is_overdue, state.yields_until) = (false, None);
+        state.is_overdue = false;
+        state.yields_until = None;
         if has_ended {
             state.ended = Some(transaction.xid);
             state.has_news |= !state.reported.contains(transaction.xid);
@@ -107,7 +112,8 @@ impl VisibilityWait {
         std::mem::take(&mut self.state.lock().has_news)
     }
 
-    /// The reading must have begun after the stream's connection, because a failover or a crash reuses XIDs.
+    /// Records which transactions a reading of the publication has seen. The reading must have
+    /// begun after the stream's connection, because a failover or a crash reuses XIDs.
     pub(crate) fn on_read(&self, snapshot: XidSnapshot) {
         self.state.lock().read = snapshot;
     }
@@ -127,16 +133,26 @@ impl VisibilityWait {
         self.state.lock().yields_until.is_some_and(|until| Instant::now() < until)
     }
 
+    /// Returns when the wait for a transaction began, which may have been in a canceled call.
     fn started_at(&self, transaction: SentTransaction) -> Instant {
-        let awaited = &mut self.state.lock().awaited;
-        awaited.take_if(|(last, _)| *last != transaction);
-        awaited.get_or_insert((transaction, Instant::now())).1
+        let mut state = self.state.lock();
+        if let Some((awaited, since)) = state.awaited
+            && awaited == transaction
+        {
+            return since;
+        }
+        let now = Instant::now();
+        state.awaited = Some((transaction, now));
+        now
     }
 
     /// Reports a wait that takes too long.
     pub(crate) fn problem(&self, target: &Target) -> Option<Problem> {
         let state = self.state.lock();
-        let (SentTransaction { xid, .. }, _) = state.awaited.filter(|_| state.is_overdue)?;
+        if !state.is_overdue {
+            return None;
+        }
+        let (SentTransaction { xid, .. }, _) = state.awaited?;
         let message = format!("transaction {xid} may change the schema, and is not visible yet");
         let problem = target.label().problem(Kind::SourceWaitsForStandby, message);
         Some(problem.with_remedy("start the standbys in synchronous_standby_names"))

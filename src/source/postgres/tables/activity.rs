@@ -10,7 +10,8 @@ pub struct Activity {
     /// See [`WAL`].
     pub fingerprint: String,
     pub snapshot: XidSnapshot,
-    /// The oldest running transaction, with its epoch. All changes of earlier ones precede `wal_end`.
+    /// The oldest running transaction, with its epoch. All changes of earlier ones precede
+    /// `wal_end`.
     pub xmin: u64,
     pub wal_end: u64,
     pub flushed: u64,

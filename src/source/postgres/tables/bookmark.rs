@@ -1,11 +1,12 @@
 //! Lets the copy of a table continue where it gave way to a user.
 //!
-//! The rows are read in physical order, each with its `ctid`. A new session imports the same snapshot, and
-//! reads those after the last one. That is valid while the table keeps its file. The user may have
-//! migrated the table meanwhile, so it and its columns are found again by OID and attribute number.
+//! The rows are read in physical order, each with its `ctid`. A new session imports the same
+//! snapshot, and reads those after the last one. That is valid while the table keeps its file. The
+//! user may have migrated the table meanwhile, so it and its columns are found again by OID and
+//! attribute number.
 
 use super::exported::Exported;
-use super::relation::PublishedRelation;
+use super::published::PublishedRelation;
 use crate::postgres::wal;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -13,10 +14,12 @@ use std::sync::atomic::Ordering;
 use tokio_postgres::types::Type;
 use untorn_pg_client::{Failure, Sql};
 
-/// Leaves the planner only the scans that return rows in physical order. A disabled one would be
-/// costly enough to be compiled.
-const IN_PHYSICAL_ORDER: &str = "SET LOCAL synchronize_seqscans = off; SET LOCAL max_parallel_workers_per_gather = 0;
-    SET LOCAL enable_indexscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_seqscan = on;
+/// Leaves the planner only the scans that return rows in physical order. JIT is turned off because
+/// a plan with a disabled scan would be costly enough to be compiled.
+const IN_PHYSICAL_ORDER: &str = "SET LOCAL synchronize_seqscans = off;
+    SET LOCAL max_parallel_workers_per_gather = 0;
+    SET LOCAL enable_indexscan = off; SET LOCAL enable_bitmapscan = off;
+    SET LOCAL enable_seqscan = on;
     SET LOCAL enable_tidscan = on; SET LOCAL jit = off";
 
 /// A table's current name and file, if the session may read its rows' locations.
@@ -92,19 +95,19 @@ impl Bookmark {
 
     /// Returns the `ctid` of the last row that has passed.
     pub(super) fn last(&self, is_binary: bool) -> Option<String> {
-        match self.last[..] {
-            [] => None,
-            [_, _, _, _, a, b, c, d, e, f] if is_binary => Some(format!(
-                "({},{})",
-                u32::from_be_bytes([a, b, c, d]),
-                u16::from_be_bytes([e, f])
-            )),
-            _ => Some(String::from_utf8_lossy(&self.last).into_owned()),
+        if self.last.is_empty() {
+            return None;
         }
+        if is_binary && self.last.len() == BINARY_LOCATION_BYTES {
+            let (rest, offset) = self.last.split_last_chunk()?;
+            let block = u32::from_be_bytes(*rest.last_chunk()?);
+            return Some(format!("({block},{})", u16::from_be_bytes(*offset)));
+        }
+        Some(String::from_utf8_lossy(&self.last).into_owned())
     }
 
-    /// Locks the table in the session `reader`, and updates its names. The session `current` must be in no
-    /// transaction, because the snapshot has the old catalog.
+    /// Locks the table in the session `reader`, and updates its names. The session `current` must
+    /// be in no transaction, because the snapshot has the old catalog.
     pub(super) async fn find_table(
         &mut self,
         reader: &mut Sql,
@@ -120,9 +123,9 @@ impl Bookmark {
         table.relation.namespace = found.get("nspname");
         table.relation.name = found.get("relname");
         reader.text(&lock_sql(table)).await?;
-        let locked = "SELECT pg_catalog.pg_relation_filepath(pg_catalog.to_regclass($1))";
+        let locked = "SELECT pg_catalog.pg_relation_filepath(pg_catalog.to_regclass($1)) AS file";
         let locked = current.query(locked, &[&table.relation.quoted()]).await?;
-        if locked.first().and_then(|row| row.get(0)) != self.file {
+        if locked.first().and_then(|row| row.get("file")) != self.file {
             return Ok(Err("the table was rewritten"));
         }
         let columns = current.query(COLUMNS, &[&id]).await?;

@@ -16,6 +16,15 @@ struct WatchedColumn {
     modifier: i32,
 }
 
+/// A table's key, as far as the stream shows it.
+#[derive(PartialEq, Eq)]
+struct WatchedKey {
+    replident: u8,
+    /// For each column, whether it is in the key.
+    in_key: Vec<bool>,
+}
+
+/// Remembers the published columns and keys, to compare later descriptions of a table with them.
 #[derive(Default)]
 pub struct ColumnWatch(Mutex<State>);
 
@@ -23,8 +32,8 @@ pub struct ColumnWatch(Mutex<State>);
 struct State {
     /// The columns by table OID, as of the last time the publication was read.
     tables: HashMap<u32, Vec<WatchedColumn>>,
-    /// Likewise their replica identities, and which columns are in their keys.
-    keys: HashMap<u32, (u8, Vec<bool>)>,
+    /// The keys by table OID, as of the same time.
+    keys: HashMap<u32, WatchedKey>,
     altered_at: Option<Instant>,
 }
 
@@ -40,9 +49,10 @@ fn columns(table: &Relation) -> Vec<WatchedColumn> {
         .collect()
 }
 
-fn key(table: &Relation) -> (u8, Vec<bool>) {
+fn key(table: &Relation) -> WatchedKey {
     let is_sent = sends_key(table.replident);
-    (table.replident, table.columns.iter().map(|column| is_sent && column.key).collect())
+    let in_key = table.columns.iter().map(|column| is_sent && column.key).collect();
+    WatchedKey { replident: table.replident, in_key }
 }
 
 impl State {
@@ -88,14 +98,15 @@ impl ColumnWatch {
         self.0.lock().keys.get(&table.id) != Some(&key(table))
     }
 
-    /// Whether the last reading of the publication had all of these columns, and the same ones as its key.
+    /// Whether the last reading of the publication had all of these columns, and the same ones as
+    /// its key.
     pub fn confirms(&self, table: &Relation) -> bool {
         let state = self.0.lock();
-        let Some((known, (replident, in_key))) =
-            state.tables.get(&table.id).zip(state.keys.get(&table.id))
-        else {
+        let Some(known) = state.tables.get(&table.id) else { return false };
+        let Some(WatchedKey { replident, in_key }) = state.keys.get(&table.id) else {
             return false;
         };
+
         let known: HashMap<&String, &bool> =
             known.iter().map(|column| &column.name).zip(in_key).collect();
         let key_length = in_key.iter().filter(|is_key| **is_key).count();

@@ -5,7 +5,8 @@ use super::copy_decoder::CopyDecoder;
 use super::exported::Exported;
 use super::guard::ReadGuard;
 use super::privileges;
-use super::relation::{PublishedRelation, RelationColumn};
+use super::published::PublishedRelation;
+use super::relation::RelationColumn;
 use crate::postgres::decoding::charset::{Charset, ENCODING_REMEDY, is_unencodable};
 use crate::postgres::decoding::long_values::is_too_long;
 use crate::postgres::decoding::tuple::ROW_VALUE_BYTES_MAX;
@@ -86,17 +87,7 @@ pub(super) async fn read_error(
 /// Returns whether a table has generated columns, and a `search_path` under which the functions in
 /// its indexes, constraints and statistics are likely to resolve their names: their own schemas,
 /// then the role's default. The path is NULL without such functions.
-const PLANNING: &str = "
-    WITH RECURSIVE tree(part) AS (
-        SELECT pg_catalog.unnest($1::oid[])
-        UNION SELECT i.inhrelid FROM tree JOIN pg_catalog.pg_inherits i ON i.inhparent = part)
-    SELECT EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = ANY ($1) AND attgenerated <> '' AND attname = ANY ($2)),
-           pg_catalog.current_setting('search_path'),
-           (SELECT pg_catalog.string_agg(DISTINCT f.pronamespace::regnamespace::text, ', ') || ', '
-                   || (SELECT coalesce(nullif(reset_val, ''), 'public') FROM pg_catalog.pg_settings WHERE name = 'search_path')
-            FROM tree JOIN pg_catalog.pg_depend o ON o.refclassid = 'pg_catalog.pg_class'::regclass AND o.refobjid = part
-            JOIN pg_catalog.pg_depend u ON (u.classid, u.objid) = (o.classid, o.objid) AND u.refclassid = 'pg_catalog.pg_proc'::regclass
-            JOIN pg_catalog.pg_proc f ON f.oid = u.refobjid AND f.provolatile = 'i')";
+const PLANNING: &str = include_str!("copy_planning.sql");
 
 /// Returns the source clause of the COPY for a table's rows on this server.
 ///
@@ -116,18 +107,19 @@ async fn copy_source(
     let names: Vec<&str> = table.relation.columns.iter().map(|column| &*column.name).collect();
     let rows = sql.query_cached(PLANNING, &[&oids, &names]).await?;
     let Some(row) = rows.first() else { return Ok(format!("({query})")) };
-    let has_generated: bool = row.get(0);
-    let own_path: &str = row.get(1);
-    let planning_path: Option<&str> = row.get(2);
-    if let [(_, name)] = &stored_in[..]
-        && bookmark.is_none()
-        && !only_keys
-        && !(table.partitioned || has_generated || names.is_empty() || table.filter.is_some())
-    {
-        return Ok(format!(
-            "{name} ({})",
-            names.into_iter().map(quote).collect::<Vec<_>>().join(", ")
-        ));
+    let has_generated: bool = row.get("has_generated");
+    let own_path: &str = row.get("own_path");
+    let planning_path: Option<&str> = row.get("planning_path");
+
+    let needs_query = bookmark.is_some()
+        || only_keys
+        || table.partitioned
+        || has_generated
+        || names.is_empty()
+        || table.filter.is_some();
+    if !needs_query && let [(_, name)] = &stored_in[..] {
+        let columns: Vec<String> = names.into_iter().map(quote).collect();
+        return Ok(format!("{name} ({})", columns.join(", ")));
     }
     let Some(planning_path) = planning_path else {
         return Ok(format!("({query})"));
@@ -135,11 +127,8 @@ async fn copy_source(
     let set = |path: &str| {
         format!("SELECT pg_catalog.set_config('search_path', {}, false)", literal(path))
     };
-    sql.shared_text(&set(&format!(
-        "{}, {planning_path}",
-        if own_path.is_empty() { "pg_catalog" } else { own_path }
-    )))
-    .await?;
+    let first_path = if own_path.is_empty() { "pg_catalog" } else { own_path };
+    sql.shared_text(&set(&format!("{first_path}, {planning_path}"))).await?;
     Ok(format!("(SELECT * FROM ({query}) AS t WHERE ({}) IS NOT NULL)", set(own_path)))
 }
 
@@ -172,7 +161,7 @@ pub struct TableReader {
     pub(super) decoder: CopyDecoder,
     /// `None` after the last row.
     rows: Option<Pin<Box<CopyOutStream>>>,
-    /// Set if it resumes after it has given way.
+    /// Where the reader resumes after it has given way to a user. Without one, it starts again.
     bookmark: Option<Bookmark>,
     pub(super) is_binary: bool,
     /// Whether the columns outside the key are read as NULL.
@@ -310,7 +299,9 @@ impl TableReader {
         if let Err(error) = self.check_complete().await {
             return if self.resume_if_yielded().await? { Ok(()) } else { Err(error) };
         }
-        self.guard.iter().for_each(|guard| guard.note_finished(&self.table.name));
+        if let Some(guard) = &self.guard {
+            guard.note_finished(&self.table.name);
+        }
         Ok(())
     }
 
@@ -347,7 +338,13 @@ impl TableReader {
                     Err(failure) => Err(failure),
                 };
             let Err(failure) = resumed else {
-                info!(parent: None, stream = self.target.name(), table = self.table.name, process, "a copy yielded its lock, and has resumed");
+                info!(
+                    parent: None,
+                    stream = self.target.name(),
+                    table = self.table.name,
+                    process,
+                    "a copy yielded its lock, and has resumed"
+                );
                 return Ok(true);
             };
             match guard.yielded_to(&mut self.sql).await? {
@@ -413,10 +410,7 @@ impl TableReader {
     /// appears empty to an earlier snapshot. Another table may also have taken its name.
     async fn check_complete(&mut self) -> Result<(), SourceError> {
         // The query sees the catalog as of the snapshot; the functions see it as it is.
-        let query = "SELECT pg_catalog.to_regclass($2)::oid IS DISTINCT FROM $1 OR $3 AND EXISTS (
-                SELECT FROM pg_catalog.pg_class c
-                WHERE c.relkind = 'r' AND c.relfilenode <> pg_catalog.pg_relation_filenode(c.oid)
-                    AND (c.oid = $1 OR c.oid IN (SELECT relid FROM pg_catalog.pg_partition_tree($1::oid::regclass))))";
+        let query = include_str!("copy_replaced.sql");
         let label = self.target.label();
         // VACUUM FULL preserves the rows for every snapshot. So if any row was read, all were,
         // unless it came from another partition or shard.
@@ -424,11 +418,8 @@ impl TableReader {
             self.table.partitioned || self.table.distributed.is_some() || self.received == 0;
         for (id, name) in self.table.stored_in() {
             let result = self.sql.query_cached(query, &[&id, &name, &may_be_empty]).await;
-            if result
-                .map_err(|failure| failure.to_source_error(&label))?
-                .first()
-                .is_some_and(|row| row.get(0))
-            {
+            let rows = result.map_err(|failure| failure.to_source_error(&label))?;
+            if rows.first().is_some_and(|row| row.get("is_replaced")) {
                 let cause = "was rewritten or replaced before its copy began";
                 return Err(transient(
                     &label,

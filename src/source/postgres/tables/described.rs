@@ -1,7 +1,7 @@
 //! The tables of a publication at one time.
 
 use super::entry::Entry;
-use super::relation::PublishedRelation;
+use super::published::PublishedRelation;
 use super::rules::TableRules;
 use super::type_parts::Names;
 use std::collections::BTreeMap;
@@ -18,7 +18,8 @@ pub struct Described {
 }
 
 impl Described {
-    /// For an entry from a note, which has neither shards nor values that name objects.
+    /// Describes the table of an entry in a note. Such a table has neither shards nor values that
+    /// name objects.
     pub fn of_noted(entry: Entry, rules: &TableRules) -> Arc<Self> {
         let relation = entry.to_relation(&Names::default(), None);
         Arc::new(Self::new(entry, relation, rules))
@@ -97,7 +98,8 @@ impl Tables {
         self.replicated().map(|(table, _)| table.clone()).collect()
     }
 
-    /// In the order of [`Self::published`]. It is always the same `Arc`.
+    /// Returns the definitions, in the order of [`Self::published`]. Every call returns the same
+    /// `Arc`.
     pub fn definitions(&self) -> Arc<[TableDefinition]> {
         let collect = || self.replicated().map(|(_, definition)| definition.clone()).collect();
         Arc::clone(self.definitions.get_or_init(collect))

@@ -1,7 +1,8 @@
-//! A published table as one row of [`untorn_pg_client::published`] describes it, and what follows from
-//! that. It is pure: the entry may come from a query or from a note.
+//! A published table as one row of [`untorn_pg_client::published`] describes it, and what follows
+//! from that. It is pure: the entry may come from a query or from a note.
 
-use super::relation::{PublishedRelation, Relation, RelationColumn};
+use super::published::PublishedRelation;
+use super::relation::{Relation, RelationColumn};
 use super::row_identity::Keys;
 use super::rules::TableRules;
 use super::shards::DistributedTable;
@@ -18,7 +19,8 @@ use untorn_core::definition::{ColumnDefinition, Partition, TableDefinition, wide
 const STORAGE_TRACE: usize = 3;
 const TRIGGER_TRACE: usize = 5;
 
-/// A value that depends on when an entry was read. Entries that differ only in such values are equal.
+/// A value that depends on when an entry was read. Entries that differ only in such values are
+/// equal.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Incidental<T>(pub T);
@@ -70,13 +72,14 @@ pub struct EntryColumn {
     /// See [`RelationColumn::filled`].
     is_filled: bool,
     pub is_sent: bool,
-    /// Whether the server sends it only for its own sake: see [`untorn_pg_client::triggers::generated`].
+    /// Whether the server sends it only for its own sake: see
+    /// [`untorn_pg_client::triggers::generated`].
     pub is_ignored: bool,
     /// Whether `ALTER TYPE` can change the text of its values.
     pub is_alterable: bool,
     /// PostgreSQL keeps a constant default in its catalog, and writes it into no existing row.
     has_old_value: bool,
-    /// `None` also if it is too long.
+    /// That default. It is `None` if there is none, or if it is too long.
     old_value: Option<String>,
 }
 
@@ -126,27 +129,27 @@ impl Entry {
         self.file == other.file
     }
 
-    /// Whether a cast of each column to its type in a later entry keeps all values. A new column does not
-    /// qualify, because a rewrite takes the value of its old rows out of the catalog.
+    /// Whether a cast of each column to its type in a later entry keeps all values. A new column
+    /// does not qualify, because a rewrite takes the value of its old rows out of the catalog.
     pub fn casts_exactly_to(&self, later: &Self) -> bool {
         later.columns.iter().all(|now| {
             let known = self.columns.iter().find(|column| column.number == now.number);
             known.is_some_and(|known| {
-                known.type_id == now.type_id && known.modifier == now.modifier
-                    || widens_integer(known.type_id, now.type_id)
+                let is_unchanged = known.type_id == now.type_id && known.modifier == now.modifier;
+                is_unchanged || widens_integer(known.type_id, now.type_id)
             })
         })
     }
 
-    /// Whether only the transaction of a later entry has altered columns since this one, and the trigger has seen
-    /// that. `VACUUM FULL` alters only those whose old values it writes into the rows.
+    /// Whether only the transaction of a later entry has altered columns since this one, and the
+    /// trigger has seen that. `VACUUM FULL` alters only those whose old values it writes into the
+    /// rows.
     pub fn has_notes_until(&self, later: &Self) -> bool {
         let is_explained = |known: &EntryColumn| {
             let now = later.columns.iter().find(|column| column.number == known.number);
             now.is_none_or(|now| {
-                now.writer == known.writer
-                    || now.is_own.0
-                    || known.has_old_value && !now.has_old_value
+                let was_vacuumed = known.has_old_value && !now.has_old_value;
+                now.writer == known.writer || now.is_own.0 || was_vacuumed
             })
         };
         self.traces[TRIGGER_TRACE] == later.traces[TRIGGER_TRACE]
@@ -164,7 +167,8 @@ impl Entry {
         self.columns.iter().map(|column| (column.type_id, column.base_name.clone())).collect()
     }
 
-    /// `names` must have those that its values refer to.
+    /// Returns the table in the form that is needed to copy it. `names` must have the names that
+    /// its values refer to.
     pub fn to_relation(
         &self,
         names: &Names,
@@ -216,7 +220,8 @@ impl Entry {
         scope.to_string()
     }
 
-    /// Returns what a replica needs to add or change each column without a copy, by attribute number.
+    /// Returns what a replica needs to add or change each column without a copy, by attribute
+    /// number.
     pub fn details(&self) -> BTreeMap<i16, ColumnDetails> {
         let names = self.type_names();
         let details = |column: &EntryColumn| {
@@ -234,7 +239,8 @@ impl Entry {
         self.columns.iter().map(details).collect()
     }
 
-    /// `table` is the result of [`Self::to_relation`], with its name on the replica.
+    /// Returns the definition that the replica's table is compared with. `table` is the result of
+    /// [`Self::to_relation`], with its name on the replica.
     pub fn definition(&self, table: &PublishedRelation, rules: &TableRules) -> TableDefinition {
         let names = self.type_names();
         let column = |column: &RelationColumn| ColumnDefinition {

@@ -1,5 +1,5 @@
-//! The sessions that read from an exported snapshot. Opening one takes about eight round trips, so the next
-//! table reuses it.
+//! The sessions that read from an exported snapshot. Opening one takes about eight round trips, so
+//! the next table reuses it.
 
 use super::copy::TableReader;
 use super::guard::ReadGuard;
@@ -18,7 +18,8 @@ use untorn_pg_client::{Sql, Target, literal};
 /// What the readers of a snapshot share.
 pub(super) struct Exported {
     pub(super) target: Target,
-    /// The name by which other sessions import the snapshot while the exporting transaction is open.
+    /// The name by which other sessions import the snapshot while the exporting transaction is
+    /// open.
     name: String,
     /// Every transaction whose effects the copied rows contain ends at or before this position.
     pub(super) position: AtomicU64,
@@ -39,7 +40,8 @@ impl Exported {
         }
         let mut sql = self.target.session().await?;
         let begin = format!(
-            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}; {}; SAVEPOINT imported",
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}; {}; \
+             SAVEPOINT imported",
             literal(&self.name),
             self.guard.name.set_sql()
         );
@@ -50,7 +52,8 @@ impl Exported {
         Ok(sql)
     }
 
-    /// Takes back a session whose statements have ended. This releases its locks and restores its settings.
+    /// Takes back a session whose statements have ended. This releases its locks and restores its
+    /// settings.
     pub(super) async fn release(&self, mut sql: Sql) {
         if sql.text("ROLLBACK TO imported").await.is_ok() {
             self.idle.lock().push(sql);

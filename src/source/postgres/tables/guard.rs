@@ -53,6 +53,14 @@ impl ReadGuards {
         Ok(guard)
     }
 
+    /// Records that reading a table has given way, and returns how often it has in a row.
+    fn count_yield(&self, table: &str) -> u32 {
+        let mut state = self.0.lock();
+        let count = state.yields.entry(table.to_owned()).or_default();
+        *count += 1;
+        *count
+    }
+
     pub fn warnings(&self) -> Vec<String> {
         let guards: Vec<_> = self.0.lock().guards.iter().filter_map(Weak::upgrade).collect();
         guards.iter().filter_map(|guard| guard.warning()).collect()
@@ -65,7 +73,8 @@ async fn start_loop(target: &Target, name: &GuardedName) -> Result<LockGuard, So
 }
 
 impl ReadGuard {
-    /// Returns the process to which the session has given way. Otherwise ensures that it still would.
+    /// Returns the process to which the session has given way. If there is none, this also restarts
+    /// a guard that has stopped.
     pub async fn yielded_to(&self, sql: &mut Sql) -> Result<Option<i32>, SourceError> {
         let mut guard = self.guard.lock().await;
         // The guard's report comes over another connection, and may arrive after the session's end.
@@ -81,14 +90,7 @@ impl ReadGuard {
 
     /// Returns the error for a read that has given way, and cannot resume.
     pub fn restart_error(&self, table: &str, process: i32, obstacle: Option<&str>) -> SourceError {
-        let count = *self
-            .all
-            .0
-            .lock()
-            .yields
-            .entry(table.to_owned())
-            .and_modify(|count| *count += 1)
-            .or_insert(1);
+        let count = self.all.count_yield(table);
         let mut message =
             format!("the {} of table {table} yielded its lock to process {process}", self.purpose);
         if count > 1 {
@@ -99,7 +101,9 @@ impl ReadGuard {
         }
         let problem = self.target.label().problem(Kind::ReadYielded, message).with_table(table);
         SourceError::Retry(problem.with_remedy(
-            "it must start again; if that keeps happening, pause whatever locks the table exclusively",))
+            "it must start again; if that keeps happening, pause whatever locks the table \
+             exclusively",
+        ))
     }
 
     pub fn note_finished(&self, table: &str) {
@@ -109,8 +113,8 @@ impl ReadGuard {
     fn warning(&self) -> Option<String> {
         let process = self.guard.try_lock().ok()?.delayed_build()?;
         Some(format!(
-            "a {} delays the concurrent index build of process {process} at {} until it has finished; \
-             queries are not blocked",
+            "a {} delays the concurrent index build of process {process} at {} until it has \
+             finished; queries are not blocked",
             self.purpose,
             self.target.name()
         ))

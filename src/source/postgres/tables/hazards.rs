@@ -1,5 +1,6 @@
-//! Finds what makes a source reject the application's statements because of untorn's publication, or may
-//! do so after the next migration. Replication itself is not affected, so these are warnings.
+//! Finds what makes a source reject the application's statements because of untorn's publication,
+//! or may do so after the next migration. Replication itself is not affected, so these are
+//! warnings.
 
 use untorn_pg_client::triggers::identity::{self, Unsuitable};
 use untorn_pg_client::triggers::{State, Triggers};
@@ -45,15 +46,17 @@ impl Hazards {
         for Unsuitable { table, fix, .. } in self.rejected.iter().take(TABLES_LISTED) {
             let remedy = match fix {
                 Some(fix) => format!("run there: {fix}"),
-                None => "it has a generated column, so give it a key as its identity; if that column is STORED, \
-                         running `untorn init` again is enough".to_owned(),
+                None => "it has a generated column, so give it a key as its identity; if that \
+                    column is STORED, running `untorn init` again is enough"
+                    .to_owned(),
             };
             warnings.push(format!(
-                "{server} rejects UPDATE and DELETE on table {table}, which is published without a usable \
-                 replica identity; {remedy}"
+                "{server} rejects UPDATE and DELETE on table {table}, which is published without a \
+                 usable replica identity; {remedy}"
             ));
         }
-        if let more @ 1.. = self.rejected.len().saturating_sub(TABLES_LISTED) {
+        if self.rejected.len() > TABLES_LISTED {
+            let more = self.rejected.len() - TABLES_LISTED;
             warnings.push(format!(
                 "{server} has {more} more such tables; `untorn check --connect` lists them"
             ));
@@ -67,8 +70,8 @@ impl Hazards {
             Some(State::Missing) => "missing, so definitions may arrive after their rows, and",
         };
         warnings.push(format!(
-            "untorn's event triggers at {server} are {state} a new table without a primary key may reject \
-             UPDATE and DELETE; run `untorn init` again to install them"
+            "untorn's event triggers at {server} are {state} a new table without a primary key may \
+             reject UPDATE and DELETE; run `untorn init` again to install them"
         ));
         warnings
     }

@@ -3,9 +3,10 @@
 //! | files | subject |
 //! |---|---|
 //! | `rules` | which are replicated, and under which names |
-//! | `entry`, `types`, `type_parts`, `relation`, `row_identity`, `described` | how the server describes them |
+//! | `entry`, `types`, `type_parts` | their entries and types |
+//! | `relation`, `published`, `row_identity`, `described` | how the server describes them |
 //! | `publication_watch`, `note` | their descriptions from the catalog, and from the stream |
-//! | `timeline`, `reports`, `new_tables`, `column_watch` | what the transaction leader is told, and when |
+//! | `timeline`, `reports`, `new_tables`, `column_watch` | what the leader is told, and when |
 //! | `privileges`, `hazards`, `unpublished` | what can be wrong with them |
 //! | `shards` | which are Citus shards |
 //! | `snapshot`, `writers`, `copy`, `raw_copy`, `bookmark`, `guard` | copying them |
@@ -24,6 +25,7 @@ pub mod new_tables;
 pub mod note;
 pub mod privileges;
 pub mod publication_watch;
+pub mod published;
 mod raw_copy;
 pub mod relation;
 pub mod reports;

@@ -14,32 +14,9 @@ use untorn_pg_client::{Failure, Sql};
 
 /// The publication's rules, each with a text that changes whenever it is altered, and the next XID.
 /// A snapshot's `xmax` would not do, because later XIDs may be running.
-const RULES: &str = "
-    WITH RECURSIVE b AS (SELECT oid, xmin AS altered, puballtables FROM pg_catalog.pg_publication WHERE pubname = $1),
-    parents(oid, version) AS (
-        SELECT prrelid, r.oid::text FROM pg_catalog.pg_publication_rel r JOIN b ON b.oid = prpubid
-        JOIN pg_catalog.pg_class c ON c.oid = prrelid AND c.relkind = 'p'
-        UNION ALL
-        SELECT inhrelid, version || '.' || i.xmin FROM parents JOIN pg_catalog.pg_inherits i ON inhparent = parents.oid
-        JOIN pg_catalog.pg_class c ON c.oid = inhrelid AND c.relkind = 'p'),
-    rules(rule, version) AS (
-        SELECT 'all', '' FROM b WHERE puballtables
-        UNION ALL
-        SELECT 'schema ' || pnnspid, s.oid::text FROM pg_catalog.pg_publication_namespace s JOIN b ON b.oid = pnpubid
-        UNION ALL
-        SELECT 'parent ' || oid, pg_catalog.min(version) FROM parents GROUP BY oid)
-    SELECT rule, pg_catalog.concat_ws('.', b.oid, b.altered, version), bound::text::int8 + pg_catalog.age(bound::xid)
-    FROM rules, b, pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot()) AS s (bound)";
+const RULES: &str = include_str!("publication_rules.sql");
 
-/// A prepared transaction that has created or renamed one of these tables. With NULL: one that has
-/// created any table and written to it.
-const PREPARED_CREATOR: &str = "
-    WITH l AS MATERIALIZED (SELECT * FROM pg_catalog.pg_locks WHERE pid IS NULL)
-    SELECT gid FROM l JOIN l x USING (virtualtransaction)
-    JOIN pg_catalog.pg_prepared_xacts p ON p.transaction = x.transactionid AND p.database = pg_catalog.current_database()
-    WHERE CASE WHEN $1::oid[] IS NULL
-        THEN l.mode = 'RowExclusiveLock' AND l.relation NOT IN (SELECT oid FROM pg_catalog.pg_class)
-        ELSE l.mode = 'AccessExclusiveLock' AND l.relation = ANY ($1) END LIMIT 1";
+const PREPARED_CREATOR: &str = include_str!("prepared_creator.sql");
 
 #[derive(Default)]
 pub struct NewTables(Mutex<State>);
@@ -56,8 +33,8 @@ struct State {
     unlisted: Vec<u32>,
     /// Whether `unlisted` accounts for the transactions that earlier connections sent.
     is_unlisted_complete: bool,
-    /// The tables whose changes the stream has sent. A new table with the name of one of them cannot
-    /// be told apart from it in the transaction log.
+    /// The tables whose changes the stream has sent. A new table with the name of one of them
+    /// cannot be told apart from it in the transaction log.
     streamed_ids: HashSet<u32>,
     streamed_names: HashSet<String>,
 }
@@ -81,9 +58,25 @@ impl Rule {
 
 pub async fn read_rules(sql: &Sql, publication: &str) -> Result<Rules, Failure> {
     let rule = |row: &tokio_postgres::Row| {
-        (row.get(0), Rule { version: row.get(1), since: row.get(2), until: row.get(2) })
+        (
+            row.get("rule"),
+            Rule {
+                version: row.get("version"),
+                since: row.get("next_xid"),
+                until: row.get("next_xid"),
+            },
+        )
     };
     Ok(sql.query_cached(RULES, &[&publication]).await?.iter().map(rule).collect())
+}
+
+/// Returns the gid of a prepared transaction that creates one of these tables, or any table.
+async fn find_prepared_creator(
+    sql: &Sql,
+    tables: Option<&[u32]>,
+) -> Result<Option<String>, Failure> {
+    let rows = sql.query_cached(PREPARED_CREATOR, &[&tables]).await?;
+    Ok(rows.first().map(|row| row.try_get("gid").unwrap_or_default()))
 }
 
 impl NewTables {
@@ -95,8 +88,8 @@ impl NewTables {
         Ok(())
     }
 
-    /// Records the tables of a report, and returns those that are new. `read` has the rules if the report has a
-    /// new reading, and `created` the tables whose notes show that they are covered.
+    /// Records the tables of a report, and returns those that are new. `read` has the rules if the
+    /// report has a new reading, and `created` the tables whose notes show that they are covered.
     pub fn update(
         &self,
         tables: &Arc<Tables>,
@@ -156,25 +149,30 @@ impl NewTables {
         }
     }
 
-    /// Returns the gid of a prepared transaction whose rows belong to a table that the catalog does not show
-    /// yet. That table would be mistaken for a dropped one.
+    /// Returns the gid of a prepared transaction whose rows belong to a table that the catalog does
+    /// not show yet. That table would be mistaken for a dropped one.
     pub async fn prepared_creator(&self, sql: &Sql) -> Result<Option<String>, Failure> {
         let (ids, is_complete) = {
             let state = self.0.lock();
             (state.unlisted.clone(), state.is_unlisted_complete)
         };
-        for ids in [(!is_complete).then_some(None), (!ids.is_empty()).then_some(Some(&ids))]
-            .into_iter()
-            .flatten()
-        {
-            if let Some(row) = sql.query_cached(PREPARED_CREATOR, &[&ids]).await?.first() {
-                return Ok(Some(row.try_get(0).unwrap_or_default()));
-            }
+        // An earlier connection may have sent such a transaction, whose tables are not in `ids`.
+        if !is_complete && let Some(gid) = find_prepared_creator(sql, None).await? {
+            return Ok(Some(gid));
         }
+        if !ids.is_empty()
+            && let Some(gid) = find_prepared_creator(sql, Some(&ids)).await?
+        {
+            return Ok(Some(gid));
+        }
+
+        // The stream may have added tables, or have been reopened, during the queries.
         let mut state = self.0.lock();
         let checked = ids.len().min(state.unlisted.len());
         state.unlisted.drain(..checked);
-        state.is_unlisted_complete |= !is_complete;
+        if !is_complete {
+            state.is_unlisted_complete = true;
+        }
         Ok(None)
     }
 }

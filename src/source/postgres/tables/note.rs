@@ -41,8 +41,8 @@ struct Published {
 }
 
 impl Note {
-    /// Returns `None` if the note has no entries of this publication that this version can use. A value that names an object
-    /// may change with any other, so such a table's entry is of no use either.
+    /// Parses a note. Returns `None` if its entries have another format or publication, or if a
+    /// table has values that name objects, because a change of any object could alter those.
     pub fn parse(json: &[u8], publication: &str, rules: &TableRules) -> Option<Self> {
         let Json { began, snapshot, units, published } = serde_json::from_slice(json).ok()?;
         let Published { format, publication: noted_for, entries, existing } = published?;

@@ -1,6 +1,6 @@
 //! Checks whether the user may read a published table, and builds the SQL that grants access.
 
-use super::relation::PublishedRelation;
+use super::published::PublishedRelation;
 use std::collections::HashMap;
 use tokio_postgres::Row;
 use untorn_pg_client::{Failure, Sql, Target, quote};
@@ -12,20 +12,23 @@ pub async fn load(
 ) -> Result<HashMap<u32, Privileges>, Failure> {
     // One query for all tables, because there may be thousands. The functions return NULL for an
     // object that was dropped after the query's snapshot.
-    let query = "SELECT c.oid, pg_catalog.has_schema_privilege(c.relnamespace, 'USAGE') IS NOT FALSE,
-             pg_catalog.bool_and(pg_catalog.has_table_privilege(c.oid, 'SELECT')
-                 OR pg_catalog.has_column_privilege(c.oid, sent.number, 'SELECT')),
-             pg_catalog.row_security_active(c.oid)
-         FROM ROWS FROM (pg_catalog.unnest($1::oid[]), pg_catalog.unnest($2::int2[])) sent(relation, number)
-         JOIN pg_catalog.pg_class c ON c.oid = sent.relation GROUP BY c.oid, c.relnamespace";
-    let columns = tables.iter().flat_map(|PublishedRelation { relation, .. }| {
-        let numbers = relation.columns.iter().map(|column| column.number);
+    let query = include_str!("privileges.sql");
+    let mut relations: Vec<u32> = Vec::new();
+    let mut numbers: Vec<i16> = Vec::new();
+    for PublishedRelation { relation, .. } in tables {
+        for column in &relation.columns {
+            relations.push(relation.id);
+            numbers.push(column.number);
+        }
         // A table without columns has privileges too.
-        numbers.chain(relation.columns.is_empty().then_some(1)).map(|number| (relation.id, number))
-    });
-    let (relations, numbers): (Vec<u32>, Vec<i16>) = columns.unzip();
+        if relation.columns.is_empty() {
+            relations.push(relation.id);
+            numbers.push(1);
+        }
+    }
+
     let rows = sql.query(query, &[&relations, &numbers]).await?;
-    Ok(rows.iter().map(|row| (row.get(0), Privileges::from_row(row))).collect())
+    Ok(rows.iter().map(|row| (row.get("oid"), Privileges::from_row(row))).collect())
 }
 
 /// A user's privileges on a table.
@@ -37,7 +40,11 @@ pub struct Privileges {
 
 impl Privileges {
     fn from_row(row: &Row) -> Self {
-        Self { usage: row.get(1), select: row.get(2), rows_hidden: row.get(3) }
+        Self {
+            usage: row.get("has_usage"),
+            select: row.get("has_select"),
+            rows_hidden: row.get("rows_hidden"),
+        }
     }
 
     /// Returns why the table cannot be copied: each cause with the SQL that fixes it.

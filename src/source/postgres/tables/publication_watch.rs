@@ -1,15 +1,16 @@
-//! Polls a publication. Describing thousands of tables takes the server a second, so only those whose
-//! catalog rows have changed are described again. Even that check is skipped if the server has
-//! written no WAL since.
+//! Polls a publication. Describing thousands of tables takes the server a second, so only those
+//! whose catalog rows have changed are described again. Even that check is skipped if the server
+//! has written no WAL since.
 //!
-//! A stream may be waiting, so independent queries are sent together. After an ordinary migration, a reading takes
-//! four round trips: it finds the changed objects, finds their dependents, describes the tables, and commits.
+//! A stream may be waiting, so independent queries are sent together. After an ordinary migration,
+//! a reading takes four round trips: it finds the changed objects, finds their dependents,
+//! describes the tables, and commits.
 
 use super::activity::Activity;
 use super::described::{Described, Tables};
 use super::hazards::Hazards;
 use super::new_tables::{Rules, read_rules};
-use super::relation::{self, PublishedRelation};
+use super::published::{self, NameClash, PublishedRelation};
 use super::rules::TableRules;
 use super::timeline::ReadTables;
 use super::{shards, type_parts};
@@ -50,7 +51,7 @@ pub enum PublicationError {
     /// It does not exist, or was replaced while it was read.
     Missing,
     /// Two tables would have the same name on the replica.
-    NameClash(String),
+    NameClash(NameClash),
 }
 
 /// Caches the publication while the catalog is unchanged.
@@ -67,7 +68,8 @@ impl Described {
         Scope::parse(&self.relation.scope).types.split(',')
     }
 
-    /// Returns the next XID at the time of the reading, if `ALTER TYPE` can change its values' text.
+    /// Returns the next XID at the time of the reading, if `ALTER TYPE` can change its values'
+    /// text.
     fn next_xid(&self) -> Option<u64> {
         self.type_parts().find_map(|part| part.strip_prefix(NOW)?.split_once('.')?.1.parse().ok())
     }
@@ -93,7 +95,7 @@ struct CachedPublication {
     open: Option<OpenWriters>,
     tables: Arc<Tables>,
     rules: Arc<Rules>,
-    name_clash: Option<String>,
+    name_clash: Option<NameClash>,
     /// See [`ARE_RELIABLE`].
     are_notes_reliable: bool,
 }
@@ -114,13 +116,15 @@ impl CachedPublication {
             tables: Arc::clone(&self.tables),
             rules: Arc::clone(&self.rules),
             version: self.version.clone(),
-            // No note says that a shard has moved, or that an object which a value names was renamed.
+            // No note says that a shard has moved, or that an object which a value names was
+            // renamed.
             has_notes: self.are_notes_reliable
                 && self.placements.is_empty()
                 && self.names.is_empty(),
         })
     }
 
+    /// Determines which tables must be described again after these changes of the catalog.
     async fn outdated(
         &self,
         sql: &Sql,
@@ -162,7 +166,8 @@ impl CachedPublication {
 }
 
 impl PublicationWatch {
-    /// Returns the OIDs that these tables had in the last reading, unless Citus stores one in others.
+    /// Returns the OIDs that these tables had in the last reading, unless Citus stores one in
+    /// others.
     pub async fn oids_of(&self, names: &[String]) -> Option<Vec<u32>> {
         let names = BTreeSet::from_iter(names);
         let last = self.last.lock().await;
@@ -171,8 +176,9 @@ impl PublicationWatch {
         named.map(|table| table.distributed.is_none().then_some(table.relation.id)).collect()
     }
 
-    /// Returns the publication, from the cache as far as that is current. `has_news` says that it probably is not.
-    /// Without a cache, the `stored` tables serve if the catalog has not changed since they were read.
+    /// Returns the publication, from the cache as far as that is current. `has_news` says that it
+    /// probably is not. Without a cache, the `stored` tables serve if the catalog has not changed
+    /// since they were read.
     pub async fn read(
         &self,
         sql: &Sql,
@@ -183,7 +189,7 @@ impl PublicationWatch {
         stored: Option<ReadTables>,
     ) -> Result<Poll, Failure> {
         let mut last = self.last.lock().await;
-        if let Some(found) = last.as_ref().filter(|_| !has_news) {
+        if !has_news && let Some(found) = last.as_ref() {
             let now = Activity::read(sql).await?;
             if now.fingerprint == found.wal {
                 target.watcher().confirm(&found.wal);
@@ -191,8 +197,8 @@ impl PublicationWatch {
             }
         }
 
-        // Everything is read in the watcher's snapshot. Otherwise a migration between two of the queries could
-        // look like one that needs a copy, or hide one that does.
+        // Everything is read in the watcher's snapshot. Otherwise a migration between two of the
+        // queries could look like one that needs a copy, or hide one that does.
         let (observation, placements) =
             try_join(target.watcher().begin(sql), shards::placement_fingerprint(sql)).await?;
         let known = last.as_ref().map(|found| found.fingerprints.clone()).unwrap_or_default();
@@ -235,14 +241,14 @@ impl PublicationWatch {
             }
         };
         let (id, entries, hazards) = try_join3(
-            relation::publication_id(sql, publication),
-            relation::entries(sql, publication, oids.as_deref()),
+            published::publication_id(sql, publication),
+            published::entries(sql, publication, oids.as_deref()),
             hazards,
         )
         .await?;
         let (after, current_id, publication_rules) = try_join3(
             commit(sql),
-            relation::publication_id(sql, publication),
+            published::publication_id(sql, publication),
             read_rules(sql, publication),
         )
         .await?;
@@ -255,7 +261,7 @@ impl PublicationWatch {
         *self.hazards.lock() = hazards;
         let describe = |(entry, relation)| Arc::new(Described::new(entry, relation, rules));
         let described: Vec<Arc<Described>> = entries.into_iter().map(describe).collect();
-        // Without changes, this reading was made because those transactions have ended.
+        // Without changes, this reading was made because the open writers have ended.
         let mut open = None;
         if changes.is_some() || last.as_ref().is_some_and(|found| found.placements != placements) {
             open = open_writers(last.as_ref().and_then(|found| found.open.clone()), &described);
@@ -266,9 +272,9 @@ impl PublicationWatch {
         };
         let relations: Vec<&PublishedRelation> =
             tables.iter().map(|table| &table.relation).collect();
-        let name_clash = relation::name_clash(&relations, rules);
-        let parts = tables.iter().flat_map(|table| table.type_parts());
-        let names = parts.filter(|part| part.starts_with(NAMES)).map(str::to_owned).collect();
+        let name_clash = published::name_clash(&relations, rules);
+        let names = name_fingerprints(&tables);
+
         let found = last.insert(CachedPublication {
             wal,
             version,
@@ -290,6 +296,13 @@ pub async fn are_notes_reliable(sql: &Sql) -> Result<bool, Failure> {
     Ok(sql.shared_text(&format!("SELECT {ARE_RELIABLE}")).await?.as_deref() == Some("t"))
 }
 
+/// Returns the fingerprints of the object names that the values of these tables may refer to.
+fn name_fingerprints(tables: &Tables) -> BTreeSet<String> {
+    let parts = tables.iter().flat_map(|table| table.type_parts());
+    parts.filter(|part| part.starts_with(NAMES)).map(str::to_owned).collect()
+}
+
+/// Ends the transaction of a reading, and returns the server's state after it.
 async fn commit(sql: &Sql) -> Result<Activity, Failure> {
     let (_, after) = try_join(sql.shared_text("COMMIT"), Activity::read(sql)).await?;
     Ok(after)

@@ -2,7 +2,7 @@
 
 use super::copy::read_error;
 use super::exported::SnapshotReader;
-use super::relation::PublishedRelation;
+use super::published::PublishedRelation;
 use super::snapshot::PostgresSnapshot;
 use std::collections::HashMap;
 use tokio_postgres::types::Type;
@@ -37,6 +37,7 @@ const PORTABLE_TYPES: [Type; 18] = [
 /// The number of blocks of a table that can be read in ranges.
 const BLOCKS: &str = "
     SELECT pg_catalog.pg_relation_size(c.oid) / pg_catalog.current_setting('block_size')::int8
+        AS blocks
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_am m ON m.oid = relam AND amname = 'heap'
     WHERE c.oid = $1 AND relkind = 'r' AND pg_catalog.has_table_privilege(c.oid, 'SELECT')";
 
@@ -49,11 +50,13 @@ pub(super) async fn sizes(
     let ids: Vec<u32> = tables.iter().map(|table| table.relation.id).collect();
     let query = |size| {
         format!(
-        "WITH RECURSIVE tree(part, nth) AS (
+            "WITH RECURSIVE tree(part, nth) AS (
              SELECT * FROM pg_catalog.unnest($1::oid[]) WITH ORDINALITY
-             UNION ALL SELECT inhrelid, nth FROM tree JOIN pg_catalog.pg_inherits ON inhparent = part)
-         SELECT coalesce(pg_catalog.sum({size}), 0)::int8
-         FROM tree LEFT JOIN pg_catalog.pg_class c ON c.oid = part GROUP BY nth ORDER BY nth")
+             UNION ALL SELECT inhrelid, nth FROM tree
+                 JOIN pg_catalog.pg_inherits ON inhparent = part)
+         SELECT coalesce(pg_catalog.sum({size}), 0)::int8 AS bytes
+         FROM tree LEFT JOIN pg_catalog.pg_class c ON c.oid = part GROUP BY nth ORDER BY nth"
+        )
     };
     sql.text("SAVEPOINT sizes; SET LOCAL lock_timeout = '100ms'").await?;
     let measured = sql.query(&query("pg_catalog.pg_table_size(part)"), &[&ids]).await;
@@ -62,7 +65,8 @@ pub(super) async fn sizes(
         Ok(rows) => rows,
         Err(_) => sql.query(&query("relpages * 8192::int8"), &[&ids]).await?,
     };
-    let sizes = rows.iter().map(|row| u64::try_from(row.get::<_, i64>(0)).unwrap_or_default());
+    let sizes =
+        rows.iter().map(|row| u64::try_from(row.get::<_, i64>("bytes")).unwrap_or_default());
     Ok(tables.iter().map(|table| table.name.clone()).zip(sizes).collect())
 }
 
@@ -83,16 +87,24 @@ fn format_of(table: &PublishedRelation, exact_types: ColumnTypes) -> RawFormat {
 /// Returns a table restricted to one of `count` ranges. The last range has no end.
 fn range_of(table: &PublishedRelation, blocks: i64, index: i64, count: i64) -> PublishedRelation {
     let bound = |operator, index| format!("ctid {operator} '({},0)'", blocks * index / count);
-    let conditions = [
-        table.filter.as_ref().map(|filter| format!("({filter})")),
-        (index > 0).then(|| bound(">=", index)),
-        (index + 1 < count).then(|| bound("<", index + 1)),
-    ];
-    let filter = conditions.into_iter().flatten().reduce(|all, next| format!("{all} AND {next}"));
+    let mut conditions = Vec::new();
+    if let Some(filter) = &table.filter {
+        conditions.push(format!("({filter})"));
+    }
+    if index > 0 {
+        conditions.push(bound(">=", index));
+    }
+    if index + 1 < count {
+        conditions.push(bound("<", index + 1));
+    }
+
+    let filter = if conditions.is_empty() { None } else { Some(conditions.join(" AND ")) };
     PublishedRelation { filter, ..table.clone() }
 }
 
 impl PostgresSnapshot {
+    /// Starts reading a table in up to `count` ranges of blocks, each in its own session. Returns
+    /// `None` if the table has no columns, or its text must be converted to UTF-8 here.
     pub(super) async fn read_ranges(
         &self,
         table: &PublishedRelation,
@@ -139,7 +151,7 @@ impl PostgresSnapshot {
             return Ok(0);
         }
         let rows = sessions[0].query(BLOCKS, &[&table.relation.id]).await?;
-        let Some(blocks) = rows.first().and_then(|row| row.get(0)) else { return Ok(0) };
+        let Some(blocks) = rows.first().and_then(|row| row.get("blocks")) else { return Ok(0) };
         let lock = format!("LOCK TABLE ONLY {} IN ACCESS SHARE MODE", table.relation.quoted());
         sessions[0].text(&lock).await?;
         for _ in 1..count {

@@ -3,21 +3,16 @@
 
 use super::entry::Entry;
 use super::row_identity::{Keys, RowIdentity, SentColumns, sends_key};
-use super::rules::TableRules;
-use super::shards::{CitusNode, DistributedTable, NodeTable, TableKind};
-use super::type_parts::Names;
+use super::shards::NodeTable;
 use crate::postgres::decoding::tuple::{ReplicaIdentity, TableLayout};
 use crate::postgres::error::SourceFailure;
-use futures::future::try_join;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::HashMap;
-use std::sync::Arc;
 use tokio_postgres::types::Type;
 use untorn_api::source::{Catalog, SourceError};
-use untorn_core::coordinator::{PassedDrops, PublishedColumn, PublishedTable, RelationInfo};
+use untorn_core::coordinator::{PassedDrops, PublishedColumn, RelationInfo};
 use untorn_core::problem::{Problem, Server};
 use untorn_core::record::{Column, table_name};
-use untorn_pg_client::published::{ALL_ENTRIES, SOME_ENTRIES};
 use untorn_pg_client::triggers::generated;
 use untorn_pg_client::{Failure, Sql, quote};
 
@@ -121,7 +116,9 @@ impl Relation {
 
     /// Replaces a shard's OID and name with those of its distributed table.
     pub fn map_to_shell(&mut self, shell: &NodeTable) {
-        NodeTable { id: self.id, namespace: self.namespace, name: self.name } = shell.clone();
+        self.id = shell.id;
+        self.namespace.clone_from(&shell.namespace);
+        self.name.clone_from(&shell.name);
         // A shard that is being moved gets its rows before its key.
         if self.replident == b'd' && self.columns.iter().all(|column| !column.key) {
             self.replident = b'n';
@@ -138,15 +135,7 @@ impl Relation {
             return Ok(());
         }
         let rows = sql
-            .query_cached(
-                "SELECT a.attname::text, a.atthasdef OR a.atthasmissing OR a.attnotnull AS filled, a.attnum,
-                    a.atttypid, a.attgenerated <> '' OR EXISTS (
-                        SELECT FROM pg_catalog.pg_publication_rel r JOIN pg_catalog.pg_publication p ON p.oid = r.prpubid
-                        WHERE r.prrelid = a.attrelid AND p.pubname = $2 AND r.prattrs IS NOT NULL) AS is_omitted, a.atttypmod
-                 FROM pg_catalog.pg_attribute a
-                 WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped",
-                &[&self.id, &publication],
-            )
+            .query_cached(include_str!("relation_columns.sql"), &[&self.id, &publication])
             .await?;
         let column = |row: &tokio_postgres::Row| {
             let column = RelationColumn {
@@ -163,8 +152,8 @@ impl Relation {
         Ok(())
     }
 
-    /// Like [`Self::remove_ignored_columns`] and [`Self::load_key`], with an entry instead of the catalog. It is
-    /// `None` if the table has been dropped.
+    /// Like [`Self::remove_ignored_columns`] and [`Self::load_key`], with an entry instead of the
+    /// catalog. It is `None` if the table has been dropped.
     pub fn complete_from(&mut self, entry: Option<&Entry>) -> Vec<usize> {
         let columns = entry.map_or(&[][..], |entry| &entry.columns);
         let ignored = columns.iter().filter(|column| column.is_ignored);
@@ -181,7 +170,8 @@ impl Relation {
         positions
     }
 
-    /// Whether an entry has all that [`Self::type_names`] and [`Self::has_alterable_identity`] would look up.
+    /// Whether an entry has all that [`Self::type_names`] and [`Self::has_alterable_identity`]
+    /// would look up.
     pub fn has_only_types_of(&self, entry: Option<&Entry>) -> bool {
         let known = entry.map_or(&[][..], |entry| &entry.columns);
         let mut types = self.columns.iter().map(|column| column.type_id);
@@ -197,16 +187,22 @@ impl Relation {
         }
     }
 
-    /// For a table that was read from the catalog together with its keys.
+    /// Sets the row identity of a table that was read from the catalog together with its keys.
     pub(super) fn set_published_key(&mut self, keys: &Keys) {
         self.set_row_identity(keys.identify(&self.sent_columns(false)));
     }
 
-    /// For a RELATION message, whose table may have other keys by now, or have been dropped.
+    /// Sets the row identity for a RELATION message, whose table may have other keys by now, or
+    /// have been dropped.
     fn set_streamed_key(&mut self, keys: Option<&Keys>) {
         let was_full = self.replident == b'f';
-        let dropped = was_full.then(Keys::default);
-        let Some(keys) = keys.or(dropped.as_ref()) else { return };
+        let no_keys = Keys::default();
+        let keys = match keys {
+            Some(keys) => keys,
+            // A dropped table has no key if it logged full rows, and otherwise keeps the message's.
+            None if was_full => &no_keys,
+            None => return,
+        };
         let identified = keys.identify(&self.sent_columns(was_full));
         let flagged =
             |column: &RelationColumn| column.key == identified.declared.contains(&column.name);
@@ -216,7 +212,8 @@ impl Relation {
         }
     }
 
-    /// `current` has the table's columns, each with whether rows get it from now on.
+    /// Completes the columns of a table whose rows are matched by content. `current` has the
+    /// table's columns, each with whether rows get it from now on.
     fn set_content_columns(&mut self, current: impl Iterator<Item = (RelationColumn, bool)>) {
         for (known, is_sent) in current {
             match self.columns.iter_mut().find(|column| column.name == known.name) {
@@ -238,8 +235,8 @@ impl Relation {
         positions
     }
 
-    /// Removes the [generated] columns that the publication sends only for the server's sake, and returns
-    /// their positions.
+    /// Removes the [generated] columns that the publication sends only for the server's sake, and
+    /// returns their positions.
     pub async fn remove_ignored_columns(
         &mut self,
         sql: &mut Sql,
@@ -251,7 +248,8 @@ impl Relation {
             generated::are_ignored()
         );
         let rows = sql.query_cached(&query, &[&self.id, &publication]).await?;
-        Ok(self.remove_columns(&Vec::from_iter(rows.iter().map(|row| row.get::<_, &str>(0)))))
+        Ok(self
+            .remove_columns(&Vec::from_iter(rows.iter().map(|row| row.get::<_, &str>("attname")))))
     }
 
     /// Returns the types of the columns that identify a row.
@@ -265,13 +263,17 @@ impl Relation {
     pub async fn has_alterable_identity(&self, sql: &Sql) -> Result<bool, Failure> {
         let is_user_defined = |id: &u32| *id >= super::type_parts::FIRST_USER_OID;
         let types: Vec<u32> = self.identity_types().filter(is_user_defined).collect();
-        let query = "SELECT FROM pg_catalog.pg_type WHERE oid = ANY ($1) AND typcategory IN ('A', 'C', 'E', 'R')";
+        let query = "SELECT FROM pg_catalog.pg_type
+            WHERE oid = ANY ($1) AND typcategory IN ('A', 'C', 'E', 'R')";
         Ok(!types.is_empty() && !sql.query_cached(query, &[&types]).await?.is_empty())
     }
 
     fn set_row_identity(&mut self, RowIdentity { key, identity, unreadable, .. }: RowIdentity) {
-        self.columns.iter_mut().for_each(|column| column.key = key.contains(&column.name));
-        (self.identity, self.unreadable) = (identity, unreadable);
+        for column in &mut self.columns {
+            column.key = key.contains(&column.name);
+        }
+        self.identity = identity;
+        self.unreadable = unreadable;
     }
 
     /// Whether its rows have no key, and are matched by all columns.
@@ -279,7 +281,7 @@ impl Relation {
         self.identity == ReplicaIdentity::Full && !self.columns.iter().any(|column| column.key)
     }
 
-    fn describe_columns(columns: &[RelationColumn]) -> Vec<PublishedColumn> {
+    pub(super) fn describe_columns(columns: &[RelationColumn]) -> Vec<PublishedColumn> {
         let column = |column: &RelationColumn| PublishedColumn {
             number: column.number,
             name: column.name.clone(),
@@ -291,11 +293,12 @@ impl Relation {
 
     /// See [`RelationInfo::content`].
     fn content(&self) -> Vec<PublishedColumn> {
-        let all = || {
-            [Self::describe_columns(&self.columns), Self::describe_columns(&self.later_columns)]
-                .concat()
-        };
-        if self.is_matched_by_content() { all() } else { Vec::new() }
+        if !self.is_matched_by_content() {
+            return Vec::new();
+        }
+        let mut columns = Self::describe_columns(&self.columns);
+        columns.extend(Self::describe_columns(&self.later_columns));
+        columns
     }
 
     /// Returns the table's layout in the transaction log. `relation` is its OID if changes of it
@@ -371,177 +374,7 @@ pub(super) async fn type_names(sql: &Sql, types: &[u32]) -> Result<HashMap<u32, 
         return Ok(HashMap::new());
     }
     // A domain's values have the same format as its base type's.
-    let query = "WITH RECURSIVE based(oid, base) AS (
-            SELECT oid, oid FROM pg_catalog.pg_type WHERE oid = ANY ($1)
-            UNION ALL SELECT b.oid, t.typbasetype FROM based b JOIN pg_catalog.pg_type t ON t.oid = b.base
-            WHERE t.typtype = 'd')
-         SELECT b.oid, t.typname::text FROM based b JOIN pg_catalog.pg_type t ON t.oid = b.base WHERE t.typtype <> 'd'";
+    let query = include_str!("type_names.sql");
     let rows = sql.query_cached(query, &[&user_defined]).await?;
-    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
-}
-
-/// A published table, with the information needed to copy it.
-#[derive(Clone)]
-pub struct PublishedRelation {
-    /// The table's name on the replica.
-    pub name: String,
-    pub relation: Relation,
-    /// Whether it is partitioned, in which case its rows are read from its partitions.
-    pub partitioned: bool,
-    /// The estimated row count.
-    pub estimate: Option<u64>,
-    /// The publication's row filter, if it has one.
-    pub filter: Option<String>,
-    /// See [`PublishedTable::scope`].
-    pub scope: String,
-    /// Its shards, if Citus manages it.
-    pub distributed: Option<Arc<DistributedTable>>,
-}
-
-impl PublishedRelation {
-    /// Returns the OID and quoted name of each table that stores its rows on this server.
-    #[must_use]
-    pub fn stored_in(&self) -> Vec<(u32, String)> {
-        match &self.distributed {
-            Some(table) => {
-                table.shards.iter().map(|shard| (shard.table.id, shard.table.quoted())).collect()
-            }
-            None => vec![(self.relation.id, self.relation.quoted())],
-        }
-    }
-
-    /// Returns the table as the transaction log stores it.
-    #[must_use]
-    pub fn to_published_table(&self) -> PublishedTable {
-        PublishedTable {
-            name: self.name.clone(),
-            relation: self.distributed.as_ref().map_or(self.relation.id, |table| table.identity),
-            columns: Relation::describe_columns(&self.relation.columns),
-            scope: self.scope.clone(),
-            is_new: false,
-            details: None,
-        }
-    }
-}
-
-/// Returns the tables of a publication, sorted by name.
-pub async fn published(
-    sql: &mut Sql,
-    publication: &str,
-) -> Result<Vec<PublishedRelation>, Failure> {
-    published_among(sql, publication, None).await
-}
-
-/// Like [`published`], but only those of these OIDs, if there are any.
-pub(in crate::postgres) async fn published_among(
-    sql: &Sql,
-    publication: &str,
-    oids: Option<&[u32]>,
-) -> Result<Vec<PublishedRelation>, Failure> {
-    Ok(entries(sql, publication, oids).await?.into_iter().map(|(_, table)| table).collect())
-}
-
-/// Returns the published table that has this name on the replica.
-pub async fn published_as(
-    sql: &Sql,
-    publication: &str,
-    rules: &TableRules,
-    name: &str,
-) -> Result<Option<PublishedRelation>, Failure> {
-    let all = "SELECT c.oid, nspname::text, relname::text FROM pg_catalog.pg_class c
-        JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace WHERE c.oid >= 16384 AND relkind IN ('r', 'p', 'f')";
-    let mut rows = sql.query_cached(all, &[]).await?;
-    rows.retain(|row| {
-        rules.name_of(row.get("nspname"), row.get("relname")).as_deref() == Some(name)
-    });
-    let oids: Vec<u32> = rows.iter().map(|row| row.get("oid")).collect();
-    Ok(published_among(sql, publication, Some(&oids)).await?.into_iter().next())
-}
-
-/// Like [`published_among`], with their entries. Citus's distributed tables stand for their shards.
-pub(super) async fn entries(
-    sql: &Sql,
-    publication: &str,
-    oids: Option<&[u32]>,
-) -> Result<Vec<(Entry, PublishedRelation)>, Failure> {
-    if oids.is_some_and(<[u32]>::is_empty) {
-        return Ok(Vec::new());
-    }
-    let listed = async {
-        match oids {
-            Some(oids) => sql.query_cached(&SOME_ENTRIES, &[&publication, &oids]).await,
-            None => sql.query_cached(&ALL_ENTRIES, &[&publication]).await,
-        }
-    };
-    let (rows, citus) = try_join(listed, CitusNode::load(sql)).await?;
-    let parse = |row: &tokio_postgres::Row| {
-        serde_json::from_str(row.try_get("entry")?).map_err(|error| {
-            Failure::connection(format!("could not read a published table's description: {error}"))
-        })
-    };
-    let mut entries: Vec<Entry> = rows.iter().map(parse).collect::<Result<_, _>>()?;
-    entries.sort_by(|one, other| (&one.namespace, &one.name).cmp(&(&other.namespace, &other.name)));
-    let names = Names::load(sql, &entries).await?;
-    let estimates: HashMap<u32, Option<u64>> =
-        entries.iter().map(|entry| (entry.oid, entry.estimate())).collect();
-    let describe = |entry: Entry| {
-        let kind = citus.as_ref().map(|node| node.kind(entry.oid, &entry.namespace, &entry.name));
-        let table = match kind {
-            None | Some(TableKind::Ordinary) => entry.to_relation(&names, None),
-            Some(TableKind::Shell(distributed)) => PublishedRelation {
-                estimate: distributed
-                    .shards
-                    .iter()
-                    .map(|shard| *estimates.get(&shard.table.id)?)
-                    .sum(),
-                ..entry.to_relation(&names, Some(Arc::clone(&distributed)))
-            },
-            Some(TableKind::Shard(_) | TableKind::Spare | TableKind::Internal) => return None,
-        };
-        Some((entry, table))
-    };
-    Ok(entries.into_iter().filter_map(describe).collect())
-}
-
-/// Returns a publication's OID, which changes when it is dropped and recreated.
-pub async fn publication_id(sql: &Sql, publication: &str) -> Result<Option<u32>, Failure> {
-    let rows = sql
-        .query_cached(
-            "SELECT oid FROM pg_catalog.pg_publication WHERE pubname = $1",
-            &[&publication],
-        )
-        .await?;
-    Ok(rows.first().map(|row| row.get(0)))
-}
-
-/// Retains only the replicated tables, and gives them their names on the replica.
-///
-/// # Errors
-/// Two tables would have the same name on the replica.
-pub fn retain_replicated(
-    tables: &mut Vec<PublishedRelation>,
-    rules: &TableRules,
-) -> Result<(), String> {
-    let clash = name_clash(&Vec::from_iter(tables.iter()), rules);
-    tables.retain_mut(|table| {
-        let name = rules.name_of(&table.relation.namespace, &table.relation.name);
-        name.map(|name| table.name = name).is_some()
-    });
-    clash.map_or(Ok(()), Err)
-}
-
-/// Returns the error for two tables that would have the same name on the replica, if there are any.
-pub(super) fn name_clash(tables: &[&PublishedRelation], rules: &TableRules) -> Option<String> {
-    let mut names: HashMap<String, &Relation> = HashMap::new();
-    for PublishedRelation { relation, .. } in tables {
-        let Some(name) = rules.name_of(&relation.namespace, &relation.name) else { continue };
-        if let Some(other) = names.insert(name.clone(), relation) {
-            return Some(format!(
-                "tables {} and {} would both be named {name}; correct `rename`, or exclude one of them",
-                other.quoted(),
-                relation.quoted()
-            ));
-        }
-    }
-    None
+    Ok(rows.iter().map(|row| (row.get("oid"), row.get("typname"))).collect())
 }

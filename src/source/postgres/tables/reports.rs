@@ -1,5 +1,5 @@
-//! Turns a publication's timeline into reports for the transaction leader, and tells the stream what the
-//! last one contained.
+//! Turns a publication's timeline into reports for the transaction leader, and tells the stream
+//! what the last one contained.
 
 use super::column_watch::ColumnWatch;
 use super::described::Tables;
@@ -32,6 +32,7 @@ impl Reports {
         Some(last.definitions())
     }
 
+    /// Builds the report of these tables, and remembers it as the last one.
     pub fn make(&self, Due { tables, created, until, reading }: Due) -> Report {
         let before = self.last.lock().replace(Arc::clone(&tables)).unwrap_or_default();
         let rules = reading.as_ref().map(|reading| &*reading.rules);
@@ -53,7 +54,10 @@ impl Reports {
 
     pub fn unsaved(&self) -> Option<RecordChanges> {
         let timeline = self.timeline();
-        let (changes, saved) = timeline.has_unsaved().then(|| timeline.unsaved())?;
+        if !timeline.has_unsaved() {
+            return None;
+        }
+        let (changes, saved) = timeline.unsaved();
         *self.saving.lock() = Some(saved);
         Some(changes)
     }

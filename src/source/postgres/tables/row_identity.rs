@@ -82,6 +82,7 @@ impl TableKeys {
             self.indexes.iter().filter(|index| is_sent(&index.columns)).collect();
         if self.is_partitioned {
             keys.retain(|index| self.parts.iter().all(|part| is_logged(&index.columns, part)));
+            // The declared identity is preferred, then the primary key, then the narrowest index.
             keys.sort_by_key(|index| {
                 (index.columns != declared, !index.is_primary, index.columns.len())
             });
@@ -98,17 +99,23 @@ impl TableKeys {
             };
             return RowIdentity { key: key.columns.clone(), identity, declared, unreadable: None };
         }
-        let are_refused = |part: &LoggedIdentity| part.replident != b'f' && part.columns.is_empty();
-        let identity = match self.parts.iter().find(|part| !are_refused(part)) {
-            Some(_)
-                if self.parts.iter().all(|part| part.replident == b'f' || are_refused(part)) =>
-            {
-                ReplicaIdentity::Full
-            }
-            None if self.replident == b'f' && !self.is_partitioned => ReplicaIdentity::Full,
-            _ => ReplicaIdentity::Nothing,
+        self.identify_keyless(declared, sent)
+    }
+
+    /// Determines how rows are identified if no key is both sent and logged.
+    fn identify_keyless(&self, declared: Names, sent: &BTreeSet<&str>) -> RowIdentity {
+        // The server rejects the updates and deletes of a part that logs nothing of old rows.
+        let is_updatable =
+            |part: &LoggedIdentity| part.replident == b'f' || !part.columns.is_empty();
+        let has_updates = self.parts.iter().any(is_updatable);
+        let logs_full_rows = if has_updates {
+            self.parts.iter().all(|part| part.replident == b'f' || !is_updatable(part))
+        } else {
+            self.replident == b'f' && !self.is_partitioned
         };
-        let has_updates = self.parts.iter().any(|part| !are_refused(part));
+
+        let identity =
+            if logs_full_rows { ReplicaIdentity::Full } else { ReplicaIdentity::Nothing };
         let unreadable = (identity == ReplicaIdentity::Nothing && has_updates)
             .then(|| self.unreadable(&declared, sent));
         RowIdentity { key: Names::new(), identity, declared, unreadable }
@@ -163,7 +170,8 @@ impl Keys {
     pub async fn load(sql: &Sql, table: u32) -> Result<Option<Self>, Failure> {
         let query = format!(
             "SELECT (\n{KEYS})::text AS keys
-             FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = $1"
+             FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+             WHERE c.oid = $1"
         );
         let rows = sql.query_cached(&query, &[&table]).await?;
         let Some(row) = rows.first() else { return Ok(None) };

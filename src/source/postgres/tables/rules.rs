@@ -9,6 +9,22 @@ use untorn_api::source::{Catalog, SchemaChange, SourceError};
 use untorn_core::coordinator::{DropNote, RelationInfo, RewriteNote};
 use untorn_core::record::{Column, OpId, TableId, TableSchema, split_table_name, table_name};
 
+/// Why a text is not a [`Pattern`] or a [`Rename`]. Each message continues a sentence that names
+/// the text.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum RuleError {
+    #[error("is not of the form schema.table")]
+    NotATable,
+    #[error("is not of the form schema.table -> schema.table")]
+    NotARename,
+    #[error("has an empty part")]
+    EmptyPart,
+    #[error("has more than one `*` in a part")]
+    SeveralStars,
+    #[error("has a `*` on the right where there is none on the left")]
+    UnmatchedStar,
+}
+
 /// `schema.table`, where a `*` in either part matches anything.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pattern {
@@ -24,13 +40,11 @@ enum PatternPart {
 }
 
 impl PatternPart {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, RuleError> {
         match text.split_once('*') {
-            _ if text.is_empty() => Err("has an empty part".into()),
+            _ if text.is_empty() => Err(RuleError::EmptyPart),
             None => Ok(Self::Exact(text.to_owned())),
-            Some((_, after)) if after.contains('*') => {
-                Err("has more than one `*` in a part".into())
-            }
+            Some((_, after)) if after.contains('*') => Err(RuleError::SeveralStars),
             Some((before, after)) => Ok(Self::Wildcard(before.to_owned(), after.to_owned())),
         }
     }
@@ -70,8 +84,8 @@ impl Pattern {
     ///
     /// # Errors
     /// The pattern is malformed.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let (schema, table) = split_table_name(text).ok_or("is not of the form schema.table")?;
+    pub fn parse(text: &str) -> Result<Self, RuleError> {
+        let (schema, table) = split_table_name(text).ok_or(RuleError::NotATable)?;
         Ok(Self { schema: PatternPart::parse(&schema)?, table: PatternPart::parse(table)? })
     }
 
@@ -100,14 +114,13 @@ impl Rename {
     ///
     /// # Errors
     /// The rule is malformed.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let (from, to) =
-            text.split_once("->").ok_or("is not of the form schema.table -> schema.table")?;
+    pub fn parse(text: &str) -> Result<Self, RuleError> {
+        let (from, to) = text.split_once("->").ok_or(RuleError::NotARename)?;
         let from = Pattern::parse(from.trim())?;
         let to = Pattern::parse(to.trim())?;
         let parts = [(&from.schema, &to.schema), (&from.table, &to.table)];
         if parts.iter().any(|(from, to)| to.has_star() && !from.has_star()) {
-            return Err("has a `*` on the right where there is none on the left".into());
+            return Err(RuleError::UnmatchedStar);
         }
         Ok(Self { from, to })
     }
@@ -199,23 +212,25 @@ impl TableRules {
     pub fn unused(&self, tables: &[(&str, &str)]) -> Vec<(&'static str, String)> {
         let used =
             |pattern: &Pattern| tables.iter().any(|(schema, table)| pattern.matches(schema, table));
-        let of = |key, patterns: &[Pattern]| -> Vec<(&'static str, String)> {
-            patterns
-                .iter()
-                .filter(|pattern| !used(pattern))
-                .map(|pattern| (key, pattern.to_string()))
-                .collect()
-        };
-        let renames = self.rename.iter().filter(|rename| !used(&rename.from));
-        let renames = renames.map(|rename| ("rename", rename.to_string()));
-        let own = self.shared.iter().filter(|(_, is_own)| *is_own);
-        let own: Vec<Pattern> = own.map(|(pattern, _)| pattern.clone()).collect();
-        of("include", &self.include)
-            .into_iter()
-            .chain(of("exclude", &self.exclude))
-            .chain(of("source.shared", &own))
-            .chain(renames)
-            .collect()
+        let mut unused = Vec::new();
+        for (key, patterns) in [("include", &self.include), ("exclude", &self.exclude)] {
+            for pattern in patterns {
+                if !used(pattern) {
+                    unused.push((key, pattern.to_string()));
+                }
+            }
+        }
+        for (pattern, is_own) in &self.shared {
+            if *is_own && !used(pattern) {
+                unused.push(("source.shared", pattern.to_string()));
+            }
+        }
+        for rename in &self.rename {
+            if !used(&rename.from) {
+                unused.push(("rename", rename.to_string()));
+            }
+        }
+        unused
     }
 }
 

@@ -19,18 +19,9 @@ const FIRST_SHARD: i64 = 102_008;
 const NEW_SHARDS_MAX: i64 = 64_000;
 const NAME_BYTES_MAX: usize = 63;
 
-const SHARDS: &str = "
-    SELECT c.oid, n.nspname::text, c.relname::text,
-           CASE d.partmethod WHEN 'h' THEN pg_catalog.column_to_column_name(d.logicalrelid, d.partkey) END,
-           s.shardid, s.shardminvalue, s.shardmaxvalue, p.groupid::oid, p.written
-    FROM pg_catalog.pg_dist_partition d
-    JOIN pg_catalog.pg_class c ON c.oid = d.logicalrelid
-    JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-    LEFT JOIN pg_catalog.pg_dist_shard s ON s.logicalrelid = d.logicalrelid
-    LEFT JOIN (SELECT DISTINCT ON (shardid) shardid, groupid, xmin::text AS written
-               FROM pg_catalog.pg_dist_placement WHERE shardstate = 1 ORDER BY shardid, groupid) p USING (shardid)
-    ORDER BY c.oid, s.shardid";
+const SHARDS: &str = include_str!("shards.sql");
 
+/// Lists the tables whose names end with a number, as those of shards do.
 const NUMBERED: &str = "
     SELECT c.oid, n.nspname::text, c.relname::text
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
@@ -46,7 +37,7 @@ pub struct NodeTable {
 
 impl NodeTable {
     fn from_row(row: &Row) -> Self {
-        Self { id: row.get(0), namespace: row.get(1), name: row.get(2) }
+        Self { id: row.get("oid"), namespace: row.get("nspname"), name: row.get("relname") }
     }
 
     pub fn quoted(&self) -> String {
@@ -87,32 +78,32 @@ impl DistributedTable {
         group: u32,
         numbered: &HashMap<i64, Vec<NodeTable>>,
     ) -> Option<Self> {
-        let (shell, hashed_by) = rows.first().map(|row| (NodeTable::from_row(row), row.get(3)))?;
+        let first = rows.first()?;
+        let shell = NodeTable::from_row(first);
+        let hashed_by = first.get("hashed_by");
+
         let mut placement = crc32fast::Hasher::new();
         let mut identity = crc32fast::Hasher::new_with_initial(shell.id);
         let mut groups = BTreeSet::new();
         let mut shards = Vec::new();
         let mut missing = None;
         for row in rows {
-            let (Some(shard), shard_group) =
-                (row.get::<_, Option<i64>>(4), row.get::<_, Option<u32>>(7))
-            else {
-                continue;
-            };
-            let text = |column: usize| row.get::<_, Option<&str>>(column).unwrap_or_default();
+            let Some(shard) = row.get::<_, Option<i64>>("shardid") else { continue };
+            let shard_group: Option<u32> = row.get("groupid");
+            let text = |column: &str| row.get::<_, Option<&str>>(column).unwrap_or_default();
             placement.update(format!("{shard} {} ", shard_group.unwrap_or(u32::MAX)).as_bytes());
-            identity.update(format!("{shard} {} ", text(8)).as_bytes());
+            identity.update(format!("{shard} {} ", text("written")).as_bytes());
             groups.extend(shard_group);
-            match (
-                shard_group,
-                numbered.get(&shard).into_iter().flatten().find(|table| table.is_shard_of(&shell)),
-            ) {
+
+            let mut candidates = numbered.get(&shard).into_iter().flatten();
+            let local_table = candidates.find(|table| table.is_shard_of(&shell));
+            match (shard_group, local_table) {
+                // The shard is read at another node.
                 (Some(shard_group), _) if shard_group != group => {}
                 (Some(_), Some(table)) => {
-                    shards.push(NodeShard {
-                        table: table.clone(),
-                        hashes: text(5).parse().ok().zip(text(6).parse().ok()),
-                    });
+                    let min = text("shardminvalue").parse().ok();
+                    let max = text("shardmaxvalue").parse().ok();
+                    shards.push(NodeShard { table: table.clone(), hashes: min.zip(max) });
                 }
                 _ => missing = Some(shard),
             }
@@ -147,7 +138,8 @@ impl DistributedTable {
     pub async fn misplaced_row(&self, sql: &Sql) -> Result<Option<String>, Failure> {
         let Some(column) = self.hashed_by.as_deref().map(quote) else { return Ok(None) };
         for NodeShard { table, hashes } in &self.shards {
-            let (shard, Some((first, last))) = (table.quoted(), hashes) else { continue };
+            let Some((first, last)) = hashes else { continue };
+            let shard = table.quoted();
             let rows = format!(
                 "SELECT * FROM {shard} WHERE worker_hash({column}) NOT BETWEEN {first} AND {last}"
             );
@@ -193,7 +185,7 @@ impl CitusNode {
         let group = sql
             .query_cached("SELECT groupid::oid FROM pg_catalog.pg_dist_local_group", &[])
             .await?;
-        let group = group.first().map_or(0, |row| row.get(0));
+        let group = group.first().map_or(0, |row| row.get("groupid"));
         // The order matters: a shard exists before it is placed.
         let rows = sql.query_cached(SHARDS, &[]).await?;
         let mut numbered: HashMap<i64, Vec<NodeTable>> = HashMap::new();
@@ -201,21 +193,24 @@ impl CitusNode {
             numbered.entry(shard_id(&table.name).unwrap_or_default()).or_default().push(table);
         }
         let mut node = Self { tables: HashMap::new(), unlisted: Vec::new(), group };
-        let by_table = rows.chunk_by(|one, next| one.get::<_, u32>(0) == next.get::<_, u32>(0));
-        for table in by_table
-            .filter_map(|rows| DistributedTable::from_rows(rows, group, &numbered))
-            .map(Arc::new)
-        {
-            table
-                .shards
-                .iter()
-                .for_each(|shard| node.add(&shard.table, TableKind::Shard(Arc::clone(&table))));
+        let by_table =
+            rows.chunk_by(|one, next| one.get::<_, u32>("oid") == next.get::<_, u32>("oid"));
+        for rows in by_table {
+            let Some(table) = DistributedTable::from_rows(rows, group, &numbered) else { continue };
+            let table = Arc::new(table);
+            for shard in &table.shards {
+                node.add(&shard.table, TableKind::Shard(Arc::clone(&table)));
+            }
             node.add(&table.shell, TableKind::Shell(Arc::clone(&table)));
         }
-        let shells = rows
-            .iter()
-            .filter_map(|row| Some((row.get::<_, Option<i64>>(4)?, NodeTable::from_row(row))));
-        node.add_others(&numbered, &shells.collect());
+
+        let mut shells = HashMap::new();
+        for row in &rows {
+            if let Some(shard) = row.get::<_, Option<i64>>("shardid") {
+                shells.insert(shard, NodeTable::from_row(row));
+            }
+        }
+        node.add_others(&numbered, &shells);
         Ok(Some(node))
     }
 
@@ -284,11 +279,11 @@ pub async fn placement_fingerprint(sql: &Sql) -> Result<String, Failure> {
 }
 
 fn shard_id(name: &str) -> Option<i64> {
-    name.rsplit_once('_')
-        .filter(|(_, shard)| shard.bytes().all(|b| b.is_ascii_digit()))?
-        .1
-        .parse()
-        .ok()
+    let (_, suffix) = name.rsplit_once('_')?;
+    if !suffix.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    suffix.parse().ok()
 }
 
 fn may_be_shard(name: &str) -> bool {

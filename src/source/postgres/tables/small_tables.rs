@@ -1,12 +1,13 @@
 //! Reads many small tables into memory, in a fixed number of round trips.
 //!
-//! Only the ordinary case is handled here. After any error, each table is read by a [`super::copy::TableReader`], which
-//! waits for locks and explains errors.
+//! Only the ordinary case is handled here. After any error, each table is read by a
+//! [`super::copy::TableReader`], which waits for locks and explains errors.
 
 use super::copy::NO_ROW_SECURITY;
 use super::copy_decoder::CopyDecoder;
 use super::exported::Exported;
-use super::relation::{PublishedRelation, type_names};
+use super::published::PublishedRelation;
+use super::relation::type_names;
 use crate::limits::SMALL_TABLES_TEXT_BYTES_MAX;
 use crate::postgres::error::SourceFailure;
 use async_trait::async_trait;
@@ -18,10 +19,12 @@ use untorn_api::source::{Catalog, CopyReader, SourceError};
 use untorn_core::record::{Key, Row, TableSchema};
 use untorn_pg_client::{Failure, Sql, Target, quote};
 
-/// Those of the tables $1 that still have the names $2 and their files. A rewritten table looks empty to an older
-/// snapshot. The query sees the catalog as of the snapshot, and the functions see it as it is.
+/// Those of the tables $1 that still have the names $2 and their files. A rewritten table looks
+/// empty to an older snapshot. The query sees the catalog as of the snapshot, and the functions see
+/// it as it is.
 const UNCHANGED: &str = "
-    SELECT c.oid FROM ROWS FROM (pg_catalog.unnest($1::oid[]), pg_catalog.unnest($2::text[])) AS t (id, name)
+    SELECT c.oid FROM ROWS FROM (pg_catalog.unnest($1::oid[]), pg_catalog.unnest($2::text[]))
+        AS t (id, name)
     JOIN pg_catalog.pg_class c ON c.oid = id
     WHERE pg_catalog.to_regclass(name) = id AND relfilenode = pg_catalog.pg_relation_filenode(id)";
 

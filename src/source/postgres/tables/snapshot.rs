@@ -4,7 +4,7 @@
 use super::copy::{TableReader, read_error};
 use super::exported::{Exported, SnapshotReader};
 use super::guard::ReadGuard;
-use super::relation::{self, PublishedRelation};
+use super::published::{self, PublishedRelation};
 use super::rules::{RenamingCatalog, TableRules};
 use super::writers::Writers;
 use super::{raw_copy, small_tables};
@@ -48,12 +48,13 @@ impl PostgresSnapshot {
     ) -> Result<Self, SourceError> {
         let label = target.label();
         let to_error = |failure: Failure| failure.to_source_error(&label);
-        // Otherwise the transaction would keep its locks on the catalog for as long as the copies take.
+        // Without a savepoint to roll back to, the transaction would keep its locks on the catalog
+        // for as long as the copies take.
         exporter.text("SAVEPOINT described").await.map_err(to_error)?;
         let mut published =
-            relation::published_among(&exporter, publication, oids).await.map_err(to_error)?;
-        relation::retain_replicated(&mut published, &rules)
-            .map_err(|clash| fatal(&label, clash))?;
+            published::list_among(&exporter, publication, oids).await.map_err(to_error)?;
+        published::retain_replicated(&mut published, &rules)
+            .map_err(|clash| fatal(&label, clash.to_string()))?;
         let sizes = raw_copy::sizes(&mut exporter, &published).await.map_err(to_error)?;
         let export =
             "ROLLBACK TO described; RELEASE described; SELECT pg_catalog.pg_export_snapshot()";
@@ -114,7 +115,11 @@ impl SourceSnapshot for PostgresSnapshot {
         let tables = complete.filter_map(|table| self.find(table).ok()).collect();
         let catalog = RenamingCatalog { catalog, rules: Arc::clone(&self.rules) };
         small_tables::read(&self.exported, tables, &catalog).await.unwrap_or_else(|error| {
-            tracing::debug!(stream = self.exported.target.name(), %error, "reading small tables one by one");
+            tracing::debug!(
+                stream = self.exported.target.name(),
+                %error,
+                "reading small tables one by one"
+            );
             BTreeMap::new()
         })
     }

@@ -1,5 +1,5 @@
-//! Tracks the names of the objects that values of `regclass` and similar types refer to. Renaming one changes
-//! the text of all rows that refer to it, and the server sends no change.
+//! Tracks the names of the objects that values of `regclass` and similar types refer to. Renaming
+//! one changes the text of all rows that refer to it, and the server sends no change.
 
 use super::entry::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,12 +26,14 @@ const OBJECT_KINDS: [ObjectKind; 9] = [
         kind: "class",
         types: &[2205, 2210],
         query: "SELECT oid AS of, oid::pg_catalog.regclass::text AS name FROM pg_catalog.pg_class
-              WHERE oid >= 16384 AND relkind <> 't' AND relpersistence <> 't' AND relname !~ '_cc(new|old)[0-9]*$'",
+              WHERE oid >= 16384 AND relkind <> 't' AND relpersistence <> 't'
+                  AND relname !~ '_cc(new|old)[0-9]*$'",
     },
     ObjectKind {
         kind: "type",
         types: &[2206, 2211],
-        query: "SELECT t.oid AS of, t.oid::pg_catalog.regtype::text AS name FROM pg_catalog.pg_type t
+        query: "SELECT t.oid AS of, t.oid::pg_catalog.regtype::text AS name
+            FROM pg_catalog.pg_type t
               JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace
               WHERE t.oid >= 16384 AND t.typcategory <> 'A' AND n.nspname !~ '^pg_t(emp|oast)'",
     },

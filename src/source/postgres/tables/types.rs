@@ -1,8 +1,9 @@
-//! The types of one table whose values' text can depend on the catalog, with all that they consist of.
+//! The types of one table whose values' text can depend on the catalog, with all that they consist
+//! of.
 //!
-//! Rows store only references to an enum's labels, a composite type's attributes and the objects that
-//! `regclass` and similar types name. So altering one changes the text of all rows, and the server sends
-//! no change.
+//! Rows store only references to an enum's labels, a composite type's attributes and the objects
+//! that `regclass` and similar types name. So altering one changes the text of all rows, and the
+//! server sends no change.
 
 use super::entry::Incidental;
 use super::type_parts::{FIRST_USER_OID, Names};
@@ -25,7 +26,8 @@ pub struct Types {
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Type {
-    /// Its `typtype`.
+    /// Its `typtype`: `b` (base or array), `c` (composite), `d` (domain), `e` (enum), `r` (range)
+    /// or `m` (multirange).
     kind: char,
     is_array: bool,
     /// This and the name are quoted where necessary.
@@ -49,7 +51,8 @@ impl Types {
         self.may_postdate_rows.0
     }
 
-    /// Returns what the text of their values depends on, for [`untorn_core::coordinator::Scope::types`].
+    /// Returns what the text of their values depends on, for
+    /// [`untorn_core::coordinator::Scope::types`].
     pub fn scope_parts(&self, names: &Names) -> Vec<String> {
         let named: BTreeSet<&String> = self.ids().filter_map(|id| names.of_type(id)).collect();
         let versions = self.all.values().flat_map(|found| &found.versions);
@@ -106,7 +109,9 @@ impl Types {
         depths.insert(id, depth);
         // A multirange is created with its range.
         if found.kind != 'm' {
-            found.parts.iter().for_each(|part| self.measure(*part, depth + 1, depths));
+            for part in &found.parts {
+                self.measure(*part, depth + 1, depths);
+            }
         }
     }
 }

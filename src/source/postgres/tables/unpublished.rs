@@ -7,19 +7,7 @@ use untorn_core::problem::{Kind, Server, command};
 use untorn_core::record::{split_table_name, table_name};
 use untorn_pg_client::{Failure, Sql, quote};
 
-/// The tables with the names $2, or all, and whether its rows are sent: under its own name, that of its root, or those of
-/// its partitions.
-const TABLES: &str = "
-    WITH published AS MATERIALIZED (SELECT relid FROM pg_catalog.pg_get_publication_tables($1)),
-    above AS MATERIALIZED (SELECT a.relid::oid FROM published p, pg_catalog.pg_partition_ancestors(p.relid) a)
-    SELECT n.nspname::text, c.relname::text, c.relpersistence = 'u',
-           c.oid IN (SELECT relid FROM published) OR c.oid IN (SELECT relid FROM above) OR c.relispartition AND EXISTS (
-               SELECT FROM pg_catalog.pg_partition_ancestors(c.oid) a WHERE a.relid::oid IN (SELECT relid FROM published)),
-           b.puballtables OR EXISTS (SELECT FROM pg_catalog.pg_publication_namespace s WHERE pnpubid = b.oid AND pnnspid = n.oid),
-           c.relkind = 'p'
-    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace, pg_catalog.pg_publication b
-    WHERE b.pubname = $1 AND c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
-        AND ($2::text[] IS NULL OR c.relname = ANY ($2))";
+const TABLES: &str = include_str!("unpublished.sql");
 
 /// Returns the reason for each of these names.
 pub async fn absences(
@@ -37,24 +25,28 @@ pub async fn absences(
         unqualified = names.iter().map(|name| Some(split_table_name(name)?.1)).collect();
     }
     for row in sql.query_cached(TABLES, &[&publication, &unqualified]).await? {
-        let schema: &str = row.get(0);
-        let table: &str = row.get(1);
-        let is_unlogged: bool = row.get(2);
-        let is_sent: bool = row.get(3);
-        let is_covered: bool = row.get(4);
+        let schema: &str = row.get("nspname");
+        let table: &str = row.get("relname");
+        let is_unlogged: bool = row.get("is_unlogged");
+        let is_sent: bool = row.get("is_sent");
+        let is_covered: bool = row.get("is_covered");
         let replicated = rules.name_of(schema, table);
         let name = replicated.clone().unwrap_or_else(|| table_name(schema, table));
         let Some(absence) = found.get_mut(&name) else { continue };
         // A partitioned table has no rows to send until it has a partition.
-        let awaits_partitions = is_covered && row.get::<_, bool>(5);
+        let awaits_partitions = is_covered && row.get::<_, bool>("is_partitioned");
         if replicated.is_none() || is_sent || awaits_partitions {
             *absence = Absence::Intended;
             continue;
         }
         let quoted = format!("{}.{}", quote(schema), quote(table));
-        let logged = is_unlogged.then(|| format!("ALTER TABLE {quoted} SET LOGGED;"));
-        let added = (!is_covered)
-            .then(|| format!("ALTER PUBLICATION {} ADD TABLE {quoted};", quote(publication)));
+        let mut fixes = Vec::new();
+        if is_unlogged {
+            fixes.push(format!("ALTER TABLE {quoted} SET LOGGED;"));
+        }
+        if !is_covered {
+            fixes.push(format!("ALTER PUBLICATION {} ADD TABLE {quoted};", quote(publication)));
+        }
         let message = format!(
             "table {quoted} is no longer in publication {publication:?}, so its changes are not \
              replicated"
@@ -65,7 +57,7 @@ pub async fn absences(
                 "if that is intended, confirm it with `{}`; otherwise publish it",
                 command("skip --table", &name)
             ))
-            .with_sql(logged.into_iter().chain(added).collect::<Vec<_>>().join("\n"))
+            .with_sql(fixes.join("\n"))
             .with_table(name);
         *absence = Absence::Unpublished(problem);
     }

@@ -1,36 +1,21 @@
-//! Waits for the transactions that have written to some tables, before a snapshot of those is taken.
+//! Waits for the transactions that have written to some tables, before a snapshot of those is
+//! taken.
 //!
-//! A copy must contain every change that the stream will not apply on top of it. An open transaction may
-//! have such changes: it wrote before its table was published, or it was decided while it was still
-//! prepared here, or its commit is in the WAL but not visible yet. In each case it still has its lock on
-//! the table. No other transaction matters, whereas creating a slot would wait for all on the server.
+//! A copy must contain every change that the stream will not apply on top of it. An open
+//! transaction may have such changes: it wrote before its table was published, or it was decided
+//! while it was still prepared here, or its commit is in the WAL but not visible yet. In each case
+//! it still has its lock on the table. No other transaction matters, whereas creating a slot would
+//! wait for all on the server.
 
 use crate::limits::WRITERS_POLL;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use untorn_pg_client::{Failure, Sql, literal};
 
-/// The transactions that may have written to the tables $1 or their partitions, or with NULL to any
-/// table. One without an XID has written nothing.
-const WRITERS: &str = "
-    WITH RECURSIVE tree (root, part) AS (
-        SELECT root, root FROM pg_catalog.unnest($1::oid[]) AS root
-        UNION ALL SELECT root, inhrelid FROM tree JOIN pg_catalog.pg_inherits ON inhparent = part
-            JOIN pg_catalog.pg_partitioned_table ON partrelid = part),
-    locks AS MATERIALIZED (SELECT * FROM pg_catalog.pg_locks WHERE granted)
-    SELECT DISTINCT root, x.transactionid::text AS xid, x.pid, gid,
-        EXTRACT(EPOCH FROM pg_catalog.now() - coalesce(prepared, xact_start))::int8 AS seconds
-    FROM locks l JOIN locks x USING (virtualtransaction) LEFT JOIN tree ON part = l.relation
-        LEFT JOIN pg_catalog.pg_prepared_xacts p ON p.transaction = x.transactionid
-        LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = x.pid
-    WHERE l.locktype = 'relation' AND (root IS NOT NULL OR $1 IS NULL)
-        AND l.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database())
-        AND l.mode IN ('RowExclusiveLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
-        AND x.locktype = 'transactionid' AND x.mode = 'ExclusiveLock'
-    ORDER BY x.pid, gid";
+const WRITERS: &str = include_str!("writers.sql");
 
 /// A transaction holds this lock until it is visible.
-const OPEN: &str = "SELECT transactionid::text FROM pg_catalog.pg_locks
+const OPEN: &str = "SELECT transactionid::text AS xid FROM pg_catalog.pg_locks
     WHERE transactionid = ANY ($1::text[]::xid[]) AND mode = 'ExclusiveLock' AND granted";
 
 /// How many transactions a message names.
@@ -53,7 +38,8 @@ impl Writer {
             (Some(gid), _) => {
                 let name = literal(gid);
                 format!(
-                    "prepared transaction {gid:?}{age} (ROLLBACK PREPARED {name}; -- or COMMIT PREPARED {name};)"
+                    "prepared transaction {gid:?}{age} (ROLLBACK PREPARED {name}; -- or COMMIT \
+                     PREPARED {name};)"
                 )
             }
             (None, Some(process)) => format!("the transaction of process {process}{age}"),
@@ -67,7 +53,8 @@ impl Writer {
 pub(crate) struct Writers(Vec<Writer>);
 
 impl Writers {
-    /// Waits for the current writers of these tables, or of all. Returns those that outlast the timeout.
+    /// Waits for the current writers of these tables, or of all. Returns those that outlast the
+    /// timeout.
     pub(crate) async fn wait(
         sql: &mut Sql,
         tables: Option<&[u32]>,
@@ -89,7 +76,7 @@ impl Writers {
             pause = longest.min(pause * 2);
             let xids: Vec<&String> = writers.iter().map(|writer| &writer.xid).collect();
             let open = sql.query_cached(OPEN, &[&xids]).await?;
-            writers.retain(|writer| open.iter().any(|row| row.get::<_, &str>(0) == writer.xid));
+            writers.retain(|writer| open.iter().any(|row| row.get::<_, &str>("xid") == writer.xid));
         }
         Ok(Self(writers))
     }

@@ -1,6 +1,7 @@
 //! Lets other modules inspect and annotate the transaction whose changes are being sent.
 
 use super::{Change, TransactionAssembler};
+use crate::postgres::decoding::error::ProtocolError;
 use crate::postgres::decoding::transaction::OpenTransaction;
 use crate::postgres::decoding::tuple::UnreadableChange;
 use untorn_core::record::SourceTransactionId;
@@ -30,8 +31,8 @@ impl TransactionAssembler {
         relation: u32,
         change: Change,
         cause: UnreadableChange,
-    ) -> Result<(), String> {
-        self.layout(relation)?
-            .map_or(Ok(()), |layout| self.leave_out(change.sub_xid, &layout, cause))
+    ) -> Result<(), ProtocolError> {
+        let Some(layout) = self.layout(relation)? else { return Ok(()) };
+        self.leave_out(change.sub_xid, &layout, cause)
     }
 }

@@ -1,9 +1,10 @@
 use super::*;
+use crate::limits::CHUNK_BYTES;
 use crate::postgres::decoding::tuple::ReplicaIdentity;
 use pg_walstream::protocol::{ColumnData, TupleData};
 use proptest::prelude::*;
 use untorn_api::source::OpenBranch;
-use untorn_core::record::{Column, StagedChunk, TableId, TableSchema, Write};
+use untorn_core::record::{Column, Key, StagedChunk, TableId, TableSchema, Write, WriteOp};
 
 const ACCOUNTS: u32 = 1;
 const EVENTS: u32 = 2;
@@ -56,7 +57,7 @@ impl Harness {
     }
 
     fn fails(&mut self, message: Message) -> String {
-        self.assembler.message(Change::default(), HybridTime::MIN, message).unwrap_err()
+        self.assembler.message(Change::default(), HybridTime::MIN, message).unwrap_err().to_string()
     }
 
     /// Drains the emitted events as text, one line per record: `position transaction what`.

@@ -1,11 +1,13 @@
 //! A publication's tables at the position of its stream. It is pure.
 //!
-//! Notes carry the entries of the tables that their statements change. So the transaction leader learns of
-//! each migration at its place among the rows, without a query. A reading of the catalog that shows
-//! something else is held back until the stream has passed it, and then adds only what no note has said.
+//! Notes carry the entries of the tables that their statements change. So the transaction leader
+//! learns of each migration at its place among the rows, without a query. A reading of the catalog
+//! that shows something else is held back until the stream has passed it, and then adds only what
+//! no note has said.
 //!
-//! After a transaction without usable notes, the tables are unknown until a reading has seen it. That
-//! reading may be ahead of the stream, and the notes of the transactions that it has seen are skipped.
+//! After a transaction without usable notes, the tables are unknown until a reading has seen it.
+//! That reading may be ahead of the stream, and the notes of the transactions that it has seen are
+//! skipped.
 
 mod records;
 #[cfg(test)]
@@ -24,8 +26,8 @@ use std::sync::Arc;
 use untorn_core::coordinator::{RewriteNote, Scope};
 use untorn_core::record::{HybridTime, XidSnapshot};
 
-/// How many transactions in a row are taken from their notes. Each may cost a report and a migration,
-/// so the rest of a longer backlog is read from the catalog at once.
+/// How many transactions in a row are taken from their notes. Each may cost a report and a
+/// migration, so the rest of a longer backlog is read from the catalog at once.
 const NOTED_MAX: usize = 1000;
 /// How many names of dropped tables are remembered. The server is asked about the others.
 const DROPPED_MAX: usize = 10_000;
@@ -70,8 +72,8 @@ struct Noted {
 struct Place {
     server: String,
     has_notes: bool,
-    /// The transactions that the last reading has seen. A crash may reuse the XIDs of those that end after
-    /// `seen_until`.
+    /// The transactions that the last reading has seen. A crash may reuse the XIDs of those that
+    /// end after `seen_until`.
     seen: XidSnapshot,
     seen_until: u64,
     /// The end of the last transaction whose notes were used.
@@ -107,6 +109,8 @@ pub struct Due {
     pub reading: Option<Reading>,
 }
 
+/// Combines the readings of a publication with the notes in its stream, and decides which tables
+/// are reported to the transaction leader, and when.
 #[derive(Default)]
 pub struct Timeline {
     /// Whether the stream passes on its notes.
@@ -115,7 +119,8 @@ pub struct Timeline {
     known: Option<Known>,
     /// The transactions without usable notes that no reading has seen.
     unread: BTreeSet<u32>,
-    /// The readings that are held back. The oldest stays, or a stream that always lags would never pass one.
+    /// The readings that are held back. The oldest stays, or a stream that always lags would never
+    /// pass one.
     oldest: Option<Reading>,
     newest: Option<Reading>,
     unreported: Option<Unreported>,
@@ -124,7 +129,8 @@ pub struct Timeline {
     /// The replica's names for the tables that notes have dropped.
     dropped: BTreeSet<String>,
     saved: Saved,
-    /// The last reading, perhaps an earlier process's, if its entries say everything about the tables.
+    /// The last reading, perhaps an earlier process's, if its entries say everything about the
+    /// tables.
     pub read: Option<ReadTables>,
     /// How often the tables have changed, or have ceased to be current.
     changes: u64,
@@ -135,7 +141,8 @@ impl Place {
         end <= self.position || end <= self.seen_until && self.seen.contains(xid)
     }
 
-    /// A note is written before its transaction commits, so another one may have changed its objects since.
+    /// Whether a note still describes its objects. It is written before its transaction commits, so
+    /// another one may have changed its objects since.
     fn accepts(&self, note: &Note) -> bool {
         let is_missed =
             |other: &Noted| other.end > note.began || !note.snapshot.contains(other.xid);
@@ -158,7 +165,8 @@ impl Known {
         Arc::new(reading.tables.replacing(units.iter().copied(), kept))
     }
 
-    /// Returns the tables after a transaction, unless only the server can say what it means for their rows.
+    /// Returns the tables after a transaction, unless only the server can say what it means for
+    /// their rows.
     fn after(&self, notes: &[Note]) -> Option<Tables> {
         let mut tables = self.tables.replacing([], []);
         for note in notes {
@@ -169,7 +177,8 @@ impl Known {
             }
             tables = tables.replacing(note.units.iter().copied(), note.tables.iter().cloned());
         }
-        // Transactions that began after the note may still have written the old text of such values.
+        // Transactions that began after the note may still have written the old text of such
+        // values.
         let has_other_values = tables.newer_than(&self.tables).any(|table| {
             self.tables.get(table.entry.oid).is_some_and(|known| {
                 Scope::parse(&known.relation.scope)
@@ -178,6 +187,30 @@ impl Known {
         });
         (!has_other_values).then_some(tables)
     }
+}
+
+/// Whether a table's new file has the same values as the file in `before`. `entries` are the
+/// table's entries in the notes of one transaction, and `rewrites` that transaction's rewrites.
+fn keeps_values(before: &Entry, entries: &[&Entry], rewrites: &BTreeSet<RewriteNote>) -> bool {
+    let Some(last) = entries.last() else { return false };
+    if !entries.iter().all(|entry| before.has_notes_until(entry)) {
+        return false;
+    }
+
+    let own: Vec<_> = rewrites.iter().filter(|note| note.relation == last.oid).collect();
+    if own.is_empty() {
+        // The table must have had the new file since the transaction's first note.
+        return entries.iter().all(|entry| entry.has_file_of(last));
+    }
+
+    let mut previous = before;
+    for entry in entries {
+        if !previous.casts_exactly_to(entry) {
+            return false;
+        }
+        previous = entry;
+    }
+    own.iter().all(|note| note.is_cast)
 }
 
 impl Timeline {
@@ -243,8 +276,8 @@ impl Timeline {
         self.has_unreported() || self.has_unsaved()
     }
 
-    /// Whether these notes change a table whose last change is unreported. The leader can often follow two
-    /// changes without a copy, but not their sum.
+    /// Whether these notes change a table whose last change is unreported. The leader can often
+    /// follow two changes without a copy, but not their sum.
     pub fn changes_unreported(&self, notes: &[Note]) -> bool {
         let mut units = notes.iter().flat_map(|note| &note.units);
         self.unreported.as_ref().is_some_and(|known| units.any(|oid| known.changed.contains(oid)))
@@ -266,11 +299,12 @@ impl Timeline {
         self.dropped.contains(name)
     }
 
-    /// Gives tables their new files ahead of a transaction, if those have the same values as the old ones. A new
-    /// file together with altered columns would otherwise cause a copy.
+    /// Gives tables their new files ahead of a transaction, if those have the same values as the
+    /// old ones. A new file together with altered columns would otherwise cause a copy.
     ///
-    /// That is so after an earlier `VACUUM FULL` or `TRUNCATE`, which write no note, and if the transaction
-    /// rewrites a table only to widen integers. Returns the OIDs of the tables of the second kind.
+    /// That is so after an earlier `VACUUM FULL` or `TRUNCATE`, which write no note, and if the
+    /// transaction rewrites a table only to widen integers. Returns the OIDs of the tables of the
+    /// second kind.
     pub fn add_new_files(
         &mut self,
         end: u64,
@@ -278,35 +312,26 @@ impl Timeline {
         rewrites: &BTreeSet<RewriteNote>,
         rules: &TableRules,
     ) -> Vec<u32> {
-        let Some(known) =
-            self.current().filter(|known| notes.iter().all(|note| known.place.accepts(note)))
-        else {
+        let Some(known) = self.current() else { return Vec::new() };
+        if !notes.iter().all(|note| known.place.accepts(note)) {
             return Vec::new();
-        };
+        }
+
         let mut noted: BTreeMap<u32, Vec<&Entry>> = BTreeMap::new();
         for table in notes.iter().flat_map(|note| &note.tables) {
             noted.entry(table.entry.oid).or_default().push(&table.entry);
         }
-        let moved = noted.values().filter_map(|entries| {
-            let last = entries.last()?;
-            let before = &known.tables.get(last.oid)?.entry;
-            if before.has_file_of(last) {
-                return None;
+
+        let mut moved = Vec::new();
+        for (oid, entries) in &noted {
+            let Some(last) = entries.last() else { continue };
+            let Some(table) = known.tables.get(*oid) else { continue };
+            let before = &table.entry;
+            if !before.has_file_of(last) && keeps_values(before, entries, rewrites) {
+                moved.push(Described::of_noted(before.with_file_of(last), rules));
             }
-            let own: Vec<_> = rewrites.iter().filter(|note| note.relation == last.oid).collect();
-            let keeps_values = if own.is_empty() {
-                entries.iter().all(|entry| entry.has_file_of(last))
-            } else {
-                let mut changes = [before].into_iter().chain(entries.iter().copied()).zip(entries);
-                own.iter().all(|note| note.is_cast)
-                    && changes.all(|(old, new)| old.casts_exactly_to(new))
-            };
-            if !keeps_values || !entries.iter().all(|entry| before.has_notes_until(entry)) {
-                return None;
-            }
-            Some(Described::of_noted(before.with_file_of(last), rules))
-        });
-        let moved: Vec<Arc<Described>> = moved.collect();
+        }
+
         if !moved.is_empty() {
             let place = known.place.clone();
             let tables = Arc::new(known.tables.replacing([], moved.iter().cloned()));
@@ -317,22 +342,35 @@ impl Timeline {
         oids.filter(|oid| rewrites.iter().any(|note| note.relation == *oid)).collect()
     }
 
-    /// Adds a committed transaction that may have changed the schema. `notes` is `None` unless every
-    /// statement has a usable one. Transactions must be added in order, and may be repeated.
+    /// Adds a committed transaction that may have changed the schema. `notes` is `None` unless
+    /// every statement has a usable one. Transactions must be added in order, and may be repeated.
     pub fn add_transaction(&mut self, xid: u32, end: u64, notes: Option<&[Note]>) -> Coverage {
         let was_current = self.is_current();
         if self.known.as_ref().is_some_and(|known| known.place.includes(xid, end)) {
             return if was_current { Coverage::Included } else { Coverage::Unknown };
         }
-        let known =
-            self.known.as_mut().filter(|known| was_current && known.place.noted.len() < NOTED_MAX);
-        let added =
-            known.zip(notes).and_then(|(known, notes)| Some((known.after(notes)?, known, notes)));
-        let Some((tables, known, notes)) = added else {
-            self.unread.insert(xid);
-            self.changes += u64::from(was_current);
-            return Coverage::Unknown;
+
+        let coverage = match notes {
+            Some(notes) if was_current => self.apply_notes(xid, end, notes),
+            _ => Coverage::Unknown,
         };
+        if coverage == Coverage::Unknown {
+            self.unread.insert(xid);
+            if was_current {
+                self.changes += 1;
+            }
+        }
+        coverage
+    }
+
+    /// Updates the current tables with a transaction's notes, unless those cannot be used.
+    fn apply_notes(&mut self, xid: u32, end: u64, notes: &[Note]) -> Coverage {
+        let Some(known) = &mut self.known else { return Coverage::Unknown };
+        if known.place.noted.len() >= NOTED_MAX {
+            return Coverage::Unknown;
+        }
+        let Some(tables) = known.after(notes) else { return Coverage::Unknown };
+
         let units: BTreeSet<u32> =
             notes.iter().flat_map(|note| note.units.iter().copied()).collect();
         let changed = units.iter().copied().filter(|oid| !tables.agrees_on(&known.tables, *oid));
@@ -348,6 +386,7 @@ impl Timeline {
         Coverage::Included
     }
 
+    /// Records which tables a transaction has changed, created and dropped, for the next report.
     fn record_changes(
         &mut self,
         before: &Tables,
@@ -391,8 +430,8 @@ impl Timeline {
         self.newest = Some(reading);
     }
 
-    /// Continues from the newest reading that need not be held back. The stream has added all transactions up
-    /// to `reached`. With `is_required`, no reading is held back.
+    /// Continues from the newest reading that need not be held back. The stream has added all
+    /// transactions up to `reached`. With `is_required`, no reading is held back.
     pub fn take_reading(&mut self, reached: u64, is_required: bool) -> Option<Due> {
         let newest = self.newest.clone()?;
         let may_be_explained = |known: &Known| {
@@ -401,21 +440,24 @@ impl Timeline {
                 && !known.merged_with(&newest).has_same_entries(&known.tables)
         };
         let flushed = newest.flushed;
-        let reading =
-            if is_required || flushed <= reached || !self.current().is_some_and(may_be_explained) {
-                self.oldest = None;
-                self.newest.take()?
-            } else {
-                let passed = self.oldest.take_if(|oldest| oldest.flushed <= reached);
-                self.oldest.get_or_insert(newest);
-                passed?
-            };
+        // Notes that the stream has yet to send may explain why the reading differs.
+        let is_held_back =
+            !is_required && flushed > reached && self.current().is_some_and(may_be_explained);
+        let reading = if is_held_back {
+            let passed = self.oldest.take_if(|oldest| oldest.flushed <= reached);
+            self.oldest.get_or_insert(newest);
+            passed?
+        } else {
+            self.oldest = None;
+            self.newest.take()?
+        };
         self.continue_from(&reading);
         // A copy that the stream has requested meanwhile begins after this position.
         let due = self.due()?;
         Some(Due { until: due.until.max(flushed), reading: Some(reading), ..due })
     }
 
+    /// Replaces the tables with a reading's, except for noted changes that it has not seen.
     fn continue_from(&mut self, reading: &Reading) {
         let was_current = self.is_current();
         let known = self.known.take().filter(|known| known.place.server == reading.server);
@@ -447,12 +489,14 @@ impl Timeline {
             place.notes_from = place.notes_from.max(reading.wal_end);
         }
         self.known = Some(Known { tables, place });
-        self.changes += u64::from(was_current != self.is_current());
+        if was_current != self.is_current() {
+            self.changes += 1;
+        }
     }
 
     /// Returns the tables, if notes have changed them since they were last reported.
     pub fn take_noted(&mut self) -> Option<Due> {
-        self.has_unreported().then(|| self.due()).flatten()
+        if self.has_unreported() { self.due() } else { None }
     }
 
     fn due(&mut self) -> Option<Due> {

@@ -1,7 +1,8 @@
-//! The form in which a timeline outlives its process: one record for each table, and one for its place.
+//! The form in which a timeline outlives its process: one record for each table, and one for its
+//! place.
 //!
-//! They are saved after the transaction leader has acted on the tables, so a crash may leave older ones.
-//! Whoever restores them must therefore compare the tables with the transaction log.
+//! They are saved after the transaction leader has acted on the tables, so a crash may leave older
+//! ones. Whoever restores them must therefore compare the tables with the transaction log.
 
 use super::{Known, Place, Timeline};
 use crate::postgres::tables::described::{Described, Tables};
@@ -64,8 +65,8 @@ fn to_record(value: &impl Serialize) -> Option<Bytes> {
 }
 
 impl Timeline {
-    /// Makes it use notes from now on, and begins with the tables of these records. Returns those, unless the
-    /// records are unusable.
+    /// Makes it use notes from now on, and begins with the tables of these records. Returns those,
+    /// unless the records are unusable.
     pub fn restore(
         &mut self,
         records: &BTreeMap<u64, Bytes>,
@@ -100,8 +101,9 @@ impl Timeline {
         self.current()?.tables.has_same_entries(&read.tables).then(|| read.version.clone())
     }
 
-    /// Returns how the records must change, and what to pass to [`Self::on_saved`] afterward. Tables that are
-    /// not current lose only their header, because most of them will be needed again.
+    /// Returns how the records must change, and what to pass to [`Self::on_saved`] afterward.
+    /// Tables that are not current lose only their header, because most of them will be needed
+    /// again.
     pub fn unsaved(&self) -> (RecordChanges, Saved) {
         let Some(Known { tables, place }) = self.current() else {
             return (
@@ -129,15 +131,13 @@ impl Timeline {
             version: version.clone(),
         };
         changes.push((HEADER, to_record(&header)));
-        (
-            changes,
-            Saved {
-                changes: self.changes,
-                tables: Arc::clone(tables),
-                others: BTreeSet::new(),
-                version,
-            },
-        )
+        let saved = Saved {
+            changes: self.changes,
+            tables: Arc::clone(tables),
+            others: BTreeSet::new(),
+            version,
+        };
+        (changes, saved)
     }
 
     pub fn on_saved(&mut self, saved: Saved) {

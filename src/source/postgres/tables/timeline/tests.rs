@@ -7,10 +7,14 @@ const OTHER: u32 = 20_001;
 /// Returns the entry of a table whose columns were last altered by this transaction.
 fn entry(oid: u32, altered: u32) -> Value {
     json!({
-        "oid": oid, "namespace": "public", "name": format!("t{oid}"), "estimate": -1, "publication": "1",
-        "since": "t.t.t.t", "altered": altered.to_string(), "file": format!("{oid}:{oid}"), "columns": [],
-        "traces": vec![Value::Null; 11], "exact_types": {}, "creation": {"xid": altered, "is_own": true, "rules": []},
-        "keys": {"quoted": "t", "is_partitioned": false, "replident": b'd', "indexes": [], "partitions": []},
+        "oid": oid, "namespace": "public", "name": format!("t{oid}"), "estimate": -1,
+        "publication": "1",
+        "since": "t.t.t.t", "altered": altered.to_string(), "file": format!("{oid}:{oid}"),
+        "columns": [],
+        "traces": vec![Value::Null; 11], "exact_types": {},
+        "creation": {"xid": altered, "is_own": true, "rules": []},
+        "keys": {"quoted": "t", "is_partitioned": false, "replident": b'd',
+            "indexes": [], "partitions": []},
     })
 }
 
@@ -18,8 +22,10 @@ fn entry(oid: u32, altered: u32) -> Value {
 fn note_of(began: u32, units: &[u32], existing: &[u32], entries: Vec<Value>) -> Note {
     let format = untorn_pg_client::triggers::entries_format();
     let json = json!({
-        "began": format!("0/{:X}", 10 * began - 5), "snapshot": format!("{began}:{began}:"), "units": units,
-        "published": {"format": format, "publication": "p", "entries": entries, "existing": existing},
+        "began": format!("0/{:X}", 10 * began - 5), "snapshot": format!("{began}:{began}:"),
+        "units": units,
+        "published": {"format": format, "publication": "p",
+            "entries": entries, "existing": existing},
     });
     Note::parse(json.to_string().as_bytes(), "p", &TableRules::default()).unwrap()
 }

@@ -1,0 +1,231 @@
+//! Opens a server's stream: checks that the slot continues where the transaction log ends, starts
+//! the connection that reads the slot, and builds the stream that decodes its frames.
+
+use super::decoding::assemble::TransactionAssembler;
+use super::decoding::charset::Charset;
+use super::decoding::commit_watch::CommitWatch;
+use super::server::failover::ServerIdentity;
+use super::server::inspect;
+use super::server::inspect::ServerInfo;
+use super::server::slot::SlotReadOptions;
+use super::server::stream_session::StreamSessions;
+use super::server::tracker::Continuation;
+use super::server::wire::ReplicationSession;
+use super::source::{PostgresSource, SourceOptions};
+use super::stream::connection::{Connection, Positions};
+use super::stream::decoded::{DecodeState, PostgresStream};
+use super::stream::schema_changes::read_signer;
+use super::tables::publication_watch::are_notes_reliable;
+use crate::limits::FRAME_GROUPS;
+use crate::postgres::server::session::SourceSessions;
+use futures::future::{join, try_join};
+use rand::{RngCore, SeedableRng};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::sync::mpsc;
+use untorn_api::source::{Catalog, ConnectionTask, Resume, Source, SourceError, Stream};
+use untorn_core::record::OpId;
+use untorn_pg_client::Sql;
+
+/// The two sessions with which a stream begins, and what they have found out about the server.
+struct Sessions {
+    sql: Sql,
+    server: ServerInfo,
+    session: ReplicationSession,
+    identity: ServerIdentity,
+}
+
+impl PostgresSource {
+    /// Implements [`Source::open`].
+    pub(super) async fn open_stream(
+        &self,
+        resume: Resume,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
+        let SourceOptions { publication, slot, gids, .. } = &self.options;
+        let label = self.target.label();
+        self.set_expected_identity(&resume.identity);
+        let to_error = |failure| self.source_error(&failure);
+
+        let Sessions { mut sql, server, mut session, identity } = self.connect_for_stream().await?;
+        let Continuation { encoded_identity, start } =
+            self.check_continuation(&mut sql, &mut session, &server, &identity, &resume).await?;
+        let resumes_at = start.unwrap_or(resume.after);
+        // Checked after the server's identity, because a changed server explains a missing slot or
+        // a lost position.
+        server.check_resumable(&label, slot, resumes_at.term)?;
+
+        let has_notes = async { Ok(catalog.follows_schema() && are_notes_reliable(&sql).await?) };
+        let ((), has_notes) =
+            try_join(self.reports.new_tables.restart(&sql, publication), has_notes)
+                .await
+                .map_err(to_error)?;
+        // With the signer, the stream can verify notes without a query, even if the server is lost
+        // after it has sent them.
+        let mut signer = None;
+        if catalog.follows_schema() {
+            signer = Some(read_signer(&mut sql, &self.target).await.map_err(to_error)?);
+        }
+        let catalog = self.renaming_catalog(catalog);
+        let citus = self.open_citus(&mut sql, catalog.as_ref()).await?;
+        // The server cannot resume within a term. It resends that transaction, and the duplicate
+        // records are dropped here.
+        let is_within_term = resumes_at.index != u64::MAX;
+        let after = if is_within_term { 0 } else { resumes_at.term };
+        let complete_upto =
+            if is_within_term { resumes_at.term.saturating_sub(1) } else { resumes_at.term };
+        let confirmed = server.slot.as_ref().map_or(0, |slot| slot.confirmed);
+        let resumed_at = complete_upto.max(confirmed);
+
+        let (read_options, charset) = self.choose_format(&mut sql, &mut session).await?;
+        let in_binary = read_options.in_binary;
+        if confirmed < resumed_at
+            && let Some(logged) = resume.last_commit
+        {
+            self.check_history(&mut session, &read_options, logged, confirmed..resumed_at).await?;
+        }
+        session.watch_after(resumed_at).await.map_err(to_error)?;
+
+        let may_read_blocks = server.supports_blocks() && !in_binary && charset.is_none();
+        let positions = Arc::new(match self.replica_standby {
+            Some(_) => Positions::withholding(),
+            None => Positions::default(),
+        });
+        positions.set_reached(resumed_at);
+        let (sender, groups) = mpsc::channel(FRAME_GROUPS);
+        let connection = Connection {
+            target: self.target.clone(),
+            identity: identity.clone(),
+            session,
+            read_options,
+            positions: positions.clone(),
+            groups: sender,
+            received: after,
+            resumed_at,
+            feedback_interval: server.feedback_interval,
+            attempts: may_read_blocks.then(|| self.block_attempts.clone()),
+        };
+        let task = self.start_connection(connection, &server).await?;
+
+        self.server_tracker.on_opened(&identity, ServerIdentity::parse(&encoded_identity).xmin);
+        let sessions = StreamSessions::new(self.target.clone(), identity.clone(), self.sql.clone());
+        self.reports.timeline().on_opened(&identity.to_string(), has_notes);
+        self.follow(identity);
+        *self.positions() = positions.clone();
+
+        let connection_id = rand::rngs::SmallRng::from_os_rng().next_u64();
+        let stream = PostgresStream {
+            target: self.target.clone(),
+            groups,
+            positions,
+            catalog,
+            citus,
+            rules: Arc::clone(&self.options.tables),
+            publication: publication.clone(),
+            gids: gids.clone(),
+            gid_watch: self.options.gid_watch.clone(),
+            reports: Arc::clone(&self.reports),
+            sql: Some(sql),
+            sessions,
+            assembler: TransactionAssembler::new(
+                self.target.name(),
+                gids.clone(),
+                connection_id,
+                &resume,
+            ),
+            state: DecodeState::new(
+                in_binary.then(|| self.has_long_value.clone()),
+                charset,
+                resumed_at,
+                signer,
+            ),
+            commits: CommitWatch::new(resumed_at, resume.last_commit),
+            identity: encoded_identity,
+            start,
+            backlog_end: OpId::end_of_term(server.flushed),
+            has_notes,
+            may_send_generated: server.version >= 180_000,
+        };
+        Ok((Box::new(stream), task))
+    }
+
+    /// Opens an SQL session and a replication session, and checks that the server can be a source.
+    async fn connect_for_stream(&self) -> Result<Sessions, SourceError> {
+        let SourceOptions { publication, slot, slot_lock_timeout, .. } = &self.options;
+        let label = self.target.label();
+        let to_error = |failure| self.source_error(&failure);
+
+        // Each session takes many round trips, so they are opened concurrently.
+        let inspected = async {
+            let mut sql = self.target.session().await?;
+            let server = inspect::inspect(&mut sql, publication, slot).await.map_err(to_error)?;
+            server.check_usable(&label, publication)?;
+            Ok::<_, SourceError>((sql, server))
+        };
+        let identified = async {
+            let mut session = self.target.replication(*slot_lock_timeout).await?;
+            let identity = ServerIdentity::identify(&mut session).await.map_err(to_error)?;
+            Ok::<_, SourceError>((session, identity))
+        };
+        let (inspected, identified) = join(Box::pin(inspected), Box::pin(identified)).await;
+        let (sql, server) = inspected?;
+        let (session, identity) = identified?;
+        Ok(Sessions { sql, server, session, identity })
+    }
+
+    /// Chooses the format in which the server sends values. It is text in UTF-8, unless an earlier
+    /// connection has failed on a value that is too long for text, or has no UTF-8 equivalent.
+    async fn choose_format(
+        &self,
+        sql: &mut Sql,
+        session: &mut ReplicationSession,
+    ) -> Result<(SlotReadOptions, Option<Charset>), SourceError> {
+        let in_binary = self.has_long_value.load(Ordering::Relaxed);
+        let charset = if in_binary { None } else { Charset::load(&self.target, sql).await? };
+        if charset.is_some() {
+            // This encoding makes the server send text unconverted.
+            session
+                .command("SET client_encoding TO 'SQL_ASCII'")
+                .await
+                .map_err(|failure| self.source_error(&failure))?;
+        }
+
+        let options = SlotReadOptions {
+            slot: self.options.slot.clone(),
+            publication: self.options.publication.clone(),
+            in_binary,
+            has_long_value: self.has_long_value.clone(),
+        };
+        Ok((options, charset))
+    }
+
+    /// Starts reading the slot, in blocks if it is far behind. Returns the task that continues.
+    async fn start_connection(
+        &self,
+        mut connection: Connection,
+        server: &ServerInfo,
+    ) -> Result<ConnectionTask, SourceError> {
+        let may_begin = connection.attempts.as_ref().is_some_and(|attempts| attempts.may_begin());
+        let mut slot_copy = None;
+        if may_begin && server.is_far_ahead_of(connection.received) {
+            slot_copy = connection.copy_slot().await?;
+        }
+
+        let positions = Arc::clone(&connection.positions);
+        let task: ConnectionTask = match slot_copy {
+            Some(copy) => Box::pin(connection.catch_up_and_run(copy)),
+            None => {
+                connection.start().await?;
+                Box::pin(connection.run())
+            }
+        };
+
+        let Some(standby) = self.replica_standby.clone() else { return Ok(task) };
+        Ok(Box::pin(async move {
+            tokio::select! {
+                () = task => {}
+                never = standby.release(&positions) => match never {},
+            }
+        }))
+    }
+}

@@ -1,0 +1,127 @@
+//! Answers questions about a PostgreSQL server that its stream cannot: how far it has written,
+//! which transactions are open or prepared, and why its changes are delayed.
+
+use super::source::PostgresSource;
+use super::wal::EMIT_MESSAGE;
+use async_trait::async_trait;
+use std::time::{Duration, Instant};
+use untorn_api::source::tables::SourceTables;
+use untorn_api::source::wal::Wal;
+use untorn_api::source::{CopyReader, Prepared, Probe, SourceError};
+use untorn_core::flow::Retention;
+use untorn_core::pg_text::lsn::parse_lsn;
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{HybridTime, Key, OpId, SourceTransactionId};
+
+#[async_trait]
+impl Probe for PostgresSource {
+    fn wal(&self) -> Option<&dyn Wal> {
+        Some(self)
+    }
+
+    async fn ping(&self) -> Result<(), SourceError> {
+        if !self.applier_response.is_recent() {
+            return self.flushed().await.map(drop);
+        }
+        if !self.last_response.is_recent() {
+            *self.sql.lock().await = None;
+        }
+        Ok(())
+    }
+
+    fn tables(&self) -> Option<&dyn SourceTables> {
+        Some(self)
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.publication_watch.hazards.lock().warnings(&self.target);
+        warnings.extend(self.guards.warnings());
+        warnings.extend(self.options.gid_watch.warning());
+        warnings.extend(self.replica_standby.as_ref().and_then(|standby| standby.warning()));
+        warnings
+    }
+
+    fn lag(&self) -> Duration {
+        let reached = self.positions().reached();
+        self.flushes.lock().lag(reached, Instant::now())
+    }
+
+    fn stall_reason(&self) -> Option<Problem> {
+        if let Some(problem) = self.positions().visibility.problem(&self.target) {
+            return Some(problem);
+        }
+        if self.lag().is_zero() {
+            return None;
+        }
+        let warning = self.positions().standby_warning()?;
+        let problem = self.target.label().problem(
+            Kind::SourceWaitsForStandby,
+            format!("the server is holding back changes: {warning}"),
+        );
+        Some(problem.with_remedy(
+            "start that standby, or remove its slot from synchronized_standby_slots and reload",
+        ))
+    }
+
+    async fn flushed(&self) -> Result<Option<OpId>, SourceError> {
+        let query = self.query_followed(async |sql| {
+            sql.text("SELECT pg_catalog.pg_current_wal_flush_lsn()").await
+        });
+        let text = query.await?;
+        let position = text.as_deref().and_then(parse_lsn).unwrap_or_default();
+        self.note_flushed(position);
+        Ok(Some(OpId::end_of_term(position)))
+    }
+
+    async fn prepared(&self) -> Result<Vec<Prepared>, SourceError> {
+        let query = "SELECT gid, (EXTRACT(EPOCH FROM prepared) * 1000000)::int8 AS prepared_micros
+            FROM pg_catalog.pg_prepared_xacts
+            WHERE database = pg_catalog.current_database() ORDER BY prepared";
+        let rows = self.query_followed(async |sql| sql.query_cached(query, &[]).await).await?;
+        let to_prepared = |row: &tokio_postgres::Row| {
+            let gid: String = row.get("gid");
+            let micros: i64 = row.get("prepared_micros");
+            let transaction =
+                SourceTransactionId::first(self.options.gids.transaction(&gid).as_bytes());
+            let since = HybridTime::from_micros(u64::try_from(micros).unwrap_or_default());
+            Prepared { gid, transaction, since }
+        };
+        Ok(rows.iter().map(to_prepared).collect())
+    }
+
+    /// A PostgreSQL stream carries the end of each of its branches, so there is never anything to
+    /// query.
+    async fn not_running(
+        &self,
+        _transactions: Vec<SourceTransactionId>,
+    ) -> Result<(Vec<SourceTransactionId>, OpId), SourceError> {
+        Ok((Vec::new(), OpId::ZERO))
+    }
+
+    async fn retention(&self) -> Result<Option<Retention>, SourceError> {
+        // While tables are being copied, nothing else samples the flush position.
+        self.flushed().await.ok();
+        self.slot_retention().await
+    }
+
+    async fn published_tables(&self) -> Result<Option<Vec<String>>, SourceError> {
+        self.published_names().await.map(Some)
+    }
+
+    async fn rows(
+        &self,
+        table: &str,
+        keys: Option<&[Key]>,
+    ) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
+        self.table_rows(table, keys).await
+    }
+
+    async fn open_transactions(&self) -> Result<(u64, u64), SourceError> {
+        self.open_xid_range().await
+    }
+
+    async fn nudge(&self) -> Result<(), SourceError> {
+        self.query(async |sql| sql.text(EMIT_MESSAGE).await).await?;
+        Ok(())
+    }
+}
