@@ -19,7 +19,7 @@
 //!
 //! # The path of a write
 //!
-//! 1. **Staged** ([`untorn_store::engine`]). Provisional records, chunks and the rows of initial
+//! 1. **Staged** ([`untorn_store::staging`]). Provisional records, chunks and the rows of initial
 //!    copies are stored in the data directory, with the same rules, formats and syncs as in an
 //!    embedded tablet. A write that was acknowledged to the source is therefore durable here, and
 //!    an unavailable server costs disk space, not memory. With a
@@ -123,7 +123,7 @@ pub use checks::check::check;
 pub use limits::{APPLY_SESSIONS, APPLY_SESSIONS_MAX, DIRECT_COPY_FROM_BYTES};
 pub use promotion::{side, steps, way_back};
 pub use state::{PostgresReplica, ReplicaOptions};
-pub use tables::find::MissingPolicy;
+pub use tables::policy::MissingPolicy;
 pub use tables::types::{Types, types};
 pub use untorn_schema::Selection;
 
@@ -138,23 +138,21 @@ use std::pin::pin;
 use std::sync::Arc;
 use untorn_api::direct_copy::DirectCopies;
 use untorn_api::promotion::Promotable;
-use untorn_api::tablet::Sources;
 use untorn_api::tablet::positions::PositionTable;
 use untorn_api::tablet::schema::ReplicaSchema;
 use untorn_api::tablet::{
     Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, JointCommitLog,
-    LogBinding, ProvisionalBatch, ReadPage, ReadRequest, SkipEffects, Stored, StreamWatermark,
-    TabletError, TabletLeader, TabletSnapshot, TabletStats,
+    LogBinding, ProvisionalBatch, ReadPage, ReadRequest, SkipEffects, Sources, Stored,
+    StreamWatermark, TabletError, TabletLeader, TabletSnapshot, TabletStats,
 };
 use untorn_core::problem::Kind;
 use untorn_core::record::{
     Epoch, Key, LogPosition, ReplicaTabletId, Row, SourceTabletId, TableSchema, TransactionId,
 };
 use untorn_pg_client::Target;
-use untorn_store::store::Store;
 
 #[async_trait]
-impl<S: Store> TabletLeader for PostgresReplica<S> {
+impl TabletLeader for PostgresReplica {
     async fn announce(
         &self,
         log_id: &str,

@@ -20,7 +20,6 @@ use untorn_core::problem::{Kind, command};
 use untorn_core::record::{Cell, HybridTime, Key, LogPosition, Row, SourceTabletId, TableSchema};
 use untorn_pg_client::{Sql, citus_version, copy_text, key_condition, quote, settings};
 use untorn_store::limits::READ_WAIT_MS;
-use untorn_store::store::Store;
 
 /// The number of rows per page, which may be slightly exceeded.
 const PAGE_ROWS: usize = 500;
@@ -42,7 +41,7 @@ struct ServerSnapshot {
     is_finished: bool,
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Takes a snapshot of a table once the server has reached a log position.
     pub(super) async fn snapshot_table(
         &self,

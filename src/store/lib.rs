@@ -3,7 +3,7 @@
 //! **Owns** the tablet [`engine`], which implements [`untorn_api::tablet::TabletLeader`] over any
 //! key-value [`store`] ([`embedded`] or [`memory`]), the storage format ([`keys`], [`mod@format`]),
 //! the tablet [`server`] with its client ([`grpc`]), and the [`cdc_service`] for downstream
-//! replicas. A PostgreSQL replica stages its provisional records in this engine, too.
+//! replicas. A PostgreSQL replica uses the engine too, through the [`staging`] interface.
 //!
 //! **Uses** `untorn-core` and `untorn-api`. It knows nothing about the sources or the contents of
 //! the transaction log.
@@ -21,4 +21,5 @@ pub mod keys;
 pub mod limits;
 pub mod memory;
 pub mod server;
+pub mod staging;
 pub mod store;

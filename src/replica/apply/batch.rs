@@ -11,9 +11,8 @@ use crate::state::{CLEANUP_BATCH_DECISIONS, PostgresReplica, ServerState, discar
 use std::pin::pin;
 use untorn_api::tablet::{ApplyBatch, TabletError};
 use untorn_core::coordinator::{Decided, Work};
-use untorn_store::store::Store;
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Applies a batch, or adapts a schema that follows to the rows that it has rejected.
     pub(crate) async fn apply_or_adapt(
         &self,

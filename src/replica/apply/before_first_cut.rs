@@ -3,12 +3,11 @@
 
 use crate::sessions::take_over::ProgressRow;
 use crate::state::{PostgresReplica, ServerState};
-use untorn_api::tablet::{ApplyBatch, TabletError, TabletLeader};
+use untorn_api::tablet::{ApplyBatch, TabletError};
 use untorn_core::coordinator::{Decided, ReadPoint, Work};
 use untorn_core::record::LogPosition;
-use untorn_store::store::Store;
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Applies decisions in the staging store, and makes the first cut once there is a safe point.
     pub(super) async fn apply_before_first_cut(
         &self,

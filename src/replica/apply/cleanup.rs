@@ -3,20 +3,18 @@
 //! which may be many, are deleted in small batches with pauses in between; the storage engine
 //! reclaims their space.
 
-use crate::state::PostgresReplica;
-use crate::state::ServerState;
+use crate::state::{PostgresReplica, ServerState};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
-use untorn_api::tablet::{Applied, TabletError, TabletLeader};
+use untorn_api::tablet::{Applied, TabletError};
 use untorn_core::record::{LogPosition, TableId};
-use untorn_store::store::Store;
 
 /// How long to wait for the server's next work before recording copies as durable without it.
 const IDLE_SYNC_AFTER: Duration = Duration::from_secs(2);
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Makes everything that the server has applied durable, and deletes the oldest of its staged
     /// records.
     pub(crate) async fn sync_and_clean_up(&self) -> Result<Applied, TabletError> {

@@ -10,9 +10,8 @@ use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::Decided;
 use untorn_core::problem::Kind;
 use untorn_pg_client::Failure;
-use untorn_store::store::Store;
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Converts the failure of a group to a tablet error, and rolls back any open server
     /// transaction.
     pub(super) async fn handle_failure(

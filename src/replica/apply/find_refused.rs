@@ -19,8 +19,7 @@ use untorn_api::tablet::{RefusedWrite, TabletError};
 use untorn_core::coordinator::{Decided, Work};
 use untorn_core::problem::{Details, Kind, Problem, command};
 use untorn_core::record::{SourceTabletId, TableId, TransactionId};
-use untorn_store::engine::Cursor;
-use untorn_store::store::Store;
+use untorn_store::staging::Cursor;
 
 /// A stream's part of a table.
 type TablePart = (TableId, SourceTabletId);
@@ -87,7 +86,7 @@ impl RefusedRow {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Finds the refused write among the decisions that the server has not applied, and applies
     /// those at earlier log positions. Returns `batch_error`, the error of all decisions together,
     /// if there is no more specific one.
@@ -155,7 +154,7 @@ impl<S: Store> PostgresReplica<S> {
         work: &Arc<[Decided]>,
         from: usize,
     ) -> Result<Option<FirstRefused>, ReplicaError> {
-        if !session.first().is_nested {
+        if !session.first().is_nested() {
             session.run_on_all("BEGIN").await?;
         }
         session.first().set_up_workers().await?;

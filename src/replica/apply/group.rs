@@ -16,19 +16,19 @@ use crate::state::large_transactions::{EarlyWrites, WrittenPrefix};
 use crate::state::table_parts::PartSwitch;
 use crate::state::{PostgresReplica, ServerState, Skip};
 use crate::statements::change::PutMode;
+use crate::tables::policy::LookupPolicy;
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::Decided;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::Failure;
-use untorn_store::engine::Cursor;
-use untorn_store::store::Store;
+use untorn_store::staging::Cursor;
 
 /// The `cause` of the rows in `untorn.skipped`.
 const SKIP_CAUSE: &str = "refused by the server, and skipped by an operator";
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Applies a group as one server transaction, which advances the server to `to`. `prefetched`
     /// is the group's first run, if it was prepared during the previous group.
     pub(crate) async fn commit_group(
@@ -93,7 +93,8 @@ impl<S: Store> PostgresReplica<S> {
             run = match built? {
                 Preparation::Ready(run) => run,
                 Preparation::UnknownTables(tables) => {
-                    self.look_up_tables(session, &tables, self.options.missing).await?;
+                    let policy = LookupPolicy::for_changes(self.options.missing);
+                    self.look_up_tables(session, &tables, policy).await?;
                     self.prepare_run(session, work, next, end, retry_writers, None).await?
                 }
             };
@@ -104,7 +105,7 @@ impl<S: Store> PostgresReplica<S> {
             written.refuse_shared(session).await?;
         }
         // The transaction that ends a hold restricts access after its last group.
-        let shows_copies = parts.iter().any(|part| part.is_visible) && !session.first().is_nested;
+        let shows_copies = parts.iter().any(|part| part.is_visible) && !session.first().is_nested();
         self.swap_in_copies(session, parts, put_mode).await?;
         if shows_copies && let Some(follower) = &self.follower {
             Box::pin(follower.guard_copies(session)).await?;
@@ -277,7 +278,7 @@ impl<S: Store> PostgresReplica<S> {
                 has_changed = true;
             }
             if !self.incomplete.emptied().is_empty() {
-                self.incomplete.refresh_emptied(&self.staging, session).await??;
+                self.incomplete.refresh_emptied(&*self.staging, session).await??;
                 self.clear_table_cache();
                 has_changed = true;
             }

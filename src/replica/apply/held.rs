@@ -18,9 +18,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_api::tablet::{Decided, HoldChange, TabletError, Work};
 use untorn_core::record::{LogPosition, TableId};
-use untorn_store::store::Store;
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Queues decisions, and applies as much of the queue as readers may see.
     pub(super) async fn apply_held(
         &self,

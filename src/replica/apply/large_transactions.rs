@@ -34,16 +34,15 @@ use crate::state::large_transactions::{
     AbandonReason, EarlySession, EarlyTransaction, EarlyWrites, WrittenPrefix,
 };
 use crate::statements::change::PutMode;
-use crate::tables::find::MissingPolicy;
 use crate::tables::info::newest;
+use crate::tables::policy::LookupPolicy;
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{Decided, Work};
 use untorn_core::record::{OpId, SourceTabletId};
-use untorn_store::engine::{StagedWrites, StreamedTransaction, WrittenChunks};
-use untorn_store::store::Store;
+use untorn_store::staging::{StagedWrites, StreamedTransaction, WrittenChunks};
 
 /// How often to check whether a chunk's dependencies are applied.
 const DEPENDENCY_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -53,7 +52,7 @@ const BLOCKING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// transaction does on the source.
 const IDLE_MAX: Duration = Duration::from_secs(300);
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Writes large transactions early. Runs for as long as it is polled.
     pub(crate) async fn write_large_transactions(&self) {
         loop {
@@ -243,7 +242,7 @@ impl<S: Store> PostgresReplica<S> {
                 Ok(run) => return Ok(run),
                 // Missing tables and columns are created only by the owner's transaction.
                 Err(unknown) => {
-                    self.look_up_tables(session, &unknown, MissingPolicy::default()).await?
+                    self.look_up_tables(session, &unknown, LookupPolicy::create_nothing()).await?
                 }
             }
         }

@@ -21,7 +21,6 @@ use std::ops::Range;
 use tokio::sync::oneshot;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::Failure;
-use untorn_store::store::Store;
 
 /// A group whose changes are all in memory.
 struct ReadGroup {
@@ -56,7 +55,7 @@ async fn write_in_turn(
     result
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     pub(super) fn may_overlap(
         &self,
         server: &ServerState,

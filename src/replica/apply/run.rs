@@ -9,13 +9,13 @@ use crate::sessions::all_servers::Sessions;
 use crate::state::PostgresReplica;
 use crate::state::table_parts::TableParts;
 use crate::tables::info::TableCache;
+use crate::tables::policy::LookupPolicy;
 use std::ops::Range;
 use std::sync::Arc;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{Decided, Work};
 use untorn_core::record::TableId;
-use untorn_store::engine::{Cursor, StagedWrites};
-use untorn_store::store::Store;
+use untorn_store::staging::{Cursor, StagedWrites};
 
 /// A prepared run, and the start of the next one.
 pub(crate) struct PreparedRun {
@@ -77,7 +77,7 @@ pub(crate) fn build_run(
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Reads and prepares the run at a cursor.
     pub(crate) async fn build_run(
         &self,
@@ -131,7 +131,8 @@ impl<S: Store> PostgresReplica<S> {
             match self.build_run(work, at, end, writers.clone(), only.clone()).await? {
                 Preparation::Ready(run) => return Ok(run),
                 Preparation::UnknownTables(tables) => {
-                    self.look_up_tables(session, &tables, self.options.missing).await?
+                    let policy = LookupPolicy::for_changes(self.options.missing);
+                    self.look_up_tables(session, &tables, policy).await?
                 }
             }
         }

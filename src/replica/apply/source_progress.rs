@@ -13,9 +13,8 @@ use untorn_core::coordinator::{Decided, Work};
 use untorn_core::pg_text::lsn::lsn;
 use untorn_core::record::SourceTabletId;
 use untorn_pg_client::literal;
-use untorn_store::store::Store;
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Returns the entries of the progress row's `streams` that these decisions advance, as JSON.
     pub(crate) fn source_progress(&self, work: &[Decided]) -> String {
         source_progress(&self.sources(), work)

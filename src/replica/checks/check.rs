@@ -3,19 +3,16 @@
 
 use super::{citus, onward_publication, remedy};
 use crate::error::{sql_state, tablet_error};
-use crate::sessions::take_over::{FORMAT, no_prepared_transactions};
-use crate::sessions::take_over::{PROMOTED_FORMAT, promoted};
+use crate::sessions::take_over::{FORMAT, PROMOTED_FORMAT, no_prepared_transactions, promoted};
 use crate::tables::catalog::{CatalogTable, read_table};
-use crate::tables::find::{
-    Lineage, MissingPolicy, TableLookupError, TypeMismatch, find, mismatched_types,
-};
+use crate::tables::find::{Lineage, TableLookupError, TypeMismatch, find, mismatched_types};
 use crate::tables::names::alter_type;
+use crate::tables::policy::{LookupPolicy, MissingPolicy};
 use crate::tables::types::Types;
 use crate::tables::{create, names, partitions, types};
 use std::collections::BTreeSet;
 use tokio_postgres::error::SqlState;
-use untorn_core::problem::Server;
-use untorn_core::problem::{Kind, Problem};
+use untorn_core::problem::{Kind, Problem, Server};
 use untorn_core::record::TableSchema;
 use untorn_pg_client::settings::ACT_AS_REPLICA;
 use untorn_pg_client::{Failure, Finding, Sql, Target, quote};
@@ -366,7 +363,7 @@ impl ServerCheck<'_> {
         missing: MissingPolicy,
         quoted: &str,
     ) -> Result<Option<String>, Failure> {
-        match find(sql, table, MissingPolicy::default(), &Lineage::default()).await {
+        match find(sql, table, LookupPolicy::create_nothing(), &Lineage::default()).await {
             Ok(info) => {
                 if let Err(problem) = info.check_not_partition_of(all.iter()) {
                     self.add_problem(&problem);

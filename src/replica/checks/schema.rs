@@ -7,15 +7,14 @@ use crate::follow::Follower;
 use crate::rows::digits::Digits;
 use crate::servers::sharding::EVERYWHERE;
 use crate::sessions::take_over::{PROMOTED_FORMAT, promoted};
+use crate::state::PostgresReplica;
 use crate::statements::source_column::COLUMN;
 use crate::tables::at_all_servers::recorded_rules;
-use untorn_pg_client::literal;
-
-use crate::state::PostgresReplica;
 use crate::tables::catalog_watch::{CatalogWatch, WatchedTable};
-use crate::tables::find::{Lineage, MissingPolicy, TableLookupError, find};
+use crate::tables::find::{Lineage, TableLookupError, find};
 use crate::tables::layout::{Layout, StoredLayout};
 use crate::tables::names::{alter_type, quoted};
+use crate::tables::policy::{LookupPolicy, MissingPolicy, OldRows};
 use async_trait::async_trait;
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
@@ -28,9 +27,8 @@ use untorn_core::definition::column_types::{ColumnType, ColumnTypes};
 use untorn_core::definition::{ColumnDefinition, TableDefinition};
 use untorn_core::problem::{Kind, Problem, Server, command};
 use untorn_core::record::TableSchema;
-use untorn_pg_client::quote;
+use untorn_pg_client::{literal, quote};
 use untorn_schema::{Outline, Runner};
-use untorn_store::store::Store;
 
 /// All pairs of a partitioned table on any source and one of its partitions.
 type Partitions<'a> = BTreeSet<(&'a str, &'a str)>;
@@ -50,7 +48,7 @@ async fn with_deletion(
 }
 
 #[async_trait]
-impl<S: Store> ReplicaSchema for PostgresReplica<S> {
+impl ReplicaSchema for PostgresReplica {
     async fn refresh(&self) -> Result<bool, Problem> {
         // Only reopening the applier's session reveals whether the server still has what was
         // applied.
@@ -243,7 +241,7 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     async fn compare_at(
         &self,
         catalog: &mut CatalogWatch,
@@ -290,7 +288,8 @@ impl<S: Store> PostgresReplica<S> {
         let lineage = Lineage::new(schema, &schemas, &create_types);
         // A follower adds a column itself, or finds that it is an old one with a new name.
         let add_columns = self.options.missing.add_columns && self.follower.is_none();
-        let missing = MissingPolicy { has_rows: true, add_columns, ..self.options.missing };
+        let missing = MissingPolicy { add_columns, ..self.options.missing };
+        let policy = LookupPolicy { old_rows: OldRows::Kept, ..LookupPolicy::for_changes(missing) };
         if catalog
             .has_rows(&format!("SELECT FROM untorn.progress WHERE format = {PROMOTED_FORMAT}"))
             .await?
@@ -298,7 +297,7 @@ impl<S: Store> PostgresReplica<S> {
             return Err(promoted(&server));
         }
         let mut sql = catalog.take_session().await.map_err(|failure| catalog.problem(&failure))?;
-        let found = find(&mut sql, schema, missing, &lineage).await;
+        let found = find(&mut sql, schema, policy, &lineage).await;
         let result = match found {
             Ok(_) => SchemaComparison::Same,
             Err(TableLookupError::Mismatch(problem)) => {

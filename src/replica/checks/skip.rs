@@ -8,12 +8,11 @@ use std::sync::Arc;
 use untorn_api::tablet::{SkipEffects, TabletError};
 use untorn_core::coordinator::{Decided, Work};
 use untorn_core::record::{Key, TableId, TransactionId};
-use untorn_store::engine::Cursor;
-use untorn_store::store::Store;
+use untorn_store::staging::Cursor;
 
 type Row = (TableId, Key);
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Marks the refused transaction to be skipped, and returns what that affects.
     pub(crate) async fn mark_to_skip(
         &self,
@@ -60,7 +59,7 @@ impl<S: Store> PostgresReplica<S> {
         let mut rows = Vec::new();
         let mut at = Cursor::at(index);
         while at.decision == index {
-            let written = |staged: &[untorn_store::engine::StagedWrites<'_>]| {
+            let written = |staged: &[untorn_store::staging::StagedWrites<'_>]| {
                 let writes = staged.iter().flat_map(|staged| &staged.writes);
                 Ok(writes
                     .map(|write| (write.table, Key(bytes::Bytes::copy_from_slice(write.key.0))))

@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::Step;
 use untorn_core::record::TableId;
-use untorn_store::store::Store;
 
 /// Those of the tables $1 that share no columns with the tables $2 by inheritance. There are none if a
 /// column or a type contains the rows of one of those.
@@ -29,7 +28,7 @@ const UNAFFECTED: &str = "
         JOIN pg_catalog.pg_depend ON refclassid = t.tableoid AND refobjid IN (t.oid, typarray)
         WHERE deptype = 'n' AND classid IN (t.tableoid, 'pg_catalog.pg_class'::regclass))";
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Writes those copies at the start of a span's transaction, and returns their tables. If the server
     /// rejects one, all stay in their places, where the cause is dealt with.
     pub(crate) async fn write_copies_ahead(

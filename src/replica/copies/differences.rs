@@ -14,19 +14,17 @@ use crate::state::PostgresReplica;
 use crate::statements::source_column::{COLUMN, CURRENT, Scope};
 use crate::statements::sql::key_of;
 use crate::tables::info::TableInfo;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_api::tablet::VersionedRow;
 use untorn_core::record::SourceTabletId;
-use untorn_store::store::Store;
 
 /// Exists only within the transaction.
 pub(super) const COPY: &str = "untorn.copied_rows";
 /// The column of [`COPY`] with each row's stream, if the table has shared keys.
 const STREAM: &str = "untorn_stream";
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Removes the old rows in `scope`, in the open transaction. Returns whether it has also written the
     /// rows that are staged at a position: those of each of these streams, or of all for `None`.
     pub(super) async fn replace_rows(
@@ -158,7 +156,7 @@ impl<S: Store> PostgresReplica<S> {
             groups.entry((found.stream, row.schema_version)).or_default().push((&found.key, row));
         }
         for ((stream, version), rows) in groups {
-            let info = self.table_info(session, transfer.table, version, transfer.missing).await?;
+            let info = self.table_info(session, transfer.table, version, transfer.policy).await?;
             if !loaded.prepare(session, &info, stream).await? {
                 return Ok(false);
             }

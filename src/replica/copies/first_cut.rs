@@ -20,11 +20,10 @@ use crate::state::table_parts::visible_tables;
 use crate::state::{PostgresReplica, ServerState};
 use crate::statements::change::PutMode;
 use crate::statements::source_column::Scope;
-use crate::tables::find::MissingPolicy;
 use crate::tables::info::newest;
+use crate::tables::policy::{Incoming, LookupPolicy, OldRows};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::record::{LogPosition, TableId, TableSchema, table_name};
-use untorn_store::store::Store;
 
 pub(crate) struct FirstCut {
     owner: Owner,
@@ -32,7 +31,7 @@ pub(crate) struct FirstCut {
     /// The position of the rebuild that it ends, or 0.
     from: LogPosition,
     pub(super) to: LogPosition,
-    pub(super) missing: MissingPolicy,
+    pub(super) policy: LookupPolicy,
 }
 
 impl FirstCut {
@@ -40,7 +39,7 @@ impl FirstCut {
         Transfer {
             table,
             position: self.to,
-            missing: self.missing,
+            policy: self.policy,
             put_mode: PutMode::Merge,
             may_overlap: false,
         }
@@ -55,7 +54,7 @@ impl FirstCut {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Transfers all rows that are visible in the staging store at `to` to the server, and advances
     /// the server to that position.
     pub(crate) async fn first_cut(
@@ -72,17 +71,16 @@ impl<S: Store> PostgresReplica<S> {
             owner,
             from: server.hold.rebuild_at,
             to,
-            missing: MissingPolicy {
-                is_full_copy: true,
-                replaces_rows: is_rebuild,
-                ..self.options.missing
+            policy: LookupPolicy {
+                old_rows: if is_rebuild { OldRows::Replaced } else { OldRows::Absent },
+                ..LookupPolicy::new(self.options.missing, Incoming::FullCopy)
             },
         };
         if !is_rebuild && Box::pin(self.publish_replacements(session, &cut)).await? {
             return Ok(());
         }
         cut.begin(session).await?;
-        let visible = visible_tables(&self.staging);
+        let visible = visible_tables(&*self.staging);
         let copies = if is_rebuild { Copies::Rebuild(&visible) } else { Copies::First(&visible) };
         self.migrate_for_cut(session, &cut, copies).await?;
         self.write_tables(session, &cut, &[]).await?;
@@ -110,8 +108,8 @@ impl<S: Store> PostgresReplica<S> {
         cut: &FirstCut,
         replaced: &[Prepared],
     ) -> Result<(), ReplicaError> {
-        let missing = cut.missing;
-        let visible = visible_tables(&self.staging);
+        let policy = cut.policy;
+        let visible = visible_tables(&*self.staging);
         let known = self.staging.known_schemas().await?;
         let mut schemas =
             BTreeMap::from_iter(known.into_iter().map(|schema| (schema.table, schema)));
@@ -126,24 +124,24 @@ impl<S: Store> PostgresReplica<S> {
             let is_needed = visible.contains(&table)
                 && schemas
                     .get(&table)
-                    .is_some_and(|schema| missing.follows || !schema.columns.is_empty());
+                    .is_some_and(|schema| policy.missing.follows || !schema.columns.is_empty());
             let transfer = cut.transfer(table);
-            if missing.replaces_rows && is_needed {
-                let info = self.table_info(session, table, 0, missing).await?;
+            if policy.replaces_rows() && is_needed {
+                let info = self.table_info(session, table, 0, policy).await?;
                 if self.replace_rows(session, &info, &transfer, &[None], &Scope::All).await? {
                     continue;
                 }
             }
-            if missing.adopts_rows && is_needed {
-                self.adopt_rows(session, table, missing).await?;
+            if policy.missing.adopts_rows && is_needed {
+                self.adopt_rows(session, table, policy).await?;
             }
             Box::pin(self.transfer_rows(session, transfer, None)).await?;
             // A table without rows has not been looked up, and so not created or altered, yet.
-            if (missing.create_tables || self.sources().has_column)
+            if (policy.missing.create_tables || self.sources().has_column)
                 && is_needed
                 && newest(&self.table_cache(), table).is_none()
             {
-                self.look_up_tables(session, &[(table, 0)], missing).await?;
+                self.look_up_tables(session, &[(table, 0)], policy).await?;
             }
         }
         Ok(LoadedCopy::close_all(session).await?)
@@ -165,10 +163,10 @@ impl<S: Store> PostgresReplica<S> {
         &self,
         session: &mut Sessions,
         table: TableId,
-        missing: MissingPolicy,
+        policy: LookupPolicy,
     ) -> Result<(), ReplicaError> {
         let streams = self.staging.streams_of(table).into_iter().collect();
-        let info = self.table_info(session, table, 0, missing).await?;
+        let info = self.table_info(session, table, 0, policy).await?;
         for &server in info.sharding.servers() {
             session.at(server).note_writers(&info, &streams).await?;
         }

@@ -23,14 +23,13 @@ use crate::statements::shared_keys::is_version_of;
 use crate::statements::sql::key_of;
 use crate::tables::catalog::read_table;
 use crate::tables::names::relation_expr;
+use crate::tables::policy::LookupPolicy;
 use std::collections::BTreeSet;
 use untorn_core::coordinator::{Alteration, Step};
 use untorn_core::mvcc::SwitchAt;
 use untorn_core::record::{LogPosition, SourceTabletId, TableId};
-use untorn_pg_client::quote;
-use untorn_pg_client::{Failure, Sql};
-use untorn_store::engine::placeholder;
-use untorn_store::store::Store;
+use untorn_pg_client::{Failure, Sql, quote};
+use untorn_store::staging::placeholder;
 
 /// The keys are in the encoding of `untorn_core::record::Key`. The table exists only within the
 /// transaction, and one serves all copies, to save locks.
@@ -43,7 +42,7 @@ const OVERLAPS: &str = "SELECT FROM untorn.key_overlaps WHERE table_id = $1";
 /// Why the rows must be copied after all.
 type Cause = &'static str;
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Returns the copies after a position that have only keys. Those that the server has durably
     /// may be missing.
     pub(crate) fn key_copies(
@@ -162,14 +161,14 @@ impl<S: Store> PostgresReplica<S> {
         let encoded = encoded_key(key.iter().cloned());
 
         session.run_on_all(PREPARE).await?;
-        let missing = self.options.missing;
+        let policy = LookupPolicy::for_changes(self.options.missing);
         let transfer =
-            Transfer { table, position, missing, put_mode: PutMode::Merge, may_overlap: false };
+            Transfer { table, position, policy, put_mode: PutMode::Merge, may_overlap: false };
         for &stream in kept {
             self.load_keys(session, &transfer, stream).await?;
         }
         if session.has_shared_keys(table).await? {
-            let info = self.table_info(session, table, 0, missing).await?;
+            let info = self.table_info(session, table, 0, policy).await?;
             if !info.keeps_versions() || key_of(&info, "t") != key {
                 return Ok(Err("the servers have different keys"));
             }

@@ -4,9 +4,8 @@
 
 use crate::state::PostgresReplica;
 use untorn_core::record::{SourceTabletId, TableId};
-use untorn_store::store::Store;
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Records that copies of these parts were requested because rows are missing.
     pub(crate) fn await_rows(&self, parts: &[(TableId, SourceTabletId)]) {
         self.incomplete

@@ -18,7 +18,6 @@ use crate::tables::info::TableInfo;
 use std::sync::Arc;
 use untorn_core::record::{Cell, Row, SourceTabletId};
 use untorn_pg_client::Failure;
-use untorn_store::store::Store;
 
 /// The rows that were taken out of [`COPY`]. Exists only within the transaction.
 const SET_ASIDE: &str = "untorn.copied_versions";
@@ -108,7 +107,7 @@ impl ReplicaSession {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Whether a row that has a key of this part can only be another server's, so that both are kept.
     pub(super) async fn may_share_keys(
         &self,

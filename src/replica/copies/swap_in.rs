@@ -2,7 +2,7 @@
 //! recopy.
 //!
 //! Readers access the server directly and see every committed row. A copy is therefore built in the
-//! staging store ([`untorn_store::engine::Engine::apply_to_copies`]), from the copied rows and, on
+//! staging store ([`untorn_store::staging::StagedCopies::apply_to_copies`]), from the copied rows and, on
 //! top of them, whatever their stream writes to the table in the meantime. It becomes visible at a
 //! position in the transaction log ([`untorn_core::coordinator::TableSwitch::Visible`]). A group of
 //! decisions ends there, and its transaction also swaps in the complete part: the old rows are
@@ -31,14 +31,13 @@ use crate::state::table_parts::{PartSwitch, TableParts};
 use crate::state::{PostgresReplica, ServerState};
 use crate::statements::change::PutMode;
 use crate::statements::source_column::Scope;
-use crate::tables::find::MissingPolicy;
 use crate::tables::info::{StreamKey, TableInfo, newest};
+use crate::tables::policy::{Incoming, LookupPolicy};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{Decided, Work};
 use untorn_core::record::{LogPosition, SourceTabletId};
-use untorn_store::engine::CopyId;
-use untorn_store::store::Store;
+use untorn_store::staging::CopyId;
 
 /// The result of swapping in a part.
 #[derive(Clone, Copy)]
@@ -51,7 +50,7 @@ enum Swapped {
     AllParts,
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Applies decisions to the copies that are in progress.
     pub(crate) async fn apply_to_copies(
         &self,
@@ -187,7 +186,7 @@ impl<S: Store> PostgresReplica<S> {
         session: &mut Sessions,
         parts: &[PartSwitch],
     ) -> Result<(), ReplicaError> {
-        let missing = MissingPolicy { is_full_copy: true, ..self.options.missing };
+        let policy = LookupPolicy::new(self.options.missing, Incoming::FullCopy);
         let mut done = BTreeSet::new();
         for &part in parts {
             let PartSwitch { table, position, .. } = part;
@@ -195,9 +194,9 @@ impl<S: Store> PostgresReplica<S> {
                 continue;
             }
             let Some(version) = self.version_for(part).await? else { continue };
-            let info = self.table_info(session, table, version, missing).await?;
+            let info = self.table_info(session, table, version, policy).await?;
             let transfer =
-                Transfer { table, position, missing, put_mode: PutMode::Merge, may_overlap: false };
+                Transfer { table, position, policy, put_mode: PutMode::Merge, may_overlap: false };
             if !self.replace_rows(session, &info, &transfer, &[None], &Scope::All).await? {
                 self.transfer_staged(session, &transfer, None, None).await?;
             }
@@ -240,15 +239,12 @@ impl<S: Store> PostgresReplica<S> {
         }
         let swapped = if has_other_rows { Swapped::Added } else { Swapped::Replaced };
         // If no other stream has rows in the table, this copy supplies all of them.
-        let missing = MissingPolicy {
-            is_full_copy: !has_other_rows,
-            is_added_part: has_other_rows,
-            ..self.options.missing
-        };
+        let incoming = if has_other_rows { Incoming::AddedPart } else { Incoming::FullCopy };
+        let policy = LookupPolicy::new(self.options.missing, incoming);
         let transfer = Transfer {
             table,
             position,
-            missing,
+            policy,
             put_mode: put_mode.unwrap_or(PutMode::Merge),
             may_overlap: put_mode.is_some(),
         };
@@ -259,7 +255,7 @@ impl<S: Store> PostgresReplica<S> {
         }
         if !self.table_cache().keys().any(|(known, _)| *known == table) {
             let Some(version) = self.version_for(part).await? else { return Ok(swapped) };
-            self.look_up_tables(session, &[(table, version)], missing).await?;
+            self.look_up_tables(session, &[(table, version)], policy).await?;
         }
         let cache = self.table_cache();
         let Some(info) = newest(&cache, table) else { return Ok(swapped) };

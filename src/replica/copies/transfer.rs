@@ -12,8 +12,8 @@ use crate::sessions::session::ReplicaSession;
 use crate::state::PostgresReplica;
 use crate::statements::change::PutMode;
 use crate::statements::sql::insert_empty;
-use crate::tables::find::MissingPolicy;
 use crate::tables::info::{ColumnInfo, TableInfo};
+use crate::tables::policy::LookupPolicy;
 use crate::tables::types::{TypedValues, is_missing_label};
 use bytes::Bytes;
 use futures::future::OptionFuture;
@@ -24,14 +24,13 @@ use untorn_api::tablet::{ReadPage, ReadRequest, TabletError, VersionedRow};
 use untorn_core::coordinator::ReadPoint;
 use untorn_core::problem::Kind;
 use untorn_core::record::{Cell, HybridTime, Key, LogPosition, Row, SourceTabletId, TableId};
-use untorn_store::store::Store;
 
 /// A table whose rows are written as they are visible at a position.
 #[derive(Clone, Copy)]
 pub(crate) struct Transfer {
     pub(crate) table: TableId,
     pub(crate) position: LogPosition,
-    pub(crate) missing: MissingPolicy,
+    pub(crate) policy: LookupPolicy,
     pub(crate) put_mode: PutMode,
     /// Whether the table may have another server's rows under the same keys.
     pub(crate) may_overlap: bool,
@@ -51,7 +50,7 @@ impl Transfer {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Reads a page of the staged rows of one stream, or of all.
     pub(super) async fn read_copied(
         &self,
@@ -97,7 +96,7 @@ impl<S: Store> PostgresReplica<S> {
     pub(super) async fn transfer_page(
         &self,
         session: &mut Sessions,
-        &Transfer { table, missing, put_mode, .. }: &Transfer,
+        &Transfer { table, policy, put_mode, .. }: &Transfer,
         page: &[VersionedRow],
         must_be_empty: &mut bool,
     ) -> Result<(), ReplicaError> {
@@ -111,7 +110,7 @@ impl<S: Store> PostgresReplica<S> {
                 rows()
                     .filter(|(found, row)| (found.stream, row.schema_version) == (stream, version))
             };
-            let info = self.table_info(session, table, version, missing).await?;
+            let info = self.table_info(session, table, version, policy).await?;
             let is_first = std::mem::take(must_be_empty);
             let shards: Vec<_> =
                 version_rows().map(|(found, row)| info.shards_of(&found.key, row)).collect();

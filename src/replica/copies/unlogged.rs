@@ -5,12 +5,11 @@
 
 use crate::state::PostgresReplica;
 use std::time::Duration;
-use untorn_store::store::Store;
 
 /// How often an idle session is checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Detects a crash of a server while nothing is written to it. Runs for as long as it is
     /// polled.
     pub(crate) async fn watch_for_crashes(&self) {

@@ -32,6 +32,7 @@ use crate::statements::sql::{key_condition, key_of};
 use crate::tables::catalog::read_table;
 use crate::tables::info::TableInfo;
 use crate::tables::names::relation_expr;
+use crate::tables::policy::LookupPolicy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_api::tablet::{Decided, TabletError};
@@ -39,9 +40,8 @@ use untorn_core::coordinator::{Alteration, Step};
 use untorn_core::problem::Kind;
 use untorn_core::record::{LogPosition, SourceTabletId, TableId};
 use untorn_pg_client::{Failure, Sql, quote};
-use untorn_store::engine::{Cursor, StagedWrites};
 use untorn_store::format::StoredOp;
-use untorn_store::store::Store;
+use untorn_store::staging::{Cursor, StagedWrites};
 
 /// The keys that the skipped changes have written, in the encoding of `untorn_core::record::Key`, each
 /// with its first change in every run. It exists only within the transaction.
@@ -113,7 +113,7 @@ fn written_keys(
     keys
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Whether the transaction leader has asked to write this copy by its keys.
     pub(super) fn is_upsert(&self, part: PartSwitch) -> bool {
         let before = LogPosition(part.position.0.saturating_sub(1));
@@ -266,7 +266,8 @@ impl<S: Store> PostgresReplica<S> {
         }
         let is_shared = is_shared(table, &key);
         scan(&mut session.sql, &format!("{delete} AND NOT {is_shared}")).await?;
-        let info = self.table_info(sessions, table, 0, self.options.missing).await?;
+        let policy = LookupPolicy::for_changes(self.options.missing);
+        let info = self.table_info(sessions, table, 0, policy).await?;
         let remaining = format!(
             "SELECT {}::int8 AS stream, false AS is_inserted, {} AS texts FROM {relation} AS t, {written}",
             stream.0,

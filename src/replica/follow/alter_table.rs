@@ -17,7 +17,7 @@ use untorn_pg_client::{Failure, Sql, literal, quote};
 use untorn_schema::{
     Describer, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, Renaming, forbid_own_views_sql,
 };
-use untorn_store::engine::TableBindings;
+use untorn_store::staging::TableBindings;
 
 /// A table and its ancestors, each with whether it is a partition and has the column $2.
 const ANCESTORS: &str = "

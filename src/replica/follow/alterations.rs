@@ -21,7 +21,6 @@ use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{LogPosition, TableId};
 use untorn_pg_client::quote;
 use untorn_schema::{Describer, LaggingColumn, OtherNames, Stage};
-use untorn_store::store::Store;
 
 /// The positions after which, and up to which, one transaction applies decisions.
 pub(crate) type Span = (LogPosition, LogPosition);
@@ -30,7 +29,7 @@ fn next_span(server: &ServerState) -> Span {
     (server.progress.position, server.hold.consistent_through(server.hold.queued_through))
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Makes the bindings those of the position that the server has, or is about to commit.
     pub(crate) fn refresh_bindings(&self, position: LogPosition) {
         let before = self.staging.bindings();
@@ -183,7 +182,7 @@ impl<S: Store> PostgresReplica<S> {
         }
         let replaced = self.replaced_tables(span);
         let schemas = self.staging.known_schemas().await?;
-        let visible = visible_tables(&self.staging);
+        let visible = visible_tables(&*self.staging);
         let kept = schemas
             .iter()
             .filter(|schema| visible.contains(&schema.table) && !replaced.contains(&schema.table));

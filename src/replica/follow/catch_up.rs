@@ -1,8 +1,7 @@
 //! What the applier calls to let the schema catch up with the rows.
 
-use super::Outcomes;
 use super::with_rows::Due;
-use super::{Follower, Schemas, Settled};
+use super::{Follower, Outcomes, Schemas, Settled};
 use crate::error::ReplicaError;
 use crate::locks::Worker;
 use crate::sessions::take_over::to_bigint;
@@ -26,10 +25,9 @@ use untorn_core::problem::Problem;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, literal};
 use untorn_schema::{Outcome, Stage};
-use untorn_store::engine::RecordChanges;
-use untorn_store::store::Store;
+use untorn_store::staging::RecordChanges;
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Migrates in a transaction of its own, if this process still owns the server.
     pub(super) async fn migrate(
         &self,
@@ -87,7 +85,7 @@ impl<S: Store> PostgresReplica<S> {
 }
 
 #[async_trait]
-impl<S: Store> SchemaFollower for PostgresReplica<S> {
+impl SchemaFollower for PostgresReplica {
     async fn save_records(
         &self,
         server: &str,

@@ -10,12 +10,12 @@ use crate::sessions::all_servers::Sessions;
 use crate::state::PostgresReplica;
 use crate::statements::source_column::Scope;
 use crate::tables::names::quoted;
+use crate::tables::policy::LookupPolicy;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::coordinator::{Alteration, Step};
 use untorn_core::record::{SourceTabletId, TableId};
 use untorn_pg_client::{Failure, Sql, literal};
 use untorn_schema::{SourceCatalogs, forbid_own_views_sql, vanished_tables};
-use untorn_store::store::Store;
 
 /// Those of the tables $1 whose rows are still in the relations named $2.
 const REMAINING: &str = "
@@ -85,7 +85,7 @@ impl DroppedTables {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Returns the tables that their last writer has dropped within a span. Call it before the migration,
     /// which forgets whether a table of the same name is another one.
     pub(crate) async fn dropped_tables(
@@ -203,7 +203,8 @@ impl<S: Store> PostgresReplica<S> {
             if !session.first().all_writers_of(table).await?.iter().any(is_same_server) {
                 continue;
             }
-            let info = self.table_info(session, table, 0, self.options.missing).await?;
+            let policy = LookupPolicy::for_changes(self.options.missing);
+            let info = self.table_info(session, table, 0, policy).await?;
             let own = Scope::of(&info, stream)?;
             let replica = session.first();
             replica.forget_displaced(&info, &own).await?;

@@ -1,9 +1,8 @@
 //! Answers whether an application would work on the replica, from the last known state of the sources. It asks
 //! no source anything, because one may be gone.
 
-use super::FollowedServer;
-use super::Follower;
 use super::roles::RoleReadings;
+use super::{FollowedServer, Follower};
 use crate::promotion::jobs;
 use std::sync::Arc;
 use untorn_api::promotion::{Gap, Report};
@@ -13,8 +12,7 @@ use untorn_schema::failover::{self, Step};
 use untorn_schema::roles::lock_out::LockOut;
 use untorn_schema::roles::{Obstacle, Roles, obstacles};
 use untorn_schema::{Catalog, Difference, SourceCatalogs, compare_changed};
-use untorn_store::engine::{Engine, RecordChanges};
-use untorn_store::store::Store;
+use untorn_store::staging::{RecordChanges, Staging};
 
 /// The only record of [`RecordKind::Roles`].
 const ROLES_ID: u64 = 0;
@@ -78,7 +76,7 @@ impl Follower {
     }
 
     /// Stores the roles that have been read, and returns them with those that an earlier process has stored.
-    async fn last_roles<S: Store>(&self, staging: &Engine<S>) -> Result<Vec<Arc<Roles>>, Failure> {
+    async fn last_roles(&self, staging: &dyn Staging) -> Result<Vec<Arc<Roles>>, Failure> {
         let read = self.state.lock().role_readings.sources.clone();
         let is_stored = *self.stored_roles.lock() == read;
         let mut changes = RecordChanges::default();
@@ -107,10 +105,10 @@ impl Follower {
         Ok(all)
     }
 
-    async fn collect_gaps<S: Store>(
+    async fn collect_gaps(
         &self,
         server: &FollowedServer,
-        staging: &Engine<S>,
+        staging: &dyn Staging,
         inputs: &Inputs,
     ) -> Result<Vec<Gap>, Failure> {
         let writer = server.target.user();
@@ -152,10 +150,10 @@ impl Follower {
     }
 
     /// Uses the comparison that every migration ends with.
-    pub(crate) async fn update_gaps<S: Store>(
+    pub(crate) async fn update_gaps(
         &self,
         server: &FollowedServer,
-        staging: &Engine<S>,
+        staging: &dyn Staging,
     ) -> Result<(), Failure> {
         let replica = Arc::clone(server.describer().catalog());
         let failed_views = server.views.failures();
@@ -180,10 +178,10 @@ impl Follower {
     }
 
     /// Compares the replica as it is now.
-    pub(crate) async fn find_gaps<S: Store>(
+    pub(crate) async fn find_gaps(
         &self,
         server: &FollowedServer,
-        staging: &Engine<S>,
+        staging: &dyn Staging,
         report: &mut Report,
     ) {
         let compare = async {

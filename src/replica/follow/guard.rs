@@ -16,7 +16,6 @@ use untorn_core::problem::{Kind, Problem};
 use untorn_pg_client::Failure;
 use untorn_schema::roles::Roles;
 use untorn_schema::{Access, Outcome, Stage};
-use untorn_store::store::Store;
 
 /// How many statements a problem shows.
 const STATEMENTS_MAX: usize = 50;
@@ -211,7 +210,7 @@ impl Follower {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Restricts access even if no rows arrive. If the server is busy or that fails, the next rows do it.
     pub(super) async fn guard_after_poll(&self, follower: &Follower, is_settled: bool) {
         let is_behind = !is_settled && follower.notes.lock().relies_on_polling();

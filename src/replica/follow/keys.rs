@@ -15,7 +15,7 @@ use crate::state::{PostgresReplica, discard_skipped};
 use crate::statements::change::PutMode;
 use crate::tables::info::StreamKey;
 use crate::tables::names::quoted;
-
+use crate::tables::policy::LookupPolicy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_api::tablet::{Decided, TabletError};
@@ -24,8 +24,7 @@ use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{LogPosition, TableId, TableSchema, TransactionId};
 use untorn_pg_client::quote;
 use untorn_schema::Stage;
-use untorn_store::engine::{Cursor, StagedWrites};
-use untorn_store::store::Store;
+use untorn_store::staging::{Cursor, StagedWrites};
 
 /// A table whose key changes.
 struct Rekeyed {
@@ -75,7 +74,7 @@ impl Follower {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     fn rekeyed_tables(&self, (from, to): Span) -> BTreeMap<TableId, Rekeyed> {
         let mut tables = BTreeMap::new();
         for (position, alteration) in self.staging.alterations(from, to) {
@@ -189,8 +188,8 @@ impl<S: Store> PostgresReplica<S> {
         session: &mut Sessions,
         versions: &Versions,
     ) -> Result<(), ReplicaError> {
-        self.look_up_tables(session, versions.first().copied().as_slice(), self.options.missing)
-            .await
+        let policy = LookupPolicy::for_changes(self.options.missing);
+        self.look_up_tables(session, versions.first().copied().as_slice(), policy).await
     }
 
     fn select(&self, selection: Selection) {

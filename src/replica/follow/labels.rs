@@ -8,7 +8,6 @@ use crate::tables::names::quoted;
 use untorn_core::coordinator::{Alteration, Bindings, Step};
 use untorn_core::problem::Problem;
 use untorn_pg_client::{Failure, Sql, literal};
-use untorn_store::store::Store;
 
 /// One of the columns $2 of table $1 whose type does not contain the enum $3.
 const UNRELATED_COLUMN: &str = "
@@ -57,7 +56,7 @@ fn renames_label(alteration: &Alteration) -> bool {
     alteration.steps.iter().any(|step| matches!(step, Step::RenameLabel { .. }))
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Asks for copies of the tables whose rows within a span cannot all be translated.
     pub(super) fn check_renamed_labels(&self, (from, to): Span) {
         let alterations = self.staging.alterations(from, to);

@@ -10,7 +10,6 @@ use untorn_api::tablet::schema::Freshness;
 use untorn_core::problem::{Kind, Problem};
 use untorn_pg_client::Failure;
 use untorn_schema::{Catalog, Watch};
-use untorn_store::store::Store;
 
 impl Follower {
     /// Returns the version of the sources' schemas. After an error, the others are still updated.
@@ -115,7 +114,7 @@ impl Follower {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Returns the current schema of each of the replica's servers.
     pub(super) async fn read_replica(
         &self,

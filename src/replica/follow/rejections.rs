@@ -16,7 +16,6 @@ use untorn_core::problem::{Details, Kind, Problem, REBUILD};
 use untorn_core::record::{Column, TableSchema};
 use untorn_pg_client::Failure;
 use untorn_schema::{PROVISIONAL_PREFIX, Stage};
-use untorn_store::store::Store;
 
 const SIZED_TYPES: [&str; 5] = ["varchar", "bpchar", "numeric", "bit", "varbit"];
 const TIME_TYPES: [&str; 5] = ["time", "timetz", "timestamp", "timestamptz", "interval"];
@@ -73,7 +72,7 @@ impl Follower {
     /// a reader can see them. Returns whether that has changed anything.
     pub(crate) async fn relax(&self, session: &mut Sessions, table: &str) -> Result<bool, Failure> {
         let stages = self.state.lock().concessions.stages(table);
-        if stages.is_empty() || !session.current_session().is_nested {
+        if stages.is_empty() || !session.current_session().is_nested() {
             return Ok(false);
         }
         let mut schemas = self.schemas_for(&[]).await;
@@ -131,7 +130,7 @@ fn suspected_columns(
     })
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Runs these stages until one changes something, and returns whether one did.
     async fn adapt(
         &self,

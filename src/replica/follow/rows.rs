@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use untorn_core::record::{LogPosition, SourceTabletId, TableId, TableSchema};
 use untorn_pg_client::quote;
 use untorn_schema::{CopiedTable, Stage};
-use untorn_store::store::Store;
 
 /// The copies that a transaction is about to write.
 pub(crate) enum Copies<'a> {
@@ -54,7 +53,7 @@ impl Follower {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Gives tables their sources' definitions, in the transaction that writes their copies. So a
     /// rename or a new type becomes visible together with the rows.
     pub(crate) async fn migrate_for_copies(

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use untorn_api::tablet::Sources;
 use untorn_core::record::TableId;
 use untorn_schema::Catalog;
-use untorn_store::store::Store;
 
 /// The cache before a migration, and what it depends on.
 pub(crate) struct KnownTables {
@@ -21,7 +20,7 @@ pub(crate) struct KnownTables {
     triggers: Vec<i64>,
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Returns `None` if nothing may be kept.
     pub(crate) fn known_tables(&self, server: &mut ServerState) -> Option<KnownTables> {
         let follower = self.follower.as_ref()?;

@@ -16,7 +16,6 @@ use untorn_core::definition::TableDefinition;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::Failure;
 use untorn_schema::{Published, Stage};
-use untorn_store::store::Store;
 
 /// A version of the sources' schemas whose rows and copies are all decided at a position.
 #[derive(Clone)]
@@ -120,7 +119,7 @@ impl Follower {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Returns the migration that belongs to the rows of a span.
     pub(crate) async fn due_migration(&self, (from, to): Span) -> Option<Definitions> {
         let follower = self.follower.as_ref()?;

@@ -14,8 +14,7 @@ use untorn_core::pg_text::lsn::lsn;
 use untorn_core::pg_text::timestamp;
 use untorn_core::record::{HybridTime, LogPosition, TableId, TableSchema, TransactionId};
 use untorn_pg_client::Sql;
-use untorn_store::engine::{Cursor, Engine, StagedWrites};
-use untorn_store::store::Store;
+use untorn_store::staging::{Cursor, StagedWrites, Staging};
 
 const COPY: &str =
     "COPY untorn.missing (transaction, source_id, state, committed_at, source, position,
@@ -23,8 +22,8 @@ const COPY: &str =
 /// The time of a transaction that no server is known to have committed.
 const NOT_COMMITTED: HybridTime = HybridTime::MIN;
 
-pub(super) struct Missing<'a, S: Store> {
-    pub(super) staging: &'a Engine<S>,
+pub(super) struct Missing<'a> {
+    pub(super) staging: &'a dyn Staging,
     /// The position up to which the replica has applied the log.
     pub(super) after: LogPosition,
     pub(super) transactions: Vec<Transaction>,
@@ -38,7 +37,7 @@ struct Names {
     source_ids: BTreeMap<TransactionId, String>,
 }
 
-impl<S: Store> Missing<'_, S> {
+impl Missing<'_> {
     /// Returns the next missing transactions, in the form of decisions, and advances `after`.
     async fn next(
         &self,

@@ -34,13 +34,11 @@ use std::time::Duration;
 use untorn_api::promotion::{
     Gap, Promotable, PromoteAction, PromoteRequest, Received, Report, SequenceValue,
 };
-use untorn_api::tablet::TabletLeader;
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Sql, Target};
 use untorn_schema::roles::{lock_out, undo_lock_out};
-use untorn_store::store::Store;
 
 /// What the applications may expect of a server and not find. $2 is whether untorn refreshes the views.
 const WARNINGS: &str = "
@@ -177,7 +175,7 @@ async fn store_report(sql: &mut Sql, report: &Report) -> Result<(), Failure> {
 }
 
 #[async_trait]
-impl<S: Store> Promotable for PostgresReplica<S> {
+impl Promotable for PostgresReplica {
     async fn record_sequences(
         &self,
         source: &str,
@@ -246,7 +244,7 @@ impl<S: Store> Promotable for PostgresReplica<S> {
             Some(follower) => {
                 report.gaps.clear();
                 for server in &follower.servers {
-                    follower.find_gaps(server, &self.staging, report).await;
+                    follower.find_gaps(server, &*self.staging, report).await;
                 }
             }
             None if self.sources().has_common_clock => {}
@@ -259,7 +257,7 @@ impl<S: Store> Promotable for PostgresReplica<S> {
     async fn update_gaps(&self) {
         let Some(follower) = &self.follower else { return };
         for server in &follower.servers {
-            if let Err(failure) = follower.update_gaps(server, &self.staging).await {
+            if let Err(failure) = follower.update_gaps(server, &*self.staging).await {
                 // `untorn promote --check` reports a lasting cause.
                 tracing::debug!(cause = failure.message, "could not look for gaps");
             }
@@ -302,7 +300,7 @@ impl<S: Store> Promotable for PostgresReplica<S> {
             (Some(earlier), _) => return Ok(earlier),
         }
         let missing = listed_after.map(|after| missing::Missing {
-            staging: &self.staging,
+            staging: &*self.staging,
             after,
             transactions,
             sources,
@@ -372,7 +370,7 @@ impl<S: Store> Promotable for PostgresReplica<S> {
 const UNLISTED: &str = "the missing transactions cannot be listed, because a rebuild has begun, or \
      this data directory does not continue where the replica is";
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Returns a session for each server, of which there is at least one, and their common progress.
     async fn lock_servers(&self) -> Result<(Vec<Session<'_>>, Progress), Problem> {
         let mut sessions = Vec::new();

@@ -9,8 +9,8 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::tablet::TabletError;
 use untorn_core::record::{Key, SourceTabletId, TableId};
-use untorn_store::engine::StagedWrites;
 use untorn_store::format::{StoredOp, StoredWrite};
+use untorn_store::staging::StagedWrites;
 
 /// A borrowed view of a stored row; see [`untorn_core::record::Row`].
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]

@@ -9,8 +9,8 @@ use memchr::memmem;
 use std::collections::BTreeSet;
 use untorn_core::coordinator::Labels;
 use untorn_core::record::{Cell, Column, Key, Row, SourceTabletId, TableId};
-use untorn_store::engine::StagedWrites;
 use untorn_store::format::{Raw, StoredOp, StoredWrite, encode_row};
+use untorn_store::staging::StagedWrites;
 
 /// The new bytes of one write.
 struct Translated {

@@ -5,8 +5,8 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_core::record::TableId;
-use untorn_store::engine::StagedWrites;
 use untorn_store::format::{StoredOp, StoredWrite};
+use untorn_store::staging::StagedWrites;
 
 pub type Versions = BTreeSet<(TableId, u32)>;
 

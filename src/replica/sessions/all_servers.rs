@@ -2,7 +2,7 @@
 
 use super::advance::Advance;
 use super::joint_commit::gid;
-use super::session::ReplicaSession;
+use super::session::{ReplicaSession, TransactionMode};
 use super::take_over::{Leftovers, Owner, ProgressRow};
 use crate::error::{ReplicaError, StatementError, tablet_error};
 use crate::servers::Servers;
@@ -12,8 +12,7 @@ use std::sync::Arc;
 use untorn_api::tablet::{JointCommitLog, TabletError};
 use untorn_core::coordinator::JointCommitId;
 use untorn_core::problem::{Kind, Problem, Server};
-use untorn_core::record::LogPosition;
-use untorn_core::record::TableId;
+use untorn_core::record::{LogPosition, TableId};
 use untorn_pg_client::{Failure, literal};
 
 /// An open session on every server.
@@ -230,7 +229,7 @@ impl Sessions {
         owner: &Owner,
         to: LogPosition,
     ) -> Result<(), ReplicaError> {
-        if self.first().is_nested {
+        if self.first().is_nested() {
             return Ok(self.end_nested_group().await?);
         }
         let Some(commit_log) = self.commit_log.clone() else {
@@ -264,9 +263,10 @@ impl Sessions {
     /// back a group affects only a savepoint.
     pub(crate) async fn begin_nesting(&mut self) -> Result<(), Failure> {
         self.run_on_all("BEGIN; SAVEPOINT done").await?;
-        self.all
-            .iter_mut()
-            .for_each(|session| (session.is_nested, session.compared_tables) = (true, 0));
+        for session in &mut self.all {
+            session.mode = TransactionMode::Nested;
+            session.compared_tables = 0;
+        }
         Ok(())
     }
 
@@ -280,7 +280,9 @@ impl Sessions {
         owner: &Owner,
         to: LogPosition,
     ) -> Result<(), ReplicaError> {
-        self.all.iter_mut().for_each(|session| session.is_nested = false);
+        for session in &mut self.all {
+            session.mode = TransactionMode::PerGroup;
+        }
         self.commit(owner, to).await
     }
 

@@ -25,6 +25,20 @@ use untorn_pg_client::{Failure, Sql, Target};
 const TRIGGER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The lock timeout of an early session. It gives up before the owner's session does.
 const EARLY_LOCK_TIMEOUT: &str = "500ms";
+
+/// How a session's transaction relates to the groups that it applies.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum TransactionMode {
+    /// Each group begins and commits a transaction of its own.
+    PerGroup,
+    /// The open transaction writes rows before they are decided. It updates the progress row only
+    /// when their group begins, and is an ordinary one from then on.
+    Early,
+    /// One transaction stays open across groups, which end at the savepoint `done`.
+    Nested,
+}
+
+/// A session that writes to one of the replica's servers.
 pub struct ReplicaSession {
     pub(crate) sql: Sql,
     label: Server,
@@ -42,11 +56,7 @@ pub struct ReplicaSession {
     pub(crate) shared_tables: Option<BTreeSet<i64>>,
     /// Whether a key has become shared since this was last reset.
     pub(crate) has_shared_new_keys: bool,
-    /// Whether the transaction is an early one, which writes rows before it updates the progress
-    /// row.
-    pub(crate) is_early: bool,
-    /// Whether a transaction stays open across groups, which end at the savepoint `done`.
-    pub(crate) is_nested: bool,
+    pub(super) mode: TransactionMode,
     /// Whether copied rows are written with COPY FREEZE, so that older snapshots see them too.
     pub(crate) freezes: bool,
     /// The number of tables that the open transaction has compared with their copies.
@@ -118,8 +128,7 @@ impl ReplicaSession {
             are_overlaps_known: false,
             shared_tables: None,
             has_shared_new_keys: false,
-            is_early: false,
-            is_nested: false,
+            mode: TransactionMode::PerGroup,
             freezes: false,
             compared_tables: 0,
             filled: BTreeSet::new(),
@@ -167,7 +176,8 @@ impl ReplicaSession {
         let settings = settings(EARLY_LOCK_TIMEOUT, durable);
         sql.text(&format!("SET application_name = '{EARLY_APPLICATION_NAME}'; {settings}")).await?;
         // An early session never prepares a transaction, so it needs no gid prefix.
-        let mut session = Self { is_early: true, ..Self::new(sql, target, String::new()) };
+        let mut session =
+            Self { mode: TransactionMode::Early, ..Self::new(sql, target, String::new()) };
         let is_owned = session.is_owned(owner).await?;
         // Each statement sees what was committed before it.
         session.sql.text("BEGIN ISOLATION LEVEL READ COMMITTED").await?;
@@ -213,14 +223,17 @@ impl ReplicaSession {
     /// owner, in which case nothing may be written.
     pub(crate) async fn begin(&mut self, advance: &Advance) -> Result<bool, Failure> {
         self.filled.clear();
-        let begin = if std::mem::take(&mut self.is_early) {
-            self.clear_caches();
-            format!("SET LOCAL lock_timeout = {WRITE_LOCK_TIMEOUT_MS}; ")
-        } else if self.is_nested {
-            String::new()
-        } else {
-            self.compared_tables = 0;
-            "BEGIN; ".to_owned()
+        let begin = match self.mode {
+            TransactionMode::Early => {
+                self.mode = TransactionMode::PerGroup;
+                self.clear_caches();
+                format!("SET LOCAL lock_timeout = {WRITE_LOCK_TIMEOUT_MS}; ")
+            }
+            TransactionMode::Nested => String::new(),
+            TransactionMode::PerGroup => {
+                self.compared_tables = 0;
+                "BEGIN; ".to_owned()
+            }
         };
         // Use a single round trip: on a busy machine, another one costs more than planning this
         // statement again.
@@ -230,9 +243,19 @@ impl ReplicaSession {
         Ok(has_advanced)
     }
 
+    /// Whether the open transaction writes rows before they are decided.
+    pub(crate) fn is_early(&self) -> bool {
+        self.mode == TransactionMode::Early
+    }
+
+    /// Whether the open transaction spans several groups.
+    pub(crate) fn is_nested(&self) -> bool {
+        self.mode == TransactionMode::Nested
+    }
+
     /// Whether no transaction is open, and a plain COMMIT ends the next one.
     pub(crate) fn may_pipeline(&self) -> bool {
-        !self.is_early && !self.is_nested && self.citus.is_none()
+        self.mode == TransactionMode::PerGroup && self.citus.is_none()
     }
 
     /// See [`CitusSession::on_begin`].
@@ -278,7 +301,7 @@ impl ReplicaSession {
     pub async fn roll_back(&mut self) -> Result<(), Failure> {
         self.clear_caches();
         self.sql
-            .text(if self.is_nested { "ROLLBACK TO done" } else { "ROLLBACK" })
+            .text(if self.is_nested() { "ROLLBACK TO done" } else { "ROLLBACK" })
             .await
             .map(|_| ())
     }
@@ -304,16 +327,23 @@ impl ReplicaSession {
         table: TableId,
         stream: SourceTabletId,
     ) -> Result<bool, Failure> {
-        if let Some(writers) = &self.writers {
-            return Ok(writers.contains(&(table, stream)));
+        self.load_writers().await?;
+        Ok(self.writers.as_ref().is_some_and(|writers| writers.contains(&(table, stream))))
+    }
+
+    /// Reads `untorn.writers`, unless it is cached.
+    async fn load_writers(&mut self) -> Result<(), Failure> {
+        if self.writers.is_some() {
+            return Ok(());
         }
         let rows = self.query("SELECT table_id, stream FROM untorn.writers", &[]).await?;
         let known = rows.iter().filter_map(|row| {
-            let table = u32::try_from(row.get::<_, i64>(0));
-            let stream = u32::try_from(row.get::<_, i64>(1));
-            Some((TableId(table.ok()?), SourceTabletId(stream.ok()?)))
+            let table = u32::try_from(row.get::<_, i64>("table_id")).ok()?;
+            let stream = u32::try_from(row.get::<_, i64>("stream")).ok()?;
+            Some((TableId(table), SourceTabletId(stream)))
         });
-        Ok(self.writers.insert(known.collect()).contains(&(table, stream)))
+        self.writers = Some(known.collect());
+        Ok(())
     }
 
     /// Records that a stream writes to a table, in the open transaction.
@@ -363,13 +393,13 @@ impl ReplicaSession {
 
     /// Whether any stream has written to a table on this server.
     pub async fn has_writers(&mut self, table: TableId) -> Result<bool, Failure> {
-        self.is_writer(table, SourceTabletId(u32::MAX)).await?;
+        self.load_writers().await?;
         Ok(self.writer_count(table) > 0)
     }
 
     /// The streams that have written to a table.
     pub async fn all_writers_of(&mut self, table: TableId) -> Result<Vec<SourceTabletId>, Failure> {
-        self.is_writer(table, SourceTabletId(u32::MAX)).await?;
+        self.load_writers().await?;
         let all = (table, SourceTabletId(0))..=(table, SourceTabletId(u32::MAX));
         Ok(self
             .writers

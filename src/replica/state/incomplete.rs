@@ -8,13 +8,11 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
-use untorn_api::tablet::Sources;
-use untorn_api::tablet::TabletError;
 use untorn_api::tablet::schema::TableProblems;
+use untorn_api::tablet::{Sources, TabletError};
 use untorn_core::record::{TableId, TableSchema};
 use untorn_pg_client::Failure;
-use untorn_store::engine::Engine;
-use untorn_store::store::Store;
+use untorn_store::staging::Staging;
 
 #[derive(Default)]
 pub(crate) struct IncompleteTables {
@@ -102,9 +100,9 @@ impl IncompleteTables {
     }
 
     /// Queries which tables a crash has emptied. The inner error is the server's.
-    pub(crate) async fn refresh_emptied<S: Store>(
+    pub(crate) async fn refresh_emptied(
         &self,
-        staging: &Engine<S>,
+        staging: &dyn Staging,
         session: &mut Sessions,
     ) -> Result<Result<(), Failure>, TabletError> {
         let visible = visible_tables(staging);

@@ -12,7 +12,7 @@ use untorn_api::tablet::{DropChunks, ProvisionalBatch};
 use untorn_core::coordinator::Decided;
 use untorn_core::record::{BranchId, OpId, SourceTabletId, TableId};
 use untorn_pg_client::Failure;
-use untorn_store::engine::{StreamedTransaction, WrittenChunks};
+use untorn_store::staging::{StreamedTransaction, WrittenChunks};
 
 /// The large transactions, from their first chunk until they are applied or early writing is
 /// abandoned.

@@ -18,8 +18,8 @@ use crate::sessions::all_servers::Sessions;
 use crate::sessions::assistants::Assistants;
 use crate::sessions::take_over::{Owner, ProgressRow};
 use crate::tables::catalog_watch::{CatalogWatch, WatchedSchema};
-use crate::tables::find::MissingPolicy;
 use crate::tables::info::TableCache;
+use crate::tables::policy::MissingPolicy;
 use applied::{AppliedDecisions, DurableProgress};
 use futures::future::BoxFuture;
 use group_size::GroupSize;
@@ -32,16 +32,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use untorn_api::direct_copy::LostCopies;
 use untorn_api::limits::APPLY_BATCH_DECISIONS;
-use untorn_api::tablet::Sources;
-use untorn_api::tablet::{Applied, JointCommitLog, TabletError};
+use untorn_api::tablet::{Applied, JointCommitLog, Sources, TabletError};
 use untorn_core::coordinator::{Decided, Work};
 use untorn_core::definition::{Partition, TableDefinition};
 use untorn_core::problem::Kind;
 use untorn_core::record::{Epoch, HybridTime, LogPosition, SourceTabletId, TableId, TransactionId};
 use untorn_pg_client::Target;
-use untorn_store::engine::Engine;
-use untorn_store::engine::HoldState;
-use untorn_store::store::Store;
+use untorn_store::staging::{HoldState, Staging};
 
 /// The number of decisions whose staged records are deleted during one call. It is more than one
 /// call delivers, so that a backlog shrinks.
@@ -87,8 +84,8 @@ impl Default for ReplicaOptions {
 }
 
 /// A PostgreSQL database as a replica tablet.
-pub struct PostgresReplica<S: Store> {
-    pub(super) staging: Engine<S>,
+pub struct PostgresReplica {
+    pub(super) staging: Arc<dyn Staging>,
     pub(super) servers: Servers,
     commit_log: Mutex<Option<Arc<dyn JointCommitLog>>>,
     pub(super) sources: Mutex<Arc<Sources>>,
@@ -245,14 +242,14 @@ impl ServerState {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Creates a tablet that stages in `staging` and applies to `servers`.
     #[must_use]
-    pub fn new(staging: Engine<S>, servers: Servers, options: ReplicaOptions) -> Self {
+    pub fn new(staging: impl Staging + 'static, servers: Servers, options: ReplicaOptions) -> Self {
         // A joint commit uses prepared transactions, which are always durable.
         let synchronous_commit = options.synchronous_commit || servers.targets().count() > 1;
         Self {
-            staging,
+            staging: Arc::new(staging),
             catalogs: servers.targets().cloned().map(CatalogWatch::new).collect::<Vec<_>>().into(),
             create_types: Mutex::default(),
             partitions: Mutex::default(),
@@ -387,7 +384,7 @@ impl<S: Store> PostgresReplica<S> {
         }
         server.progress = progress;
         if progress.started {
-            let result = self.incomplete.refresh_emptied(&self.staging, &mut session).await?;
+            let result = self.incomplete.refresh_emptied(&*self.staging, &mut session).await?;
             result.map_err(|failure| session.tablet_error(&failure))?;
         }
         let result = self.incomplete.refresh_overlaps(&mut session, &self.sources()).await;
@@ -404,7 +401,7 @@ impl<S: Store> PostgresReplica<S> {
             .copies_applied_at
             .take_if(|since| *since <= progress)
             .map(|_| self.durable_copies.clone());
-        let staging = self.staging.clone();
+        let staging = Arc::clone(&self.staging);
         let owner = server.owner()?.epoch;
         Ok(Box::pin(async move {
             let cleaned_up = staging.delete_applied(owner, through, progress, work).await?;

@@ -5,16 +5,16 @@ use super::table_parts::visible_tables;
 use crate::error::ReplicaError;
 use crate::servers::sharding::EVERYWHERE;
 use crate::sessions::all_servers::Sessions;
-use crate::tables::find::{Lineage, MissingPolicy};
+use crate::tables::find::Lineage;
 use crate::tables::info::{StreamKey, TableCache, TableInfo, newest};
+use crate::tables::policy::{Emptying, LookupPolicy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_api::tablet::TabletError;
 use untorn_core::record::{Column, SourceTabletId, TableId, TableSchema};
-use untorn_store::engine::CopyId;
-use untorn_store::store::Store;
+use untorn_store::staging::CopyId;
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     pub(crate) fn table_cache(&self) -> TableCache {
         Arc::clone(&self.table_cache.lock())
     }
@@ -40,24 +40,28 @@ impl<S: Store> PostgresReplica<S> {
         &self,
         session: &mut Sessions,
         tables: &[(TableId, u32)],
-        missing: MissingPolicy,
+        policy: LookupPolicy,
     ) -> Result<(), ReplicaError> {
         let mut ids: Vec<TableId> = tables.iter().map(|(table, _)| *table).collect();
         ids.sort_unstable();
-        let schemas =
-            self.staging.schemas_where(move |table| ids.binary_search(&table).is_ok()).await?;
+        let schemas = self
+            .staging
+            .schemas_where(Box::new(move |table| ids.binary_search(&table).is_ok()))
+            .await?;
         let create_types = self.create_types.lock().clone();
-        let missing = MissingPolicy {
-            keeps_rows: self.sources().has_column && !missing.replaces_rows,
-            ..missing
+        let emptying = if self.sources().has_column && !policy.replaces_rows() {
+            Emptying::Forbidden
+        } else {
+            Emptying::Allowed
         };
+        let policy = LookupPolicy { emptying, ..policy };
         for &(table, version) in tables {
             let versions = schemas.iter().filter(|other| other.table == table);
             let stream_keys = self.stream_keys(&versions.clone().collect::<Vec<_>>()).await?;
             // A new key is not in use before its copy, and the rows may not satisfy it until then.
             let in_use = stream_keys.values().map(|key| key.version).max();
             let wanted =
-                if version > 0 { Some(version) } else { in_use.filter(|_| !missing.is_copy()) };
+                if version > 0 { Some(version) } else { in_use.filter(|_| !policy.is_copy()) };
             let is_wanted =
                 |schema: &&TableSchema| wanted.is_none_or(|wanted| schema.version == wanted);
             let Some(schema) =
@@ -74,18 +78,17 @@ impl<S: Store> PostgresReplica<S> {
             let lineage = Lineage::new(schema, &schemas, &create_types)
                 .with_partition(partition)
                 .with_types(exact.unwrap_or_default());
-            let is_distributed = self.is_distributed(session, table, &schemas, missing).await?;
+            let is_distributed = self.is_distributed(session, table, &schemas, policy).await?;
             let sharding = self.servers.sharding_as(schema, is_distributed)?;
             let mut result =
-                session.look_up_table(schema, sharding.clone(), version, missing, &lineage).await;
+                session.look_up_table(schema, sharding.clone(), version, policy, &lineage).await;
             // The lookup comes first, because it may create the table. An error that has aborted the
             // transaction takes precedence over the one that it causes here.
             if let Some(follower) = &self.follower {
                 match Box::pin(follower.relax(session, &schema.name)).await {
                     Ok(true) => {
-                        result = session
-                            .look_up_table(schema, sharding, version, missing, &lineage)
-                            .await
+                        result =
+                            session.look_up_table(schema, sharding, version, policy, &lineage).await
                     }
                     Ok(false) => {}
                     Err(failure) => result = result.and(Err(failure.into())),
@@ -94,7 +97,7 @@ impl<S: Store> PostgresReplica<S> {
             let mut found = result?;
             if !found.ancestors.is_empty() {
                 found
-                    .check_not_partition_of(self.visible_schemas(missing).await?.iter())
+                    .check_not_partition_of(self.visible_schemas(policy).await?.iter())
                     .map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
             }
             if let Some(bindings) = self.staging.bindings().get(&table) {
@@ -105,12 +108,12 @@ impl<S: Store> PostgresReplica<S> {
             found.stream_keys = stream_keys;
             found.has_several_sources = self.sources().live.len() > 1;
             found.marks_inserts = !self.sources().has_common_clock;
-            found.follows_source = missing.follows;
+            found.follows_source = policy.missing.follows;
             found.compare_with(versions);
             found.awaits_copy = self.incomplete.awaits_rows(table);
             found.sources = Some(self.sources()).filter(|sources| sources.has_column);
             for &server in found.sharding.servers().iter().filter(|_| found.sources.is_some()) {
-                session.at(server).ensure_source_column(&found, missing).await?;
+                session.at(server).ensure_source_column(&found, policy).await?;
             }
             // Versions that were kept while the schema followed must not become outdated.
             found.shares_keys = (self.follower.is_some() || session.has_shared_keys(table).await?)
@@ -130,14 +133,14 @@ impl<S: Store> PostgresReplica<S> {
         session: &mut Sessions,
         table: TableId,
         schemas: &[TableSchema],
-        missing: MissingPolicy,
+        policy: LookupPolicy,
     ) -> Result<bool, ReplicaError> {
         let Some(distribution) = self.servers.distribution() else { return Ok(false) };
         if let Some(cached) = newest(&self.table_cache(), table) {
             return Ok(!cached.sharding.is_everywhere());
         }
         let first = session.first();
-        let keeps_rows = !missing.is_full_copy || first.filled.contains(&table);
+        let keeps_rows = !policy.is_full_copy() || first.filled.contains(&table);
         let rule = first.shard_rule(table).await?;
         if keeps_rows && rule.as_deref() == Some(EVERYWHERE) {
             return Ok(false);
@@ -171,21 +174,18 @@ impl<S: Store> PostgresReplica<S> {
         Ok(versions)
     }
 
-    async fn visible_schemas(
-        &self,
-        missing: MissingPolicy,
-    ) -> Result<Vec<TableSchema>, TabletError> {
-        let mut visible = visible_tables(&self.staging);
+    async fn visible_schemas(&self, policy: LookupPolicy) -> Result<Vec<TableSchema>, TabletError> {
+        let mut visible = visible_tables(&*self.staging);
         // After the first cut, a table that appears later may have the name that a partitioned
         // table has now.
-        if missing.follows && !self.copied_bases.lock().is_empty() {
+        if policy.missing.follows && !self.copied_bases.lock().is_empty() {
             let bases = self.copied_bases.lock();
             visible.retain(|other| {
                 let mut parts = bases.range((*other, SourceTabletId(0))..);
                 parts.next().is_some_and(|((table, _), _)| table == other)
             });
         }
-        self.staging.schemas_where(move |table| visible.contains(&table)).await
+        self.staging.schemas_where(Box::new(move |table| visible.contains(&table))).await
     }
 
     /// See [`TableInfo::stream_keys`]. A stream's key is that of its copy, unless the bindings have another.
@@ -227,10 +227,10 @@ impl<S: Store> PostgresReplica<S> {
         session: &mut Sessions,
         table: TableId,
         version: u32,
-        missing: MissingPolicy,
+        policy: LookupPolicy,
     ) -> Result<Arc<TableInfo>, ReplicaError> {
         if !self.table_cache().contains_key(&(table, version)) {
-            self.look_up_tables(session, &[(table, version)], missing).await?;
+            self.look_up_tables(session, &[(table, version)], policy).await?;
         }
         let cache = self.table_cache();
         let found = cache.get(&(table, version)).or_else(|| newest(&cache, table));

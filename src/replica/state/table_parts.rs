@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::coordinator::{Decided, TableSwitch, Work};
 use untorn_core::record::{LogPosition, SourceTabletId, TableId};
-use untorn_store::engine::Engine;
-use untorn_store::store::Store;
+use untorn_store::staging::Staging;
 
 /// Streams' parts of tables.
 pub(crate) type TableParts = BTreeSet<(TableId, SourceTabletId)>;
@@ -48,7 +47,7 @@ pub(crate) fn part_switches(work: &[Decided]) -> Vec<PartSwitch> {
 }
 
 /// Returns the tables that are or will be visible, but not those that only used to be.
-pub(crate) fn visible_tables<S: Store>(staging: &Engine<S>) -> BTreeSet<TableId> {
+pub(crate) fn visible_tables(staging: &dyn Staging) -> BTreeSet<TableId> {
     let last: BTreeMap<_, _> = staging
         .switches()
         .into_iter()

@@ -14,8 +14,7 @@ use futures::future::join_all;
 use std::collections::BTreeSet;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
-use untorn_core::record::Key;
-use untorn_core::record::SourceTabletId;
+use untorn_core::record::{Key, SourceTabletId};
 use untorn_pg_client::Failure;
 use untorn_pg_client::raw::{RawText, as_parameters};
 
@@ -148,7 +147,7 @@ impl ReplicaSession {
 
     /// Whether this is an early transaction, and other streams also write to the table.
     pub(super) fn must_lock(&self, info: &TableInfo) -> bool {
-        self.is_early && self.writer_count(info.schema.table) > 1
+        self.is_early() && self.writer_count(info.schema.table) > 1
     }
 
     /// Deletes what the changes delete or replace, and leaves only puts and patches to be written.
@@ -157,7 +156,7 @@ impl ReplicaSession {
         table: &mut TableChanges,
         put_mode: PutMode,
     ) -> Result<(), StatementError> {
-        if self.is_early {
+        if self.is_early() {
             // Writers are recorded only at the end, because another session may need to insert the
             // same row.
             self.has_writers(table.info.schema.table)
@@ -265,7 +264,7 @@ impl ReplicaSession {
             self.check_inserted_keys(rows).await?;
             return self.merge_rows(rows).await;
         }
-        if self.is_early {
+        if self.is_early() {
             // Another session may insert one of the keys at any time, and only an INSERT notices that.
             let inserted = rows.inserted();
             self.merge_rows(&rows.without(&inserted)).await?;

@@ -15,8 +15,7 @@ use crate::tables::info::TableInfo;
 use untorn_api::tablet::Sources;
 use untorn_api::tablet::schema::TableProblems;
 use untorn_core::problem::{Kind, Problem};
-use untorn_core::record::Key;
-use untorn_core::record::SourceTabletId;
+use untorn_core::record::{Key, SourceTabletId};
 use untorn_pg_client::Failure;
 
 impl ReplicaSession {
@@ -100,7 +99,7 @@ impl ReplicaSession {
         }
         let statement = "INSERT INTO untorn.key_overlaps VALUES ($1, $2, pg_catalog.left($3, 200)) ON \
              CONFLICT DO NOTHING";
-        if self.is_early {
+        if self.is_early() {
             // An earlier transaction that is not applied yet may still delete the row.
             return Err(not_locked(statement.to_owned()));
         }

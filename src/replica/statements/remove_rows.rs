@@ -58,7 +58,7 @@ impl ReplicaSession {
             all_columns.iter().filter(|index| !is_altered(index)).copied().collect();
         // An early transaction may have waited for the transaction that deleted the row, so it
         // fails here and is applied again.
-        if unaltered.len() < all_columns.len() && !self.is_early {
+        if unaltered.len() < all_columns.len() && !self.is_early() {
             if !unaltered.is_empty() {
                 self.remove_by(&rows.subset(&missing), &unaltered).await?;
             }

@@ -110,7 +110,7 @@ impl ReplicaSession {
         match *scans {
             // The statement may have been planned while the table was small.
             1 => self.forget_statements(),
-            SCANS_BEFORE_INDEX if info.follows_source && !self.is_early => {
+            SCANS_BEFORE_INDEX if info.follows_source && !self.is_early() => {
                 self.create_row_index(info).await?
             }
             _ => {}

@@ -14,9 +14,9 @@ use super::sql::{KeyJoin, key_condition, key_hash, key_join, key_of, parameters}
 use crate::error::{ReplicaError, StatementError};
 use crate::rows::changes::{ColumnarRows, TableChanges};
 use crate::sessions::session::ReplicaSession;
-use crate::tables::find::MissingPolicy;
 use crate::tables::info::TableInfo;
 use crate::tables::names::quoted;
+use crate::tables::policy::LookupPolicy;
 use untorn_api::tablet::schema::TableProblems;
 use untorn_api::tablet::{Sources, TabletError};
 use untorn_core::problem::{Kind, Problem};
@@ -113,7 +113,7 @@ impl ReplicaSession {
     pub(crate) async fn ensure_source_column(
         &mut self,
         info: &TableInfo,
-        missing: MissingPolicy,
+        policy: LookupPolicy,
     ) -> Result<(), ReplicaError> {
         let table = &info.quoted;
         let label = self.label().clone();
@@ -154,10 +154,10 @@ impl ReplicaSession {
         );
         let lacks = problem(Kind::ColumnMissing, "lacks the column for replica.source_column")
             .with_sql(&alter);
-        if !missing.is_full_copy && self.has_writers(info.schema.table).await? {
+        if !policy.is_full_copy() && self.has_writers(info.schema.table).await? {
             return refuse(lacks.with_recopy(&info.schema.name));
         }
-        if !is_owned || self.is_early {
+        if !is_owned || self.is_early() {
             return refuse(lacks);
         }
         self.sql.text(&briefly(&alter)).await?;
@@ -195,7 +195,7 @@ impl ReplicaSession {
         if writers.iter().all(|writer| *writer == stream) {
             return Ok(());
         }
-        if self.is_early {
+        if self.is_early() {
             return Err(not_locked(COLUMN.to_owned()));
         }
         let own = Scope::of(info, stream)?;

@@ -60,11 +60,11 @@ impl ReplicaSession {
         let refused = |failure| StatementError { failure, statement: text_copy.clone() };
         // An early transaction stays open for a long time, and many savepoints in it slow down
         // every reader on the server.
-        let no_savepoint = self.is_early && self.savepoints >= SAVEPOINTS_MAX;
+        let no_savepoint = self.is_early() && self.savepoints >= SAVEPOINTS_MAX;
         let values = binary_columns(rows);
         let mut preamble = String::new();
         if !no_savepoint {
-            self.savepoints += u32::from(self.is_early);
+            self.savepoints += u32::from(self.is_early());
             preamble += "SAVEPOINT copied;";
         }
         if values.is_some() {

@@ -1,17 +1,17 @@
 //! Looks up a table on all servers that store rows of it.
 
-use super::find::{Lineage, MissingPolicy, TableLookupError, find};
+use super::find::{Lineage, TableLookupError, find};
 use super::info::TableInfo;
 use crate::error::ReplicaError;
 use crate::promotion::jobs;
 use crate::servers::sharding::Sharding;
 use crate::sessions::all_servers::Sessions;
 use crate::tables::names::alter_type;
+use crate::tables::policy::{Emptying, LookupPolicy, OldRows};
 use std::collections::BTreeMap;
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::{Kind, REBUILD, Server};
-use untorn_core::record::TableId;
-use untorn_core::record::TableSchema;
+use untorn_core::record::{TableId, TableSchema};
 use untorn_pg_client::{Failure, Sql};
 
 /// Returns the rule by which each table was placed, as a server has recorded it.
@@ -35,29 +35,31 @@ pub(crate) fn checksum_sql(relation: &str, schema: &TableSchema) -> String {
 
 impl Sessions {
     /// Looks up a table, which must have the same column types on all its servers, and creates what
-    /// is missing if `missing` allows it. Version 0 accepts any version that provides the name and
+    /// is missing if `policy` allows it. Version 0 accepts any version that provides the name and
     /// key.
     pub(crate) async fn look_up_table(
         &mut self,
         schema: &TableSchema,
         sharding: Sharding,
         version: u32,
-        mut missing: MissingPolicy,
+        mut policy: LookupPolicy,
         lineage: &Lineage<'_>,
     ) -> Result<TableInfo, ReplicaError> {
         let has_distribution = self.has_distribution();
         for server in 0..self.count() {
             let replica = self.at(server);
-            missing.keeps_rows |= replica.filled.contains(&schema.table);
+            if replica.filled.contains(&schema.table) {
+                policy.emptying = Emptying::Forbidden;
+            }
             if !replica.has_writers(schema.table).await? {
                 continue;
             }
             let rule = replica.shard_rule(schema.table).await?;
             if sharding.servers().contains(&server)
-                && (has_distribution && missing.is_full_copy || rule.as_deref() == sharding.rule())
+                && (has_distribution && policy.is_full_copy() || rule.as_deref() == sharding.rule())
             {
-                (missing.has_rows, missing.replaces_rows) =
-                    (!missing.is_full_copy, missing.is_full_copy);
+                policy.old_rows =
+                    if policy.is_full_copy() { OldRows::Replaced } else { OldRows::Kept };
                 continue;
             }
             let remedy = match rule {
@@ -78,22 +80,17 @@ impl Sessions {
             return Err(TabletError::Refused(problem.with_table(&schema.name)).into());
         }
         // A copy needs the columns of the newest version, but a delete needs only the key columns.
-        let add_columns = missing.add_columns && (version > 0 || missing.is_copy());
-        let mut found = self
-            .look_up_on_servers(
-                &sharding,
-                schema,
-                MissingPolicy { add_columns, ..missing },
-                lineage,
-            )
-            .await;
+        if version == 0 && !policy.is_copy() {
+            policy.missing.add_columns = false;
+        }
+        let mut found = self.look_up_on_servers(&sharding, schema, policy, lineage).await;
         if version == 0 && matches!(found, Err(TableLookupError::Mismatch(_))) {
             // The source may since have dropped the columns that the server lacks.
             let columns = schema.columns.iter().filter(|column| column.key).cloned().collect();
             let key = TableSchema { version: 0, columns, ..schema.clone() };
-            let create_tables = false;
-            let missing = MissingPolicy { create_tables, add_columns: false, ..missing };
-            found = self.look_up_on_servers(&sharding, &key, missing, lineage).await.or(found);
+            policy.missing.create_tables = false;
+            policy.missing.add_columns = false;
+            found = self.look_up_on_servers(&sharding, &key, policy, lineage).await.or(found);
         }
         let info = found.map_err(|error| match error {
             TableLookupError::Server(failure) => ReplicaError::from(failure),
@@ -110,25 +107,26 @@ impl Sessions {
         &mut self,
         sharding: &Sharding,
         schema: &TableSchema,
-        missing: MissingPolicy,
+        policy: LookupPolicy,
         lineage: &Lineage<'_>,
     ) -> Result<TableInfo, TableLookupError> {
         let mut first: Option<(TableInfo, Server)> = None;
         for &server in sharding.servers() {
             let replica = self.at(server);
             if schema.name == jobs::TABLE {
-                let has_rows = missing.has_rows || missing.replaces_rows || missing.adopts_rows;
+                let has_rows = policy.old_rows != OldRows::Absent || policy.missing.adopts_rows;
                 jobs::suspend(&mut replica.sql, has_rows).await?;
             }
             let label = replica.label().clone();
-            let found = find(&mut replica.sql, schema, missing, lineage).await.map_err(
-                |error| match error {
-                    TableLookupError::Mismatch(problem) => {
-                        TableLookupError::Mismatch(problem.at(&label))
-                    }
-                    server => server,
-                },
-            )?;
+            let found =
+                find(&mut replica.sql, schema, policy, lineage).await.map_err(
+                    |error| match error {
+                        TableLookupError::Mismatch(problem) => {
+                            TableLookupError::Mismatch(problem.at(&label))
+                        }
+                        server => server,
+                    },
+                )?;
             let Some((info, other)) = &mut first else {
                 first = Some((found, label));
                 continue;

@@ -2,10 +2,11 @@
 //! reports the SQL that does. This decides what may be created, and the planner writes the statements.
 
 use super::catalog::{CatalogTable, read_table};
-use super::find::{Lineage, MissingPolicy, TableLookupError, mismatch};
+use super::find::{Lineage, TableLookupError, mismatch};
 use super::names::{parts, quoted, relation_expr, type_in_sql};
 use super::partitions;
 use crate::error::sql_state;
+use crate::tables::policy::LookupPolicy;
 use rustc_hash::FxBuildHasher;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
@@ -94,16 +95,18 @@ pub(super) fn key_index_sql(schema: &TableSchema, quoted: &str) -> String {
 pub(super) async fn table(
     sql: &mut Sql,
     schema: &TableSchema,
-    missing: MissingPolicy,
+    policy: LookupPolicy,
     lineage: &Lineage<'_>,
 ) -> Result<(), TableLookupError> {
     let name = quoted(&schema.name);
     let (namespace, _) = parts(&schema.name);
     let columns: Vec<&Column> = schema.columns.iter().collect();
     let mut wanted = Outline::new(&name);
-    outline_columns(sql, (&mut wanted, &name), &columns, lineage, missing.create_tables).await?;
+    outline_columns(sql, (&mut wanted, &name), &columns, lineage, policy.missing.create_tables)
+        .await?;
     // Rows with another key may have NULL in this one, so it becomes a provisional index.
-    let is_unsettled = missing.follows && missing.add_columns && lineage.has_other_keys;
+    let is_unsettled =
+        policy.missing.follows && policy.missing.add_columns && lineage.has_other_keys;
     let key = key_columns(schema);
     if !key.is_empty() && !is_unsettled {
         wanted.add_primary_key(None, &key);
@@ -124,13 +127,13 @@ pub(super) async fn table(
     let absent = |what: &str| {
         Problem::new(Kind::TableMissing, format!("table {name} {what}")).with_sql(&manual_sql)
     };
-    if missing.has_rows {
+    if policy.keeps_old_rows() {
         return Err(TableLookupError::Mismatch(
             absent("was replicated, but has been dropped on the replica with its rows")
                 .with_recopy(&schema.name),
         ));
     }
-    if !missing.create_tables {
+    if !policy.missing.create_tables {
         let mut problem = absent("does not exist");
         if !has_parent && let Some(parent) = partitions::find_possible_parent(sql, schema).await? {
             problem = problem.with_remedy(partitions::partition_hint(&name, &parent));
@@ -142,7 +145,7 @@ pub(super) async fn table(
     if namespace != "public" && sql.query(find_schema, &[&&*namespace]).await?.is_empty() {
         wanted.add_schema(&quote(&namespace));
     }
-    wanted.add_comment(if missing.follows { PROVISIONAL_COMMENT } else { CREATED_COMMENT });
+    wanted.add_comment(if policy.missing.follows { PROVISIONAL_COMMENT } else { CREATED_COMMENT });
     let created = sql.text(&briefly(&wanted.create(Runner::Untorn).join("\n"))).await;
     created.map_err(|failure| {
         ddl_error(failure, absent("does not exist, and the role may not create it"))
@@ -192,16 +195,17 @@ pub(super) async fn alter(
     schema: &TableSchema,
     name: &str,
     table: &CatalogTable,
-    missing: MissingPolicy,
+    policy: LookupPolicy,
     lineage: &Lineage<'_>,
 ) -> Result<bool, TableLookupError> {
     let changes = [
-        change_columns(sql, schema, name, table, missing, lineage).await?,
-        change_key(schema, name, table, missing),
+        change_columns(sql, schema, name, table, policy, lineage).await?,
+        change_key(schema, name, table, policy),
     ];
     let script = |runner| changes.each_ref().map(|one| one.statements(runner)).concat().join("\n");
     // untorn must not mark a column as provisional that somebody else has just added.
-    let executed = script(if missing.follows { Runner::Untorn } else { Runner::Administrator });
+    let executed =
+        script(if policy.missing.follows { Runner::Untorn } else { Runner::Administrator });
     if executed.is_empty() {
         return Ok(false);
     }
@@ -219,7 +223,7 @@ async fn change_columns(
     schema: &TableSchema,
     name: &str,
     table: &CatalogTable,
-    missing: MissingPolicy,
+    policy: LookupPolicy,
     lineage: &Lineage<'_>,
 ) -> Result<Change, TableLookupError> {
     // A partition has the columns of its root.
@@ -229,9 +233,9 @@ async fn change_columns(
         schema.columns.iter().filter(|column| !table.columns.contains_key(&column.name)).collect();
     if !absent.is_empty() {
         let outline = (&mut change.wanted, name);
-        outline_columns(sql, outline, &absent, lineage, missing.add_columns).await?;
+        outline_columns(sql, outline, &absent, lineage, policy.missing.add_columns).await?;
         let manual = change.statements(Runner::Administrator).join("\n");
-        if missing.has_rows
+        if policy.keeps_old_rows()
             && absent.iter().any(|column| lineage.in_all_versions.contains(&&*column.name))
         {
             let problem = Problem::new(
@@ -245,7 +249,7 @@ async fn change_columns(
                 problem.with_sql(manual).with_recopy(&schema.name),
             ));
         }
-        if !missing.add_columns {
+        if !policy.missing.add_columns {
             let message = format!(
                 "table {name} lacks columns that the source has (if it renamed them, rename them \
                  here, too)"
@@ -253,14 +257,14 @@ async fn change_columns(
             return Err(mismatch(Kind::ColumnMissing, message, manual));
         }
     }
-    if missing.follows {
+    if policy.missing.follows {
         for column in absent {
             change.wanted.add_column_comment(&quote(&column.name), PROVISIONAL_COMMENT);
         }
     }
     // Columns that the source has dropped or renamed must become nullable. This excludes version 0,
     // which may lack any non-key column.
-    if missing.add_columns && table.is_owned && schema.version > 0 {
+    if policy.missing.add_columns && table.is_owned && schema.version > 0 {
         let blocks_inserts = |column: &&&str| {
             table.columns.get(**column).is_some_and(|found| found.is_required && !found.is_primary)
         };
@@ -275,7 +279,7 @@ fn change_key(
     schema: &TableSchema,
     name: &str,
     table: &CatalogTable,
-    missing: MissingPolicy,
+    policy: LookupPolicy,
 ) -> Change {
     let mut change = Change::new(name);
     let key = key_columns(schema);
@@ -288,12 +292,12 @@ fn change_key(
     if key.is_empty() || table.partitioned || has_index {
         return change;
     }
-    let may_empty = missing.is_full_copy && !(missing.replaces_rows && missing.keeps_rows);
+    let may_empty = policy.may_empty();
     let may_replace_key = table.created_by_untorn && may_empty;
-    if missing.follows && missing.add_columns {
+    if policy.missing.follows && policy.missing.add_columns {
         let hash = FxBuildHasher.hash_one((name, key.join(", "), schema.version));
         change.wanted.add_unique_index(Some(&format!("{PROVISIONAL_PREFIX}{hash:x}")), &key);
-    } else if may_replace_key && missing.create_tables {
+    } else if may_replace_key && policy.missing.create_tables {
         change.wanted.add_primary_key(None, &key);
     } else {
         // Nobody can have created an index on a column that is about to be added.
@@ -302,7 +306,7 @@ fn change_key(
         }
         return change;
     }
-    if may_empty && missing.replaces_rows {
+    if may_empty && policy.replaces_rows() {
         change.deletion = Some(format!("DELETE FROM {};", relation_expr(name, false)));
     }
     if may_replace_key && let Some(old) = &table.primary_key {

@@ -1,13 +1,13 @@
 //! Looks up a table on a server, and creates what is missing if that is enabled.
 
 use super::catalog::{CatalogColumn, CatalogTable, read_table};
-use super::create;
 use super::info::{ColumnInfo, StreamKey, TableInfo};
 use super::names::{alter_type, relation_expr, type_in_sql};
-use super::partitions;
 use super::renamed::current_name;
+use super::{create, partitions};
 use crate::promotion::jobs;
 use crate::servers::sharding::Sharding;
+use crate::tables::policy::LookupPolicy;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::definition::Partition;
 use untorn_core::problem::{Kind, Problem};
@@ -37,35 +37,6 @@ const CANONICAL_TEXT_TYPES: [&str; 16] = [
 
 /// Integer types. Their keys are sorted numerically, like the server's index.
 const INTEGERS: [&str; 3] = ["int2", "int4", "int8"];
-
-/// How to handle tables and columns that the server lacks.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct MissingPolicy {
-    pub create_tables: bool,
-    pub add_columns: bool,
-    /// Whether what is created is provisional, because the source's definition will follow.
-    pub follows: bool,
-    /// Whether the table has replicated rows that will not be sent again. If it was dropped, they
-    /// are lost, so it is not recreated automatically.
-    pub has_rows: bool,
-    /// Whether all of the table's rows are about to be written.
-    pub is_full_copy: bool,
-    /// Whether one source's copy is about to be written beside the rows of others.
-    pub is_added_part: bool,
-    /// Whether the table's existing rows were replicated, and the incoming rows replace them.
-    pub replaces_rows: bool,
-    /// Whether the rows of removed source servers outlast even a full copy.
-    pub keeps_rows: bool,
-    /// Whether the tables are known to have the sources' rows before the first cut, as after a
-    /// switchover.
-    pub adopts_rows: bool,
-}
-
-impl MissingPolicy {
-    pub(crate) fn is_copy(self) -> bool {
-        self.is_full_copy || self.is_added_part
-    }
-}
 
 /// Why a table lookup failed.
 #[derive(Debug)]
@@ -135,15 +106,15 @@ impl<'a> Lineage<'a> {
     }
 }
 
-/// Looks up a table on the server, and creates what is missing if `missing` allows it.
+/// Looks up a table on the server, and creates what is missing if `policy` allows it.
 pub async fn find(
     sql: &mut Sql,
     schema: &TableSchema,
-    missing: MissingPolicy,
+    policy: LookupPolicy,
     lineage: &Lineage<'_>,
 ) -> Result<TableInfo, TableLookupError> {
     let mut quoted = jobs::stored_in(sql, &schema.name).await?;
-    if schema.columns.is_empty() && schema.version > 0 && !missing.follows {
+    if schema.columns.is_empty() && schema.version > 0 && !policy.missing.follows {
         let problem = Problem::new(
             Kind::TableDefinition,
             format!("table {quoted} has no columns at the source, so there is nothing to write"),
@@ -154,14 +125,14 @@ pub async fn find(
     }
     let mut found = read_table(sql, &quoted).await?;
     if found.is_none()
-        && missing.has_rows
+        && policy.keeps_old_rows()
         && let Some(name) = current_name(sql, schema.table).await?
     {
         found = read_table(sql, &name).await?;
         quoted = name;
     }
     if found.is_none() {
-        create::table(sql, schema, missing, lineage).await?;
+        create::table(sql, schema, policy, lineage).await?;
         found = read_table(sql, &quoted).await?;
     }
     let Some(mut table) = found else {
@@ -176,7 +147,7 @@ pub async fn find(
             problem.with_remedy("rename it, and create the table"),
         ));
     }
-    if create::alter(sql, schema, &quoted, &table, missing, lineage).await? {
+    if create::alter(sql, schema, &quoted, &table, policy, lineage).await? {
         table = read_table(sql, &quoted).await?.unwrap_or(table);
     }
     table_info(schema, quoted, &table)

@@ -13,6 +13,7 @@ pub mod info;
 pub mod layout;
 pub mod names;
 pub mod partitions;
+pub mod policy;
 pub mod renamed;
 pub mod types;
 pub mod unlogged;

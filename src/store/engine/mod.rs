@@ -34,13 +34,11 @@ mod staging;
 mod state;
 mod worker;
 
-pub use crate::format::HoldState;
 pub use changes::TabletWals;
 pub use handle::Engine;
 pub use parts::alterations::TableBindings;
 pub use parts::chunks::StreamedTransaction;
 pub use parts::placeholder;
-pub use staging::{CopyId, Cursor, RecordChanges, StagedWrites, WrittenChunks};
 pub use state::TabletOptions;
 pub use worker::Worker;
 

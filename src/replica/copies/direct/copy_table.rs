@@ -13,8 +13,7 @@ use untorn_api::limits::PAGE_BYTES;
 use untorn_api::tablet::VersionedRow;
 use untorn_core::record::{Cell, Key, LogPosition, Row};
 use untorn_pg_client::{Failure, Sql, literal};
-use untorn_store::engine::{CopyId, Engine, placeholder};
-use untorn_store::store::Store;
+use untorn_store::staging::{CopyId, Staging, placeholder};
 
 /// The keys whose copied rows are outdated, and those rows' locations once they are needed. One table serves the whole transaction, to save locks.
 const CHANGED_KEYS: &str = "
@@ -79,7 +78,7 @@ fn location(row: &tokio_postgres::Row) -> (String, usize) {
 impl CopyTable {
     pub(super) async fn open(
         sql: &mut Sql,
-        staging: &Engine<impl Store>,
+        staging: &dyn Staging,
         (id, position): (CopyId, LogPosition),
         info: Arc<TableInfo>,
     ) -> Result<Self, ReplicaError> {

@@ -16,16 +16,16 @@ use futures::future::try_join_all;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
 use tokio::sync::watch;
 use tokio_postgres::error::SqlState;
 use untorn_api::direct_copy::{DirectCopies, LostCopies, RawFormat, RawWriter};
-use untorn_api::tablet::{CopyBatch, Result, TabletError, TabletLeader};
+use untorn_api::tablet::{CopyBatch, Result, TabletError};
 use untorn_core::problem::Kind;
 use untorn_pg_client::copy_text::BINARY_HEADER;
 use untorn_pg_client::{Failure, quote};
-use untorn_store::engine::{CopyId, placeholder};
-use untorn_store::store::Store;
+use untorn_store::staging::{CopyId, Staging, placeholder};
 
 /// Whether this owner may create copy tables, and the format of the progress row.
 const OWNERSHIP: &str = "SELECT log_id = $1 AND epoch = $2, format FROM untorn.progress";
@@ -93,7 +93,7 @@ impl Loader {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Drops the copy tables that are no longer needed, if there may be any. Errors are left to the next call.
     pub(crate) async fn clean_up_copy_tables(&self) {
         let loader = &self.loader;
@@ -151,7 +151,7 @@ impl<S: Store> PostgresReplica<S> {
 }
 
 #[async_trait]
-impl<S: Store> DirectCopies for PostgresReplica<S> {
+impl DirectCopies for PostgresReplica {
     async fn accepts(&self, table: &str, bytes: u64) -> bool {
         let loader = &self.loader;
         let least = self.options.direct_copy_from;
@@ -190,7 +190,7 @@ impl<S: Store> DirectCopies for PostgresReplica<S> {
         );
         let mut writer = Writer {
             load: None,
-            staging: &self.staging,
+            staging: &*self.staging,
             loader,
             _idle: loader.pools.iter().map(Pool::keep_sessions).collect(),
             router,
@@ -237,7 +237,7 @@ impl<S: Store> DirectCopies for PostgresReplica<S> {
 }
 
 struct Writer<'a> {
-    staging: &'a dyn TabletLeader,
+    staging: &'a dyn Staging,
     loader: &'a Loader,
     _idle: Vec<Arc<IdleSessions>>,
     router: Router,

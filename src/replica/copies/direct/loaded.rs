@@ -12,8 +12,7 @@ use std::sync::Arc;
 use untorn_api::tablet::VersionedRow;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::Failure;
-use untorn_store::engine::{CopyId, Engine, placeholder};
-use untorn_store::store::Store;
+use untorn_store::staging::{CopyId, Staging, placeholder};
 
 pub(crate) struct LoadedCopy {
     pub(crate) id: CopyId,
@@ -39,7 +38,7 @@ impl LoadedCopy {
     /// Only one may be in use at a time.
     pub(super) async fn open(
         sessions: &mut Sessions,
-        staging: &Engine<impl Store>,
+        staging: &dyn Staging,
         id: CopyId,
         position: LogPosition,
         info: Arc<TableInfo>,

@@ -10,7 +10,6 @@ use untorn_api::tablet::{Decided, Result, TableSwitch, Work};
 use untorn_core::mvcc::SwitchAt;
 use untorn_core::record::{LogPosition, TableId};
 use untorn_pg_client::{Failure, Sql};
-use untorn_store::store::Store;
 
 async fn has_rows(sql: &mut Sql, table: &str) -> Result<bool, Failure> {
     Ok(sql.text(&format!("SELECT pg_catalog.to_regclass('{table}')")).await?.is_some()
@@ -31,7 +30,7 @@ async fn is_intact(session: &mut Sessions, table: &str) -> Result<bool, Failure>
     Ok(true)
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Whether these decisions make a direct copy visible.
     pub(crate) async fn shows_direct_copy(&self, work: &[Decided]) -> Result<bool> {
         let switches = work.iter().filter_map(|&Decided { position, ref work }| match *work {

@@ -18,8 +18,7 @@ use untorn_api::tablet::{ReadRequest, Result, TabletError};
 use untorn_core::problem::Kind;
 use untorn_core::record::SourceTabletId;
 use untorn_pg_client::{Failure, Sql};
-use untorn_store::engine::{CopyId, placeholder};
-use untorn_store::store::Store;
+use untorn_store::staging::{CopyId, placeholder};
 
 /// A stream's part of a table.
 pub(crate) struct Part {
@@ -47,7 +46,7 @@ async fn drop_indexes(sql: &mut Sql, info: &TableInfo) -> Result<String, Failure
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Returns the part of one stream, or those of all. Without direct copies, all count as one.
     pub(crate) async fn parts(
         &self,
@@ -76,8 +75,8 @@ impl<S: Store> PostgresReplica<S> {
         part: &Part,
     ) -> Result<Option<LoadedCopy>, ReplicaError> {
         let Some((id, version)) = part.direct else { return Ok(None) };
-        let info = self.table_info(session, id.table, version, transfer.missing).await?;
-        let copy = LoadedCopy::open(session, &self.staging, id, transfer.position, info).await?;
+        let info = self.table_info(session, id.table, version, transfer.policy).await?;
+        let copy = LoadedCopy::open(session, &*self.staging, id, transfer.position, info).await?;
         let server = self.sources().names.get(&id.stream).cloned().unwrap_or_default();
         if !copy.locate_removed(session, &server).await? {
             // A migration may have changed the hashes of its rows.
@@ -105,7 +104,7 @@ impl<S: Store> PostgresReplica<S> {
         let Some((_, version)) = parts.iter().find_map(|part| part.direct) else {
             return self.transfer_staged(session, &transfer, only, None).await;
         };
-        let info = self.table_info(session, transfer.table, version, transfer.missing).await?;
+        let info = self.table_info(session, transfer.table, version, transfer.policy).await?;
         if only.is_none() {
             for &server in info.sharding.servers() {
                 session.at(server).ensure_empty(&info).await?;
@@ -113,7 +112,7 @@ impl<S: Store> PostgresReplica<S> {
         }
         // Rules act on INSERT, but not on COPY.
         let may_move = !info.is_order_sensitive && !session.first().freezes;
-        let has_readers = only.is_some() || transfer.missing.replaces_rows;
+        let has_readers = only.is_some() || transfer.policy.replaces_rows();
         let unread = (!has_readers && !info.has_citus).then_some(&*info);
         if transfer.put_mode == PutMode::Merge
             && may_move

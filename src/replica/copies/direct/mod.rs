@@ -1,6 +1,6 @@
 //! Direct copies. A large table's rows bypass the staging store: several sessions `load` them into an
 //! UNLOGGED **copy table** on the server, which no reader sees and which writes no WAL. The staging
-//! store has only a [placeholder](untorn_store::engine::placeholder) for them, and the changes that
+//! store has only a [placeholder](untorn_store::staging::placeholder) for them, and the changes that
 //! arrive meanwhile. The transaction that makes the copy visible must `merge` the two.
 //!
 //! A copy table outlives this process, but not a crash or failover of the server. If it is `lost`,
@@ -26,7 +26,7 @@ pub(super) use loaded::LoadedCopy;
 pub(crate) use pool::Pool;
 
 use untorn_core::record::{HybridTime, SourceTabletId, TableId};
-use untorn_store::engine::CopyId;
+use untorn_store::staging::CopyId;
 
 /// The copy tables, and the relations of [replacements](super::replacement).
 pub(super) const RELATIONS: &str = "SELECT oid, relname::text AS name, relkind = 'v' AS is_view FROM pg_catalog.pg_class

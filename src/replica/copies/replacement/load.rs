@@ -7,15 +7,15 @@ use crate::state::PostgresReplica;
 use crate::tables::names::quoted;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::Mutex;
 use tracing::info;
 use untorn_core::definition::column_types::{ColumnType, ColumnTypes};
 use untorn_core::record::{LogPosition, TableSchema};
 use untorn_pg_client::column_types::read_column_types;
 use untorn_pg_client::{Failure, Sql, literal, quote};
-use untorn_store::engine::CopyId;
-use untorn_store::store::Store;
+use untorn_store::staging::CopyId;
 
 /// The names of a table's columns that are not generated.
 pub(super) const WRITTEN_COLUMNS: &str = "SELECT attrelid, attname::text FROM pg_catalog.pg_attribute
@@ -106,7 +106,7 @@ pub(super) fn has_enum(column: &ColumnType) -> bool {
     column.scalars.iter().any(|scalar| scalar.name == "enum")
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Returns `None` if the copy needs a copy table of its own. `types` are those at its source.
     pub(crate) async fn begin_load(
         &self,

@@ -21,7 +21,7 @@ mod publish;
 pub(super) use prepare::Prepared;
 
 use untorn_core::record::TableId;
-use untorn_store::engine::CopyId;
+use untorn_store::staging::CopyId;
 
 /// A replacement's last column, which says which copy has loaded a row. It is NULL in a staged row.
 const TAG: &str = "untorn_copy";

@@ -5,7 +5,6 @@ use crate::state::PostgresReplica;
 use untorn_core::coordinator::Step;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Sql};
-use untorn_store::store::Store;
 
 pub(super) fn obstacle(cause: impl Into<String>) -> Failure {
     Failure::new("UN200", cause.into())
@@ -46,7 +45,7 @@ pub(super) async fn check_empty(sql: &Sql, tables: &[String]) -> Result<(), Fail
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Whether the first cut will rename an enum label. A value that is loaded before then could get another meaning.
     pub(super) fn will_rename_labels(&self) -> bool {
         let alterations = self.staging.alterations(LogPosition(0), LogPosition(u64::MAX));

@@ -17,8 +17,7 @@ use std::sync::Arc;
 use untorn_core::record::{LogPosition, SourceTabletId};
 use untorn_pg_client::column_types::read_column_types;
 use untorn_pg_client::{Failure, Sql, quote};
-use untorn_store::engine::CopyId;
-use untorn_store::store::Store;
+use untorn_store::staging::CopyId;
 
 /// A replacement that has its table's rows as of the first cut.
 pub(crate) struct Prepared {
@@ -104,7 +103,7 @@ fn drop_indexes_sql(table: &str) -> String {
     )
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Undoes an unfinished attempt, so that the views show the copies. Must precede any use of them.
     pub(crate) async fn reset_replacements(&self, sql: &Sql) -> Result<(), Failure> {
         if self.loader.only_server().is_none() {
@@ -138,7 +137,7 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<Prepared, ReplicaError> {
         let table = transfer.table;
         let replacement = Replacement(table);
-        let schemas = self.staging.schemas_where(move |other| other == table).await?;
+        let schemas = self.staging.schemas_where(Box::new(move |other| other == table)).await?;
         let alterations = self.staging.alterations(LogPosition(0), transfer.position);
         let is_altered =
             alterations.iter().any(|(_, one)| one.table == table && !one.steps.is_empty());
@@ -147,7 +146,7 @@ impl<S: Store> PostgresReplica<S> {
                 obstacle("it was altered during the copy, or differs between the sources").into()
             );
         };
-        let info = self.table_info(session, table, schema.version, transfer.missing).await?;
+        let info = self.table_info(session, table, schema.version, transfer.policy).await?;
         let parts = self.parts(transfer, None).await?;
         let copies = Vec::from_iter(parts.iter().filter_map(|part| Some(part.direct?.0)));
 

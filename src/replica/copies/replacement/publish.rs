@@ -14,9 +14,9 @@ use crate::limits::{
 use crate::sessions::all_servers::Sessions;
 use crate::state::PostgresReplica;
 use crate::state::table_parts::visible_tables;
-use crate::tables::find::MissingPolicy;
 use crate::tables::layout::forget_layouts;
 use crate::tables::names::{quoted, relation_expr};
+use crate::tables::policy::LookupPolicy;
 use futures::{FutureExt, StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -27,7 +27,6 @@ use untorn_core::record::TableId;
 use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, Sql};
 use untorn_schema::Swap;
-use untorn_store::store::Store;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -82,7 +81,7 @@ fn cause_of(error: ReplicaError) -> Result<String, ReplicaError> {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Returns whether it has committed the first cut. Otherwise the views show the copies.
     pub(crate) async fn publish_replacements(
         &self,
@@ -183,7 +182,7 @@ impl<S: Store> PostgresReplica<S> {
         for &(replacement, ..) in &inventory.replacements {
             // Nothing that readers see may change yet, so the lookup creates nothing.
             let transfer =
-                Transfer { missing: MissingPolicy::default(), ..cut.transfer(replacement.0) };
+                Transfer { policy: LookupPolicy::create_nothing(), ..cut.transfer(replacement.0) };
             session.run_on_all("BEGIN").await?;
             match Box::pin(self.prepare(session, &transfer)).await {
                 Ok(one) => {
@@ -195,7 +194,7 @@ impl<S: Store> PostgresReplica<S> {
                     session.roll_back().await?;
                     let schema = self
                         .staging
-                        .schemas_where(move |table| table == replacement.0)
+                        .schemas_where(Box::new(move |table| table == replacement.0))
                         .await?
                         .pop();
                     let table = schema.map(|schema| schema.name);
@@ -236,13 +235,13 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<(), ReplicaError> {
         cut.begin(session).await?;
         lock(&session.first().sql, contents, attempt).await?;
-        let visible = visible_tables(&self.staging);
+        let visible = visible_tables(&*self.staging);
         self.migrate_for_cut(session, cut, Copies::Replacements(&visible)).await?;
 
         // A lookup may create or alter a table, which must precede what follows.
         let mut wanted = Vec::from_iter(contents.frozen.keys().map(|&table| (table, 0)));
         wanted.extend(contents.prepared.iter().map(|one| (one.info.schema.table, 0)));
-        self.look_up_tables(session, &wanted, cut.missing).await?;
+        self.look_up_tables(session, &wanted, cut.policy).await?;
         for info in self.table_cache().values() {
             // The rows of these are not only written with COPY, or not to the table of that name.
             let may_overwrite = !info.key.is_empty() && !info.keeps_versions();

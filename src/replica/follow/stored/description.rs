@@ -12,8 +12,7 @@ use std::sync::Arc;
 use untorn_api::tablet::TabletError;
 use untorn_api::tablet::schema::RecordKind;
 use untorn_schema::Catalog;
-use untorn_store::engine::RecordChanges;
-use untorn_store::store::Store;
+use untorn_store::staging::RecordChanges;
 
 /// The other records have the OIDs of their units.
 const HEADER_ID: u64 = u64::MAX;
@@ -47,7 +46,7 @@ impl StoredDescription {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Offers the stored description to the replica's watcher at first, and later stores what that has found.
     pub(in crate::follow) async fn sync_description(
         &self,

@@ -6,13 +6,12 @@ use super::{Contents, HEADER_ID};
 use crate::follow::notes::{Noted, Notes};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
+use untorn_api::tablet::TabletError;
 use untorn_api::tablet::schema::RecordKind;
-use untorn_api::tablet::{TabletError, TabletLeader};
 use untorn_core::record::Epoch;
 use untorn_schema::Catalog;
 use untorn_schema::roles::RoleState;
-use untorn_store::engine::{Engine, RecordChanges};
-use untorn_store::store::Store;
+use untorn_store::staging::{RecordChanges, Staging};
 
 const DAMAGED: &str = "a record is damaged or missing";
 
@@ -35,8 +34,8 @@ pub(super) struct Restored {
 }
 
 impl Records {
-    pub(super) async fn read<S: Store>(
-        staging: &Engine<S>,
+    pub(super) async fn read(
+        staging: &dyn Staging,
         servers: &[String],
     ) -> Result<Self, TabletError> {
         let mut units = BTreeMap::new();

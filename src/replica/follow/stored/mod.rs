@@ -27,8 +27,7 @@ use untorn_api::tablet::schema::RecordKind;
 use untorn_core::record::{Epoch, LogPosition};
 use untorn_schema::roles::RoleState;
 use untorn_schema::{Catalog, Published};
-use untorn_store::engine::{Engine, RecordChanges};
-use untorn_store::store::Store;
+use untorn_store::staging::{RecordChanges, Staging};
 use versions::Versions;
 
 const HEADER_ID: u64 = 0;
@@ -148,12 +147,12 @@ impl Follower {
         written.await
     }
 
-    async fn load_notes<S: Store>(
+    async fn load_notes(
         &self,
-        staging: &Engine<S>,
+        staging: &Arc<dyn Staging>,
         owner: Epoch,
     ) -> Result<Mutex<Stored>, TabletError> {
-        let records = Records::read(staging, &self.server_names()).await?;
+        let records = Records::read(staging.as_ref(), &self.server_names()).await?;
         let contents = match records.restore(self.first().target.user()) {
             Ok(Restored { contents, notes, roles }) => {
                 self.notes.lock().restore(notes);
@@ -175,9 +174,9 @@ impl Follower {
                 Contents::default()
             }
         };
-        let staging = staging.clone();
+        let staging = Arc::clone(staging);
         let write = Box::new(move |changes| {
-            let staging = staging.clone();
+            let staging = Arc::clone(&staging);
             async move { staging.save_records(changes).await }.boxed()
         });
         let written = futures::future::ok(()).boxed().shared();
@@ -185,7 +184,7 @@ impl Follower {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl PostgresReplica {
     /// Loads the notes, and records who keeps them. Call it before the staging store learns of that owner.
     pub(crate) async fn take_over_notes(&self, owner: Epoch) -> Result<(), TabletError> {
         let Some(follower) = &self.follower else { return Ok(()) };

@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 use untorn_api::tablet::TabletLeader;
 use untorn_core::record::ReplicaTabletId;
 use untorn_schema::{Past, PublishedTable};
-use untorn_store::engine::TabletOptions;
+use untorn_store::engine::{Engine, TabletOptions};
 use untorn_store::memory::{self, MemoryStore};
+use untorn_store::staging::SchemaRecords;
 
 const SERVER: &str = "a";
 const WRITER: &str = "untorn";

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use untorn_api::tablet::schema::RecordKind;
 use untorn_schema::{Catalog, Published, PublishedTable, StoredUnit};
-use untorn_store::engine::RecordChanges;
+use untorn_store::staging::RecordChanges;
 
 pub(super) trait Map: Clone + Default {
     const KIND: RecordKind;

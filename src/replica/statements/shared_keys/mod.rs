@@ -42,7 +42,7 @@ impl ReplicaSession {
     /// Whether another server may have a key that is written to this table. An early transaction
     /// does not learn of the servers that begin to write to it meanwhile.
     pub(crate) fn may_share_keys(&self, info: &TableInfo) -> bool {
-        info.keeps_versions() && (self.is_early || self.writer_count(info.schema.table) > 1)
+        info.keeps_versions() && (self.is_early() || self.writer_count(info.schema.table) > 1)
     }
 
     /// Replaces the writes to shared keys with the changes to the visible rows. Unless `checks_inserts`

@@ -94,7 +94,7 @@ impl ReplicaSession {
         &mut self,
         taken: &[(Action, ColumnarRows)],
     ) -> Result<Visible, StatementError> {
-        if self.is_early {
+        if self.is_early() {
             // A version that is not visible has no row to lock.
             return Err(not_locked("untorn.shared_keys".to_owned()));
         }

@@ -4,16 +4,18 @@ use crate::engine::Engine;
 use crate::engine::parts::alterations::TableBindings;
 use crate::engine::state::TabletState;
 use crate::engine::worker::ReplyWhen;
+use crate::staging::StagedAlterations;
+use crate::staging::StagedTransactions;
 use crate::store::{Store, StoreBatch};
+use async_trait::async_trait;
 use std::sync::Arc;
 use untorn_api::tablet::{Decided, Result, Work};
 use untorn_core::coordinator::Alteration;
 use untorn_core::record::LogPosition;
 
-impl<S: Store> Engine<S> {
-    /// Stores the alterations among these decisions, and returns whether there are any. They are
-    /// durable before the server can make them.
-    pub async fn record_alterations(&self, work: &[Decided]) -> Result<bool> {
+#[async_trait]
+impl<S: Store> StagedAlterations for Engine<S> {
+    async fn record_alterations(&self, work: &[Decided]) -> Result<bool> {
         let altering = work.iter().filter(|decided| matches!(decided.work, Work::Alter(_)));
         let altering: Vec<Decided> = altering.cloned().collect();
         if altering.is_empty() {
@@ -29,9 +31,7 @@ impl<S: Store> Engine<S> {
         self.call(ReplyWhen::Durable, record).await
     }
 
-    /// Returns the alterations after one position and up to another, in order.
-    #[must_use]
-    pub fn alterations(
+    fn alterations(
         &self,
         after: LogPosition,
         through: LogPosition,
@@ -39,14 +39,11 @@ impl<S: Store> Engine<S> {
         self.shared.alterations.lock().between(after, through)
     }
 
-    /// Sets the position whose bindings [`Self::bindings`] and [`Self::known_schemas`] use.
-    pub fn bind_through(&self, position: LogPosition) {
+    fn bind_through(&self, position: LogPosition) {
         self.shared.alterations.lock().bind_through(position);
     }
 
-    /// Returns the same `Arc` while the bindings are unchanged.
-    #[must_use]
-    pub fn bindings(&self) -> Arc<TableBindings> {
+    fn bindings(&self) -> Arc<TableBindings> {
         self.shared.alterations.lock().bindings()
     }
 }

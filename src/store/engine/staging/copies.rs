@@ -6,7 +6,6 @@
 //! Nothing here deletes provisional records, because the server needs them. A decision that is
 //! resent after a crash therefore still finds them, and produces the same versions again.
 
-use super::CopyId;
 use crate::engine::handle::Engine;
 use crate::engine::parts::keyspace::version_key;
 use crate::engine::parts::read;
@@ -16,19 +15,18 @@ use crate::engine::worker::ReplyWhen;
 use crate::format::decode;
 use crate::keys::{self, VersionKey};
 use crate::limits::{APPLY_BYTES, DROPPED_AT_ONCE_BYTES};
+use crate::staging::{CopyId, PartSwitchAt, StagedCopies};
 use crate::store::{Read, Space, Store};
+use async_trait::async_trait;
 use std::sync::Arc;
 use untorn_api::tablet::{ReadPage, ReadRequest, Result};
 use untorn_core::coordinator::{Decided, TableSwitch, Work};
 use untorn_core::mvcc::SwitchAt;
 use untorn_core::record::{BranchId, LogPosition, SourceTabletId, TableId};
 
-/// A table part and one of its switches.
-pub type PartSwitchAt = (TableId, SourceTabletId, SwitchAt);
-
-impl<S: Store> Engine<S> {
-    /// Applies decisions to the copies in progress. Returns whether any copy is still in progress.
-    pub async fn apply_to_copies(&self, mut work: Vec<Decided>) -> Result<bool> {
+#[async_trait]
+impl<S: Store> StagedCopies for Engine<S> {
+    async fn apply_to_copies(&self, mut work: Vec<Decided>) -> Result<bool> {
         // A log entry becomes visible atomically, so the switches that make parts visible or hidden
         // take effect after all its decisions.
         work.sort_by_key(|Decided { position, work }| {
@@ -50,13 +48,11 @@ impl<S: Store> Engine<S> {
         self.call(ReplyWhen::Now, move |state| state.apply_to_copies(&work)).await
     }
 
-    /// Whether a copy is in progress.
-    pub async fn is_copying(&self) -> Result<bool> {
+    async fn is_copying(&self) -> Result<bool> {
         self.call(ReplyWhen::Now, |state| Ok(state.copies.running().next().is_some())).await
     }
 
-    /// Records that readers never see this store's rows.
-    pub async fn mark_staging(&self) -> Result {
+    async fn mark_staging(&self) -> Result {
         self.call(ReplyWhen::Now, |state| {
             state.copies.mark_staging();
             Ok(())
@@ -64,8 +60,7 @@ impl<S: Store> Engine<S> {
         .await
     }
 
-    /// Whether a visible part is being copied again. Its rows here then lack the writes that the new copy has.
-    pub async fn is_replacing_visible(&self) -> Result<bool> {
+    async fn is_replacing_visible(&self) -> Result<bool> {
         let check = |state: &mut TabletState<S>| {
             let known = state.shared.truncations();
             Ok(state.copies.running().any(|(table, stream)| known.is_visible(table, stream)))
@@ -73,11 +68,8 @@ impl<S: Store> Engine<S> {
         self.call(ReplyWhen::Now, check).await
     }
 
-    /// Returns the schema version of a copy, unless version 0.1.0 made it.
-    pub async fn schema_of_copy(
-        &self,
-        CopyId { table, stream, base }: CopyId,
-    ) -> Result<Option<u32>> {
+    async fn schema_of_copy(&self, copy: CopyId) -> Result<Option<u32>> {
+        let CopyId { table, stream, base } = copy;
         let shared = Arc::clone(&self.shared);
         let read = move || {
             let value =
@@ -87,21 +79,15 @@ impl<S: Store> Engine<S> {
         self.queue.read(read).await
     }
 
-    /// Returns the streams that have ever had a part of this table.
-    #[must_use]
-    pub fn streams_of(&self, table: TableId) -> Vec<SourceTabletId> {
+    fn streams_of(&self, table: TableId) -> Vec<SourceTabletId> {
         self.shared.truncations().streams_of(table).collect()
     }
 
-    /// Returns every received switch, by table and stream, oldest first.
-    #[must_use]
-    pub fn switches(&self) -> Vec<PartSwitchAt> {
+    fn switches(&self) -> Vec<PartSwitchAt> {
         self.shared.truncations().switches().collect()
     }
 
-    /// Reads the resulting rows of a copy, regardless of the received position, for one stream or
-    /// for all. If several streams have a key, their rows are adjacent and on the same page.
-    pub async fn read_copied(
+    async fn read_copied(
         &self,
         request: ReadRequest,
         only: Option<SourceTabletId>,
@@ -115,16 +101,12 @@ impl<S: Store> Engine<S> {
             .await
     }
 
-    /// Like [`Self::read_copied`] for all streams, but only the latest write of each key counts.
-    pub async fn read_merged(&self, request: ReadRequest) -> Result<ReadPage> {
+    async fn read_merged(&self, request: ReadRequest) -> Result<ReadPage> {
         let shared = Arc::clone(&self.shared);
         self.queue.read(move || read::page(&shared, &request, None)).await
     }
 
-    /// Deletes a batch of a table's versions that the server has durably: the rows of copies whose
-    /// switch is at or before `through`, and the writes on top of them. Starts at `from`, and
-    /// returns the key to resume from, or `None` at the end.
-    pub async fn drop_copied(
+    async fn drop_copied(
         &self,
         table: TableId,
         through: LogPosition,
@@ -301,7 +283,8 @@ mod tests {
             while let Some(next) =
                 tablet.drop_copied(TABLE, LogPosition(through), from).await.unwrap()
             {
-                (batches, from) = (batches + 1, next);
+                batches = batches + 1;
+                from = next;
             }
             let (first, below) = keys::KeyKind::Version.bounds();
             (batches > 1, store.scan(Space::Versions, &first, &below).count())

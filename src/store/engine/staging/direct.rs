@@ -1,6 +1,5 @@
 //! What the staging store knows about direct copies. See [`placeholder`].
 
-use super::copies::PartSwitchAt;
 use crate::engine::handle::Engine;
 use crate::engine::parts::keyspace::version_key;
 use crate::engine::parts::placeholder;
@@ -8,24 +7,18 @@ use crate::engine::state::TabletState;
 use crate::engine::worker::ReplyWhen;
 use crate::format::{StoredVersion, decode};
 use crate::keys;
+use crate::staging::{CopyId, PartSwitchAt, StagedDirectCopies};
 use crate::store::{Read, Space, Store};
+use async_trait::async_trait;
 use std::sync::Arc;
 use untorn_api::limits::PAGE_BYTES;
 use untorn_api::tablet::{ReadPoint, Result};
 use untorn_core::mvcc::VersionStatus;
-use untorn_core::record::{HybridTime, LogPosition, SourceTabletId, TableId};
+use untorn_core::record::{HybridTime, LogPosition};
 
-/// One attempt to copy a table part.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct CopyId {
-    pub table: TableId,
-    pub stream: SourceTabletId,
-    pub base: HybridTime,
-}
-
-impl<S: Store> Engine<S> {
-    /// Returns the direct copies that these switches make visible, each with that position.
-    pub async fn direct_copies_of(
+#[async_trait]
+impl<S: Store> StagedDirectCopies for Engine<S> {
+    async fn direct_copies_of(
         &self,
         switches: Vec<PartSwitchAt>,
     ) -> Result<Vec<(CopyId, LogPosition)>> {
@@ -44,12 +37,8 @@ impl<S: Store> Engine<S> {
         self.queue.read(read).await
     }
 
-    /// Whether a copy may still have to be written to its table, if the server is durably at `through`.
-    pub async fn needs_copy(
-        &self,
-        CopyId { table, stream, base }: CopyId,
-        through: LogPosition,
-    ) -> Result<bool> {
+    async fn needs_copy(&self, copy: CopyId, through: LogPosition) -> Result<bool> {
+        let CopyId { table, stream, base } = copy;
         let check = move |state: &mut TabletState<S>| {
             let known = state.shared.truncations();
             Ok(known.snapshot(table, stream, base).is_some()
@@ -60,13 +49,13 @@ impl<S: Store> Engine<S> {
         self.call(ReplyWhen::Now, check).await
     }
 
-    /// Returns the next keys that were written or deleted on top of a visible copy, or none at the end.
-    pub async fn changed_keys(
+    async fn changed_keys(
         &self,
-        CopyId { table, stream, .. }: CopyId,
+        copy: CopyId,
         position: LogPosition,
         after: Option<Vec<u8>>,
     ) -> Result<Vec<Vec<u8>>> {
+        let CopyId { table, stream, .. } = copy;
         let shared = Arc::clone(&self.shared);
         let at = ReadPoint { position, time: HybridTime::MAX };
         let (first, below) = keys::table_versions(table);

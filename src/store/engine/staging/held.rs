@@ -3,7 +3,7 @@
 //! They are moved to a queue on disk, together with their writes, and then count as applied. So a
 //! hold costs no memory here or in the transaction leader, however long it lasts.
 
-use super::{Cursor, StagedItem, StagedItems, StagedValue, StagedWrites, decode_items};
+use super::{StagedItem, StagedItems, StagedValue, decode_items};
 use crate::engine::Engine;
 use crate::engine::parts::shared::Shared;
 use crate::engine::state::TabletState;
@@ -11,7 +11,9 @@ use crate::engine::worker::ReplyWhen;
 use crate::format::{HeldWork, HeldWrites, HoldState, decode, encode};
 use crate::keys::{self, KeyKind};
 use crate::limits::{APPLY_BYTES, DROPPED_AT_ONCE_BYTES};
+use crate::staging::{Cursor, HoldQueue, StagedWrites};
 use crate::store::{Read, Space, Store, StoreBatch};
+use async_trait::async_trait;
 use std::sync::Arc;
 use untorn_api::tablet::{Decided, HoldChange, Result, TableSwitch, TabletError, Work};
 use untorn_core::record::{LogPosition, SourceTabletId};
@@ -20,10 +22,7 @@ impl HoldState {
     /// Returns the newest position that readers may see, given the decisions up to `received`.
     #[must_use]
     pub fn consistent_through(&self, received: LogPosition) -> LogPosition {
-        match self.is_held {
-            true => LogPosition(self.changed_at.0.saturating_sub(1)),
-            false => received,
-        }
+        if self.is_held { LogPosition(self.changed_at.0.saturating_sub(1)) } else { received }
     }
 
     /// Applies the hold changes among these decisions, except resent ones that are outdated.
@@ -32,7 +31,8 @@ impl HoldState {
             if let Work::Hold(change) = work
                 && *position >= self.changed_at
             {
-                (self.is_held, self.changed_at) = (*change != HoldChange::End, *position);
+                self.is_held = *change != HoldChange::End;
+                self.changed_at = *position;
             }
         }
     }
@@ -43,25 +43,26 @@ pub(super) fn state(store: &impl Read) -> Result<HoldState> {
     value.map_or(Ok(HoldState::default()), |value| decode("the hold", value.as_ref()))
 }
 
-impl<S: Store> Engine<S> {
-    pub async fn hold_state(&self) -> Result<HoldState> {
+#[async_trait]
+impl<S: Store> HoldQueue for Engine<S> {
+    async fn hold_state(&self) -> Result<HoldState> {
         self.call(ReplyWhen::Now, |tablet| state(&tablet.store)).await
     }
 
-    /// Records the hold changes among decisions that are applied in this store.
-    pub async fn note_holds(&self, work: &[Decided]) -> Result<HoldState> {
+    async fn note_holds(&self, work: &[Decided]) -> Result<HoldState> {
         let changes = work.iter().filter(|decided| matches!(decided.work, Work::Hold(_)));
         let changes: Vec<_> = changes.cloned().collect();
         let update = move |hold: &mut HoldState| hold.update(&changes);
         self.call(ReplyWhen::Now, |tablet| tablet.change_hold(StoreBatch::default(), update)).await
     }
 
-    /// Records a rebuild, unless it is known already.
-    pub async fn record_rebuild(&self, position: LogPosition) -> Result<HoldState> {
+    async fn record_rebuild(&self, position: LogPosition) -> Result<HoldState> {
         let begin = move |hold: &mut HoldState| {
             if hold.rebuild_at < position {
-                (hold.rebuild_at, hold.needs_reset) = (position, true);
-                (hold.is_held, hold.changed_at) = (true, position);
+                hold.rebuild_at = position;
+                hold.needs_reset = true;
+                hold.is_held = true;
+                hold.changed_at = position;
             }
         };
         let record =
@@ -69,8 +70,7 @@ impl<S: Store> Engine<S> {
         self.call(ReplyWhen::Durable, record).await
     }
 
-    /// Records that the server has been reset for a rebuild, and so has applied nothing.
-    pub async fn record_reset(&self) -> Result<HoldState> {
+    async fn record_reset(&self) -> Result<HoldState> {
         let record = |tablet: &mut TabletState<S>| {
             let mut batch = StoreBatch::default();
             let nothing = encode(&LogPosition::default())?;
@@ -80,9 +80,7 @@ impl<S: Store> Engine<S> {
         self.call(ReplyWhen::Durable, record).await
     }
 
-    /// Queues those decisions up to `through` that are neither queued already nor on the server,
-    /// which is at `at_server`. Their provisional records may be deleted afterwards.
-    pub async fn queue_held(
+    async fn queue_held(
         &self,
         work: Arc<[Decided]>,
         through: LogPosition,
@@ -91,17 +89,15 @@ impl<S: Store> Engine<S> {
         self.call(ReplyWhen::Now, move |tablet| tablet.queue_held(&work, through, at_server)).await
     }
 
-    /// Returns about `limit` queued decisions from after one position up to another, without
-    /// splitting an entry. [`Engine::read_staged`] finds their writes.
-    pub async fn held_decisions(
+    async fn held_decisions(
         &self,
         after: LogPosition,
         through: LogPosition,
         limit: usize,
     ) -> Result<Vec<Decided>> {
         let shared = Arc::clone(&self.shared);
-        let [from, below] =
-            [after, through].map(|at| keys::held_from(KeyKind::HeldDecision, at.next()));
+        let from = keys::held_from(KeyKind::HeldDecision, after.next());
+        let below = keys::held_from(KeyKind::HeldDecision, through.next());
         let read = move || {
             let mut decisions: Vec<Decided> = Vec::new();
             for entry in shared.store.scan(Space::Undecided, &from, &below) {
@@ -119,9 +115,7 @@ impl<S: Store> Engine<S> {
         self.queue.read(read).await
     }
 
-    /// Deletes a batch of the queue up to a position that is durable on the server. Starts at
-    /// `from`, and returns the key to resume from, or `None` at the end.
-    pub async fn drop_held(&self, through: LogPosition, from: Vec<u8>) -> Result<Option<Vec<u8>>> {
+    async fn drop_held(&self, through: LogPosition, from: Vec<u8>) -> Result<Option<Vec<u8>>> {
         self.call(ReplyWhen::Now, move |tablet| tablet.drop_held(through, &from)).await
     }
 }

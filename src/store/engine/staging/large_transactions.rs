@@ -1,42 +1,29 @@
 //! Support for writing a transaction to the server before it has ended: reading its chunks as they
 //! arrive, and checking whether anything that they depend on is still unapplied.
 
-use super::StagedWrites;
 use crate::engine::handle::Engine;
 use crate::engine::parts::chunks::StreamedTransaction;
 use crate::engine::worker::ReplyWhen;
 use crate::format::{Chunk, ProvisionalRecord, decode};
 use crate::keys;
+use crate::staging::{StagedChunks, StagedWrites, Visited, Visitor, WrittenChunks};
 use crate::store::{Read, Space, Store};
+use async_trait::async_trait;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_api::tablet::Result;
 use untorn_core::record::{BranchId, OpId, SourceTabletId};
 
-/// How many chunks of a transaction have been read, and up to which number.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct WrittenChunks {
-    /// The last chunk number that was looked up.
-    pub through: u64,
-    /// How many of those chunks existed.
-    pub count: usize,
-}
-
-impl<S: Store> Engine<S> {
-    /// Passes to `visit` the writes of a transaction's next chunks, up to and including number
-    /// `newest` and not much more than `max_bytes`. Also returns the progress so far. Discarded
-    /// chunks are skipped.
-    ///
-    /// # Errors
-    /// [`untorn_api::tablet::TabletError::Poisoned`], or the error of `visit`.
-    pub async fn next_chunks<T: Send + 'static>(
+#[async_trait]
+impl<S: Store> StagedChunks for Engine<S> {
+    async fn visit_chunks(
         &self,
         transaction: StreamedTransaction,
         before: WrittenChunks,
         newest: u64,
         max_bytes: usize,
-        visit: impl FnOnce(&[StagedWrites<'_>]) -> Result<T> + Send + 'static,
-    ) -> Result<(T, WrittenChunks)> {
+        visit: Visitor,
+    ) -> Result<(Visited, WrittenChunks)> {
         let shared = Arc::clone(&self.shared);
         let (stream, connection, xid) = transaction;
         self.queue
@@ -63,14 +50,13 @@ impl<S: Store> Engine<S> {
                     Ok(staged)
                 };
                 let staged = values.iter().map(|value| staged(value.as_ref()));
-                Ok((visit(&staged.collect::<Result<Vec<_>>>()?)?, progress))
+                let mut staged = staged.collect::<Result<Vec<_>>>()?;
+                Ok((visit(&mut staged)?, progress))
             })
             .await
     }
 
-    /// Whether a stream has been stored up to `upto`, and has no staged branches up to there except
-    /// the `expected` ones.
-    pub async fn has_only(
+    async fn has_only(
         &self,
         stream: SourceTabletId,
         upto: OpId,
@@ -84,9 +70,7 @@ impl<S: Store> Engine<S> {
         .await
     }
 
-    /// Whether a branch starts with exactly these chunks: all of them up to the last one, and no
-    /// others.
-    pub async fn begins_with(
+    async fn begins_with(
         &self,
         branch: BranchId,
         transaction: StreamedTransaction,

@@ -1,6 +1,6 @@
-//! Staging for a PostgreSQL replica, whose rows are stored on its server. Provisional records are
-//! stored here by the usual rules, read when their transactions are decided, and deleted once the
-//! server has them durably.
+//! Implements [`Staging`] for a PostgreSQL replica, whose rows are stored on its server.
+//! Provisional records are stored here by the usual rules, read when their transactions are
+//! decided, and deleted once the server has them durably.
 
 mod alterations;
 mod copies;
@@ -9,84 +9,26 @@ mod held;
 mod large_transactions;
 mod schema_records;
 
-pub use direct::CopyId;
-pub use large_transactions::WrittenChunks;
-pub use schema_records::RecordChanges;
-
 use super::handle::Engine;
 use super::parts::runs::StoredRecord;
 use super::parts::shared::Shared;
 use super::parts::step::Step;
 use super::state::TabletState;
 use super::worker::ReplyWhen;
-use crate::format::HeldWrites;
-use crate::format::{
-    AppliedThrough, Chunk, ProvisionalRecord, StoredOp, StoredWrite, decode, encode,
-};
+use crate::format::{AppliedThrough, Chunk, HeldWrites, ProvisionalRecord, decode, encode};
 use crate::keys::{self, KeyKind};
 use crate::limits::{APPLY_BYTES, INLINE_READ_BYTES};
+use crate::staging::StagedAlterations;
+use crate::staging::{
+    Cursor, StagedTransactions, StagedWrites, Staging, TableFilter, Visited, Visitor,
+};
 use crate::store::{Read, Space, Store};
+use async_trait::async_trait;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_api::tablet::{Result, TabletError};
 use untorn_core::coordinator::{Applied, Decided, ReadPoint, TableSwitch, Work};
-use untorn_core::record::{
-    BranchId, Epoch, HybridTime, LogPosition, SourceTabletId, TableId, TableSchema,
-};
-
-/// The position at which reading resumes within a list of decisions.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct Cursor {
-    pub decision: usize,
-    branch: usize,
-    record: u32,
-    chunk: usize,
-    written: Option<(BranchId, u64)>,
-}
-
-impl Cursor {
-    /// Returns the cursor at the start of a decision.
-    #[must_use]
-    pub fn at(decision: usize) -> Self {
-        Self { decision, ..Self::default() }
-    }
-
-    /// Returns a cursor that skips a branch's chunks up to this number, which the server already
-    /// has.
-    #[must_use]
-    pub fn skipping(self, branch: BranchId, chunks: u64) -> Self {
-        Self { written: Some((branch, chunks)), ..self }
-    }
-
-    fn next(self) -> Self {
-        Self { written: self.written, ..Self::at(self.decision + 1) }
-    }
-
-    fn is_written(&self, branch: BranchId, chunk: u64) -> bool {
-        self.written
-            .is_some_and(|(written_branch, through)| written_branch == branch && chunk <= through)
-    }
-}
-
-/// Writes that were staged together, in stream order.
-pub struct StagedWrites<'a> {
-    /// The index of the decision that they belong to.
-    pub decision: usize,
-    /// The stream that they came from.
-    pub stream: SourceTabletId,
-    pub writes: Vec<StoredWrite<'a>>,
-}
-
-impl StagedWrites<'_> {
-    /// Turns the deletes that name their schema version into ordinary ones.
-    pub fn forget_delete_versions(&mut self) {
-        for write in &mut self.writes {
-            if write.is_delete() {
-                write.op = StoredOp::Delete;
-            }
-        }
-    }
-}
+use untorn_core::record::{BranchId, Epoch, HybridTime, LogPosition, SourceTabletId, TableSchema};
 
 /// A provisional record or chunk in its stored form.
 struct StagedItem<T> {
@@ -105,38 +47,18 @@ fn missing_chunk() -> TabletError {
     TabletError::Poisoned("a staged chunk is missing".into())
 }
 
-impl<S: Store> Engine<S> {
-    /// Passes to `visit` the writes of the decisions from a cursor up to, but excluding, decision
-    /// `end`: at least one record or chunk, and not much more than `max_bytes`. Also returns the
-    /// cursor to resume from, which is at `end` when all have been read. Discarded branches have no
-    /// writes.
-    ///
-    /// # Errors
-    /// [`untorn_api::tablet::TabletError::Poisoned`], or the error of `visit`.
-    pub async fn read_staged<T: Send + 'static>(
-        &self,
-        work: Arc<[Decided]>,
-        from: Cursor,
-        end: usize,
-        max_bytes: usize,
-        visit: impl FnOnce(&[StagedWrites<'_>]) -> Result<T> + Send + 'static,
-    ) -> Result<(T, Cursor)> {
-        let visit = |staged: &mut [StagedWrites<'_>]| {
-            staged.iter_mut().for_each(StagedWrites::forget_delete_versions);
-            visit(staged)
-        };
-        self.read_versioned(work, from, end, max_bytes, visit).await
-    }
+impl<S: Store> Staging for Engine<S> {}
 
-    /// Like [`Self::read_staged`], before [`StagedWrites::forget_delete_versions`].
-    pub async fn read_versioned<T: Send + 'static>(
+#[async_trait]
+impl<S: Store> StagedTransactions for Engine<S> {
+    async fn visit_writes(
         &self,
         work: Arc<[Decided]>,
         from: Cursor,
         end: usize,
         max_bytes: usize,
-        visit: impl FnOnce(&mut [StagedWrites<'_>]) -> Result<T> + Send + 'static,
-    ) -> Result<(T, Cursor)> {
+        visit: Visitor,
+    ) -> Result<(Visited, Cursor)> {
         let shared = Arc::clone(&self.shared);
         let is_small = is_small(&shared, work.get(from.decision..end).unwrap_or_default());
         let read = move || {
@@ -152,12 +74,7 @@ impl<S: Store> Engine<S> {
         if is_small { self.queue.run_here(read) } else { self.queue.read(read).await }
     }
 
-    /// Deletes the records of decisions that the server has durably applied. The server has applied
-    /// the transaction log up to `through`, and its newest applied decision is at `at_server`.
-    ///
-    /// # Errors
-    /// [`TabletError::Fenced`] and [`untorn_api::tablet::TabletError::Poisoned`].
-    pub async fn delete_applied(
+    async fn delete_applied(
         &self,
         owner: Epoch,
         through: LogPosition,
@@ -170,14 +87,7 @@ impl<S: Store> Engine<S> {
         .await
     }
 
-    /// Returns how far the transaction log has been durably applied here.
-    pub async fn applied(&self) -> Result<LogPosition> {
-        self.call(ReplyWhen::Now, |state| Ok(state.applied().applied)).await
-    }
-
-    /// Returns the newest decision that the server is known to have applied. The server must never
-    /// have less.
-    pub async fn applied_at_server(&self) -> Result<LogPosition> {
+    async fn applied_at_server(&self) -> Result<LogPosition> {
         let read_stored = |state: &mut TabletState<S>| match state
             .store
             .get(Space::Undecided, &KeyKind::AppliedAtServer.single_key())?
@@ -188,17 +98,11 @@ impl<S: Store> Engine<S> {
         self.call(ReplyWhen::Now, read_stored).await
     }
 
-    /// Returns how far the transaction log has been received.
-    #[must_use]
-    pub fn received(&self) -> LogPosition {
+    fn received(&self) -> LogPosition {
         *self.shared.received.borrow()
     }
 
-    /// Records that all visible rows are about to be transferred to the server. Every version here
-    /// is older than `from`, and what readers see does not change. The versions can be deleted once
-    /// the server has them durably ([`Engine::drop_copied`]), except those of copies in progress.
-    /// The `uncopied` streams may have rows in tables that they never copied.
-    pub async fn mark_transferred(&self, from: ReadPoint, uncopied: Vec<SourceTabletId>) -> Result {
+    async fn mark_transferred(&self, from: ReadPoint, uncopied: Vec<SourceTabletId>) -> Result {
         let record = move |state: &mut TabletState<S>| {
             let mut step = Step::default();
             let truncations = state.shared.truncations();
@@ -231,16 +135,11 @@ impl<S: Store> Engine<S> {
         self.call(ReplyWhen::Now, record).await
     }
 
-    /// Returns every table schema that the tablet has received, under the names of [`Self::bindings`].
-    pub async fn known_schemas(&self) -> Result<Vec<TableSchema>> {
-        self.schemas_where(|_| true).await
+    async fn known_schemas(&self) -> Result<Vec<TableSchema>> {
+        self.schemas_where(Box::new(|_| true)).await
     }
 
-    /// Like [`Self::known_schemas`], for some of the tables.
-    pub async fn schemas_where(
-        &self,
-        is_wanted: impl Fn(TableId) -> bool + Send + 'static,
-    ) -> Result<Vec<TableSchema>> {
+    async fn schemas_where(&self, is_wanted: TableFilter) -> Result<Vec<TableSchema>> {
         let bindings = self.bindings();
         let bind = move |schema: &TableSchema| match bindings.get(&schema.table) {
             Some(bindings) => bindings.bind(schema),
@@ -347,12 +246,14 @@ fn read_items<S: Store>(
                         stored: StagedValue::Record(record),
                     });
                 }
-                (at.record, at.chunk) = (at.record + 1, 0);
+                at.record = at.record + 1;
+                at.chunk = 0;
                 if bytes >= max_bytes {
                     return Ok((items, at));
                 }
             }
-            (at.branch, at.record) = (at.branch + 1, 0);
+            at.branch = at.branch + 1;
+            at.record = 0;
         }
         at = at.next();
     }

@@ -6,36 +6,22 @@ use crate::engine::parts::keyspace::{damaged, scan};
 use crate::engine::state::TabletState;
 use crate::engine::worker::ReplyWhen;
 use crate::keys::{self, KeyKind};
+use crate::staging::{RecordChanges, SchemaRecords};
 use crate::store::{Read, Space, Store, StoreBatch};
+use async_trait::async_trait;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::tablet::Result;
 use untorn_api::tablet::schema::RecordKind;
 
-/// Changes that are stored together. Only the last change of each record counts.
-#[derive(Default)]
-pub struct RecordChanges(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
-
-impl RecordChanges {
-    /// `None` deletes the record.
-    pub fn set(&mut self, server: &str, kind: RecordKind, id: u64, value: Option<Vec<u8>>) {
-        self.0.insert(keys::schema_record(server, kind as u8, id), value);
-    }
-
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-}
-
-impl<S: Store> Engine<S> {
-    /// Stores the changes atomically and durably.
-    pub async fn save_records(&self, changes: RecordChanges) -> Result {
+#[async_trait]
+impl<S: Store> SchemaRecords for Engine<S> {
+    async fn save_records(&self, changes: RecordChanges) -> Result {
         if changes.is_empty() {
             return Ok(());
         }
         let mut batch = StoreBatch::default();
-        for (key, value) in changes.0 {
+        for (key, value) in changes.values {
             match value {
                 Some(value) => batch.put(Space::Undecided, key, value),
                 None => batch.delete(Space::Undecided, key),
@@ -44,12 +30,7 @@ impl<S: Store> Engine<S> {
         self.call(ReplyWhen::Durable, move |state| Ok(state.store.write(batch)?)).await
     }
 
-    /// Returns one map, with the changes of all earlier calls, even canceled ones.
-    pub async fn load_records(
-        &self,
-        server: &str,
-        kind: RecordKind,
-    ) -> Result<BTreeMap<u64, Bytes>> {
+    async fn load_records(&self, server: &str, kind: RecordKind) -> Result<BTreeMap<u64, Bytes>> {
         let from = keys::schema_record(server, kind as u8, 0);
         let below = keys::schema_record(server, kind as u8 + 1, 0);
         let load = move |state: &mut TabletState<S>| {
@@ -63,8 +44,7 @@ impl<S: Store> Engine<S> {
         self.call(ReplyWhen::Durable, load).await
     }
 
-    /// Deletes the records of all other servers.
-    pub async fn retain_records(&self, servers: BTreeSet<String>) -> Result {
+    async fn retain_records(&self, servers: BTreeSet<String>) -> Result {
         let retain = move |state: &mut TabletState<S>| {
             let mut batch = StoreBatch::default();
             for entry in scan(&state.store, KeyKind::SchemaRecord) {

@@ -1,0 +1,27 @@
+//! The part of the staging interface that is about direct copies.
+
+use super::{CopyId, PartSwitchAt};
+use async_trait::async_trait;
+use untorn_api::tablet::Result;
+use untorn_core::record::LogPosition;
+
+/// What is known about direct copies, whose rows are loaded into the server without being staged.
+#[async_trait]
+pub trait StagedDirectCopies {
+    /// Returns the direct copies that these switches make visible, each with that position.
+    async fn direct_copies_of(
+        &self,
+        switches: Vec<PartSwitchAt>,
+    ) -> Result<Vec<(CopyId, LogPosition)>>;
+
+    /// Whether a copy may still have to be written to its table, if the server is durably at `through`.
+    async fn needs_copy(&self, copy: CopyId, through: LogPosition) -> Result<bool>;
+
+    /// Returns the next keys that were written or deleted on top of a visible copy, or none at the end.
+    async fn changed_keys(
+        &self,
+        copy: CopyId,
+        position: LogPosition,
+        after: Option<Vec<u8>>,
+    ) -> Result<Vec<Vec<u8>>>;
+}
