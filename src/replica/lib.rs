@@ -98,11 +98,27 @@
 //!
 //! # Modules
 //!
-//! This file calls `apply`, `apply` calls `copies` and `checks`, and all of them call `state`,
-//! never the other way around. Below them are `sessions`, `statements`, `tables` and `rows`, which
-//! do not depend on [`PostgresReplica`].
+//! [`PostgresReplica`] only delegates. Each part is a type with private fields, which holds its own
+//! state and handles to the parts that it calls. `assemble` builds them in the order of their
+//! dependencies, and is the place to see which part uses which.
+//!
+//! | module | purpose | main types |
+//! |---|---|---|
+//! | `apply` | applies decisions | `Applier`, `GroupWriter`, `EarlyWriter`, `Cleaner` |
+//! | `checks` | compares the tables with the sources' | `SchemaCheck` |
+//! | `promotion` | promotes the servers | `Promoter` |
+//! | `read` | takes snapshots of tables | `SnapshotReader` |
+//! | `copies` | loads and installs copies | `DirectCopier`, `CutWriter`, `CopyInstaller` |
+//! | `follow` | follows the sources' schemas | `Follower`, `CatchUp`, `Migrator` |
+//! | `runs` | turns staged writes into changes | `RunReader` |
+//! | `state` | keeps what is known about the servers | `Connection`, `ReplicaTables` |
+//!
+//! Below them, `sessions`, `statements` and `tables` run SQL on a server, and `rows` merges and
+//! encodes rows. They use none of these types. The staging store is known only through the
+//! [`Staging`] interface.
 
 mod apply;
+mod assemble;
 mod checks;
 mod copies;
 mod dump_roles;
@@ -110,31 +126,39 @@ mod error;
 mod follow;
 mod limits;
 pub mod locks;
+mod options;
 mod promotion;
 mod read;
 mod rows;
+mod runs;
 pub mod servers;
 mod sessions;
+mod shared;
 mod state;
 mod statements;
 mod tables;
 
 pub use checks::check::check;
 pub use limits::{APPLY_SESSIONS, APPLY_SESSIONS_MAX, DIRECT_COPY_FROM_BYTES};
+pub use options::ReplicaOptions;
 pub use promotion::{side, steps, way_back};
-pub use state::{PostgresReplica, ReplicaOptions};
 pub use tables::policy::MissingPolicy;
 pub use tables::types::{Types, types};
 pub use untorn_schema::Selection;
 
+use apply::Applier;
+use apply::cleanup::Cleaner;
+use apply::large_transactions::EarlyWriter;
 use async_trait::async_trait;
-use futures::future::OptionFuture;
-use locks::Worker;
-use sessions::positions::PositionSessions;
-use sessions::take_over::Owner;
-use state::ServerState;
-use state::large_transactions::adoptions;
-use std::pin::pin;
+use checks::SchemaCheck;
+use copies::direct::{DirectCopier, LostCopyCheck};
+use promotion::Promoter;
+use read::SnapshotReader;
+use servers::Servers;
+use state::connection::Connection;
+use state::incomplete::IncompleteTables;
+use state::large_transactions::{LargeTransactions, adoptions};
+use state::tables::ReplicaTables;
 use std::sync::Arc;
 use untorn_api::direct_copy::DirectCopies;
 use untorn_api::promotion::Promotable;
@@ -145,11 +169,29 @@ use untorn_api::tablet::{
     LogBinding, ProvisionalBatch, ReadPage, ReadRequest, SkipEffects, Sources, Stored,
     StreamWatermark, TabletError, TabletLeader, TabletSnapshot, TabletStats,
 };
-use untorn_core::problem::Kind;
 use untorn_core::record::{
     Epoch, Key, LogPosition, ReplicaTabletId, Row, SourceTabletId, TableSchema, TransactionId,
 };
-use untorn_pg_client::Target;
+use untorn_store::staging::Staging;
+
+/// A PostgreSQL database as a replica tablet. It passes each call to the part that is responsible.
+pub struct PostgresReplica {
+    staging: Arc<dyn Staging>,
+    servers: Arc<Servers>,
+    options: ReplicaOptions,
+    incomplete: Arc<IncompleteTables>,
+    large_transactions: Arc<LargeTransactions>,
+    tables: Arc<ReplicaTables>,
+    connection: Arc<Connection>,
+    cleaner: Arc<Cleaner>,
+    lost_copies: Arc<LostCopyCheck>,
+    direct: DirectCopier,
+    early: Arc<EarlyWriter>,
+    applier: Applier,
+    schema_check: SchemaCheck,
+    promoter: Promoter,
+    snapshots: SnapshotReader,
+}
 
 #[async_trait]
 impl TabletLeader for PostgresReplica {
@@ -159,46 +201,7 @@ impl TabletLeader for PostgresReplica {
         tablet: ReplicaTabletId,
         owner: Epoch,
     ) -> Result<Announced, TabletError> {
-        Box::pin(self.take_over_notes(owner)).await?;
-        let announced = self.staging.announce(log_id, tablet, owner).await?;
-        self.staging.mark_staging().await?;
-        let mut server = self.server.lock().await;
-        let owner = Owner { log_id: log_id.to_owned(), tablet, epoch: owner, resets: false };
-        if server.owner.as_ref() != Some(&owner) {
-            self.drop_unused_records().await?;
-            *server = ServerState { owner: Some(owner.clone()), ..ServerState::default() };
-        }
-        server.hold = self.staging.hold_state().await?;
-        let mut session = self.take_sessions(&mut server).await?;
-        let owned = session.is_owned(&owner).await;
-        match owned {
-            Ok(true) => server.session = Some(session),
-            // Opening a new session either takes the server over again or reports why it cannot.
-            Ok(false) => server.session = Some(self.take_sessions(&mut server).await?),
-            Err(failure) => return Err(session.tablet_error(&failure)),
-        }
-        let durable_position = self.staging.applied_at_server().await?;
-        if server.progress.position < durable_position {
-            let message = format!(
-                "the server is at transaction log position {}, but had durably reached \
-                 {durable_position}: it lost committed transactions, perhaps because it was \
-                 restored from a backup",
-                server.progress.position
-            );
-            let label = self.servers.targets().next().map(Target::label).unwrap_or_default();
-            return Err(TabletError::Refused(label.problem(Kind::ReplicaLost, message)));
-        }
-        server.awaiting_cleanup.clear();
-        // The response to a commit that changed the visible table parts may have been lost.
-        self.refresh_hidden_parts(&server);
-        server.copies_applied_at = Some(server.progress.position);
-        // The result of a cleanup that is still pending is older than this.
-        server.cleanup = None;
-        server.cleaned_up = announced.applied;
-        server.received = announced.received;
-        server.is_copying = self.staging.is_copying().await?;
-        self.visible.send_replace(server.visible_position());
-        Ok(announced)
+        self.applier.announce(log_id, tablet, owner).await
     }
 
     async fn announce_puller(
@@ -207,10 +210,7 @@ impl TabletLeader for PostgresReplica {
         owner: Epoch,
         puller: Epoch,
     ) -> Result<StreamWatermark, TabletError> {
-        Box::pin(self.take_over_notes(owner)).await?;
-        let watermark = self.staging.announce_puller(stream, owner, puller).await?;
-        self.large_transactions.puller_restarted(stream);
-        Ok(watermark)
+        self.applier.announce_puller(stream, owner, puller).await
     }
 
     async fn write_provisional(&self, batch: ProvisionalBatch) -> Result<Stored, TabletError> {
@@ -246,34 +246,7 @@ impl TabletLeader for PostgresReplica {
     }
 
     async fn apply(&self, batch: ApplyBatch) -> Result<Applied, TabletError> {
-        let mut server = self.server.lock().await;
-        server.check_epoch(batch.owner)?;
-        if batch.follows != server.received {
-            return Err(TabletError::ApplyOutOfOrder {
-                received: server.received,
-                follows: batch.follows,
-            });
-        }
-        self.await_rows(&batch.awaited);
-        let through = batch.through;
-        let applied =
-            self.locks.attempt(Worker::Owner, pin!(self.apply_or_adapt(&mut server, batch))).await;
-        if locks::conflict(&applied).is_some() {
-            // The lock may be that of a build, or of an early session.
-            self.follower.iter().for_each(|follower| follower.cancel_blocking_build(&self.locks));
-            self.large_transactions.clear();
-            server.adaptations = 0;
-        }
-        // After a failure the caller resends the batch, and the decisions that were already applied
-        // are recognized then.
-        applied?;
-        server.received = through;
-        (server.refused, server.adaptations) = (None, 0);
-        self.visible.send_replace(server.visible_position());
-        if server.progress.started && self.options.synchronous_commit {
-            server.note_durable();
-        }
-        Ok(Applied { received: through, applied: server.cleaned_up })
+        self.applier.apply(batch).await
     }
 
     async fn read(&self, _request: ReadRequest) -> Result<ReadPage, TabletError> {
@@ -283,7 +256,7 @@ impl TabletLeader for PostgresReplica {
     }
 
     async fn sync(&self) -> Result<Applied, TabletError> {
-        self.sync_and_clean_up().await
+        self.cleaner.sync_and_clean_up().await
     }
 
     async fn binding(&self) -> Result<Option<LogBinding>, TabletError> {
@@ -295,72 +268,55 @@ impl TabletLeader for PostgresReplica {
     }
 
     async fn skip(&self, transaction: TransactionId) -> Result<SkipEffects, TabletError> {
-        let mut server = self.server.lock().await;
-        self.mark_to_skip(&mut server, transaction).await
+        self.applier.skip(transaction).await
     }
 
     fn set_joint_commit_log(&self, commit_log: Arc<dyn JointCommitLog>) {
-        self.set_commit_log(commit_log);
+        self.connection.set_commit_log(commit_log);
     }
 
     fn set_sources(&self, sources: Sources) {
-        if *self.sources() != sources {
-            *self.sources.lock() = Arc::new(sources);
-            self.share_bindings();
-            self.clear_table_cache();
-        }
+        self.tables.set_sources(sources);
     }
 
     async fn begin_rebuild(&self, position: LogPosition) -> Result<(), TabletError> {
-        let mut server = self.server.lock().await;
-        if self.staging.record_rebuild(position).await?.needs_reset {
-            *server = ServerState::default();
-            self.incomplete.clear();
-            self.unaltered.lock().clear();
-            self.lost_copies.send_modify(|lost| lost.clear());
-            self.visible.send_replace(LogPosition::default());
-        }
-        Ok(())
+        self.applier.begin_rebuild(position).await
     }
 
     async fn run_background_work(&self) {
-        let early = OptionFuture::from(
-            (self.servers.targets().count() == 1).then(|| self.write_large_transactions()),
+        let early = async {
+            if self.servers.targets().count() == 1 {
+                self.early.write_large_transactions().await;
+            }
+        };
+        tokio::join!(
+            early,
+            self.promoter.run_follower(),
+            self.direct.clean_up_periodically(),
+            self.cleaner.drop_durable_copies(),
+            self.staging.run_background_work(),
+            self.connection.watch_for_crashes()
         );
-        let schema = OptionFuture::from(
-            self.follower.as_ref().map(|follower| Box::pin(follower.run(&self.sequence_readings))),
-        );
-        tokio::join!(early, schema, self.clean_up_copies(), self.watch_for_crashes());
     }
 
     async fn position_table(&self) -> Option<Result<Box<dyn PositionTable>, String>> {
-        let mut visible = self.visible.subscribe();
-        visible.wait_for(|visible| *visible > LogPosition::default()).await.ok()?;
-        let applied = async {
-            let server = self.server.lock().await;
-            // After the server has lost commits, `visible` is too high until the next announcement.
-            let is_current = server.visible_position() >= *self.visible.borrow();
-            Some((server.owner.clone().filter(|_| is_current)?, server.progress.position))
-        };
-        let opened =
-            PositionSessions::open(self.servers.targets().collect(), applied, visible).await;
-        Some(opened.map(|sessions| -> Box<dyn PositionTable> { Box::new(sessions) }))
+        self.connection.position_table().await
     }
 
     fn is_visible_through(&self, position: LogPosition) -> bool {
-        *self.visible.borrow() >= position
+        self.connection.visible() >= position
     }
 
     fn schema(&self) -> Option<&dyn ReplicaSchema> {
-        Some(self)
+        Some(&self.schema_check)
     }
 
     fn promotable(&self) -> Option<&dyn Promotable> {
-        Some(self)
+        Some(&self.promoter)
     }
 
     fn direct_copies(&self) -> Option<&dyn DirectCopies> {
-        Some(self)
+        Some(&self.direct)
     }
 
     fn concurrency(&self) -> usize {
@@ -372,17 +328,11 @@ impl TabletLeader for PostgresReplica {
     }
 
     fn is_readable(&self) -> bool {
-        *self.visible.borrow() > LogPosition::default()
+        self.connection.visible() > LogPosition::default()
     }
 
     fn emptied_tables(&self) -> Vec<String> {
-        let mut tables: Vec<_> = self.incomplete.emptied().into_values().collect();
-        let unaltered: Vec<LogPosition> = self.unaltered.lock().values().copied().collect();
-        let lost = self.lost_copies.borrow();
-        let lost = lost.iter().filter(|(_, position)| !unaltered.contains(position));
-        tables.extend(lost.map(|(table, _)| table.clone()));
-        tables.dedup();
-        tables
+        self.lost_copies.emptied_tables()
     }
 
     async fn wait_for_emptied_change(&self, known: &[String]) -> Vec<String> {
@@ -395,6 +345,6 @@ impl TabletLeader for PostgresReplica {
         at: LogPosition,
         keys: Option<&[Key]>,
     ) -> Result<Box<dyn TabletSnapshot>, TabletError> {
-        self.snapshot_table(table, at, keys).await
+        self.snapshots.snapshot(table, at, keys).await
     }
 }

@@ -3,16 +3,19 @@
 
 use super::error::tablet_error;
 use super::sessions::citus;
-use super::state::PostgresReplica;
 use super::tables::catalog::read_relation_expr;
 use crate::promotion::jobs;
+use crate::servers::Servers;
 use crate::servers::sharding::EVERYWHERE;
+use crate::shared::Shared;
+use crate::state::connection::Connection;
 use crate::tables::at_all_servers::{checksum_sql, recorded_rules};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use futures::future::try_join_all;
 use std::collections::VecDeque;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_postgres::CopyOutStream;
 use untorn_api::tablet::{TabletError, TabletSnapshot, VersionedRow};
@@ -41,15 +44,25 @@ struct ServerSnapshot {
     is_finished: bool,
 }
 
-impl PostgresReplica {
+/// Takes snapshots of tables as readers of the servers see them.
+pub(crate) struct SnapshotReader {
+    servers: Arc<Servers>,
+    connection: Arc<Connection>,
+}
+
+impl SnapshotReader {
+    pub(crate) fn new(shared: &Shared, connection: &Arc<Connection>) -> Self {
+        Self { servers: Arc::clone(&shared.servers), connection: Arc::clone(connection) }
+    }
+
     /// Takes a snapshot of a table once the server has reached a log position.
-    pub(super) async fn snapshot_table(
+    pub(crate) async fn snapshot(
         &self,
         schema: TableSchema,
         at: LogPosition,
         keys: Option<&[Key]>,
     ) -> Result<Box<dyn TabletSnapshot>, TabletError> {
-        let mut visible = self.visible.subscribe();
+        let mut visible = self.connection.watch_visible();
         let waited = tokio::time::timeout(
             Duration::from_millis(READ_WAIT_MS),
             visible.wait_for(|visible| *visible >= at),
@@ -62,7 +75,7 @@ impl PostgresReplica {
                         "{}: timed out at transaction log position {} while waiting for {at}; \
                          see `untorn status` for the cause",
                         self.servers.label(),
-                        *self.visible.borrow()
+                        self.connection.visible()
                     )
                     .into(),
                 ));

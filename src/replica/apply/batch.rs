@@ -1,43 +1,74 @@
 //! Applies a batch of decisions to the server in groups, while deleting the staged records that are
 //! already durable there.
 
-use super::group::DecisionBatch;
+use super::before_first_cut::InitialApplier;
+use super::cleanup::Cleaner;
+use super::failed::FailureHandler;
+use super::group::{DecisionBatch, GroupWriter};
+use super::held::HeldApplier;
+use super::source_progress::reset_left_streams;
+use crate::copies::direct::shows_direct_copy;
+use crate::copies::swap_in::apply_to_copies;
 use crate::error::ReplicaError;
+use crate::follow::UnalteredTables;
 use crate::limits::CLEANUP_DECISIONS_MIN;
+use crate::options::ReplicaOptions;
 use crate::sessions::all_servers::Sessions;
+use crate::shared::Shared;
 use crate::state::applied::DurableProgress;
+use crate::state::connection::Connection;
+use crate::state::sources::KnownSources;
 use crate::state::table_parts::{PartSwitch, part_switches};
-use crate::state::{CLEANUP_BATCH_DECISIONS, PostgresReplica, ServerState, discard_skipped};
+use crate::state::tables::ReplicaTables;
+use crate::state::{CLEANUP_BATCH_DECISIONS, ServerState, discard_skipped};
 use std::pin::pin;
+use std::sync::Arc;
 use untorn_api::tablet::{ApplyBatch, TabletError};
 use untorn_core::coordinator::{Decided, Work};
+use untorn_store::staging::Staging;
 
-impl PostgresReplica {
-    /// Applies a batch, or adapts a schema that follows to the rows that it has rejected.
-    pub(crate) async fn apply_or_adapt(
-        &self,
-        server: &mut ServerState,
-        batch: ApplyBatch,
-    ) -> Result<(), TabletError> {
-        self.guard_if_due(server).await?;
-        let through = batch.through;
-        let mut applied = self.apply_to(server, batch).await;
-        if let Err(error) = &applied
-            && Box::pin(self.migrate_for_rejected(server, error)).await?
-        {
-            // The caller resends the batch at once, without stopping a stream.
-            return Err(TabletError::ApplyOutOfOrder {
-                received: server.received,
-                follows: through,
-            });
+/// Chooses how a batch of decisions is applied: in the staging store, through the queue of a hold,
+/// or directly.
+pub(crate) struct BatchApplier {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    sources: Arc<KnownSources>,
+    tables: Arc<ReplicaTables>,
+    unaltered: Arc<UnalteredTables>,
+    connection: Arc<Connection>,
+    cleaner: Arc<Cleaner>,
+    groups: Arc<GroupWriter>,
+    failures: Arc<FailureHandler>,
+    held: HeldApplier,
+    initial: InitialApplier,
+}
+
+impl BatchApplier {
+    pub(crate) fn new(
+        shared: &Shared,
+        connection: &Arc<Connection>,
+        cleaner: &Arc<Cleaner>,
+        groups: &Arc<GroupWriter>,
+        failures: &Arc<FailureHandler>,
+        held: HeldApplier,
+        initial: InitialApplier,
+    ) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            sources: Arc::clone(&shared.sources),
+            tables: Arc::clone(&shared.tables),
+            unaltered: Arc::clone(&shared.unaltered),
+            connection: Arc::clone(connection),
+            cleaner: Arc::clone(cleaner),
+            groups: Arc::clone(groups),
+            failures: Arc::clone(failures),
+            held,
+            initial,
         }
-        if let (Err(error), Some(follower)) = (&mut applied, &self.follower) {
-            follower.advise_on_keys(error);
-        }
-        applied
     }
 
-    async fn apply_to(
+    pub(super) async fn apply_batch(
         &self,
         server: &mut ServerState,
         batch: ApplyBatch,
@@ -46,22 +77,22 @@ impl PostgresReplica {
         if !server.progress.started && server.session.is_none() {
             // Opening a session reveals whether a first cut committed although its response was
             // lost.
-            server.session = Some(self.take_sessions(server).await?);
+            server.session = Some(self.connection.take_sessions(server).await?);
         }
         if !server.progress.started {
-            return self.apply_before_first_cut(server, batch).await;
+            return self.initial.apply_before_first_cut(server, batch).await;
         }
         let ApplyBatch { through, mut work, .. } = batch;
-        self.reset_left_streams(server, &work).await?;
-        self.apply_to_copies(server, &work).await?;
+        reset_left_streams(&self.sources, &self.connection, server, &work).await?;
+        apply_to_copies(&*self.staging, server, &work).await?;
         // A direct copy may turn out to be lost, and then what follows it must be queued.
         if server.is_held()
             || has_alterations
-            || !self.unaltered.lock().is_empty()
+            || !self.unaltered.is_empty()
             || work.iter().any(|decided| matches!(decided.work, Work::Hold(_)))
-            || self.shows_direct_copy(&work).await?
+            || shows_direct_copy(&*self.staging, &work).await?
         {
-            return Box::pin(self.apply_held(server, work, through)).await;
+            return Box::pin(self.held.apply_held(server, work, through)).await;
         }
         let mut parts = part_switches(&work);
         work.retain(|decided| !matches!(decided.work, Work::TableSwitch { .. }));
@@ -70,13 +101,13 @@ impl PostgresReplica {
             return Ok(());
         }
         server.skipped = discard_skipped(&server.to_skip, &mut work);
-        let mut session = self.take_sessions(server).await?;
+        let mut session = self.connection.take_sessions(server).await?;
         // A new session may have found a commit whose response was lost.
         self.remove_applied(server, &mut work, &mut parts);
         let batch = DecisionBatch { work: &work.into(), parts: &parts, through };
         if let Err(error) = self.apply_and_clean_up(server, &mut session, batch).await? {
             let tried = batch.attempted(server.progress.position);
-            return Err(self.handle_failure(server, session, &tried, error).await);
+            return Err(self.failures.handle(server, session, &tried, error).await);
         }
         if !self.options.synchronous_commit {
             let lsns = session.first().wal_positions().await;
@@ -93,7 +124,7 @@ impl PostgresReplica {
 
     /// Applies decisions, and concurrently deletes some staged records of earlier ones. The inner
     /// error is from applying the decisions.
-    pub(crate) async fn apply_and_clean_up(
+    async fn apply_and_clean_up(
         &self,
         server: &mut ServerState,
         session: &mut Sessions,
@@ -102,12 +133,12 @@ impl PostgresReplica {
         let mut cleanup = match server.cleanup.take() {
             Some(cleanup) => cleanup,
             None if server.awaiting_cleanup.len() < CLEANUP_DECISIONS_MIN => {
-                return Ok(Box::pin(self.apply_groups(server, session, batch)).await);
+                return Ok(Box::pin(self.groups.apply_groups(server, session, batch)).await);
             }
-            None => self.start_cleanup(server)?,
+            None => self.cleaner.start_cleanup(server)?,
         };
         let (done, cleaned_up) = {
-            let mut groups = pin!(self.apply_groups(server, session, batch));
+            let mut groups = pin!(self.groups.apply_groups(server, session, batch));
             tokio::select! {
                 biased;
                 cleaned_up = &mut cleanup => (groups.await, Some(cleaned_up)),
@@ -120,7 +151,7 @@ impl PostgresReplica {
         }
         if server.awaiting_cleanup.len() > CLEANUP_BATCH_DECISIONS {
             // The cleanup is falling behind, and the staged data would keep growing.
-            Self::wait_for_cleanup(server).await?;
+            server.wait_for_cleanup().await?;
         }
         Ok(done)
     }
@@ -128,7 +159,7 @@ impl PostgresReplica {
     /// Removes the decisions and part switches that the server has already applied. They are resent
     /// after a lost response, or after a crash of the staging store, so they are recorded as
     /// applied here.
-    pub(crate) fn remove_applied(
+    fn remove_applied(
         &self,
         server: &mut ServerState,
         work: &mut Vec<Decided>,
@@ -138,10 +169,10 @@ impl PostgresReplica {
         let server_position = server.progress.position;
         let applied = work.partition_point(|decided| decided.position <= server_position);
         let applied: Vec<Decided> = work.drain(..applied).collect();
-        self.note_applied(server, &applied);
+        self.cleaner.note_applied(server, &applied);
         parts.retain(|part| part.position > server_position);
         if parts.len() < part_count {
-            self.refresh_hidden_parts(server);
+            self.tables.refresh_hidden_parts(server);
             server.copies_applied_at = Some(server_position);
         }
     }

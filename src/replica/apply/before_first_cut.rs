@@ -1,13 +1,67 @@
 //! Decisions that arrive before the first cut are applied in the staging store. `copies::first_cut`
 //! explains why.
 
+use super::failed::FailureHandler;
+use super::source_progress::source_progress;
+use crate::copies::ReplacementPublisher;
+use crate::copies::direct::LostCopyCheck;
+use crate::copies::first_cut::{CutWriter, FirstCut};
+use crate::error::ReplicaError;
+use crate::options::ReplicaOptions;
+use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::ProgressRow;
-use crate::state::{PostgresReplica, ServerState};
+use crate::shared::Shared;
+use crate::state::ServerState;
+use crate::state::connection::Connection;
+use crate::state::incomplete::IncompleteTables;
+use crate::state::large_transactions::LargeTransactions;
+use crate::state::sources::KnownSources;
+use crate::state::tables::ReplicaTables;
+use std::sync::Arc;
 use untorn_api::tablet::{ApplyBatch, TabletError};
 use untorn_core::coordinator::{Decided, ReadPoint, Work};
 use untorn_core::record::LogPosition;
+use untorn_store::staging::Staging;
 
-impl PostgresReplica {
+/// Applies decisions up to and including the first cut.
+pub(crate) struct InitialApplier {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    sources: Arc<KnownSources>,
+    incomplete: Arc<IncompleteTables>,
+    large_transactions: Arc<LargeTransactions>,
+    tables: Arc<ReplicaTables>,
+    connection: Arc<Connection>,
+    lost_copies: Arc<LostCopyCheck>,
+    cut_writer: Arc<CutWriter>,
+    replacements: ReplacementPublisher,
+    failures: Arc<FailureHandler>,
+}
+
+impl InitialApplier {
+    pub(crate) fn new(
+        shared: &Shared,
+        connection: &Arc<Connection>,
+        lost_copies: &Arc<LostCopyCheck>,
+        cut_writer: &Arc<CutWriter>,
+        replacements: ReplacementPublisher,
+        failures: &Arc<FailureHandler>,
+    ) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            sources: Arc::clone(&shared.sources),
+            incomplete: Arc::clone(&shared.incomplete),
+            large_transactions: Arc::clone(&shared.large_transactions),
+            tables: Arc::clone(&shared.tables),
+            connection: Arc::clone(connection),
+            lost_copies: Arc::clone(lost_copies),
+            cut_writer: Arc::clone(cut_writer),
+            replacements,
+            failures: Arc::clone(failures),
+        }
+    }
+
     /// Applies decisions in the staging store, and makes the first cut once there is a safe point.
     pub(super) async fn apply_before_first_cut(
         &self,
@@ -16,7 +70,7 @@ impl PostgresReplica {
     ) -> Result<(), TabletError> {
         let safe = batch.safe;
         let received = self.staging.received();
-        let source_progress = self.source_progress(&batch.work);
+        let source_progress = source_progress(&self.sources.current(), &batch.work);
         let newest = batch.work.iter().filter_map(|Decided { work, .. }| match work {
             Work::Commit { time, .. } => Some(*time),
             Work::TableSwitch { .. }
@@ -58,10 +112,10 @@ impl PostgresReplica {
         {
             return Ok(());
         }
-        let mut session = self.take_sessions(server).await?;
-        let reset = Box::pin(self.reset_replacements(&session.first().sql)).await;
+        let mut session = self.connection.take_sessions(server).await?;
+        let reset = Box::pin(self.replacements.reset(&session.first().sql)).await;
         reset.map_err(|failure| session.tablet_error(&failure))?;
-        if self.check_copy_tables(&mut session, LogPosition(0), to).await?.is_none() {
+        if self.lost_copies.check_copy_tables(&mut session, LogPosition(0), to).await?.is_none() {
             server.session = Some(session);
             return Ok(());
         }
@@ -69,7 +123,7 @@ impl PostgresReplica {
         // exits, this code does not run again. It has no visible effect until the server has
         // committed.
         let time = newest.map_or(safe.time, |newest| newest.max(safe.time)).next();
-        let sources = self.sources();
+        let sources = self.sources.current();
         let uncopied = if sources.has_common_clock {
             sources.names.keys().copied().collect()
         } else {
@@ -77,21 +131,41 @@ impl PostgresReplica {
         };
         self.staging.mark_transferred(ReadPoint { position: to, time }, uncopied).await?;
         if let Err(error) = self.first_cut(server, &mut session, to, source_progress).await {
-            return Err(match self.handle_failure(server, session, &[].into(), error).await {
+            return Err(match self.failures.handle(server, session, &[].into(), error).await {
                 // None of the log entries is the cause, and under load a search for the refused one
                 // would never end.
                 TabletError::Refused(problem) => TabletError::RefusedCopies(problem),
                 error => error,
             });
         }
-        let overlaps = self.incomplete.refresh_overlaps(&mut session, &self.sources()).await;
+        let overlaps =
+            self.incomplete.refresh_overlaps(&mut session, &self.sources.current()).await;
         overlaps.map_err(|failure| session.tablet_error(&failure))?;
         server.session = Some(session);
         server.progress = ProgressRow { started: true, position: to };
         server.needs_sync = !self.options.synchronous_commit;
         server.is_copying = self.staging.is_copying().await?;
-        self.refresh_hidden_parts(server);
+        self.tables.refresh_hidden_parts(server);
         server.copies_applied_at = Some(to);
         Ok(())
+    }
+
+    /// Transfers all rows that are visible in the staging store at `to` to the server, and advances
+    /// the server to that position.
+    async fn first_cut(
+        &self,
+        server: &mut ServerState,
+        session: &mut Sessions,
+        to: LogPosition,
+        source_progress: String,
+    ) -> Result<(), ReplicaError> {
+        let cut = FirstCut::new(server, to, source_progress, self.options.missing)?;
+        if !cut.is_rebuild() {
+            let is_published = Box::pin(self.replacements.try_to_publish(session, &cut)).await?;
+            if is_published {
+                return Ok(());
+            }
+        }
+        self.cut_writer.write_cut(session, &cut).await
     }
 }

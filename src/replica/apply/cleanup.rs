@@ -3,58 +3,67 @@
 //! which may be many, are deleted in small batches with pauses in between; the storage engine
 //! reclaims their space.
 
-use crate::state::{PostgresReplica, ServerState};
+use crate::options::ReplicaOptions;
+use crate::shared::Shared;
+use crate::state::applied::DurableProgress;
+use crate::state::connection::Connection;
+use crate::state::large_transactions::LargeTransactions;
+use crate::state::{CLEANUP_BATCH_DECISIONS, Cleanup, ServerState};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 use untorn_api::tablet::{Applied, TabletError};
+use untorn_core::coordinator::Decided;
 use untorn_core::record::{LogPosition, TableId};
+use untorn_store::staging::Staging;
 
 /// How long to wait for the server's next work before recording copies as durable without it.
 const IDLE_SYNC_AFTER: Duration = Duration::from_secs(2);
 
-impl PostgresReplica {
+/// Deletes what is staged once it is durable on the server.
+pub(crate) struct Cleaner {
+    /// The position up to which copies are recorded as durable on the server, so that their staged
+    /// rows can be deleted.
+    durable_copies: watch::Sender<LogPosition>,
+
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    large_transactions: Arc<LargeTransactions>,
+    connection: Arc<Connection>,
+}
+
+impl Cleaner {
+    pub(crate) fn new(shared: &Shared, connection: &Arc<Connection>) -> Self {
+        Self {
+            durable_copies: watch::Sender::default(),
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            large_transactions: Arc::clone(&shared.large_transactions),
+            connection: Arc::clone(connection),
+        }
+    }
+
     /// Makes everything that the server has applied durable, and deletes the oldest of its staged
     /// records.
     pub(crate) async fn sync_and_clean_up(&self) -> Result<Applied, TabletError> {
-        let mut server = self.server.lock().await;
+        let mut server = self.connection.lock().await;
         let received = server.received;
         if server.progress.started {
-            self.sync_server(&mut server).await?;
+            self.connection.sync_server(&mut server).await?;
             server.note_durable();
-            Self::wait_for_cleanup(&mut server).await?;
+            server.wait_for_cleanup().await?;
             self.start_cleanup(&mut server)?.await?;
         }
         server.cleaned_up = self.staging.sync().await?.applied;
         Ok(Applied { received, applied: server.cleaned_up })
     }
 
-    /// Makes the server's asynchronous commits durable.
-    pub(crate) async fn sync_server(&self, server: &mut ServerState) -> Result<(), TabletError> {
-        if server.needs_sync {
-            let mut session = self.take_sessions(server).await?;
-            let synced = session.sync().await;
-            synced.map_err(|failure| session.tablet_error(&failure))?;
-            server.session = Some(session);
-            server.needs_sync = false;
-        }
-        Ok(())
-    }
-
     /// Deletes the staged rows of copies that are durable on the server. Runs for as long as it is
     /// polled.
-    pub(crate) async fn clean_up_copies(&self) {
-        let copy_tables = async {
-            loop {
-                sleep(IDLE_SYNC_AFTER).await;
-                Box::pin(self.clean_up_copy_tables()).await;
-            }
-        };
-        tokio::join!(copy_tables, self.drop_durable_copies(), self.staging.run_background_work());
-    }
-
-    async fn drop_durable_copies(&self) {
+    pub(crate) async fn drop_durable_copies(&self) {
         // Start from the position that the previous process recorded.
         let before = self.staging.applied_at_server().await.unwrap_or_default();
         self.durable_copies.send_modify(|position| *position = before.max(*position));
@@ -70,10 +79,10 @@ impl PostgresReplica {
             let switches = switches.map(|(table, stream, switch)| (table, stream, switch.position));
             let due: Vec<_> = switches.filter(|switch| !done.contains(switch)).collect();
             for table in due.iter().map(|(table, ..)| *table).collect::<BTreeSet<_>>() {
-                self.drop_copied_rows(table, through).await;
+                drop_copied_rows(&*self.staging, table, through).await;
             }
             done.extend(due);
-            self.drop_held_decisions(through).await;
+            drop_held_decisions(&*self.staging, through).await;
             loop {
                 tokio::select! {
                     changed = durable.changed() => match changed {
@@ -90,7 +99,7 @@ impl PostgresReplica {
     /// server's next work; this handles an idle server.
     async fn record_durable_copies(&self) {
         {
-            let mut server = self.server.lock().await;
+            let mut server = self.connection.lock().await;
             let is_recorded =
                 server.copies_applied_at.is_none_or(|since| since <= *self.durable_copies.borrow());
             if is_recorded || !server.progress.started {
@@ -104,25 +113,58 @@ impl PostgresReplica {
         }
     }
 
-    async fn drop_held_decisions(&self, through: LogPosition) {
-        let mut from = Vec::new();
-        let mut started_at = Instant::now();
-        while let Ok(Some(next)) = self.staging.drop_held(through, from).await {
-            from = next;
-            sleep(started_at.elapsed()).await;
-            started_at = Instant::now();
-        }
+    /// Returns a future that deletes some staged records of decisions that are durable on the
+    /// server.
+    pub(super) fn start_cleanup(&self, server: &mut ServerState) -> Result<Cleanup, TabletError> {
+        let (work, DurableProgress { through, progress }) =
+            server.awaiting_cleanup.next_to_clean_up(CLEANUP_BATCH_DECISIONS);
+        let durable_copies = server
+            .copies_applied_at
+            .take_if(|since| *since <= progress)
+            .map(|_| self.durable_copies.clone());
+        let staging = Arc::clone(&self.staging);
+        let owner = server.owner()?.epoch;
+        Ok(Box::pin(async move {
+            let cleaned_up = staging.delete_applied(owner, through, progress, work).await?;
+            // Only after the server's position is recorded: from then on, a server that loses these
+            // rows is refused.
+            if let Some(durable_copies) = durable_copies {
+                durable_copies.send_replace(progress);
+            }
+            Ok(cleaned_up)
+        }))
     }
 
-    async fn drop_copied_rows(&self, table: TableId, through: LogPosition) {
-        let mut from = Vec::new();
-        let mut started_at = Instant::now();
-        // Errors of the staging store are reported to its other callers.
-        while let Ok(Some(next)) = self.staging.drop_copied(table, through, from).await {
-            from = next;
-            // Leave the storage to other work for half of the time.
-            sleep(started_at.elapsed()).await;
-            started_at = Instant::now();
-        }
+    /// Records that the server has applied these decisions, perhaps not durably.
+    pub(super) fn note_applied(&self, server: &mut ServerState, work: &[Decided]) {
+        server.awaiting_cleanup.push(work);
+        self.large_transactions.on_applied(work);
+    }
+
+    /// Watches the position up to which copies are durable on the server.
+    pub(crate) fn durable_copies(&self) -> watch::Receiver<LogPosition> {
+        self.durable_copies.subscribe()
+    }
+}
+
+async fn drop_held_decisions(staging: &dyn Staging, through: LogPosition) {
+    let mut from = Vec::new();
+    let mut started_at = Instant::now();
+    while let Ok(Some(next)) = staging.drop_held(through, from).await {
+        from = next;
+        sleep(started_at.elapsed()).await;
+        started_at = Instant::now();
+    }
+}
+
+async fn drop_copied_rows(staging: &dyn Staging, table: TableId, through: LogPosition) {
+    let mut from = Vec::new();
+    let mut started_at = Instant::now();
+    // Errors of the staging store are reported to its other callers.
+    while let Ok(Some(next)) = staging.drop_copied(table, through, from).await {
+        from = next;
+        // Leave the storage to other work for half of the time.
+        sleep(started_at.elapsed()).await;
+        started_at = Instant::now();
     }
 }

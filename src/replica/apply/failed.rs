@@ -1,20 +1,50 @@
 //! Turns a failure on the server into a retryable error, or into a report of the refused write.
 
+use super::cleanup::Cleaner;
+use super::find_refused::RefusalFinder;
+use super::group::GroupWriter;
 use crate::checks::remedy;
 use crate::error::{RefusedCopy, ReplicaError, StatementError, is_refusal};
+use crate::follow::Follower;
+use crate::runs::RunReader;
 use crate::sessions::all_servers::Sessions;
-use crate::state::{PostgresReplica, ServerState};
+use crate::shared::Shared;
+use crate::state::ServerState;
+use crate::state::tables::ReplicaTables;
 use crate::tables::types::is_missing_label;
 use std::sync::Arc;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::Decided;
 use untorn_core::problem::Kind;
 use untorn_pg_client::Failure;
+use untorn_store::staging::Staging;
 
-impl PostgresReplica {
+/// Rolls back a failed transaction, and describes its cause.
+pub(crate) struct FailureHandler {
+    staging: Arc<dyn Staging>,
+    follower: Option<Arc<Follower>>,
+    tables: Arc<ReplicaTables>,
+    refusals: RefusalFinder,
+}
+
+impl FailureHandler {
+    pub(crate) fn new(
+        shared: &Shared,
+        cleaner: &Arc<Cleaner>,
+        runs: &Arc<RunReader>,
+        groups: &Arc<GroupWriter>,
+    ) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            follower: shared.follower.clone(),
+            tables: Arc::clone(&shared.tables),
+            refusals: RefusalFinder::new(shared, cleaner, runs, groups),
+        }
+    }
+
     /// Converts the failure of a group to a tablet error, and rolls back any open server
     /// transaction.
-    pub(super) async fn handle_failure(
+    pub(super) async fn handle(
         &self,
         server: &mut ServerState,
         mut session: Sessions,
@@ -40,7 +70,7 @@ impl PostgresReplica {
             }
         };
         self.follower.iter().for_each(|follower| follower.note_rejection(server_failure.clone()));
-        self.clear_table_cache();
+        self.tables.clear_cache();
         if session.roll_back().await.is_err() {
             return error;
         }
@@ -73,7 +103,7 @@ impl PostgresReplica {
             // This includes runs that could not even be prepared: a row that one of their
             // transactions needs may have been deleted.
             (error @ TabletError::Refused(_), ..) => {
-                Box::pin(self.find_refused_write(server, &mut session, work, error)).await
+                Box::pin(self.refusals.find_refused_write(server, &mut session, work, error)).await
             }
             (error, ..) => error,
         };
@@ -81,7 +111,7 @@ impl PostgresReplica {
             server.session = Some(session);
         }
         // Any tables that were created in the meantime have been rolled back.
-        self.clear_table_cache();
+        self.tables.clear_cache();
         result
     }
 

@@ -1,15 +1,19 @@
 //! Finds the row that a server refuses. The failed decisions are bisected, and then the keys of the
 //! refused transaction. Each attempt runs under a savepoint, and none is committed.
 
-use super::group::{Group, GroupCommit};
-use super::run::PreparedRun;
+use super::cleanup::Cleaner;
+use super::group::{Group, GroupCommit, GroupWriter};
 use crate::checks::remedy;
 use crate::error::{ReplicaError, SHARED_TRUNCATE, StatementError, is_refusal, sql_state};
+use crate::options::ReplicaOptions;
 use crate::rows::changes::{Changes, ColumnarRows};
 use crate::rows::coalesce::KeyWriters;
 use crate::rows::narrow_columns;
+use crate::runs::{PreparedRun, RunReader};
 use crate::sessions::all_servers::Sessions;
-use crate::state::{PostgresReplica, RefusedTransaction, ServerState};
+use crate::shared::Shared;
+use crate::state::tables::ReplicaTables;
+use crate::state::{RefusedTransaction, ServerState};
 use crate::statements::change::PutMode;
 use crate::tables::types::{TypedValues, is_missing_label};
 use std::ops::Range;
@@ -86,11 +90,35 @@ impl RefusedRow {
     }
 }
 
-impl PostgresReplica {
+/// Finds the transaction and the row that the server refuses.
+pub(crate) struct RefusalFinder {
+    options: ReplicaOptions,
+    tables: Arc<ReplicaTables>,
+    cleaner: Arc<Cleaner>,
+    runs: Arc<RunReader>,
+    groups: Arc<GroupWriter>,
+}
+
+impl RefusalFinder {
+    pub(crate) fn new(
+        shared: &Shared,
+        cleaner: &Arc<Cleaner>,
+        runs: &Arc<RunReader>,
+        groups: &Arc<GroupWriter>,
+    ) -> Self {
+        Self {
+            options: shared.options,
+            tables: Arc::clone(&shared.tables),
+            cleaner: Arc::clone(cleaner),
+            runs: Arc::clone(runs),
+            groups: Arc::clone(groups),
+        }
+    }
+
     /// Finds the refused write among the decisions that the server has not applied, and applies
     /// those at earlier log positions. Returns `batch_error`, the error of all decisions together,
     /// if there is no more specific one.
-    pub(crate) async fn find_refused_write(
+    pub(super) async fn find_refused_write(
         &self,
         server: &mut ServerState,
         session: &mut Sessions,
@@ -139,12 +167,15 @@ impl PostgresReplica {
         };
         session.roll_back().await?;
         let done = self
+            .groups
             .commit_group(session, group, None, GroupCommit::new(server, to, &[])?, PutMode::Merge)
             .await;
-        self.retry_with_replace(session, group, GroupCommit::new(server, to, &[])?, done).await?;
+        self.groups
+            .retry_with_replace(session, group, GroupCommit::new(server, to, &[])?, done)
+            .await?;
         server.progress.position = to;
         server.needs_sync = !self.options.synchronous_commit;
-        self.note_applied(server, before);
+        self.cleaner.note_applied(server, before);
         Ok(())
     }
 
@@ -181,7 +212,7 @@ impl PostgresReplica {
             session.run_on_all("ROLLBACK TO whole; RELEASE whole").await?;
             // The attempt may have created tables or columns, and recorded writers.
             (0..session.count()).for_each(|server| session.at(server).clear_caches());
-            self.clear_table_cache();
+            self.tables.clear_cache();
             let Some(run) = run else {
                 count = count.div_ceil(4);
                 continue;
@@ -214,7 +245,7 @@ impl PostgresReplica {
         let mut writers = KeyWriters::default();
         while at.decision < end {
             let PreparedRun { changes, next, writers: next_writers } =
-                self.prepare_run(session, work, at, end, writers, None).await?;
+                self.runs.prepare_run(session, work, at, end, writers, None).await?;
             let key_count = usize::try_from(changes.row_count()).unwrap_or(usize::MAX);
             if let Some(refusal) = session.try_changes(changes).await? {
                 return Ok(Some(RefusedRun { start: at, key_count, refusal }));
@@ -239,7 +270,7 @@ impl PostgresReplica {
             let writers = KeyWriters::default();
             let keys = Some(from..from + batch_size);
             let PreparedRun { changes, .. } =
-                self.prepare_run(session, work, at, index + 1, writers, keys).await?;
+                self.runs.prepare_run(session, work, at, index + 1, writers, keys).await?;
             let first = changes.first_key();
             let values = (batch_size == 1).then(|| typed_values(&changes));
             let widening_sql = if batch_size == 1 {

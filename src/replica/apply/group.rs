@@ -4,17 +4,28 @@
 //! A group is sent in runs of bounded size. While the server executes one run, the next is read and
 //! prepared on the storage thread.
 
-use super::run::{Preparation, PreparedRun};
+use super::cleanup::Cleaner;
+use super::large_transactions::EarlyWriter;
+use super::overlap::OverlapWriter;
+use super::source_progress::source_progress;
+use crate::copies::swap_in::CopyInstaller;
 use crate::error::{ReplicaError, sql_state};
+use crate::follow::Follower;
 use crate::limits::OVERLAP_ATTEMPTS_MAX;
+use crate::options::ReplicaOptions;
 use crate::rows::coalesce::KeyWriters;
+use crate::runs::{Preparation, PreparedRun, RunReader};
 use crate::sessions::advance::Advance;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::{Owner, ProgressRow, to_bigint};
+use crate::shared::Shared;
 use crate::state::group_size::GroupSize;
-use crate::state::large_transactions::{EarlyWrites, WrittenPrefix};
+use crate::state::incomplete::IncompleteTables;
+use crate::state::large_transactions::{EarlyWrites, LargeTransactions, WrittenPrefix};
+use crate::state::sources::KnownSources;
 use crate::state::table_parts::PartSwitch;
-use crate::state::{PostgresReplica, ServerState, Skip};
+use crate::state::tables::ReplicaTables;
+use crate::state::{ServerState, Skip};
 use crate::statements::change::PutMode;
 use crate::tables::policy::LookupPolicy;
 use std::sync::Arc;
@@ -23,15 +34,54 @@ use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::Decided;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::Failure;
-use untorn_store::staging::Cursor;
+use untorn_store::staging::{Cursor, Staging};
 
 /// The `cause` of the rows in `untorn.skipped`.
 const SKIP_CAUSE: &str = "refused by the server, and skipped by an operator";
 
-impl PostgresReplica {
+/// Divides decisions into groups, and commits each group as one server transaction.
+pub(crate) struct GroupWriter {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    sources: Arc<KnownSources>,
+    follower: Option<Arc<Follower>>,
+    incomplete: Arc<IncompleteTables>,
+    large_transactions: Arc<LargeTransactions>,
+    tables: Arc<ReplicaTables>,
+    cleaner: Arc<Cleaner>,
+    runs: Arc<RunReader>,
+    installer: Arc<CopyInstaller>,
+    early: Arc<EarlyWriter>,
+    overlap: OverlapWriter,
+}
+
+impl GroupWriter {
+    pub(crate) fn new(
+        shared: &Shared,
+        cleaner: &Arc<Cleaner>,
+        runs: &Arc<RunReader>,
+        installer: &Arc<CopyInstaller>,
+        early: &Arc<EarlyWriter>,
+    ) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            sources: Arc::clone(&shared.sources),
+            follower: shared.follower.clone(),
+            incomplete: Arc::clone(&shared.incomplete),
+            large_transactions: Arc::clone(&shared.large_transactions),
+            tables: Arc::clone(&shared.tables),
+            cleaner: Arc::clone(cleaner),
+            runs: Arc::clone(runs),
+            installer: Arc::clone(installer),
+            early: Arc::clone(early),
+            overlap: OverlapWriter::new(shared, cleaner, runs),
+        }
+    }
+
     /// Applies a group as one server transaction, which advances the server to `to`. `prefetched`
     /// is the group's first run, if it was prepared during the previous group.
-    pub(crate) async fn commit_group(
+    pub(super) async fn commit_group(
         &self,
         session: &mut Sessions,
         Group { work, at, end, next_end, written }: Group<'_>,
@@ -41,16 +91,21 @@ impl PostgresReplica {
     ) -> Result<AppliedGroup, ReplicaError> {
         if written.is_none() && session.have_triggers_changed().await? {
             // Tables with triggers are written differently.
-            self.clear_table_cache();
+            self.tables.clear_cache();
             prefetched = None;
         }
         let mut rows = 0;
         let mut run = match prefetched {
             Some(run) => run,
-            None => self.prepare_run(session, work, at, end, KeyWriters::default(), None).await?,
+            None => {
+                self.runs.prepare_run(session, work, at, end, KeyWriters::default(), None).await?
+            }
         };
         let GroupCommit { owner, from: progress, to, parts, skipped } = commit;
-        let source_progress = self.source_progress(work.get(at.decision..end).unwrap_or_default());
+        let source_progress = source_progress(
+            &self.sources.current(),
+            work.get(at.decision..end).unwrap_or_default(),
+        );
         let advance = Advance::new(&owner, progress, to, source_progress);
         let has_only_rows = parts.is_empty() && skipped.is_empty() && put_mode == PutMode::Merge;
         if has_only_rows
@@ -60,7 +115,7 @@ impl PostgresReplica {
         {
             let (committed, next_run) = tokio::join!(
                 Box::pin(session.first().commit_pipelined(&advance, &run.changes)),
-                self.prefetch(work, end, next_end)
+                self.runs.prefetch(work, end, next_end)
             );
             if committed? {
                 return Ok(AppliedGroup { rows: run.changes.row_count(), next_run });
@@ -71,7 +126,7 @@ impl PostgresReplica {
             return Err(ReplicaError::ProgressMoved);
         }
         if let Some(written) = written {
-            self.note_written_tables(session, written).await?;
+            self.early.note_written_tables(session, written).await?;
         }
         let next_run = loop {
             let PreparedRun { changes, next, writers } = run;
@@ -79,7 +134,7 @@ impl PostgresReplica {
             if next.decision >= end {
                 let (changed, next_run) = tokio::join!(
                     session.apply_changes(changes, put_mode),
-                    self.prefetch(work, end, next_end)
+                    self.runs.prefetch(work, end, next_end)
                 );
                 changed?;
                 break next_run;
@@ -87,26 +142,26 @@ impl PostgresReplica {
             let retry_writers = writers.clone();
             let (changed, built) = tokio::join!(
                 session.apply_changes(changes, put_mode),
-                self.build_run(work, next, end, writers, None)
+                self.runs.build_run(work, next, end, writers, None)
             );
             changed?;
             run = match built? {
                 Preparation::Ready(run) => run,
                 Preparation::UnknownTables(tables) => {
                     let policy = LookupPolicy::for_changes(self.options.missing);
-                    self.look_up_tables(session, &tables, policy).await?;
-                    self.prepare_run(session, work, next, end, retry_writers, None).await?
+                    self.tables.look_up(session, &tables, policy).await?;
+                    self.runs.prepare_run(session, work, next, end, retry_writers, None).await?
                 }
             };
         };
-        if let Some(written) =
-            written.filter(|written| written.follows_other_streams || self.sources().has_column)
+        if let Some(written) = written
+            .filter(|written| written.follows_other_streams || self.sources.current().has_column)
         {
             written.refuse_shared(session).await?;
         }
         // The transaction that ends a hold restricts access after its last group.
         let shows_copies = parts.iter().any(|part| part.is_visible) && !session.first().is_nested();
-        self.swap_in_copies(session, parts, put_mode).await?;
+        self.installer.swap_in_copies(session, parts, put_mode).await?;
         if shows_copies && let Some(follower) = &self.follower {
             Box::pin(follower.guard_copies(session)).await?;
         }
@@ -125,22 +180,8 @@ impl PostgresReplica {
         Ok(AppliedGroup { rows, next_run })
     }
 
-    /// Prepares the first run of the next group, if there is one.
-    pub(super) async fn prefetch(
-        &self,
-        work: &Arc<[Decided]>,
-        from: usize,
-        end: Option<usize>,
-    ) -> Option<PreparedRun> {
-        match self.build_run(work, Cursor::at(from), end?, KeyWriters::default(), None).await {
-            Ok(Preparation::Ready(run)) => Some(run),
-            // Its missing table information, or its error, is handled when that group starts.
-            Ok(Preparation::UnknownTables(_)) | Err(_) => None,
-        }
-    }
-
     /// Retries a group that failed with a uniqueness conflict, this time deleting its keys first.
-    pub(crate) async fn retry_with_replace(
+    pub(super) async fn retry_with_replace(
         &self,
         session: &mut Sessions,
         group: Group<'_>,
@@ -156,13 +197,13 @@ impl PostgresReplica {
             return result;
         }
         session.roll_back().await?;
-        self.clear_table_cache();
+        self.tables.clear_cache();
         // Boxed, so that this rare path does not enlarge every caller's future.
         Box::pin(self.commit_group(session, group, None, commit, PutMode::Replace)).await
     }
 
     /// Applies decisions in groups. The groups before a failure stay applied.
-    pub(crate) async fn apply_groups(
+    pub(super) async fn apply_groups(
         &self,
         server: &mut ServerState,
         session: &mut Sessions,
@@ -173,11 +214,12 @@ impl PostgresReplica {
         let mut overlap_attempts = 0;
         loop {
             if overlap_attempts < OVERLAP_ATTEMPTS_MAX
-                && self.may_overlap(server, session, &batch, from)
+                && self.overlap.may_overlap(server, session, &batch, from)
             {
                 overlap_attempts += 1;
                 prefetch = None;
-                from = Box::pin(self.apply_overlapping(server, session, &batch, from)).await?;
+                from =
+                    Box::pin(self.overlap.apply_overlapping(server, session, &batch, from)).await?;
                 if from == batch.work.len() {
                     return Ok(());
                 }
@@ -217,7 +259,7 @@ impl PostgresReplica {
     ) -> Result<AppliedGroup, ReplicaError> {
         let NextGroup { group, to, switches, .. } = *next;
         let is_without_copies = switches.is_empty() && !server.is_copying;
-        let done = match self.take_early_writes(is_without_copies, group.decisions()).await {
+        let done = match self.early.take_early_writes(is_without_copies, group.decisions()).await {
             None => {
                 let commit = GroupCommit::new(server, to, switches)?;
                 self.commit_group(session, group, prefetched, commit, PutMode::Merge).await
@@ -245,7 +287,7 @@ impl PostgresReplica {
             // Retry as if nothing had been written. The progress row shows whether the early
             // transaction really did not commit.
             Err(ReplicaError::Server(_)) if early.roll_back().await.is_ok() => {
-                self.clear_table_cache();
+                self.tables.clear_cache();
                 let commit = GroupCommit::new(server, to, switches)?;
                 self.commit_group(session, group, None, commit, PutMode::Merge).await
             }
@@ -271,24 +313,24 @@ impl PostgresReplica {
         server.needs_sync = !self.options.synchronous_commit;
         let mut has_changed = false;
         if !switches.is_empty() {
-            self.refresh_hidden_parts(server);
+            self.tables.refresh_hidden_parts(server);
             self.large_transactions.clear();
             if self.incomplete.note_visible_copies(switches) {
-                self.clear_table_cache();
+                self.tables.clear_cache();
                 has_changed = true;
             }
             if !self.incomplete.emptied().is_empty() {
                 self.incomplete.refresh_emptied(&*self.staging, session).await??;
-                self.clear_table_cache();
+                self.tables.clear_cache();
                 has_changed = true;
             }
             // The staged rows of these copies are no longer needed.
             server.copies_applied_at = Some(to);
         }
         server.remove_recorded_skips(to);
-        self.note_applied(server, group.decisions());
+        self.cleaner.note_applied(server, group.decisions());
         // If this fails, the next session reads them.
-        self.incomplete.refresh_overlaps(session, &self.sources()).await?;
+        self.incomplete.refresh_overlaps(session, &self.sources.current()).await?;
         Ok(has_changed)
     }
 }

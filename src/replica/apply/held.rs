@@ -5,21 +5,67 @@
 //! neither VACUUM nor a migration for long. Its groups are ordinary ones, with savepoints in place
 //! of commits. If it fails, nothing has changed, and it is repeated from the queue.
 
-use super::group::DecisionBatch;
-use crate::error::ReplicaError;
-use crate::follow::{Definitions, Span};
-use crate::limits::HELD_GROUP_DECISIONS;
-use crate::rows::selection::SelectionReset;
-use crate::sessions::all_servers::Sessions;
+use super::cleanup::Cleaner;
+use super::failed::FailureHandler;
+use super::release::ReleaseWriter;
+use crate::copies::direct::LostCopyCheck;
+use crate::follow::{Follower, Migrator, log_alterations};
+use crate::options::ReplicaOptions;
+use crate::shared::Shared;
+use crate::state::ServerState;
+use crate::state::connection::Connection;
 use crate::state::group_size::GroupSize;
-use crate::state::table_parts::part_switches;
-use crate::state::{PostgresReplica, ServerState, discard_skipped};
+use crate::state::history::{Span, TableHistory};
+use crate::state::large_transactions::LargeTransactions;
+use crate::state::tables::ReplicaTables;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_api::tablet::{Decided, HoldChange, TabletError, Work};
 use untorn_core::record::{LogPosition, TableId};
+use untorn_store::staging::Staging;
 
-impl PostgresReplica {
+/// Applies decisions through the queue of a hold.
+pub(crate) struct HeldApplier {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    follower: Option<Arc<Follower>>,
+    large_transactions: Arc<LargeTransactions>,
+    history: Arc<TableHistory>,
+    tables: Arc<ReplicaTables>,
+    connection: Arc<Connection>,
+    cleaner: Arc<Cleaner>,
+    migrator: Arc<Migrator>,
+    lost_copies: Arc<LostCopyCheck>,
+    failures: Arc<FailureHandler>,
+    release: ReleaseWriter,
+}
+
+impl HeldApplier {
+    pub(crate) fn new(
+        shared: &Shared,
+        connection: &Arc<Connection>,
+        cleaner: &Arc<Cleaner>,
+        migrator: &Arc<Migrator>,
+        lost_copies: &Arc<LostCopyCheck>,
+        failures: &Arc<FailureHandler>,
+        release: ReleaseWriter,
+    ) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            follower: shared.follower.clone(),
+            large_transactions: Arc::clone(&shared.large_transactions),
+            history: Arc::clone(&shared.history),
+            tables: Arc::clone(&shared.tables),
+            connection: Arc::clone(connection),
+            cleaner: Arc::clone(cleaner),
+            migrator: Arc::clone(migrator),
+            lost_copies: Arc::clone(lost_copies),
+            failures: Arc::clone(failures),
+            release,
+        }
+    }
+
     /// Queues decisions, and applies as much of the queue as readers may see.
     pub(super) async fn apply_held(
         &self,
@@ -28,7 +74,7 @@ impl PostgresReplica {
         through: LogPosition,
     ) -> Result<(), TabletError> {
         // The queue continues from the server's position, so the server must not lose that.
-        self.sync_server(server).await?;
+        self.connection.sync_server(server).await?;
         self.large_transactions.clear();
         let work: Arc<[Decided]> = work.into();
         // Otherwise the rows that can be applied precede the hold, and whatever has caused it.
@@ -39,25 +85,25 @@ impl PostgresReplica {
         let to = server.hold.consistent_through(server.hold.queued_through);
         if to > server.progress.position {
             let from = server.progress.position;
-            let known = self.known_tables(server);
+            let known = self.migrator.known_tables(server);
             let released = self.release(server, to, may_end_hold).await;
-            self.clear_table_cache();
-            self.refresh_hidden_parts(server);
+            self.tables.clear_cache();
+            self.tables.refresh_hidden_parts(server);
             released?;
             if let Some(known) = &known {
-                self.keep_untouched(server, known, (from, to));
+                self.migrator.keep_untouched(server, known, (from, to));
             }
             if let Some(follower) = &self.follower {
                 follower.end_migration(server.progress.position);
             }
-            self.log_alterations((from, server.progress.position));
+            log_alterations(&self.history, (from, server.progress.position));
             server.copies_applied_at = Some(server.progress.position);
-            self.sync_server(server).await?;
+            self.connection.sync_server(server).await?;
         }
-        self.note_applied(server, &work);
+        self.cleaner.note_applied(server, &work);
         server.note_durable();
-        Self::wait_for_cleanup(server).await?;
-        server.cleaned_up = self.start_cleanup(server)?.await?.applied;
+        server.wait_for_cleanup().await?;
+        server.cleaned_up = self.cleaner.start_cleanup(server)?.await?.applied;
         Ok(())
     }
 
@@ -68,9 +114,9 @@ impl PostgresReplica {
         to: LogPosition,
         may_end_hold: bool,
     ) -> Result<(), TabletError> {
-        let mut session = self.take_sessions(server).await?;
+        let mut session = self.connection.take_sessions(server).await?;
         let Some(omitted) =
-            self.check_copy_tables(&mut session, server.progress.position, to).await?
+            self.lost_copies.check_copy_tables(&mut session, server.progress.position, to).await?
         else {
             server.session = Some(session);
             return Ok(());
@@ -89,12 +135,14 @@ impl PostgresReplica {
             ..ServerState::default()
         };
         let mut attempted = [].into();
-        let _selection = SelectionReset(&self.selection);
-        if let Err(error) =
-            self.write_held(&mut trial, &mut session, &omitted, may_end_hold, &mut attempted).await
+        let _selection = self.tables.reset_selection_on_drop();
+        if let Err(error) = self
+            .release
+            .write(&mut trial, &mut session, &omitted, may_end_hold, &mut attempted)
+            .await
         {
             // Dropping the session with `trial` rolls back the earlier groups.
-            let error = self.handle_failure(&mut trial, session, &attempted, error).await;
+            let error = self.failures.handle(&mut trial, session, &attempted, error).await;
             server.refused = trial.refused;
             server.alters_first |= !trial.copied_ahead.is_empty();
             return Err(error);
@@ -112,7 +160,7 @@ impl PostgresReplica {
         if self.follower.is_none() {
             return BTreeSet::new();
         }
-        let mut switches = self.row_switches(from);
+        let mut switches = self.history.row_switches(from);
         switches.retain(|(.., switch)| switch.position <= to);
         let mut transient = BTreeSet::new();
         for of_table in switches.chunk_by(|(one, ..), (next, ..)| one == next) {
@@ -122,63 +170,5 @@ impl PostgresReplica {
             transient.extend(within.filter(|(_, at)| from < *at && Some(*at) < settled_at));
         }
         transient
-    }
-
-    /// After an error, `attempted` has the decisions that may have caused it.
-    async fn write_held(
-        &self,
-        trial: &mut ServerState,
-        session: &mut Sessions,
-        omitted: &BTreeSet<(TableId, LogPosition)>,
-        may_end_hold: bool,
-        attempted: &mut Arc<[Decided]>,
-    ) -> Result<(), ReplicaError> {
-        let to = trial.releasing_to;
-        self.refresh_hidden_parts(trial);
-        let span = (trial.progress.position, to);
-        let due = Box::pin(self.due_migration(span)).await;
-        session.begin_nesting().await?;
-        if !trial.alters_first && trial.adaptations == 0 {
-            trial.copied_ahead = Box::pin(self.write_copies_ahead(session, span)).await?;
-        }
-        Box::pin(self.alter_tables(session, span, trial.adaptations > 0)).await?;
-        Box::pin(self.change_keys(session, span, &trial.to_skip)).await?;
-        let upserts = Box::pin(self.begin_upserts(session, span)).await?;
-        if matches!(due, Some(Definitions::Stream(_))) {
-            Box::pin(self.create_new_tables(session, span, &trial.transient)).await?;
-        }
-        session.end_nested_group().await?;
-        while trial.progress.position < to {
-            let mut work = self
-                .staging
-                .held_decisions(trial.progress.position, to, HELD_GROUP_DECISIONS)
-                .await?;
-            let last = work.last().filter(|_| work.len() >= HELD_GROUP_DECISIONS);
-            let through = last.map_or(to, |last| last.position);
-            let mut parts = part_switches(&work);
-            parts.retain(|part| {
-                let is_lost = omitted.contains(&(part.table, part.position));
-                !(part.is_visible
-                    && (is_lost
-                        || upserts.is_superseded(part)
-                        || trial.transient.contains(&(part.table, part.position))))
-            });
-            work.retain(|decided| !matches!(decided.work, Work::TableSwitch { .. }));
-            trial.skipped = discard_skipped(&trial.to_skip, &mut work);
-            let batch = DecisionBatch { work: &work.into(), parts: &parts, through };
-            let applied = self.apply_groups(trial, session, batch).await;
-            applied.inspect_err(|_| *attempted = batch.attempted(trial.progress.position))?;
-            trial.awaiting_cleanup.clear();
-        }
-        upserts.finish(session).await?;
-        Box::pin(self.delete_dropped_parts(session, span)).await?;
-        let dropped = Box::pin(self.dropped_tables(session, span)).await?;
-        Box::pin(self.migrate_with_rows(session, due, may_end_hold)).await?;
-        Box::pin(self.accept_rewrites(session, span)).await?;
-        for server in 0..session.count() {
-            Box::pin(dropped.empty_remaining(&mut session.at(server).sql)).await?;
-        }
-        self.incomplete.refresh_overlaps(session, &self.sources()).await?;
-        session.commit_nested(&trial.owner()?, to).await
     }
 }

@@ -22,27 +22,33 @@
 //!
 //! With several replica servers, nothing is written early.
 
-use super::run::{UncachedTables, build_run};
 use crate::error::ReplicaError;
 use crate::limits::REPLICA_RUN_BYTES;
+use crate::options::ReplicaOptions;
 use crate::rows::changes::Changes;
 use crate::rows::coalesce::KeyWriters;
+use crate::runs::{UncachedTables, build_run};
+use crate::servers::Servers;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::Owner;
-use crate::state::PostgresReplica;
+use crate::shared::Shared;
+use crate::state::connection::Connection;
+use crate::state::incomplete::IncompleteTables;
 use crate::state::large_transactions::{
-    AbandonReason, EarlySession, EarlyTransaction, EarlyWrites, WrittenPrefix,
+    AbandonReason, EarlySession, EarlyTransaction, EarlyWrites, LargeTransactions, WrittenPrefix,
 };
+use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
 use crate::tables::info::newest;
 use crate::tables::policy::LookupPolicy;
 use std::collections::BTreeSet;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{Decided, Work};
 use untorn_core::record::{OpId, SourceTabletId};
-use untorn_store::staging::{StagedWrites, StreamedTransaction, WrittenChunks};
+use untorn_store::staging::{StagedWrites, Staging, StreamedTransaction, WrittenChunks};
 
 /// How often to check whether a chunk's dependencies are applied.
 const DEPENDENCY_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -52,7 +58,30 @@ const BLOCKING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// transaction does on the source.
 const IDLE_MAX: Duration = Duration::from_secs(300);
 
-impl PostgresReplica {
+/// Writes large transactions before they are decided.
+pub(crate) struct EarlyWriter {
+    staging: Arc<dyn Staging>,
+    servers: Arc<Servers>,
+    options: ReplicaOptions,
+    incomplete: Arc<IncompleteTables>,
+    large_transactions: Arc<LargeTransactions>,
+    tables: Arc<ReplicaTables>,
+    connection: Arc<Connection>,
+}
+
+impl EarlyWriter {
+    pub(crate) fn new(shared: &Shared, connection: &Arc<Connection>) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            servers: Arc::clone(&shared.servers),
+            options: shared.options,
+            incomplete: Arc::clone(&shared.incomplete),
+            large_transactions: Arc::clone(&shared.large_transactions),
+            tables: Arc::clone(&shared.tables),
+            connection: Arc::clone(connection),
+        }
+    }
+
     /// Writes large transactions early. Runs for as long as it is polled.
     pub(crate) async fn write_large_transactions(&self) {
         loop {
@@ -112,7 +141,7 @@ impl PostgresReplica {
     /// position.
     async fn owner_once_applied(&self, stream: SourceTabletId, follows: OpId) -> Option<Owner> {
         let (owner, applied) = {
-            let server = self.server.lock().await;
+            let server = self.connection.lock().await;
             let owner = server
                 .owner
                 .clone()
@@ -242,7 +271,7 @@ impl PostgresReplica {
                 Ok(run) => return Ok(run),
                 // Missing tables and columns are created only by the owner's transaction.
                 Err(unknown) => {
-                    self.look_up_tables(session, &unknown, LookupPolicy::create_nothing()).await?
+                    self.tables.look_up(session, &unknown, LookupPolicy::create_nothing()).await?
                 }
             }
         }
@@ -254,7 +283,7 @@ impl PostgresReplica {
         written: WrittenChunks,
         newest: u64,
     ) -> Result<Result<(Changes, WrittenChunks), UncachedTables>, TabletError> {
-        let cache = self.table_cache();
+        let cache = self.tables.cache();
         let hidden = self.incomplete.hidden();
         let build_run = move |staged: &[StagedWrites<'_>]| {
             build_run(staged, &cache, |_| false, &hidden, &mut KeyWriters::default(), None)
@@ -267,13 +296,13 @@ impl PostgresReplica {
     }
 
     /// Records, in the open transaction, that the early transaction's stream wrote to its tables.
-    pub(crate) async fn note_written_tables(
+    pub(super) async fn note_written_tables(
         &self,
         session: &mut Sessions,
         written: &WrittenPrefix,
     ) -> Result<(), ReplicaError> {
         for table in &written.tables {
-            if let Some(info) = newest(&self.table_cache(), *table) {
+            if let Some(info) = newest(&self.tables.cache(), *table) {
                 session
                     .first()
                     .note_writers(info, &BTreeSet::from([written.branch.stream]))
@@ -285,7 +314,7 @@ impl PostgresReplica {
 
     /// Takes the early session that has written the beginning of one of these transactions, if its
     /// writes are usable. They never are while copies are involved.
-    pub(crate) async fn take_early_writes(
+    pub(super) async fn take_early_writes(
         &self,
         is_without_copies: bool,
         work: &[Decided],

@@ -1,13 +1,17 @@
 //! Applies decisions to the servers.
 //!
-//! [`batch`] handles the decisions of one call, [`group`] turns them into server transactions, and
-//! [`run`] prepares their rows. [`large_transactions`] writes some of them before they are decided.
-//! [`cleanup`] deletes staged records that are no longer needed. [`source_progress`] records in the
-//! progress row up to where each source server is visible. [`before_first_cut`] handles decisions
-//! while the server has no readers yet. [`held`] postpones
-//! them during a hold. [`failed`] handles failures, and [`find_refused`] finds the
-//! row that a server refuses.
+//! [`applier`] receives the owner's calls, and [`batch`] chooses how their decisions are applied.
+//! [`before_first_cut`] handles them while the server has no readers yet. [`held`] postpones them
+//! during a hold, and [`release`] applies them when it ends.
+//!
+//! [`group`] turns decisions into server transactions, and [`overlap`] runs several of those at
+//! once. [`large_transactions`] writes some rows before they are decided. [`source_progress`]
+//! records up to where each source server is visible.
+//!
+//! [`failed`] handles failures, [`find_refused`] finds the row that a server refuses, and
+//! [`cleanup`] deletes the staged records that are no longer needed.
 
+mod applier;
 pub mod batch;
 mod before_first_cut;
 pub mod cleanup;
@@ -17,5 +21,11 @@ pub mod group;
 mod held;
 pub mod large_transactions;
 mod overlap;
-pub mod run;
+mod release;
 pub mod source_progress;
+
+pub(crate) use applier::Applier;
+pub(crate) use before_first_cut::InitialApplier;
+pub(crate) use failed::FailureHandler;
+pub(crate) use held::HeldApplier;
+pub(crate) use release::ReleaseWriter;

@@ -6,18 +6,28 @@
 //!
 //! Only ordinary groups overlap. After an error, the later ones are rolled back, and the caller continues one by one.
 
+use super::cleanup::Cleaner;
 use super::group::DecisionBatch;
+use super::source_progress::source_progress;
 use crate::error::{ReplicaError, is_refusal};
+use crate::options::ReplicaOptions;
 use crate::rows::changes::Changes;
 use crate::rows::independent::{Divided, WrittenKeys};
+use crate::runs::RunReader;
+use crate::servers::Servers;
 use crate::sessions::advance::Advance;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::sessions::take_over::ProgressRow;
+use crate::shared::Shared;
+use crate::state::ServerState;
 use crate::state::group_size::GroupSize;
-use crate::state::{PostgresReplica, ServerState};
+use crate::state::large_transactions::LargeTransactions;
+use crate::state::sources::KnownSources;
+use crate::state::tables::ReplicaTables;
 use futures::future::join_all;
 use std::ops::Range;
+use std::sync::Arc;
 use tokio::sync::oneshot;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::Failure;
@@ -55,7 +65,30 @@ async fn write_in_turn(
     result
 }
 
-impl PostgresReplica {
+/// Writes consecutive groups in several sessions at once.
+pub(crate) struct OverlapWriter {
+    servers: Arc<Servers>,
+    options: ReplicaOptions,
+    sources: Arc<KnownSources>,
+    large_transactions: Arc<LargeTransactions>,
+    tables: Arc<ReplicaTables>,
+    cleaner: Arc<Cleaner>,
+    runs: Arc<RunReader>,
+}
+
+impl OverlapWriter {
+    pub(crate) fn new(shared: &Shared, cleaner: &Arc<Cleaner>, runs: &Arc<RunReader>) -> Self {
+        Self {
+            servers: Arc::clone(&shared.servers),
+            options: shared.options,
+            sources: Arc::clone(&shared.sources),
+            large_transactions: Arc::clone(&shared.large_transactions),
+            tables: Arc::clone(&shared.tables),
+            cleaner: Arc::clone(cleaner),
+            runs: Arc::clone(runs),
+        }
+    }
+
     pub(super) fn may_overlap(
         &self,
         server: &ServerState,
@@ -82,7 +115,7 @@ impl PostgresReplica {
         mut from: usize,
     ) -> Result<usize, ReplicaError> {
         if session.have_triggers_changed().await? {
-            self.clear_table_cache();
+            self.tables.clear_cache();
         }
         let mut groups = self.read_groups(batch, from, server.group_size).await;
         while let Some(end) = groups.last().map(|last| last.decisions.end) {
@@ -106,8 +139,11 @@ impl PostgresReplica {
         let mut groups = Vec::new();
         while from < work.len() && groups.len() < self.options.sessions {
             let end = size.end(work, from);
-            let Some(run) =
-                self.prefetch(work, from, Some(end)).await.filter(|run| run.next.decision >= end)
+            let Some(run) = self
+                .runs
+                .prefetch(work, from, Some(end))
+                .await
+                .filter(|run| run.next.decision >= end)
             else {
                 break;
             };
@@ -151,7 +187,7 @@ impl PostgresReplica {
                 &owner,
                 progress,
                 to,
-                self.source_progress(&batch.work[decisions.clone()]),
+                source_progress(&self.sources.current(), &batch.work[decisions.clone()]),
             );
             progress = ProgressRow { started: true, position: to };
             sent.push((decisions, progress, changes.row_count()));
@@ -182,7 +218,7 @@ impl PostgresReplica {
             server.needs_sync = !self.options.synchronous_commit;
             server.group_size.learn(decisions.len(), rows);
             reached = Some(decisions.end);
-            self.note_applied(server, &batch.work[decisions]);
+            self.cleaner.note_applied(server, &batch.work[decisions]);
         }
         server.assistants.give_back(assistants);
         Ok(reached)

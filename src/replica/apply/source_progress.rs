@@ -6,7 +6,9 @@
 //! visible branch of each stream therefore gives the position, without querying the source.
 
 use crate::sessions::take_over::{Owner, to_bigint};
-use crate::state::{PostgresReplica, ServerState};
+use crate::state::ServerState;
+use crate::state::connection::Connection;
+use crate::state::sources::KnownSources;
 use std::collections::BTreeMap;
 use untorn_api::tablet::{Sources, TabletError};
 use untorn_core::coordinator::{Decided, Work};
@@ -14,26 +16,21 @@ use untorn_core::pg_text::lsn::lsn;
 use untorn_core::record::SourceTabletId;
 use untorn_pg_client::literal;
 
-impl PostgresReplica {
-    /// Returns the entries of the progress row's `streams` that these decisions advance, as JSON.
-    pub(crate) fn source_progress(&self, work: &[Decided]) -> String {
-        source_progress(&self.sources(), work)
-    }
-
-    /// Resets the positions of the streams that leave with these decisions. Positions otherwise only increase, but a
-    /// server that joins under the same name may be at a lower one.
-    pub(super) async fn reset_left_streams(
-        &self,
-        server: &mut ServerState,
-        work: &[Decided],
-    ) -> Result<(), TabletError> {
-        for decided in work {
-            let Work::Left { stream, .. } = &decided.work else { continue };
-            let Some(name) = self.sources().names.get(stream).map(|name| literal(name)) else {
-                continue;
-            };
-            let Owner { log_id, epoch, .. } = server.owner()?;
-            let reset = format!(
+/// Resets the positions of the streams that leave with these decisions. Positions otherwise only increase, but a
+/// server that joins under the same name may be at a lower one.
+pub(super) async fn reset_left_streams(
+    sources: &KnownSources,
+    connection: &Connection,
+    server: &mut ServerState,
+    work: &[Decided],
+) -> Result<(), TabletError> {
+    for decided in work {
+        let Work::Left { stream, .. } = &decided.work else { continue };
+        let Some(name) = sources.current().names.get(stream).map(|name| literal(name)) else {
+            continue;
+        };
+        let Owner { log_id, epoch, .. } = server.owner()?;
+        let reset = format!(
                 "SET LOCAL synchronous_commit = on;
                  UPDATE untorn.progress SET streams = streams || pg_catalog.jsonb_build_object({name}, '0/0')
                  WHERE streams ? {name} AND log_id = {} AND epoch = {} AND position < {}",
@@ -41,16 +38,16 @@ impl PostgresReplica {
                 to_bigint(epoch.0),
                 to_bigint(decided.position.0)
             );
-            let mut session = self.take_sessions(server).await?;
-            let result = session.run_on_all(&reset).await;
-            result.map_err(|failure| session.tablet_error(&failure))?;
-            server.session = Some(session);
-        }
-        Ok(())
+        let mut session = connection.take_sessions(server).await?;
+        let result = session.run_on_all(&reset).await;
+        result.map_err(|failure| session.tablet_error(&failure))?;
+        server.session = Some(session);
     }
+    Ok(())
 }
 
-fn source_progress(sources: &Sources, work: &[Decided]) -> String {
+/// Returns the entries of the progress row's `streams` that these decisions advance, as JSON.
+pub(super) fn source_progress(sources: &Sources, work: &[Decided]) -> String {
     let mut ends: BTreeMap<SourceTabletId, u64> = BTreeMap::new();
     if sources.are_ordered {
         let commits = work.iter().filter(|decided| matches!(decided.work, Work::Commit { .. }));

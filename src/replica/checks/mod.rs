@@ -10,3 +10,5 @@ pub mod onward_publication;
 pub mod remedy;
 mod schema;
 pub mod skip;
+
+pub(crate) use schema::SchemaCheck;

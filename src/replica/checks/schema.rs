@@ -3,14 +3,19 @@
 
 use super::remedy::{advise_grants, is_source};
 use crate::error::sql_state;
-use crate::follow::Follower;
+use crate::follow::{CatchUp, Follower};
+use crate::options::ReplicaOptions;
 use crate::rows::digits::Digits;
+use crate::servers::Servers;
 use crate::servers::sharding::EVERYWHERE;
 use crate::sessions::take_over::{PROMOTED_FORMAT, promoted};
-use crate::state::PostgresReplica;
+use crate::shared::Shared;
+use crate::state::connection::Connection;
+use crate::state::incomplete::IncompleteTables;
+use crate::state::tables::ReplicaTables;
 use crate::statements::source_column::COLUMN;
 use crate::tables::at_all_servers::recorded_rules;
-use crate::tables::catalog_watch::{CatalogWatch, WatchedTable};
+use crate::tables::catalog_watch::{CatalogWatch, CatalogWatches, WatchedTable};
 use crate::tables::find::{Lineage, TableLookupError, find};
 use crate::tables::layout::{Layout, StoredLayout};
 use crate::tables::names::{alter_type, quoted};
@@ -29,6 +34,7 @@ use untorn_core::problem::{Kind, Problem, Server, command};
 use untorn_core::record::TableSchema;
 use untorn_pg_client::{literal, quote};
 use untorn_schema::{Outline, Runner};
+use untorn_store::staging::Staging;
 
 /// All pairs of a partitioned table on any source and one of its partitions.
 type Partitions<'a> = BTreeSet<(&'a str, &'a str)>;
@@ -47,12 +53,128 @@ async fn with_deletion(
     Ok(if is_source { problem } else { problem.with_sql(deletion) })
 }
 
+/// Compares the servers' tables with the sources' definitions.
+pub(crate) struct SchemaCheck {
+    staging: Arc<dyn Staging>,
+    servers: Arc<Servers>,
+    options: ReplicaOptions,
+    follower: Option<Arc<Follower>>,
+    incomplete: Arc<IncompleteTables>,
+    tables: Arc<ReplicaTables>,
+    catalogs: Arc<CatalogWatches>,
+    connection: Arc<Connection>,
+    catch_up: Option<CatchUp>,
+}
+
+impl SchemaCheck {
+    pub(crate) fn new(
+        shared: &Shared,
+        catalogs: &Arc<CatalogWatches>,
+        connection: &Arc<Connection>,
+        catch_up: Option<CatchUp>,
+    ) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            servers: Arc::clone(&shared.servers),
+            options: shared.options,
+            follower: shared.follower.clone(),
+            incomplete: Arc::clone(&shared.incomplete),
+            tables: Arc::clone(&shared.tables),
+            catalogs: Arc::clone(catalogs),
+            connection: Arc::clone(connection),
+            catch_up,
+        }
+    }
+
+    async fn compare_at(
+        &self,
+        catalog: &mut CatalogWatch,
+        table: &ExpectedTable<'_>,
+        schema: &TableSchema,
+        partitions: &Partitions<'_>,
+    ) -> Result<SchemaComparison, Problem> {
+        let definition = table.definition;
+        let server = catalog.target.label();
+        let replica_table = catalog.tables.get(&definition.name);
+        if let Some(replica_table) = replica_table {
+            let before = catalog.stored_layouts.get(&definition.name);
+            if let Some(cause) =
+                before.and_then(|before| recopy_reason(definition, before, &replica_table.layout))
+            {
+                return Ok(SchemaComparison::NeedsCopy(cause));
+            }
+            let parent = definition
+                .partition
+                .as_ref()
+                .and_then(|partition| catalog.tables.get(&partition.parent));
+            if let Some(problem) = rounding_problem(&server, definition, replica_table)
+                .or_else(|| detached_problem(&server, definition, replica_table, parent))
+                .or_else(|| attached_problem(&server, &definition.name, replica_table, partitions))
+            {
+                return Ok(SchemaComparison::Different(problem));
+            }
+        }
+        if replica_table.is_some_and(|replica_table| {
+            definition
+                .logged_columns()
+                .all(|column| replica_table.layout.types.contains_key(&column.name))
+        }) {
+            return Ok(SchemaComparison::Same);
+        }
+        if !table.is_copied {
+            return Ok(SchemaComparison::Unknown);
+        }
+        // Look the table up as the next write would: that reports what is missing, adds it, or
+        // finds the table under a new name.
+        let schemas =
+            self.staging.known_schemas().await.map_err(|error| error.problem(&server.name))?;
+        let create_types = self.tables.create_types();
+        let lineage = Lineage::new(schema, &schemas, &create_types);
+        // A follower adds a column itself, or finds that it is an old one with a new name.
+        let add_columns = self.options.missing.add_columns && self.follower.is_none();
+        let missing = MissingPolicy { add_columns, ..self.options.missing };
+        let policy = LookupPolicy { old_rows: OldRows::Kept, ..LookupPolicy::for_changes(missing) };
+        if catalog
+            .has_rows(&format!("SELECT FROM untorn.progress WHERE format = {PROMOTED_FORMAT}"))
+            .await?
+        {
+            return Err(promoted(&server));
+        }
+        let mut sql = catalog.take_session().await.map_err(|failure| catalog.problem(&failure))?;
+        let found = find(&mut sql, schema, policy, &lineage).await;
+        let result = match found {
+            Ok(_) => SchemaComparison::Same,
+            Err(TableLookupError::Mismatch(problem)) => {
+                SchemaComparison::Different(problem.at(&server).with_table(&definition.name))
+            }
+            // A lock wait timed out, or a concurrent write has added the column.
+            Err(TableLookupError::Server(failure))
+                if [SqlState::LOCK_NOT_AVAILABLE, SqlState::DUPLICATE_COLUMN]
+                    .contains(&sql_state(&failure)) =>
+            {
+                SchemaComparison::Unknown
+            }
+            Err(TableLookupError::Server(failure)) => {
+                let problem = catalog.problem(&failure).with_table(&definition.name);
+                SchemaComparison::Different(match problem.kind {
+                    Kind::ReplicaPrivilege => {
+                        advise_grants(&mut sql, problem, slice::from_ref(&definition.name)).await
+                    }
+                    _ => problem,
+                })
+            }
+        };
+        catalog.sql = Some(sql);
+        Ok(result)
+    }
+}
+
 #[async_trait]
-impl ReplicaSchema for PostgresReplica {
+impl ReplicaSchema for SchemaCheck {
     async fn refresh(&self) -> Result<bool, Problem> {
         // Only reopening the applier's session reveals whether the server still has what was
         // applied.
-        if let Ok(mut server) = self.server.try_lock() {
+        if let Ok(mut server) = self.connection.try_lock() {
             server.session.take_if(|session| !session.are_alive());
             if server.progress.started && server.session.is_none() {
                 return Err(Problem::new(
@@ -61,7 +183,8 @@ impl ReplicaSchema for PostgresReplica {
                 ));
             }
         }
-        let mut has_changed = self.follower.as_ref().is_some_and(Follower::take_generated_changed);
+        let mut has_changed =
+            self.follower.as_deref().is_some_and(Follower::take_generated_changed);
         for catalog in self.catalogs.lock().await.iter_mut() {
             has_changed |= catalog.check().await.map_err(|failure| catalog.problem(&failure))?;
         }
@@ -72,7 +195,7 @@ impl ReplicaSchema for PostgresReplica {
         &self,
         tables: &[ExpectedTable<'_>],
     ) -> Result<Vec<SchemaComparison>, Problem> {
-        self.note_definitions(tables.iter().map(|table| table.definition));
+        self.tables.note_definitions(tables.iter().map(|table| table.definition));
         let mut catalogs = self.catalogs.lock().await;
         let mut results = Vec::new();
         let partitions: Partitions<'_> = tables
@@ -232,96 +355,12 @@ impl ReplicaSchema for PostgresReplica {
     }
 
     fn define(&self, tables: &[TableDefinition]) {
-        self.note_definitions(tables.iter());
+        self.tables.note_definitions(tables.iter());
         self.follower.iter().for_each(|follower| follower.define(tables));
     }
 
     fn follower(&self) -> Option<&dyn SchemaFollower> {
-        self.follower.is_some().then_some(self)
-    }
-}
-
-impl PostgresReplica {
-    async fn compare_at(
-        &self,
-        catalog: &mut CatalogWatch,
-        table: &ExpectedTable<'_>,
-        schema: &TableSchema,
-        partitions: &Partitions<'_>,
-    ) -> Result<SchemaComparison, Problem> {
-        let definition = table.definition;
-        let server = catalog.target.label();
-        let replica_table = catalog.tables.get(&definition.name);
-        if let Some(replica_table) = replica_table {
-            let before = catalog.stored_layouts.get(&definition.name);
-            if let Some(cause) =
-                before.and_then(|before| recopy_reason(definition, before, &replica_table.layout))
-            {
-                return Ok(SchemaComparison::NeedsCopy(cause));
-            }
-            let parent = definition
-                .partition
-                .as_ref()
-                .and_then(|partition| catalog.tables.get(&partition.parent));
-            if let Some(problem) = rounding_problem(&server, definition, replica_table)
-                .or_else(|| detached_problem(&server, definition, replica_table, parent))
-                .or_else(|| attached_problem(&server, &definition.name, replica_table, partitions))
-            {
-                return Ok(SchemaComparison::Different(problem));
-            }
-        }
-        if replica_table.is_some_and(|replica_table| {
-            definition
-                .logged_columns()
-                .all(|column| replica_table.layout.types.contains_key(&column.name))
-        }) {
-            return Ok(SchemaComparison::Same);
-        }
-        if !table.is_copied {
-            return Ok(SchemaComparison::Unknown);
-        }
-        // Look the table up as the next write would: that reports what is missing, adds it, or
-        // finds the table under a new name.
-        let schemas =
-            self.staging.known_schemas().await.map_err(|error| error.problem(&server.name))?;
-        let create_types = self.create_types.lock().clone();
-        let lineage = Lineage::new(schema, &schemas, &create_types);
-        // A follower adds a column itself, or finds that it is an old one with a new name.
-        let add_columns = self.options.missing.add_columns && self.follower.is_none();
-        let missing = MissingPolicy { add_columns, ..self.options.missing };
-        let policy = LookupPolicy { old_rows: OldRows::Kept, ..LookupPolicy::for_changes(missing) };
-        if catalog
-            .has_rows(&format!("SELECT FROM untorn.progress WHERE format = {PROMOTED_FORMAT}"))
-            .await?
-        {
-            return Err(promoted(&server));
-        }
-        let mut sql = catalog.take_session().await.map_err(|failure| catalog.problem(&failure))?;
-        let found = find(&mut sql, schema, policy, &lineage).await;
-        let result = match found {
-            Ok(_) => SchemaComparison::Same,
-            Err(TableLookupError::Mismatch(problem)) => {
-                SchemaComparison::Different(problem.at(&server).with_table(&definition.name))
-            }
-            // A lock wait timed out, or a concurrent write has added the column.
-            Err(TableLookupError::Server(failure))
-                if [SqlState::LOCK_NOT_AVAILABLE, SqlState::DUPLICATE_COLUMN]
-                    .contains(&sql_state(&failure)) =>
-            {
-                SchemaComparison::Unknown
-            }
-            Err(TableLookupError::Server(failure)) => {
-                let problem = catalog.problem(&failure).with_table(&definition.name);
-                SchemaComparison::Different(match problem.kind {
-                    Kind::ReplicaPrivilege => {
-                        advise_grants(&mut sql, problem, slice::from_ref(&definition.name)).await
-                    }
-                    _ => problem,
-                })
-            }
-        };
-        catalog.sql = Some(sql);
-        Ok(result)
+        Some(self.catch_up.as_ref()?)
     }
 }
 

@@ -3,17 +3,21 @@
 //! A copy that replaces all rows of a table contains the hold's earlier changes to it, and depends on no
 //! other table's rows. It can therefore move to the start of the transaction, unless an alteration affects it.
 
+use super::swap_in::CopyInstaller;
 use crate::error::{ReplicaError, is_refusal};
-use crate::follow::Span;
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
+use crate::shared::Shared;
+use crate::state::history::{Span, TableHistory};
 use crate::state::table_parts::PartSwitch;
+use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
 use crate::tables::names::quoted;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::Step;
 use untorn_core::record::TableId;
+use untorn_store::staging::Staging;
 
 /// Those of the tables $1 that share no columns with the tables $2 by inheritance. There are none if a
 /// column or a type contains the rows of one of those.
@@ -28,7 +32,24 @@ const UNAFFECTED: &str = "
         JOIN pg_catalog.pg_depend ON refclassid = t.tableoid AND refobjid IN (t.oid, typarray)
         WHERE deptype = 'n' AND classid IN (t.tableoid, 'pg_catalog.pg_class'::regclass))";
 
-impl PostgresReplica {
+/// Installs the copies that can precede a hold's alterations.
+pub(crate) struct AheadCopies {
+    staging: Arc<dyn Staging>,
+    history: Arc<TableHistory>,
+    tables: Arc<ReplicaTables>,
+    installer: Arc<CopyInstaller>,
+}
+
+impl AheadCopies {
+    pub(crate) fn new(shared: &Shared, installer: &Arc<CopyInstaller>) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            history: Arc::clone(&shared.history),
+            tables: Arc::clone(&shared.tables),
+            installer: Arc::clone(installer),
+        }
+    }
+
     /// Writes those copies at the start of a span's transaction, and returns their tables. If the server
     /// rejects one, all stay in their places, where the cause is dealt with.
     pub(crate) async fn write_copies_ahead(
@@ -38,7 +59,7 @@ impl PostgresReplica {
     ) -> Result<BTreeSet<TableId>, ReplicaError> {
         let parts = self.independent_copies(session, span).await?;
         let tables: BTreeSet<TableId> = parts.iter().map(|part| part.table).collect();
-        match self.swap_in_copies(session, parts, PutMode::Merge).await {
+        match self.installer.swap_in_copies(session, parts, PutMode::Merge).await {
             Ok(()) => return Ok(tables),
             Err(ReplicaError::Server(error)) if is_refusal(&error.failure) => {}
             Err(ReplicaError::Copy(copy)) if is_refusal(&copy.failure) => {}
@@ -46,7 +67,7 @@ impl PostgresReplica {
             Err(error) => return Err(error),
         }
         session.roll_back().await?;
-        self.clear_table_cache();
+        self.tables.clear_cache();
         Ok(BTreeSet::new())
     }
 
@@ -112,7 +133,7 @@ impl PostgresReplica {
                 });
             }
         }
-        let replaced = self.replaced_tables(span);
+        let replaced = self.history.replaced_tables(span);
         tables.retain(|table, parts| {
             let is_recopy = |part: &PartSwitch| {
                 part.is_visible && was_visible.get(&(*table, part.stream)) == Some(&true)

@@ -4,13 +4,13 @@
 //! This is only an optimization: if the server rejects anything, the table is emptied instead, and
 //! loading it in the usual way finds the cause.
 
+use super::CopyWriter;
 use super::direct::{LoadedCopy, Rows};
 use super::shared_keys::Selection;
 use super::transfer::Transfer;
 use crate::error::{ReplicaError, StatementError, is_refusal};
 use crate::limits::{COMPARED_ROWS_MIN, COMPARED_TABLES_MAX};
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
 use crate::statements::source_column::{COLUMN, CURRENT, Scope};
 use crate::statements::sql::key_of;
 use crate::tables::info::TableInfo;
@@ -24,7 +24,7 @@ pub(super) const COPY: &str = "untorn.copied_rows";
 /// The column of [`COPY`] with each row's stream, if the table has shared keys.
 const STREAM: &str = "untorn_stream";
 
-impl PostgresReplica {
+impl CopyWriter {
     /// Removes the old rows in `scope`, in the open transaction. Returns whether it has also written the
     /// rows that are staged at a position: those of each of these streams, or of all for `None`.
     pub(super) async fn replace_rows(
@@ -47,7 +47,7 @@ impl PostgresReplica {
                 };
             if compared.is_none() {
                 session.run_on_all("ROLLBACK TO compared").await?;
-                self.clear_table_cache();
+                self.tables.clear_cache();
             }
             session.run_on_all("RELEASE compared").await?;
         }
@@ -156,7 +156,7 @@ impl PostgresReplica {
             groups.entry((found.stream, row.schema_version)).or_default().push((&found.key, row));
         }
         for ((stream, version), rows) in groups {
-            let info = self.table_info(session, transfer.table, version, transfer.policy).await?;
+            let info = self.tables.info(session, transfer.table, version, transfer.policy).await?;
             if !loaded.prepare(session, &info, stream).await? {
                 return Ok(false);
             }

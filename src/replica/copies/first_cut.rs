@@ -8,22 +8,28 @@
 //! if it loses them. If the response to the cut is lost, the next session finds out whether it
 //! committed, before any further versions are written to the staging store.
 
+use super::CopyWriter;
 use super::direct::LoadedCopy;
 use super::replacement::Prepared;
 use super::transfer::Transfer;
 use crate::error::ReplicaError;
-use crate::follow::Copies;
+use crate::follow::{Alterations, Copies, CopyMigrations, Follower};
 use crate::sessions::advance::Advance;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::Owner;
+use crate::shared::Shared;
+use crate::state::ServerState;
+use crate::state::sources::KnownSources;
 use crate::state::table_parts::visible_tables;
-use crate::state::{PostgresReplica, ServerState};
+use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
 use crate::statements::source_column::Scope;
 use crate::tables::info::newest;
-use crate::tables::policy::{Incoming, LookupPolicy, OldRows};
+use crate::tables::policy::{Incoming, LookupPolicy, MissingPolicy, OldRows};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use untorn_core::record::{LogPosition, TableId, TableSchema, table_name};
+use untorn_store::staging::Staging;
 
 pub(crate) struct FirstCut {
     owner: Owner,
@@ -35,6 +41,28 @@ pub(crate) struct FirstCut {
 }
 
 impl FirstCut {
+    /// Plans the cut that advances the server to `to`.
+    pub(crate) fn new(
+        server: &ServerState,
+        to: LogPosition,
+        source_progress: String,
+        missing: MissingPolicy,
+    ) -> Result<Self, ReplicaError> {
+        let owner = server.owner()?;
+        let advance = Advance::new(&owner, server.progress, to, source_progress);
+        let policy = LookupPolicy::new(missing, Incoming::FullCopy);
+        let mut cut = Self { owner, advance, from: server.hold.rebuild_at, to, policy };
+        if cut.is_rebuild() {
+            cut.policy.old_rows = OldRows::Replaced;
+        }
+        Ok(cut)
+    }
+
+    /// Whether the cut ends a rebuild, so that the tables may still have their old rows.
+    pub(crate) fn is_rebuild(&self) -> bool {
+        self.from > LogPosition(0)
+    }
+
     pub(super) fn transfer(&self, table: TableId) -> Transfer {
         Transfer {
             table,
@@ -54,37 +82,48 @@ impl FirstCut {
     }
 }
 
-impl PostgresReplica {
-    /// Transfers all rows that are visible in the staging store at `to` to the server, and advances
-    /// the server to that position.
-    pub(crate) async fn first_cut(
-        &self,
-        server: &mut ServerState,
-        session: &mut Sessions,
-        to: LogPosition,
-        source_progress: String,
-    ) -> Result<(), ReplicaError> {
-        let owner = server.owner()?;
-        let is_rebuild = server.hold.rebuild_at > LogPosition(0);
-        let cut = FirstCut {
-            advance: Advance::new(&owner, server.progress, to, source_progress),
-            owner,
-            from: server.hold.rebuild_at,
-            to,
-            policy: LookupPolicy {
-                old_rows: if is_rebuild { OldRows::Replaced } else { OldRows::Absent },
-                ..LookupPolicy::new(self.options.missing, Incoming::FullCopy)
-            },
-        };
-        if !is_rebuild && Box::pin(self.publish_replacements(session, &cut)).await? {
-            return Ok(());
+/// Takes the steps of the first cut's transaction.
+pub(crate) struct CutWriter {
+    staging: Arc<dyn Staging>,
+    sources: Arc<KnownSources>,
+    follower: Option<Arc<Follower>>,
+    tables: Arc<ReplicaTables>,
+    alterations: Arc<Alterations>,
+    copy_migrations: Arc<CopyMigrations>,
+    copy_writer: Arc<CopyWriter>,
+}
+
+impl CutWriter {
+    pub(crate) fn new(
+        shared: &Shared,
+        alterations: &Arc<Alterations>,
+        copy_migrations: &Arc<CopyMigrations>,
+        copy_writer: &Arc<CopyWriter>,
+    ) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            sources: Arc::clone(&shared.sources),
+            follower: shared.follower.clone(),
+            tables: Arc::clone(&shared.tables),
+            alterations: Arc::clone(alterations),
+            copy_migrations: Arc::clone(copy_migrations),
+            copy_writer: Arc::clone(copy_writer),
         }
+    }
+
+    /// Makes the cut by writing every table, without using replacements.
+    pub(crate) async fn write_cut(
+        &self,
+        session: &mut Sessions,
+        cut: &FirstCut,
+    ) -> Result<(), ReplicaError> {
         cut.begin(session).await?;
         let visible = visible_tables(&*self.staging);
-        let copies = if is_rebuild { Copies::Rebuild(&visible) } else { Copies::First(&visible) };
-        self.migrate_for_cut(session, &cut, copies).await?;
-        self.write_tables(session, &cut, &[]).await?;
-        self.commit_cut(session, &cut).await
+        let copies =
+            if cut.is_rebuild() { Copies::Rebuild(&visible) } else { Copies::First(&visible) };
+        self.migrate_for_cut(session, cut, copies).await?;
+        self.write_tables(session, cut, &[]).await?;
+        self.commit_cut(session, cut).await
     }
 
     pub(super) async fn migrate_for_cut(
@@ -96,9 +135,9 @@ impl PostgresReplica {
         for replica in session.iter_mut() {
             replica.relations.clear();
         }
-        self.refresh_bindings(cut.to);
-        Box::pin(self.alter_tables(session, (cut.from, cut.to), false)).await?;
-        Box::pin(self.migrate_for_copies(session, copies)).await
+        self.tables.refresh_bindings(cut.to);
+        Box::pin(self.alterations.alter_tables(session, (cut.from, cut.to), false)).await?;
+        Box::pin(self.copy_migrations.migrate_for_copies(session, copies)).await
     }
 
     /// Writes the rows of all tables, except for those that were replaced.
@@ -116,9 +155,8 @@ impl PostgresReplica {
         for one in replaced {
             schemas.remove(&one.info.schema.table);
         }
-        for table in self
-            .in_load_order(session, schemas.values().map(|schema| (schema, schema.table)))
-            .await?
+        for table in
+            in_load_order(session, schemas.values().map(|schema| (schema, schema.table))).await?
         {
             // Only a schema that follows has tables without columns.
             let is_needed = visible.contains(&table)
@@ -127,21 +165,25 @@ impl PostgresReplica {
                     .is_some_and(|schema| policy.missing.follows || !schema.columns.is_empty());
             let transfer = cut.transfer(table);
             if policy.replaces_rows() && is_needed {
-                let info = self.table_info(session, table, 0, policy).await?;
-                if self.replace_rows(session, &info, &transfer, &[None], &Scope::All).await? {
+                let info = self.tables.info(session, table, 0, policy).await?;
+                if self
+                    .copy_writer
+                    .replace_rows(session, &info, &transfer, &[None], &Scope::All)
+                    .await?
+                {
                     continue;
                 }
             }
             if policy.missing.adopts_rows && is_needed {
                 self.adopt_rows(session, table, policy).await?;
             }
-            Box::pin(self.transfer_rows(session, transfer, None)).await?;
+            Box::pin(self.copy_writer.transfer_rows(session, transfer, None)).await?;
             // A table without rows has not been looked up, and so not created or altered, yet.
-            if (policy.missing.create_tables || self.sources().has_column)
+            if (policy.missing.create_tables || self.sources.current().has_column)
                 && is_needed
-                && newest(&self.table_cache(), table).is_none()
+                && newest(&self.tables.cache(), table).is_none()
             {
-                self.look_up_tables(session, &[(table, 0)], policy).await?;
+                self.tables.look_up(session, &[(table, 0)], policy).await?;
             }
         }
         Ok(LoadedCopy::close_all(session).await?)
@@ -166,31 +208,30 @@ impl PostgresReplica {
         policy: LookupPolicy,
     ) -> Result<(), ReplicaError> {
         let streams = self.staging.streams_of(table).into_iter().collect();
-        let info = self.table_info(session, table, 0, policy).await?;
+        let info = self.tables.info(session, table, 0, policy).await?;
         for &server in info.sharding.servers() {
             session.at(server).note_writers(&info, &streams).await?;
         }
         Ok(())
     }
+}
 
-    /// Sorts the items into the order in which their tables can be filled: see
-    /// [`crate::tables::info::TableInfo::has_check_functions`].
-    pub(crate) async fn in_load_order<'a, T>(
-        &self,
-        session: &mut Sessions,
-        items: impl Iterator<Item = (&'a TableSchema, T)>,
-    ) -> Result<Vec<T>, ReplicaError> {
-        let query = "SELECT DISTINCT n.nspname::text, c.relname::text FROM pg_catalog.pg_constraint k
+/// Sorts the items into the order in which their tables can be filled: see
+/// [`crate::tables::info::TableInfo::has_check_functions`].
+pub(super) async fn in_load_order<'a, T>(
+    session: &mut Sessions,
+    items: impl Iterator<Item = (&'a TableSchema, T)>,
+) -> Result<Vec<T>, ReplicaError> {
+    let query = "SELECT DISTINCT n.nspname::text, c.relname::text FROM pg_catalog.pg_constraint k
             JOIN pg_catalog.pg_depend d ON d.classid = 'pg_catalog.pg_constraint'::regclass AND d.objid = k.oid
                 AND d.refclassid = 'pg_catalog.pg_proc'::regclass
             JOIN pg_catalog.pg_class c ON c.oid = ANY (k.conrelid || ARRAY(
                 SELECT attrelid FROM pg_catalog.pg_attribute WHERE k.contypid <> 0 AND atttypid = k.contypid))
             JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace";
-        let mut items: Vec<_> = items.collect();
-        let checked = session.first().query(query, &[]).await?;
-        let checked: BTreeSet<String> =
-            checked.iter().map(|row| table_name(row.get(0), row.get(1))).collect();
-        items.sort_by_key(|(schema, _)| checked.contains(&schema.name));
-        Ok(items.into_iter().map(|(_, item)| item).collect())
-    }
+    let mut items: Vec<_> = items.collect();
+    let checked = session.first().query(query, &[]).await?;
+    let checked: BTreeSet<String> =
+        checked.iter().map(|row| table_name(row.get(0), row.get(1))).collect();
+    items.sort_by_key(|(schema, _)| checked.contains(&schema.name));
+    Ok(items.into_iter().map(|(_, item)| item).collect())
 }

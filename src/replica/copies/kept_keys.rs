@@ -7,29 +7,33 @@
 //! Keys are compared as text. If one is then missing from the table, the replica stays where it is until
 //! all servers' rows have been copied.
 
+use super::CopyWriter;
 use super::direct::{LoadedCopy, Rows, scan};
 use super::shared_keys::texts;
 use super::transfer::Transfer;
-use super::upsert::encoded_key;
+use super::upsert::{blame_table, bound_name, encoded_key, refusal};
 use crate::error::ReplicaError;
+use crate::follow::UnalteredTables;
+use crate::options::ReplicaOptions;
 use crate::promotion::jobs;
 use crate::rows::versions::Action;
 use crate::servers::sharding::EVERYWHERE;
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
+use crate::shared::Shared;
+use crate::state::incomplete::IncompleteTables;
 use crate::state::table_parts::PartSwitch;
+use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
 use crate::statements::shared_keys::is_version_of;
 use crate::statements::sql::key_of;
 use crate::tables::catalog::read_table;
 use crate::tables::names::relation_expr;
 use crate::tables::policy::LookupPolicy;
-use std::collections::BTreeSet;
+use std::sync::Arc;
 use untorn_core::coordinator::{Alteration, Step};
-use untorn_core::mvcc::SwitchAt;
 use untorn_core::record::{LogPosition, SourceTabletId, TableId};
 use untorn_pg_client::{Failure, Sql, quote};
-use untorn_store::staging::placeholder;
+use untorn_store::staging::{Staging, placeholder};
 
 /// The keys are in the encoding of `untorn_core::record::Key`. The table exists only within the
 /// transaction, and one serves all copies, to save locks.
@@ -42,37 +46,26 @@ const OVERLAPS: &str = "SELECT FROM untorn.key_overlaps WHERE table_id = $1";
 /// Why the rows must be copied after all.
 type Cause = &'static str;
 
-impl PostgresReplica {
-    /// Returns the copies after a position that have only keys. Those that the server has durably
-    /// may be missing.
-    pub(crate) fn key_copies(
-        &self,
-        after: LogPosition,
-    ) -> BTreeSet<(TableId, SourceTabletId, LogPosition)> {
-        let mut copies = BTreeSet::new();
-        for (position, Alteration { table, steps, .. }) in
-            self.staging.alterations(after, LogPosition(u64::MAX))
-        {
-            for step in steps {
-                if let Step::KeepKeys { streams, .. } = step {
-                    copies.extend(streams.into_iter().map(|stream| (table, stream, position)));
-                }
-            }
-        }
-        copies
-    }
+/// Applies the copies that have only keys, by deleting the rows that they lack.
+pub(crate) struct KeyCopies {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    incomplete: Arc<IncompleteTables>,
+    tables: Arc<ReplicaTables>,
+    unaltered: Arc<UnalteredTables>,
+    copy_writer: Arc<CopyWriter>,
+}
 
-    /// Returns all switches, except those of [`Self::key_copies`].
-    pub(crate) fn row_switches(
-        &self,
-        after: LogPosition,
-    ) -> Vec<(TableId, SourceTabletId, SwitchAt)> {
-        let key_copies = self.key_copies(after);
-        let mut switches = self.staging.switches();
-        switches.retain(|(table, stream, switch)| {
-            !key_copies.contains(&(*table, *stream, switch.position))
-        });
-        switches
+impl KeyCopies {
+    pub(crate) fn new(shared: &Shared, copy_writer: &Arc<CopyWriter>) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            incomplete: Arc::clone(&shared.incomplete),
+            tables: Arc::clone(&shared.tables),
+            unaltered: Arc::clone(&shared.unaltered),
+            copy_writer: Arc::clone(copy_writer),
+        }
     }
 
     /// Removes the copies that have only keys from the switches of one position, and deletes the rows that
@@ -104,10 +97,14 @@ impl PostgresReplica {
                 let deleted = self.delete_other_rows(session, (table, position), &kept, &key).await;
                 let replica = session.current_session();
                 if let Err(cause) =
-                    deleted.map_err(|error| self.blame_table(replica, table, error))?
+                    deleted.map_err(|error| blame_table(&*self.staging, replica, table, error))?
                 {
-                    self.copy_instead((table, position), &self.bound_name(table), cause);
-                    return Err(self.refusal(replica, table, cause));
+                    self.unaltered.copy_instead(
+                        (table, position),
+                        &bound_name(&*self.staging, table),
+                        cause,
+                    );
+                    return Err(refusal(&*self.staging, replica, table, cause));
                 }
                 for server in 0..session.count() {
                     for stream in &gone {
@@ -119,7 +116,7 @@ impl PostgresReplica {
                 }
                 // The copy of a server that has replaced the table may change a column's type.
                 if parts.iter().any(|part| part.table == table) {
-                    session.forget_layouts(&[self.bound_name(table)]).await?;
+                    session.forget_layouts(&[bound_name(&*self.staging, table)]).await?;
                 }
             }
         }
@@ -168,7 +165,7 @@ impl PostgresReplica {
             self.load_keys(session, &transfer, stream).await?;
         }
         if session.has_shared_keys(table).await? {
-            let info = self.table_info(session, table, 0, policy).await?;
+            let info = self.tables.info(session, table, 0, policy).await?;
             if !info.keeps_versions() || key_of(&info, "t") != key {
                 return Ok(Err("the servers have different keys"));
             }
@@ -217,8 +214,9 @@ impl PostgresReplica {
         stream: SourceTabletId,
     ) -> Result<(), ReplicaError> {
         let id = i64::from(stream.0);
-        for part in self.parts(transfer, Some(stream)).await? {
-            let Some(mut copy) = self.open_copy_table(session, transfer, &part).await? else {
+        for part in self.copy_writer.parts(transfer, Some(stream)).await? {
+            let Some(mut copy) = self.copy_writer.open_copy_table(session, transfer, &part).await?
+            else {
                 continue;
             };
             if session.count() > 1 {

@@ -2,18 +2,46 @@
 //! that are swapped in ([`swap_in`]), in place of all rows or of one server's ([`upsert`]).
 //! [`shared_keys`] writes the rows whose keys another server has, and [`kept_keys`] deletes one server's rows.
 //!
-//! Two situations trigger a copy automatically: rows that were never sent ([`missing_rows`]), and a
-//! crash that emptied a table ([`unlogged`]).
+//! Two situations trigger a copy automatically: rows that were never sent, and a
+//! crash that emptied a table.
 
 mod ahead;
 mod differences;
 pub mod direct;
 pub mod first_cut;
 mod kept_keys;
-pub mod missing_rows;
 mod replacement;
 mod shared_keys;
 pub mod swap_in;
 mod transfer;
-pub mod unlogged;
 pub mod upsert;
+
+pub(crate) use ahead::AheadCopies;
+pub(crate) use replacement::ReplacementPublisher;
+
+use crate::shared::Shared;
+use crate::state::sources::KnownSources;
+use crate::state::tables::ReplicaTables;
+use direct::Loader;
+use std::sync::Arc;
+use untorn_store::staging::Staging;
+
+/// Writes the rows of one table's copy in the open transaction, whether they were staged or loaded
+/// directly.
+pub(crate) struct CopyWriter {
+    staging: Arc<dyn Staging>,
+    sources: Arc<KnownSources>,
+    tables: Arc<ReplicaTables>,
+    loader: Arc<Loader>,
+}
+
+impl CopyWriter {
+    pub(crate) fn new(shared: &Shared, loader: &Arc<Loader>) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            sources: Arc::clone(&shared.sources),
+            tables: Arc::clone(&shared.tables),
+            loader: Arc::clone(loader),
+        }
+    }
+}

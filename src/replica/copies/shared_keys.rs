@@ -8,10 +8,7 @@ use crate::limits::SHARED_ROWS_AT_ONCE;
 use crate::rows::changes::ColumnarRows;
 use crate::rows::coalesce::{CellRef, Origin};
 use crate::rows::versions::{Action, Value};
-use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
-use crate::state::PostgresReplica;
-use crate::state::table_parts::{PartSwitch, TableParts};
 use crate::statements::change::too_long;
 use crate::statements::shared_keys::output;
 use crate::tables::info::TableInfo;
@@ -104,39 +101,5 @@ impl ReplicaSession {
             let rows = ColumnarRows::from_cells(info, rows).ok_or_else(too_long)?;
             self.write_versions(action, rows).await?;
         }
-    }
-}
-
-impl PostgresReplica {
-    /// Whether a row that has a key of this part can only be another server's, so that both are kept.
-    pub(super) async fn may_share_keys(
-        &self,
-        session: &mut Sessions,
-        part: PartSwitch,
-    ) -> Result<bool, Failure> {
-        let names = &self.sources().names;
-        let writers = session.first().all_writers_of(part.table).await?;
-        let is_other = |writer| names.get(writer) != names.get(&part.stream);
-        Ok(self.follower.is_some() && writers.iter().all(is_other))
-    }
-
-    /// Deletes the versions in the tables whose last parts these switches hide. Only copies that replace
-    /// all rows can follow.
-    pub(super) async fn forget_departed_keys(
-        &self,
-        session: &mut ReplicaSession,
-        parts: &[PartSwitch],
-    ) -> Result<(), ReplicaError> {
-        let leaving = parts.iter().filter(|part| !part.is_visible);
-        let leaving: TableParts = leaving.map(|part| (part.table, part.stream)).collect();
-        let hidden = self.incomplete.hidden();
-        for &(table, _) in &leaving {
-            let is_gone =
-                |stream| leaving.contains(&(table, stream)) || hidden.contains(&(table, stream));
-            if session.all_writers_of(table).await?.into_iter().all(is_gone) {
-                session.forget_shared_keys(table).await?;
-            }
-        }
-        Ok(())
     }
 }

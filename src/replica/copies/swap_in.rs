@@ -22,22 +22,35 @@
 //! already exists becomes another version of it ([`super::shared_keys`]). Otherwise it is refused,
 //! unless both parts replace the table: then the later row wins and the overlap is recorded.
 
+use super::CopyWriter;
 use super::direct::LoadedCopy;
+use super::first_cut::in_load_order;
+use super::kept_keys::KeyCopies;
 use super::transfer::Transfer;
+use super::upsert::UpsertWriter;
 use crate::error::ReplicaError;
-use crate::follow::Copies;
+use crate::follow::{Copies, CopyMigrations, Follower};
+use crate::options::ReplicaOptions;
 use crate::sessions::all_servers::Sessions;
+use crate::sessions::session::ReplicaSession;
+use crate::shared::Shared;
+use crate::state::ServerState;
+use crate::state::history::TableHistory;
+use crate::state::incomplete::IncompleteTables;
+use crate::state::sources::KnownSources;
 use crate::state::table_parts::{PartSwitch, TableParts};
-use crate::state::{PostgresReplica, ServerState};
+use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
 use crate::statements::source_column::Scope;
 use crate::tables::info::{StreamKey, TableInfo, newest};
 use crate::tables::policy::{Incoming, LookupPolicy};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{Decided, Work};
-use untorn_core::record::{LogPosition, SourceTabletId};
-use untorn_store::staging::CopyId;
+use untorn_core::record::SourceTabletId;
+use untorn_pg_client::Failure;
+use untorn_store::staging::{CopyId, Staging};
 
 /// The result of swapping in a part.
 #[derive(Clone, Copy)]
@@ -50,64 +63,41 @@ enum Swapped {
     AllParts,
 }
 
-impl PostgresReplica {
-    /// Applies decisions to the copies that are in progress.
-    pub(crate) async fn apply_to_copies(
-        &self,
-        server: &mut ServerState,
-        work: &[Decided],
-    ) -> Result<(), TabletError> {
-        if server.is_copying
-            || work.iter().any(|decided| matches!(decided.work, Work::TableSwitch { .. }))
-        {
-            server.is_copying = self.staging.apply_to_copies(work.to_vec()).await?;
-        }
-        Ok(())
-    }
+/// Makes copies visible while the server has readers.
+pub(crate) struct CopyInstaller {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    sources: Arc<KnownSources>,
+    follower: Option<Arc<Follower>>,
+    incomplete: Arc<IncompleteTables>,
+    history: Arc<TableHistory>,
+    tables: Arc<ReplicaTables>,
+    copy_migrations: Arc<CopyMigrations>,
+    copy_writer: Arc<CopyWriter>,
+    upserts: Arc<UpsertWriter>,
+    key_copies: KeyCopies,
+}
 
-    /// Recomputes the hidden parts and the bindings as of the server's position. Called when the server has passed a part
-    /// switch, or may have done so before its session was opened.
-    pub(crate) fn refresh_hidden_parts(&self, server: &ServerState) {
-        self.refresh_bindings(server.progress.position.max(server.releasing_to));
-        let mut hidden = TableParts::new();
-        let mut bases = BTreeMap::new();
-        let sources = self.sources();
-        let mut replaced = TableParts::new();
-        let key_copies = self.key_copies(LogPosition(0));
-        for (table, stream, switch) in self.staging.switches() {
-            let is_passed = switch.position <= server.progress.position;
-            match switch.base {
-                Some(base) if key_copies.contains(&(table, stream, switch.position)) => {
-                    bases.extend(is_passed.then_some(((table, stream), base)));
-                }
-                Some(_) if server.transient.contains(&(table, switch.position)) => {
-                    _ = hidden.insert((table, stream))
-                }
-                Some(base) if is_passed => {
-                    hidden.remove(&(table, stream));
-                    bases.insert((table, stream), base);
-                }
-                None if is_passed => _ = hidden.insert((table, stream)),
-                // The same server transaction replaces the part, and its old table may reject the writes.
-                Some(_) if switch.position <= server.releasing_to => {
-                    // If the server has rejoined, that includes the parts of its former streams.
-                    let name = sources.names.get(&stream);
-                    let former = sources.names.range(..stream).filter(|(_, of)| Some(*of) == name);
-                    replaced.extend(former.map(|(former, _)| (table, *former)));
-                    hidden.insert((table, stream));
-                }
-                _ => {}
-            }
+impl CopyInstaller {
+    pub(crate) fn new(
+        shared: &Shared,
+        copy_migrations: &Arc<CopyMigrations>,
+        copy_writer: &Arc<CopyWriter>,
+        upserts: &Arc<UpsertWriter>,
+    ) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            sources: Arc::clone(&shared.sources),
+            follower: shared.follower.clone(),
+            incomplete: Arc::clone(&shared.incomplete),
+            history: Arc::clone(&shared.history),
+            tables: Arc::clone(&shared.tables),
+            copy_migrations: Arc::clone(copy_migrations),
+            copy_writer: Arc::clone(copy_writer),
+            upserts: Arc::clone(upserts),
+            key_copies: KeyCopies::new(shared, copy_writer),
         }
-        hidden.extend(replaced);
-        bases.retain(|part, _| !hidden.contains(part));
-        if std::mem::replace(&mut *self.copied_bases.lock(), bases.clone()) != bases {
-            // A part may have another key now.
-            self.clear_table_cache();
-        }
-        // An early transaction may have written rows that are now hidden, or skipped rows that are
-        // now visible.
-        self.incomplete.set_hidden(hidden, || self.large_transactions.clear());
     }
 
     /// Swaps in copies, in the open transaction. Parts that are still to be swapped in are treated
@@ -122,7 +112,7 @@ impl PostgresReplica {
             self.forget_departed_keys(session.at(server), &parts).await?;
         }
         parts.retain(|part| part.is_visible);
-        Box::pin(self.take_key_copies(session, &mut parts)).await?;
+        Box::pin(self.key_copies.take_key_copies(session, &mut parts)).await?;
         if parts.is_empty() {
             return Ok(());
         }
@@ -133,7 +123,7 @@ impl PostgresReplica {
             }
         }
         // A user may have changed a column's type and requested the recopy for that reason.
-        self.clear_table_cache();
+        self.tables.clear_cache();
         let mut hidden = TableParts::clone(&self.incomplete.hidden());
         hidden.extend(parts.iter().map(|part| (part.table, part.stream)));
         let stored_schemas =
@@ -146,9 +136,9 @@ impl PostgresReplica {
             .collect::<Option<Vec<_>>>()
             && !known.is_empty()
         {
-            parts = self.in_load_order(session, known.into_iter()).await?;
+            parts = in_load_order(session, known.into_iter()).await?;
         }
-        if self.sources().has_common_clock {
+        if self.sources.current().has_common_clock {
             return Box::pin(self.swap_in_tables(session, &parts)).await;
         }
         // Tables whose rows are all written by this transaction, so that a user could not delete a
@@ -159,10 +149,10 @@ impl PostgresReplica {
         parts
             .iter()
             .for_each(|part| streams.entry(part.table).or_default().push(Some(part.stream)));
-        Box::pin(self.migrate_for_copies(session, Copies::Parts(&streams))).await?;
+        Box::pin(self.copy_migrations.migrate_for_copies(session, Copies::Parts(&streams))).await?;
         for part in parts {
             let may_overlap = replaced.contains(&part.table)
-                || self.sources().has_column
+                || self.sources.current().has_column
                 || self.may_share_keys(session, part).await?;
             let put_mode = may_overlap.then_some(put_mode);
             if !done.contains(&part.table) {
@@ -194,11 +184,15 @@ impl PostgresReplica {
                 continue;
             }
             let Some(version) = self.version_for(part).await? else { continue };
-            let info = self.table_info(session, table, version, policy).await?;
+            let info = self.tables.info(session, table, version, policy).await?;
             let transfer =
                 Transfer { table, position, policy, put_mode: PutMode::Merge, may_overlap: false };
-            if !self.replace_rows(session, &info, &transfer, &[None], &Scope::All).await? {
-                self.transfer_staged(session, &transfer, None, None).await?;
+            if !self
+                .copy_writer
+                .replace_rows(session, &info, &transfer, &[None], &Scope::All)
+                .await?
+            {
+                self.copy_writer.transfer_staged(session, &transfer, None, None).await?;
             }
         }
         Ok(())
@@ -249,15 +243,15 @@ impl PostgresReplica {
             may_overlap: put_mode.is_some(),
         };
         let has_own_rows = session.first().is_writer(table, stream).await?;
-        if has_other_rows && has_own_rows && self.is_upsert(part) {
-            Box::pin(self.upsert_part(session, &transfer, stream)).await?;
+        if has_other_rows && has_own_rows && self.history.is_upsert(part) {
+            Box::pin(self.upserts.upsert_part(session, &transfer, stream)).await?;
             return Ok(swapped);
         }
-        if !self.table_cache().keys().any(|(known, _)| *known == table) {
+        if !self.tables.cache().keys().any(|(known, _)| *known == table) {
             let Some(version) = self.version_for(part).await? else { return Ok(swapped) };
-            self.look_up_tables(session, &[(table, version)], policy).await?;
+            self.tables.look_up(session, &[(table, version)], policy).await?;
         }
-        let cache = self.table_cache();
+        let cache = self.tables.cache();
         let Some(info) = newest(&cache, table) else { return Ok(swapped) };
         let mut has_old_rows = false;
         for &server in info.sharding.servers() {
@@ -269,8 +263,8 @@ impl PostgresReplica {
             }
         }
         let scope = replaced_scope(info, streams, has_other_rows);
-        let is_written =
-            has_old_rows && self.replace_rows(session, info, &transfer, streams, &scope).await?;
+        let is_written = has_old_rows
+            && self.copy_writer.replace_rows(session, info, &transfer, streams, &scope).await?;
         // Another server's part must not delete these rows again, so the parts are written together.
         let (streams, swapped) = match &info.sources {
             _ if is_written => (&[][..], Swapped::AllParts),
@@ -283,13 +277,59 @@ impl PostgresReplica {
             }
             // Everything that the same log entry decided, before or after the switch, becomes visible
             // with the copy.
-            Box::pin(self.transfer_rows(session, transfer, Some(stream))).await?;
+            Box::pin(self.copy_writer.transfer_rows(session, transfer, Some(stream))).await?;
         }
         for &server in info.sharding.servers() {
             session.at(server).restore_all(info).await?;
         }
         Ok(swapped)
     }
+
+    /// Whether a row that has a key of this part can only be another server's, so that both are kept.
+    async fn may_share_keys(
+        &self,
+        session: &mut Sessions,
+        part: PartSwitch,
+    ) -> Result<bool, Failure> {
+        let names = &self.sources.current().names;
+        let writers = session.first().all_writers_of(part.table).await?;
+        let is_other = |writer| names.get(writer) != names.get(&part.stream);
+        Ok(self.follower.is_some() && writers.iter().all(is_other))
+    }
+
+    /// Deletes the versions in the tables whose last parts these switches hide. Only copies that replace
+    /// all rows can follow.
+    async fn forget_departed_keys(
+        &self,
+        session: &mut ReplicaSession,
+        parts: &[PartSwitch],
+    ) -> Result<(), ReplicaError> {
+        let leaving = parts.iter().filter(|part| !part.is_visible);
+        let leaving: TableParts = leaving.map(|part| (part.table, part.stream)).collect();
+        let hidden = self.incomplete.hidden();
+        for &(table, _) in &leaving {
+            let is_gone =
+                |stream| leaving.contains(&(table, stream)) || hidden.contains(&(table, stream));
+            if session.all_writers_of(table).await?.into_iter().all(is_gone) {
+                session.forget_shared_keys(table).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Applies decisions to the copies that are in progress.
+pub(crate) async fn apply_to_copies(
+    staging: &dyn Staging,
+    server: &mut ServerState,
+    work: &[Decided],
+) -> Result<(), TabletError> {
+    if server.is_copying
+        || work.iter().any(|decided| matches!(decided.work, Work::TableSwitch { .. }))
+    {
+        server.is_copying = staging.apply_to_copies(work.to_vec()).await?;
+    }
+    Ok(())
 }
 
 /// Returns the rows that these streams' copies replace.

@@ -1,5 +1,6 @@
 //! Writes the rows of a copy from the staging store to the server.
 
+use super::CopyWriter;
 use super::direct::LoadedCopy;
 use crate::checks::remedy::{has_only_extension_rows, not_empty};
 use crate::error::{RefusedCopy, ReplicaError, StatementError};
@@ -9,7 +10,6 @@ use crate::rows::copy_format;
 use crate::rows::narrow_columns::SilentLimit;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
-use crate::state::PostgresReplica;
 use crate::statements::change::PutMode;
 use crate::statements::sql::insert_empty;
 use crate::tables::info::{ColumnInfo, TableInfo};
@@ -50,14 +50,14 @@ impl Transfer {
     }
 }
 
-impl PostgresReplica {
+impl CopyWriter {
     /// Reads a page of the staged rows of one stream, or of all.
     pub(super) async fn read_copied(
         &self,
         request: ReadRequest,
         only: Option<SourceTabletId>,
     ) -> Result<ReadPage, TabletError> {
-        if self.sources().has_common_clock {
+        if self.sources.current().has_common_clock {
             self.staging.read_merged(request).await
         } else {
             self.staging.read_copied(request, only).await
@@ -110,7 +110,7 @@ impl PostgresReplica {
                 rows()
                     .filter(|(found, row)| (found.stream, row.schema_version) == (stream, version))
             };
-            let info = self.table_info(session, table, version, policy).await?;
+            let info = self.tables.info(session, table, version, policy).await?;
             let is_first = std::mem::take(must_be_empty);
             let shards: Vec<_> =
                 version_rows().map(|(found, row)| info.shards_of(&found.key, row)).collect();

@@ -15,18 +15,24 @@
 //!
 //! If the check fails, the replica stays where it is until all servers' copies have arrived.
 
+use super::CopyWriter;
 use super::differences::{COPY, column_list};
 use super::direct::scan;
 use super::shared_keys::{Selection, texts};
 use super::transfer::Transfer;
 use crate::error::{ReplicaError, is_refusal};
-use crate::limits::{COMPARED_TABLES_MAX, REPLICA_RUN_BYTES};
+use crate::follow::UnalteredTables;
+use crate::limits::REPLICA_RUN_BYTES;
+use crate::options::ReplicaOptions;
 use crate::promotion::jobs;
 use crate::rows::versions::Action;
+use crate::runs::next_held;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
-use crate::state::PostgresReplica;
+use crate::shared::Shared;
+use crate::state::history::TableHistory;
 use crate::state::table_parts::PartSwitch;
+use crate::state::tables::ReplicaTables;
 use crate::statements::shared_keys::is_shared;
 use crate::statements::sql::{key_condition, key_of};
 use crate::tables::catalog::read_table;
@@ -41,7 +47,7 @@ use untorn_core::problem::Kind;
 use untorn_core::record::{LogPosition, SourceTabletId, TableId};
 use untorn_pg_client::{Failure, Sql, quote};
 use untorn_store::format::StoredOp;
-use untorn_store::staging::{Cursor, StagedWrites};
+use untorn_store::staging::{Cursor, StagedWrites, Staging};
 
 /// The keys that the skipped changes have written, in the encoding of `untorn_core::record::Key`, each
 /// with its first change in every run. It exists only within the transaction.
@@ -113,28 +119,25 @@ fn written_keys(
     keys
 }
 
-impl PostgresReplica {
-    /// Whether the transaction leader has asked to write this copy by its keys.
-    pub(super) fn is_upsert(&self, part: PartSwitch) -> bool {
-        let before = LogPosition(part.position.0.saturating_sub(1));
-        let alterations = self.staging.alterations(before, part.position);
-        let own = alterations.iter().filter(|(_, alteration)| alteration.table == part.table);
-        let mut steps = own.flat_map(|(_, alteration)| &alteration.steps);
-        steps.any(|step| matches!(step, Step::Upsert { stream, .. } if *stream == part.stream))
-    }
+/// Writes one source server's copy in place of the rows that have its keys.
+pub(crate) struct UpsertWriter {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    history: Arc<TableHistory>,
+    tables: Arc<ReplicaTables>,
+    unaltered: Arc<UnalteredTables>,
+    copy_writer: Arc<CopyWriter>,
+}
 
-    /// Asks for copies from all servers of the tables that one transaction cannot compare as well.
-    pub(crate) fn limit_upserts(&self, (from, to): (LogPosition, LogPosition)) {
-        let mut upserts = self.staging.alterations(from, to);
-        upserts.retain(|(_, one)| one.steps.iter().any(|step| matches!(step, Step::Upsert { .. })));
-        if upserts.len() <= COMPARED_TABLES_MAX {
-            return;
-        }
-        let replaced = self.replaced_tables((from, to));
-        upserts.retain(|(_, one)| !replaced.contains(&one.table));
-        for (position, one) in upserts.iter().skip(COMPARED_TABLES_MAX) {
-            let cause = "too many tables were rewritten at once";
-            self.copy_instead((one.table, *position), &one.bindings.name, cause);
+impl UpsertWriter {
+    pub(crate) fn new(shared: &Shared, copy_writer: &Arc<CopyWriter>) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            history: Arc::clone(&shared.history),
+            tables: Arc::clone(&shared.tables),
+            unaltered: Arc::clone(&shared.unaltered),
+            copy_writer: Arc::clone(copy_writer),
         }
     }
 
@@ -159,15 +162,16 @@ impl PostgresReplica {
         }
         let tables: BTreeSet<TableId> = keys.keys().map(|(table, _)| *table).collect();
         // This transaction may change a column's type.
-        let names: Vec<String> = tables.iter().map(|table| self.bound_name(*table)).collect();
+        let names: Vec<String> =
+            tables.iter().map(|table| bound_name(&*self.staging, *table)).collect();
         session.forget_layouts(&names).await?;
-        for (table, stream, switch) in self.row_switches(from) {
+        for (table, stream, switch) in self.history.row_switches(from) {
             let is_within = from < switch.position && switch.position <= to;
             if is_within && switch.base.is_some() && tables.contains(&table) {
                 upserts.last_copies.insert((table, stream), switch.position);
             }
         }
-        let replaced = self.replaced_tables((from, to));
+        let replaced = self.history.replaced_tables((from, to));
         let mut copies = BTreeMap::new();
         for (&(table, stream), &position) in &upserts.last_copies {
             let has_rows = session.first().is_writer(table, stream).await?;
@@ -184,8 +188,9 @@ impl PostgresReplica {
         for (part, key) in keys.iter().filter(|(part, _)| written.contains(part)) {
             for server in 0..session.count() {
                 let deleted = Box::pin(self.delete_written_rows(session, server, *part, key)).await;
-                deleted
-                    .map_err(|error| self.blame_table(session.current_session(), part.0, error))?;
+                deleted.map_err(|error| {
+                    blame_table(&*self.staging, session.current_session(), part.0, error)
+                })?;
             }
         }
         Ok(upserts)
@@ -205,7 +210,7 @@ impl PostgresReplica {
         );
         let mut written = BTreeSet::new();
         let mut run = 0_i64;
-        while let Some(work) = self.next_held(&mut from, to).await? {
+        while let Some(work) = next_held(&*self.staging, &mut from, to).await? {
             let mut at = Cursor::default();
             while at.decision < work.len() {
                 let decisions = Arc::clone(&work);
@@ -267,7 +272,7 @@ impl PostgresReplica {
         let is_shared = is_shared(table, &key);
         scan(&mut session.sql, &format!("{delete} AND NOT {is_shared}")).await?;
         let policy = LookupPolicy::for_changes(self.options.missing);
-        let info = self.table_info(sessions, table, 0, policy).await?;
+        let info = self.tables.info(sessions, table, 0, policy).await?;
         let remaining = format!(
             "SELECT {}::int8 AS stream, false AS is_inserted, {} AS texts FROM {relation} AS t, {written}",
             stream.0,
@@ -287,10 +292,14 @@ impl PostgresReplica {
         match self.write_by_key(session, transfer, stream).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(cause)) => {
-                self.copy_instead((table, position), &self.bound_name(table), cause);
-                Err(self.refusal(session.current_session(), table, cause))
+                self.unaltered.copy_instead(
+                    (table, position),
+                    &bound_name(&*self.staging, table),
+                    cause,
+                );
+                Err(refusal(&*self.staging, session.current_session(), table, cause))
             }
-            Err(error) => Err(self.blame_table(session.current_session(), table, error)),
+            Err(error) => Err(blame_table(&*self.staging, session.current_session(), table, error)),
         }
     }
 
@@ -304,7 +313,8 @@ impl PostgresReplica {
         if session.first().sql.has_citus() {
             return Ok(Err(NOT_WITH_CITUS));
         }
-        let Some(loaded) = self.load_copy(session, transfer, &[Some(stream)]).await? else {
+        let Some(loaded) = self.copy_writer.load_copy(session, transfer, &[Some(stream)]).await?
+        else {
             return Ok(Err("its columns changed while it was being copied"));
         };
         session.first().compared_tables += 1;
@@ -334,38 +344,38 @@ impl PostgresReplica {
         }
         Ok(Ok(()))
     }
+}
 
-    pub(super) fn bound_name(&self, table: TableId) -> String {
-        let bindings = self.staging.bindings();
-        bindings.get(&table).map(|bindings| bindings.name.clone()).unwrap_or_default()
-    }
+pub(super) fn bound_name(staging: &dyn Staging, table: TableId) -> String {
+    let bindings = staging.bindings();
+    bindings.get(&table).map(|bindings| bindings.name.clone()).unwrap_or_default()
+}
 
-    /// Attributes a rejection to the table, so that its schema is adapted or all servers are copied.
-    pub(super) fn blame_table(
-        &self,
-        session: &ReplicaSession,
-        table: TableId,
-        error: ReplicaError,
-    ) -> ReplicaError {
-        match error {
-            ReplicaError::Server(error) if is_refusal(&error.failure) => {
-                self.refusal(session, table, &error.failure.message)
-            }
-            error => error,
+/// Attributes a rejection to the table, so that its schema is adapted or all servers are copied.
+pub(super) fn blame_table(
+    staging: &dyn Staging,
+    session: &ReplicaSession,
+    table: TableId,
+    error: ReplicaError,
+) -> ReplicaError {
+    match error {
+        ReplicaError::Server(error) if is_refusal(&error.failure) => {
+            refusal(staging, session, table, &error.failure.message)
         }
+        error => error,
     }
+}
 
-    pub(super) fn refusal(
-        &self,
-        session: &ReplicaSession,
-        table: TableId,
-        cause: &str,
-    ) -> ReplicaError {
-        let name = self.bound_name(table);
-        let message = format!("could not replace one server's rows of table {name}: {cause}");
-        let problem = session.label().problem(Kind::TableDefinition, message).with_table(&name);
-        TabletError::Refused(problem).into()
-    }
+pub(super) fn refusal(
+    staging: &dyn Staging,
+    session: &ReplicaSession,
+    table: TableId,
+    cause: &str,
+) -> ReplicaError {
+    let name = bound_name(staging, table);
+    let message = format!("could not replace one server's rows of table {name}: {cause}");
+    let problem = session.label().problem(Kind::TableDefinition, message).with_table(&name);
+    TabletError::Refused(problem).into()
 }
 
 pub(super) async fn has_rows(sql: &mut Sql, query: &str) -> Result<bool, Failure> {

@@ -3,19 +3,24 @@
 
 use super::Follower;
 use super::alter_table::attempt;
-use super::alterations::Span;
 use crate::error::ReplicaError;
 use crate::limits::DELETED_TABLE_BYTES_MAX;
+use crate::options::ReplicaOptions;
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
+use crate::shared::Shared;
+use crate::state::history::{Span, TableHistory};
+use crate::state::incomplete::IncompleteTables;
+use crate::state::sources::KnownSources;
+use crate::state::tables::ReplicaTables;
 use crate::statements::source_column::Scope;
 use crate::tables::names::quoted;
 use crate::tables::policy::LookupPolicy;
 use std::collections::{BTreeMap, BTreeSet};
-use untorn_core::coordinator::{Alteration, Step};
-use untorn_core::record::{SourceTabletId, TableId};
+use std::sync::Arc;
+use untorn_core::record::TableId;
 use untorn_pg_client::{Failure, Sql, literal};
 use untorn_schema::{SourceCatalogs, forbid_own_views_sql, vanished_tables};
+use untorn_store::staging::Staging;
 
 /// Those of the tables $1 whose rows are still in the relations named $2.
 const REMAINING: &str = "
@@ -85,7 +90,30 @@ impl DroppedTables {
     }
 }
 
-impl PostgresReplica {
+/// Finds and deletes the rows of tables that source servers have dropped.
+pub(crate) struct DroppedParts {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    sources: Arc<KnownSources>,
+    follower: Option<Arc<Follower>>,
+    incomplete: Arc<IncompleteTables>,
+    history: Arc<TableHistory>,
+    tables: Arc<ReplicaTables>,
+}
+
+impl DroppedParts {
+    pub(crate) fn new(shared: &Shared) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            sources: Arc::clone(&shared.sources),
+            follower: shared.follower.clone(),
+            incomplete: Arc::clone(&shared.incomplete),
+            history: Arc::clone(&shared.history),
+            tables: Arc::clone(&shared.tables),
+        }
+    }
+
     /// Returns the tables that their last writer has dropped within a span. Call it before the migration,
     /// which forgets whether a table of the same name is another one.
     pub(crate) async fn dropped_tables(
@@ -125,19 +153,6 @@ impl PostgresReplica {
         Ok(dropped)
     }
 
-    /// Returns the parts that have a [`Step::DeleteRows`] within a span.
-    fn deleted_parts(&self, (from, to): Span) -> Vec<(TableId, SourceTabletId)> {
-        let mut parts = Vec::new();
-        for (_, Alteration { table, steps, .. }) in self.staging.alterations(from, to) {
-            for step in steps {
-                if let Step::DeleteRows { stream } = step {
-                    parts.push((table, stream));
-                }
-            }
-        }
-        parts
-    }
-
     /// Returns the tables that have departed within a span, or whose rows it is to delete.
     async fn departed_tables(
         &self,
@@ -149,7 +164,7 @@ impl PostgresReplica {
             switch.base.is_none() && from < switch.position && switch.position <= to
         });
         let mut tables: BTreeSet<TableId> = switches.iter().map(|(table, ..)| *table).collect();
-        tables.extend(self.deleted_parts(span).iter().map(|(table, _)| table));
+        tables.extend(self.history.deleted_parts(span).iter().map(|(table, _)| table));
         if tables.is_empty() {
             return Ok(BTreeMap::new());
         }
@@ -157,9 +172,9 @@ impl PostgresReplica {
         let names: BTreeMap<TableId, &String> =
             schemas.iter().map(|schema| (schema.table, &schema.name)).collect();
         let in_use: BTreeSet<_> =
-            self.copied_bases.lock().keys().filter_map(|(table, _)| names.get(table)).collect();
+            self.tables.copied_tables().iter().filter_map(|table| names.get(table)).collect();
         let hidden = self.incomplete.hidden();
-        let sources = self.sources();
+        let sources = self.sources.current();
         let mut departed = BTreeMap::new();
         for table in tables {
             let Some(name) = names.get(&table).filter(|name| !in_use.contains(name)) else {
@@ -183,18 +198,18 @@ impl PostgresReplica {
         Ok(departed)
     }
 
-    /// Takes the [`Step::DeleteRows`] within a span, for the tables that other servers still publish. Its
+    /// Takes the `Step::DeleteRows` within a span, for the tables that other servers still publish. Its
     /// rows must have been applied, because they include the server's last changes to the table.
     pub(crate) async fn delete_dropped_parts(
         &self,
         session: &mut Sessions,
         span: Span,
     ) -> Result<(), ReplicaError> {
-        let sources = self.sources();
-        for (table, stream) in self.deleted_parts(span) {
+        let sources = self.sources.current();
+        for (table, stream) in self.history.deleted_parts(span) {
             // The server may have created the table again, or all others may have dropped it too.
-            let is_gone = !self.copied_bases.lock().contains_key(&(table, stream));
-            let remains = self.copied_bases.lock().keys().any(|(other, _)| *other == table);
+            let is_gone = !self.tables.has_copy_of_part(table, stream);
+            let remains = self.tables.has_copy_of(table);
             if !is_gone || !remains || !sources.has_column {
                 continue;
             }
@@ -204,7 +219,7 @@ impl PostgresReplica {
                 continue;
             }
             let policy = LookupPolicy::for_changes(self.options.missing);
-            let info = self.table_info(session, table, 0, policy).await?;
+            let info = self.tables.info(session, table, 0, policy).await?;
             let own = Scope::of(&info, stream)?;
             let replica = session.first();
             replica.forget_displaced(&info, &own).await?;

@@ -2,12 +2,16 @@
 //! could read more than at a source. Every migration ends with that comparison. This file adds it where
 //! rows are committed without one.
 
+use super::migrator::Migrator;
 use super::{Follower, Schemas};
 use crate::error::ReplicaError;
 use crate::limits::ACCESS_POLL_GRACE;
 use crate::sessions::all_servers::Sessions;
-use crate::state::{PostgresReplica, ServerState};
+use crate::shared::Shared;
+use crate::state::ServerState;
+use crate::state::connection::Connection;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 use untorn_api::tablet::TabletError;
@@ -210,14 +214,33 @@ impl Follower {
     }
 }
 
-impl PostgresReplica {
+/// Restricts access in transactions of its own, when no migration would do so before the next rows.
+pub(crate) struct AccessGuard {
+    follower: Option<Arc<Follower>>,
+    connection: Arc<Connection>,
+    migrator: Arc<Migrator>,
+}
+
+impl AccessGuard {
+    pub(crate) fn new(
+        shared: &Shared,
+        connection: &Arc<Connection>,
+        migrator: &Arc<Migrator>,
+    ) -> Self {
+        Self {
+            follower: shared.follower.clone(),
+            connection: Arc::clone(connection),
+            migrator: Arc::clone(migrator),
+        }
+    }
+
     /// Restricts access even if no rows arrive. If the server is busy or that fails, the next rows do it.
     pub(super) async fn guard_after_poll(&self, follower: &Follower, is_settled: bool) {
         let is_behind = !is_settled && follower.notes.lock().relies_on_polling();
         let version = follower.state.lock().version;
         follower.guard.lock().poll(version, is_behind);
         let is_due = follower.guard.lock().is_due;
-        if is_due && let Ok(mut server) = self.server.try_lock() {
+        if is_due && let Ok(mut server) = self.connection.try_lock() {
             self.guard_if_due(&mut server).await.ok();
         }
     }
@@ -228,7 +251,7 @@ impl PostgresReplica {
         follower: &Follower,
         server: &mut ServerState,
     ) -> Result<(), TabletError> {
-        let mut session = self.take_sessions(server).await?;
+        let mut session = self.connection.take_sessions(server).await?;
         let has_roles = has_ordinary_roles(&mut session).await;
         let has_roles = has_roles.map_err(|failure| session.tablet_error(&failure))?;
         server.session = Some(session);
@@ -267,7 +290,8 @@ impl PostgresReplica {
         }
         // An announced change is compared at the end of its hold, so this need not wait for a source.
         let schemas = Schemas::read(follower.state.lock().sources.clone());
-        let restricted = Box::pin(self.migrate(follower, server, &schemas, &Stage::Access));
+        let restricted =
+            Box::pin(self.migrator.migrate(follower, server, &schemas, &Stage::Access));
         restricted.await.inspect_err(|_| follower.guard.lock().is_due = true)?;
         follower.check_exposure()
     }

@@ -4,64 +4,32 @@
 //! transaction first applies the writes with each earlier key, in turn, and drops each key that the source has
 //! given up. The writes with the new key follow with those of all other tables.
 
-use super::{Follower, Span};
+use super::Follower;
+use super::rekeyed::{Rekeyed, rekeyed_tables};
+use super::unaltered::UnalteredTables;
 use crate::error::{ReplicaError, is_refusal};
-use crate::limits::{HELD_GROUP_DECISIONS, REPLICA_RUN_BYTES};
+use crate::limits::REPLICA_RUN_BYTES;
+use crate::options::ReplicaOptions;
 use crate::rows::changes::Changes;
 use crate::rows::coalesce::KeyWriters;
 use crate::rows::selection::{Selection, Versions, version_of};
+use crate::runs::{RunReader, next_held};
 use crate::sessions::all_servers::Sessions;
-use crate::state::{PostgresReplica, discard_skipped};
+use crate::shared::Shared;
+use crate::state::discard_skipped;
+use crate::state::history::{Span, TableHistory};
+use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
-use crate::tables::info::StreamKey;
 use crate::tables::names::quoted;
 use crate::tables::policy::LookupPolicy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use untorn_api::tablet::{Decided, TabletError};
-use untorn_core::coordinator::Step;
+use untorn_api::tablet::TabletError;
 use untorn_core::problem::{Kind, Problem};
-use untorn_core::record::{LogPosition, TableId, TableSchema, TransactionId};
+use untorn_core::record::{TableId, TransactionId};
 use untorn_pg_client::quote;
 use untorn_schema::Stage;
-use untorn_store::staging::{Cursor, StagedWrites};
-
-/// A table whose key changes.
-struct Rekeyed {
-    name: String,
-    /// The entry of its last change.
-    position: LogPosition,
-    /// Its keys in the order of their use, each with the versions that are written. The last is the new one.
-    keys: Vec<(Vec<String>, Versions)>,
-}
-
-impl Rekeyed {
-    /// Inserts the keys before the new one, given the versions of the table's writes in their order.
-    fn add_earlier_keys(
-        &mut self,
-        table: TableId,
-        written: &[Option<u32>],
-        schemas: &[TableSchema],
-    ) -> Result<(), &'static str> {
-        let mut keys = Vec::new();
-        for version in written {
-            let schema = schemas
-                .iter()
-                .find(|schema| schema.table == table && Some(schema.version) == *version);
-            let key = StreamKey::of(schema.ok_or("it was truncated while its key changed")?);
-            keys.push((key.columns, Versions::from([(table, key.version)])));
-        }
-        keys.append(&mut self.keys);
-        for (columns, versions) in keys {
-            match self.keys.iter().position(|(known, _)| *known == columns) {
-                None => self.keys.push((columns, versions)),
-                Some(index) if index + 1 == self.keys.len() => self.keys[index].1.extend(versions),
-                Some(_) => return Err("its key changed back and forth"),
-            }
-        }
-        Ok(())
-    }
-}
+use untorn_store::staging::{Cursor, StagedWrites, Staging};
 
 impl Follower {
     /// Lets migrations drop the indexes of a table's other keys.
@@ -74,45 +42,31 @@ impl Follower {
     }
 }
 
-impl PostgresReplica {
-    fn rekeyed_tables(&self, (from, to): Span) -> BTreeMap<TableId, Rekeyed> {
-        let mut tables = BTreeMap::new();
-        for (position, alteration) in self.staging.alterations(from, to) {
-            let known = tables.get(&alteration.table).map(|known: &Rekeyed| known.position);
-            let changed_at =
-                alteration.steps.contains(&Step::ChangeKey).then_some(position).or(known);
-            if let Some((position, key)) = changed_at.zip(alteration.bindings.key) {
-                let keys = vec![(key.columns, Versions::new())];
-                tables.insert(
-                    alteration.table,
-                    Rekeyed { name: alteration.bindings.name, position, keys },
-                );
-            }
-        }
+/// Changes tables' keys, in the transaction that ends a hold.
+pub(crate) struct KeyChanges {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    follower: Option<Arc<Follower>>,
+    history: Arc<TableHistory>,
+    tables: Arc<ReplicaTables>,
+    unaltered: Arc<UnalteredTables>,
+    runs: Arc<RunReader>,
+}
 
-        tables
-    }
-
-    /// Asks for another copy of the tables whose key changes after a copy within the same span. Their writes
-    /// cannot be applied ahead of that.
-    pub(super) fn check_changed_keys(&self, span: Span) {
-        let tables = self.rekeyed_tables(span);
-        if tables.is_empty() {
-            return;
-        }
-        let replaced = self.replaced_tables(span);
-        let key_copies = self.key_copies(span.0);
-        for (table, Rekeyed { name, position, .. }) in tables {
-            let has_key_copy = key_copies.iter().any(|(of, _, at)| *of == table && *at <= span.1);
-            if (replaced.contains(&table) || has_key_copy)
-                && !self.replaced_tables((position, span.1)).contains(&table)
-            {
-                self.copy_instead((table, position), &name, "its key changed right after its copy");
-            }
+impl KeyChanges {
+    pub(crate) fn new(shared: &Shared, runs: &Arc<RunReader>) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            follower: shared.follower.clone(),
+            history: Arc::clone(&shared.history),
+            tables: Arc::clone(&shared.tables),
+            unaltered: Arc::clone(&shared.unaltered),
+            runs: Arc::clone(runs),
         }
     }
 
-    /// Takes the [`Step::ChangeKey`]s within a span, in the open transaction. Later runs omit the
+    /// Takes the `Step::ChangeKey`s within a span, in the open transaction. Later runs omit the
     /// writes that this has applied, until the selection is reset.
     pub(crate) async fn change_keys(
         &self,
@@ -120,7 +74,7 @@ impl PostgresReplica {
         span: Span,
         to_skip: &BTreeSet<TransactionId>,
     ) -> Result<(), ReplicaError> {
-        let mut tables = self.rekeyed_tables(span);
+        let mut tables = rekeyed_tables(&*self.staging, span);
         let Some(follower) = &self.follower else { return Ok(()) };
         if tables.is_empty() {
             return Ok(());
@@ -134,7 +88,7 @@ impl PostgresReplica {
             })
             .map(|(table, ..)| table)
             .collect();
-        let replaced = self.replaced_tables(span);
+        let replaced = self.history.replaced_tables(span);
         let unneeded = schemas.iter().filter(|schema| {
             tables.contains_key(&schema.table) && replaced.contains(&schema.table)
         });
@@ -146,7 +100,7 @@ impl PostgresReplica {
         {
             let Some(rekeyed) = tables.get_mut(&table) else { continue };
             if let Err(cause) = rekeyed.add_earlier_keys(table, &written, &schemas) {
-                self.copy_instead((table, rekeyed.position), &rekeyed.name, cause);
+                self.unaltered.copy_instead((table, rekeyed.position), &rekeyed.name, cause);
                 return Err(refusal(session, &rekeyed.name, cause));
             }
         }
@@ -167,7 +121,7 @@ impl PostgresReplica {
             let selected: Versions =
                 earliest.iter().flat_map(|(_, versions)| versions).copied().collect();
             done.extend(&selected);
-            self.select(Selection::Only(selected));
+            self.tables.select(Selection::Only(selected));
             for (name, versions) in earliest {
                 self.create_key(session, &versions)
                     .await
@@ -175,7 +129,7 @@ impl PostgresReplica {
             }
             self.apply_selected(session, span, to_skip).await?;
         }
-        self.select(Selection::Except(done));
+        self.tables.select(Selection::Except(done));
         for (_, versions) in tables.values().flat_map(|rekeyed| &rekeyed.keys) {
             self.create_key(session, versions).await?;
         }
@@ -189,12 +143,7 @@ impl PostgresReplica {
         versions: &Versions,
     ) -> Result<(), ReplicaError> {
         let policy = LookupPolicy::for_changes(self.options.missing);
-        self.look_up_tables(session, versions.first().copied().as_slice(), policy).await
-    }
-
-    fn select(&self, selection: Selection) {
-        *self.selection.lock() = Arc::new(selection);
-        self.clear_table_cache();
+        self.tables.look_up(session, versions.first().copied().as_slice(), policy).await
     }
 
     /// Returns the versions with which these tables are written, in order and without repetitions in a row.
@@ -205,7 +154,7 @@ impl PostgresReplica {
     ) -> Result<BTreeMap<TableId, Vec<Option<u32>>>, TabletError> {
         let mut written: BTreeMap<_, Vec<_>> =
             tables.into_iter().map(|table| (table, Vec::new())).collect();
-        while let Some(work) = self.next_held(&mut from, to).await? {
+        while let Some(work) = next_held(&*self.staging, &mut from, to).await? {
             let mut at = Cursor::default();
             while at.decision < work.len() {
                 let collect = move |staged: &mut [StagedWrites<'_>]| {
@@ -233,11 +182,12 @@ impl PostgresReplica {
         (mut from, to): Span,
         to_skip: &BTreeSet<TransactionId>,
     ) -> Result<(), ReplicaError> {
-        while let Some(mut work) = self.next_held(&mut from, to).await? {
+        while let Some(mut work) = next_held(&*self.staging, &mut from, to).await? {
             discard_skipped(to_skip, Arc::make_mut(&mut work));
             let mut at = Cursor::default();
             while at.decision < work.len() {
                 let run = self
+                    .runs
                     .prepare_run(session, &work, at, work.len(), KeyWriters::default(), None)
                     .await?;
                 for (name, changes) in by_table(run.changes) {
@@ -249,20 +199,6 @@ impl PostgresReplica {
             }
         }
         Ok(())
-    }
-
-    /// Returns the next held decisions up to a position, and advances `from` past them.
-    pub(crate) async fn next_held(
-        &self,
-        from: &mut LogPosition,
-        to: LogPosition,
-    ) -> Result<Option<Arc<[Decided]>>, TabletError> {
-        if *from >= to {
-            return Ok(None);
-        }
-        let work = self.staging.held_decisions(*from, to, HELD_GROUP_DECISIONS).await?;
-        *from = work.last().map_or(to, |last| last.position);
-        Ok(Some(work.into()))
     }
 }
 

@@ -1,12 +1,9 @@
-//! Renames an enum's label, and finds the cases in which that cannot give the source's rows. The table is
-//! then copied instead.
+//! Renames an enum's label. `unaltered` and `rejections` find the cases in which that cannot give
+//! the source's rows, and have the table copied instead.
 
 use super::alter_table::{Attempt, attempt};
-use super::alterations::Span;
-use crate::state::{PostgresReplica, ServerState};
 use crate::tables::names::quoted;
 use untorn_core::coordinator::{Alteration, Bindings, Step};
-use untorn_core::problem::Problem;
 use untorn_pg_client::{Failure, Sql, literal};
 
 /// One of the columns $2 of table $1 whose type does not contain the enum $3.
@@ -52,79 +49,6 @@ pub(super) async fn rename_label(
     attempt(sql, &rename).await
 }
 
-fn renames_label(alteration: &Alteration) -> bool {
+pub(super) fn renames_label(alteration: &Alteration) -> bool {
     alteration.steps.iter().any(|step| matches!(step, Step::RenameLabel { .. }))
-}
-
-impl PostgresReplica {
-    /// Asks for copies of the tables whose rows within a span cannot all be translated.
-    pub(super) fn check_renamed_labels(&self, (from, to): Span) {
-        let alterations = self.staging.alterations(from, to);
-        for (position, alteration) in alterations.iter().filter(|(_, one)| renames_label(one)) {
-            let table = alteration.table;
-            if self.replaced_tables((*position, to)).contains(&table) {
-                continue;
-            }
-            let last = alterations.iter().rfind(|(_, one)| one.table == table);
-            let labels = last.and_then(|(_, last)| last.bindings.labels.as_ref());
-            // A name that this label had in between may be another label's by the end of the span.
-            let is_overtaken = |step: &Step| match step {
-                Step::RenameLabel { id, from, to, .. } => !labels.is_some_and(|labels| {
-                    labels.translates(*id, from) || labels.translates(*id, to)
-                }),
-                _ => false,
-            };
-            let cause = if self.replaced_tables((from, to)).contains(&table) {
-                "its copy has an enum label that was renamed since"
-            } else if alteration.steps.iter().any(is_overtaken) {
-                "several labels of an enum changed at about the same time"
-            } else {
-                continue;
-            };
-            self.copy_instead((table, *position), &alteration.bindings.name, cause);
-        }
-    }
-
-    fn is_label_rejected(&self) -> bool {
-        self.follower.as_ref().is_some_and(|follower| {
-            let state = follower.state.lock();
-            state.rejection.as_ref().is_some_and(|failure| failure.origin.routine == "enum_in")
-        })
-    }
-
-    /// Whether a table has rejected a label in the transaction that renames one of its labels. Adding the
-    /// sources' newest labels could then give a row the wrong one.
-    pub(super) fn rejects_renamed_label(&self, span: Span, problem: &Problem) -> bool {
-        let alterations = self.staging.alterations(span.0, span.1);
-        let is_own = |one: &Alteration| problem.table.as_ref() == Some(&one.bindings.name);
-        self.is_label_rejected()
-            && alterations.iter().any(|(_, one)| is_own(one) && renames_label(one))
-    }
-
-    /// Asks for a copy of a table whose rows have a label that no source has, if that may be a former
-    /// name. A transaction that was open during a rename may send one at any later time. Returns whether
-    /// it has asked.
-    pub(super) async fn copy_for_former_label(
-        &self,
-        server: &mut ServerState,
-        problem: &Problem,
-    ) -> bool {
-        let has_renames = self.staging.bindings().values().any(|found| found.labels.is_some());
-        if !has_renames || !server.progress.started || !self.is_label_rejected() {
-            return false;
-        }
-        let schemas = self.staging.known_schemas().await.unwrap_or_default();
-        let Some(schema) = schemas.iter().find(|known| problem.table.as_ref() == Some(&known.name))
-        else {
-            return false;
-        };
-        let from = server.progress.position;
-        let to = server.hold.queued_through.max(from);
-        // Another copy would not help if the rejected rows are those of a copy.
-        if self.replaced_tables((from, to)).contains(&schema.table) {
-            return false;
-        }
-        self.copy_instead((schema.table, from.next()), &schema.name, &problem.message);
-        true
-    }
 }

@@ -14,20 +14,33 @@ mod gaps;
 mod guard;
 mod keys;
 mod labels;
+mod migrator;
 mod moved_rows;
 mod notes;
 mod readings;
 mod rejections;
+mod rekeyed;
 mod roles;
 mod rows;
 mod server;
 mod stored;
-mod untouched;
+mod unaltered;
 mod views;
 mod with_rows;
 
-pub(crate) use alterations::Span;
+pub(crate) use alterations::Alterations;
+pub(crate) use alterations::log_alterations;
+pub(crate) use catch_up::CatchUp;
+pub(crate) use dropped_parts::DroppedParts;
+pub(crate) use guard::AccessGuard;
+pub(crate) use keys::KeyChanges;
+pub(crate) use migrator::Migrator;
+pub(crate) use rejections::RejectionAdapter;
 pub(crate) use rows::Copies;
+pub(crate) use rows::CopyMigrations;
+pub(crate) use stored::drop_unused_records;
+pub(crate) use stored::take_over_notes;
+pub(crate) use unaltered::UnalteredTables;
 pub(crate) use views::Occasion;
 pub(crate) use with_rows::Definitions;
 
@@ -238,6 +251,11 @@ impl Follower {
             add_published(Arc::make_mut(&mut state.published), table);
             state.columns.insert(table.name.clone(), table.columns.clone());
         }
+    }
+
+    /// Records under which names the sources' schemas have the replica's tables.
+    pub(crate) fn set_other_names(&self, names: Arc<[OtherNames]>) {
+        self.state.lock().other_names = names;
     }
 
     pub(crate) fn first(&self) -> &FollowedServer {

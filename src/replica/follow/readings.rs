@@ -2,8 +2,7 @@
 
 use super::Follower;
 use crate::limits::{OBSERVATION_AGE_MAX, SCHEMA_READ_TIMEOUT};
-use crate::state::PostgresReplica;
-use crate::tables::catalog_watch::WatchedSchema;
+use crate::tables::catalog_watch::{CatalogWatches, WatchedSchema};
 use futures::future::join_all;
 use std::sync::Arc;
 use untorn_api::tablet::schema::Freshness;
@@ -112,21 +111,19 @@ impl Follower {
     pub(crate) fn is_at_any_source(&self, name: &str) -> bool {
         self.state.lock().sources.values().any(|catalog| catalog.has_named(name))
     }
-}
 
-impl PostgresReplica {
     /// Returns the current schema of each of the replica's servers.
-    pub(super) async fn read_replica(
+    pub(crate) async fn read_replica(
         &self,
-        follower: &Follower,
+        catalogs: &CatalogWatches,
     ) -> Result<Vec<Arc<Catalog>>, Problem> {
-        let mut catalogs = self.catalogs.lock().await;
+        let mut catalogs = catalogs.lock().await;
         let mut all = Vec::new();
-        for (server, watch) in follower.servers.iter().zip(catalogs.iter_mut()) {
+        for (server, watch) in self.servers.iter().zip(catalogs.iter_mut()) {
             Box::pin(watch.refresh()).await.map_err(|failure| server.problem(&failure))?;
             let WatchedSchema { describer, roles, failure } =
                 watch.schema.as_ref().ok_or("the replica's schema does not follow")?;
-            follower.state.lock().role_readings.replica[server.index].clone_from(&roles.roles);
+            self.state.lock().role_readings.replica[server.index].clone_from(&roles.roles);
             if let Some(failure) = failure {
                 return Err(server.problem(failure));
             }

@@ -1,21 +1,29 @@
 //! Adapts the schema after the server has rejected rows, which were written under other definitions.
 
 use super::concessions::as_text_stage;
+use super::labels::renames_label;
+use super::migrator::Migrator;
+use super::unaltered::UnalteredTables;
 use super::{Follower, Schemas};
 use crate::error::{is_data_exception, sql_state};
 use crate::limits::SCHEMA_ADAPTATIONS_MAX;
 use crate::sessions::all_servers::Sessions;
-use crate::state::{PostgresReplica, ServerState};
+use crate::shared::Shared;
+use crate::state::ServerState;
+use crate::state::history::{Span, TableHistory};
 use crate::tables::names::quoted;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tracing::info;
 use untorn_api::tablet::TabletError;
+use untorn_core::coordinator::Alteration;
 use untorn_core::problem::{Details, Kind, Problem, REBUILD};
 use untorn_core::record::{Column, TableSchema};
 use untorn_pg_client::Failure;
 use untorn_schema::{PROVISIONAL_PREFIX, Stage};
+use untorn_store::staging::Staging;
 
 const SIZED_TYPES: [&str; 5] = ["varchar", "bpchar", "numeric", "bit", "varbit"];
 const TIME_TYPES: [&str; 5] = ["time", "timetz", "timestamp", "timestamptz", "interval"];
@@ -85,6 +93,11 @@ impl Follower {
     }
 }
 
+/// Returns the span that the next transaction applies.
+fn next_span(server: &ServerState) -> Span {
+    (server.progress.position, server.hold.consistent_through(server.hold.queued_through))
+}
+
 /// Returns the columns whose types may have caused a rejection: the likely ones, then all possible ones.
 fn suspected_columns(
     problem: &Problem,
@@ -130,7 +143,26 @@ fn suspected_columns(
     })
 }
 
-impl PostgresReplica {
+/// Changes the schema, or asks for a copy, so that the server accepts rows that it has rejected.
+pub(crate) struct RejectionAdapter {
+    staging: Arc<dyn Staging>,
+    follower: Option<Arc<Follower>>,
+    history: Arc<TableHistory>,
+    unaltered: Arc<UnalteredTables>,
+    migrator: Arc<Migrator>,
+}
+
+impl RejectionAdapter {
+    pub(crate) fn new(shared: &Shared, migrator: &Arc<Migrator>) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            follower: shared.follower.clone(),
+            history: Arc::clone(&shared.history),
+            unaltered: Arc::clone(&shared.unaltered),
+            migrator: Arc::clone(migrator),
+        }
+    }
+
     /// Runs these stages until one changes something, and returns whether one did.
     async fn adapt(
         &self,
@@ -140,7 +172,7 @@ impl PostgresReplica {
         problem: &Problem,
     ) -> Result<bool, TabletError> {
         for stage in stages {
-            if self.migrate(follower, server, schemas, stage).await?.has_changed() {
+            if self.migrator.migrate(follower, server, schemas, stage).await?.has_changed() {
                 info!(parent: None, cause = problem.message, "adapted the replica's schema to its rows");
                 return Ok(true);
             }
@@ -219,12 +251,102 @@ impl PostgresReplica {
         };
         if !server.is_held() {
             let stage = as_text_stage(table, &columns);
-            if self.migrate(follower, server, &sources, &stage).await?.is_refused() {
+            if self.migrator.migrate(follower, server, &sources, &stage).await?.is_refused() {
                 return Ok(false);
             }
         }
         info!(parent: None, table, ?columns, "storing columns as text until the schema has caught up");
         follower.state.lock().concessions.store_as_text(table, columns);
         Ok(true)
+    }
+
+    fn is_label_rejected(&self) -> bool {
+        self.follower.as_ref().is_some_and(|follower| {
+            let state = follower.state.lock();
+            state.rejection.as_ref().is_some_and(|failure| failure.origin.routine == "enum_in")
+        })
+    }
+
+    /// Whether a table has rejected a label in the transaction that renames one of its labels. Adding the
+    /// sources' newest labels could then give a row the wrong one.
+    fn rejects_renamed_label(&self, span: Span, problem: &Problem) -> bool {
+        let alterations = self.staging.alterations(span.0, span.1);
+        let is_own = |one: &Alteration| problem.table.as_ref() == Some(&one.bindings.name);
+        self.is_label_rejected()
+            && alterations.iter().any(|(_, one)| is_own(one) && renames_label(one))
+    }
+
+    /// Asks for a copy of a table whose rows have a label that no source has, if that may be a former
+    /// name. A transaction that was open during a rename may send one at any later time. Returns whether
+    /// it has asked.
+    async fn copy_for_former_label(&self, server: &mut ServerState, problem: &Problem) -> bool {
+        let has_renames = self.staging.bindings().values().any(|found| found.labels.is_some());
+        if !has_renames || !server.progress.started || !self.is_label_rejected() {
+            return false;
+        }
+        let schemas = self.staging.known_schemas().await.unwrap_or_default();
+        let Some(schema) = schemas.iter().find(|known| problem.table.as_ref() == Some(&known.name))
+        else {
+            return false;
+        };
+        let from = server.progress.position;
+        let to = server.hold.queued_through.max(from);
+        // Another copy would not help if the rejected rows are those of a copy.
+        if self.history.replaced_tables((from, to)).contains(&schema.table) {
+            return false;
+        }
+        self.unaltered.copy_instead((schema.table, from.next()), &schema.name, &problem.message);
+        true
+    }
+
+    /// Reacts to a problem with a transaction that changes the schema. Returns whether that transaction
+    /// is worth another try, which is otherwise up to the ordinary adaptations.
+    async fn adapt_for_alterations(
+        &self,
+        server: &mut ServerState,
+        problem: &Problem,
+    ) -> Result<bool, TabletError> {
+        let span = next_span(server);
+        let alterations = self.history.alterations_with_steps(span);
+        let Some(follower) = self.follower.as_ref().filter(|_| server.progress.started) else {
+            return Ok(false);
+        };
+        let has_migration = server.is_held() && follower.state.lock().noted.is_some();
+        if alterations.is_empty() && !has_migration {
+            return Ok(false);
+        }
+        if server.adaptations == 1 && !self.rejects_renamed_label(span, problem) {
+            // A new enum label cannot be used by the transaction that adds it.
+            let sources = follower.schemas_for(&[]).await;
+            self.migrator.migrate(follower, server, &sources, &Stage::Prerequisites).await?;
+            return Ok(true);
+        }
+        // An alteration comes from a reading of the catalog, which may be ahead of the notes. The span may
+        // also have grown since the first attempt.
+        let prepared = follower.state.lock().prerequisites_through;
+        if problem.kind == Kind::TableDefinition
+            && alterations.iter().any(|(position, _)| *position > prepared)
+        {
+            let sources = follower.recent_sources().await;
+            self.migrator.migrate(follower, server, &sources, &Stage::Prerequisites).await?;
+            follower.state.lock().prerequisites_through = span.1;
+            return Ok(true);
+        }
+        let last = problem.table.as_ref().and_then(|name| self.pending_alteration(server, name));
+        let first =
+            last.and_then(|last| alterations.iter().find(|(_, one)| one.table == last.table));
+        let Some((position, Alteration { table, bindings, .. })) = first else { return Ok(false) };
+        if self.history.replaced_tables(span).contains(table) {
+            return Ok(false);
+        }
+        self.unaltered.copy_instead((*table, *position), &bindings.name, &problem.message);
+        Ok(true)
+    }
+
+    /// Returns the next transaction's last alteration that leaves a table with this name.
+    fn pending_alteration(&self, server: &ServerState, name: &str) -> Option<Alteration> {
+        let (from, to) = next_span(server);
+        let all = self.staging.alterations(from, to).into_iter();
+        all.map(|(_, alteration)| alteration).rfind(|one| one.bindings.name == name)
     }
 }

@@ -1,18 +1,22 @@
 //! The migrations that give tables their definitions before their copies and first rows are written.
 
-use super::alterations::Span;
 use super::{Follower, Schemas};
 use crate::error::ReplicaError;
 use crate::limits::SCHEMA_READ_TIMEOUT;
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
+use crate::shared::Shared;
+use crate::state::history::{Span, TableHistory};
+use crate::state::incomplete::IncompleteTables;
+use crate::state::tables::ReplicaTables;
 use crate::tables::layout::forget_rewritten_layouts;
 use crate::tables::names::quoted;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use untorn_core::record::{LogPosition, SourceTabletId, TableId, TableSchema};
 use untorn_pg_client::quote;
 use untorn_schema::{CopiedTable, Stage};
+use untorn_store::staging::Staging;
 
 /// The copies that a transaction is about to write.
 pub(crate) enum Copies<'a> {
@@ -53,7 +57,26 @@ impl Follower {
     }
 }
 
-impl PostgresReplica {
+/// Runs the migrations that copies need, in the transactions that write them.
+pub(crate) struct CopyMigrations {
+    staging: Arc<dyn Staging>,
+    follower: Option<Arc<Follower>>,
+    incomplete: Arc<IncompleteTables>,
+    history: Arc<TableHistory>,
+    tables: Arc<ReplicaTables>,
+}
+
+impl CopyMigrations {
+    pub(crate) fn new(shared: &Shared) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            follower: shared.follower.clone(),
+            incomplete: Arc::clone(&shared.incomplete),
+            history: Arc::clone(&shared.history),
+            tables: Arc::clone(&shared.tables),
+        }
+    }
+
     /// Gives tables their sources' definitions, in the transaction that writes their copies. So a
     /// rename or a new type becomes visible together with the rows.
     pub(crate) async fn migrate_for_copies(
@@ -122,7 +145,7 @@ impl PostgresReplica {
         };
         if follower.migrate(session, &sources, &stage).await?.has_changed() {
             session.forget_layouts(&replaced).await?;
-            self.clear_table_cache();
+            self.tables.clear_cache();
         }
         Ok(())
     }
@@ -142,7 +165,7 @@ impl PostgresReplica {
             return Ok(());
         }
         let copied: BTreeSet<TableId> = switches.iter().map(|(table, ..)| *table).collect();
-        let replaced = &copied & &self.replaced_tables(span);
+        let replaced = &copied & &self.history.replaced_tables(span);
         let schemas = self.staging.known_schemas().await?;
         let of_replaced = schemas.iter().filter(|schema| replaced.contains(&schema.table));
         let names: Vec<&str> = of_replaced.map(|schema| &*schema.name).collect();
@@ -161,7 +184,7 @@ impl PostgresReplica {
         transient: &BTreeSet<(TableId, LogPosition)>,
     ) -> Result<(), ReplicaError> {
         let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (table, stream, switch) in self.row_switches(from) {
+        for (table, stream, switch) in self.history.row_switches(from) {
             if switch.position <= from
                 || to < switch.position
                 || switch.base.is_some() && transient.contains(&(table, switch.position))

@@ -2,13 +2,12 @@
 //! definitions and its rows in one step. If it cannot, the rows are committed without it, and
 //! access is restricted until it can. They wait for it only if it moves rows itself (`moved_rows`).
 
-use super::alterations::Span;
 use super::notes::Noted;
 use super::{Follower, Origin, Schemas};
 use crate::error::ReplicaError;
 use crate::limits::MIGRATION_LOCK_ATTEMPTS;
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
+use crate::state::history::Span;
 use crate::tables::names::quoted;
 use std::sync::Arc;
 use tracing::info;
@@ -108,7 +107,7 @@ impl Follower {
         }
     }
 
-    /// Call it when the transaction of [`PostgresReplica::due_migration`] has committed at this position.
+    /// Call it when the transaction of [`Self::due_migration`] has committed at this position.
     pub(crate) fn end_migration(&self, position: LogPosition) {
         {
             let mut state = self.state.lock();
@@ -117,23 +116,20 @@ impl Follower {
         }
         self.guard.lock().commit();
     }
-}
 
-impl PostgresReplica {
     /// Returns the migration that belongs to the rows of a span.
     pub(crate) async fn due_migration(&self, (from, to): Span) -> Option<Definitions> {
-        let follower = self.follower.as_ref()?;
-        let noted = follower.notes.lock().due_between(from, to);
-        follower.state.lock().noted = noted.as_ref().map(Noted::schemas);
+        let noted = self.notes.lock().due_between(from, to);
+        self.state.lock().noted = noted.as_ref().map(Noted::schemas);
         if let Some(noted) = noted {
             return Some(Definitions::Stream(noted));
         }
-        let kept = follower.notes.lock().read_between(from, to);
-        let due = follower.state.lock().due.clone().filter(|due| due.position <= to);
+        let kept = self.notes.lock().read_between(from, to);
+        let due = self.state.lock().due.clone().filter(|due| due.position <= to);
         if let Some(due) = due {
             // If the version is unchanged, none of those rows is newer than it.
-            let is_read = follower.read_sources().await.is_ok();
-            let mut state = follower.state.lock();
+            let is_read = self.read_sources().await.is_ok();
+            let mut state = self.state.lock();
             if is_read && state.version == due.version {
                 let catalogs = state.sources.clone();
                 state.noted = Some(Schemas { catalogs, names: None, origin: Origin::ExactReading });
@@ -141,7 +137,7 @@ impl PostgresReplica {
             }
             state.due.take_if(|known| known.version == due.version);
         }
-        follower.state.lock().noted = kept.as_ref().map(Noted::schemas);
+        self.state.lock().noted = kept.as_ref().map(Noted::schemas);
         kept.map(Definitions::Stream)
     }
 
@@ -152,26 +148,25 @@ impl PostgresReplica {
         definitions: Option<Definitions>,
         may_end_hold: bool,
     ) -> Result<(), ReplicaError> {
-        let Some(follower) = &self.follower else { return Ok(()) };
-        let Some((mut schemas, published)) = definitions.and_then(|due| follower.take_schemas(due))
+        let Some((mut schemas, published)) = definitions.and_then(|due| self.take_schemas(due))
         else {
             return match may_end_hold {
-                true => follower.guard_rows(session).await,
-                false => follower.guard_copies(session).await,
+                true => self.guard_rows(session).await,
+                false => self.guard_copies(session).await,
             };
         };
         session.run_on_all("SAVEPOINT migrated").await?;
         {
-            let mut state = follower.state.lock();
+            let mut state = self.state.lock();
             if let Some(names) = &mut schemas.names {
                 names.extend(state.concessions.tables().map(|table| quoted(table)));
             }
             state.settled = None;
             state.catch_up(published);
         }
-        if !follower.try_migration(session, &schemas).await? {
-            follower.migrate(session, &schemas, &Stage::Access).await?;
+        if !self.try_migration(session, &schemas).await? {
+            self.migrate(session, &schemas, &Stage::Access).await?;
         }
-        Ok(follower.check_exposure()?)
+        Ok(self.check_exposure()?)
     }
 }

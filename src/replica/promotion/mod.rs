@@ -17,12 +17,19 @@ pub mod way_back;
 
 use crate::dump_roles;
 use crate::error::{ReplicaError, problem};
-use crate::follow::Occasion;
+use crate::follow::{Follower, Occasion};
+use crate::options::ReplicaOptions;
+use crate::servers::Servers;
 use crate::sessions::take_over::{
     FORMAT, LOCK_TIMEOUT, OWNER_BACKEND, PROMOTED_FORMAT, create_tables, from_bigint,
 };
-use crate::state::{PostgresReplica, ServerState};
+use crate::shared::Shared;
+use crate::state::ServerState;
+use crate::state::connection::Connection;
+use crate::state::large_transactions::LargeTransactions;
+use crate::state::sources::KnownSources;
 use crate::statements::row_index;
+use crate::tables::catalog_watch::CatalogWatches;
 use crate::tables::create::CREATED_COMMENT;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
@@ -39,6 +46,7 @@ use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Sql, Target};
 use untorn_schema::roles::{lock_out, undo_lock_out};
+use untorn_store::staging::Staging;
 
 /// What the applications may expect of a server and not find. $2 is whether untorn refreshes the views.
 const WARNINGS: &str = "
@@ -174,8 +182,92 @@ async fn store_report(sql: &mut Sql, report: &Report) -> Result<(), Failure> {
     sql.query(insert, &[&report.promoted_at, &report.encode_to_vec()]).await.map(drop)
 }
 
+/// Promotes the servers, and keeps what a promotion needs up to date.
+pub(crate) struct Promoter {
+    sequence_readings: Readings,
+
+    staging: Arc<dyn Staging>,
+    servers: Arc<Servers>,
+    options: ReplicaOptions,
+    sources: Arc<KnownSources>,
+    follower: Option<Arc<Follower>>,
+    large_transactions: Arc<LargeTransactions>,
+    catalogs: Arc<CatalogWatches>,
+    connection: Arc<Connection>,
+}
+
+impl Promoter {
+    pub(crate) fn new(
+        shared: &Shared,
+        catalogs: &Arc<CatalogWatches>,
+        connection: &Arc<Connection>,
+    ) -> Self {
+        Self {
+            sequence_readings: Readings::default(),
+            staging: Arc::clone(&shared.staging),
+            servers: Arc::clone(&shared.servers),
+            options: shared.options,
+            sources: Arc::clone(&shared.sources),
+            follower: shared.follower.clone(),
+            large_transactions: Arc::clone(&shared.large_transactions),
+            catalogs: Arc::clone(catalogs),
+            connection: Arc::clone(connection),
+        }
+    }
+
+    /// Returns a session for each server, of which there is at least one, and their common progress.
+    async fn lock_servers(&self) -> Result<(Vec<Session<'_>>, Progress), Problem> {
+        let mut sessions = Vec::new();
+        let mut common = None;
+        for target in self.servers.targets() {
+            let mut session = Session::open(target).await?;
+            let progress = lock_progress(&mut session.sql).await;
+            let progress = session.check(progress)?;
+            if common.as_ref().is_some_and(|common| *common != progress) {
+                let message =
+                    "it is not at the same point as the replica's other servers; see untorn status";
+                return Err(target.label().problem(Kind::ReplicaLost, message));
+            }
+            common = Some(progress);
+            sessions.push(session);
+        }
+        Ok((sessions, common.ok_or("the replica has no server")?))
+    }
+
+    /// Returns the servers' position, if everything after it is still staged here.
+    async fn listed_after(
+        &self,
+        first: &mut Session<'_>,
+        progress: &Progress,
+    ) -> Result<Option<LogPosition>, Problem> {
+        let binding = first.check(self.staging.binding().await)?;
+        if binding.is_none_or(|binding| binding.log_id != progress.log_id) {
+            let Some(pid) = first.text(OWNER_BACKEND).await? else { return Ok(None) };
+            let message = format!(
+                "another untorn is connected as process {pid}; promote there, or end that session \
+                 if its machine is gone"
+            );
+            return Err(first.target.label().problem(Kind::ReplicaForeign, message));
+        }
+        let rebuild_at = first.check(self.staging.hold_state().await)?.rebuild_at;
+        if progress.position.is_none() && rebuild_at == LogPosition(0) {
+            return Err("the initial copy has not finished, so the replica has no rows".into());
+        }
+        let applied = first.check(self.staging.applied_at_server().await)?;
+        Ok(progress.position.filter(|position| *position >= applied.max(rebuild_at)))
+    }
+
+    /// Runs the follower's background work, which advances the sequences to the values that were
+    /// recorded here. Returns at once if the schema does not follow.
+    pub(crate) async fn run_follower(&self) {
+        if let Some(follower) = &self.follower {
+            Box::pin(follower.run(&self.sequence_readings)).await;
+        }
+    }
+}
+
 #[async_trait]
-impl Promotable for PostgresReplica {
+impl Promotable for Promoter {
     async fn record_sequences(
         &self,
         source: &str,
@@ -247,7 +339,7 @@ impl Promotable for PostgresReplica {
                     follower.find_gaps(server, &*self.staging, report).await;
                 }
             }
-            None if self.sources().has_common_clock => {}
+            None if self.sources.current().has_common_clock => {}
             None => report
                 .warnings
                 .push("the schema and the roles do not follow, and were not compared".to_owned()),
@@ -282,7 +374,7 @@ impl Promotable for PostgresReplica {
         received: BoxFuture<'_, Result<Received, Problem>>,
     ) -> Result<Report, Problem> {
         let action = request.action();
-        let mut server = self.server.lock().await;
+        let mut server = self.connection.lock().await;
         let (mut sessions, progress) = self.lock_servers().await?;
         let first = &mut sessions[0];
         let earlier = first.stored_report().await?;
@@ -369,50 +461,6 @@ impl Promotable for PostgresReplica {
 
 const UNLISTED: &str = "the missing transactions cannot be listed, because a rebuild has begun, or \
      this data directory does not continue where the replica is";
-
-impl PostgresReplica {
-    /// Returns a session for each server, of which there is at least one, and their common progress.
-    async fn lock_servers(&self) -> Result<(Vec<Session<'_>>, Progress), Problem> {
-        let mut sessions = Vec::new();
-        let mut common = None;
-        for target in self.servers.targets() {
-            let mut session = Session::open(target).await?;
-            let progress = lock_progress(&mut session.sql).await;
-            let progress = session.check(progress)?;
-            if common.as_ref().is_some_and(|common| *common != progress) {
-                let message =
-                    "it is not at the same point as the replica's other servers; see untorn status";
-                return Err(target.label().problem(Kind::ReplicaLost, message));
-            }
-            common = Some(progress);
-            sessions.push(session);
-        }
-        Ok((sessions, common.ok_or("the replica has no server")?))
-    }
-
-    /// Returns the servers' position, if everything after it is still staged here.
-    async fn listed_after(
-        &self,
-        first: &mut Session<'_>,
-        progress: &Progress,
-    ) -> Result<Option<LogPosition>, Problem> {
-        let binding = first.check(self.staging.binding().await)?;
-        if binding.is_none_or(|binding| binding.log_id != progress.log_id) {
-            let Some(pid) = first.text(OWNER_BACKEND).await? else { return Ok(None) };
-            let message = format!(
-                "another untorn is connected as process {pid}; promote there, or end that session \
-                 if its machine is gone"
-            );
-            return Err(first.target.label().problem(Kind::ReplicaForeign, message));
-        }
-        let rebuild_at = first.check(self.staging.hold_state().await)?.rebuild_at;
-        if progress.position.is_none() && rebuild_at == LogPosition(0) {
-            return Err("the initial copy has not finished, so the replica has no rows".into());
-        }
-        let applied = first.check(self.staging.applied_at_server().await)?;
-        Ok(progress.position.filter(|position| *position >= applied.max(rebuild_at)))
-    }
-}
 
 /// Completes the report. If the promotion goes ahead, moves the sequences and returns true.
 async fn prepare(

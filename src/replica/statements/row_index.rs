@@ -107,7 +107,8 @@ impl ReplicaSession {
         }
         let scans = self.scans.entry(info.schema.table).or_default();
         *scans += 1;
-        match *scans {
+        let count = *scans;
+        match count {
             // The statement may have been planned while the table was small.
             1 => self.forget_statements(),
             SCANS_BEFORE_INDEX if info.follows_source && !self.is_early() => {

@@ -63,6 +63,9 @@ impl Default for WatchedSchema {
     }
 }
 
+/// One watch for each of the replica's servers, in their order.
+pub(crate) type CatalogWatches = tokio::sync::Mutex<Vec<CatalogWatch>>;
+
 pub(crate) struct CatalogWatch {
     pub(crate) target: Target,
     /// A separate session, because the one that applies changes may be busy for hours.

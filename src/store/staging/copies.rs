@@ -29,7 +29,8 @@ pub trait StagedCopies {
     /// Records that readers never see this store's rows.
     async fn mark_staging(&self) -> Result;
 
-    /// Whether a visible part is being copied again. Its rows here then lack the writes that the new copy has.
+    /// Whether a visible part is being copied again. Its rows here then lack the writes that the
+    /// new copy has.
     async fn is_replacing_visible(&self) -> Result<bool>;
 
     /// Returns the schema version of a copy, unless version 0.1.0 made it.

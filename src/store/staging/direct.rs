@@ -14,10 +14,12 @@ pub trait StagedDirectCopies {
         switches: Vec<PartSwitchAt>,
     ) -> Result<Vec<(CopyId, LogPosition)>>;
 
-    /// Whether a copy may still have to be written to its table, if the server is durably at `through`.
+    /// Whether a copy may still have to be written to its table, if the server is durably at
+    /// `through`.
     async fn needs_copy(&self, copy: CopyId, through: LogPosition) -> Result<bool>;
 
-    /// Returns the next keys that were written or deleted on top of a visible copy, or none at the end.
+    /// Returns the next keys that were written or deleted on top of a visible copy, or none at the
+    /// end.
     async fn changed_keys(
         &self,
         copy: CopyId,

@@ -107,8 +107,8 @@ pub trait StagedTransactions {
 
     /// Records that all visible rows are about to be transferred to the server. Every version here
     /// is older than `from`, and what readers see does not change. The versions can be deleted once
-    /// the server has them durably ([`super::StagedCopies::drop_copied`]), except those of copies in progress.
-    /// The `uncopied` streams may have rows in tables that they never copied.
+    /// the server has them durably ([`super::StagedCopies::drop_copied`]), except those of copies
+    /// in progress. The `uncopied` streams may have rows in tables that they never copied.
     async fn mark_transferred(&self, from: ReadPoint, uncopied: Vec<SourceTabletId>) -> Result;
 
     /// Returns every table schema that the tablet has received, under the names of

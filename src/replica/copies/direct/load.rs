@@ -1,15 +1,18 @@
 //! Creates, fills and drops copy tables.
 
+use super::lost::LostCopyCheck;
 use super::pool::{IdleSessions, Pool};
 use super::receipt::{Receipt, layout};
 use super::route::Router;
 use super::{RELATIONS, parse_table_name, table_name};
-use crate::copies::replacement::load::{Load, Loads};
+use crate::copies::replacement::load::{Load, Loads, ReplacementLoader};
 use crate::error::{ReplicaError, is_transient, sql_state};
 use crate::limits::{COPY_TABLES_PER_DOUBLING, REPLACEMENT_ATTEMPTS_MAX};
+use crate::options::ReplicaOptions;
 use crate::servers::Servers;
 use crate::sessions::take_over::{PROMOTED_FORMAT, to_bigint};
-use crate::state::PostgresReplica;
+use crate::shared::Shared;
+use crate::state::connection::Connection;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -18,11 +21,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio_postgres::error::SqlState;
 use untorn_api::direct_copy::{DirectCopies, LostCopies, RawFormat, RawWriter};
 use untorn_api::tablet::{CopyBatch, Result, TabletError};
 use untorn_core::problem::Kind;
+use untorn_core::record::LogPosition;
 use untorn_pg_client::copy_text::BINARY_HEADER;
 use untorn_pg_client::{Failure, quote};
 use untorn_store::staging::{CopyId, Staging, placeholder};
@@ -30,6 +35,10 @@ use untorn_store::staging::{CopyId, Staging, placeholder};
 /// Whether this owner may create copy tables, and the format of the progress row.
 const OWNERSHIP: &str = "SELECT log_id = $1 AND epoch = $2, format FROM untorn.progress";
 
+/// How often to look for copy tables that are no longer needed.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The sessions that load direct copies, and what earlier loads have shown.
 pub(crate) struct Loader {
     /// In the order of the replica's servers.
     pools: Vec<Pool>,
@@ -93,9 +102,40 @@ impl Loader {
     }
 }
 
-impl PostgresReplica {
+/// Accepts direct copies, and drops their tables once they are no longer needed.
+pub(crate) struct DirectCopier {
+    staging: Arc<dyn Staging>,
+    servers: Arc<Servers>,
+    options: ReplicaOptions,
+    loader: Arc<Loader>,
+    durable_copies: watch::Receiver<LogPosition>,
+    connection: Arc<Connection>,
+    lost_copies: Arc<LostCopyCheck>,
+    replacement_loader: ReplacementLoader,
+}
+
+impl DirectCopier {
+    pub(crate) fn new(
+        shared: &Shared,
+        loader: &Arc<Loader>,
+        durable_copies: watch::Receiver<LogPosition>,
+        connection: &Arc<Connection>,
+        lost_copies: &Arc<LostCopyCheck>,
+    ) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            servers: Arc::clone(&shared.servers),
+            options: shared.options,
+            loader: Arc::clone(loader),
+            durable_copies,
+            connection: Arc::clone(connection),
+            lost_copies: Arc::clone(lost_copies),
+            replacement_loader: ReplacementLoader::new(shared, connection),
+        }
+    }
+
     /// Drops the copy tables that are no longer needed, if there may be any. Errors are left to the next call.
-    pub(crate) async fn clean_up_copy_tables(&self) {
+    async fn clean_up_copy_tables(&self) {
         let loader = &self.loader;
         if loader.may_have_tables.swap(false, Relaxed) {
             let remaining = self.drop_copy_tables().await;
@@ -148,10 +188,18 @@ impl PostgresReplica {
         pool.release(lease);
         Ok((remaining, is_owned))
     }
+
+    /// Drops the copy tables that are no longer needed. Runs for as long as it is polled.
+    pub(crate) async fn clean_up_periodically(&self) {
+        loop {
+            tokio::time::sleep(CLEANUP_INTERVAL).await;
+            Box::pin(self.clean_up_copy_tables()).await;
+        }
+    }
 }
 
 #[async_trait]
-impl DirectCopies for PostgresReplica {
+impl DirectCopies for DirectCopier {
     async fn accepts(&self, table: &str, bytes: u64) -> bool {
         let loader = &self.loader;
         let least = self.options.direct_copy_from;
@@ -166,7 +214,7 @@ impl DirectCopies for PostgresReplica {
                 return bytes >> (count / COPY_TABLES_PER_DOUBLING).min(63) >= least;
             }
             // The server may just be being taken over.
-            drop(self.server.lock().await);
+            drop(self.connection.lock().await);
         }
         false
     }
@@ -209,7 +257,7 @@ impl DirectCopies for PostgresReplica {
                 let mut lease = pool.lease().await?;
                 let mut load = None;
                 if may_replace {
-                    load = Box::pin(self.begin_load(
+                    load = Box::pin(self.replacement_loader.begin_load(
                         &lease.sql,
                         &loader.loads,
                         id,

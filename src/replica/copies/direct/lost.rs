@@ -1,15 +1,21 @@
 //! Finds the copy tables that a crash or failover has emptied.
 
 use super::receipt::Receipt;
-use super::table_name;
+use super::{Loader, table_name};
+use crate::follow::UnalteredTables;
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
+use crate::shared::Shared;
+use crate::state::history::TableHistory;
+use crate::state::incomplete::IncompleteTables;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tokio::sync::watch;
 use untorn_api::direct_copy::LostCopies;
 use untorn_api::tablet::{Decided, Result, TableSwitch, Work};
 use untorn_core::mvcc::SwitchAt;
 use untorn_core::record::{LogPosition, TableId};
 use untorn_pg_client::{Failure, Sql};
+use untorn_store::staging::Staging;
 
 async fn has_rows(sql: &mut Sql, table: &str) -> Result<bool, Failure> {
     Ok(sql.text(&format!("SELECT pg_catalog.to_regclass('{table}')")).await?.is_some()
@@ -30,17 +36,28 @@ async fn is_intact(session: &mut Sessions, table: &str) -> Result<bool, Failure>
     Ok(true)
 }
 
-impl PostgresReplica {
-    /// Whether these decisions make a direct copy visible.
-    pub(crate) async fn shows_direct_copy(&self, work: &[Decided]) -> Result<bool> {
-        let switches = work.iter().filter_map(|&Decided { position, ref work }| match *work {
-            Work::TableSwitch { stream, table, switch: TableSwitch::Visible { base, time } } => {
-                Some((table, stream, SwitchAt { position, time, base: Some(base) }))
-            }
-            _ => None,
-        });
-        let switches: Vec<_> = switches.collect();
-        Ok(!switches.is_empty() && !self.staging.direct_copies_of(switches).await?.is_empty())
+/// Finds the copies that must be made again before the server can advance, and reports them to the
+/// transaction leader.
+pub(crate) struct LostCopyCheck {
+    lost: watch::Sender<LostCopies>,
+
+    staging: Arc<dyn Staging>,
+    incomplete: Arc<IncompleteTables>,
+    history: Arc<TableHistory>,
+    unaltered: Arc<UnalteredTables>,
+    loader: Arc<Loader>,
+}
+
+impl LostCopyCheck {
+    pub(crate) fn new(shared: &Shared, loader: &Arc<Loader>) -> Self {
+        Self {
+            lost: watch::Sender::default(),
+            staging: Arc::clone(&shared.staging),
+            incomplete: Arc::clone(&shared.incomplete),
+            history: Arc::clone(&shared.history),
+            unaltered: Arc::clone(&shared.unaltered),
+            loader: Arc::clone(loader),
+        }
     }
 
     /// Returns `None` if the server cannot advance from one position to another, because a copy is
@@ -55,7 +72,7 @@ impl PostgresReplica {
         let mut switches = self.staging.switches();
         switches.retain(|(.., switch)| from < switch.position && switch.position <= to);
         // A later copy of only the keys replaces no copy of rows.
-        let key_copies = self.key_copies(from);
+        let key_copies = self.history.key_copies(from);
         let mut last = BTreeMap::new();
         for &(table, stream, switch) in &switches {
             let has_only_keys = key_copies.contains(&(table, stream, switch.position));
@@ -65,7 +82,7 @@ impl PostgresReplica {
             }
         }
         let mut omitted = BTreeSet::new();
-        let mut needed = self.unaltered_tables((from, to));
+        let mut needed = self.unaltered.needing_copies((from, to));
         for (copy, position) in self.staging.direct_copies_of(switches).await? {
             let found = is_intact(session, &table_name(copy)).await;
             let is_discarded = self.loader.is_discarded(copy);
@@ -91,7 +108,40 @@ impl PostgresReplica {
             let later = key_copies.iter().filter(|(of, ..)| of == table).map(|(.., at)| *at);
             Some((name.clone(), later.fold(*position, Ord::max)))
         });
-        self.lost_copies.send_replace(LostCopies::from_iter(lost));
+        self.lost.send_replace(LostCopies::from_iter(lost));
         Ok(needed.is_empty().then_some(omitted))
     }
+
+    /// Returns the tables whose rows or direct copies the server has lost.
+    pub(crate) fn emptied_tables(&self) -> Vec<String> {
+        let mut tables: Vec<_> = self.incomplete.emptied().into_values().collect();
+        let unaltered: Vec<LogPosition> = self.unaltered.positions();
+        let lost = self.lost.borrow();
+        let lost = lost.iter().filter(|(_, position)| !unaltered.contains(position));
+        tables.extend(lost.map(|(table, _)| table.clone()));
+        tables.dedup();
+        tables
+    }
+
+    /// Watches the result of the last check.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<LostCopies> {
+        self.lost.subscribe()
+    }
+
+    /// Forgets the lost copies, because a rebuild repeats all copies.
+    pub(crate) fn clear(&self) {
+        self.lost.send_modify(|lost| lost.clear());
+    }
+}
+
+/// Whether these decisions make a direct copy visible.
+pub(crate) async fn shows_direct_copy(staging: &dyn Staging, work: &[Decided]) -> Result<bool> {
+    let switches = work.iter().filter_map(|&Decided { position, ref work }| match *work {
+        Work::TableSwitch { stream, table, switch: TableSwitch::Visible { base, time } } => {
+            Some((table, stream, SwitchAt { position, time, base: Some(base) }))
+        }
+        _ => None,
+    });
+    let switches: Vec<_> = switches.collect();
+    Ok(!switches.is_empty() && !staging.direct_copies_of(switches).await?.is_empty())
 }

@@ -6,10 +6,10 @@
 
 use super::LoadedCopy;
 use super::copy_table::Rows;
+use crate::copies::CopyWriter;
 use crate::copies::transfer::Transfer;
 use crate::error::{ReplicaError, is_refusal};
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
 use crate::statements::change::PutMode;
 use crate::tables::info::TableInfo;
 use futures::future::join_all;
@@ -46,7 +46,7 @@ async fn drop_indexes(sql: &mut Sql, info: &TableInfo) -> Result<String, Failure
     }
 }
 
-impl PostgresReplica {
+impl CopyWriter {
     /// Returns the part of one stream, or those of all. Without direct copies, all count as one.
     pub(crate) async fn parts(
         &self,
@@ -75,9 +75,9 @@ impl PostgresReplica {
         part: &Part,
     ) -> Result<Option<LoadedCopy>, ReplicaError> {
         let Some((id, version)) = part.direct else { return Ok(None) };
-        let info = self.table_info(session, id.table, version, transfer.policy).await?;
+        let info = self.tables.info(session, id.table, version, transfer.policy).await?;
         let copy = LoadedCopy::open(session, &*self.staging, id, transfer.position, info).await?;
-        let server = self.sources().names.get(&id.stream).cloned().unwrap_or_default();
+        let server = self.sources.current().names.get(&id.stream).cloned().unwrap_or_default();
         if !copy.locate_removed(session, &server).await? {
             // A migration may have changed the hashes of its rows.
             self.loader.discard(id, &copy.info.schema.name);
@@ -104,7 +104,7 @@ impl PostgresReplica {
         let Some((_, version)) = parts.iter().find_map(|part| part.direct) else {
             return self.transfer_staged(session, &transfer, only, None).await;
         };
-        let info = self.table_info(session, transfer.table, version, transfer.policy).await?;
+        let info = self.tables.info(session, transfer.table, version, transfer.policy).await?;
         if only.is_none() {
             for &server in info.sharding.servers() {
                 session.at(server).ensure_empty(&info).await?;
@@ -161,7 +161,7 @@ impl PostgresReplica {
         for replica in session.iter_mut() {
             replica.clear_caches();
         }
-        self.clear_table_cache();
+        self.tables.clear_cache();
         Ok(false)
     }
 

@@ -3,7 +3,12 @@
 use super::obstacles::{check_empty, check_server, check_table, obstacle};
 use super::{Replacement, TAG, as_copy_table, tag};
 use crate::copies::direct::table_name;
-use crate::state::PostgresReplica;
+use crate::follow::Follower;
+use crate::options::ReplicaOptions;
+use crate::shared::Shared;
+use crate::state::connection::Connection;
+use crate::state::history::TableHistory;
+use crate::state::sources::KnownSources;
 use crate::tables::names::quoted;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +20,7 @@ use untorn_core::definition::column_types::{ColumnType, ColumnTypes};
 use untorn_core::record::{LogPosition, TableSchema};
 use untorn_pg_client::column_types::read_column_types;
 use untorn_pg_client::{Failure, Sql, literal, quote};
-use untorn_store::staging::CopyId;
+use untorn_store::staging::{CopyId, Staging};
 
 /// The names of a table's columns that are not generated.
 pub(super) const WRITTEN_COLUMNS: &str = "SELECT attrelid, attname::text FROM pg_catalog.pg_attribute
@@ -106,7 +111,28 @@ pub(super) fn has_enum(column: &ColumnType) -> bool {
     column.scalars.iter().any(|scalar| scalar.name == "enum")
 }
 
-impl PostgresReplica {
+/// Decides whether a first copy can be loaded into a replacement, and creates that.
+pub(crate) struct ReplacementLoader {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    sources: Arc<KnownSources>,
+    follower: Option<Arc<Follower>>,
+    history: Arc<TableHistory>,
+    connection: Arc<Connection>,
+}
+
+impl ReplacementLoader {
+    pub(crate) fn new(shared: &Shared, connection: &Arc<Connection>) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            sources: Arc::clone(&shared.sources),
+            follower: shared.follower.clone(),
+            history: Arc::clone(&shared.history),
+            connection: Arc::clone(connection),
+        }
+    }
+
     /// Returns `None` if the copy needs a copy table of its own. `types` are those at its source.
     pub(crate) async fn begin_load(
         &self,
@@ -118,8 +144,12 @@ impl PostgresReplica {
     ) -> Result<Option<Load>, Failure> {
         let hold = self.staging.hold_state().await.map_err(Failure::connection)?;
         let is_first =
-            hold.rebuild_at == LogPosition(0) && *self.visible.borrow() == LogPosition(0);
-        if !is_first || self.follower.is_none() || self.sources().has_column || sql.has_citus() {
+            hold.rebuild_at == LogPosition(0) && self.connection.visible() == LogPosition(0);
+        if !is_first
+            || self.follower.is_none()
+            || self.sources.current().has_column
+            || sql.has_citus()
+        {
             return Ok(None);
         }
         let replacement = Replacement(copy.table);
@@ -146,7 +176,7 @@ impl PostgresReplica {
         schema: &TableSchema,
         types: &ColumnTypes,
     ) -> Result<(), Failure> {
-        if types.values().any(has_enum) && self.will_rename_labels() {
+        if types.values().any(has_enum) && self.history.will_rename_labels() {
             return Err(obstacle("an enum label was renamed"));
         }
         // Types such as `regclass` store OIDs, and the first cut changes some.

@@ -20,8 +20,18 @@ mod publish;
 
 pub(super) use prepare::Prepared;
 
+use super::CopyWriter;
+use super::direct::Loader;
+use super::first_cut::CutWriter;
+use crate::follow::Follower;
+use crate::options::ReplicaOptions;
+use crate::shared::Shared;
+use crate::state::history::TableHistory;
+use crate::state::sources::KnownSources;
+use crate::state::tables::ReplicaTables;
+use std::sync::Arc;
 use untorn_core::record::TableId;
-use untorn_store::staging::CopyId;
+use untorn_store::staging::{CopyId, Staging};
 
 /// A replacement's last column, which says which copy has loaded a row. It is NULL in a staged row.
 const TAG: &str = "untorn_copy";
@@ -84,4 +94,38 @@ fn as_copy_table(table: &str, columns: &[String], copy: CopyId) -> String {
         list += &format!(", {column} AS c{index}");
     }
     format!("SELECT {list} FROM {table} WHERE {TAG} = {}", tag(copy))
+}
+
+/// Makes the first cut by putting the loaded replacements in the place of their tables.
+pub(crate) struct ReplacementPublisher {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    sources: Arc<KnownSources>,
+    follower: Option<Arc<Follower>>,
+    history: Arc<TableHistory>,
+    tables: Arc<ReplicaTables>,
+    loader: Arc<Loader>,
+    copy_writer: Arc<CopyWriter>,
+    cut_writer: Arc<CutWriter>,
+}
+
+impl ReplacementPublisher {
+    pub(crate) fn new(
+        shared: &Shared,
+        loader: &Arc<Loader>,
+        copy_writer: &Arc<CopyWriter>,
+        cut_writer: &Arc<CutWriter>,
+    ) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            sources: Arc::clone(&shared.sources),
+            follower: shared.follower.clone(),
+            history: Arc::clone(&shared.history),
+            tables: Arc::clone(&shared.tables),
+            loader: Arc::clone(loader),
+            copy_writer: Arc::clone(copy_writer),
+            cut_writer: Arc::clone(cut_writer),
+        }
+    }
 }

@@ -1,9 +1,6 @@
 //! Finds what keeps a table from being replaced. An obstacle is an error with its own SQLSTATE.
 
 use crate::limits::LOCKS_PER_REPLACEMENT;
-use crate::state::PostgresReplica;
-use untorn_core::coordinator::Step;
-use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Sql};
 
 pub(super) fn obstacle(cause: impl Into<String>) -> Failure {
@@ -42,14 +39,5 @@ pub(super) async fn check_empty(sql: &Sql, tables: &[String]) -> Result<(), Fail
     match sql.shared_text(&queries).await? {
         Some(table) => Err(obstacle(format!("table {table} is not empty"))),
         None => Ok(()),
-    }
-}
-
-impl PostgresReplica {
-    /// Whether the first cut will rename an enum label. A value that is loaded before then could get another meaning.
-    pub(super) fn will_rename_labels(&self) -> bool {
-        let alterations = self.staging.alterations(LogPosition(0), LogPosition(u64::MAX));
-        let mut steps = alterations.iter().flat_map(|(_, alteration)| &alteration.steps);
-        steps.any(|step| matches!(step, Step::RenameLabel { .. }))
     }
 }

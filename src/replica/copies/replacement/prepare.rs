@@ -2,14 +2,13 @@
 
 use super::load::{WRITTEN_COLUMNS, has_enum};
 use super::obstacles::{check_table, obstacle};
-use super::{Replacement, TAG, as_copy_table, tag};
+use super::{Replacement, ReplacementPublisher, TAG, as_copy_table, tag};
 use crate::copies::direct::keyless::LOCATION;
 use crate::copies::direct::{LoadedCopy, RELATIONS, parse_table_name, scan, table_name};
 use crate::copies::transfer::Transfer;
 use crate::copies::upsert::encoded_key;
 use crate::error::ReplicaError;
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
 use crate::statements::sql::key_of;
 use crate::tables::info::TableInfo;
 use std::collections::BTreeSet;
@@ -103,9 +102,9 @@ fn drop_indexes_sql(table: &str) -> String {
     )
 }
 
-impl PostgresReplica {
+impl ReplacementPublisher {
     /// Undoes an unfinished attempt, so that the views show the copies. Must precede any use of them.
-    pub(crate) async fn reset_replacements(&self, sql: &Sql) -> Result<(), Failure> {
+    pub(crate) async fn reset(&self, sql: &Sql) -> Result<(), Failure> {
         if self.loader.only_server().is_none() {
             return Ok(());
         }
@@ -113,7 +112,7 @@ impl PostgresReplica {
         for replacement in inventory.prepared {
             undo(sql, replacement).await?;
         }
-        if self.will_rename_labels() {
+        if self.history.will_rename_labels() {
             for (replacement, oid, _) in inventory.replacements {
                 if read_column_types(sql, &[oid])
                     .await?
@@ -146,8 +145,8 @@ impl PostgresReplica {
                 obstacle("it was altered during the copy, or differs between the sources").into()
             );
         };
-        let info = self.table_info(session, table, schema.version, transfer.policy).await?;
-        let parts = self.parts(transfer, None).await?;
+        let info = self.tables.info(session, table, schema.version, transfer.policy).await?;
+        let parts = self.copy_writer.parts(transfer, None).await?;
         let copies = Vec::from_iter(parts.iter().filter_map(|part| Some(part.direct?.0)));
 
         let sql = &mut session.first().sql;
@@ -163,7 +162,7 @@ impl PostgresReplica {
         let mut writers = BTreeSet::from_iter(copies.iter().map(|copy| copy.stream));
         let columns = Vec::from_iter(info.columns.iter().map(|column| column.name.clone()));
         for part in parts {
-            let mut outdated = self.open_copy_table(session, transfer, &part).await?;
+            let mut outdated = self.copy_writer.open_copy_table(session, transfer, &part).await?;
             if let Some(copy) = outdated.as_mut().and_then(|copy| copy.tables.get_mut(&0)) {
                 if info.key.is_empty() && copy.has_changed_keys {
                     take_out(

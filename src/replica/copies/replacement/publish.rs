@@ -2,7 +2,7 @@
 
 use super::obstacles::{check_empty, check_server, check_table, obstacle};
 use super::prepare::{Inventory, undo};
-use super::{Prepared, TAG};
+use super::{Prepared, ReplacementPublisher, TAG};
 use crate::copies::direct::Pool;
 use crate::copies::first_cut::FirstCut;
 use crate::copies::transfer::Transfer;
@@ -12,7 +12,6 @@ use crate::limits::{
     INDEX_BUILDS_AT_ONCE, READERS_WAIT_BYTES_PER_SECOND, READERS_WAIT_MAX, READERS_WAIT_MIN,
 };
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
 use crate::state::table_parts::visible_tables;
 use crate::tables::layout::forget_layouts;
 use crate::tables::names::{quoted, relation_expr};
@@ -81,9 +80,9 @@ fn cause_of(error: ReplicaError) -> Result<String, ReplicaError> {
     }
 }
 
-impl PostgresReplica {
+impl ReplacementPublisher {
     /// Returns whether it has committed the first cut. Otherwise the views show the copies.
-    pub(crate) async fn publish_replacements(
+    pub(crate) async fn try_to_publish(
         &self,
         session: &mut Sessions,
         cut: &FirstCut,
@@ -103,13 +102,13 @@ impl PostgresReplica {
         loader.count_attempt_to_replace();
         let _sessions = pool.keep_sessions();
         let result = self.prepare_and_publish(session, cut, &inventory, pool, follower).await;
-        self.clear_table_cache();
+        self.tables.clear_cache();
         let Err(error) = result else { return Ok(true) };
         let cause = cause_of(error)?;
         session.roll_back().await?;
         info!(parent: None, cause, "the first copy is written twice");
         let sql = &session.first().sql;
-        self.reset_replacements(sql).await?;
+        self.reset(sql).await?;
         loader.give_up_replacing();
         for &(replacement, ..) in &inventory.replacements {
             // Otherwise each copy's view would read the rows of all.
@@ -133,7 +132,7 @@ impl PostgresReplica {
         pool: &Pool,
         follower: &Follower,
     ) -> Result<(), ReplicaError> {
-        if self.sources().has_column {
+        if self.sources.current().has_column {
             return Err(obstacle("replica.source_column is set").into());
         }
         check_server(&session.first().sql, self.options.standby_readers).await?;
@@ -158,7 +157,7 @@ impl PostgresReplica {
         wait_for_snapshots(sql, &prepared_before, deadline).await?;
         let mut attempt = 0;
         loop {
-            self.clear_table_cache();
+            self.tables.clear_cache();
             let result = Box::pin(self.publish(session, cut, &contents, follower, attempt)).await;
             session.first().freezes = false;
             match result {
@@ -210,7 +209,7 @@ impl PostgresReplica {
         cut: &FirstCut,
         prepared: &[Prepared],
     ) -> Result<BTreeMap<TableId, String>, ReplicaError> {
-        self.refresh_bindings(cut.to);
+        self.tables.refresh_bindings(cut.to);
         let mut tables = BTreeMap::new();
         for schema in self.staging.known_schemas().await? {
             if prepared.iter().any(|one| one.info.schema.table == schema.table) {
@@ -236,13 +235,13 @@ impl PostgresReplica {
         cut.begin(session).await?;
         lock(&session.first().sql, contents, attempt).await?;
         let visible = visible_tables(&*self.staging);
-        self.migrate_for_cut(session, cut, Copies::Replacements(&visible)).await?;
+        self.cut_writer.migrate_for_cut(session, cut, Copies::Replacements(&visible)).await?;
 
         // A lookup may create or alter a table, which must precede what follows.
         let mut wanted = Vec::from_iter(contents.frozen.keys().map(|&table| (table, 0)));
         wanted.extend(contents.prepared.iter().map(|one| (one.info.schema.table, 0)));
-        self.look_up_tables(session, &wanted, cut.policy).await?;
-        for info in self.table_cache().values() {
+        self.tables.look_up(session, &wanted, cut.policy).await?;
+        for info in self.tables.cache().values() {
             // The rows of these are not only written with COPY, or not to the table of that name.
             let may_overwrite = !info.key.is_empty() && !info.keeps_versions();
             if may_overwrite
@@ -269,7 +268,7 @@ impl PostgresReplica {
             replica.note_writers(&one.info, &one.writers).await?;
         }
         replica.freezes = true;
-        self.write_tables(session, cut, &contents.prepared).await?;
+        self.cut_writer.write_tables(session, cut, &contents.prepared).await?;
 
         let replica = session.first();
         Box::pin(swap.finish(&mut replica.sql, &mut describer)).await?;
@@ -286,7 +285,7 @@ impl PostgresReplica {
             );
         }
         follower.first().keep_describer(describer);
-        self.commit_cut(session, cut).await?;
+        self.cut_writer.commit_cut(session, cut).await?;
         // The sequence of an identity column is new.
         follower.sequences_changed.notify_one();
         info!(parent: None, tables = contents.prepared.len(), "the loaded tables have replaced the empty ones");

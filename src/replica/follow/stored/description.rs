@@ -4,7 +4,7 @@
 
 use super::format::{ALL, Format, decode, encode};
 use crate::follow::Follower;
-use crate::state::PostgresReplica;
+use crate::tables::catalog_watch::CatalogWatches;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use untorn_api::tablet::TabletError;
 use untorn_api::tablet::schema::RecordKind;
 use untorn_schema::Catalog;
-use untorn_store::staging::RecordChanges;
+use untorn_store::staging::{RecordChanges, Staging};
 
 /// The other records have the OIDs of their units.
 const HEADER_ID: u64 = u64::MAX;
@@ -46,22 +46,23 @@ impl StoredDescription {
     }
 }
 
-impl PostgresReplica {
+impl Follower {
     /// Offers the stored description to the replica's watcher at first, and later stores what that has found.
-    pub(in crate::follow) async fn sync_description(
+    pub(crate) async fn sync_description(
         &self,
-        follower: &Follower,
+        staging: &dyn Staging,
+        catalogs: &CatalogWatches,
     ) -> Result<(), TabletError> {
-        let role = follower.first().target.user();
-        let mut slot = follower.description.lock().await;
+        let role = self.first().target.user();
+        let mut slot = self.description.lock().await;
         // A call that is canceled leaves nothing, so the next one loads the records again.
         let mut stored = match slot.take() {
             Some(stored) => stored,
-            None => self.load_description(role).await?,
+            None => load_description(staging, role).await?,
         };
         let mut described = None;
         if let Some(schema) =
-            self.catalogs.lock().await.first_mut().and_then(|watch| watch.schema.as_mut())
+            catalogs.lock().await.first_mut().and_then(|watch| watch.schema.as_mut())
         {
             if let Some(total) = stored.total {
                 schema.describer.offer(&stored.catalog, total);
@@ -77,23 +78,26 @@ impl PostgresReplica {
             }
             let header = Header { format: Format::current(), role: role.to_owned(), total };
             changes.set(ALL, RecordKind::ReplicaUnit, HEADER_ID, Some(encode(&header)));
-            self.staging.save_records(changes).await?;
+            staging.save_records(changes).await?;
             stored = StoredDescription { catalog, total: Some(total) };
         }
         *slot = Some(stored);
         Ok(())
     }
+}
 
-    async fn load_description(&self, role: &str) -> Result<StoredDescription, TabletError> {
-        let records = self.staging.load_records(ALL, RecordKind::ReplicaUnit).await?;
-        if let Some(stored) = StoredDescription::decode(&records, role) {
-            return Ok(stored);
-        }
-        let mut changes = RecordChanges::default();
-        for &id in records.keys() {
-            changes.set(ALL, RecordKind::ReplicaUnit, id, None);
-        }
-        self.staging.save_records(changes).await?;
-        Ok(StoredDescription::default())
+async fn load_description(
+    staging: &dyn Staging,
+    role: &str,
+) -> Result<StoredDescription, TabletError> {
+    let records = staging.load_records(ALL, RecordKind::ReplicaUnit).await?;
+    if let Some(stored) = StoredDescription::decode(&records, role) {
+        return Ok(stored);
     }
+    let mut changes = RecordChanges::default();
+    for &id in records.keys() {
+        changes.set(ALL, RecordKind::ReplicaUnit, id, None);
+    }
+    staging.save_records(changes).await?;
+    Ok(StoredDescription::default())
 }

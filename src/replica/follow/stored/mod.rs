@@ -13,7 +13,6 @@ mod versions;
 
 use super::Follower;
 use super::notes::{Noted, Notes, Server};
-use crate::state::PostgresReplica;
 use format::{ALL, Format, Header, StoredDue, StoredServer, encode};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -184,25 +183,30 @@ impl Follower {
     }
 }
 
-impl PostgresReplica {
-    /// Loads the notes, and records who keeps them. Call it before the staging store learns of that owner.
-    pub(crate) async fn take_over_notes(&self, owner: Epoch) -> Result<(), TabletError> {
-        let Some(follower) = &self.follower else { return Ok(()) };
-        let load = || follower.load_notes(&self.staging, owner);
-        {
-            let mut stored = follower.stored.get_or_try_init(load).await?.lock();
-            stored.owner = stored.owner.max(owner);
-        }
-        follower.save_notes().await
+/// Loads the notes, and records who keeps them. Call it before the staging store learns of that owner.
+pub(crate) async fn take_over_notes(
+    staging: &Arc<dyn Staging>,
+    follower: Option<&Follower>,
+    owner: Epoch,
+) -> Result<(), TabletError> {
+    let Some(follower) = follower else { return Ok(()) };
+    let load = || follower.load_notes(staging, owner);
+    {
+        let mut stored = follower.stored.get_or_try_init(load).await?.lock();
+        stored.owner = stored.owner.max(owner);
     }
+    follower.save_notes().await
+}
 
-    /// Deletes the records of the servers whose schemas are not followed.
-    pub(crate) async fn drop_unused_records(&self) -> Result<(), TabletError> {
-        let mut servers = BTreeSet::new();
-        if let Some(follower) = &self.follower {
-            servers.extend(follower.server_names());
-            servers.insert(ALL.to_owned());
-        }
-        self.staging.retain_records(servers).await
+/// Deletes the records of the servers whose schemas are not followed.
+pub(crate) async fn drop_unused_records(
+    staging: &dyn Staging,
+    follower: Option<&Follower>,
+) -> Result<(), TabletError> {
+    let mut servers = BTreeSet::new();
+    if let Some(follower) = follower {
+        servers.extend(follower.server_names());
+        servers.insert(ALL.to_owned());
     }
+    staging.retain_records(servers).await
 }

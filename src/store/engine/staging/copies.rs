@@ -283,7 +283,7 @@ mod tests {
             while let Some(next) =
                 tablet.drop_copied(TABLE, LogPosition(through), from).await.unwrap()
             {
-                batches = batches + 1;
+                batches += 1;
                 from = next;
             }
             let (first, below) = keys::KeyKind::Version.bounds();

@@ -246,13 +246,13 @@ fn read_items<S: Store>(
                         stored: StagedValue::Record(record),
                     });
                 }
-                at.record = at.record + 1;
+                at.record += 1;
                 at.chunk = 0;
                 if bytes >= max_bytes {
                     return Ok((items, at));
                 }
             }
-            at.branch = at.branch + 1;
+            at.branch += 1;
             at.record = 0;
         }
         at = at.next();

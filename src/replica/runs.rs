@@ -1,21 +1,24 @@
 //! Reads and prepares a run of staged writes, on the storage thread.
 
 use crate::error::ReplicaError;
-use crate::limits::REPLICA_RUN_BYTES;
+use crate::limits::{HELD_GROUP_DECISIONS, REPLICA_RUN_BYTES};
+use crate::options::ReplicaOptions;
 use crate::rows::changes::Changes;
 use crate::rows::coalesce::{KeyWriters, NetEffect, RunError};
 use crate::rows::labels::Relabeled;
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
+use crate::shared::Shared;
+use crate::state::incomplete::IncompleteTables;
 use crate::state::table_parts::TableParts;
+use crate::state::tables::ReplicaTables;
 use crate::tables::info::TableCache;
 use crate::tables::policy::LookupPolicy;
 use std::ops::Range;
 use std::sync::Arc;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{Decided, Work};
-use untorn_core::record::TableId;
-use untorn_store::staging::{Cursor, StagedWrites};
+use untorn_core::record::{LogPosition, TableId};
+use untorn_store::staging::{Cursor, StagedWrites, Staging};
 
 /// A prepared run, and the start of the next one.
 pub(crate) struct PreparedRun {
@@ -77,7 +80,24 @@ pub(crate) fn build_run(
     }
 }
 
-impl PostgresReplica {
+/// Turns staged writes into runs of changes that a session can execute.
+pub(crate) struct RunReader {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    incomplete: Arc<IncompleteTables>,
+    tables: Arc<ReplicaTables>,
+}
+
+impl RunReader {
+    pub(crate) fn new(shared: &Shared) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            incomplete: Arc::clone(&shared.incomplete),
+            tables: Arc::clone(&shared.tables),
+        }
+    }
+
     /// Reads and prepares the run at a cursor.
     pub(crate) async fn build_run(
         &self,
@@ -87,7 +107,7 @@ impl PostgresReplica {
         writers: KeyWriters,
         only: Option<Range<usize>>,
     ) -> Result<Preparation, TabletError> {
-        let cache = Arc::clone(&self.table_cache());
+        let cache = self.tables.cache();
         // A row that is executed individually takes much more memory than its stored size.
         let max_bytes = if cache.values().any(|info| info.is_order_sensitive) {
             REPLICA_RUN_BYTES / 8
@@ -96,7 +116,7 @@ impl PostgresReplica {
         };
         let decisions = Arc::clone(work);
         let hidden = self.incomplete.hidden();
-        let selection = Arc::clone(&self.selection.lock());
+        let selection = self.tables.selection();
         let build_run = move |staged: &mut [StagedWrites<'_>]| {
             for item in staged.iter_mut() {
                 selection.apply(item);
@@ -132,9 +152,37 @@ impl PostgresReplica {
                 Preparation::Ready(run) => return Ok(run),
                 Preparation::UnknownTables(tables) => {
                     let policy = LookupPolicy::for_changes(self.options.missing);
-                    self.look_up_tables(session, &tables, policy).await?
+                    self.tables.look_up(session, &tables, policy).await?
                 }
             }
         }
     }
+
+    /// Prepares the first run of the next group, if there is one.
+    pub(crate) async fn prefetch(
+        &self,
+        work: &Arc<[Decided]>,
+        from: usize,
+        end: Option<usize>,
+    ) -> Option<PreparedRun> {
+        match self.build_run(work, Cursor::at(from), end?, KeyWriters::default(), None).await {
+            Ok(Preparation::Ready(run)) => Some(run),
+            // Its missing table information, or its error, is handled when that group starts.
+            Ok(Preparation::UnknownTables(_)) | Err(_) => None,
+        }
+    }
+}
+
+/// Returns the next held decisions up to a position, and advances `from` past them.
+pub(crate) async fn next_held(
+    staging: &dyn Staging,
+    from: &mut LogPosition,
+    to: LogPosition,
+) -> Result<Option<Arc<[Decided]>>, TabletError> {
+    if *from >= to {
+        return Ok(None);
+    }
+    let work = staging.held_decisions(*from, to, HELD_GROUP_DECISIONS).await?;
+    *from = work.last().map_or(to, |last| last.position);
+    Ok(Some(work.into()))
 }

@@ -1,12 +1,12 @@
-//! The cache of information about the servers' tables.
+//! Looks up tables on the servers, and combines the result with what is staged about them.
 
-use super::PostgresReplica;
-use super::table_parts::visible_tables;
+use super::ReplicaTables;
 use crate::error::ReplicaError;
 use crate::servers::sharding::EVERYWHERE;
 use crate::sessions::all_servers::Sessions;
+use crate::state::table_parts::visible_tables;
 use crate::tables::find::Lineage;
-use crate::tables::info::{StreamKey, TableCache, TableInfo, newest};
+use crate::tables::info::{StreamKey, TableInfo, newest};
 use crate::tables::policy::{Emptying, LookupPolicy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,29 +14,10 @@ use untorn_api::tablet::TabletError;
 use untorn_core::record::{Column, SourceTabletId, TableId, TableSchema};
 use untorn_store::staging::CopyId;
 
-impl PostgresReplica {
-    pub(crate) fn table_cache(&self) -> TableCache {
-        Arc::clone(&self.table_cache.lock())
-    }
-
-    pub(crate) fn cache_table(&self, info: TableInfo) {
-        let mut cache = self.table_cache.lock();
-        let id = (info.schema.table, info.schema.version);
-        Arc::make_mut(&mut cache).insert(id, Arc::new(info));
-    }
-
-    pub(crate) fn set_table_cache(&self, cache: TableCache) {
-        *self.table_cache.lock() = cache;
-    }
-
-    /// Clears the cache, because the servers' tables may have changed.
-    pub(crate) fn clear_table_cache(&self) {
-        *self.table_cache.lock() = TableCache::default();
-    }
-
+impl ReplicaTables {
     /// Looks up tables on the servers and caches them. Version 0 stands for the newest version
     /// in use, or just its key, which is enough for deletes.
-    pub(crate) async fn look_up_tables(
+    pub(crate) async fn look_up(
         &self,
         session: &mut Sessions,
         tables: &[(TableId, u32)],
@@ -49,7 +30,7 @@ impl PostgresReplica {
             .schemas_where(Box::new(move |table| ids.binary_search(&table).is_ok()))
             .await?;
         let create_types = self.create_types.lock().clone();
-        let emptying = if self.sources().has_column && !policy.replaces_rows() {
+        let emptying = if self.sources.current().has_column && !policy.replaces_rows() {
             Emptying::Forbidden
         } else {
             Emptying::Allowed
@@ -106,12 +87,12 @@ impl PostgresReplica {
                 found.labels.clone_from(&bindings.labels);
             }
             found.stream_keys = stream_keys;
-            found.has_several_sources = self.sources().live.len() > 1;
-            found.marks_inserts = !self.sources().has_common_clock;
+            found.has_several_sources = self.sources.current().live.len() > 1;
+            found.marks_inserts = !self.sources.current().has_common_clock;
             found.follows_source = policy.missing.follows;
             found.compare_with(versions);
             found.awaits_copy = self.incomplete.awaits_rows(table);
-            found.sources = Some(self.sources()).filter(|sources| sources.has_column);
+            found.sources = Some(self.sources.current()).filter(|sources| sources.has_column);
             for &server in found.sharding.servers().iter().filter(|_| found.sources.is_some()) {
                 session.at(server).ensure_source_column(&found, policy).await?;
             }
@@ -136,7 +117,7 @@ impl PostgresReplica {
         policy: LookupPolicy,
     ) -> Result<bool, ReplicaError> {
         let Some(distribution) = self.servers.distribution() else { return Ok(false) };
-        if let Some(cached) = newest(&self.table_cache(), table) {
+        if let Some(cached) = newest(&self.cache(), table) {
             return Ok(!cached.sharding.is_everywhere());
         }
         let first = session.first();
@@ -160,8 +141,8 @@ impl PostgresReplica {
     /// Returns the schema version of each server's last copy of a table's rows.
     async fn copied_versions(&self, table: TableId) -> Result<Vec<u32>, TabletError> {
         let mut bases = BTreeMap::new();
-        for (of, stream, switch) in self.row_switches(untorn_core::record::LogPosition(0)) {
-            if of == table && self.sources().live.contains(&stream) {
+        for (of, stream, switch) in self.history.row_switches(untorn_core::record::LogPosition(0)) {
+            if of == table && self.sources.current().live.contains(&stream) {
                 bases.insert(stream, switch.base);
             }
         }
@@ -222,17 +203,17 @@ impl PostgresReplica {
     }
 
     /// Returns the information about a table version, looking it up if it is not cached.
-    pub(crate) async fn table_info(
+    pub(crate) async fn info(
         &self,
         session: &mut Sessions,
         table: TableId,
         version: u32,
         policy: LookupPolicy,
     ) -> Result<Arc<TableInfo>, ReplicaError> {
-        if !self.table_cache().contains_key(&(table, version)) {
-            self.look_up_tables(session, &[(table, version)], policy).await?;
+        if !self.cache().contains_key(&(table, version)) {
+            self.look_up(session, &[(table, version)], policy).await?;
         }
-        let cache = self.table_cache();
+        let cache = self.cache();
         let found = cache.get(&(table, version)).or_else(|| newest(&cache, table));
         let not_found = || {
             TabletError::Poisoned(format!(

@@ -1,0 +1,220 @@
+//! The entry points for applying decisions: an owner's announcement, its batches, and its requests
+//! to skip a transaction or to rebuild the replica.
+
+use super::batch::BatchApplier;
+use crate::checks::skip::mark_to_skip;
+use crate::copies::direct::LostCopyCheck;
+use crate::follow::{
+    AccessGuard, Follower, RejectionAdapter, UnalteredTables, drop_unused_records, take_over_notes,
+};
+use crate::locks;
+use crate::locks::Worker;
+use crate::options::ReplicaOptions;
+use crate::servers::Servers;
+use crate::sessions::take_over::Owner;
+use crate::shared::Shared;
+use crate::state::ServerState;
+use crate::state::connection::Connection;
+use crate::state::incomplete::IncompleteTables;
+use crate::state::large_transactions::LargeTransactions;
+use crate::state::tables::ReplicaTables;
+use std::pin::pin;
+use std::sync::Arc;
+use untorn_api::tablet::{
+    Announced, Applied, ApplyBatch, SkipEffects, StreamWatermark, TabletError,
+};
+use untorn_core::problem::Kind;
+use untorn_core::record::{Epoch, LogPosition, ReplicaTabletId, SourceTabletId, TransactionId};
+use untorn_pg_client::Target;
+use untorn_store::staging::Staging;
+
+/// Serves the owner's calls that change the server's position. Each call locks the [`ServerState`]
+/// while it uses the server.
+pub(crate) struct Applier {
+    staging: Arc<dyn Staging>,
+    servers: Arc<Servers>,
+    options: ReplicaOptions,
+    follower: Option<Arc<Follower>>,
+    incomplete: Arc<IncompleteTables>,
+    large_transactions: Arc<LargeTransactions>,
+    tables: Arc<ReplicaTables>,
+    unaltered: Arc<UnalteredTables>,
+    connection: Arc<Connection>,
+    access: Arc<AccessGuard>,
+    rejections: RejectionAdapter,
+    lost_copies: Arc<LostCopyCheck>,
+    batches: BatchApplier,
+}
+
+impl Applier {
+    pub(crate) fn new(
+        shared: &Shared,
+        connection: &Arc<Connection>,
+        access: &Arc<AccessGuard>,
+        rejections: RejectionAdapter,
+        lost_copies: &Arc<LostCopyCheck>,
+        batches: BatchApplier,
+    ) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            servers: Arc::clone(&shared.servers),
+            options: shared.options,
+            follower: shared.follower.clone(),
+            incomplete: Arc::clone(&shared.incomplete),
+            large_transactions: Arc::clone(&shared.large_transactions),
+            tables: Arc::clone(&shared.tables),
+            unaltered: Arc::clone(&shared.unaltered),
+            connection: Arc::clone(connection),
+            access: Arc::clone(access),
+            rejections,
+            lost_copies: Arc::clone(lost_copies),
+            batches,
+        }
+    }
+
+    /// Takes the staging store and the servers over for an owner.
+    pub(crate) async fn announce(
+        &self,
+        log_id: &str,
+        tablet: ReplicaTabletId,
+        owner: Epoch,
+    ) -> Result<Announced, TabletError> {
+        Box::pin(take_over_notes(&self.staging, self.follower.as_deref(), owner)).await?;
+        let announced = self.staging.announce(log_id, tablet, owner).await?;
+        self.staging.mark_staging().await?;
+        let mut server = self.connection.lock().await;
+        let owner = Owner { log_id: log_id.to_owned(), tablet, epoch: owner, resets: false };
+        if server.owner.as_ref() != Some(&owner) {
+            drop_unused_records(&*self.staging, self.follower.as_deref()).await?;
+            *server = ServerState { owner: Some(owner.clone()), ..ServerState::default() };
+        }
+        server.hold = self.staging.hold_state().await?;
+        let mut session = self.connection.take_sessions(&mut server).await?;
+        let owned = session.is_owned(&owner).await;
+        match owned {
+            Ok(true) => server.session = Some(session),
+            // Opening a new session either takes the server over again or reports why it cannot.
+            Ok(false) => server.session = Some(self.connection.take_sessions(&mut server).await?),
+            Err(failure) => return Err(session.tablet_error(&failure)),
+        }
+        let durable_position = self.staging.applied_at_server().await?;
+        if server.progress.position < durable_position {
+            let message = format!(
+                "the server is at transaction log position {}, but had durably reached \
+                 {durable_position}: it lost committed transactions, perhaps because it was \
+                 restored from a backup",
+                server.progress.position
+            );
+            let label = self.servers.targets().next().map(Target::label).unwrap_or_default();
+            return Err(TabletError::Refused(label.problem(Kind::ReplicaLost, message)));
+        }
+        server.awaiting_cleanup.clear();
+        // The response to a commit that changed the visible table parts may have been lost.
+        self.tables.refresh_hidden_parts(&server);
+        server.copies_applied_at = Some(server.progress.position);
+        // The result of a cleanup that is still pending is older than this.
+        server.cleanup = None;
+        server.cleaned_up = announced.applied;
+        server.received = announced.received;
+        server.is_copying = self.staging.is_copying().await?;
+        self.connection.set_visible(server.visible_position());
+        Ok(announced)
+    }
+
+    /// Admits a new puller of a stream, and returns how far that stream is stored.
+    pub(crate) async fn announce_puller(
+        &self,
+        stream: SourceTabletId,
+        owner: Epoch,
+        puller: Epoch,
+    ) -> Result<StreamWatermark, TabletError> {
+        Box::pin(take_over_notes(&self.staging, self.follower.as_deref(), owner)).await?;
+        let watermark = self.staging.announce_puller(stream, owner, puller).await?;
+        self.large_transactions.puller_restarted(stream);
+        Ok(watermark)
+    }
+
+    /// Applies a batch of decisions that continues the previous one.
+    pub(crate) async fn apply(&self, batch: ApplyBatch) -> Result<Applied, TabletError> {
+        let mut server = self.connection.lock().await;
+        server.check_epoch(batch.owner)?;
+        if batch.follows != server.received {
+            return Err(TabletError::ApplyOutOfOrder {
+                received: server.received,
+                follows: batch.follows,
+            });
+        }
+        self.tables.await_rows(&batch.awaited);
+        let through = batch.through;
+        let applied = self
+            .connection
+            .lock_wait()
+            .attempt(Worker::Owner, pin!(self.apply_or_adapt(&mut server, batch)))
+            .await;
+        if locks::conflict(&applied).is_some() {
+            // The lock may be that of a build, or of an early session.
+            if let Some(follower) = &self.follower {
+                follower.cancel_blocking_build(self.connection.lock_wait());
+            }
+            self.large_transactions.clear();
+            server.adaptations = 0;
+        }
+        // After a failure the caller resends the batch, and the decisions that were already applied
+        // are recognized then.
+        applied?;
+        server.received = through;
+        server.refused = None;
+        server.adaptations = 0;
+        self.connection.set_visible(server.visible_position());
+        if server.progress.started && self.options.synchronous_commit {
+            server.note_durable();
+        }
+        Ok(Applied { received: through, applied: server.cleaned_up })
+    }
+
+    /// Lets the next attempt omit the transaction that the server refuses.
+    pub(crate) async fn skip(
+        &self,
+        transaction: TransactionId,
+    ) -> Result<SkipEffects, TabletError> {
+        let mut server = self.connection.lock().await;
+        mark_to_skip(&*self.staging, &mut server, transaction).await
+    }
+
+    /// Records a rebuild, and forgets the server's state if that has yet to be reset.
+    pub(crate) async fn begin_rebuild(&self, position: LogPosition) -> Result<(), TabletError> {
+        let mut server = self.connection.lock().await;
+        if self.staging.record_rebuild(position).await?.needs_reset {
+            *server = ServerState::default();
+            self.incomplete.clear();
+            self.unaltered.clear();
+            self.lost_copies.clear();
+            self.connection.set_visible(LogPosition::default());
+        }
+        Ok(())
+    }
+
+    /// Applies a batch, or adapts a schema that follows to the rows that it has rejected.
+    async fn apply_or_adapt(
+        &self,
+        server: &mut ServerState,
+        batch: ApplyBatch,
+    ) -> Result<(), TabletError> {
+        self.access.guard_if_due(server).await?;
+        let through = batch.through;
+        let mut applied = self.batches.apply_batch(server, batch).await;
+        if let Err(error) = &applied
+            && Box::pin(self.rejections.migrate_for_rejected(server, error)).await?
+        {
+            // The caller resends the batch at once, without stopping a stream.
+            return Err(TabletError::ApplyOutOfOrder {
+                received: server.received,
+                follows: through,
+            });
+        }
+        if let (Err(error), Some(follower)) = (&mut applied, &self.follower) {
+            follower.advise_on_keys(error);
+        }
+        applied
+    }
+}

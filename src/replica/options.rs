@@ -1,0 +1,41 @@
+//! The settings of a replica.
+
+use crate::limits::{APPLY_SESSIONS, DIRECT_COPY_FROM_BYTES};
+use crate::tables::policy::MissingPolicy;
+use std::time::Duration;
+
+/// Options for writing to a server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReplicaOptions {
+    /// Whether a commit waits until the server has flushed it.
+    pub synchronous_commit: bool,
+    /// How to handle tables and columns that the server lacks.
+    pub missing: MissingPolicy,
+    /// Whether other clients are kept from writing to the tables until a promotion.
+    pub rejects_writes: bool,
+    /// Whether materialized views are refreshed when the sources refresh them.
+    pub refreshes_views: bool,
+    /// The size in bytes from which a table is copied directly.
+    pub direct_copy_from: u64,
+    /// How many sessions may write a backlog.
+    pub sessions: usize,
+    /// Whether anybody may read on a physical standby of the server.
+    pub standby_readers: bool,
+    /// How long readers may block replication before they are canceled.
+    pub cancel_readers_after: Option<Duration>,
+}
+
+impl Default for ReplicaOptions {
+    fn default() -> Self {
+        Self {
+            synchronous_commit: true,
+            missing: MissingPolicy::default(),
+            rejects_writes: false,
+            refreshes_views: true,
+            direct_copy_from: DIRECT_COPY_FROM_BYTES,
+            sessions: APPLY_SESSIONS,
+            standby_readers: true,
+            cancel_readers_after: None,
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! The settings and state that many parts of the replica use.
+
+use crate::follow::{Follower, UnalteredTables};
+use crate::options::ReplicaOptions;
+use crate::servers::Servers;
+use crate::state::history::TableHistory;
+use crate::state::incomplete::IncompleteTables;
+use crate::state::large_transactions::LargeTransactions;
+use crate::state::sources::KnownSources;
+use crate::state::tables::ReplicaTables;
+use std::sync::Arc;
+use untorn_store::staging::Staging;
+
+/// The common arguments of the parts' constructors. It exists only while the replica is assembled:
+/// each part keeps just the handles that it needs.
+pub(crate) struct Shared {
+    pub(crate) staging: Arc<dyn Staging>,
+    pub(crate) servers: Arc<Servers>,
+    pub(crate) options: ReplicaOptions,
+    pub(crate) sources: Arc<KnownSources>,
+    pub(crate) follower: Option<Arc<Follower>>,
+    pub(crate) incomplete: Arc<IncompleteTables>,
+    pub(crate) large_transactions: Arc<LargeTransactions>,
+    pub(crate) history: Arc<TableHistory>,
+    pub(crate) tables: Arc<ReplicaTables>,
+    pub(crate) unaltered: Arc<UnalteredTables>,
+}
+
+impl Shared {
+    pub(crate) fn new(
+        staging: Arc<dyn Staging>,
+        servers: Arc<Servers>,
+        options: ReplicaOptions,
+        follower: Option<Arc<Follower>>,
+    ) -> Self {
+        let sources = Arc::new(KnownSources::default());
+        let incomplete = Arc::new(IncompleteTables::default());
+        let large_transactions = Arc::new(LargeTransactions::default());
+        let history = Arc::new(TableHistory::new(&staging, &sources));
+        let tables = Arc::new(ReplicaTables::new(
+            &staging,
+            &servers,
+            &sources,
+            follower.clone(),
+            &incomplete,
+            &large_transactions,
+            &history,
+        ));
+        let unaltered = Arc::new(UnalteredTables::new(&staging, &servers, &history));
+        Self {
+            staging,
+            servers,
+            options,
+            sources,
+            follower,
+            incomplete,
+            large_transactions,
+            history,
+            tables,
+            unaltered,
+        }
+    }
+}
