@@ -2,14 +2,13 @@
 
 use super::load::{WRITTEN_COLUMNS, has_enum};
 use super::obstacles::{check_table, obstacle};
-use super::{Replacement, TAG, as_copy_table, tag};
+use super::{Replacement, ReplacementPublisher, TAG, as_copy_table, tag};
 use crate::copies::direct::keyless::LOCATION;
 use crate::copies::direct::{LoadedCopy, RELATIONS, parse_table_name, scan, table_name};
 use crate::copies::transfer::Transfer;
 use crate::copies::upsert::encoded_key;
 use crate::error::ReplicaError;
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
 use crate::statements::sql::key_of;
 use crate::tables::info::TableInfo;
 use std::collections::BTreeSet;
@@ -17,8 +16,7 @@ use std::sync::Arc;
 use untorn_core::record::{LogPosition, SourceTabletId};
 use untorn_pg_client::column_types::read_column_types;
 use untorn_pg_client::{Failure, Sql, quote};
-use untorn_store::engine::CopyId;
-use untorn_store::store::Store;
+use untorn_store::staging::CopyId;
 
 /// A replacement that has its table's rows as of the first cut.
 pub(crate) struct Prepared {
@@ -104,9 +102,9 @@ fn drop_indexes_sql(table: &str) -> String {
     )
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl ReplacementPublisher {
     /// Undoes an unfinished attempt, so that the views show the copies. Must precede any use of them.
-    pub(crate) async fn reset_replacements(&self, sql: &Sql) -> Result<(), Failure> {
+    pub(crate) async fn reset(&self, sql: &Sql) -> Result<(), Failure> {
         if self.loader.only_server().is_none() {
             return Ok(());
         }
@@ -114,7 +112,7 @@ impl<S: Store> PostgresReplica<S> {
         for replacement in inventory.prepared {
             undo(sql, replacement).await?;
         }
-        if self.will_rename_labels() {
+        if self.history.will_rename_labels() {
             for (replacement, oid, _) in inventory.replacements {
                 if read_column_types(sql, &[oid])
                     .await?
@@ -138,7 +136,7 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<Prepared, ReplicaError> {
         let table = transfer.table;
         let replacement = Replacement(table);
-        let schemas = self.staging.schemas_where(move |other| other == table).await?;
+        let schemas = self.staging.schemas_where(Box::new(move |other| other == table)).await?;
         let alterations = self.staging.alterations(LogPosition(0), transfer.position);
         let is_altered =
             alterations.iter().any(|(_, one)| one.table == table && !one.steps.is_empty());
@@ -147,8 +145,8 @@ impl<S: Store> PostgresReplica<S> {
                 obstacle("it was altered during the copy, or differs between the sources").into()
             );
         };
-        let info = self.table_info(session, table, schema.version, transfer.missing).await?;
-        let parts = self.parts(transfer, None).await?;
+        let info = self.tables.info(session, table, schema.version, transfer.policy).await?;
+        let parts = self.copy_writer.parts(transfer, None).await?;
         let copies = Vec::from_iter(parts.iter().filter_map(|part| Some(part.direct?.0)));
 
         let sql = &mut session.first().sql;
@@ -164,7 +162,7 @@ impl<S: Store> PostgresReplica<S> {
         let mut writers = BTreeSet::from_iter(copies.iter().map(|copy| copy.stream));
         let columns = Vec::from_iter(info.columns.iter().map(|column| column.name.clone()));
         for part in parts {
-            let mut outdated = self.open_copy_table(session, transfer, &part).await?;
+            let mut outdated = self.copy_writer.open_copy_table(session, transfer, &part).await?;
             if let Some(copy) = outdated.as_mut().and_then(|copy| copy.tables.get_mut(&0)) {
                 if info.key.is_empty() && copy.has_changed_keys {
                     take_out(

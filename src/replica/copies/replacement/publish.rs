@@ -2,7 +2,7 @@
 
 use super::obstacles::{check_empty, check_server, check_table, obstacle};
 use super::prepare::{Inventory, undo};
-use super::{Prepared, TAG};
+use super::{Prepared, ReplacementPublisher, TAG};
 use crate::copies::direct::Pool;
 use crate::copies::first_cut::FirstCut;
 use crate::copies::transfer::Transfer;
@@ -12,11 +12,10 @@ use crate::limits::{
     INDEX_BUILDS_AT_ONCE, READERS_WAIT_BYTES_PER_SECOND, READERS_WAIT_MAX, READERS_WAIT_MIN,
 };
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
 use crate::state::table_parts::visible_tables;
-use crate::tables::find::MissingPolicy;
 use crate::tables::layout::forget_layouts;
 use crate::tables::names::{quoted, relation_expr};
+use crate::tables::policy::LookupPolicy;
 use futures::{FutureExt, StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -27,7 +26,6 @@ use untorn_core::record::TableId;
 use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, Sql};
 use untorn_schema::Swap;
-use untorn_store::store::Store;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -82,9 +80,9 @@ fn cause_of(error: ReplicaError) -> Result<String, ReplicaError> {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
+impl ReplacementPublisher {
     /// Returns whether it has committed the first cut. Otherwise the views show the copies.
-    pub(crate) async fn publish_replacements(
+    pub(crate) async fn try_to_publish(
         &self,
         session: &mut Sessions,
         cut: &FirstCut,
@@ -104,13 +102,13 @@ impl<S: Store> PostgresReplica<S> {
         loader.count_attempt_to_replace();
         let _sessions = pool.keep_sessions();
         let result = self.prepare_and_publish(session, cut, &inventory, pool, follower).await;
-        self.clear_table_cache();
+        self.tables.clear_cache();
         let Err(error) = result else { return Ok(true) };
         let cause = cause_of(error)?;
         session.roll_back().await?;
         info!(parent: None, cause, "the first copy is written twice");
         let sql = &session.first().sql;
-        self.reset_replacements(sql).await?;
+        self.reset(sql).await?;
         loader.give_up_replacing();
         for &(replacement, ..) in &inventory.replacements {
             // Otherwise each copy's view would read the rows of all.
@@ -134,7 +132,7 @@ impl<S: Store> PostgresReplica<S> {
         pool: &Pool,
         follower: &Follower,
     ) -> Result<(), ReplicaError> {
-        if self.sources().has_column {
+        if self.sources.current().has_column {
             return Err(obstacle("replica.source_column is set").into());
         }
         check_server(&session.first().sql, self.options.standby_readers).await?;
@@ -159,7 +157,7 @@ impl<S: Store> PostgresReplica<S> {
         wait_for_snapshots(sql, &prepared_before, deadline).await?;
         let mut attempt = 0;
         loop {
-            self.clear_table_cache();
+            self.tables.clear_cache();
             let result = Box::pin(self.publish(session, cut, &contents, follower, attempt)).await;
             session.first().freezes = false;
             match result {
@@ -183,7 +181,7 @@ impl<S: Store> PostgresReplica<S> {
         for &(replacement, ..) in &inventory.replacements {
             // Nothing that readers see may change yet, so the lookup creates nothing.
             let transfer =
-                Transfer { missing: MissingPolicy::default(), ..cut.transfer(replacement.0) };
+                Transfer { policy: LookupPolicy::create_nothing(), ..cut.transfer(replacement.0) };
             session.run_on_all("BEGIN").await?;
             match Box::pin(self.prepare(session, &transfer)).await {
                 Ok(one) => {
@@ -195,7 +193,7 @@ impl<S: Store> PostgresReplica<S> {
                     session.roll_back().await?;
                     let schema = self
                         .staging
-                        .schemas_where(move |table| table == replacement.0)
+                        .schemas_where(Box::new(move |table| table == replacement.0))
                         .await?
                         .pop();
                     let table = schema.map(|schema| schema.name);
@@ -211,7 +209,7 @@ impl<S: Store> PostgresReplica<S> {
         cut: &FirstCut,
         prepared: &[Prepared],
     ) -> Result<BTreeMap<TableId, String>, ReplicaError> {
-        self.refresh_bindings(cut.to);
+        self.tables.refresh_bindings(cut.to);
         let mut tables = BTreeMap::new();
         for schema in self.staging.known_schemas().await? {
             if prepared.iter().any(|one| one.info.schema.table == schema.table) {
@@ -236,14 +234,14 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<(), ReplicaError> {
         cut.begin(session).await?;
         lock(&session.first().sql, contents, attempt).await?;
-        let visible = visible_tables(&self.staging);
-        self.migrate_for_cut(session, cut, Copies::Replacements(&visible)).await?;
+        let visible = visible_tables(&*self.staging);
+        self.cut_writer.migrate_for_cut(session, cut, Copies::Replacements(&visible)).await?;
 
         // A lookup may create or alter a table, which must precede what follows.
         let mut wanted = Vec::from_iter(contents.frozen.keys().map(|&table| (table, 0)));
         wanted.extend(contents.prepared.iter().map(|one| (one.info.schema.table, 0)));
-        self.look_up_tables(session, &wanted, cut.missing).await?;
-        for info in self.table_cache().values() {
+        self.tables.look_up(session, &wanted, cut.policy).await?;
+        for info in self.tables.cache().values() {
             // The rows of these are not only written with COPY, or not to the table of that name.
             let may_overwrite = !info.key.is_empty() && !info.keeps_versions();
             if may_overwrite
@@ -270,7 +268,7 @@ impl<S: Store> PostgresReplica<S> {
             replica.note_writers(&one.info, &one.writers).await?;
         }
         replica.freezes = true;
-        self.write_tables(session, cut, &contents.prepared).await?;
+        self.cut_writer.write_tables(session, cut, &contents.prepared).await?;
 
         let replica = session.first();
         Box::pin(swap.finish(&mut replica.sql, &mut describer)).await?;
@@ -287,7 +285,7 @@ impl<S: Store> PostgresReplica<S> {
             );
         }
         follower.first().keep_describer(describer);
-        self.commit_cut(session, cut).await?;
+        self.cut_writer.commit_cut(session, cut).await?;
         // The sequence of an identity column is new.
         follower.sequences_changed.notify_one();
         info!(parent: None, tables = contents.prepared.len(), "the loaded tables have replaced the empty ones");

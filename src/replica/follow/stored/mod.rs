@@ -13,7 +13,6 @@ mod versions;
 
 use super::Follower;
 use super::notes::{Noted, Notes, Server};
-use crate::state::PostgresReplica;
 use format::{ALL, Format, Header, StoredDue, StoredServer, encode};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -27,8 +26,7 @@ use untorn_api::tablet::schema::RecordKind;
 use untorn_core::record::{Epoch, LogPosition};
 use untorn_schema::roles::RoleState;
 use untorn_schema::{Catalog, Published};
-use untorn_store::engine::{Engine, RecordChanges};
-use untorn_store::store::Store;
+use untorn_store::staging::{RecordChanges, Staging};
 use versions::Versions;
 
 const HEADER_ID: u64 = 0;
@@ -148,12 +146,12 @@ impl Follower {
         written.await
     }
 
-    async fn load_notes<S: Store>(
+    async fn load_notes(
         &self,
-        staging: &Engine<S>,
+        staging: &Arc<dyn Staging>,
         owner: Epoch,
     ) -> Result<Mutex<Stored>, TabletError> {
-        let records = Records::read(staging, &self.server_names()).await?;
+        let records = Records::read(staging.as_ref(), &self.server_names()).await?;
         let contents = match records.restore(self.first().target.user()) {
             Ok(Restored { contents, notes, roles }) => {
                 self.notes.lock().restore(notes);
@@ -175,9 +173,9 @@ impl Follower {
                 Contents::default()
             }
         };
-        let staging = staging.clone();
+        let staging = Arc::clone(staging);
         let write = Box::new(move |changes| {
-            let staging = staging.clone();
+            let staging = Arc::clone(&staging);
             async move { staging.save_records(changes).await }.boxed()
         });
         let written = futures::future::ok(()).boxed().shared();
@@ -185,25 +183,30 @@ impl Follower {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
-    /// Loads the notes, and records who keeps them. Call it before the staging store learns of that owner.
-    pub(crate) async fn take_over_notes(&self, owner: Epoch) -> Result<(), TabletError> {
-        let Some(follower) = &self.follower else { return Ok(()) };
-        let load = || follower.load_notes(&self.staging, owner);
-        {
-            let mut stored = follower.stored.get_or_try_init(load).await?.lock();
-            stored.owner = stored.owner.max(owner);
-        }
-        follower.save_notes().await
+/// Loads the notes, and records who keeps them. Call it before the staging store learns of that owner.
+pub(crate) async fn take_over_notes(
+    staging: &Arc<dyn Staging>,
+    follower: Option<&Follower>,
+    owner: Epoch,
+) -> Result<(), TabletError> {
+    let Some(follower) = follower else { return Ok(()) };
+    let load = || follower.load_notes(staging, owner);
+    {
+        let mut stored = follower.stored.get_or_try_init(load).await?.lock();
+        stored.owner = stored.owner.max(owner);
     }
+    follower.save_notes().await
+}
 
-    /// Deletes the records of the servers whose schemas are not followed.
-    pub(crate) async fn drop_unused_records(&self) -> Result<(), TabletError> {
-        let mut servers = BTreeSet::new();
-        if let Some(follower) = &self.follower {
-            servers.extend(follower.server_names());
-            servers.insert(ALL.to_owned());
-        }
-        self.staging.retain_records(servers).await
+/// Deletes the records of the servers whose schemas are not followed.
+pub(crate) async fn drop_unused_records(
+    staging: &dyn Staging,
+    follower: Option<&Follower>,
+) -> Result<(), TabletError> {
+    let mut servers = BTreeSet::new();
+    if let Some(follower) = follower {
+        servers.extend(follower.server_names());
+        servers.insert(ALL.to_owned());
     }
+    staging.retain_records(servers).await
 }
