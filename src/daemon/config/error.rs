@@ -3,6 +3,7 @@
 use serde::Serialize;
 use std::fmt;
 
+/// One mistake in a configuration, or on a server that it names.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ConfigError {
     /// The dotted key, such as `source.tablets[1].url`.
@@ -37,6 +38,7 @@ impl ConfigErrors {
         errors
     }
 
+    /// Adds an error that has no SQL. `message` continues a sentence that begins with the key.
     pub fn push(&mut self, key: &str, message: impl Into<String>, remedy: impl Into<String>) {
         self.add(ConfigError {
             key: key.to_owned(),

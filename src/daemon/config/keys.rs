@@ -2,7 +2,7 @@
 //! structure, parsing of environment variables and the table in the documentation all derive from
 //! this list.
 
-use super::value;
+use Kind::{Duration, Flag, Integer, Names, Path, Size, Text, Word};
 use std::borrow::Cow;
 use std::fmt::Write;
 
@@ -10,10 +10,14 @@ use std::fmt::Write;
 /// that it opens.
 pub const DEFAULT_FILTER: &str = "info,fjall=warn,lsm_tree=warn,tokio_postgres=warn";
 
-/// The TOML type of a key.
+/// The type of a key's value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     Text,
+    /// A number of bytes with its unit, such as `512MiB`.
+    Size,
+    /// A time with its unit, such as `500ms`.
+    Duration,
     /// One of a fixed set of words, case-insensitive.
     Word,
     /// A file or directory.
@@ -30,7 +34,7 @@ impl Kind {
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Text | Self::Word | Self::Path => "a string",
+            Self::Text | Self::Size | Self::Duration | Self::Word | Self::Path => "a string",
             Self::Integer => "an integer",
             Self::Flag => "true or false",
             Self::Names => "an array of strings",
@@ -38,6 +42,7 @@ impl Kind {
     }
 }
 
+/// The definition of one key.
 #[derive(Clone, Copy, Debug)]
 pub struct ConfigKey {
     /// The dotted path, with `[]` in place of an array index: `source.tablets[].url`.
@@ -49,16 +54,6 @@ pub struct ConfigKey {
     pub description: &'static str,
 }
 
-impl ConfigKey {
-    /// Whether its value is a size or a duration.
-    pub(super) fn has_unit(&self) -> bool {
-        let examples = self.description.split('`').skip(1).step_by(2).chain([self.default]);
-        let mut examples = examples
-            .filter(|example| value::size(example).is_some() || value::duration(example).is_some());
-        examples.next().is_some()
-    }
-}
-
 const fn key(
     path: &'static str,
     kind: Kind,
@@ -67,8 +62,6 @@ const fn key(
 ) -> ConfigKey {
     ConfigKey { path, kind, default, description }
 }
-
-use Kind::{Flag, Integer, Names, Path, Text, Word};
 
 const INSECURE: &str = "Allows unencrypted, unauthenticated non-loopback connections";
 const CERT: &str = "Server certificate file, including any intermediates; reloaded when changed";
@@ -82,11 +75,12 @@ const IDENTITY: &str =
     "DNS name, URI or email address in the client's certificate, or else its common name";
 const ROLE: &str = "Its role: `viewer`, `reader`, `operator` or `admin`";
 
+/// All keys, in the order of the documentation.
 pub const KEYS: &[ConfigKey] = &[
     key("data_dir", Path, "required", "Directory for the transaction log and embedded tablets"),
     key(
         "memory_budget",
-        Text,
+        Size,
         "512MiB",
         "Memory limit for batches and waiting transactions; does not apply to tablet servers",
     ),
@@ -102,11 +96,12 @@ pub const KEYS: &[ConfigKey] = &[
         "source.discovery_interval",
         Text,
         "2ms for each server",
-        "Minimum time between two discovery rounds, which a two-phase transaction waits for (postgres)",
+        "Minimum time between two discovery rounds, which a two-phase transaction waits for \
+         (postgres)",
     ),
     key(
         "source.clock_skew",
-        Text,
+        Duration,
         "500ms",
         "Maximum difference between the servers' clocks (postgres)",
     ),
@@ -127,7 +122,7 @@ pub const KEYS: &[ConfigKey] = &[
     ),
     key(
         "source.copy_rate",
-        Text,
+        Size,
         "no limit",
         "Maximum bytes per second copied from each server, such as `20MiB` (postgres)",
     ),
@@ -192,7 +187,7 @@ pub const KEYS: &[ConfigKey] = &[
     ),
     key(
         "replica.parts_within",
-        Text,
+        Duration,
         "10s",
         "Timeout for the parts of a marked transaction; set it if applications write markers \
          (atomic)",
@@ -233,7 +228,8 @@ pub const KEYS: &[ConfigKey] = &[
         "replica.include_schemas",
         Names,
         "all",
-        "[Schemas](init.md#selecting-schemas-and-tables) whose definitions follow, with `*` wildcards (postgres)",
+        "[Schemas](init.md#selecting-schemas-and-tables) whose definitions follow, with `*` \
+         wildcards (postgres)",
     ),
     key("replica.exclude_schemas", Names, "none", "Schemas to omit even if included (postgres)"),
     key(
@@ -246,13 +242,15 @@ pub const KEYS: &[ConfigKey] = &[
         "replica.standby_readers",
         Flag,
         "true",
-        "Whether anybody reads on a physical standby during the [first copy](postgresql-replica.md#the-first-copy) (postgres)",
+        "Whether anybody reads on a physical standby during the [first \
+         copy](postgresql-replica.md#the-first-copy) (postgres)",
     ),
     key(
         "replica.direct_copy_from",
         Text,
         "`1MiB`",
-        "Table size from which [copies](postgresql-replica.md#copying-tables) are not staged (postgres)",
+        "Table size from which [copies](postgresql-replica.md#copying-tables) are not staged \
+         (postgres)",
     ),
     key(
         "replica.reject_writes",
@@ -264,19 +262,22 @@ pub const KEYS: &[ConfigKey] = &[
         "replica.refresh_views",
         Flag,
         "true",
-        "Whether materialized views are refreshed when the sources refresh them (with `follow_schema`)",
+        "Whether materialized views are refreshed when the sources refresh them (with \
+         `follow_schema`)",
     ),
     key(
         "replica.standby",
         Text,
         "none",
-        "Slot or `application_name` of an asynchronous standby; the sources retain what it lacks (postgres)",
+        "Slot or `application_name` of an asynchronous standby; the sources retain what it lacks \
+         (postgres)",
     ),
     key(
         "replica.distribution_column",
         Text,
         "none",
-        "Tables with this column are spread over all servers or Citus workers, and the others are on each (postgres)",
+        "Tables with this column are spread over all servers or Citus workers, and the others are \
+         on each (postgres)",
     ),
     key(
         "replica.distribution_hash",
@@ -289,7 +290,8 @@ pub const KEYS: &[ConfigKey] = &[
         "replica.cancel_readers_after",
         Text,
         "never",
-        "How long readers may [block replication](../concepts/application-impact.md#locks-at-the-replica) (postgres)",
+        "How long readers may [block \
+         replication](../concepts/application-impact.md#locks-at-the-replica) (postgres)",
     ),
     key(
         "replica.staging",
@@ -358,20 +360,20 @@ pub const KEYS: &[ConfigKey] = &[
     key("replica.tablets[].insecure", Flag, "false", INSECURE),
     key(
         "replica.history",
-        Text,
+        Duration,
         "10m",
         "How long old versions of replicated rows remain readable (embedded)",
     ),
     key(
         "replica.read_cache",
-        Text,
+        Size,
         "192MiB",
         "Size of the cache for local tables and for rows scanned by SQL queries (embedded)",
     ),
     key("local.schema", Text, "local", "Schema of local tables; no source may use it"),
     key(
         "local.max_transaction_duration",
-        Text,
+        Duration,
         "60s",
         "Transaction timeout. Outcomes and old row versions are retained twice as long",
     ),
@@ -383,13 +385,13 @@ pub const KEYS: &[ConfigKey] = &[
     ),
     key(
         "local.max_clock_offset",
-        Text,
+        Duration,
         "5m",
         "A leader whose clock lags the transaction log by more than this issues no transaction IDs",
     ),
     key(
         "local.memory",
-        Text,
+        Size,
         "2GiB",
         "Memory limit for all uncommitted writes. The default is at most a quarter of \
          `UNTORN_MEMORY_LIMIT` (bytes)",
@@ -474,25 +476,25 @@ pub const KEYS: &[ConfigKey] = &[
     ),
     key(
         "log.heartbeat_interval",
-        Text,
+        Duration,
         "200ms; kafka 500ms; buckets 4s",
         "Time between a daemon's heartbeats, such as `1s`",
     ),
     key(
         "log.request_timeout",
-        Text,
+        Duration,
         "750ms; kafka and buckets 2s",
         "Wait before a request is repeated at the next address, such as `1s`",
     ),
     key(
         "log.takeover_after",
-        Text,
+        Duration,
         "1500ms; kafka 5s; buckets 12s",
         "Silence after which this daemon is replaced, from three heartbeats to `30s`",
     ),
     key(
         "log.resign_after",
-        Text,
+        Duration,
         "5s; kafka and buckets 30s",
         "Log outage after which a leader with a standby resigns, such as `1m`",
     ),
@@ -585,7 +587,7 @@ pub const KEYS: &[ConfigKey] = &[
     key("console.access[].role", Word, "required", ROLE),
     key(
         "console.query_memory",
-        Text,
+        Size,
         "256MiB",
         "Memory limit for all queries, separate from `memory_budget`",
     ),
@@ -599,12 +601,17 @@ pub const KEYS: &[ConfigKey] = &[
     key("tablet.names", Names, "required", "Tablets that this server stores"),
     key(
         "tablet.wal_retention",
-        Text,
+        Size,
         "1GiB",
         "Maximum amount of WAL that each tablet retains for lagging downstream readers",
     ),
-    key("tablet.history", Text, "10m", "How long old versions of replicated rows remain readable"),
-    key("tablet.read_cache", Text, "192MiB", "Cache size for local tables"),
+    key(
+        "tablet.history",
+        Duration,
+        "10m",
+        "How long old versions of replicated rows remain readable",
+    ),
+    key("tablet.read_cache", Size, "192MiB", "Cache size for local tables"),
     key("tablet.tls.cert", Path, "no TLS", CERT),
     key("tablet.tls.key", Path, "required with TLS", KEY),
     key("tablet.tls.client_ca", Path, "required with TLS", CLIENT_CA),
@@ -655,7 +662,10 @@ pub(super) fn section_of(name: &str) -> Option<&'static str> {
         None => (key.path == name).then_some(""),
     };
     let mut sections = KEYS.iter().filter_map(section);
-    sections.next().filter(|found| sections.next().is_none() && !found.ends_with(']'))
+    let found = sections.next()?;
+    let is_ambiguous = sections.next().is_some();
+    let is_array_entry = found.ends_with(']');
+    if is_ambiguous || is_array_entry { None } else { Some(found) }
 }
 
 /// Returns the names that are allowed directly in a section (`""` is the top level).
@@ -669,8 +679,9 @@ pub fn child_names(section: &str) -> Vec<&'static str> {
         } else {
             key.path.strip_prefix(section).and_then(|rest| rest.strip_prefix('.'))
         };
-        let name = suffix.map(|rest| rest.split(['.', '[']).next().unwrap_or(rest));
-        if let Some(name) = name.filter(|name| !names.contains(name)) {
+        let Some(suffix) = suffix else { continue };
+        let name = suffix.split(['.', '[']).next().unwrap_or(suffix);
+        if !names.contains(&name) {
             names.push(name);
         }
     }

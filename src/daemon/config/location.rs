@@ -3,6 +3,30 @@
 use super::value::Vars;
 use std::path::{Path, PathBuf, absolute};
 
+/// Why a configured path cannot be resolved.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum PathError {
+    #[error("{0:?} refers to an unknown home directory")]
+    UnknownHome(String),
+    #[error("{0:?} begins with a variable, but untorn does not expand variables")]
+    Variable(String),
+    #[error("{path:?} exists both next to the configuration file and in the current directory")]
+    Ambiguous { path: String, in_config_dir: String, in_cwd: String },
+}
+
+impl PathError {
+    pub(super) fn remedy(&self) -> String {
+        match self {
+            Self::UnknownHome(_) | Self::Variable(_) => {
+                "use an absolute path, such as \"/var/lib/untorn\"".to_owned()
+            }
+            Self::Ambiguous { in_config_dir, in_cwd, .. } => {
+                format!("specify which one is meant: {in_config_dir:?} or {in_cwd:?}")
+            }
+        }
+    }
+}
+
 /// The base directories for relative paths and for `~`.
 pub(super) struct PathResolver {
     /// The configuration file's directory, or `None` if there is no file.
@@ -17,50 +41,42 @@ impl PathResolver {
     }
 
     /// Resolves a configured path.
-    ///
-    /// # Errors
-    /// Returns what is wrong with the path, and how to fix it.
-    pub(super) fn resolve(&self, text: &str) -> Result<String, (String, String)> {
-        let remedy = "use an absolute path, such as \"/var/lib/untorn\"";
+    pub(super) fn resolve(&self, text: &str) -> Result<String, PathError> {
         if let Some(rest) = text.strip_prefix('~') {
             return match (&self.home, rest.strip_prefix('/')) {
                 (Some(home), Some(rest)) => Ok(path_string(&home.join(rest))),
                 (Some(home), None) if rest.is_empty() => Ok(path_string(home)),
-                _ => Err((format!("{text:?} refers to an unknown home directory"), remedy.into())),
+                _ => Err(PathError::UnknownHome(text.to_owned())),
             };
         }
         if text.starts_with('$') {
-            let message =
-                format!("{text:?} begins with a variable, but untorn does not expand variables");
-            return Err((message, remedy.into()));
+            return Err(PathError::Variable(text.to_owned()));
         }
-        let (Some(dir), true) = (&self.dir, !text.is_empty() && Path::new(text).is_relative())
-        else {
-            return Ok(text.to_owned());
-        };
-        let in_config_dir = dir.join(text);
-        // Version 0.1.0 resolved paths against the current directory, so data created there must
-        // still be found.
-        let Some(in_cwd) =
-            absolute(text).ok().filter(|here| !is_same(here, &in_config_dir) && has_content(here))
-        else {
-            return Ok(path_string(&in_config_dir));
-        };
-        if !has_content(&in_config_dir) {
-            return Ok(path_string(&in_cwd));
+
+        let is_relative = !text.is_empty() && Path::new(text).is_relative();
+        match &self.dir {
+            Some(dir) if is_relative => resolve_relative(text, dir),
+            _ => Ok(text.to_owned()),
         }
-        let message = format!(
-            "{text:?} exists both next to the configuration file and in the current directory"
-        );
-        Err((
-            message,
-            format!(
-                "specify which one is meant: {:?} or {:?}",
-                path_string(&in_config_dir),
-                path_string(&in_cwd)
-            ),
-        ))
     }
+}
+
+fn resolve_relative(text: &str, config_dir: &Path) -> Result<String, PathError> {
+    let in_config_dir = config_dir.join(text);
+    // Version 0.1.0 resolved paths against the current directory, so data created there must still
+    // be found.
+    let in_cwd = match absolute(text) {
+        Ok(path) if !is_same(&path, &in_config_dir) && has_content(&path) => path,
+        _ => return Ok(path_string(&in_config_dir)),
+    };
+    if !has_content(&in_config_dir) {
+        return Ok(path_string(&in_cwd));
+    }
+    Err(PathError::Ambiguous {
+        path: text.to_owned(),
+        in_config_dir: path_string(&in_config_dir),
+        in_cwd: path_string(&in_cwd),
+    })
 }
 
 fn path_string(path: &Path) -> String {
@@ -72,8 +88,12 @@ fn is_same(one: &Path, other: &Path) -> bool {
     one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
 }
 
+/// Whether the path is a file, or a directory that is not empty.
 fn has_content(path: &Path) -> bool {
-    std::fs::read_dir(path).map_or_else(|_| path.exists(), |mut entries| entries.next().is_some())
+    match std::fs::read_dir(path) {
+        Ok(mut entries) => entries.next().is_some(),
+        Err(_) => path.exists(),
+    }
 }
 
 #[cfg(test)]
@@ -97,13 +117,13 @@ mod tests {
         assert_eq!(paths.resolve("~/data").as_deref(), Ok("/home/ada/data"));
         assert_eq!(paths.resolve("~").as_deref(), Ok("/home/ada"));
         assert!(paths.resolve("~bob/data").is_err());
-        assert!(paths.resolve("$HOME/data").unwrap_err().0.contains("variable"));
+        assert!(paths.resolve("$HOME/data").unwrap_err().to_string().contains("variable"));
         // Tests run in the crate's directory, which contains `config`.
         let in_cwd = path_string(&absolute("config").unwrap());
         assert_eq!(paths.resolve("config"), Ok(in_cwd.clone()));
         std::fs::create_dir(dir.path().join("config")).unwrap();
         assert_eq!(paths.resolve("config"), Ok(in_cwd), "an empty directory is not ambiguous");
         std::fs::write(dir.path().join("config/log"), "x").unwrap();
-        assert!(paths.resolve("config").unwrap_err().1.contains("which one is meant"));
+        assert!(paths.resolve("config").unwrap_err().remedy().contains("which one is meant"));
     }
 }

@@ -1,5 +1,9 @@
 use super::*;
+use std::path::PathBuf;
 use untorn_api::access::Role;
+use untorn_core::coordinator::CommitOrder;
+
+use untorn_txn_log::EngineConfig;
 
 fn vars(pairs: &[(&str, &str)]) -> Vars {
     pairs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect()

@@ -2,7 +2,8 @@
 //! known and has the right type.
 
 use super::error::ConfigErrors;
-use super::keys::{self, ConfigKey, Kind};
+use super::keys;
+use super::keys::Kind;
 use super::location::PathResolver;
 use super::value::Vars;
 use config::{Environment, Source};
@@ -22,32 +23,31 @@ pub(super) fn read(
     paths: &PathResolver,
     errors: &mut ConfigErrors,
 ) -> Result<Table, ConfigErrors> {
-    let mut root = text.parse::<Table>().map_err(|error| {
-        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-        let line = before.matches('\n').count();
-        // Quote the line only up to the `=` (or the colon of YAML or a URL), since a password may
-        // follow.
-        let prefix = text
-            .lines()
-            .nth(line)
-            .unwrap_or_default()
-            .split_inclusive(['=', ':'])
-            .next()
-            .unwrap_or_default();
-        let message = format!(
-            "is not valid TOML ({}): {}",
-            prefix.trim(),
-            error.message().replace('\n', ", ")
-        );
-        ConfigErrors::one(
-            &format!("line {}", line + 1),
-            message,
-            "define each key and [section] once, and put strings in quotes: key = \"text\"",
-        )
-    })?;
+    let mut root = text.parse::<Table>().map_err(|error| syntax_error(text, &error))?;
     check(&mut root, "", "", paths, errors);
     overlay(&mut root, vars, paths, errors);
     Ok(root)
+}
+
+fn syntax_error(text: &str, error: &toml::de::Error) -> ConfigErrors {
+    let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+    let line = before.matches('\n').count();
+    // Quote the line only up to the `=` (or the colon of YAML or a URL), since a password may
+    // follow.
+    let prefix = text
+        .lines()
+        .nth(line)
+        .unwrap_or_default()
+        .split_inclusive(['=', ':'])
+        .next()
+        .unwrap_or_default();
+    let message =
+        format!("is not valid TOML ({}): {}", prefix.trim(), error.message().replace('\n', ", "));
+    ConfigErrors::one(
+        &format!("line {}", line + 1),
+        message,
+        "define each key and [section] once, and put strings in quotes: key = \"text\"",
+    )
 }
 
 fn join(section: &str, name: &str) -> String {
@@ -68,35 +68,13 @@ fn check(
         let label = join(label, name);
         let entries = format!("{pattern}[]");
         if let Some(key) = keys::find(&pattern) {
-            return has_kind(value, key, &label, errors)
-                && normalize(value, key.kind, &label, paths, errors);
+            if !check_kind(value, key.kind, &label, errors) {
+                return false;
+            }
+            return normalize(value, key.kind, &label, paths, errors);
         }
         if keys::is_section(&entries) {
-            let Value::Array(array) = value else {
-                wrong_type(
-                    value,
-                    "an array of tables",
-                    &format!("use [[{label}]]"),
-                    &label,
-                    errors,
-                );
-                return false;
-            };
-            for (i, entry) in array.iter_mut().enumerate() {
-                let label = format!("{label}[{i}]");
-                if let Value::Table(entry) = entry {
-                    check(entry, &entries, &label, paths, errors);
-                } else {
-                    wrong_type(
-                        entry,
-                        "a table",
-                        "put its keys in braces or under a [[header]]",
-                        &label,
-                        errors,
-                    );
-                }
-            }
-            return true;
+            return check_array(value, &entries, &label, paths, errors);
         }
         if keys::is_section(&pattern) {
             let Value::Table(section) = value else {
@@ -112,17 +90,51 @@ fn check(
             check(section, &pattern, &label, paths, errors);
             return true;
         }
-        let section = pattern.rsplit_once('.').map_or("", |(section, _)| section);
-        let remedy = match keys::section_of(name) {
-            Some("") => format!("{name} belongs above the first [section]"),
-            Some(section) => format!("{name} belongs in [{section}]"),
-            None => {
-                format!("remove it, or use one of: {}", keys::child_names(section).join(", "))
-            }
-        };
-        errors.push(&label, "is not a known key", remedy);
+        errors.push(&label, "is not a known key", unknown_key_remedy(name, &pattern));
         false
     });
+}
+
+/// Checks each entry of an array of tables, whose path is `entries`. Returns whether the value is
+/// an array at all.
+fn check_array(
+    value: &mut Value,
+    entries: &str,
+    label: &str,
+    paths: &PathResolver,
+    errors: &mut ConfigErrors,
+) -> bool {
+    let Value::Array(array) = value else {
+        wrong_type(value, "an array of tables", &format!("use [[{label}]]"), label, errors);
+        return false;
+    };
+    for (i, entry) in array.iter_mut().enumerate() {
+        let label = format!("{label}[{i}]");
+        if let Value::Table(entry) = entry {
+            check(entry, entries, &label, paths, errors);
+        } else {
+            wrong_type(
+                entry,
+                "a table",
+                "put its keys in braces or under a [[header]]",
+                &label,
+                errors,
+            );
+        }
+    }
+    true
+}
+
+/// Suggests where an unknown key belongs, or which keys its section has.
+fn unknown_key_remedy(name: &str, pattern: &str) -> String {
+    let section = pattern.rsplit_once('.').map_or("", |(section, _)| section);
+    match keys::section_of(name) {
+        Some("") => format!("{name} belongs above the first [section]"),
+        Some(section) => format!("{name} belongs in [{section}]"),
+        None => {
+            format!("remove it, or use one of: {}", keys::child_names(section).join(", "))
+        }
+    }
 }
 
 fn wrong_type(value: &Value, expected: &str, remedy: &str, label: &str, errors: &mut ConfigErrors) {
@@ -155,20 +167,20 @@ fn normalize(
         }
         Kind::Path => match paths.resolve(text) {
             Ok(found) => *text = found,
-            Err((message, remedy)) => {
-                errors.push(label, message, remedy);
+            Err(error) => {
+                errors.push(label, error.to_string(), error.remedy());
                 return false;
             }
         },
-        Kind::Text | Kind::Integer | Kind::Flag | Kind::Names => {}
+        Kind::Text | Kind::Size | Kind::Duration | Kind::Integer | Kind::Flag | Kind::Names => {}
     }
     true
 }
 
-fn has_kind(value: &Value, key: &ConfigKey, label: &str, errors: &mut ConfigErrors) -> bool {
-    let kind = key.kind;
+/// Returns whether a value has the type of its key, and records an error if it does not.
+fn check_kind(value: &Value, kind: Kind, label: &str, errors: &mut ConfigErrors) -> bool {
     let is_valid = match (kind, value) {
-        (Kind::Text | Kind::Word | Kind::Path, Value::String(_))
+        (Kind::Text | Kind::Size | Kind::Duration | Kind::Word | Kind::Path, Value::String(_))
         | (Kind::Integer, Value::Integer(_))
         | (Kind::Flag, Value::Boolean(_)) => true,
         (Kind::Names, Value::Array(names)) => names.iter().all(Value::is_str),
@@ -176,10 +188,12 @@ fn has_kind(value: &Value, key: &ConfigKey, label: &str, errors: &mut ConfigErro
     };
     if !is_valid {
         let remedy = match kind {
-            Kind::Text if value.is_integer() && key.has_unit() => {
+            Kind::Size | Kind::Duration if value.is_integer() => {
                 "specify it with its unit, in quotes, such as \"512MiB\" or \"500ms\""
             }
-            Kind::Text | Kind::Word | Kind::Path => "put it in quotes",
+            Kind::Text | Kind::Size | Kind::Duration | Kind::Word | Kind::Path => {
+                "put it in quotes"
+            }
             Kind::Integer => "write the number without quotes",
             Kind::Flag => "write true or false without quotes",
             Kind::Names => "use the form [\"one\", \"two\"]",
@@ -241,14 +255,14 @@ fn overlay(root: &mut Table, vars: &Vars, paths: &PathResolver, errors: &mut Con
 /// If the path refers to an array with two names, rewrites it to the name that the file uses.
 fn use_name_from_file(root: &Table, path: &mut [Part]) {
     let [Part::Name(section), Part::Name(name), ..] = path else { return };
-    let names = keys::ARRAY_ALIASES
-        .iter()
-        .find(|(of, names)| *of == section.as_str() && names.contains(&name.as_str()));
-    let Some((_, names)) = names else { return };
-    let is_in_file =
-        |name: &&&str| root.get(section.as_str()).and_then(|section| section.get(**name)).is_some();
-    if let Some(name_in_file) = names.iter().find(is_in_file) {
-        (*name_in_file).clone_into(name);
+    let Some(table) = root.get(section.as_str()) else { return };
+    for (aliased_section, aliases) in keys::ARRAY_ALIASES {
+        if aliased_section == section
+            && aliases.contains(&name.as_str())
+            && let Some(name_in_file) = aliases.into_iter().find(|alias| table.get(alias).is_some())
+        {
+            name_in_file.clone_into(name);
+        }
     }
 }
 
@@ -264,6 +278,7 @@ impl Part {
         text.parse().map_or_else(|_| Self::Name(text.to_owned()), Self::Entry)
     }
 
+    /// Formats a path as the list of keys has it: `source.servers[].url`.
     fn pattern(path: &[Self]) -> String {
         path.iter().fold(String::new(), |out, part| match part {
             Self::Entry(_) => out + "[]",
@@ -271,6 +286,7 @@ impl Part {
         })
     }
 
+    /// Formats a path for messages: `source.servers[0].url`.
     fn label(path: &[Self]) -> String {
         path.iter().fold(String::new(), |out, part| match part {
             Self::Entry(i) => format!("{out}[{i}]"),
@@ -279,6 +295,7 @@ impl Part {
     }
 }
 
+/// Formats a path as the name of its environment variable.
 fn variable(path: &[Part]) -> String {
     path.iter().fold(PREFIX.to_owned(), |out, part| match part {
         Part::Entry(i) => format!("{out}{SEPARATOR}{i}"),
@@ -286,9 +303,12 @@ fn variable(path: &[Part]) -> String {
     })
 }
 
+/// Converts a variable's text to its key's type, or returns `None` if it is not of that type.
 fn parse(text: &str, kind: Kind) -> Option<Value> {
     Some(match kind {
-        Kind::Text | Kind::Word | Kind::Path => Value::String(text.to_owned()),
+        Kind::Text | Kind::Size | Kind::Duration | Kind::Word | Kind::Path => {
+            Value::String(text.to_owned())
+        }
         Kind::Integer => Value::Integer(text.trim().parse().ok()?),
         Kind::Flag => Value::Boolean(text.trim().to_ascii_lowercase().parse().ok()?),
         Kind::Names => {

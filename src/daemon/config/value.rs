@@ -25,11 +25,14 @@ pub fn size(text: &str) -> Option<u64> {
         "t" | "tb" | "tib" => 40,
         _ => return None,
     };
-    rest.is_empty().then(|| multiply(number, 1 << shift)).flatten()
+    if !rest.is_empty() {
+        return None;
+    }
+    multiply(number, 1 << shift)
 }
 
-/// A duration written as `500ms`, `2s`, `5m`, `1h`, `7d`, or in several parts: `1m30s`. `None` if
-/// the text is not a duration.
+/// Parses a duration such as `500ms`, `2s`, `5m`, `1h` or `7d`, or one in several parts: `1m30s`.
+/// Returns `None` if the text is not a duration.
 #[must_use]
 pub fn duration(text: &str) -> Option<Duration> {
     let Quantity { number, unit, rest } = quantity(text)?;
@@ -54,11 +57,13 @@ struct Quantity<'a> {
 }
 
 fn quantity(text: &str) -> Option<Quantity<'_>> {
-    let (number, unit) =
-        text.trim().split_at(text.trim().find(|c: char| !c.is_ascii_digit() && c != '.')?);
-    let unit = unit.trim_start();
-    let (unit, rest) =
-        unit.split_at(unit.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(unit.len()));
+    let text = text.trim();
+    let number_end = text.find(|c: char| !c.is_ascii_digit() && c != '.')?;
+    let (number, text) = text.split_at(number_end);
+
+    let text = text.trim_start();
+    let unit_end = text.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(text.len());
+    let (unit, rest) = text.split_at(unit_end);
     Some(Quantity { number, unit, rest: rest.trim_start() })
 }
 
@@ -69,9 +74,10 @@ fn multiply(number: &str, unit: u64) -> Option<u64> {
     if fraction.is_empty() || fraction.len() > max_digits {
         return None;
     }
-    let part =
-        fraction.parse::<u64>().ok()? as f64 / 10_f64.powi(fraction.len() as i32) * unit as f64;
-    integer.parse::<u64>().ok()?.checked_mul(unit)?.checked_add(part as u64)
+    // Only the fraction uses floating point, so that large integers stay exact.
+    let fraction = fraction.parse::<u64>().ok()? as f64 / 10_f64.powi(fraction.len() as i32);
+    let whole = integer.parse::<u64>().ok()?.checked_mul(unit)?;
+    whole.checked_add((fraction * unit as f64) as u64)
 }
 
 /// Parses a listen address `host:port`, where the host is an IP address or `localhost`.
@@ -133,25 +139,38 @@ pub fn postgres_url(url: &str, vars: &Vars) -> Result<PostgresParts, String> {
     })
 }
 
+/// What is wrong with an HTTP URL. The message continues a sentence about the URL.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum HttpUrlError {
+    #[error("does not begin with http:// or https://")]
+    Scheme,
+    #[error("is not of the form http://host:port")]
+    Form,
+    #[error("has a port that is not a number up to 65535")]
+    InvalidPort,
+    #[error("has no port")]
+    MissingPort,
+}
+
 /// Returns the host of `http://host:port` or `https://host:port`.
 ///
 /// # Errors
 /// Says what is wrong, as the rest of a sentence about the URL ("is …").
-pub fn http_host(url: &str) -> Result<String, &'static str> {
+pub fn http_host(url: &str) -> Result<String, HttpUrlError> {
     let authority = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
-    let authority =
-        authority.ok_or("does not begin with http:// or https://")?.trim_end_matches('/');
+    let authority = authority.ok_or(HttpUrlError::Scheme)?.trim_end_matches('/');
     if authority.contains(['/', '?', '@', ' ']) || without_port(authority).is_empty() {
-        return Err("is not of the form http://host:port");
+        return Err(HttpUrlError::Form);
     }
     match port(authority).map(str::parse::<u16>) {
         Some(Ok(_)) => Ok(without_port(authority).to_owned()),
-        Some(Err(_)) => Err("has a port that is not a number up to 65535"),
-        None => Err("has no port"),
+        Some(Err(_)) => Err(HttpUrlError::InvalidPort),
+        None => Err(HttpUrlError::MissingPort),
     }
 }
 
 fn port(authority: &str) -> Option<&str> {
+    // The colons of an IPv6 address are inside brackets.
     let after_address = authority.rfind(']').map_or(0, |end| end + 1);
     authority[after_address..].rsplit_once(':').map(|(_, port)| port)
 }

@@ -1,35 +1,32 @@
 //! Derives the configuration of each direction from the file, which never changes.
 //!
-//! untorn's writing role has the same name and password on both sides. Each time that a side becomes the replica,
-//! it gets a new transaction log on its own server, because that is the side that must survive.
+//! untorn's writing role has the same name and password on both sides. Each time that a side
+//! becomes the replica, it gets a new transaction log on its own server, because that is the side
+//! that must survive.
 
-use super::{
-    DaemonConfig, LeaderConfig, PostgresReplicaConfig, PostgresServerConfig, PostgresSourceConfig,
-    PostgresTabletConfig, ReplicaConfig, Secret, SourceConfig,
-};
+use super::process::{DaemonConfig, LeaderConfig, WayBackConfig};
+use super::replica::{PostgresReplicaConfig, PostgresServerConfig, ReplicaConfig};
+use super::source::{PostgresSourceConfig, PostgresTabletConfig, SourceConfig};
+use WayBackError::NotConfigured;
 use std::sync::Arc;
+use untorn_api::access::Secret;
 use untorn_pg_client::Target;
 use untorn_pg_client::timeline::PinnedTimeline;
 use untorn_replica::Selection;
-use untorn_replica::servers::{Distribution, ServerTables, Sharded};
+use untorn_replica::servers::ServerTables;
 use untorn_source::postgres::TableRules;
 use untorn_txn_log::{EngineConfig, Observed, ServerConfig};
 
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct WayBackConfig {
-    /// The publication and the slot at the configured replica, and the prefix of their reader.
-    pub name: String,
-    /// How the rows are divided among the configured sources.
-    pub sharded: Vec<Sharded>,
-    /// The same by the replica's distribution column.
-    pub distribution: Option<Distribution>,
-    /// `replica.standby` while the configured source is the replica.
-    pub standby: Option<String>,
-    /// The argument of [`DaemonConfig::after_reversals`], or 0 in the file's own configuration.
-    pub reversals: u32,
+/// Why the configuration of a direction cannot be derived.
+#[derive(Debug, thiserror::Error)]
+pub enum WayBackError {
+    #[error("the configuration has no [way_back]")]
+    NotConfigured,
+    #[error(transparent)]
+    Url(Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// The last value in a URL counts.
+/// Overrides a connection parameter by appending it, since the last value in a URL counts.
 fn with_parameter(url: &Secret, name: &str, value: &str) -> Secret {
     let url = url.expose();
     let mark = if url.contains('?') { '&' } else { '?' };
@@ -40,8 +37,8 @@ fn with_parameter(url: &Secret, name: &str, value: &str) -> Secret {
     Secret::new(format!("{url}{mark}{name}={}", String::from_iter(value.bytes().map(encode))))
 }
 
-fn parse(url: &Secret) -> Result<Target, String> {
-    Target::parse("way_back", url.expose(), None)
+fn parse(url: &Secret) -> Result<Target, WayBackError> {
+    Target::parse("way_back", url.expose(), None).map_err(|error| WayBackError::Url(error.into()))
 }
 
 impl DaemonConfig {
@@ -49,91 +46,114 @@ impl DaemonConfig {
     ///
     /// # Errors
     /// This is not the configuration of a file with `[way_back]`.
-    pub fn after_reversals(&self, reversals: u32) -> Result<Self, String> {
+    pub fn after_reversals(&self, reversals: u32) -> Result<Self, WayBackError> {
         let mut config = self.clone();
         if reversals == 0 {
             return Ok(config);
         }
-        let unprepared = || "the configuration has no [way_back]".to_owned();
-        let (Some(way_back), SourceConfig::Postgres(source), ReplicaConfig::Postgres(replica)) =
-            (&mut config.way_back, &self.source, &self.replica)
-        else {
-            return Err(unprepared());
-        };
+        let Some(way_back) = &mut config.way_back else { return Err(NotConfigured) };
+        let SourceConfig::Postgres(source) = &self.source else { return Err(NotConfigured) };
+        let ReplicaConfig::Postgres(replica) = &self.replica else { return Err(NotConfigured) };
         way_back.reversals = reversals;
+
+        // After an even number of reversals, the direction is that of the file again.
         let mut log_server = None;
         if !reversals.is_multiple_of(2) {
-            let reader = source.tablets.first().ok_or_else(unprepared)?;
-            let writer = replica.servers.first().ok_or_else(unprepared)?;
-            let servers = replica.servers.iter().enumerate();
-            let primary: Vec<_> = servers
-                .map(|(index, server)| way_back.primary(server, index == 0, reader))
-                .collect();
-            let shards = way_back.replica(source, replica, writer)?;
-            log_server = shards.servers.first().cloned();
-            config.poll = primary.iter().map(|server| server.name.clone()).collect();
+            let reader = source.tablets.first().ok_or(NotConfigured)?;
+            let writer = replica.servers.first().ok_or(NotConfigured)?;
+            let new_sources = way_back.sources(replica, reader);
+            let new_replica = way_back.replica(source, replica, writer)?;
+            log_server = new_replica.servers.first().cloned();
+
+            config.poll = new_sources.iter().map(|server| server.name.clone()).collect();
             if let Some(console) = &mut config.console {
-                console.sources.clone_from(&primary);
+                console.sources.clone_from(&new_sources);
             }
-            config.source =
-                SourceConfig::Postgres(PostgresSourceConfig { tablets: primary, ..source.clone() });
-            config.replica = ReplicaConfig::Postgres(shards);
+            config.source = SourceConfig::Postgres(PostgresSourceConfig {
+                tablets: new_sources,
+                ..source.clone()
+            });
+            config.replica = ReplicaConfig::Postgres(new_replica);
         }
-        let (LeaderConfig::InProcess { log, .. }, Some(journal)) =
-            (&mut config.leader, &mut config.staging)
-        else {
-            return Err(unprepared());
+
+        config.relocate_logs(reversals, log_server.as_ref())?;
+        Ok(config)
+    }
+
+    /// Gives the transaction log and the staging journal the schemas of this reversal, and moves
+    /// them to `server` if one is given.
+    fn relocate_logs(
+        &mut self,
+        reversals: u32,
+        server: Option<&PostgresServerConfig>,
+    ) -> Result<(), WayBackError> {
+        let LeaderConfig::InProcess { log, .. } = &mut self.leader else {
+            return Err(NotConfigured);
         };
+        let Some(journal) = &mut self.staging else { return Err(NotConfigured) };
+
+        let has_standby =
+            matches!(&self.replica, ReplicaConfig::Postgres(replica) if replica.standby.is_some());
         let observed = Observed::default();
         observed.pin_timeline();
-        observed.set_survives_failover(matches!(&config.replica, ReplicaConfig::Postgres(replica) if replica.standby.is_some()));
+        observed.set_survives_failover(has_standby);
+
         for (engine, suffix) in [(log, ""), (journal, "_staging")] {
-            let EngineConfig::Shared(shared) = engine else { return Err(unprepared()) };
-            let ServerConfig::Postgres(log) = &mut shared.server else { return Err(unprepared()) };
+            let EngineConfig::Shared(shared) = engine else { return Err(NotConfigured) };
+            let ServerConfig::Postgres(log) = &mut shared.server else { return Err(NotConfigured) };
             shared.observed = observed.clone();
-            log.schema = format!(
-                "{}_r{reversals}{suffix}",
-                log.schema.strip_suffix(suffix).unwrap_or_default()
-            );
-            if let Some(server) = &log_server {
+            let base_name = log.schema.strip_suffix(suffix).unwrap_or_default();
+            log.schema = format!("{base_name}_r{reversals}{suffix}");
+            if let Some(server) = server {
                 let database = parse(&log.url)?.database().to_owned();
                 log.url = with_parameter(&server.url, "dbname", &database);
                 log.database = format!("{}/{database}", server.name);
                 log.password_file.clone_from(&server.password_file);
             }
         }
-        Ok(config)
+        Ok(())
     }
 }
 
 impl WayBackConfig {
-    /// Returns a server of the configured replica as a source. `model` is the first configured one.
-    fn primary(
+    /// Returns the servers of the configured replica as sources. They take their password file and
+    /// table rules from `model`, the first configured source.
+    fn sources(
         &self,
-        replica: &PostgresServerConfig,
-        is_first: bool,
+        replica: &PostgresReplicaConfig,
         model: &PostgresTabletConfig,
-    ) -> PostgresTabletConfig {
-        let shared =
-            model.tables.shared.iter().map(|(pattern, _)| (pattern.clone(), is_first)).collect();
-        PostgresTabletConfig {
-            name: replica.name.clone(),
-            url: with_parameter(&replica.url, "user", &format!("{}_reader", self.name)),
-            password_file: model.password_file.clone(),
-            publication: self.name.clone(),
-            slot: self.name.clone(),
-            tables: Arc::new(TableRules { shared, ..TableRules::clone(&model.tables) }),
-            watcher: Default::default(),
+    ) -> Vec<PostgresTabletConfig> {
+        let mut sources = Vec::new();
+        for (index, server) in replica.servers.iter().enumerate() {
+            // Every server has the shared tables, and only the first one's rows are replicated.
+            let is_first = index == 0;
+            let shared = model
+                .tables
+                .shared
+                .iter()
+                .map(|(pattern, _)| (pattern.clone(), is_first))
+                .collect();
+            sources.push(PostgresTabletConfig {
+                name: server.name.clone(),
+                url: with_parameter(&server.url, "user", &format!("{}_reader", self.name)),
+                password_file: model.password_file.clone(),
+                publication: self.name.clone(),
+                slot: self.name.clone(),
+                tables: Arc::new(TableRules { shared, ..TableRules::clone(&model.tables) }),
+                watcher: Default::default(),
+            });
         }
+        sources
     }
 
-    /// Returns the configured sources as a replica. A table that is neither sharded nor shared is on the first.
+    /// Returns the configured sources as a replica. A table that is neither sharded nor shared is
+    /// on the first.
     fn replica(
         &self,
         source: &PostgresSourceConfig,
         model: &PostgresReplicaConfig,
         writer: &PostgresServerConfig,
-    ) -> Result<PostgresReplicaConfig, String> {
+    ) -> Result<PostgresReplicaConfig, WayBackError> {
         let login = parse(&writer.url)?;
         let server = |(index, shard): (usize, &PostgresTabletConfig)| PostgresServerConfig {
             name: shard.name.clone(),

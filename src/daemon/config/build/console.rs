@@ -1,20 +1,24 @@
 //! `[console]`: listen addresses and authentication.
 
+use super::builder::ConfigBuilder;
+use super::section::Section;
 use super::values::LOOPBACK_ONLY;
-use super::{ConfigBuilder, Section};
-use crate::config::{ConsoleConfig, Vars, value};
+use crate::config::listen::ConsoleConfig;
+use crate::config::value;
+use crate::config::value::Vars;
 use crate::limits::{CONSOLE_QUERY_MEMORY, CONSOLE_QUERY_MEMORY_MIN};
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use toml::Value;
 use untorn_api::access::{Grant, ServerFiles, read_users};
 
 impl ConfigBuilder<'_> {
-    /// Returns `None` if no listen address is configured.
+    /// Reads `[console]`. Returns `None` if no listen address is configured.
     pub(super) fn console(&mut self, root: &Section<'_>) -> Option<ConsoleConfig> {
         let section = root.section("console");
-        section.table?;
+        if !section.exists() {
+            return None;
+        }
         if !cfg!(feature = "console") {
             let message = "this untorn was built without the feature `console`";
             self.errors.push(
@@ -24,11 +28,12 @@ impl ConfigBuilder<'_> {
             );
             return None;
         }
+
         let users_file = self.users_file(&section);
-        let tls = self.console_tls(&section, users_file.is_some());
-        let grants = self.console_grants(&section, tls.is_some() || users_file.is_some());
-        let [listen, http] =
-            ["listen", "http"].map(|name| self.console_address(&section, name, tls.is_some()));
+        let tls = self.console_tls(&section);
+        let grants = self.console_grants(&section);
+        let listen = self.console_address(&section, "listen");
+        let http = self.console_address(&section, "http");
         let query_memory = self.size(&section, "query_memory", CONSOLE_QUERY_MEMORY);
         if query_memory < CONSOLE_QUERY_MEMORY_MIN {
             let message = format!("must be at least {} MiB", CONSOLE_QUERY_MEMORY_MIN >> 20);
@@ -38,9 +43,15 @@ impl ConfigBuilder<'_> {
                 "increase it so that a query's pages of rows fit",
             );
         }
+        if listen.is_none() && http.is_none() {
+            return None;
+        }
+
         let mut keys = Vec::new();
-        root.table.into_iter().flatten().for_each(|(name, value)| flatten(name, value, &mut keys));
-        listen.or(http).map(|_| ConsoleConfig {
+        for (name, value) in root.table.into_iter().flatten() {
+            flatten(name, value, &mut keys);
+        }
+        Some(ConsoleConfig {
             listen,
             http,
             tls,
@@ -52,18 +63,14 @@ impl ConfigBuilder<'_> {
         })
     }
 
-    fn console_address(
-        &mut self,
-        section: &Section<'_>,
-        name: &str,
-        has_tls: bool,
-    ) -> Option<SocketAddr> {
+    fn console_address(&mut self, section: &Section<'_>, name: &str) -> Option<SocketAddr> {
         let key = section.key(name);
         let text = section.text(name)?;
         let address = self.address(&key, text)?;
+        let has_tls = section.section("tls").exists();
         if !address.ip().is_loopback() && !has_tls && !section.flag("insecure") {
             let remedy = "listen on 127.0.0.1, add [console.tls] and [[console.access]], or set \
-                 console.insecure = true";
+                          console.insecure = true";
             self.errors.push(&key, LOOPBACK_ONLY, remedy);
         }
         Some(address)
@@ -73,15 +80,19 @@ impl ConfigBuilder<'_> {
         let file = PathBuf::from(section.text("users_file")?);
         if let Err(message) = read_users(&file) {
             let remedy = "add a line \"name\" \"SCRAM-SHA-256$…\" for each user, as in \
-                 PostgreSQL's pg_shadow";
+                          PostgreSQL's pg_shadow";
             self.errors.push(&section.key("users_file"), message, remedy);
         }
         Some(file)
     }
 
-    fn console_tls(&mut self, section: &Section<'_>, has_passwords: bool) -> Option<ServerFiles> {
+    fn console_tls(&mut self, section: &Section<'_>) -> Option<ServerFiles> {
         let tls = section.section("tls");
-        tls.table?;
+        if !tls.exists() {
+            return None;
+        }
+        // Clients that log in with a password need no certificate, so the CA is then optional.
+        let has_passwords = section.has("users_file");
         let client_ca = if has_passwords {
             tls.text("client_ca").unwrap_or_default().into()
         } else {
@@ -102,7 +113,8 @@ impl ConfigBuilder<'_> {
         Some(files)
     }
 
-    fn console_grants(&mut self, section: &Section<'_>, has_identities: bool) -> Vec<Grant> {
+    fn console_grants(&mut self, section: &Section<'_>) -> Vec<Grant> {
+        let has_identities = section.section("tls").exists() || section.has("users_file");
         let key = section.key("access");
         let access = section.tables("access");
         if !has_identities && !access.is_empty() {
@@ -115,8 +127,7 @@ impl ConfigBuilder<'_> {
                 "add [[console.access]] with identity and role",
             );
         }
-        let mut seen = BTreeMap::new();
-        access.iter().filter_map(|entry| self.grant(entry, &mut seen)).collect()
+        self.grants(&access)
     }
 }
 
@@ -124,13 +135,14 @@ impl ConfigBuilder<'_> {
 fn flatten(key: &str, value: &Value, keys: &mut Vec<(String, String)>) {
     match value {
         Value::Table(table) => {
-            table.iter().for_each(|(name, value)| flatten(&format!("{key}.{name}"), value, keys))
+            for (name, value) in table {
+                flatten(&format!("{key}.{name}"), value, keys);
+            }
         }
         Value::Array(entries) if entries.iter().any(Value::is_table) => {
-            entries
-                .iter()
-                .enumerate()
-                .for_each(|(i, entry)| flatten(&format!("{key}[{i}]"), entry, keys));
+            for (i, entry) in entries.iter().enumerate() {
+                flatten(&format!("{key}[{i}]"), entry, keys);
+            }
         }
         Value::Array(names) => keys.push((
             key.into(),
@@ -146,15 +158,14 @@ fn flatten(key: &str, value: &Value, keys: &mut Vec<(String, String)>) {
     }
 }
 
-/// In a URL with a user or parameters, a password could be anywhere, so only the parts known to be
-/// safe are returned.
+/// Returns a URL for display. If it has a user or parameters, a password could be anywhere in it,
+/// so only its hosts and database are kept.
 fn without_secrets(url: &str) -> String {
     if !url.contains(['@', '?', '=']) {
         return url.into();
     }
-    let parts = value::postgres_url(url, &Vars::new());
-    parts.map_or_else(
-        |_| "(hidden)".into(),
-        |parts| format!("postgres://{}/{}", parts.hosts.join(","), parts.database),
-    )
+    match value::postgres_url(url, &Vars::new()) {
+        Ok(parts) => format!("postgres://{}/{}", parts.hosts.join(","), parts.database),
+        Err(_) => "(hidden)".into(),
+    }
 }

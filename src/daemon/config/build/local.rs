@@ -1,10 +1,9 @@
 //! The `[local]` section: local tables.
 
-use super::ConfigBuilder;
+use super::builder::ConfigBuilder;
 use super::section::Section;
 use crate::limits::LOCAL_MEMORY_DIVISOR;
 use std::time::Duration;
-use toml::Value;
 use untorn_core::coordinator::LocalSettings;
 use untorn_core::limits::LOCAL_NAME_BYTES_MAX;
 
@@ -16,7 +15,33 @@ const DURATION_RANGE: std::ops::RangeInclusive<Duration> =
 impl ConfigBuilder<'_> {
     pub(super) fn local(&mut self, section: &Section<'_>) -> LocalSettings {
         let defaults = LocalSettings::default();
-        let schema = section.text("schema").unwrap_or(&defaults.schema).to_owned();
+        let schema = self.local_schema(section, &defaults.schema);
+        let max_transaction_duration =
+            self.duration(section, "max_transaction_duration", defaults.max_transaction_duration);
+        if !DURATION_RANGE.contains(&max_transaction_duration) {
+            self.errors.push(
+                &section.key("max_transaction_duration"),
+                "is out of range",
+                "use a duration from 100ms to 1d",
+            );
+        }
+        let max_versions = self.max_versions(section, defaults.max_versions);
+
+        // The default shrinks with the process's memory limit, to leave room for the other budgets.
+        let limit = self.vars.get("UNTORN_MEMORY_LIMIT").and_then(|bytes| bytes.parse().ok());
+        let memory = (defaults.memory as u64).min(limit.unwrap_or(u64::MAX) / LOCAL_MEMORY_DIVISOR);
+        LocalSettings {
+            schema,
+            max_transaction_duration,
+            max_versions,
+            max_clock_offset: self.duration(section, "max_clock_offset", defaults.max_clock_offset),
+            memory: usize::try_from(self.size(section, "memory", memory)).unwrap_or(usize::MAX),
+            ..defaults
+        }
+    }
+
+    fn local_schema(&mut self, section: &Section<'_>, default: &str) -> String {
+        let schema = section.text("schema").unwrap_or(default).to_owned();
         let is_reserved = ["untorn", "information_schema"].contains(&schema.as_str())
             || schema.starts_with("pg_");
         if is_reserved
@@ -33,37 +58,19 @@ impl ConfigBuilder<'_> {
                 remedy,
             );
         }
-        let max_transaction_duration =
-            self.duration(section, "max_transaction_duration", defaults.max_transaction_duration);
-        if !DURATION_RANGE.contains(&max_transaction_duration) {
-            self.errors.push(
-                &section.key("max_transaction_duration"),
-                "is out of range",
-                "use a duration from 100ms to 1d",
-            );
+        schema
+    }
+
+    fn max_versions(&mut self, section: &Section<'_>, default: u32) -> u32 {
+        let Some(versions) = section.integer("max_versions") else { return default };
+        if let Ok(versions @ 1..) = u32::try_from(versions) {
+            return versions;
         }
-        let versions = section
-            .get("max_versions")
-            .and_then(Value::as_integer)
-            .unwrap_or(defaults.max_versions.into());
-        let max_versions =
-            u32::try_from(versions).ok().filter(|versions| *versions > 0).unwrap_or_else(|| {
-                self.errors.push(
-                    &section.key("max_versions"),
-                    format!("{versions} is out of range"),
-                    "use 1 or more; the count includes the newest version",
-                );
-                defaults.max_versions
-            });
-        let limit = self.vars.get("UNTORN_MEMORY_LIMIT").and_then(|bytes| bytes.parse().ok());
-        let memory = (defaults.memory as u64).min(limit.unwrap_or(u64::MAX) / LOCAL_MEMORY_DIVISOR);
-        LocalSettings {
-            schema,
-            max_transaction_duration,
-            max_versions,
-            max_clock_offset: self.duration(section, "max_clock_offset", defaults.max_clock_offset),
-            memory: usize::try_from(self.size(section, "memory", memory)).unwrap_or(usize::MAX),
-            ..defaults
-        }
+        self.errors.push(
+            &section.key("max_versions"),
+            format!("{versions} is out of range"),
+            "use 1 or more; the count includes the newest version",
+        );
+        default
     }
 }

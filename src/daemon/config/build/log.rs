@@ -1,8 +1,11 @@
 //! The `[log]` section. Errors never repeat a URL, because it may contain a password.
 
-use super::{ConfigBuilder, Section};
-use crate::config::value::{self, PostgresParts};
-use crate::config::{LeaderConfig, SourceConfig};
+use super::builder::ConfigBuilder;
+use super::section::Section;
+use crate::config::process::LeaderConfig;
+use crate::config::source::SourceConfig;
+use crate::config::value;
+use crate::config::value::PostgresParts;
 use crate::limits::{LOG_TIME_MAX, LOG_TIME_MIN, TAKEOVER_AFTER_MAX, TAKEOVER_ROUNDS_MIN};
 use std::path::{Path, PathBuf};
 use untorn_api::access::{Secret, ThirdPartyTls};
@@ -81,10 +84,8 @@ impl ConfigBuilder<'_> {
     /// report, and every report would cause another append.
     pub(super) fn check_log_not_in_source(&mut self, leader: &LeaderConfig, source: &SourceConfig) {
         let LeaderConfig::InProcess { log: EngineConfig::Shared(log), .. } = leader else { return };
-        let (ServerConfig::Postgres(log), SourceConfig::Postgres(source)) = (&log.server, source)
-        else {
-            return;
-        };
+        let ServerConfig::Postgres(log) = &log.server else { return };
+        let SourceConfig::Postgres(source) = source else { return };
         for server in &source.tablets {
             if value::postgres_url(server.url.expose(), self.vars)
                 .is_ok_and(|parts| database(&parts) == log.database)
@@ -109,9 +110,12 @@ impl ConfigBuilder<'_> {
         replica: &Section<'_>,
         leader: &LeaderConfig,
     ) -> Option<EngineConfig> {
-        if !self.one_of(replica, "staging", &[("directory", false), ("log", true)]) {
+        let is_staged_in_log =
+            self.one_of(replica, "staging", &[("directory", false), ("log", true)]);
+        if !is_staged_in_log {
             return None;
         }
+
         if let LeaderConfig::InProcess { log: EngineConfig::Shared(log), .. } = leader
             && let mut journal = log.clone()
             && let ServerConfig::Postgres(server) = &mut journal.server
@@ -119,7 +123,7 @@ impl ConfigBuilder<'_> {
             log.observed.pin_timeline();
             log.observed.set_survives_failover(replica.text("standby").is_some());
             server.schema += "_staging";
-            // PostgreSQL would truncate it, perhaps to the log's own name.
+            // PostgreSQL would truncate a longer schema name, perhaps to the log's own name.
             if server.schema.len() > 63 {
                 self.errors.push(
                     "log.name",
@@ -134,6 +138,7 @@ impl ConfigBuilder<'_> {
         None
     }
 
+    /// Returns the engine's name if it is known, and reports the keys that belong to other engines.
     fn log_kind(&mut self, section: &Section<'_>) -> Option<&'static str> {
         let key = section.key("kind");
         let configured = section.text("kind").unwrap_or("sled");
@@ -148,7 +153,7 @@ impl ConfigBuilder<'_> {
         };
         if !is_built {
             let remedy = "build untorn with all its engines (cargo build --release --features \
-                 full), or use \"sled\"";
+                          full), or use \"sled\"";
             self.errors.push(&key, format!("{kind:?} is not included in this build"), remedy);
         }
         for (keys, kinds) in KEYS_OF_KINDS.iter().filter(|(_, kinds)| !kinds.contains(&kind)) {
@@ -160,7 +165,7 @@ impl ConfigBuilder<'_> {
     fn postgres_log(&mut self, section: &Section<'_>) -> PostgresLogConfig {
         let url = self.required(section, "url", "use the form postgres://user@host:5432/database");
         let password_file = self.password_file(section);
-        let parts = self.postgres_url(section, &url, password_file.is_some());
+        let parts = self.postgres_url(section, &url);
         let database = parts.as_ref().map(database).unwrap_or_default();
         PostgresLogConfig {
             url: Secret::new(url),
@@ -171,8 +176,8 @@ impl ConfigBuilder<'_> {
     }
 
     fn etcd(&mut self, section: &Section<'_>) -> EtcdConfig {
-        let (members, tls) = self.log_servers(section, ["http://", "https://"]);
-        let compact = section.get("compact").is_none() || section.flag("compact");
+        let (members, tls) = self.log_servers(section, "http://", "https://");
+        let compact = section.boolean("compact").unwrap_or(true);
         EtcdConfig {
             members,
             tls,
@@ -184,7 +189,7 @@ impl ConfigBuilder<'_> {
 
     fn kafka(&mut self, section: &Section<'_>) -> KafkaConfig {
         use SaslMechanism::{Plain, ScramSha256, ScramSha512};
-        let (brokers, tls) = self.log_servers(section, ["kafka://", "kafka+tls://"]);
+        let (brokers, tls) = self.log_servers(section, "kafka://", "kafka+tls://");
         let sasl = self.one_of(
             section,
             "sasl",
@@ -215,6 +220,7 @@ impl ConfigBuilder<'_> {
                 "log.url = \"s3://…\"",
             );
         }
+
         let endpoints = self.s3_endpoints(section);
         let is_plain = url.starts_with("file:")
             || endpoints.first().is_some_and(|url| url.starts_with("http://"));
@@ -222,7 +228,7 @@ impl ConfigBuilder<'_> {
             url: format!("{}/{}", url.trim_end_matches('/'), self.log_name(section)),
             endpoints,
             region: section.text("region").map(str::to_owned),
-            tls: self.log_tls(section, !is_plain),
+            tls: if is_plain { self.reject_log_tls(section) } else { Some(self.log_tls(section)) },
             credentials: self.credentials(section),
         }
     }
@@ -231,7 +237,9 @@ impl ConfigBuilder<'_> {
         let Some(text) = section.text("endpoint") else { return Vec::new() };
         let urls =
             Vec::from_iter(text.split(',').map(|url| url.trim().trim_end_matches('/').to_owned()));
-        urls.iter().for_each(|url| self.check_s3_endpoint(section, url));
+        for url in &urls {
+            self.check_s3_endpoint(section, url);
+        }
         if urls.iter().any(|url| url.starts_with("http://") != urls[0].starts_with("http://")) {
             self.errors.push(
                 &section.key("endpoint"),
@@ -239,11 +247,12 @@ impl ConfigBuilder<'_> {
                 "use one scheme",
             );
         }
+
         // Without a key, the client would get one from Amazon's metadata service, which another
         // server would not accept.
-        if section.get("user").is_none() && !self.vars.contains_key("AWS_ACCESS_KEY_ID") {
+        if !section.has("user") && !self.vars.contains_key("AWS_ACCESS_KEY_ID") {
             let remedy = "set log.user and log.password_file, or AWS_ACCESS_KEY_ID and \
-                 AWS_SECRET_ACCESS_KEY";
+                          AWS_SECRET_ACCESS_KEY";
             self.errors.push(&section.key("endpoint"), "requires an access key", remedy);
         }
         urls
@@ -256,19 +265,21 @@ impl ConfigBuilder<'_> {
                 self.check_plaintext_host(section, "endpoint", &host, "https://")
             }
             Ok(_) => {}
-            Err(message) => self.errors.push(
+            Err(error) => self.errors.push(
                 &section.key("endpoint"),
-                message,
+                error.to_string(),
                 "use the form https://host:port",
             ),
         }
     }
 
-    /// Returns each `host:port` in the URL. Only the first needs a scheme.
+    /// Returns each `host:port` in the URL, and the TLS settings. `plain` and `secure` are the
+    /// engine's schemes without and with TLS. Only the first server needs a scheme.
     fn log_servers(
         &mut self,
         section: &Section<'_>,
-        [plain, secure]: [&str; 2],
+        plain: &str,
+        secure: &str,
     ) -> (Vec<String>, Option<ThirdPartyTls>) {
         let form = format!(
             "use the form {plain}host:port or {secure}host:port, with commas between servers"
@@ -280,8 +291,11 @@ impl ConfigBuilder<'_> {
             |text: &str| text.trim().trim_start_matches(scheme).trim_end_matches('/').to_owned();
         let servers: Vec<String> = url.split(',').map(server).collect();
         for server in &servers {
+            // The message names no server, so a second one would only repeat it.
+            if self.errors.has(&key) {
+                break;
+            }
             match value::http_host(&format!("http://{server}")) {
-                _ if self.errors.has(&key) => {}
                 Ok(host) if scheme == plain => {
                     self.check_plaintext_host(section, "url", &host, secure)
                 }
@@ -291,7 +305,13 @@ impl ConfigBuilder<'_> {
                 }
             }
         }
-        (servers, self.log_tls(section, scheme == secure))
+
+        let tls = if scheme == secure {
+            Some(self.log_tls(section))
+        } else {
+            self.reject_log_tls(section)
+        };
+        (servers, tls)
     }
 
     fn check_plaintext_host(
@@ -307,25 +327,30 @@ impl ConfigBuilder<'_> {
         }
     }
 
-    fn log_tls(&mut self, section: &Section<'_>, is_used: bool) -> Option<ThirdPartyTls> {
-        if !is_used {
-            self.reject_keys(section, &["tls"], "a TLS address");
-            return None;
-        }
-        let tls = section.section("tls");
-        let identity = tls.get("cert").or(tls.get("key")).map(|_| {
-            (
-                self.file(&tls, "cert", "specify the client certificate"),
-                self.file(&tls, "key", "specify the certificate's private key"),
-            )
-        });
-        let files = ThirdPartyTls { ca: tls.text("ca").map(PathBuf::from), identity };
-        self.report_tls_error(&tls, files.load().map(drop));
-        Some(files)
+    /// Reports `[log.tls]` if it is set for an address without TLS. Always returns `None`.
+    fn reject_log_tls(&mut self, section: &Section<'_>) -> Option<ThirdPartyTls> {
+        self.reject_keys(section, &["tls"], "a TLS address");
+        None
     }
 
+    /// Reads `[log.tls]`, in which the client certificate is optional.
+    fn log_tls(&mut self, section: &Section<'_>) -> ThirdPartyTls {
+        let tls = section.section("tls");
+        let mut files = ThirdPartyTls { ca: tls.text("ca").map(PathBuf::from), identity: None };
+        if tls.has("cert") || tls.has("key") {
+            let cert = self.file(&tls, "cert", "specify the client certificate");
+            let key = self.file(&tls, "key", "specify the certificate's private key");
+            files.identity = Some((cert, key));
+        }
+        self.report_tls_error(&tls, files.load());
+        files
+    }
+
+    /// Reads the user and the password file, each of which requires the other.
     fn credentials(&mut self, section: &Section<'_>) -> Option<Credentials> {
-        section.get("user").or(section.get("password_file"))?;
+        if !section.has("user") && !section.has("password_file") {
+            return None;
+        }
         let user = self.required(section, "user", "specify the user that the password belongs to");
         self.required(section, "password_file", "specify a file that contains the user's password");
         Some(Credentials { user, password_file: self.password_file(section)? })
@@ -345,6 +370,7 @@ impl ConfigBuilder<'_> {
     }
 }
 
+/// Returns a name for a database that contains no credentials.
 fn database(parts: &PostgresParts) -> String {
     format!("{}/{}", parts.hosts.join(","), parts.database)
 }

@@ -1,10 +1,33 @@
 //! The `[replica]` section: where rows are written.
 
-use super::{ConfigBuilder, Section};
-use crate::config::{GrpcTabletConfig, ReplicaConfig};
+use super::builder::ConfigBuilder;
+use super::section::Section;
+use crate::config::replica::{GrpcTabletConfig, ReplicaConfig};
 use crate::limits::TABLETS_MAX;
 use std::collections::BTreeMap;
-use toml::Value;
+
+/// The keys of `[replica]` that only a PostgreSQL replica accepts.
+const POSTGRES_KEYS: &[&str] = &[
+    "synchronous_commit",
+    "missing_tables",
+    "missing_columns",
+    "source_column",
+    "reject_writes",
+    "refresh_views",
+    "standby",
+    "shared",
+    "cancel_readers_after",
+    "direct_copy_from",
+    "standby_readers",
+    "apply_sessions",
+    "staging",
+    "follow_schema",
+    "include_schemas",
+    "exclude_schemas",
+    "sharded",
+    "distribution_column",
+    "distribution_hash",
+];
 
 impl ConfigBuilder<'_> {
     pub(super) fn replica(&mut self, section: &Section<'_>) -> ReplicaConfig {
@@ -13,32 +36,12 @@ impl ConfigBuilder<'_> {
         let (entries, tablets) = self.entries(section, default_name);
         let key = section.key("kind");
         if section.text("kind") != Some("postgres") {
-            let keys = [
-                "synchronous_commit",
-                "missing_tables",
-                "missing_columns",
-                "source_column",
-                "reject_writes",
-                "refresh_views",
-                "standby",
-                "shared",
-                "cancel_readers_after",
-                "direct_copy_from",
-                "standby_readers",
-                "apply_sessions",
-                "staging",
-                "follow_schema",
-                "include_schemas",
-                "exclude_schemas",
-                "sharded",
-                "distribution_column",
-                "distribution_hash",
-            ];
-            self.reject_keys(section, &keys, "replica.kind = \"postgres\"");
+            self.reject_keys(section, POSTGRES_KEYS, "replica.kind = \"postgres\"");
             for tablet in &tablets {
                 self.reject_keys(tablet, &["tables"], "replica.kind = \"postgres\"");
             }
         }
+
         match section.text("kind") {
             None | Some("embedded") => {
                 if !tablets.is_empty() {
@@ -63,13 +66,13 @@ impl ConfigBuilder<'_> {
     }
 
     fn tablet_count(&mut self, section: &Section<'_>) -> u32 {
-        let count = section.get("tablet_count").and_then(Value::as_integer).unwrap_or(3);
-        let valid = u32::try_from(count).ok().filter(|count| (1..=TABLETS_MAX).contains(count));
-        valid.unwrap_or_else(|| {
-            let message = format!("{count} is not between 1 and {TABLETS_MAX}");
-            self.errors.push(&section.key("tablet_count"), message, "use a number in that range");
-            1
-        })
+        let count = section.integer("tablet_count").unwrap_or(3);
+        if let Ok(count @ 1..=TABLETS_MAX) = u32::try_from(count) {
+            return count;
+        }
+        let message = format!("{count} is not between 1 and {TABLETS_MAX}");
+        self.errors.push(&section.key("tablet_count"), message, "use a number in that range");
+        1
     }
 
     fn grpc_tablets(&mut self, entries: &str, tablets: &[Section<'_>]) -> Vec<GrpcTabletConfig> {
@@ -79,33 +82,21 @@ impl ConfigBuilder<'_> {
         }
         let mut names = BTreeMap::new();
         let mut previous: Option<&str> = None;
-        let by_range = tablets.iter().any(|tablet| tablet.get("from_key").is_some());
-        let mut out = Vec::new();
+        let by_range = tablets.iter().any(|tablet| tablet.has("from_key"));
+        let mut configs = Vec::new();
         for (i, tablet) in tablets.iter().enumerate() {
             let name = self.required(tablet, "name", "specify the tablet's name on its server");
             self.check_name(&name, &tablet.key("name"), &mut names);
             let from_key = tablet.text("from_key");
             let key = tablet.key("from_key");
+
+            // The first tablet needs no bound, because it stores all keys below the second one's.
             if by_range && i > 0 && !self.errors.has(&key) {
-                match from_key {
-                    None => self.errors.push(
-                        &key,
-                        "is missing, but other tablets have one",
-                        "set it on all tablets but the first",
-                    ),
-                    Some(from) if previous.is_some_and(|below| below >= from) => {
-                        self.errors.push(
-                            &key,
-                            "is not in ascending order",
-                            "order the tablets by their lowest key",
-                        );
-                    }
-                    Some(_) => {}
-                }
+                self.check_from_key(&key, from_key, previous);
             }
             previous = from_key.or(previous);
             let (url, tls) = self.http_url(tablet);
-            out.push(GrpcTabletConfig {
+            configs.push(GrpcTabletConfig {
                 name,
                 url,
                 tls,
@@ -113,6 +104,25 @@ impl ConfigBuilder<'_> {
                 list_key: entries.to_owned(),
             });
         }
-        out
+        configs
+    }
+
+    /// Checks that a tablet has a lower bound, and that it is above the previous tablet's.
+    fn check_from_key(&mut self, key: &str, from_key: Option<&str>, previous: Option<&str>) {
+        match from_key {
+            None => self.errors.push(
+                key,
+                "is missing, but other tablets have one",
+                "set it on all tablets but the first",
+            ),
+            Some(from) if previous.is_some_and(|below| below >= from) => {
+                self.errors.push(
+                    key,
+                    "is not in ascending order",
+                    "order the tablets by their lowest key",
+                );
+            }
+            Some(_) => {}
+        }
     }
 }

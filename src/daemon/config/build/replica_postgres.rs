@@ -1,22 +1,30 @@
 //! `replica.kind = "postgres"`: the replica servers, and the handling of missing tables and
 //! columns.
 
-use super::{ConfigBuilder, Section};
-use crate::config::{PostgresReplicaConfig, PostgresServerConfig, Secret};
+use super::builder::ConfigBuilder;
+use super::section::Section;
+use crate::config::replica::{PostgresReplicaConfig, PostgresServerConfig};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
-use toml::Value;
+use untorn_api::access::Secret;
 use untorn_core::record::split_table_name;
 use untorn_replica::Selection;
 use untorn_replica::servers::sharding::HashKind;
 use untorn_replica::servers::{Distribution, ServerTables, Sharded};
 
+/// The names of the hash functions. The first is the default.
 pub(super) const HASHES: [(&str, HashKind); 3] =
     [("sha256", HashKind::Sha256), ("postgres", HashKind::Postgres), ("modulo", HashKind::Modulo)];
 
+/// The entry that lists each table, by table name, for detecting tables that are listed twice.
+pub(super) type ListedTables = BTreeMap<String, String>;
+
+/// Stands in [`ListedTables`] for all tables that no entry names. No table has an empty name.
+const UNLISTED: &str = "";
+
 impl ConfigBuilder<'_> {
+    /// Returns the rule by which untorn spreads rows over several servers, if one is configured.
     fn distribution(
         &mut self,
         section: &Section<'_>,
@@ -27,9 +35,10 @@ impl ConfigBuilder<'_> {
             return None;
         };
         if servers.len() < 2 {
-            // That server is a Citus coordinator, which places the rows itself.
+            // A single server with a distribution column is a Citus coordinator, which places the
+            // rows itself.
             self.reject_keys(section, &["distribution_hash"], "several replica servers");
-            if section.get("follow_schema").and_then(Value::as_bool) != Some(true) {
+            if !section.flag("follow_schema") {
                 self.reject_keys(
                     section,
                     &["distribution_column"],
@@ -38,6 +47,7 @@ impl ConfigBuilder<'_> {
             }
             return None;
         }
+
         let requirement = "a replica without a distribution column";
         self.reject_keys(section, &["sharded", "source_column"], requirement);
         for server in servers {
@@ -49,6 +59,8 @@ impl ConfigBuilder<'_> {
         })
     }
 
+    /// Reads a PostgreSQL replica. `tablets` are its servers' entries, which are listed under
+    /// `key`.
     pub(super) fn postgres_replica(
         &mut self,
         section: &Section<'_>,
@@ -60,64 +72,16 @@ impl ConfigBuilder<'_> {
             let message = "has no entries, but replica.kind = \"postgres\" requires at least one";
             self.errors.push(&key, message, format!("add [[{key}]] with name and url"));
         }
-        let mut names = BTreeMap::new();
-        let shards = section.tables("sharded");
-        let shard_servers: BTreeSet<String> =
-            shards.iter().filter_map(|entry| entry.names("servers")).flatten().collect();
-        let is_set = |key| section.get(key).and_then(Value::as_bool).unwrap_or(false);
-        let distribution = self.distribution(section, tablets);
-        let mut config = PostgresReplicaConfig {
-            servers: Vec::new(),
-            key: key.clone(),
-            sharded: Vec::new(),
-            shared: section.names("shared").unwrap_or_default(),
-            standby: section.text("standby").map(str::to_owned),
-            refresh_views: section.get("refresh_views").and_then(Value::as_bool).unwrap_or(true),
-            synchronous_commit: section
-                .get("synchronous_commit")
-                .and_then(Value::as_bool)
-                .unwrap_or(true),
-            create_tables: self.one_of(
-                section,
-                "missing_tables",
-                &[("stop", false), ("create", true)],
-            ),
-            follow_schema: is_set("follow_schema"),
-            schemas: Arc::new(Selection {
-                include: section.names("include_schemas").unwrap_or_default(),
-                exclude: section.names("exclude_schemas").unwrap_or_default(),
-                distribution_column: section.text("distribution_column").map(str::to_owned),
-                is_for_citus: section.text("distribution_column").is_some()
-                    && distribution.is_none(),
-            }),
-            distribution,
-            reject_writes: is_set("reject_writes"),
-            apply_sessions: self.count(
-                section,
-                "apply_sessions",
-                untorn_replica::APPLY_SESSIONS,
-                untorn_replica::APPLY_SESSIONS_MAX,
-            ),
-            standby_readers: section.get("standby_readers").is_none() || is_set("standby_readers"),
-            direct_copy_from: self.size(
-                section,
-                "direct_copy_from",
-                untorn_replica::DIRECT_COPY_FROM_BYTES,
-            ),
-            cancel_readers_after: section
-                .text("cancel_readers_after")
-                .map(|_| self.duration(section, "cancel_readers_after", Duration::ZERO)),
-            adopts_rows: false,
-            source_column: is_set("source_column"),
-            add_columns: self.one_of(section, "missing_columns", &[("stop", false), ("add", true)]),
-        };
+
+        let mut config = self.replica_settings(section, key, tablets);
         if config.follow_schema {
             self.reject_keys(
                 section,
                 &["missing_tables", "missing_columns"],
                 "replica.follow_schema = false",
             );
-            (config.create_tables, config.add_columns) = (true, true);
+            config.create_tables = true;
+            config.add_columns = true;
             if tablets.len() > 1 && config.distribution.is_none() {
                 self.errors.push(
                     "replica.follow_schema",
@@ -126,16 +90,93 @@ impl ConfigBuilder<'_> {
                 );
             }
         }
+
         let is_staged_in_log = section.text("staging") == Some("log");
         if config.standby.is_some() && (!is_staged_in_log || tablets.len() > 1) {
-            let message = "requires one replica server, which also has the transaction log and the staged rows";
+            let message = "requires one replica server, which also has the transaction log and \
+                           the staged rows";
             self.errors.push(
                 "replica.standby",
                 message,
                 "set replica.staging = \"log\", or remove it",
             );
         }
-        let mut listed: BTreeMap<String, String> = BTreeMap::new();
+
+        let mut listed = ListedTables::new();
+        self.add_replica_servers(section, tablets, &mut config, &mut listed);
+        self.place_tables(&config.shared, "replica.shared", "replica.shared", &mut listed);
+        let servers: Vec<&str> = config.servers.iter().map(|server| server.name.as_str()).collect();
+        for entry in section.tables("sharded") {
+            let sharded = self.sharded(&entry, &servers, "replica", &mut listed);
+            config.sharded.push(sharded);
+        }
+        config
+    }
+
+    /// Reads the keys of `[replica]` itself. The result has no servers and no sharded tables yet.
+    fn replica_settings(
+        &mut self,
+        section: &Section<'_>,
+        key: String,
+        tablets: &[Section<'_>],
+    ) -> PostgresReplicaConfig {
+        let distribution = self.distribution(section, tablets);
+        PostgresReplicaConfig {
+            servers: Vec::new(),
+            key,
+            sharded: Vec::new(),
+            shared: section.names("shared").unwrap_or_default(),
+            standby: section.text("standby").map(str::to_owned),
+            refresh_views: section.boolean("refresh_views").unwrap_or(true),
+            synchronous_commit: section.boolean("synchronous_commit").unwrap_or(true),
+            create_tables: self.one_of(
+                section,
+                "missing_tables",
+                &[("stop", false), ("create", true)],
+            ),
+            follow_schema: section.flag("follow_schema"),
+            schemas: Arc::new(Selection {
+                include: section.names("include_schemas").unwrap_or_default(),
+                exclude: section.names("exclude_schemas").unwrap_or_default(),
+                distribution_column: section.text("distribution_column").map(str::to_owned),
+                is_for_citus: section.text("distribution_column").is_some()
+                    && distribution.is_none(),
+            }),
+            distribution,
+            reject_writes: section.flag("reject_writes"),
+            apply_sessions: self.count(
+                section,
+                "apply_sessions",
+                untorn_replica::APPLY_SESSIONS,
+                untorn_replica::APPLY_SESSIONS_MAX,
+            ),
+            standby_readers: section.boolean("standby_readers").unwrap_or(true),
+            direct_copy_from: self.size(
+                section,
+                "direct_copy_from",
+                untorn_replica::DIRECT_COPY_FROM_BYTES,
+            ),
+            cancel_readers_after: self.optional_duration(section, "cancel_readers_after"),
+            adopts_rows: false,
+            source_column: section.flag("source_column"),
+            add_columns: self.one_of(section, "missing_columns", &[("stop", false), ("add", true)]),
+        }
+    }
+
+    /// Reads the entries of the servers into `config`, and records their tables in `listed`.
+    fn add_replica_servers(
+        &mut self,
+        section: &Section<'_>,
+        tablets: &[Section<'_>],
+        config: &mut PostgresReplicaConfig,
+        listed: &mut ListedTables,
+    ) {
+        let is_staged_in_log = section.text("staging") == Some("log");
+        let shards = section.tables("sharded");
+        let shard_servers: BTreeSet<String> =
+            shards.iter().filter_map(|entry| entry.names("servers")).flatten().collect();
+
+        let mut names = BTreeMap::new();
         for tablet in tablets {
             self.reject_keys(tablet, &["from_key"], "replica.kind = \"grpc\"");
             let name = self.required(tablet, "name", "specify a name for the server");
@@ -143,40 +184,35 @@ impl ConfigBuilder<'_> {
             let password_file = self.password_file(tablet);
             let url =
                 self.required(tablet, "url", "use the form postgres://user@host:5432/database");
-            self.postgres_url(tablet, &url, password_file.is_some());
+            self.postgres_url(tablet, &url);
             let tables = match tablet.names("tables") {
                 Some(tables) => ServerTables::Named(tables),
                 None => ServerTables::Rest,
             };
-            let key = tablet.key("tables");
+            let has_shards = shard_servers.contains(&name);
             match &tables {
-                ServerTables::Named(tables)
-                    if tables.is_empty() && !shard_servers.contains(&name) =>
-                {
-                    let message = "is empty, and no [[replica.sharded]] entry lists this server";
+                ServerTables::Named(tables) if tables.is_empty() && !has_shards => {
                     self.errors.push(
-                        &key,
-                        message,
+                        &tablet.key("tables"),
+                        "is empty, and no [[replica.sharded]] entry lists this server",
                         "remove the key to give this server every table that no other server lists",
-                    );
+                    )
                 }
                 ServerTables::Named(tables) => {
-                    self.place_tables(tables, &key, &tablet.path, &mut listed)
+                    self.place_tables(tables, &tablet.key("tables"), &tablet.path, listed)
                 }
-                ServerTables::Rest if self.errors.has(&key) || config.distribution.is_some() => {}
+                // With a distribution column, every server has every table.
+                ServerTables::Rest if config.distribution.is_some() => {}
                 ServerTables::Rest => {
-                    if let Some(other) = listed.insert(String::new(), tablet.path.clone()) {
-                        let message =
-                            format!("is missing, and {other} already stores all unlisted tables");
-                        let remedy = if shard_servers.contains(&name) {
-                            "list its tables, or use [] if it stores only sharded tables"
-                        } else {
-                            "list its tables"
-                        };
-                        self.errors.push(&key, message, remedy);
-                    }
+                    let remedy = if has_shards {
+                        "list its tables, or use [] if it stores only sharded tables"
+                    } else {
+                        "list its tables"
+                    };
+                    self.place_unlisted_tables(tablet, remedy, listed);
                 }
             }
+
             config.servers.push(PostgresServerConfig {
                 name,
                 url: Secret::new(url),
@@ -185,29 +221,34 @@ impl ConfigBuilder<'_> {
                 timeline: is_staged_in_log.then(Default::default),
             });
         }
-        self.place_tables(&config.shared, "replica.shared", "replica.shared", &mut listed);
-        let servers: Vec<&str> = config.servers.iter().map(|server| server.name.as_str()).collect();
-        for entry in shards {
-            let sharded = self.sharded(&entry, &servers, "replica", &mut listed);
-            config.sharded.push(sharded);
+    }
+
+    /// Records that a server stores all unlisted tables, and checks that no other one does.
+    fn place_unlisted_tables(
+        &mut self,
+        server: &Section<'_>,
+        remedy: &str,
+        listed: &mut ListedTables,
+    ) {
+        let key = server.key("tables");
+        // An invalid list has been removed from the tree, and only appears to be missing.
+        if self.errors.has(&key) {
+            return;
         }
-        config
+        if let Some(other) = listed.insert(UNLISTED.to_owned(), server.path.clone()) {
+            let message = format!("is missing, and {other} already stores all unlisted tables");
+            self.errors.push(&key, message, remedy);
+        }
     }
 
     /// Records where tables are placed, and checks that each is listed only once.
-    fn place_tables(
-        &mut self,
-        tables: &[String],
-        key: &str,
-        at: &str,
-        listed: &mut BTreeMap<String, String>,
-    ) {
+    fn place_tables(&mut self, tables: &[String], key: &str, at: &str, listed: &mut ListedTables) {
         for table in tables {
             let is_table =
                 |(schema, name): (Cow<'_, str>, &str)| !schema.is_empty() && !name.is_empty();
             if !split_table_name(table).is_some_and(is_table) {
                 let remedy = "use schema.table or schema.*; quote a schema name that contains a \
-                     dot: \"my.app\".table";
+                              dot: \"my.app\".table";
                 self.errors.push(key, format!("{table:?} is not a table name"), remedy);
             } else if let Some(other) = listed.insert(table.clone(), at.to_owned()) {
                 let message = format!("lists {table:?}, which {other} also lists");
@@ -223,7 +264,7 @@ impl ConfigBuilder<'_> {
         entry: &Section<'_>,
         servers: &[&str],
         side: &str,
-        listed: &mut BTreeMap<String, String>,
+        listed: &mut ListedTables,
     ) -> Sharded {
         let tables =
             self.required_names(entry, "tables", "list the sharded tables: [\"public.accounts\"]");
@@ -233,9 +274,26 @@ impl ConfigBuilder<'_> {
             "servers",
             &format!("list the servers that store them, by their names in [[{side}.servers]]"),
         );
+        let indexes = self.shard_indexes(entry, &names, servers, side);
+        let from_keys = self.shard_bounds(entry, &names);
+        if !from_keys.is_empty() {
+            self.reject_keys(entry, &["hash"], "sharding without from_keys");
+        }
+        let hash = self.one_of(entry, "hash", &HASHES);
+        Sharded { tables, servers: indexes, from_keys, hash }
+    }
+
+    /// Returns the index in `servers` of each of the entry's server names.
+    fn shard_indexes(
+        &mut self,
+        entry: &Section<'_>,
+        names: &[String],
+        servers: &[&str],
+        side: &str,
+    ) -> Vec<usize> {
         let key = entry.key("servers");
         let mut indexes = Vec::new();
-        for name in &names {
+        for name in names {
             match servers.iter().position(|server| server == name) {
                 None => {
                     self.errors.push(
@@ -254,6 +312,7 @@ impl ConfigBuilder<'_> {
                 Some(index) => indexes.push(index),
             }
         }
+
         if names.len() == 1 {
             let remedy = format!(
                 "add another server, or move the tables to the `tables` key of {:?}",
@@ -261,17 +320,20 @@ impl ConfigBuilder<'_> {
             );
             self.errors.push(&key, "lists one server, but sharding requires several", remedy);
         }
+        indexes
+    }
+
+    /// Reads `from_keys`, which has a lower bound for each of these servers but the first.
+    fn shard_bounds(&mut self, entry: &Section<'_>, names: &[String]) -> Vec<String> {
         let from_keys = entry.names("from_keys").unwrap_or_default();
         let key = entry.key("from_keys");
-        if entry.get("from_keys").is_some()
-            && from_keys.len() + 1 != names.len()
-            && !names.is_empty()
-        {
+        if entry.has("from_keys") && from_keys.len() + 1 != names.len() && !names.is_empty() {
             let message = format!("has {} values for {} servers", from_keys.len(), names.len());
             let remedy = "specify a lower bound for each server but the first, or remove the key \
-                 to shard by hash";
+                          to shard by hash";
             self.errors.push(&key, message, remedy);
         }
+
         // Accept numeric or text order. Which one applies depends on the column type, so this is
         // checked again once the table is known.
         let as_integers: Option<Vec<i64>> =
@@ -280,14 +342,10 @@ impl ConfigBuilder<'_> {
             || as_integers.is_some_and(|all| all.is_sorted_by(|a, b| a < b));
         if !is_ascending {
             let remedy = "order the servers by their lower bounds; text is compared bytewise, as \
-                 with COLLATE \"C\"";
+                          with COLLATE \"C\"";
             self.errors.push(&key, "is not in ascending order", remedy);
         }
-        if !from_keys.is_empty() {
-            self.reject_keys(entry, &["hash"], "sharding without from_keys");
-        }
-        let hash = self.one_of(entry, "hash", &HASHES);
-        Sharded { tables, servers: indexes, from_keys, hash }
+        from_keys
     }
 
     /// Returns a list of names that must not be missing or empty.
@@ -300,7 +358,7 @@ impl ConfigBuilder<'_> {
         let key = section.key(name);
         let names = section.names(name).unwrap_or_default();
         if names.is_empty() && !self.errors.has(&key) {
-            let message = if section.get(name).is_some() { "is empty" } else { "is missing" };
+            let message = if section.has(name) { "is empty" } else { "is missing" };
             self.errors.push(&key, message, remedy);
         }
         names

@@ -9,6 +9,7 @@ pub(super) struct Section<'a> {
 }
 
 impl<'a> Section<'a> {
+    /// Returns the dotted path of one of the section's keys, for messages.
     pub(super) fn key(&self, name: &str) -> String {
         if self.path.is_empty() { name.to_owned() } else { format!("{}.{name}", self.path) }
     }
@@ -25,25 +26,47 @@ impl<'a> Section<'a> {
         self.get(name)?.as_str()
     }
 
+    /// Returns a boolean that is false by default.
     pub(super) fn flag(&self, name: &str) -> bool {
-        self.get(name).and_then(Value::as_bool).unwrap_or(false)
+        self.boolean(name).unwrap_or(false)
     }
 
+    pub(super) fn boolean(&self, name: &str) -> Option<bool> {
+        self.get(name)?.as_bool()
+    }
+
+    pub(super) fn integer(&self, name: &str) -> Option<i64> {
+        self.get(name)?.as_integer()
+    }
+
+    /// Whether the section is in the configuration, even if it is empty.
+    pub(super) fn exists(&self) -> bool {
+        self.table.is_some()
+    }
+
+    /// Whether a key is set.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.get(name).is_some()
+    }
+
+    /// Returns an array of strings.
     pub(super) fn names(&self, name: &str) -> Option<Vec<String>> {
         let names = self.get(name)?.as_array()?;
         Some(names.iter().filter_map(Value::as_str).map(str::to_owned).collect())
     }
 
+    /// Returns the entries of an array of tables, such as `[[source.servers]]`.
     pub(super) fn tables(&self, name: &str) -> Vec<Self> {
         let entries =
             self.get(name).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
         // Entries that are not tables were already reported. The others keep their indexes.
-        let section = |(i, entry): (usize, &'a Value)| {
-            Some(Section {
-                table: Some(entry.as_table()?),
-                path: format!("{}[{i}]", self.key(name)),
-            })
-        };
-        entries.iter().enumerate().filter_map(section).collect()
+        let mut sections = Vec::new();
+        for (i, entry) in entries.iter().enumerate() {
+            if let Some(table) = entry.as_table() {
+                let path = format!("{}[{i}]", self.key(name));
+                sections.push(Section { table: Some(table), path });
+            }
+        }
+        sections
     }
 }

@@ -1,14 +1,18 @@
 //! The `[source]` section: where streams come from.
 
-use super::{ConfigBuilder, Section};
-use crate::config::value::{self, PostgresParts};
-use crate::config::{CdcTabletConfig, PostgresSourceConfig, PostgresTabletConfig, SourceConfig};
+use super::builder::ConfigBuilder;
+use super::section::Section;
+use crate::config::source::{
+    CdcTabletConfig, PostgresSourceConfig, PostgresTabletConfig, SourceConfig,
+};
+use crate::config::value;
+use crate::config::value::PostgresParts;
 use crate::limits::{COPY_PARALLEL, COPY_PARALLEL_MAX};
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-
 use untorn_api::access::Secret;
 use untorn_core::limits::STREAMS_MAX;
 use untorn_source::cdc::KeyFormat;
@@ -19,36 +23,12 @@ const PATTERN_REMEDY: &str = "use the form \"public.accounts\" or \"public.*\"";
 impl ConfigBuilder<'_> {
     pub(super) fn source(&mut self, section: &Section<'_>) -> SourceConfig {
         let kind = section.text("kind");
-        let (entries, tablets) =
-            self.entries(section, if kind == Some("cdc") { "tablets" } else { "servers" });
-        let key = section.key("kind");
-        match kind {
-            None if tablets.is_empty() => return SourceConfig::None,
-            None if self.errors.has(&key) => {}
-            None => self.errors.push(&key, "is missing", "use \"postgres\" or \"cdc\""),
-            Some("postgres" | "cdc") => {}
-            Some(other) => {
-                self.errors.push(
-                    &key,
-                    format!("{other:?} is not a valid source kind"),
-                    "use \"postgres\" or \"cdc\"",
-                );
-            }
+        let default_name = if kind == Some("cdc") { "tablets" } else { "servers" };
+        let (entries, tablets) = self.entries(section, default_name);
+        if kind.is_none() && tablets.is_empty() {
+            return SourceConfig::None;
         }
-        if kind == Some("cdc") {
-            let postgres_keys = [
-                "gid_pattern",
-                "clock_skew",
-                "include",
-                "exclude",
-                "rename",
-                "shared",
-                "copy_rate",
-                "copy_parallel",
-                "discovery_interval",
-            ];
-            self.reject_keys(section, &postgres_keys, "source.kind = \"postgres\"");
-        }
+        self.check_source_kind(section);
         if tablets.len() > STREAMS_MAX {
             let message = format!(
                 "has {} entries, which exceeds the limit of {}",
@@ -57,34 +37,66 @@ impl ConfigBuilder<'_> {
             );
             self.errors.push(&entries, message, "divide them among several daemons");
         }
+
         let mut names = BTreeMap::new();
         for tablet in &tablets {
             let name = self.required(tablet, "name", "specify a name for the stream");
             self.check_name(&name, &tablet.key("name"), &mut names);
         }
-        match kind {
+        let source = match kind {
             Some("cdc") => SourceConfig::Cdc(
                 tablets.iter().map(|tablet| self.cdc_tablet(&entries, tablet)).collect(),
             ),
             Some("postgres") => SourceConfig::Postgres(PostgresSourceConfig {
                 gid_pattern: self.gid_pattern(section),
                 clock_skew: self.duration(section, "clock_skew", Duration::from_millis(500)),
-                copy_rate: section.text("copy_rate").map(|_| self.size(section, "copy_rate", 1)),
+                copy_rate: if section.has("copy_rate") {
+                    Some(self.size(section, "copy_rate", 1))
+                } else {
+                    None
+                },
                 copy_parallel: self.count(
                     section,
                     "copy_parallel",
                     COPY_PARALLEL,
                     COPY_PARALLEL_MAX,
                 ),
-                discovery_interval: section
-                    .text("discovery_interval")
-                    .map(|_| self.duration(section, "discovery_interval", Duration::ZERO)),
+                discovery_interval: self.optional_duration(section, "discovery_interval"),
                 tablets: self.postgres_tablets(section, &tablets),
                 key: entries,
             }),
             _ => SourceConfig::None,
+        };
+        // A source without entries is valid, and means no source regardless of its kind.
+        if tablets.is_empty() { SourceConfig::None } else { source }
+    }
+
+    /// Checks `source.kind`, and reports the keys that do not apply to that kind.
+    fn check_source_kind(&mut self, section: &Section<'_>) {
+        let key = section.key("kind");
+        let remedy = "use \"postgres\" or \"cdc\"";
+        match section.text("kind") {
+            Some("postgres") => {}
+            Some("cdc") => {
+                let postgres_keys = [
+                    "gid_pattern",
+                    "clock_skew",
+                    "include",
+                    "exclude",
+                    "rename",
+                    "shared",
+                    "copy_rate",
+                    "copy_parallel",
+                    "discovery_interval",
+                ];
+                self.reject_keys(section, &postgres_keys, "source.kind = \"postgres\"");
+            }
+            Some(other) => {
+                self.errors.push(&key, format!("{other:?} is not a valid source kind"), remedy)
+            }
+            None if self.errors.has(&key) => {}
+            None => self.errors.push(&key, "is missing", remedy),
         }
-        .none_without_tablets()
     }
 
     fn cdc_tablet(&mut self, entries: &str, tablet: &Section<'_>) -> CdcTabletConfig {
@@ -111,23 +123,10 @@ impl ConfigBuilder<'_> {
         let mut slots = BTreeMap::new();
         let common = self.rules(source, &TableRules::default());
         let shared = self.shared_tables(source, tablets);
-        let mut read = |tablet: &Section<'_>| {
+        let mut configs = Vec::new();
+        for tablet in tablets {
             self.reject_keys(tablet, &["tablet", "tls"], "source.kind = \"cdc\"");
-            let slot = self.required(
-                tablet,
-                "slot",
-                "specify the replication slot, which is created if it does not exist",
-            );
-            if !slot.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_'))
-                || slot.len() > 63
-            {
-                let message = format!("{slot:?} is not a valid slot name");
-                self.errors.push(
-                    &tablet.key("slot"),
-                    message,
-                    "use at most 63 characters from a-z, 0-9 and _",
-                );
-            }
+            let slot = self.slot_name(tablet);
             let publication = self.required(
                 tablet,
                 "publication",
@@ -136,7 +135,9 @@ impl ConfigBuilder<'_> {
             let password_file = self.password_file(tablet);
             let url =
                 self.required(tablet, "url", "use the form postgres://user@host:5432/database");
-            if let Some(parts) = self.postgres_url(tablet, &url, password_file.is_some())
+
+            // Slot names are unique in a cluster, so the database does not distinguish them.
+            if let Some(parts) = self.postgres_url(tablet, &url)
                 && let Some(other) = slots.insert((parts.hosts, slot.clone()), tablet.path.clone())
             {
                 let message =
@@ -144,10 +145,11 @@ impl ConfigBuilder<'_> {
                 self.errors.push(&tablet.key("slot"), message, "give each stream its own slot");
             }
             let name = tablet.text("name").unwrap_or_default().to_owned();
-            let is_own = |(tables, server): &(Pattern, String)| (tables.clone(), *server == name);
-            let shared = shared.iter().map(is_own).collect();
+            // Each pattern is paired with whether this server is the one whose rows count.
+            let shared =
+                shared.iter().map(|(tables, owner)| (tables.clone(), *owner == name)).collect();
             let tables = Arc::new(TableRules { shared, ..self.rules(tablet, &common) });
-            PostgresTabletConfig {
+            configs.push(PostgresTabletConfig {
                 name,
                 url: Secret::new(url),
                 password_file,
@@ -155,9 +157,29 @@ impl ConfigBuilder<'_> {
                 slot,
                 tables,
                 watcher: Default::default(),
-            }
-        };
-        tablets.iter().map(&mut read).collect()
+            });
+        }
+        configs
+    }
+
+    /// Reads a slot's name, and checks it by PostgreSQL's rules.
+    fn slot_name(&mut self, tablet: &Section<'_>) -> String {
+        let slot = self.required(
+            tablet,
+            "slot",
+            "specify the replication slot, which is created if it does not exist",
+        );
+        let has_valid_characters =
+            slot.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_'));
+        if !has_valid_characters || slot.len() > 63 {
+            let message = format!("{slot:?} is not a valid slot name");
+            self.errors.push(
+                &tablet.key("slot"),
+                message,
+                "use at most 63 characters from a-z, 0-9 and _",
+            );
+        }
+        slot
     }
 
     /// Returns the patterns of `[[source.shared]]`, each with the server whose rows count.
@@ -182,16 +204,18 @@ impl ConfigBuilder<'_> {
         shared
     }
 
+    /// Parses a PostgreSQL URL, and checks that a connection to another machine is verified and
+    /// authenticated. Returns `None` if the URL is empty or invalid.
     pub(super) fn postgres_url(
         &mut self,
         tablet: &Section<'_>,
         url: &str,
-        has_password_file: bool,
     ) -> Option<PostgresParts> {
         let key = tablet.key("url");
         if url.is_empty() {
             return None;
         }
+
         let parts = match value::postgres_url(url, self.vars) {
             Ok(parts) => parts,
             Err(message) => {
@@ -211,11 +235,12 @@ impl ConfigBuilder<'_> {
             if !parts.verified {
                 let message = "is a non-loopback address without TLS server verification";
                 let remedy = format!(
-                    "add ?sslmode=verify-full to the URL, or set {insecure} = true (or UNTORN_INSECURE=true)"
+                    "add ?sslmode=verify-full to the URL, or set {insecure} = true (or \
+                     UNTORN_INSECURE=true)"
                 );
                 self.errors.push(&key, message, remedy);
             }
-            if !parts.credentials && !has_password_file {
+            if !parts.credentials && !tablet.has("password_file") {
                 let remedy = format!("set password_file (or PGPASSFILE), or set {insecure} = true");
                 self.errors.push(&key, "is a non-loopback address without credentials", remedy);
             }
@@ -223,6 +248,7 @@ impl ConfigBuilder<'_> {
         Some(parts)
     }
 
+    /// Reads the key `password_file`, and checks that the file is readable and not empty.
     pub(super) fn password_file(&mut self, tablet: &Section<'_>) -> Option<PathBuf> {
         let file = tablet.text("password_file")?;
         let key = tablet.key("password_file");
@@ -255,12 +281,13 @@ impl ConfigBuilder<'_> {
         }
     }
 
-    fn rule<T: Clone>(
+    /// Parses each string of a list. If the key is not set, returns `common`.
+    fn rule<T: Clone, E: Display>(
         &mut self,
         section: &Section<'_>,
         name: &str,
         common: &[T],
-        parse: fn(&str) -> Result<T, String>,
+        parse: fn(&str) -> Result<T, E>,
         remedy: &str,
     ) -> Vec<T> {
         let Some(texts) = section.names(name) else { return common.to_vec() };
@@ -308,6 +335,7 @@ impl ConfigBuilder<'_> {
         Some(pattern.to_owned())
     }
 
+    /// Returns the names of the streams that this process pulls, which by default are all.
     pub(super) fn poll(&mut self, section: &Section<'_>, source: &SourceConfig) -> Vec<String> {
         let known = source.names();
         let Some(poll) = section.names("poll") else {
@@ -330,12 +358,5 @@ impl ConfigBuilder<'_> {
             }
         }
         poll
-    }
-}
-
-impl SourceConfig {
-    /// A source without tablets is valid, and means no source regardless of its kind.
-    fn none_without_tablets(self) -> Self {
-        if self.names().is_empty() { Self::None } else { self }
     }
 }

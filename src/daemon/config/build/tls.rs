@@ -1,7 +1,8 @@
 //! Server and client TLS, and access control.
 
-use super::{ConfigBuilder, Section};
-use crate::config::ListenTls;
+use super::builder::ConfigBuilder;
+use super::section::Section;
+use crate::config::listen::ListenTls;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use untorn_api::access::{ClientFiles, Grant, KeyError, Role, ServerFiles};
@@ -13,7 +14,7 @@ impl ConfigBuilder<'_> {
     pub(super) fn listen_tls(&mut self, section: &Section<'_>) -> Option<ListenTls> {
         let tls = section.section("tls");
         let access = section.tables("access");
-        if tls.table.is_none() {
+        if !tls.exists() {
             if !access.is_empty() {
                 let message = format!(
                     "requires [{}], because clients are identified by their certificates",
@@ -37,24 +38,34 @@ impl ConfigBuilder<'_> {
             let remedy = format!("add [[{key}]] with identity and role");
             self.errors.push(&key, "is missing, so no client would have access", remedy);
         }
-        let mut seen = BTreeMap::new();
-        let grants = access.iter().filter_map(|entry| self.grant(entry, &mut seen)).collect();
+        let grants = self.grants(&access);
         Some(ListenTls { files, grants })
     }
 
-    pub(super) fn grant(
-        &mut self,
-        entry: &Section<'_>,
-        seen: &mut BTreeMap<String, String>,
-    ) -> Option<Grant> {
+    /// Reads the entries of an `access` array. Those without a valid role are omitted.
+    pub(super) fn grants(&mut self, entries: &[Section<'_>]) -> Vec<Grant> {
+        let mut seen = BTreeMap::new();
+        let mut grants = Vec::new();
+        for entry in entries {
+            if let Some(grant) = self.grant(entry, &mut seen) {
+                grants.push(grant);
+            }
+        }
+        grants
+    }
+
+    /// Reads one entry. `seen` has the entry that lists each identity so far.
+    fn grant(&mut self, entry: &Section<'_>, seen: &mut BTreeMap<String, String>) -> Option<Grant> {
         let identity = self.required(
             entry,
             "identity",
             "specify a name from a client certificate, such as \"grafana.example\"",
         );
         let role = self.required(entry, "role", ROLES);
-        if let Some(other) =
-            seen.insert(identity.clone(), entry.path.clone()).filter(|_| !identity.is_empty())
+        let earlier = seen.insert(identity.clone(), entry.path.clone());
+        // An empty identity has already been reported.
+        if let Some(other) = earlier
+            && !identity.is_empty()
         {
             let message = format!("{identity:?} is also listed in {other}");
             self.errors.push(
@@ -63,6 +74,7 @@ impl ConfigBuilder<'_> {
                 "list each identity once, with its highest role",
             );
         }
+
         let found = [Role::Viewer, Role::Reader, Role::Operator, Role::Admin]
             .into_iter()
             .find(|known| known.as_str() == role);
@@ -80,7 +92,7 @@ impl ConfigBuilder<'_> {
         https: bool,
     ) -> Option<ClientFiles> {
         let tls = section.section("tls");
-        if tls.table.is_none() {
+        if !tls.exists() {
             if https {
                 let remedy = format!("add {} with ca, cert and key", tls.path);
                 self.errors.push(
@@ -91,6 +103,7 @@ impl ConfigBuilder<'_> {
             }
             return None;
         }
+
         if !https {
             let remedy = format!(
                 "use https://host:port in {}, or remove the TLS settings",
@@ -114,13 +127,14 @@ impl ConfigBuilder<'_> {
         Some(files)
     }
 
+    /// Reads a required path.
     pub(super) fn file(&mut self, section: &Section<'_>, name: &str, remedy: &str) -> PathBuf {
         self.required(section, name, remedy).into()
     }
 
     /// Reports a problem with the TLS files, unless it is about a file that is not configured at
     /// all.
-    pub(super) fn report_tls_error(&mut self, tls: &Section<'_>, checked: Result<(), KeyError>) {
+    pub(super) fn report_tls_error<T>(&mut self, tls: &Section<'_>, checked: Result<T, KeyError>) {
         if let Err(error) = checked
             && !error.file.as_os_str().is_empty()
         {

@@ -1,8 +1,10 @@
 //! Reads single keys: strings, choices, sizes, addresses. An invalid value is recorded as an error
 //! and replaced by a placeholder, so that validation can continue.
 
-use super::{ConfigBuilder, Section};
-use crate::config::{Listen, value};
+use super::builder::ConfigBuilder;
+use super::section::Section;
+use crate::config::listen::Listen;
+use crate::config::value;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,16 +21,15 @@ impl ConfigBuilder<'_> {
         default: usize,
         max: usize,
     ) -> usize {
-        let requested =
-            section.get(key).and_then(|value| value.as_integer()).unwrap_or(default as i64);
-        usize::try_from(requested)
-            .ok()
-            .filter(|parallel| (1..=max).contains(parallel))
-            .unwrap_or_else(|| {
-                let message = format!("{requested} is not between 1 and {max}");
-                self.errors.push(&section.key(key), message, "use a number in that range");
-                default
-            })
+        let Some(requested) = section.integer(key) else { return default };
+        if let Ok(count) = usize::try_from(requested)
+            && (1..=max).contains(&count)
+        {
+            return count;
+        }
+        let message = format!("{requested} is not between 1 and {max}");
+        self.errors.push(&section.key(key), message, "use a number in that range");
+        default
     }
 
     /// Returns the key that the file uses for an array with two names
@@ -60,6 +61,7 @@ impl ConfigBuilder<'_> {
         match section.text(name) {
             Some("") => self.errors.push(&key, "is empty", remedy),
             Some(text) => return text.to_owned(),
+            // A value of the wrong type has been reported and removed from the tree.
             None if self.errors.has(&key) => {}
             None => self.errors.push(&key, "is missing", remedy),
         }
@@ -77,15 +79,16 @@ impl ConfigBuilder<'_> {
         if name.is_empty() {
             return;
         }
-        if !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b))
-            || name.len() > 63
-        {
+
+        let is_plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b));
+        if !is_plain || name.len() > 63 {
             self.errors.push(
                 key,
                 format!("{name:?} is not a valid name"),
                 "use at most 63 letters, digits, `_`, `-` and `.`",
             );
         }
+
         if let Some(other) = seen.insert(name.to_owned(), key.to_owned()) {
             self.errors.push(
                 key,
@@ -98,7 +101,7 @@ impl ConfigBuilder<'_> {
     /// Reports each of these keys that is set, because they are valid only with the setting
     /// `needs`.
     pub(super) fn reject_keys(&mut self, section: &Section<'_>, names: &[&str], needs: &str) {
-        for name in names.iter().filter(|name| section.get(name).is_some()) {
+        for name in names.iter().filter(|name| section.has(name)) {
             self.errors.push(
                 &section.key(name),
                 format!("requires {needs}"),
@@ -114,33 +117,46 @@ impl ConfigBuilder<'_> {
         name: &str,
         choices: &[(&str, T)],
     ) -> T {
-        let text = section.text(name).unwrap_or(choices[0].0);
-        choices.iter().find(|(word, _)| *word == text).map_or_else(
-            || {
-                let words: Vec<String> =
-                    choices.iter().map(|(word, _)| format!("{word:?}")).collect();
-                self.errors.push(
-                    &section.key(name),
-                    format!("{text:?} is not a valid value"),
-                    format!("use {}", words.join(" or ")),
-                );
-                choices[0].1
-            },
-            |(_, choice)| *choice,
-        )
+        let (_, default) = choices[0];
+        let Some(text) = section.text(name) else { return default };
+        if let Some((_, choice)) = choices.iter().find(|(word, _)| *word == text) {
+            return *choice;
+        }
+
+        let words: Vec<String> = choices.iter().map(|(word, _)| format!("{word:?}")).collect();
+        self.errors.push(
+            &section.key(name),
+            format!("{text:?} is not a valid value"),
+            format!("use {}", words.join(" or ")),
+        );
+        default
     }
 
+    /// Reads a size in bytes.
     pub(super) fn size(&mut self, section: &Section<'_>, name: &str, default: u64) -> u64 {
         let Some(text) = section.text(name) else { return default };
-        value::size(text).unwrap_or_else(|| {
-            let message = format!("{text:?} is not a size");
-            self.errors.push(
-                &section.key(name),
-                message,
-                "use a number with B, KiB, MiB, GiB or TiB, such as \"512MiB\"",
-            );
-            default
-        })
+        if let Some(size) = value::size(text) {
+            return size;
+        }
+        let message = format!("{text:?} is not a size");
+        self.errors.push(
+            &section.key(name),
+            message,
+            "use a number with B, KiB, MiB, GiB or TiB, such as \"512MiB\"",
+        );
+        default
+    }
+
+    /// Reads a duration that has no default.
+    pub(super) fn optional_duration(
+        &mut self,
+        section: &Section<'_>,
+        name: &str,
+    ) -> Option<Duration> {
+        if !section.has(name) {
+            return None;
+        }
+        Some(self.duration(section, name, Duration::ZERO))
     }
 
     pub(super) fn duration(
@@ -150,15 +166,17 @@ impl ConfigBuilder<'_> {
         default: Duration,
     ) -> Duration {
         let Some(text) = section.text(name) else { return default };
-        value::duration(text).unwrap_or_else(|| {
-            let message = format!("{text:?} is not a duration");
-            self.errors.push(
-                &section.key(name),
-                message,
-                "use a number with ms, s, m, h or d, such as \"500ms\"",
-            );
-            default
-        })
+        if let Some(duration) = value::duration(text) {
+            return duration;
+        }
+
+        let message = format!("{text:?} is not a duration");
+        self.errors.push(
+            &section.key(name),
+            message,
+            "use a number with ms, s, m, h or d, such as \"500ms\"",
+        );
+        default
     }
 
     /// Reads the section's `listen` address and its TLS settings. The address is required if there
@@ -166,7 +184,7 @@ impl ConfigBuilder<'_> {
     pub(super) fn listen(&mut self, section: &Section<'_>, default: Option<&str>) -> Listen {
         let tls = self.listen_tls(section);
         let address = self.listen_address(section, default);
-        let has_tls = section.section("tls").table.is_some();
+        let has_tls = section.section("tls").exists();
         if !address.ip().is_loopback() && !has_tls && !section.flag("insecure") {
             let tls = section.key("tls");
             let access = section.key("access");
@@ -196,15 +214,16 @@ impl ConfigBuilder<'_> {
     }
 
     pub(super) fn address(&mut self, key: &str, text: &str) -> Option<SocketAddr> {
-        value::listen(text).or_else(|| {
+        let address = value::listen(text);
+        if address.is_none() {
             let message = format!("{text:?} is not a valid listen address");
             self.errors.push(
                 key,
                 message,
                 "use an IP address and a port, such as \"127.0.0.1:7200\" or \"[::1]:7200\"",
             );
-            None
-        })
+        }
+        address
     }
 
     /// Reads the section's `url` of a gRPC server, and its TLS settings.
@@ -225,10 +244,12 @@ impl ConfigBuilder<'_> {
         section: &Section<'_>,
     ) -> (Vec<String>, Option<ClientFiles>) {
         let text = section.text("url").unwrap_or_default();
-        let Some((scheme, _)) = text.trim_start().split_once("://").filter(|_| text.contains(','))
-        else {
-            let (url, tls) = self.http_url(section);
-            return (vec![url], tls);
+        let scheme = match text.trim_start().split_once("://") {
+            Some((scheme, _)) if text.contains(',') => scheme,
+            _ => {
+                let (url, tls) = self.http_url(section);
+                return (vec![url], tls);
+            }
         };
         let with_scheme = |url: &str| {
             if url.contains("://") { url.to_owned() } else { format!("{scheme}://{url}") }
@@ -242,6 +263,7 @@ impl ConfigBuilder<'_> {
                 "use the same scheme for all addresses",
             );
         }
+
         for url in &urls {
             if !self.errors.has(&section.key("url")) {
                 self.check_http_host(section, url);
@@ -250,13 +272,14 @@ impl ConfigBuilder<'_> {
         (urls, self.connect_tls(section, scheme == "https"))
     }
 
+    /// Checks a URL's form, and that a connection to another machine uses TLS.
     fn check_http_host(&mut self, section: &Section<'_>, url: &str) {
         let key = section.key("url");
         let tls = url.starts_with("https://");
         match value::http_host(url) {
-            Err(message) => self.errors.push(
+            Err(error) => self.errors.push(
                 &key,
-                message,
+                error.to_string(),
                 "use http://host:port, or https://host:port with tls",
             ),
             Ok(host) if !tls && !value::is_loopback(&host) && !section.flag("insecure") => {

@@ -1,6 +1,7 @@
 //! The keys of PgDog's files that matter here. All others are ignored.
 
-use crate::config::{ConfigErrors, text};
+use crate::config::error::ConfigErrors;
+use crate::config::text;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::path::Path;
@@ -16,6 +17,7 @@ pub struct PgDog {
     pub sharded_schemas: Vec<ShardedSchema>,
 }
 
+/// The `[general]` section. Users can override its settings for transactions.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub struct General {
@@ -38,6 +40,7 @@ pub struct Database {
     pub database_name: Option<String>,
 }
 
+/// A table whose rows are divided among the shards by a column.
 #[derive(Deserialize)]
 pub struct ShardedTable {
     pub database: String,
@@ -48,12 +51,14 @@ pub struct ShardedTable {
     pub column: String,
 }
 
+/// Tables that have the same rows on every shard.
 #[derive(Deserialize)]
 pub struct OmnishardedTables {
     pub database: String,
     pub tables: Vec<String>,
 }
 
+/// A schema that lives on one shard, or on all of them.
 #[derive(Deserialize)]
 pub struct ShardedSchema {
     pub database: String,
@@ -92,7 +97,8 @@ pub fn read<T: DeserializeOwned>(path: &Path, option: &str) -> Result<T, ConfigE
     let hint = format!("specify the file that PgDog uses with {option}");
     let bytes = std::fs::read(path)
         .map_err(|error| file_error(format!("could not be read: {error}"), &hint))?;
-    let text = text::decode(bytes).map_err(|message| file_error(message, "save it as UTF-8"))?;
+    let text =
+        text::decode(bytes).map_err(|error| file_error(error.to_string(), "save it as UTF-8"))?;
     toml::from_str(&text).map_err(|error| {
         // The error's `Display` text quotes the line, which may contain a password.
         let before = error.span().map_or(0, |span| span.start);

@@ -1,10 +1,12 @@
 //! Selects the database to import, and locates its shards.
 
 use super::files::{Database, General, PgDog};
-use crate::config::{ConfigErrors, value};
+use crate::config::error::ConfigErrors;
+use crate::config::value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 
+/// One shard, and the URL at which untorn reads its changes.
 pub struct Shard {
     pub number: usize,
     pub url: String,
@@ -35,7 +37,9 @@ pub fn database<'a>(
             "specify PgDog's pgdog.toml with --from",
         ));
     }
-    let only = |names: &BTreeSet<&'a str>| names.first().copied().filter(|_| names.len() == 1);
+
+    let only =
+        |names: &BTreeSet<&'a str>| if names.len() == 1 { names.first().copied() } else { None };
     let (found, message) = match requested {
         Some(requested) => (all.get(requested).copied(), format!("has no database {requested:?}")),
         None => (only(&sharded).or(only(&all)), "has several databases".to_owned()),
@@ -72,12 +76,11 @@ pub fn shards(pgdog: &PgDog, database: &str, file: &str) -> Result<Vec<Shard>, C
         }
         next = number.saturating_add(1);
         match writable(entries) {
-            Err((message, remedy)) => report(number, &message, remedy),
+            Err(error) => report(number, &error.to_string(), error.remedy()),
             Ok(hosts) => {
                 for host in &hosts {
-                    let other = *seen
-                        .entry((host.address().to_lowercase(), host.database()))
-                        .or_insert(number);
+                    let location = (host.address().to_lowercase(), host.database());
+                    let other = *seen.entry(location).or_insert(number);
                     if other != number {
                         let message = format!(
                             "is the same database as shard {other}, so every row would be \
@@ -93,41 +96,55 @@ pub fn shards(pgdog: &PgDog, database: &str, file: &str) -> Result<Vec<Shard>, C
     errors.or(shards)
 }
 
-/// Returns the hosts of a shard that may be its primary, or what is wrong with them and how to fix
-/// it.
-fn writable(mut hosts: Vec<&Database>) -> Result<Vec<&Database>, (String, &'static str)> {
+/// Why a shard's primary cannot be determined. The message continues a sentence about the shard.
+#[derive(Debug, thiserror::Error)]
+enum HostsError {
+    #[error("has only replicas")]
+    OnlyReplicas,
+    #[error("has the role {0:?}")]
+    UnknownRole(String),
+    #[error("has the host {0:?}")]
+    InvalidHost(String),
+    #[error("has several primaries")]
+    SeveralPrimaries,
+    #[error("has hosts with different databases")]
+    DifferentDatabases,
+}
+
+impl HostsError {
+    fn remedy(&self) -> &'static str {
+        match self {
+            Self::OnlyReplicas => {
+                "add its primary to [[databases]], because changes are read from it"
+            }
+            Self::UnknownRole(_) => "use \"primary\", \"replica\" or \"auto\"",
+            Self::InvalidHost(_) => "specify a single host name or address",
+            Self::SeveralPrimaries => {
+                "give each its own shard, or the role \"replica\" or \"auto\""
+            }
+            Self::DifferentDatabases => "give them the same database_name",
+        }
+    }
+}
+
+/// Returns the hosts of a shard that may be its primary.
+fn writable(mut hosts: Vec<&Database>) -> Result<Vec<&Database>, HostsError> {
     hosts.retain(|host| host.role() != "replica");
-    let Some(first) = hosts.first() else {
-        return Err((
-            "has only replicas".into(),
-            "add its primary to [[databases]], because changes are read from it",
-        ));
-    };
+    let first = hosts.first().ok_or(HostsError::OnlyReplicas)?;
     for host in &hosts {
         if !["primary", "auto"].contains(&host.role().as_str()) {
-            return Err((
-                format!("has the role {:?}", host.role()),
-                "use \"primary\", \"replica\" or \"auto\"",
-            ));
+            return Err(HostsError::UnknownRole(host.role()));
         }
         if host.host.is_empty() || host.host.contains(',') {
-            return Err((
-                format!("has the host {:?}", host.host),
-                "specify a single host name or address",
-            ));
+            return Err(HostsError::InvalidHost(host.host.clone()));
         }
     }
+
     if hosts.iter().filter(|host| host.role() == "primary").count() > 1 {
-        return Err((
-            "has several primaries".into(),
-            "give each its own shard, or the role \"replica\" or \"auto\"",
-        ));
+        return Err(HostsError::SeveralPrimaries);
     }
     if hosts.iter().any(|host| host.database() != first.database()) {
-        return Err((
-            "has hosts with different databases".into(),
-            "give them the same database_name",
-        ));
+        return Err(HostsError::DifferentDatabases);
     }
     Ok(hosts)
 }
@@ -141,7 +158,9 @@ fn shard(number: usize, hosts: &[&Database], general: &General) -> Shard {
         let ca = general.tls_server_ca_certificate.as_deref();
         let verify_ca = ca.is_some() && general.tls_verify.eq_ignore_ascii_case("verify_ca");
         url += if verify_ca { "?sslmode=verify-ca" } else { "?sslmode=verify-full" };
-        url.extend(ca.map(|file| format!("&sslrootcert={}", encoded(file, "/"))));
+        if let Some(file) = ca {
+            url += &format!("&sslrootcert={}", encoded(file, "/"));
+        }
     }
     Shard { number, url, is_local }
 }
@@ -172,11 +191,13 @@ fn encoded(text: &str, allowed: &str) -> String {
             || b"-._~".contains(&byte)
             || allowed.as_bytes().contains(&byte)
     };
-    text.bytes()
-        .map(
-            |byte| {
-                if is_allowed(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }
-            },
-        )
-        .collect()
+    let mut encoded = String::new();
+    for byte in text.bytes() {
+        if is_allowed(byte) {
+            encoded.push(char::from(byte));
+        } else {
+            encoded += &format!("%{byte:02X}");
+        }
+    }
+    encoded
 }

@@ -2,7 +2,7 @@
 //! omnisharded; sharded by a key; in a schema that lives on one shard; otherwise omnisharded.
 
 use super::files::{PgDog, ShardedTable};
-use crate::config::ConfigErrors;
+use crate::config::error::ConfigErrors;
 use std::collections::BTreeSet;
 use untorn_core::record::table_name;
 use untorn_pg_client::literal;
@@ -10,6 +10,13 @@ use untorn_pg_client::literal;
 /// Table patterns, as used in `include` and `exclude`.
 type Patterns = BTreeSet<String>;
 
+/// The tables that are read from one shard. An empty `include` means every table.
+pub struct ShardRules {
+    pub include: Patterns,
+    pub exclude: Patterns,
+}
+
+/// Where PgDog puts the tables of one database.
 pub struct ShardPlacement<'a> {
     /// The shard from which unsharded tables are read.
     home: usize,
@@ -22,6 +29,8 @@ pub struct ShardPlacement<'a> {
 }
 
 impl<'a> ShardPlacement<'a> {
+    /// Collects the rules for a database with this many shards, and checks that they can be
+    /// imported.
     pub fn of(
         pgdog: &'a PgDog,
         database: &str,
@@ -54,6 +63,7 @@ impl<'a> ShardPlacement<'a> {
             );
             errors.push(file, message, "add it to [[databases]]");
         }
+
         let names = sharded
             .iter()
             .flat_map(|table| [table.schema.as_deref(), table.name.as_deref()])
@@ -67,22 +77,26 @@ impl<'a> ShardPlacement<'a> {
             );
             errors.push(file, message, "use a nonempty name without `*`");
         }
-        let is_listed = sharded.iter().all(|table| table.name.is_some())
-            && !(sharded.is_empty() && placed.is_empty());
+        let has_rules = !sharded.is_empty() || !placed.is_empty();
+        let is_listed = has_rules && sharded.iter().all(|table| table.name.is_some());
         errors.or(Self { home, sharded, omnisharded, schemas, is_listed })
     }
 
-    /// A shard's `include` and `exclude`.
-    pub fn rules(&self, shard: usize) -> (Patterns, Patterns) {
+    /// Returns a shard's `include` and `exclude`.
+    pub fn rules(&self, shard: usize) -> ShardRules {
         let all_tables = |(schema, _): &(&str, usize)| table_name(schema, "*");
         let elsewhere =
             self.schemas.iter().filter(|(schema, at)| *at != shard && self.is_on_one_shard(schema));
         if shard == self.home {
-            return (Patterns::new(), elsewhere.map(all_tables).collect());
+            return ShardRules {
+                include: Patterns::new(),
+                exclude: elsewhere.map(all_tables).collect(),
+            };
         }
+
         let omnisharded = self.omnisharded.iter().map(|table| table_name("*", table));
         if !self.is_listed {
-            return (Patterns::new(), omnisharded.collect());
+            return ShardRules { include: Patterns::new(), exclude: omnisharded.collect() };
         }
         let named = |table: &&ShardedTable| {
             Some(table_name(table.schema.as_deref().unwrap_or("*"), table.name.as_ref()?))
@@ -92,7 +106,7 @@ impl<'a> ShardPlacement<'a> {
         // An empty `include` would mean every table.
         let exclude =
             if include.is_empty() { ["*.*".to_owned()].into() } else { omnisharded.collect() };
-        (include, exclude)
+        ShardRules { include, exclude }
     }
 
     /// Whether a schema's rows are only on its own shard, because no rule of higher precedence can
@@ -115,6 +129,7 @@ impl<'a> ShardPlacement<'a> {
                  publish_via_partition_root."
             );
         }
+
         let warning = format!(
             "PgDog's file does not list every sharded table, so tables are read from all shards \
              unless listed as omnisharded.\nAdd every other table that has the same rows \
@@ -123,22 +138,19 @@ impl<'a> ShardPlacement<'a> {
         if self.sharded.is_empty() {
             return warning;
         }
+
         let list = |names: Vec<&str>| names.into_iter().map(literal).collect::<Vec<_>>().join(", ");
         let by_column = self.sharded.iter().filter(|table| table.name.is_none());
+        let columns = list(by_column.map(|table| table.column.as_str()).collect());
+        let named = self.sharded.iter().filter_map(|table| table.name.as_deref());
+        let tables = list(named.chain(self.omnisharded.iter().copied()).collect());
+        let schemas = list(self.schemas.iter().map(|(schema, _)| *schema).collect());
         format!(
             "{warning}\nRun this query on a shard to list them:\n  SELECT schemaname || '.' || \
              tablename FROM pg_publication_tables WHERE pubname = 'untorn'\n  AND NOT attnames && \
              ARRAY[{}]::name[] AND tablename <> ALL (ARRAY[{}]::name[]) AND schemaname <> ALL \
              (ARRAY[{}]::name[]);",
-            list(by_column.map(|table| table.column.as_str()).collect()),
-            list(
-                self.sharded
-                    .iter()
-                    .filter_map(|table| table.name.as_deref())
-                    .chain(self.omnisharded.iter().copied())
-                    .collect()
-            ),
-            list(self.schemas.iter().map(|(schema, _)| *schema).collect()),
+            columns, tables, schemas,
         )
     }
 }

@@ -2,6 +2,7 @@
 
 use super::files::{General, User, Users};
 
+/// Returns a warning for each user of the database whose transactions could be torn.
 pub fn warnings(general: &General, users: Option<&Users>, database: &str) -> Vec<String> {
     let has_access = |user: &&User| {
         user.all_databases
@@ -23,8 +24,10 @@ pub fn warnings(general: &General, users: Option<&Users>, database: &str) -> Vec
         .collect()
 }
 
+/// Returns the warning for one user, whose own settings override the general ones.
 fn warning(general: &General, user: &User, subject: &str) -> Option<String> {
     if user.cross_shard_disabled.unwrap_or(general.cross_shard_disabled) {
+        // This user cannot write to several shards at once.
         None
     } else if !user.two_phase_commit.unwrap_or(general.two_phase_commit) {
         Some(format!(

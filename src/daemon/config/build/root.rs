@@ -1,25 +1,18 @@
-//! Builds the typed configuration from the validated tree: applies defaults and checks the rules
-//! that involve several keys.
+//! The top level of a configuration: puts the sections together, and checks the rules that involve
+//! several of them.
 
-mod console;
-mod local;
-mod log;
-mod replica;
-mod replica_postgres;
-mod section;
-mod source;
-mod tls;
-mod values;
-mod way_back;
-
-use super::value::Vars;
-use super::{
-    CommitOrderConfig, ConfigErrors, Configuration, DaemonConfig, LeaderConfig, ReplicaConfig,
-    SourceConfig, TabletServerConfig, TracingConfig,
+use super::builder::ConfigBuilder;
+use super::section::Section;
+use crate::config::error::ConfigErrors;
+use crate::config::process::{
+    Configuration, DaemonConfig, LeaderConfig, TabletServerConfig, TracingConfig,
 };
+use crate::config::replica::{CommitOrderConfig, PostgresReplicaConfig, ReplicaConfig};
+use crate::config::source::SourceConfig;
+use crate::config::value::Vars;
 use crate::limits::{HISTORY_RETENTION_MIN, MEMORY_BUDGET_MIN};
-use crate::telemetry::{self, TelemetryError};
-use section::Section;
+use crate::telemetry;
+use crate::telemetry::TelemetryError;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -46,7 +39,8 @@ pub fn configuration(
     builder.errors.or(configuration)
 }
 
-/// Builds a daemon's configuration as far as it is valid. Only an invalid `admin.listen` is an error.
+/// Builds a daemon's configuration as far as it is valid. Only an invalid `admin.listen` is an
+/// error.
 pub fn for_client(
     tree: &Table,
     vars: &Vars,
@@ -55,17 +49,12 @@ pub fn for_client(
     let mut builder = ConfigBuilder { vars, errors };
     let config = builder.daemon(&Section { table: Some(tree), path: String::new() });
     let listen = tree.get("admin").and_then(|admin| admin.get("listen")?.as_str());
-    if listen.is_none_or(|text| text.parse::<SocketAddr>().is_err())
-        && builder.errors.has("admin.listen")
-    {
+    // An error under this key may also be about TLS, which does not keep a client from connecting.
+    let is_address = listen.is_some_and(|text| text.parse::<SocketAddr>().is_ok());
+    if !is_address && builder.errors.has("admin.listen") {
         return Err(builder.errors);
     }
     Ok(config)
-}
-
-struct ConfigBuilder<'a> {
-    vars: &'a Vars,
-    errors: ConfigErrors,
 }
 
 impl ConfigBuilder<'_> {
@@ -73,42 +62,18 @@ impl ConfigBuilder<'_> {
         let mut console = self.console(root);
         let data_dir = self.data_dir(root);
         let mut source = self.source(&root.section("source"));
-        if let (Some(console), SourceConfig::Postgres(source)) = (&mut console, &source) {
+        if let Some(console) = &mut console
+            && let SourceConfig::Postgres(source) = &source
+        {
             console.sources.clone_from(&source.tablets);
         }
+
         let poll = self.poll(&root.section("source"), &source);
         let mut replica = self.replica(&root.section("replica"));
-        if let (SourceConfig::Cdc(tablets), ReplicaConfig::Postgres(replica)) =
-            (&mut source, &mut replica)
-        {
-            let keys =
-                ["source_column", "reject_writes", "standby", "include_schemas", "exclude_schemas"];
-            self.reject_keys(&root.section("replica"), &keys, "source.kind = \"postgres\"");
-            // Schema records have only columns and keys, which the settings for missing ones cover.
-            replica.follow_schema = false;
-            for tablet in tablets {
-                tablet.key_format = KeyFormat::Columns;
-            }
+        if let ReplicaConfig::Postgres(replica) = &mut replica {
+            self.reconcile(root, &mut source, replica);
         }
-        if let (SourceConfig::Postgres(source), ReplicaConfig::Postgres(replica)) =
-            (&source, &replica)
-            && replica.follow_schema
-            && source.tablets.iter().any(|server| !server.tables.rename.is_empty())
-        {
-            self.errors.push(
-                "replica.follow_schema",
-                "does not support renamed tables",
-                "remove it, or the sources' `rename` rules",
-            );
-        }
-        if let (SourceConfig::Postgres(source), ReplicaConfig::Postgres(replica)) =
-            (&source, &mut replica)
-            && replica.distribution.is_some()
-        {
-            // The application expects these tables in full on each of its servers.
-            let shared = source.tablets.iter().take(1).flat_map(|first| &first.tables.shared);
-            replica.shared.extend(shared.map(|(pattern, _)| pattern.to_string()));
-        }
+
         let order = self.one_of(
             &root.section("replica"),
             "release",
@@ -117,16 +82,14 @@ impl ConfigBuilder<'_> {
         let parts_within = self.parts_within(&root.section("replica"), order, &source);
         let leader = self.leader(root, &replica, &data_dir);
         self.check_log_not_in_source(&leader, &source);
-        let admin = root.section("admin");
-        let metrics = root.section("metrics");
-        let [admin, metrics] = [
-            self.listen(&admin, Some("127.0.0.1:7100")),
-            self.listen(&metrics, Some("127.0.0.1:9464")),
-        ];
+        let admin = self.listen(&root.section("admin"), Some("127.0.0.1:7100"));
+        let metrics = self.listen(&root.section("metrics"), Some("127.0.0.1:9464"));
+        // With port 0, the system assigns each listener a free port.
         if admin.address == metrics.address && admin.address.port() != 0 {
             let message = format!("{metrics} is also the address of admin.listen");
             self.errors.push("metrics.listen", message, "use different ports");
         }
+
         let mut config = DaemonConfig {
             file: None,
             way_back: None,
@@ -137,11 +100,7 @@ impl ConfigBuilder<'_> {
             replica,
             order,
             parts_within,
-            hold: root
-                .section("replica")
-                .get("hold")
-                .and_then(toml::Value::as_bool)
-                .unwrap_or(true),
+            hold: root.section("replica").boolean("hold").unwrap_or(true),
             history: self.history(&root.section("replica")),
             read_cache: self.size(&root.section("replica"), "read_cache", READ_CACHE_BYTES),
             local: self.local(&root.section("local")),
@@ -156,10 +115,57 @@ impl ConfigBuilder<'_> {
         config
     }
 
-    /// How long tablets retain old versions of replicated rows.
+    /// Applies the rules by which a PostgreSQL replica and its source depend on each other.
+    fn reconcile(
+        &mut self,
+        root: &Section<'_>,
+        source: &mut SourceConfig,
+        replica: &mut PostgresReplicaConfig,
+    ) {
+        match source {
+            SourceConfig::None => {}
+            SourceConfig::Cdc(tablets) => {
+                let keys = [
+                    "source_column",
+                    "reject_writes",
+                    "standby",
+                    "include_schemas",
+                    "exclude_schemas",
+                ];
+                self.reject_keys(&root.section("replica"), &keys, "source.kind = \"postgres\"");
+                // A CDC service describes only columns and keys. `missing_tables` and
+                // `missing_columns` cover those, so there is no further schema to follow.
+                replica.follow_schema = false;
+                for tablet in tablets {
+                    tablet.key_format = KeyFormat::Columns;
+                }
+            }
+            SourceConfig::Postgres(source) => {
+                let has_renames =
+                    source.tablets.iter().any(|server| !server.tables.rename.is_empty());
+                if replica.follow_schema && has_renames {
+                    self.errors.push(
+                        "replica.follow_schema",
+                        "does not support renamed tables",
+                        "remove it, or the sources' `rename` rules",
+                    );
+                }
+                if replica.distribution.is_some()
+                    && let Some(first) = source.tablets.first()
+                {
+                    // The application expects the shared tables in full on each of its servers.
+                    for (pattern, _) in &first.tables.shared {
+                        replica.shared.push(pattern.to_string());
+                    }
+                }
+            }
+        }
+    }
+
+    /// Reads how long tablets retain old versions of replicated rows.
     fn history(&mut self, section: &Section<'_>) -> Duration {
         let history = self.duration(section, "history", HISTORY_RETENTION);
-        if section.get("history").is_some()
+        if section.has("history")
             && section.text("kind").is_some_and(|kind| !kind.eq_ignore_ascii_case("embedded"))
         {
             self.errors.push(
@@ -183,10 +189,13 @@ impl ConfigBuilder<'_> {
         order: CommitOrderConfig,
         source: &SourceConfig,
     ) -> Option<Duration> {
-        replica.text("parts_within")?;
+        if !replica.has("parts_within") {
+            return None;
+        }
+
         if order != CommitOrderConfig::Atomic || matches!(source, SourceConfig::Cdc(_)) {
             let message = "applies only to markers, which require PostgreSQL sources and release = \
-                 \"atomic\"";
+                           \"atomic\"";
             self.errors.push(
                 &replica.key("parts_within"),
                 message,
@@ -200,7 +209,7 @@ impl ConfigBuilder<'_> {
         for daemon_section in
             ["source", "replica", "local", "log", "leader", "admin", "console", "way_back"]
         {
-            if root.get(daemon_section).is_some() {
+            if root.has(daemon_section) {
                 let message = "does not belong in a tablet server's file (one with [tablet])";
                 self.errors.push(
                     daemon_section,
@@ -209,6 +218,7 @@ impl ConfigBuilder<'_> {
                 );
             }
         }
+
         let tablet = root.section("tablet");
         let names = self.tablet_names(&tablet);
         let metrics = root.section("metrics");
@@ -219,7 +229,7 @@ impl ConfigBuilder<'_> {
             history: self.history(&tablet),
             read_cache: self.size(&tablet, "read_cache", READ_CACHE_BYTES),
             wal_retention: self.size(&tablet, "wal_retention", TABLET_WAL_BYTES),
-            metrics: metrics.table.map(|_| self.listen(&metrics, None)),
+            metrics: if metrics.exists() { Some(self.listen(&metrics, None)) } else { None },
             tracing: self.tracing(&root.section("tracing")),
         }
     }
@@ -234,6 +244,7 @@ impl ConfigBuilder<'_> {
                 "list the tablets that this server stores: [\"r0\", \"r1\"]",
             );
         }
+
         let mut seen = BTreeMap::new();
         for (i, name) in names.iter().enumerate() {
             self.check_name(name, &format!("{key}[{i}]"), &mut seen);
@@ -262,6 +273,7 @@ impl ConfigBuilder<'_> {
         bytes
     }
 
+    /// Reads `[leader]` and, if the transaction leader runs in this process, `[log]`.
     fn leader(
         &mut self,
         root: &Section<'_>,
@@ -269,14 +281,15 @@ impl ConfigBuilder<'_> {
         data_dir: &std::path::Path,
     ) -> LeaderConfig {
         let section = root.section("leader");
-        if section.table.is_some()
+        if section.exists()
             && matches!(replica, ReplicaConfig::Embedded { .. } | ReplicaConfig::Postgres(_))
         {
             let message = "several processes cannot share embedded tablets";
             self.errors.push("leader", message, "set replica.kind = \"grpc\"");
         }
+
         if section.text("url").is_some() {
-            if section.get("listen").is_some() {
+            if section.has("listen") {
                 let message = "cannot be combined with leader.url";
                 self.errors.push(
                     "leader.listen",
@@ -284,7 +297,7 @@ impl ConfigBuilder<'_> {
                     "either run the leader here (listen) or connect to a remote one (url)",
                 );
             }
-            if root.get("log").is_some() {
+            if root.has("log") {
                 self.errors.push(
                     "log",
                     "belongs to the transaction leader's process",
@@ -294,7 +307,7 @@ impl ConfigBuilder<'_> {
             let (urls, tls) = self.http_urls(&section);
             return LeaderConfig::Remote { urls, tls };
         }
-        let listen = section.get("listen").map(|_| self.listen(&section, None));
+        let listen = if section.has("listen") { Some(self.listen(&section, None)) } else { None };
         LeaderConfig::InProcess { log: self.log(&root.section("log"), data_dir), listen }
     }
 

@@ -1,0 +1,129 @@
+//! The validated `[replica]` section.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use untorn_api::access::{ClientFiles, Secret};
+use untorn_replica::servers::{Distribution, Placement, ServerTables, Sharded};
+
+/// Where replicated rows are stored.
+#[derive(Clone, PartialEq, Debug)]
+pub enum ReplicaConfig {
+    /// Tablets in this process.
+    Embedded {
+        /// At least one.
+        tablet_count: u32,
+    },
+    /// Tablet servers; at least one tablet.
+    Grpc(Vec<GrpcTabletConfig>),
+    Postgres(PostgresReplicaConfig),
+}
+
+/// A PostgreSQL database as the replica.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PostgresReplicaConfig {
+    /// The column that spreads rows over the servers. Set only if there are several.
+    pub distribution: Option<Distribution>,
+    /// The servers; at least one in a valid configuration.
+    pub servers: Vec<PostgresServerConfig>,
+    /// The configuration key under which they are listed: `replica.servers` or `replica.tablets`.
+    pub key: String,
+    /// The tables whose rows are distributed across several servers.
+    pub sharded: Vec<Sharded>,
+    /// The tables that every server has in full.
+    pub shared: Vec<String>,
+    /// The standby whose flushed WAL limits what is confirmed to the sources.
+    pub standby: Option<String>,
+    /// Whether materialized views are refreshed when the sources refresh them.
+    pub refresh_views: bool,
+    /// Whether a commit waits until the server has flushed it to disk.
+    pub synchronous_commit: bool,
+    /// Whether missing tables are created.
+    pub create_tables: bool,
+    /// Whether missing columns are added.
+    pub add_columns: bool,
+    /// Whether rows record their source server.
+    pub source_column: bool,
+    /// Whether the server's schema follows the sources'.
+    pub follow_schema: bool,
+    /// The schemas whose definitions follow.
+    pub schemas: Arc<untorn_replica::Selection>,
+    /// Whether other clients are kept from writing until a promotion.
+    pub reject_writes: bool,
+    /// How long readers may block replication before they are canceled.
+    pub cancel_readers_after: Option<Duration>,
+    /// The table size, in bytes, from which a copy is not staged.
+    pub direct_copy_from: u64,
+    /// Whether anybody reads on a physical standby during the first copy.
+    pub standby_readers: bool,
+    /// How many sessions write a backlog to a single server.
+    pub apply_sessions: usize,
+    /// Whether the tables have the sources' rows already. No key sets it: only a switchover can
+    /// know.
+    pub adopts_rows: bool,
+}
+
+impl PostgresReplicaConfig {
+    /// The replica's name in the transaction log's tablet map: its server names, joined with `+`.
+    #[must_use]
+    pub fn name(&self) -> String {
+        let names: Vec<&str> = self.servers.iter().map(|server| server.name.as_str()).collect();
+        names.join("+")
+    }
+
+    /// Which server has which table.
+    #[must_use]
+    pub fn placement(&self) -> Placement {
+        let servers =
+            self.servers.iter().map(|server| (server.name.clone(), server.tables.clone()));
+        Placement {
+            key: self.key.clone(),
+            servers: servers.collect(),
+            sharded: self.sharded.clone(),
+            shared: self.shared.clone(),
+            distribution: self.distribution.clone(),
+        }
+    }
+}
+
+/// One server of a PostgreSQL replica.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PostgresServerConfig {
+    pub name: String,
+    /// `postgres://…`, possibly with a password.
+    pub url: Secret,
+    /// The password file. It was readable and not empty when the configuration was read.
+    pub password_file: Option<PathBuf>,
+    /// The tables that this server stores.
+    pub tables: ServerTables,
+    /// Set if the daemon's own state could go back in time together with this server.
+    pub timeline: Option<untorn_pg_client::timeline::PinnedTimeline>,
+}
+
+/// One tablet at a tablet server.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct GrpcTabletConfig {
+    /// The tablet's name at the server and in the transaction log's tablet map.
+    pub name: String,
+    /// `http://host:port`, or `https://host:port`.
+    pub url: String,
+    /// The client's TLS files; present with `https`.
+    pub tls: Option<ClientFiles>,
+    /// The lowest value of the first key column that this tablet stores. Either set in ascending
+    /// order on every tablet except the first, or on none, in which case keys are partitioned by
+    /// hash.
+    pub from_key: Option<String>,
+    /// The configuration key under which it is listed: `replica.tablets` or `replica.servers`.
+    pub list_key: String,
+}
+
+/// The order in which transactions of a source without a common clock are decided. A `cdc` source
+/// has a common clock and ignores this.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum CommitOrderConfig {
+    /// Repeatedly commits the largest consistent cut.
+    #[default]
+    Ordered,
+    /// Commits each transaction atomically, but in no particular order.
+    Atomic,
+}
