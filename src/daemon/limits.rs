@@ -4,104 +4,146 @@ use std::time::Duration;
 
 /// Default memory limit of all queries together, in bytes.
 pub const CONSOLE_QUERY_MEMORY: u64 = 256 << 20;
+
 /// The smallest configurable value of [`CONSOLE_QUERY_MEMORY`].
 pub const CONSOLE_QUERY_MEMORY_MIN: u64 = 16 << 20;
+
 /// The smallest memory budget, in bytes: one current and one prefetched batch for each of 16
 /// streams.
 pub const MEMORY_BUDGET_MIN: u64 = 32 << 20;
+
 /// Maximum embedded tablets per daemon. Each is a directory with its own file handles.
 pub const TABLETS_MAX: u32 = 256;
+
 /// Maximum scans that one process serves concurrently. Each buffers a page of rows for every
 /// tablet.
 pub const SCANS_MAX: usize = 16;
+
 /// How long a stream may be silent before it is reported as holding back safe time, even if no
 /// transaction is waiting. An idle server replies every second.
 pub const SILENT_AFTER: Duration = Duration::from_secs(5);
+
 /// The longest that an admin call waits, whatever its caller requests, so that the deadline cannot
 /// overflow the clock.
 pub const CALL_WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
+
 /// Maximum ranges of one table for which `verify` stores checksums: 20 MiB. With ten million rows,
 /// a range has ten rows.
 pub const VERIFY_RANGES_MAX: usize = 1 << 20;
+
 /// Rows in differing ranges, on both sides together, that `verify` examines in one pass over a
 /// table: about 30 MiB.
 pub const VERIFY_SLICE_ROWS: u64 = 200_000;
+
 /// Keys that `verify` rechecks at once, each with a hash of every column on both sides.
 pub const VERIFY_KEYS: usize = 2_000;
+
 /// Maximum differences that `verify` reports per table. A table with more needs a new copy rather
 /// than a list.
 pub const VERIFY_DIFFERENCES_MAX: usize = 1_000;
+
 /// How long `verify` waits for the replica to catch up with the state read from the source. Shorter
 /// than the tablets' retention of old versions.
 pub const VERIFY_WAIT: Duration = Duration::from_secs(300);
+
 /// How long `verify` waits for open transactions to end before it reads a differing row: longer
 /// than ordinary transactions take. After that, it reports the rows that it could not resolve.
 pub const VERIFY_QUIET: Duration = Duration::from_secs(2);
+
 /// Default number of tables per server that are copied concurrently: one can be read while another
 /// is stored, and the source has its own workload.
 pub const COPY_PARALLEL: usize = 2;
+
 /// Maximum tables per server that are copied concurrently. Each takes a connection to the server
 /// and a page of rows in memory.
 pub const COPY_PARALLEL_MAX: usize = 32;
+
 /// Sampling interval of the status page's history, and thus the precision of an incident's start
 /// time.
 pub const HISTORY_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Samples that the history retains: one hour. They take 35 KiB, regardless of the number of
 /// streams.
 pub const HISTORY_SAMPLES: usize = 720;
+
 /// Stream problems that the history retains, with their causes: 100 KiB.
 pub const HISTORY_PROBLEMS_MAX: usize = 256;
+
 /// The minimum of `log.takeover_after`, in heartbeat intervals. One gap between rounds adds at most
 /// this fraction of it to the other daemons' silence: a longer one means that the observer or the
 /// log was stalled.
 pub const TAKEOVER_ROUNDS_MIN: u32 = 3;
+
 /// The maximum of `log.takeover_after`: half the time after which a heartbeat expires.
 pub const TAKEOVER_AFTER_MAX: Duration = Duration::from_secs(30);
+
 /// The minimum of the times in `[log]`. Less would only flood the server.
 pub const LOG_TIME_MIN: Duration = Duration::from_millis(10);
+
 /// The maximum of the times in `[log]`, which keeps arithmetic on them from overflowing.
 pub const LOG_TIME_MAX: Duration = Duration::from_secs(3_600);
+
 /// The least time between a heartbeat and the last one of an exiting daemon. Some object stores
 /// accept one write per second to a name.
 pub const LAST_HEARTBEAT_AFTER: Duration = Duration::from_millis(1_100);
-/// How often a daemon checks the settings of the log's server, and how soon after a failed check.
-pub const HAZARD_CHECK_INTERVALS: (Duration, Duration) =
-    (Duration::from_secs(60), Duration::from_secs(5));
+
+/// How often a daemon checks the settings of the log's server.
+pub const HAZARD_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How soon a failed check of the log's server is repeated.
+pub const HAZARD_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
 /// How long a standby must reach more source servers than the leader before the leader hands over:
 /// far longer than the difference in when they notice an outage.
 pub const HAND_OVER_AFTER: Duration = Duration::from_secs(30);
+
 /// How often a daemon on a shared log checks whether the source servers respond.
 pub const SOURCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// How long a takeover waits for a tablet to report which log it belongs to.
 pub const TAKEOVER_TABLET_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// For how many aborted transactions the gRPC service remembers the reason.
 pub const LOCAL_OUTCOMES_RETAINED: usize = 16_384;
+
 /// The minimum of `replica.history` and `tablet.history`. A reader's safe read point must outlive
 /// its first page.
 pub const HISTORY_RETENTION_MIN: Duration = Duration::from_secs(1);
+
 /// Age at which the result of a table check expires.
 pub const TABLE_CHECK_EXPIRES: Duration = Duration::from_secs(30);
+
 /// Maximum problems that `untorn status` prints as text. Its JSON output has all of them.
 pub const PROBLEMS_PRINTED: usize = 20;
+
 /// How often a daemon tries to drop a removed server's slot.
 pub const REMOVED_SLOT_INTERVAL: Duration = Duration::from_secs(2);
+
 /// How often a daemon on a shared log asks the tablets for their log, until they have one. The
 /// first slot is created soon after that.
 pub const LOG_BINDING_INTERVAL: Duration = Duration::from_millis(100);
+
 /// How often `source retire` checks whether an exited daemon's session has ended.
 pub const READER_EXIT_INTERVAL: Duration = Duration::from_millis(250);
+
 /// How long a process may take to return its summary.
 pub const SUMMARY_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a standby checks whether it has become the leader, and how often the leader sets the
-/// leader's Service.
-pub const LEADER_SERVICE_INTERVALS: (Duration, Duration) =
-    (Duration::from_millis(200), Duration::from_secs(5));
+
+/// How often a standby checks whether it has become the leader and must set the leader's Service.
+pub const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How often the leader sets the leader's Service.
+pub const LEADER_SERVICE_INTERVAL: Duration = Duration::from_secs(5);
+
 /// How long the Kubernetes API may take to respond. A busy one takes a few seconds.
 pub const KUBERNETES_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Maximum bytes of a summary, or of an object as the Kubernetes API returns it.
 pub const HTTP_RESPONSE_BYTES_MAX: usize = 2 << 20;
+
 /// The default of `local.memory` is at most this fraction of `UNTORN_MEMORY_LIMIT`. With a limit of
 /// 2 GiB, that leaves room for the defaults of all other budgets.
 pub const LOCAL_MEMORY_DIVISOR: u64 = 4;
+
 /// How often a table's verification starts if it keeps giving way to a source's users.
 pub const VERIFY_ATTEMPTS: u32 = 3;

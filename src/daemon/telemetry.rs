@@ -8,10 +8,10 @@ use parking_lot::RwLock;
 use std::io::IsTerminal;
 use std::sync::OnceLock;
 use tracing::{Level, Metadata};
-use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::{LevelFilter, ParseError, filter_fn};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, reload};
 
 /// An error from starting logging or changing its filter.
 #[derive(Debug, thiserror::Error)]
@@ -29,12 +29,17 @@ pub enum TelemetryError {
 /// Audit lines are always logged, so a user who may change the filter cannot hide their actions.
 const AUDIT: &str = "untorn::audit=info";
 
-/// Replaces the current filter.
-type Swap = Box<dyn Fn(EnvFilter) -> Result<(), String> + Send + Sync>;
+/// Replaces the current filter. The closure hides the subscriber's type, which depends on the
+/// format.
+type Reload = Box<dyn Fn(EnvFilter) -> Result<(), reload::Error> + Send + Sync>;
 
-/// The current filter's text, and the function that replaces the filter. It is global because
-/// tracing has one subscriber per process.
-static FILTER: OnceLock<(RwLock<String>, Swap)> = OnceLock::new();
+struct CurrentFilter {
+    text: RwLock<String>,
+    reload: Reload,
+}
+
+/// The filter is global because tracing has one subscriber per process.
+static FILTER: OnceLock<CurrentFilter> = OnceLock::new();
 
 /// Starts logging for the process, as text or as JSON.
 ///
@@ -43,20 +48,23 @@ static FILTER: OnceLock<(RwLock<String>, Swap)> = OnceLock::new();
 pub fn start(filter: &str, json: bool) -> Result<(), TelemetryError> {
     let builder =
         tracing_subscriber::fmt().with_env_filter(parse(filter)?).with_writer(std::io::stderr);
-    let (started, swap): (_, Swap) = if json {
+    let reload: Reload = if json {
         let builder = builder.json().with_filter_reloading();
         let handle = builder.reload_handle();
-        let swap = move |filter| handle.reload(filter).map_err(|error| error.to_string());
-        (builder.finish().with(filter_fn(has_no_row_values)).try_init(), Box::new(swap))
+        builder.finish().with(filter_fn(has_no_row_values)).try_init().map_err(start_error)?;
+        Box::new(move |filter| handle.reload(filter))
     } else {
         let builder = builder.with_ansi(std::io::stderr().is_terminal()).with_filter_reloading();
         let handle = builder.reload_handle();
-        let swap = move |filter| handle.reload(filter).map_err(|error| error.to_string());
-        (builder.finish().with(filter_fn(has_no_row_values)).try_init(), Box::new(swap))
+        builder.finish().with(filter_fn(has_no_row_values)).try_init().map_err(start_error)?;
+        Box::new(move |filter| handle.reload(filter))
     };
-    started.map_err(|error| TelemetryError::Start(error.to_string()))?;
-    FILTER.set((RwLock::new(filter.to_owned()), swap)).ok();
+    FILTER.set(CurrentFilter { text: RwLock::new(filter.to_owned()), reload }).ok();
     Ok(())
+}
+
+fn start_error(cause: impl ToString) -> TelemetryError {
+    TelemetryError::Start(cause.to_string())
 }
 
 /// Whether an event is free of row values. The PostgreSQL client logs each statement with its
@@ -69,7 +77,7 @@ fn has_no_row_values(event: &Metadata<'_>) -> bool {
 /// Returns the current filter, or an empty string if logging was not started.
 #[must_use]
 pub fn filter() -> String {
-    let text = FILTER.get().map(|(text, _)| text.read().clone());
+    let text = FILTER.get().map(|current| current.text.read().clone());
     text.unwrap_or_default()
 }
 
@@ -79,11 +87,11 @@ pub fn filter() -> String {
 /// The filter is invalid, or logging was not started. The current filter stays in effect.
 pub fn set_filter(text: &str) -> Result<(), TelemetryError> {
     let filter = parse(text)?;
-    let (current, swap) =
-        FILTER.get().ok_or_else(|| TelemetryError::Start("it was not initialized".into()))?;
-    let mut current = current.write();
-    swap(filter).map_err(TelemetryError::Start)?;
-    text.clone_into(&mut current);
+    let current = FILTER.get().ok_or_else(|| start_error("it was not initialized"))?;
+    // The lock is taken first, so that the text matches the filter even if two calls race.
+    let mut current_text = current.text.write();
+    (current.reload)(filter).map_err(start_error)?;
+    text.clone_into(&mut current_text);
     Ok(())
 }
 
@@ -111,9 +119,10 @@ pub fn parse(text: &str) -> Result<EnvFilter, TelemetryError> {
 
 /// The modules that a filter may name after `untorn::`, and the targets of their events, which
 /// start with the name of a crate.
-const TARGETS: [(&str, &str); 15] = [
+const TARGETS: [(&str, &str); 16] = [
     ("access", "untorn_api::access"),
     ("admin", "untorn_daemon::admin"),
+    ("admin", "untorn_daemon::status"),
     ("applier", "untorn_applier"),
     ("bench", "untorn_tools::bench"),
     ("cli", "untorn_cli"),

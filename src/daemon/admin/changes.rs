@@ -1,7 +1,7 @@
 //! Serves the change streams of a daemon's embedded tablets to a downstream replica. Tablet servers
 //! serve their own.
 
-use super::Inspect;
+use super::inspect::Inspect;
 use async_trait::async_trait;
 use std::sync::Arc;
 use untorn_api::proto::cdc::{GetRowsRequest, GetRowsResponse, SubscribeResponse};
@@ -11,11 +11,15 @@ use untorn_api::tablet::change_log::{
 use untorn_applier::local::LocalTables;
 use untorn_core::record::{OpId, SourceTransactionId};
 
-pub(super) struct EmbeddedChanges(pub(super) Arc<dyn Inspect>);
+/// Passes each call to the change log of the tablet that it names. The tablets are looked up every
+/// time, because a daemon has them only while it leads.
+pub(super) struct EmbeddedChanges {
+    pub(super) daemon: Arc<dyn Inspect>,
+}
 
 impl EmbeddedChanges {
     fn tables(&self) -> Result<LocalTables, ChangeLogError> {
-        self.0.local_tables().map_err(|error| ChangeLogError::Unavailable(error.message))
+        self.daemon.local_tables().map_err(|error| ChangeLogError::Unavailable(error.message))
     }
 
     fn change_log(&self, tablet: &str) -> Result<Arc<dyn ChangeLog>, ChangeLogError> {

@@ -1,10 +1,10 @@
 //! The admin API client that the command line uses.
 
-use super::explain::Explanation;
 use super::scan::{ScanAt, ScanRow};
-use super::status::Status;
-use super::verify;
 use super::wire::BadMessage;
+use crate::status::Status;
+use crate::status::explain::Explanation;
+use crate::verify;
 use std::time::Duration;
 use tonic::Streaming;
 use tonic::transport::Channel;
@@ -48,7 +48,9 @@ pub enum ClientError {
 }
 
 /// A connection to a daemon.
-pub struct AdminClient(AdminServiceClient<Channel>);
+pub struct AdminClient {
+    service: AdminServiceClient<Channel>,
+}
 
 impl AdminClient {
     /// Connects to a daemon.
@@ -59,12 +61,14 @@ impl AdminClient {
         let daemon = daemon.into();
         let unreachable = |error| ClientError::Unreachable { url: daemon.to_string(), error };
         let channel = daemon.connect().await.map_err(unreachable)?;
-        Ok(Self(AdminServiceClient::new(channel).max_decoding_message_size(GRPC_ROWS_BYTES_MAX)))
+        let service =
+            AdminServiceClient::new(channel).max_decoding_message_size(GRPC_ROWS_BYTES_MAX);
+        Ok(Self { service })
     }
 
     /// Returns the daemon's installation, unless its version is too old to say.
     pub async fn identify(&mut self) -> Result<Option<proto::Installation>, ClientError> {
-        match self.0.identify(proto::IdentifyRequest {}).await {
+        match self.service.identify(proto::IdentifyRequest {}).await {
             Ok(response) => Ok(Some(response.into_inner())),
             // A daemon allows only administrators to make a call that it does not know.
             Err(status)
@@ -89,7 +93,7 @@ impl AdminClient {
         &mut self,
         request: proto::StatusRequest,
     ) -> Result<Status, ClientError> {
-        let response = self.0.status(request).await.map_err(client_error)?;
+        let response = self.service.status(request).await.map_err(client_error)?;
         Ok(response.into_inner().try_into()?)
     }
 
@@ -99,7 +103,7 @@ impl AdminClient {
     /// [`ClientError::Refused`] if none matches.
     pub async fn explain(&mut self, transaction: &str) -> Result<Vec<Explanation>, ClientError> {
         let request = proto::ExplainRequest { transaction: transaction.to_owned() };
-        let response = self.0.explain(request).await.map_err(client_error)?;
+        let response = self.service.explain(request).await.map_err(client_error)?;
         let explanations = response.into_inner().explanations;
         Ok(explanations.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
     }
@@ -113,14 +117,14 @@ impl AdminClient {
         &mut self,
         request: proto::SkipRequest,
     ) -> Result<proto::SkipResponse, ClientError> {
-        Ok(self.0.skip(request).await.map_err(client_error)?.into_inner())
+        Ok(self.service.skip(request).await.map_err(client_error)?.into_inner())
     }
 
     /// Immediately retries everything that is waiting or stopped, and returns the names. Retried
     /// copies are described in the list of streams.
     pub async fn retry(&mut self) -> Result<proto::RetryResponse, ClientError> {
         let mut retried =
-            self.0.retry(proto::RetryRequest {}).await.map_err(client_error)?.into_inner();
+            self.service.retry(proto::RetryRequest {}).await.map_err(client_error)?.into_inner();
         let copies = std::mem::take(&mut retried.copies);
         retried.streams.extend(copies.into_iter().map(|copy| format!("the copy of {copy}")));
         Ok(retried)
@@ -128,7 +132,8 @@ impl AdminClient {
 
     /// Returns the transactions that have waited longest to commit, oldest first.
     pub async fn waiting(&mut self) -> Result<Vec<Explanation>, ClientError> {
-        let response = self.0.waiting(proto::WaitingRequest {}).await.map_err(client_error)?;
+        let response =
+            self.service.waiting(proto::WaitingRequest {}).await.map_err(client_error)?;
         let explanations = response.into_inner().explanations;
         Ok(explanations.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
     }
@@ -139,11 +144,12 @@ impl AdminClient {
     /// [`ClientError::Refused`] if the filter is invalid.
     pub async fn log_filter(&mut self, filter: Option<&str>) -> Result<String, ClientError> {
         let request = proto::LogFilterRequest { filter: filter.map(str::to_owned) };
-        Ok(self.0.log_filter(request).await.map_err(client_error)?.into_inner().filter)
+        Ok(self.service.log_filter(request).await.map_err(client_error)?.into_inner().filter)
     }
 
     /// Requests a recopy of a source tablet, of a table, or of one table on one source tablet.
-    /// With neither, it requests a rebuild. Returns the requested copies as (source tablet, table) pairs.
+    /// With neither, it requests a rebuild. Returns the requested copies as (source tablet, table)
+    /// pairs.
     pub async fn recopy(
         &mut self,
         tablet: Option<&str>,
@@ -154,7 +160,7 @@ impl AdminClient {
             table: table.map(str::to_owned),
             all: tablet.is_none() && table.is_none(),
         };
-        let response = self.0.recopy(request).await.map_err(client_error)?;
+        let response = self.service.recopy(request).await.map_err(client_error)?;
         Ok(response.into_inner().tables.into_iter().map(|copy| (copy.tablet, copy.table)).collect())
     }
 
@@ -168,7 +174,7 @@ impl AdminClient {
         timeout: Duration,
     ) -> Result<proto::CutResponse, ClientError> {
         let request = proto::CutRequest { no_archive_wait, timeout_ms: millis(timeout) };
-        Ok(self.0.cut(request).await.map_err(client_error)?.into_inner())
+        Ok(self.service.cut(request).await.map_err(client_error)?.into_inner())
     }
 
     /// Promotes the replica, or reports what that would lose.
@@ -180,11 +186,8 @@ impl AdminClient {
         action: proto::PromoteAction,
         timeout: Duration,
     ) -> Result<proto::PromoteResponse, ClientError> {
-        self.promote_with(
-            proto::PromoteRequest { action: action.into(), ..Default::default() },
-            timeout,
-        )
-        .await
+        let request = proto::PromoteRequest { action: action.into(), ..Default::default() };
+        self.promote_with(request, timeout).await
     }
 
     /// Like [`Self::promote`], with the request's options.
@@ -194,7 +197,7 @@ impl AdminClient {
         timeout: Duration,
     ) -> Result<proto::PromoteResponse, ClientError> {
         let request = proto::PromoteRequest { timeout_ms: millis(timeout), ..request };
-        Ok(self.0.promote(request).await.map_err(client_error)?.into_inner())
+        Ok(self.service.promote(request).await.map_err(client_error)?.into_inner())
     }
 
     /// Waits until scans see everything that the source servers committed up to these positions.
@@ -208,7 +211,8 @@ impl AdminClient {
     ) -> Result<(), ClientError> {
         let request =
             proto::WaitForRequest { positions: positions.to_vec(), timeout_ms: millis(timeout) };
-        self.0.wait_for(request).await.map(drop).map_err(client_error)
+        self.service.wait_for(request).await.map_err(client_error)?;
+        Ok(())
     }
 
     /// Returns the tables that can be compared with their sources.
@@ -216,13 +220,9 @@ impl AdminClient {
     /// # Errors
     /// [`ClientError::Refused`], with `not ready: …` before the first safe point.
     pub async fn verify_tables(&mut self) -> Result<Vec<String>, ClientError> {
-        Ok(self
-            .0
-            .verify_tables(proto::VerifyTablesRequest {})
-            .await
-            .map_err(client_error)?
-            .into_inner()
-            .tables)
+        let request = proto::VerifyTablesRequest {};
+        let response = self.service.verify_tables(request).await.map_err(client_error)?;
+        Ok(response.into_inner().tables)
     }
 
     /// Compares a table with its sources.
@@ -231,7 +231,8 @@ impl AdminClient {
     /// [`ClientError::Refused`], including while another verification is running.
     pub async fn verify(&mut self, table: &str) -> Result<Verification, ClientError> {
         let request = proto::VerifyRequest { table: table.to_owned() };
-        Ok(Verification(self.0.verify(request).await.map_err(client_error)?.into_inner()))
+        let response = self.service.verify(request).await.map_err(client_error)?;
+        Ok(Verification { events: response.into_inner() })
     }
 
     /// Scans all rows of a table.
@@ -245,7 +246,7 @@ impl AdminClient {
             ScanAt::Time(time) => proto::scan_request::At::HybridTime(time.to_u64()),
         };
         let request = proto::ScanRequest { table: table.to_owned(), at: Some(at) };
-        let mut parts = self.0.scan(request).await.map_err(client_error)?.into_inner();
+        let mut parts = self.service.scan(request).await.map_err(client_error)?.into_inner();
         match next_part(&mut parts).await? {
             proto::scan_response::Part::Header(header) => Ok(Rows {
                 columns: header.columns.into_iter().map(Into::into).collect(),
@@ -258,7 +259,9 @@ impl AdminClient {
 }
 
 /// The event stream of a running verification.
-pub struct Verification(Streaming<proto::VerifyResponse>);
+pub struct Verification {
+    events: Streaming<proto::VerifyResponse>,
+}
 
 impl Verification {
     /// Returns the next event. The last event of a verification is its result.
@@ -266,10 +269,10 @@ impl Verification {
     /// # Errors
     /// [`ClientError::Refused`], or [`ClientError::Truncated`] if the stream ends without a result.
     pub async fn next(&mut self) -> Result<verify::Event, ClientError> {
-        let message = self.0.message().await.map_err(client_error)?;
-        Ok(message
-            .ok_or_else(|| ClientError::Truncated("the stream ended without a result".into()))?
-            .try_into()?)
+        let Some(message) = self.events.message().await.map_err(client_error)? else {
+            return Err(ClientError::Truncated("the stream ended without a result".into()));
+        };
+        Ok(message.try_into()?)
     }
 }
 
@@ -317,21 +320,24 @@ fn millis(timeout: Duration) -> u64 {
     u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
+/// Tells a broken connection from a refusal by the daemon.
 fn client_error(status: tonic::Status) -> ClientError {
     match status.code() {
         tonic::Code::Cancelled | tonic::Code::Unknown | tonic::Code::Internal => {
             ClientError::Broken(status.message().to_owned())
         }
         // An HTTP server's 404 gets the same code, but another content type.
-        tonic::Code::Unimplemented => ClientError::Refused(
-            if status.metadata().get("content-type").is_none_or(|kind| kind != "application/grpc") {
+        tonic::Code::Unimplemented => {
+            let content_type = status.metadata().get("content-type");
+            let is_grpc = content_type.is_some_and(|kind| kind == "application/grpc");
+            let message = if is_grpc {
+                "the daemon does not support this call; upgrade it, or check --admin"
+            } else {
                 "this is not untorn's admin address; set --admin to the address of admin.listen, \
                  not metrics.listen"
-            } else {
-                "the daemon does not support this call; upgrade it, or check --admin"
-            }
-            .into(),
-        ),
+            };
+            ClientError::Refused(message.into())
+        }
         _ => ClientError::Refused(status.message().to_owned()),
     }
 }

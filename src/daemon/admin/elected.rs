@@ -1,16 +1,17 @@
 //! The admin view of a daemon on a shared transaction log: its applier while it is the leader, and
 //! at all times the other daemons.
 
-use super::explain::Explanation;
+use super::inspect::{Inspect, NoApplier, Readiness, RecopyError};
 use super::inspected::InspectedApplier;
-use super::notices::Notices;
 use super::scan::{Scan, ScanAt, ScanError};
-use super::status::{DaemonRole, Status, TransactionCounts};
-use super::verify::{Event, VerifyError};
-use super::{Inspect, RecopyError, gauges};
 use crate::standby::CandidateView;
+use crate::status::explain::Explanation;
+use crate::status::notices::Notices;
+use crate::status::{Status, gauges};
+use crate::verify::{Event, VerifyError};
 use async_trait::async_trait;
-use futures::stream::{self, BoxStream, StreamExt};
+use futures::stream;
+use futures::stream::{BoxStream, StreamExt};
 use untorn_applier::local::LocalTables;
 use untorn_applier::{Inspector, Retried, Skipped};
 use untorn_core::local::{LocalError, Reason};
@@ -31,17 +32,17 @@ impl ElectedDaemon {
     }
 
     /// Returns this daemon's applier, or a message that names the leader.
-    fn leading(&self) -> Result<InspectedApplier, String> {
+    fn leading(&self) -> Result<InspectedApplier, NoApplier> {
         let applier = InspectedApplier::new(self.applier()?, self.uses_lsn);
         Ok(applier.with_notices(self.notices.clone()))
     }
 
     /// Like `leading`, but fails unless leadership is confirmed. Used for reads, which must never
     /// go back in time, even for a client that has already read from a successor.
-    fn confirmed_leading(&self) -> Result<InspectedApplier, String> {
+    fn confirmed_leading(&self) -> Result<InspectedApplier, NoApplier> {
         let applier = self.leading()?;
         if !self.view.is_up_to_date() {
-            return Err("this daemon cannot confirm that it is still the leader; try again".into());
+            return Err(NoApplier::Unconfirmed);
         }
         Ok(applier)
     }
@@ -54,38 +55,26 @@ impl Inspect for ElectedDaemon {
         let log_warnings = self.view.log_warnings();
         match self.leading() {
             Ok(applier) => Status { leadership, log_warnings, ..applier.status().await },
-            Err(_) => Status {
-                ready: false,
-                role: DaemonRole::Standby,
-                epoch: self.view.epoch(),
-                safe_time: None,
-                hold: None,
-                failover: None,
-                safe_time_lag_seconds: 0.0,
-                held_by: None,
-                streams: Vec::new(),
-                transactions: TransactionCounts::default(),
-                warnings: Vec::new(),
-                log_warnings,
-                problems: self.notices.all(),
-                leadership,
-            },
+            Err(_) => {
+                let standby = Status::standby(self.view.epoch());
+                Status { leadership, log_warnings, problems: self.notices.all(), ..standby }
+            }
         }
     }
 
     /// A standby is ready when it is able to take over. A rolling upgrade waits for that before it
     /// stops the leader.
-    async fn readiness(&self) -> Result<String, String> {
+    async fn readiness(&self) -> Readiness {
         if let Ok(applier) = self.leading() {
             return applier.readiness().await;
         }
         let roster = self.view.roster();
         match roster.own_obstacle() {
-            Some(obstacle) => Err(format!("not ready: unable to take over: {obstacle}\n")),
+            Some(obstacle) => Readiness::not_ready(&format!("unable to take over: {obstacle}")),
             None if roster.other_leads() => {
-                Ok(format!("ready: running as a standby; {}\n", roster.who_leads()))
+                Readiness::ready(format!("ready: running as a standby; {}\n", roster.who_leads()))
             }
-            None => Err(format!("not ready: {}\n", roster.who_leads())),
+            None => Readiness::not_ready(&roster.who_leads()),
         }
     }
 
@@ -102,7 +91,7 @@ impl Inspect for ElectedDaemon {
     }
 
     fn redirect(&self) -> Option<String> {
-        self.applier().err()
+        self.applier().err().map(|error| error.to_string())
     }
 
     async fn explain(&self, transaction: &str) -> Vec<Explanation> {
@@ -116,21 +105,27 @@ impl Inspect for ElectedDaemon {
     }
 
     async fn scan(&self, table: &str, at: ScanAt) -> Result<Scan, ScanError> {
-        self.confirmed_leading().map_err(ScanError::NotReady)?.scan(table, at).await
+        let applier =
+            self.confirmed_leading().map_err(|error| ScanError::NotReady(error.to_string()))?;
+        applier.scan(table, at).await
     }
 
     fn local_tables(&self) -> Result<LocalTables, LocalError> {
-        self.confirmed_leading().map_err(|reason| Reason::Unavailable.error(reason))?.local_tables()
+        let applier = self
+            .confirmed_leading()
+            .map_err(|error| Reason::Unavailable.error(error.to_string()))?;
+        applier.local_tables()
     }
 
-    fn applier(&self) -> Result<Inspector, String> {
+    fn applier(&self) -> Result<Inspector, NoApplier> {
         self.view
             .inspector()
-            .ok_or_else(|| format!("this is a standby, and {}", self.view.roster().who_leads()))
+            .ok_or_else(|| NoApplier::Standby { who_leads: self.view.roster().who_leads() })
     }
 
     async fn skip(&self, transaction: &str) -> Result<Skipped, String> {
-        self.leading()?.skip(transaction).await
+        let applier = self.leading().map_err(|error| error.to_string())?;
+        applier.skip(transaction).await
     }
 
     async fn retry(&self) -> Retried {
@@ -143,17 +138,21 @@ impl Inspect for ElectedDaemon {
         tablet: Option<&str>,
         table: Option<&str>,
     ) -> Result<Vec<(String, String)>, RecopyError> {
-        self.leading().map_err(RecopyError::NotLeader)?.recopy(tablet, table).await
+        let applier = self.leading().map_err(|error| RecopyError::NotLeader(error.to_string()))?;
+        applier.recopy(tablet, table).await
     }
 
     async fn verify_tables(&self) -> Result<Vec<String>, VerifyError> {
-        self.leading().map_err(VerifyError::NotReady)?.verify_tables().await
+        let applier = self.leading().map_err(|error| VerifyError::NotReady(error.to_string()))?;
+        applier.verify_tables().await
     }
 
     fn verify(&self, table: &str) -> BoxStream<'static, Result<Event, VerifyError>> {
         match self.leading() {
             Ok(applier) => applier.verify(table),
-            Err(redirect) => stream::iter([Err(VerifyError::NotReady(redirect))]).boxed(),
+            Err(redirect) => {
+                stream::iter([Err(VerifyError::NotReady(redirect.to_string()))]).boxed()
+            }
         }
     }
 }

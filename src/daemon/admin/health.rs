@@ -6,7 +6,7 @@
 //! missing: a leader serves reads at safe time, a puller has registered every stream with its
 //! leader, and a tablet server serves. No process is ready while it is starting or draining.
 
-use super::Inspect;
+use super::inspect::{Inspect, Readiness};
 use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -16,7 +16,9 @@ use std::sync::Arc;
 
 /// A shared handle to the process's lifecycle phase.
 #[derive(Clone, Default)]
-pub struct Health(Arc<Mutex<Phase>>);
+pub struct Health {
+    phase: Arc<Mutex<Phase>>,
+}
 
 /// The lifecycle phase of a process. The command that runs the process sets it, and probes read it.
 #[derive(Clone, Default)]
@@ -42,11 +44,11 @@ impl Health {
     }
 
     fn set(&self, phase: Phase) {
-        *self.0.lock() = phase;
+        *self.phase.lock() = phase;
     }
 
     fn phase(&self) -> Phase {
-        self.0.lock().clone()
+        self.phase.lock().clone()
     }
 
     /// Returns the admin interface, if the process is running and has one.
@@ -58,20 +60,21 @@ impl Health {
     }
 
     /// Returns the response to the readiness probe.
-    pub(super) async fn readiness(&self) -> Result<String, String> {
+    pub(super) async fn readiness(&self) -> Readiness {
         match self.phase() {
-            Phase::Starting => Err("not ready: starting\n".into()),
-            Phase::Draining => Err("not ready: draining\n".into()),
-            Phase::Running(None) => Ok("ready\n".into()),
+            Phase::Starting => Readiness::not_ready("starting"),
+            Phase::Draining => Readiness::not_ready("draining"),
+            Phase::Running(None) => Readiness::ready("ready\n"),
             Phase::Running(Some(inspect)) => inspect.readiness().await,
         }
     }
 
     /// Returns the routes for `/livez` and `/readyz`.
     pub(super) fn routes(self) -> Router {
-        let ready = async |State(health): State<Self>| match health.readiness().await {
-            Ok(text) => (StatusCode::OK, text),
-            Err(text) => (StatusCode::SERVICE_UNAVAILABLE, text),
+        let ready = async |State(health): State<Self>| {
+            let Readiness { is_ready, text } = health.readiness().await;
+            let code = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+            (code, text)
         };
         Router::new()
             .route("/livez", get(async || "ok\n"))

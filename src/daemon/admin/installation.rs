@@ -2,6 +2,7 @@
 
 use crate::config::{DaemonConfig, ReplicaConfig, Secret, SourceConfig};
 use std::path::Path;
+
 pub use untorn_api::proto::admin::Installation;
 use untorn_pg_client::parameters::Parameters;
 
@@ -46,36 +47,55 @@ fn address(url: &Secret) -> String {
         Parameters::from_url(url.expose(), &|name| std::env::var(name).ok()).unwrap_or_default();
     let hosts: Vec<_> =
         parameters.host_addresses().iter().flatten().map(ToString::to_string).collect();
+
+    // As in libpq, the database defaults to the user's name.
     let database = parameters.text("dbname").or_else(|| parameters.text("user"));
     format!("{}/{}", hosts.join(","), database.unwrap_or_default())
 }
 
+/// Returns an absolute path, without symbolic links if the file exists.
 fn resolved(path: &Path) -> String {
     let resolved = path.canonicalize().or_else(|_| std::path::absolute(path));
     resolved.as_deref().unwrap_or(path).to_string_lossy().into_owned()
 }
 
-/// Whether a daemon belongs to a configuration. The file may have been edited since the daemon read it, and
-/// a daemon in a container or a standby has its own copy.
+/// Whether a daemon belongs to a configuration. The file may have been edited since the daemon read
+/// it, and a daemon in a container or a standby has its own copy.
 #[must_use]
 pub fn is_same(configured: &Installation, running: &Installation) -> bool {
-    let overlap = |one: &[String], other: &[String]| {
-        one == other || one.iter().any(|entry| other.contains(entry))
-    };
-    // Several embedded replicas can read one CDC service or have no source, but a slot has only one reader.
+    if configured.config_file == running.config_file {
+        return true;
+    }
+
+    // After a switchover, the daemon replicates in the opposite direction to its file.
+    let is_reversed = !running.reversals.is_multiple_of(2);
+    if is_reversed && reads_replica_of(configured, running) && reads_replica_of(running, configured)
+    {
+        return true;
+    }
+
+    // Several embedded replicas can read one CDC service or have no source, so equal sources alone
+    // prove nothing. A slot, however, has only one reader.
     let has_slot = configured.sources.iter().any(|source| source.contains(" (slot "));
     let is_distinctive =
         has_slot || !configured.replica.is_empty() || configured.data_dir == running.data_dir;
-    let reads = |one: &Installation, other: &Installation| {
-        let mut addresses = one.sources.iter().filter_map(|source| source.split_once(" (slot "));
-        addresses.any(|(address, _)| other.replica.iter().any(|server| server == address))
-    };
-    let is_reversed = !running.reversals.is_multiple_of(2);
-    configured.config_file == running.config_file
-        || is_reversed && reads(configured, running) && reads(running, configured)
-        || is_distinctive
-            && overlap(&configured.sources, &running.sources)
-            && overlap(&configured.replica, &running.replica)
+    is_distinctive
+        && overlap(&configured.sources, &running.sources)
+        && overlap(&configured.replica, &running.replica)
+}
+
+/// Whether two lists have a server in common, or are both empty.
+fn overlap(one: &[String], other: &[String]) -> bool {
+    one == other || one.iter().any(|entry| other.contains(entry))
+}
+
+/// Whether a PostgreSQL source of `reader` is a replica server of `writer`.
+fn reads_replica_of(reader: &Installation, writer: &Installation) -> bool {
+    reader
+        .sources
+        .iter()
+        .filter_map(|source| source.split_once(" (slot "))
+        .any(|(address, _)| writer.replica.iter().any(|server| server == address))
 }
 
 /// Describes an installation in several indented lines.

@@ -2,15 +2,20 @@
 //! it quotes no error message, because those may contain rows.
 
 use super::health::Health;
-use super::replication::{ProblemSummary, Replication, ReplicationState};
 use crate::http;
+use crate::http::HttpError;
 use crate::limits::SUMMARY_TIMEOUT;
+use crate::status::replication::{ProblemSummary, Replication, ReplicationState};
 use axum::body::Body;
 use axum::http::{Request, StatusCode, Uri};
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
+use tokio::net::lookup_host;
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
 
+/// The response to `/summary`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Summary {
     pub version: String,
@@ -21,11 +26,24 @@ pub struct Summary {
     pub problems: Vec<String>,
 }
 
+/// Why no summary could be fetched.
+#[derive(Debug, thiserror::Error)]
+pub enum SummaryError {
+    #[error(transparent)]
+    Lookup(#[from] std::io::Error),
+    #[error(transparent)]
+    LookupTimedOut(#[from] Elapsed),
+    #[error(transparent)]
+    Http(#[from] HttpError),
+    #[error(transparent)]
+    Malformed(#[from] serde_json::Error),
+}
+
 impl Summary {
     pub(super) async fn of(health: &Health) -> Self {
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let Some(inspect) = health.inspect() else {
-            let headline = health.readiness().await.unwrap_or_else(|text| text).trim().to_owned();
+            let headline = health.readiness().await.text.trim().to_owned();
             return Self { version, state: None, headline, problems: Vec::new() };
         };
         let Replication { state, headline, troubles } = Replication::of(&inspect.status().await);
@@ -42,24 +60,23 @@ impl Summary {
     ///
     /// # Errors
     /// No process responds.
-    pub async fn fetch_all(url: &Uri) -> Result<Vec<Option<Self>>, String> {
+    pub async fn fetch_all(url: &Uri) -> Result<Vec<Option<Self>>, SummaryError> {
         let authority = url.authority().map_or("", |authority| authority.as_str());
-        let addresses = tokio::time::timeout(SUMMARY_TIMEOUT, tokio::net::lookup_host(authority));
-        let addresses = addresses.await.map_err(|elapsed| elapsed.to_string())?;
-        let results =
-            join_all(addresses.map_err(|error| error.to_string())?.map(Self::fetch)).await;
-        match results.first() {
-            Some(Err(cause)) if results.iter().all(Result::is_err) => Err(cause.clone()),
-            _ => Ok(results.into_iter().flatten().collect()),
+        let addresses = timeout(SUMMARY_TIMEOUT, lookup_host(authority)).await??;
+        let results = join_all(addresses.map(Self::fetch)).await;
+        if results.iter().all(Result::is_err) {
+            // Collecting returns the first error.
+            return results.into_iter().collect();
         }
+        Ok(results.into_iter().flatten().collect())
     }
 
-    async fn fetch(address: SocketAddr) -> Result<Option<Self>, String> {
+    async fn fetch(address: SocketAddr) -> Result<Option<Self>, SummaryError> {
         let request = Request::get(format!("http://{address}/summary")).body(Body::empty());
-        let request = request.map_err(|error| error.to_string())?;
+        let request = request.map_err(HttpError::from)?;
         match http::send(request, None, SUMMARY_TIMEOUT).await? {
             (StatusCode::NOT_FOUND, _) => Ok(None),
-            (_, body) => serde_json::from_slice(&body).map_err(|error| error.to_string()),
+            (_, body) => Ok(serde_json::from_slice(&body)?),
         }
     }
 }

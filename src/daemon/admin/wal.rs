@@ -1,6 +1,6 @@
 //! The admin calls that deal with the source servers' WAL positions.
 
-use super::Inspect;
+use super::inspect::Inspect;
 use crate::limits::CALL_WAIT_MAX;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -9,6 +9,7 @@ use untorn_api::proto::admin as proto;
 use untorn_applier::{Inspector, ServerCut};
 use untorn_core::limits::CONNECT_TIMEOUT;
 
+/// Takes a consistent cut of the source servers for backups.
 pub(super) async fn cut(
     inspect: &dyn Inspect,
     request: proto::CutRequest,
@@ -40,10 +41,12 @@ pub(super) async fn cut(
     })
 }
 
+/// Promotes the replica, or reports what that would lose.
 pub(super) async fn promote(
     inspect: &dyn Inspect,
     request: proto::PromoteRequest,
 ) -> Result<proto::PromoteResponse, Status> {
+    // A problem about a table or a transaction is a known difference from the sources.
     let differences = async {
         let problems = inspect.status().await.problems.into_iter();
         problems
@@ -56,6 +59,7 @@ pub(super) async fn promote(
     report.map_err(|problem| Status::failed_precondition(problem.to_string()))
 }
 
+/// Waits until readers see each of the requested positions. All share one deadline.
 pub(super) async fn wait_for(
     inspect: &dyn Inspect,
     request: proto::WaitForRequest,
@@ -71,14 +75,14 @@ pub(super) async fn wait_for(
 }
 
 fn applier(inspect: &dyn Inspect) -> Result<Inspector, Status> {
-    inspect.applier().map_err(Status::failed_precondition)
+    inspect.applier().map_err(|error| Status::failed_precondition(error.to_string()))
 }
 
+/// Returns the deadline of a call. A timeout of 0 requests the maximum.
 fn deadline(timeout_ms: u64) -> Instant {
-    Instant::now()
-        + if timeout_ms == 0 {
-            CALL_WAIT_MAX
-        } else {
-            Duration::from_millis(timeout_ms).min(CALL_WAIT_MAX)
-        }
+    let timeout = match timeout_ms {
+        0 => CALL_WAIT_MAX,
+        millis => Duration::from_millis(millis).min(CALL_WAIT_MAX),
+    };
+    Instant::now() + timeout
 }

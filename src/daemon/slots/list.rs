@@ -1,11 +1,13 @@
 //! The file `slots.json` in the data directory. It contains no password.
 
+use super::error::{DropError, ListError};
 use crate::config::{DaemonConfig, PostgresTabletConfig, SourceConfig};
 use serde::{Deserialize, Serialize};
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::fs::File;
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 use untorn_core::problem::{Kind, Problem, Server};
 use untorn_pg_client::literal;
 use untorn_source::limits::SLOT_LOCK_TIMEOUT;
@@ -35,12 +37,14 @@ impl ListedSlot {
         source.tablets.iter().map(listed).collect()
     }
 
+    /// Whether both name the same slot, even if the server's address has changed.
     pub(super) fn is_same(&self, other: &Self) -> bool {
-        (&self.server, &self.slot) == (&other.server, &other.slot)
+        self.server == other.server && self.slot == other.slot
     }
 
-    pub(super) fn source(&self) -> Result<PostgresSource, String> {
-        PostgresSource::new(SourceOptions {
+    /// Returns a client for the slot's server. It has no publication, so it cannot replicate.
+    pub(super) fn source(&self) -> Result<PostgresSource, DropError> {
+        let options = SourceOptions {
             name: self.server.clone(),
             url: self.url.clone(),
             password_file: self.password_file.clone(),
@@ -50,7 +54,8 @@ impl ListedSlot {
             gids: GidPattern::default(),
             gid_watch: GidWatch::default(),
             slot_lock_timeout: SLOT_LOCK_TIMEOUT,
-        })
+        };
+        PostgresSource::new(options).map_err(|error| DropError::InvalidAddress(error.into()))
     }
 
     /// Returns the problem that this slot was not dropped, with the SQL that drops it.
@@ -78,22 +83,26 @@ impl SlotList {
     ///
     /// # Errors
     /// The file is unreadable.
-    pub fn read(data_dir: &Path) -> Result<Self, String> {
+    pub fn read(data_dir: &Path) -> Result<Self, ListError> {
         let file = data_dir.join(FILE);
         let list = match fs::read(&file) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
-            read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+            Err(error) => Err(error),
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::from),
         };
-        list.map_err(|error| format!("could not read {}: {error}", file.display()))
+        list.map_err(|cause| ListError::Read { file, cause })
     }
 
     /// Changes the list durably, and returns whether that made a difference.
     ///
     /// # Errors
     /// The file cannot be read or written.
-    pub(super) fn update(data_dir: &Path, change: impl FnOnce(&mut Self)) -> Result<bool, String> {
+    pub(super) fn update(
+        data_dir: &Path,
+        change: impl FnOnce(&mut Self),
+    ) -> Result<bool, ListError> {
         let file = data_dir.join(FILE);
-        let failed = |error: io::Error| format!("could not write {}: {error}", file.display());
+        let failed = |cause| ListError::Write { file: file.clone(), cause };
         // `untorn source forget` changes the list while the daemon runs.
         let lock = File::create(file.with_extension("lock")).map_err(failed)?;
         lock.lock().map_err(failed)?;
@@ -103,41 +112,52 @@ impl SlotList {
         if new == old {
             return Ok(false);
         }
-        let write = || {
-            let temporary = file.with_extension("new");
-            let mut out = File::create(&temporary)?;
-            out.write_all(&serde_json::to_vec_pretty(&new)?)?;
-            out.sync_all()?;
-            fs::rename(temporary, &file)?;
-            File::open(data_dir)?.sync_all()
-        };
-        write().map(|()| true).map_err(failed)
+        new.write(data_dir).map_err(failed)?;
+        Ok(true)
     }
 
-    /// Lists slots, given in JSON, that were listed in scratch space which is now lost.
+    /// Replaces the file by renaming, so that a crash leaves either the old list or the new one.
+    fn write(&self, data_dir: &Path) -> io::Result<()> {
+        let file = data_dir.join(FILE);
+        let temporary = file.with_extension("new");
+        let mut out = File::create(&temporary)?;
+        out.write_all(&serde_json::to_vec_pretty(self)?)?;
+        out.sync_all()?;
+        fs::rename(temporary, &file)?;
+        // The rename is durable only once the directory is.
+        File::open(data_dir)?.sync_all()
+    }
+
+    /// Adds the slots of `--removed-slots`, given in JSON. That option replaces a list that was
+    /// lost because the data directory is only scratch space.
     ///
     /// # Errors
     /// The text is invalid, or the file cannot be changed.
-    pub fn restore(data_dir: &Path, slots: &str) -> Result<(), String> {
+    pub fn restore(data_dir: &Path, slots: &str) -> Result<(), ListError> {
         let slots: Vec<ListedSlot> =
-            serde_json::from_str(slots).map_err(|error| format!("--removed-slots: {error}"))?;
-        fs::create_dir_all(data_dir).map_err(|error| format!("{}: {error}", data_dir.display()))?;
-        Self::update(data_dir, |list| list.add(&slots)).map(drop)
+            serde_json::from_str(slots).map_err(ListError::InvalidArgument)?;
+        fs::create_dir_all(data_dir).map_err(|cause| ListError::CreateDirectory {
+            directory: data_dir.to_owned(),
+            cause,
+        })?;
+        Self::update(data_dir, |list| list.add(&slots))?;
+        Ok(())
     }
 
     /// Takes a removed server's slots off the list.
     ///
     /// # Errors
     /// It has none, or the file cannot be changed.
-    pub fn forget(config: &DaemonConfig, server: &str) -> Result<(), String> {
+    pub fn forget(config: &DaemonConfig, server: &str) -> Result<(), ListError> {
         let configured = ListedSlot::configured(config);
         let is_kept = |slot: &ListedSlot| {
             slot.server != server || configured.iter().any(|other| other.is_same(slot))
         };
-        match Self::update(&config.data_dir, |list| list.slots.retain(is_kept))? {
-            true => Ok(()),
-            false => Err(format!("{server:?} is not a removed server whose slot may remain")),
+        let has_changed = Self::update(&config.data_dir, |list| list.slots.retain(is_kept))?;
+        if !has_changed {
+            return Err(ListError::NotRemoved { server: server.to_owned() });
         }
+        Ok(())
     }
 
     /// Adds these slots, or updates their addresses.
@@ -158,15 +178,20 @@ impl SlotList {
 /// Removes the passwords from a valid PostgreSQL URL, which it divides as libpq does.
 fn without_password(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("postgres", url));
-    let (user, rest) = match rest.split_once('@').filter(|(user, _)| !user.contains('/')) {
-        Some((user, rest)) => (format!("{}@", user.split(':').next().unwrap_or_default()), rest),
-        None => (String::new(), rest),
+    let (user, rest) = match rest.split_once('@') {
+        // An `@` after a slash belongs to the database name or to a parameter.
+        Some((login, rest)) if !login.contains('/') => {
+            let name = login.split(':').next().unwrap_or_default();
+            (format!("{name}@"), rest)
+        }
+        _ => (String::new(), rest),
     };
     let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
     let is_public =
         |pair: &&str| pair.split('=').next().is_some_and(|name| !name.ends_with("password"));
     let query = query.split('&').filter(is_public).collect::<Vec<_>>().join("&");
-    format!("{scheme}://{user}{address}{}{query}", if query.is_empty() { "" } else { "?" })
+    let separator = if query.is_empty() { "" } else { "?" };
+    format!("{scheme}://{user}{address}{separator}{query}")
 }
 
 #[cfg(test)]

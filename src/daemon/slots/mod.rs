@@ -6,10 +6,12 @@
 //! servers (`removed`), and [`retire()`] drops all slots after the last daemon has exited.
 
 mod claim;
+mod error;
 mod list;
 mod removed;
 mod retire;
 
+pub use error::{ListError, RetireError};
 pub use list::{ListedSlot, SlotList};
 pub use removed::RemovedServers;
 pub use retire::{Outcome, retire};

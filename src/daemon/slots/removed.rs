@@ -1,11 +1,15 @@
-//! A daemon's part: lists its slots, and drops those of servers that left the configuration.
+//! Lets a running daemon drop the slots of servers that were removed from its configuration.
 
 use super::claim::Claim;
-use super::{ListedSlot, SlotList};
+use super::error::{DropError, ListError};
+use super::list::{ListedSlot, SlotList};
 use crate::admin::Inspect;
-use crate::admin::notices::Notices;
 use crate::config::DaemonConfig;
 use crate::limits::{LOG_BINDING_INTERVAL, REMOVED_SLOT_INTERVAL, TAKEOVER_TABLET_TIMEOUT};
+use crate::standby::Removals;
+use crate::status::DaemonRole;
+use crate::status::notices::Notices;
+use async_trait::async_trait;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -21,9 +25,9 @@ use untorn_source::postgres::SlotOwner;
 /// The source servers that this daemon's earlier configurations had, and whose slots may remain.
 pub struct RemovedServers {
     data_dir: PathBuf,
-    /// As of the start. The configuration does not change afterwards.
+    /// The slots of those servers when the daemon started. Its configuration never changes.
     slots: Vec<ListedSlot>,
-    /// By server, from the log that a standby follows.
+    /// Each server's claim, according to the transaction log that this daemon follows as a standby.
     followed: Mutex<Option<BTreeMap<String, Claim>>>,
 }
 
@@ -33,7 +37,7 @@ impl RemovedServers {
     ///
     /// # Errors
     /// The list cannot be read or written.
-    pub fn open(config: &DaemonConfig, is_enabled: bool) -> Result<Self, String> {
+    pub fn open(config: &DaemonConfig, is_enabled: bool) -> Result<Self, ListError> {
         let data_dir = config.data_dir.clone();
         let mut slots = Vec::new();
         if is_enabled {
@@ -44,48 +48,23 @@ impl RemovedServers {
         Ok(Self { data_dir, slots, followed: Mutex::default() })
     }
 
-    /// Whether the server was removed on purpose. An outdated configuration never had it.
-    pub(crate) fn contains(&self, server: &str) -> bool {
-        self.slots.iter().any(|slot| slot.server == server)
-    }
-
-    /// Takes note of the log that a standby has replayed.
-    pub(crate) fn follow(&self, log: &Coordinator) {
-        *self.followed.lock() = Some(self.claims(log));
-    }
-
     fn claims(&self, log: &Coordinator) -> BTreeMap<String, Claim> {
         self.slots.iter().map(|slot| (slot.server.clone(), Claim::of(log, &slot.server))).collect()
-    }
-
-    /// Records which shared log the tablets belong to, as soon as they belong to one.
-    pub(crate) async fn record_log(self: Arc<Self>, tablets: Tablets) {
-        while !tablets.named().is_empty() {
-            let bindings = tablets.named().iter().map(|tablet| async {
-                timeout(TAKEOVER_TABLET_TIMEOUT, tablet.leader.binding()).await.ok()?.ok()?
-            });
-            if let Some(binding) = join_all(bindings).await.into_iter().flatten().next() {
-                let record = |list: &mut SlotList| list.log_id = Some(binding.log_id);
-                if let Err(error) = SlotList::update(&self.data_dir, record) {
-                    warn!(error, "`untorn source retire` will not recognize this daemon's slots");
-                }
-                return;
-            }
-            sleep(LOG_BINDING_INTERVAL).await;
-        }
     }
 
     /// Runs until every removed server's slot is gone or forgotten, and reports those that are not.
     pub async fn drop_slots(self: Arc<Self>, daemon: Arc<dyn Inspect>, notices: Notices) {
         let mut remaining = self.slots.clone();
         while !remaining.is_empty() {
-            if let Some((claims, is_leader)) = self.durable_claims(&*daemon).await {
-                let attempts = remaining.iter().filter_map(|slot| {
-                    Some(self.attempt(slot, claims.get(&slot.server)?, is_leader))
-                });
+            if let Some((claims, role)) = self.durable_claims(&*daemon).await {
+                let attempts = remaining
+                    .iter()
+                    .filter_map(|slot| Some(self.attempt(slot, claims.get(&slot.server)?, role)));
                 notices.set("slots", join_all(attempts).await.into_iter().flatten().collect());
             }
             sleep(REMOVED_SLOT_INTERVAL).await;
+
+            // `untorn source forget` also takes slots off the list, so it is read again.
             if let Ok(list) = SlotList::read(&self.data_dir) {
                 remaining.retain(|slot| list.slots.contains(slot));
             }
@@ -93,46 +72,84 @@ impl RemovedServers {
         notices.set("slots", Vec::new());
     }
 
-    /// Returns the claims, and whether this daemon leads. A removal that is not durable could be
-    /// undone by a crash, and the stream would need its slot again.
+    /// Returns the claims and this daemon's role, or `None` if the transaction log is unavailable.
     async fn durable_claims(
         self: &Arc<Self>,
         daemon: &dyn Inspect,
-    ) -> Option<(BTreeMap<String, Claim>, bool)> {
+    ) -> Option<(BTreeMap<String, Claim>, DaemonRole)> {
         let Ok(applier) = daemon.applier() else {
-            return Some((self.followed.lock().clone()?, false));
+            return Some((self.followed.lock().clone()?, DaemonRole::Standby));
         };
         let removed = Arc::clone(self);
         let claims = applier.query(move |log, _| removed.claims(log)).await.ok()?;
+
+        // A crash could undo a removal that is not durable, and the stream would need its slot
+        // again.
         applier.flush_log().await.ok()?;
-        Some((claims, true))
+        Some((claims, DaemonRole::Leader))
     }
 
-    /// Tries to drop a slot and to take it off the list.
-    async fn attempt(&self, slot: &ListedSlot, claim: &Claim, is_leader: bool) -> Option<Problem> {
-        if claim.is_live && !is_leader {
+    /// Tries to drop a slot, and returns the problem to report if that fails.
+    async fn attempt(&self, slot: &ListedSlot, claim: &Claim, role: DaemonRole) -> Option<Problem> {
+        if claim.is_live && role == DaemonRole::Standby {
             // The leader still has the earlier configuration.
             return None;
         }
-        let released = async {
-            if claim.is_possible {
-                match claim.owner(slot).await? {
-                    SlotOwner::Logged { index, .. } if claim.current == Some(index) => {
-                        return Err("it is no longer configured, but its stream has not been \
-                             removed: the last server cannot be, and another slot requires a recopy"
-                            .to_owned());
-                    }
-                    owner => claim.release(slot, owner).await?,
-                };
-            }
-            SlotList::update(&self.data_dir, |list| list.slots.retain(|other| other != slot))
-        };
-        let cause = released.await.err()?;
+        let cause = self.release(slot, claim).await.err()?.to_string();
         Some(slot.left(&cause).with_remedy(format!(
             "untorn keeps trying (on Kubernetes, `helm upgrade` mounts the server's Secrets \
              again). If you drop the slot yourself, or the server no longer exists, run `untorn \
              source forget --server {}`",
             slot.server
         )))
+    }
+
+    /// Drops a slot if it is this installation's, and takes it off the list.
+    async fn release(&self, slot: &ListedSlot, claim: &Claim) -> Result<(), DropError> {
+        if claim.is_possible {
+            let owner = claim.owner(slot).await?;
+            if let SlotOwner::Logged { index, .. } = owner
+                && claim.current == Some(index)
+            {
+                return Err(DropError::StreamRemains);
+            }
+            claim.release(slot, owner).await?;
+        }
+        SlotList::update(&self.data_dir, |list| list.slots.retain(|other| other != slot))?;
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Removals for RemovedServers {
+    fn contains(&self, server: &str) -> bool {
+        self.slots.iter().any(|slot| slot.server == server)
+    }
+
+    fn follow(&self, log: &Coordinator) {
+        *self.followed.lock() = Some(self.claims(log));
+    }
+
+    async fn record_log(self: Arc<Self>, tablets: Tablets) {
+        if tablets.named().is_empty() {
+            return;
+        }
+        loop {
+            let bindings = tablets.named().iter().map(|tablet| async {
+                match timeout(TAKEOVER_TABLET_TIMEOUT, tablet.leader.binding()).await {
+                    Ok(Ok(binding)) => binding,
+                    Ok(Err(_)) | Err(_) => None,
+                }
+            });
+            if let Some(binding) = join_all(bindings).await.into_iter().flatten().next() {
+                let record = |list: &mut SlotList| list.log_id = Some(binding.log_id);
+                if let Err(error) = SlotList::update(&self.data_dir, record) {
+                    let error = error.to_string();
+                    warn!(error, "`untorn source retire` will not recognize this daemon's slots");
+                }
+                return;
+            }
+            sleep(LOG_BINDING_INTERVAL).await;
+        }
     }
 }

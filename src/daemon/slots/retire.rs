@@ -1,7 +1,8 @@
 //! Drops all slots of an installation whose daemons have exited.
 
 use super::claim::Claim;
-use super::{ListedSlot, SlotList};
+use super::error::{DropError, RetireError};
+use super::list::{ListedSlot, SlotList};
 use crate::config::{DaemonConfig, LeaderConfig};
 use crate::limits::READER_EXIT_INTERVAL;
 use crate::standby::{Follower, running_daemon};
@@ -22,6 +23,13 @@ pub enum Outcome {
     Left(String),
 }
 
+/// A slot, with what the transaction log and its server say about it.
+struct ExaminedSlot {
+    slot: ListedSlot,
+    claim: Claim,
+    owner: Result<SlotOwner, DropError>,
+}
+
 /// Drops the slots that this installation created. Unless all of the configured ones can be
 /// dropped, none is, so that replication can resume. Waits until `deadline` for the daemons and
 /// their sessions to end. No process may be using the data directory.
@@ -32,7 +40,7 @@ pub async fn retire(
     config: &DaemonConfig,
     settings: Settings,
     deadline: Instant,
-) -> Result<Vec<(ListedSlot, Outcome)>, String> {
+) -> Result<Vec<(ListedSlot, Outcome)>, RetireError> {
     let list = SlotList::read(&config.data_dir)?;
     let configured = ListedSlot::configured(config);
     let log = own_log(config, settings, &list, deadline).await?;
@@ -41,34 +49,53 @@ pub async fn retire(
         let log = log.as_ref().and_then(|follower| follower.replayed.as_ref());
         let claim = log.map(|log| Claim::of(&log.coordinator, &slot.server)).unwrap_or_default();
         let owner = idle_owner(&claim, &slot, deadline).await;
-        (slot, claim, owner)
+        ExaminedSlot { slot, claim, owner }
     }))
     .await;
-    // Replication can resume without a removed server.
-    let mut needed = found.iter().take(configured.len());
-    let obstacle = needed.find(|(_, claim, owner)| claim.is_possible && owner.is_err());
-    let obstacle = obstacle.map(|(slot, ..)| slot.server.clone());
+
+    // Only the configured servers can be obstacles, because replication can resume without a
+    // removed one.
+    let obstacle = found
+        .iter()
+        .take(configured.len())
+        .find(|examined| examined.claim.is_possible && examined.owner.is_err())
+        .map(|examined| examined.slot.server.clone());
+
     let mut outcomes = Vec::new();
-    for (slot, claim, owner) in found {
-        let outcome = match (owner, &obstacle) {
-            (Err(_), _) if !claim.is_possible => Outcome::Foreign,
-            (Err(cause), _) => Outcome::Left(cause),
-            (Ok(SlotOwner::Nobody), _) => Outcome::Missing,
-            (Ok(SlotOwner::Logged { .. } | SlotOwner::Abandoned), Some(server)) => Outcome::Left(
-                format!("it is kept so that replication can resume, because of {server}"),
-            ),
-            (Ok(owner), _) => match claim.release(&slot, owner).await {
-                Ok(true) => Outcome::Dropped,
-                Ok(false) => Outcome::Foreign,
-                Err(cause) => Outcome::Left(cause),
-            },
-        };
-        if let (Outcome::Dropped, Ok(source)) = (&outcome, slot.source()) {
+    for examined in found {
+        let outcome = drop_slot(&examined, obstacle.as_deref()).await;
+        if outcome == Outcome::Dropped
+            && let Ok(source) = examined.slot.source()
+        {
             source.drop_event_triggers().await;
         }
-        outcomes.push((slot, outcome));
+        outcomes.push((examined.slot, outcome));
     }
     Ok(outcomes)
+}
+
+/// Drops a slot if it is this installation's, unless `obstacle` names a server whose slot has to
+/// remain.
+async fn drop_slot(examined: &ExaminedSlot, obstacle: Option<&str>) -> Outcome {
+    let ExaminedSlot { slot, claim, owner } = examined;
+    let owner = match owner {
+        Err(_) if !claim.is_possible => return Outcome::Foreign,
+        Err(cause) => return Outcome::Left(cause.to_string()),
+        Ok(SlotOwner::Nobody) => return Outcome::Missing,
+        Ok(owner) => *owner,
+    };
+    if let Some(server) = obstacle
+        && matches!(owner, SlotOwner::Logged { .. } | SlotOwner::Abandoned)
+    {
+        let reason = format!("it is kept so that replication can resume, because of {server}");
+        return Outcome::Left(reason);
+    }
+
+    match claim.release(slot, owner).await {
+        Ok(true) => Outcome::Dropped,
+        Ok(false) => Outcome::Foreign,
+        Err(cause) => Outcome::Left(cause.to_string()),
+    }
 }
 
 /// Replays the transaction log after its last daemon has exited. Returns `None` if it is another
@@ -78,27 +105,33 @@ async fn own_log(
     settings: Settings,
     list: &SlotList,
     deadline: Instant,
-) -> Result<Option<Follower>, String> {
+) -> Result<Option<Follower>, RetireError> {
     let LeaderConfig::InProcess { log, .. } = &config.leader else {
-        return Err("this process only pulls; use the leader's configuration".into());
+        return Err(RetireError::Puller);
     };
-    let unreadable = |error: &dyn std::fmt::Display| format!("the transaction log: {error}");
+
     // Without a data directory, the log is all that identifies an installation.
     let may_be_foreign = log.is_shared() && config.staging.is_none();
     if log.is_shared() {
         if may_be_foreign && list.log_id.is_none() {
             return Ok(None);
         }
-        while let Some(daemon) = running_daemon(log).await.map_err(|error| unreadable(&error))? {
+
+        // This does not spin: each call watches the heartbeats for at least one interval.
+        while let Some(daemon) = running_daemon(log).await? {
             if Instant::now() >= deadline {
-                return Err(format!("daemon {} is still running; stop it first", daemon.name));
+                return Err(RetireError::DaemonRunning { name: daemon.name });
             }
         }
     }
+
     let mut follower = Follower::new(log.clone(), settings);
-    follower.catch_up().await.map_err(|error| unreadable(&error))?;
+    follower.catch_up().await?;
     let found = follower.replayed.as_ref().map(|replayed| &replayed.opened.log_id);
-    Ok((!may_be_foreign || found == list.log_id.as_ref()).then_some(follower))
+    if may_be_foreign && found != list.log_id.as_ref() {
+        return Ok(None);
+    }
+    Ok(Some(follower))
 }
 
 /// Asks the server until it has noticed that the slot's reader is gone. The session is not
@@ -107,11 +140,11 @@ async fn idle_owner(
     claim: &Claim,
     slot: &ListedSlot,
     deadline: Instant,
-) -> Result<SlotOwner, String> {
+) -> Result<SlotOwner, DropError> {
     loop {
         match claim.owner(slot).await? {
             SlotOwner::Logged { is_active: true, .. } if Instant::now() >= deadline => {
-                return Err("a process is still reading it".into());
+                return Err(DropError::StillRead);
             }
             SlotOwner::Logged { is_active: true, .. } => sleep(READER_EXIT_INTERVAL).await,
             owner => return Ok(owner),

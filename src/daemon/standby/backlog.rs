@@ -1,8 +1,8 @@
 //! While the transaction log's server is down, no stream advances and there may be no leader to say
 //! so. Every daemon then reports for how long the sources can retain their WAL.
 
-use super::candidate::until;
 use super::election::Election;
+use super::rounds::until;
 use crate::limits::SOURCE_CHECK_INTERVAL;
 use futures::future::join_all;
 use std::collections::BTreeMap;
@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use untorn_api::source::Source;
 use untorn_core::flow::Retention;
 
+/// Publishes a warning for each source server during every outage of the transaction log.
 pub(super) async fn report(
     sources: Vec<Arc<dyn Source>>,
     election: watch::Sender<Election>,
@@ -20,27 +21,26 @@ pub(super) async fn report(
 ) {
     loop {
         until(&election, |election| election.round_error().map(drop)).await;
-        let mut first = BTreeMap::new();
+        // Growth is measured from each server's first response in this outage.
+        let mut baselines = BTreeMap::new();
         while election.borrow().round_error().is_some() {
             let found = join_all(sources.iter().map(|source| source.retention())).await;
-            let lines = sources.iter().zip(found).filter_map(|(source, found)| {
-                let now = found.ok()??;
+            let mut lines = Vec::new();
+            for (source, retention) in sources.iter().zip(found) {
+                let Ok(Some(now)) = retention else { continue };
                 let (since, before) =
-                    *first.entry(source.name()).or_insert((Instant::now(), now.retained));
-                Some(describe(
-                    source.name(),
-                    &now,
-                    now.retained.saturating_sub(before),
-                    since.elapsed(),
-                ))
-            });
-            warnings.send_replace(lines.collect());
+                    *baselines.entry(source.name()).or_insert((Instant::now(), now.retained));
+                let growth = now.retained.saturating_sub(before);
+                lines.push(describe(source.name(), &now, growth, since.elapsed()));
+            }
+            warnings.send_replace(lines);
             sleep(SOURCE_CHECK_INTERVAL).await;
         }
         warnings.send_replace(Vec::new());
     }
 }
 
+/// Describes a server's retained WAL, which has grown by `growth` bytes in the given time.
 fn describe(server: &str, now: &Retention, growth: u64, during: Duration) -> String {
     let room = match now.safe {
         None => "only its disk limits that".to_owned(),

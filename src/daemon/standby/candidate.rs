@@ -4,13 +4,13 @@ use super::election::Election;
 use super::follower::{FollowError, Follower};
 use super::heartbeat::Profile;
 use super::mismatch::Mismatch;
-use super::roster::Roster;
+use super::removals::Removals;
+use super::rounds::{start_rounds, until};
+use super::view::CandidateView;
 use super::{backlog, rounds};
 use crate::limits::{TAKEOVER_ROUNDS_MIN, TAKEOVER_TABLET_TIMEOUT};
-use crate::slots::RemovedServers;
 use ::metrics::counter;
-use futures::future::BoxFuture;
-use futures::future::try_join_all;
+use futures::future::{BoxFuture, try_join_all};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{oneshot, watch};
@@ -32,7 +32,7 @@ use untorn_core::record::Epoch;
 use untorn_pg_client::Target;
 use untorn_replica::way_back;
 use untorn_txn_log as txn_log;
-use untorn_txn_log::{EngineConfig, Observed, SharedConfig};
+use untorn_txn_log::{EngineConfig, SharedConfig};
 
 /// Takes over the journal of a replica's staged rows, which fences its previous owner. The flag is
 /// set when the replica fails because this has happened again.
@@ -54,56 +54,40 @@ pub struct CandidateConfig {
     pub replica_servers: Vec<Target>,
     /// Used only to check whether the sources respond.
     pub sources: Vec<Arc<dyn Source>>,
-    pub removed: Arc<RemovedServers>,
+    pub removed: Arc<dyn Removals>,
     /// Builds an applier's components. Each term starts with new sources, as a new process would.
     pub components: BuildComponents,
 }
 
-/// A read-only view of a candidate. Clones are cheap.
-#[derive(Clone)]
-pub struct CandidateView {
-    election: watch::Receiver<Election>,
-    inspector: watch::Receiver<Option<Inspector>>,
-    hazards: watch::Receiver<Vec<String>>,
-    backlog: watch::Receiver<Vec<String>>,
-    observed: Observed,
-    started: Instant,
+/// What a standby reads when it follows the log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    Log,
+    /// The log is also compared with the tablets, before a takeover or after an error.
+    LogAndTablets,
 }
 
-impl CandidateView {
-    #[must_use]
-    pub fn roster(&self) -> Roster {
-        self.election.borrow().roster()
-    }
+/// How a term, or the attempt to begin one, has ended.
+enum TermEnd {
+    /// The daemon becomes a standby again, for this reason.
+    Resigned(String),
+    /// The applier has exited, and so must the daemon.
+    Exited(ExitReason),
+    /// The applier could not be started.
+    Failed(StartError),
+}
 
-    /// The log's highest epoch, as last seen.
-    #[must_use]
-    pub fn epoch(&self) -> Epoch {
-        self.election.borrow().epoch().unwrap_or_default()
-    }
-
-    /// Whether this daemon would have noticed by now if another one had taken over.
-    #[must_use]
-    pub fn is_up_to_date(&self) -> bool {
-        self.election.borrow().is_up_to_date(self.started.elapsed())
-    }
-
-    /// Returns what is wrong with the log's server: failing heartbeats, unsafe settings, and failed
-    /// background requests.
-    #[must_use]
-    pub fn log_warnings(&self) -> Vec<String> {
-        // A standby's roster already has the cause.
-        let outage = self.election.borrow().round_error().map(str::to_owned);
-        let outage = outage.filter(|_| self.inspector.borrow().is_some());
-        let hazards = self.hazards.borrow().clone();
-        let backlog = self.backlog.borrow().clone();
-        outage.into_iter().chain(backlog).chain(hazards).chain(self.observed.failures()).collect()
-    }
-
-    /// Returns the applier's inspector while this daemon leads.
-    #[must_use]
-    pub fn inspector(&self) -> Option<Inspector> {
-        self.inspector.borrow().clone()
+impl TermEnd {
+    /// Classifies the result of leading. Being fenced only means that another daemon leads now.
+    fn of(result: Result<ExitReason, StartError>) -> Self {
+        match result {
+            Ok(fenced @ ExitReason::Fenced(_)) => Self::Resigned(fenced.to_string()),
+            Err(StartError::Recovery(RecoveryError::Log(fenced @ LogError::Fenced { .. }))) => {
+                Self::Resigned(fenced.to_string())
+            }
+            Ok(exit) => Self::Exited(exit),
+            Err(error) => Self::Failed(error),
+        }
     }
 }
 
@@ -141,15 +125,15 @@ impl Candidate {
         let shared = rounds::shared(&config.log).map_err(RecoveryError::from)?.clone();
         let election = watch::Sender::new(Election::new(config.profile.clone(), shared.timing));
         let mut checks = JoinSet::new();
-        let (found, hazards) = watch::channel(Vec::new());
+        let (hazard_sender, hazards) = watch::channel(Vec::new());
         checks.spawn(rounds::check_sources(config.sources.clone(), election.clone()));
-        checks.spawn(rounds::check_hazards(config.log.clone(), found));
+        checks.spawn(rounds::check_hazards(config.log.clone(), hazard_sender));
         checks.spawn(Arc::clone(&config.removed).record_log(config.tablets.clone()));
-        let (found, backlog) = watch::channel(Vec::new());
-        checks.spawn(backlog::report(config.sources.clone(), election.clone(), found));
+        let (backlog_sender, backlog) = watch::channel(Vec::new());
+        checks.spawn(backlog::report(config.sources.clone(), election.clone(), backlog_sender));
         let started = Instant::now();
         let rounds = start_rounds(&config.log, shared.clone(), election.clone(), started)?;
-        let (inspector, leader) = Default::default();
+
         let candidate = Self {
             config,
             shared,
@@ -159,16 +143,17 @@ impl Candidate {
             started,
             follower,
             applier: None,
-            inspector,
-            leader,
+            inspector: watch::Sender::default(),
+            leader: watch::Sender::default(),
             known_leader: None,
             rounds,
             checks,
         };
-        let first = |election: &Election| {
+        // A daemon that cannot store its first heartbeat does not start.
+        let first_round = |election: &Election| {
             (election.heartbeat().round > 0).then(|| election.round_error().map(str::to_owned))
         };
-        match until(&candidate.election, first).await {
+        match until(&candidate.election, first_round).await {
             Some(cause) => Err(StartError::Heartbeat(cause)),
             None => Ok(candidate),
         }
@@ -221,6 +206,8 @@ impl Candidate {
             None => ExitReason::Drained,
         };
         self.election.send_modify(Election::handle_left);
+
+        // The last round publishes the departure. If it fails, the others notice the silence.
         timeout(PEER_WAIT + self.shared.timing.request_timeout, &mut self.rounds).await.ok();
         exit
     }
@@ -234,30 +221,25 @@ impl Candidate {
             election.handle_claimed(after, Host::default().clock.now().micros())
         });
         let term_end = until(&election, |election| election.term_end().map(str::to_owned));
-        let result = tokio::select! {
+        let end = tokio::select! {
             biased;
-            why = term_end => Ok(why),
-            result = Box::pin(self.lead(after)) => match result {
-                Ok(fenced @ ExitReason::Fenced(_)) => Ok(fenced.to_string()),
-                Err(StartError::Recovery(RecoveryError::Log(fenced @ LogError::Fenced { .. }))) => {
-                    Ok(fenced.to_string())
-                }
-                other => Err(other),
-            },
+            why = term_end => TermEnd::Resigned(why),
+            result = Box::pin(self.lead(after)) => TermEnd::of(result),
         };
         self.inspector.send_replace(None);
         self.leader.send_replace(None);
         let has_led = self.applier.take().is_some();
         election.send_modify(Election::handle_resigned);
-        match result {
-            Ok(why) if has_led => {
+        match end {
+            TermEnd::Resigned(why) if has_led => {
                 warn!(why, "this daemon leads no more: it releases its slots and becomes a standby")
             }
-            Ok(why) => info!(why, "this daemon did not take over"),
+            TermEnd::Resigned(why) => info!(why, "this daemon did not take over"),
+            TermEnd::Exited(exit) => return Ok(Some(exit)),
             // If the log cannot be taken over and no daemon has ever been seen to lead, treat it as
             // misconfigured.
-            Err(other) if self.known_leader.is_none() => return other.map(Some),
-            Err(other) => return other.map(Some).map_err(retry_on_outage),
+            TermEnd::Failed(error) if self.known_leader.is_none() => return Err(error),
+            TermEnd::Failed(error) => return Err(retry_on_outage(error)),
         }
         Ok(None)
     }
@@ -267,11 +249,10 @@ impl Candidate {
         let elected = |election: &Election| election.is_elected().then(|| election.epoch());
         loop {
             self.log_leader_change()?;
-            let (is_elected, has_error) = {
-                let election = self.election.borrow();
-                (election.is_elected(), election.heartbeat().fault.is_some())
-            };
-            self.follow(is_elected || has_error).await?;
+            let is_elected = self.election.borrow().is_elected();
+            let has_error = self.election.borrow().heartbeat().fault.is_some();
+            let scope = if is_elected || has_error { Scope::LogAndTablets } else { Scope::Log };
+            self.follow(scope).await?;
             self.set_error(None);
             // The leader may have come back meanwhile.
             if is_elected && let Some(after) = elected(&self.election.borrow()) {
@@ -289,17 +270,19 @@ impl Candidate {
         }
     }
 
-    /// Replays new entries. With `compare_tablets`, as before a takeover or after an error, also
-    /// compares the log with the tablets. Returns early if the rounds detect an outage.
-    async fn follow(&mut self, compare_tablets: bool) -> Result<(), StartError> {
+    /// Replays new entries, and checks that this daemon could take over. Returns early if the
+    /// rounds detect an outage.
+    async fn follow(&mut self, scope: Scope) -> Result<(), StartError> {
         let Self { follower, election, config: CandidateConfig { tablets, .. }, .. } = self;
         let read = async {
-            if !compare_tablets {
+            if scope == Scope::Log {
                 return Ok(follower.catch_up().await?);
             }
             // Only the tablets can distinguish a restored or empty log from their own.
-            let unreachable = follower.compare(tablets, TAKEOVER_TABLET_TIMEOUT).await?;
-            unreachable.map_or(Ok(()), |cause| Err(StartError::NotYet(cause)))
+            match follower.compare(tablets, TAKEOVER_TABLET_TIMEOUT).await? {
+                Some(unreachable) => Err(StartError::NotYet(unreachable)),
+                None => Ok(()),
+            }
         };
         let round_error = until(election, |election| election.round_error().map(str::to_owned));
         tokio::select! {
@@ -319,13 +302,13 @@ impl Candidate {
     /// unless this daemon once had the server.
     fn check_sources(&self) -> Result<(), StartError> {
         let names = Vec::from_iter(self.config.sources.iter().map(|source| source.name()));
-        let replayed = self
-            .follower
-            .replayed
-            .as_ref()
-            .filter(|_| self.known_leader.is_some() && !names.is_empty());
-        let missing = replayed.map(|replayed| replayed.coordinator.unconfigured(&names));
-        match missing.into_iter().flatten().find(|(_, name)| !self.config.removed.contains(name)) {
+        let Some(replayed) = &self.follower.replayed else { return Ok(()) };
+        if self.known_leader.is_none() || names.is_empty() {
+            return Ok(());
+        }
+
+        let missing = replayed.coordinator.unconfigured(&names);
+        match missing.into_iter().find(|(_, name)| !self.config.removed.contains(name)) {
             Some((_, name)) => Err(StartError::NotYet(format!(
                 "its configuration is missing source server {name}; add it and restart, or stop \
                  all daemons to remove that server"
@@ -334,8 +317,11 @@ impl Candidate {
         }
     }
 
-    /// Returns a term's tablets. A journal is taken over before the log: it then has whatever the
-    /// previous leader has reported. If another daemon wins the log, its next write ends its term.
+    /// Returns the tablets for a new term.
+    ///
+    /// The journal of staged rows is taken over before the transaction log, so that it contains
+    /// everything that the previous leader has reported. If another daemon then wins the log, that
+    /// daemon's term ends at its next write to the journal.
     async fn open_tablets(&mut self, is_fenced: Arc<AtomicBool>) -> Result<Tablets, StartError> {
         let Some(open) = &self.config.open_replica else { return Ok(self.config.tablets.clone()) };
         let applied =
@@ -353,19 +339,18 @@ impl Candidate {
         let CandidateConfig { profile, log, settings, components, .. } = &self.config;
         let log = txn_log::engine(log.clone()).map_err(RecoveryError::from)?;
         let succession = Box::new(Succession { after, replayed: self.follower.replayed.take() });
-        let components = components(
-            Leadership::Elected { log, settings: settings.clone(), succession },
-            tablets,
-        );
-        let components =
-            Components { owner: profile.name.clone(), ..components.map_err(StartError::Sources)? };
+        let leadership = Leadership::Elected { log, settings: settings.clone(), succession };
+        let mut components = components(leadership, tablets).map_err(StartError::Sources)?;
+        components.owner.clone_from(&profile.name);
         let applier = self.applier.insert(Applier::start(components).await?);
         info!(
             name = profile.name,
             epoch = applier.inspector().epoch().unwrap_or_default().0,
             "this daemon is now the leader"
         );
-        counter!(TAKEOVERS).increment(u64::from(after.is_some()));
+        // A log's first leader takes over from nobody. Adding 0 still exports the counter.
+        let takeovers = if after.is_some() { 1 } else { 0 };
+        counter!(TAKEOVERS).increment(takeovers);
         self.known_leader = Some(profile.name.clone());
         self.inspector.send_replace(Some(applier.inspector()));
         self.leader.send_replace(Some(applier.leader()));
@@ -377,7 +362,8 @@ impl Candidate {
         })
     }
 
-    /// Logs the leader when it changes.
+    /// Logs the leader when it changes. Fails if another daemon leads although the tablets are in
+    /// this process, because the two could not share them.
     fn log_leader_change(&mut self) -> Result<(), StartError> {
         let Some(leader) = self.election.borrow().live_leader().cloned() else { return Ok(()) };
         if self.config.tablets.are_in_process() {
@@ -394,6 +380,7 @@ impl Candidate {
         Ok(())
     }
 
+    /// Publishes why this daemon cannot take over, or that it can again.
     fn set_error(&self, error: Option<String>) {
         if self.election.borrow().heartbeat().fault == error {
             return;
@@ -424,11 +411,11 @@ impl From<FollowError> for StartError {
 
 /// Rejects a configuration that does not match the log now, rather than when the leader has died.
 fn check_map(follower: &Follower, config: &CandidateConfig) -> Result<(), StartError> {
-    let mut mismatches = follower
-        .replayed
-        .iter()
-        .flat_map(|replayed| replayed.coordinator.config_mismatches(&config.partitioning));
-    mismatches.next().map_or(Ok(()), |mismatch| Err(StartError::Configuration(mismatch)))
+    let Some(replayed) = &follower.replayed else { return Ok(()) };
+    match replayed.coordinator.config_mismatches(&config.partitioning).into_iter().next() {
+        Some(mismatch) => Err(StartError::Configuration(mismatch)),
+        None => Ok(()),
+    }
 }
 
 /// Turns an outage of a log that has responded before into a retryable error.
@@ -441,38 +428,5 @@ fn retry_on_outage(error: StartError) -> StartError {
             StartError::NotYet(error.to_string())
         }
         _ => error,
-    }
-}
-
-/// Starts the heartbeat rounds on their own thread, because all the runtime's threads may be busy
-/// for seconds.
-fn start_rounds(
-    log: &EngineConfig,
-    shared: SharedConfig,
-    election: watch::Sender<Election>,
-    started: Instant,
-) -> Result<oneshot::Receiver<()>, StartError> {
-    let log = rounds::connect(log).map_err(RecoveryError::from)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (running, finished) = oneshot::channel();
-    std::thread::Builder::new().name("heartbeat".into()).spawn(move || {
-        runtime.block_on(rounds::run_rounds(log, shared, election, started));
-        drop(running);
-    })?;
-    Ok(finished)
-}
-
-/// Waits until `check` returns a value for the election's state.
-pub(super) async fn until<T>(
-    election: &watch::Sender<Election>,
-    check: impl Fn(&Election) -> Option<T>,
-) -> T {
-    let mut election = election.subscribe();
-    loop {
-        if let Some(value) = check(&election.borrow_and_update()) {
-            return value;
-        }
-        // This cannot fail, because the sender is borrowed.
-        election.changed().await.ok();
     }
 }

@@ -4,8 +4,8 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::heartbeat::{Heartbeat, Profile};
-use super::roster::{Member, Roster};
 use crate::limits::{HAND_OVER_AFTER, TAKEOVER_ROUNDS_MIN};
+use crate::status::{Member, Roster};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -50,6 +50,7 @@ pub(super) struct Election {
     timing: Timing,
     own: Heartbeat,
     peers: BTreeMap<String, PeerDaemon>,
+    /// The log's highest epoch and the name of the daemon that opened it, as last seen.
     owner: Option<(Epoch, String)>,
     /// When a round last succeeded.
     succeeded_at: Option<Duration>,
@@ -96,7 +97,8 @@ impl Election {
         self.leads_with_standby().then(|| left.max(self.timing.request_timeout))
     }
 
-    /// Without a standby, resigning would only interrupt copies and streams.
+    /// Whether this daemon leads, and another one could take over. Without a standby, resigning
+    /// would only interrupt copies and streams.
     fn leads_with_standby(&self) -> bool {
         self.term.is_some() && self.peers.values().any(|peer| peer.may_be_alive(&self.timing))
     }
@@ -108,25 +110,29 @@ impl Election {
     /// Handles the result of a round, which ran during the given times.
     pub(super) fn handle_round(
         &mut self,
-        Range { start, end: now }: Range<Duration>,
+        times: Range<Duration>,
         result: Result<WatchState, String>,
     ) {
         self.own.round += 1;
-        let gap = self.since_last_success(now);
+        let gap = self.since_last_success(times.end);
         match result {
             Ok(watched) => {
+                // An outage of the log does not count as the other daemons' silence, and a long gap
+                // counts only in part, because this daemon may have been paused (rule 1).
                 let counted = if self.round_error.take().is_some() {
                     Duration::ZERO
                 } else {
                     gap.min(self.timing.takeover_after / TAKEOVER_ROUNDS_MIN)
                 };
-                (self.succeeded_at, self.published_at, self.is_stale) = (Some(now), start, false);
+                self.succeeded_at = Some(times.end);
+                self.published_at = times.start;
+                self.is_stale = false;
                 self.observe(watched, counted);
                 self.review_term(counted);
             }
             Err(cause) => {
                 let must_resign = gap >= self.timing.resign_after && self.leads_with_standby();
-                if let Some(term) = self.term.as_mut().filter(|_| must_resign) {
+                if must_resign && let Some(term) = &mut self.term {
                     term.end.get_or_insert(format!(
                         "the transaction log has not responded for {gap:.1?}: {cause}"
                     ));
@@ -136,8 +142,13 @@ impl Election {
         }
     }
 
-    fn observe(&mut self, WatchState { owner, heartbeats }: WatchState, counted: Duration) {
-        self.peers.values_mut().for_each(|peer| peer.silence += counted);
+    /// Updates the peers and the owner from a round. `counted` is added to the silence of each peer
+    /// whose heartbeat has not changed.
+    fn observe(&mut self, watched: WatchState, counted: Duration) {
+        let WatchState { owner, heartbeats } = watched;
+        for peer in self.peers.values_mut() {
+            peer.silence += counted;
+        }
         let is_owner = |name: &String| owner.as_ref().is_some_and(|(_, owner)| owner == name);
         self.peers.retain(|name, _| heartbeats.contains_key(name) || is_owner(name));
         for (name, bytes) in heartbeats {
@@ -151,9 +162,11 @@ impl Election {
                 );
             }
         }
+
         // Opening the log is a sign of life, even from a daemon that has no heartbeat.
-        if let Some((_, name)) =
-            owner.as_ref().filter(|(_, name)| owner != self.owner && name != self.name())
+        if let Some((_, name)) = &owner
+            && owner != self.owner
+            && name != self.name()
         {
             self.peers.entry(name.clone()).or_default().silence = Duration::ZERO;
         }
@@ -164,32 +177,50 @@ impl Election {
     fn review_term(&mut self, counted: Duration) {
         let epoch = self.epoch();
         let owns = self.is_owner(&self.own);
-        let better = self.successor().filter(|next| {
-            next.unreachable_count() < self.own.unreachable_count()
-                && next.profile.version_numbers() <= self.own.profile.version_numbers()
-        });
-        let better = better.map(|next| next.profile.name.clone());
+        let better = self.better_successor();
         let Some(term) = &mut self.term else {
+            // A daemon that owns the log without a term tells the others that it does not lead.
             // This also covers an attempt to open the log that took effect late.
-            self.own.resigned = epoch.filter(|_| owns).unwrap_or_default();
+            self.own.resigned = if owns { epoch.unwrap_or_default() } else { Epoch::default() };
             return;
         };
         term.successor_better_for =
             if better.is_some() { term.successor_better_for + counted } else { Duration::ZERO };
-        let end = match &self.owner {
-            _ if epoch == term.after && !term.is_confirmed => None,
-            _ if epoch > term.after && owns => {
+        if epoch == term.after && !term.is_confirmed {
+            // This daemon has claimed the log, but has not opened it yet.
+            return;
+        }
+
+        let reason = if let Some((Epoch(number), name)) = &self.owner
+            && epoch > term.after
+        {
+            if owns {
                 term.is_confirmed = true;
-                let better = better.filter(|_| term.successor_better_for >= HAND_OVER_AFTER);
-                better.map(|name| format!("{name} reaches more source servers"))
+                match better {
+                    Some(name) if term.successor_better_for >= HAND_OVER_AFTER => {
+                        format!("{name} reaches more source servers")
+                    }
+                    _ => return,
+                }
+            } else {
+                format!(
+                    "another process has taken over: {name} owns the transaction log in epoch \
+                     {number}"
+                )
             }
-            Some((owner_epoch, name)) if epoch > term.after => Some(format!(
-                "another process has taken over: {name} owns the transaction log in epoch {}",
-                owner_epoch.0
-            )),
-            _ => Some("the transaction log has reverted to an earlier epoch".into()),
+        } else {
+            "the transaction log has reverted to an earlier epoch".to_owned()
         };
-        term.end = term.end.take().or(end);
+        term.end.get_or_insert(reason);
+    }
+
+    /// Returns the successor's name if it reaches more source servers than this daemon. A newer
+    /// version does not count, because this daemon might be unable to read what it writes.
+    fn better_successor(&self) -> Option<String> {
+        let next = self.successor()?;
+        let reaches_more = next.unreachable_count() < self.own.unreachable_count();
+        let is_newer = next.profile.version_numbers() > self.own.profile.version_numbers();
+        if reaches_more && !is_newer { Some(next.profile.name.clone()) } else { None }
     }
 
     /// Records which source servers this daemon cannot reach.
@@ -217,7 +248,8 @@ impl Election {
 
     /// Records that this daemon's applier has stopped or never started.
     pub(super) fn handle_resigned(&mut self) {
-        (self.term, self.is_stale) = (None, true);
+        self.term = None;
+        self.is_stale = true;
         self.own.claimed = Epoch(0);
     }
 
@@ -229,10 +261,12 @@ impl Election {
     /// Whether this daemon should take over the log now, succeeding [`Self::epoch`].
     pub(super) fn is_elected(&self) -> bool {
         let is_next = self.successor().is_some_and(|next| next.profile.name == self.name());
-        let is_claimed = self.peers.values().any(|peer| {
-            peer.may_be_alive(&self.timing)
-                && peer.heartbeat.claimed.0 == self.epoch().unwrap_or_default().0 + 1
-        });
+        // A live daemon that has begun to take over may need long to finish (rule 5).
+        let next_epoch = Epoch(self.epoch().unwrap_or_default().0 + 1);
+        let is_claimed = self
+            .peers
+            .values()
+            .any(|peer| peer.may_be_alive(&self.timing) && peer.heartbeat.claimed == next_epoch);
         is_next && !is_claimed && self.term.is_none() && !self.is_stale && self.leader().is_none()
     }
 
@@ -260,18 +294,22 @@ impl Election {
 
     /// Returns the leader if it is another daemon that was seen to be alive.
     pub(super) fn live_leader(&self) -> Option<&Profile> {
-        let leader =
-            &self.leader().filter(|_| self.round_error.is_none() && !self.is_stale)?.profile;
+        if self.round_error.is_some() || self.is_stale {
+            return None;
+        }
+        let leader = &self.leader()?.profile;
         self.peers.get(&leader.name)?.has_changed.then_some(leader)
     }
 
     /// Returns a daemon whose heartbeat has expired and should be removed by the leader.
     pub(super) fn expired_peer(&self) -> Option<String> {
-        let mut expired = self
-            .peers
-            .iter()
-            .filter(|(_, peer)| self.term.is_some() && peer.silence >= HEARTBEAT_EXPIRES_AFTER);
-        expired.next().map(|(name, _)| name.clone())
+        let is_leader = self.term.is_some();
+        if !is_leader {
+            return None;
+        }
+        let (name, _) =
+            self.peers.iter().find(|(_, peer)| peer.silence >= HEARTBEAT_EXPIRES_AFTER)?;
+        Some(name.clone())
     }
 
     fn is_owner(&self, daemon: &Heartbeat) -> bool {
@@ -285,25 +323,38 @@ impl Election {
         }
         let (epoch, name) = self.owner.as_ref()?;
         let owner = self.peers.get(name)?;
-        (owner.may_be_alive(&self.timing) && owner.heartbeat.resigned < *epoch)
-            .then_some(&owner.heartbeat)
+        let has_resigned = owner.heartbeat.resigned >= *epoch;
+        if has_resigned || !owner.may_be_alive(&self.timing) {
+            return None;
+        }
+        Some(&owner.heartbeat)
     }
 
     /// Returns why a standby is not eligible, if it is not.
     fn ineligibility(&self, standby: &Heartbeat) -> Option<String> {
-        let round_error = self.round_error.as_ref().filter(|_| standby.profile.name == self.name());
-        if let Some(error) = round_error.or(standby.fault.as_ref()) {
+        if standby.profile.name == self.name()
+            && let Some(error) = &self.round_error
+        {
             return Some(error.clone());
         }
+        if let Some(error) = &standby.fault {
+            return Some(error.clone());
+        }
+
         let Some(unreached) = &standby.unreached else { return Some("it is starting".into()) };
         let (_, owner_name) = self.owner.as_ref()?;
         let owner = match self.peers.get(owner_name) {
-            Some(owner) => (owner.silence < HEARTBEAT_EXPIRES_AFTER).then_some(&owner.heartbeat)?,
+            // A source server may have died together with the owner, so the comparison with the
+            // owner does not block a takeover forever (rule 3).
+            Some(owner) if owner.silence >= HEARTBEAT_EXPIRES_AFTER => return None,
+            Some(owner) => &owner.heartbeat,
             None => &self.own,
         };
-        (standby.unreachable_count() > owner.unreachable_count()
-            && standby.profile.home != owner.profile.home)
-            .then(|| format!("it cannot reach {}", unreached.join(", ")))
+        let is_restarted_owner = standby.profile.home == owner.profile.home;
+        if is_restarted_owner || standby.unreachable_count() <= owner.unreachable_count() {
+            return None;
+        }
+        Some(format!("it cannot reach {}", unreached.join(", ")))
     }
 
     /// Returns all daemons except the leader in order of succession, with the ineligible ones last.
@@ -315,6 +366,8 @@ impl Election {
             .map(|peer| &peer.heartbeat);
         let mut standbys: Vec<_> =
             alive.chain([&self.own]).filter(|daemon| Some(*daemon) != self.leader()).collect();
+
+        // This is the order of rule 4. A standby that still owns the log has just resigned.
         standbys.sort_by_cached_key(|&daemon| {
             let is_ineligible = self.ineligibility(daemon).is_some();
             let version = daemon.profile.version_numbers();
@@ -338,7 +391,7 @@ impl Election {
         let is_known = |daemon: &&Heartbeat| {
             let is_alive =
                 self.peers.get(&daemon.profile.name).is_some_and(|peer| peer.has_changed);
-            daemon.profile.name == self.name() || is_alive && self.round_error.is_none()
+            daemon.profile.name == self.name() || (is_alive && self.round_error.is_none())
         };
         let member = |daemon: &Heartbeat, obstacle| {
             let Profile { name, admin, version, .. } = daemon.profile.clone();

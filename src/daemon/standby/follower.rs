@@ -23,6 +23,7 @@ pub enum FollowError {
     Mismatch(#[from] Mismatch),
 }
 
+/// A read-only replay of a transaction log that another process may be writing.
 pub struct Follower {
     config: EngineConfig,
     settings: Settings,
@@ -50,15 +51,16 @@ impl Follower {
     }
 
     async fn read(&mut self) -> Result<(), RecoveryError> {
-        let mut log = self.log.take().map_or_else(|| txn_log::engine(self.config.clone()), Ok)?;
+        let mut log = match self.log.take() {
+            Some(log) => log,
+            None => txn_log::engine(self.config.clone())?,
+        };
         let opened = log.inspect().await?;
         let earlier = self.replayed.take();
         if let Some(opened) = opened {
-            self.replayed = Some(
-                Box::pin(ReplayedLog::replay(log.as_mut(), opened, &self.settings, earlier))
-                    .await?
-                    .check_not_moved()?,
-            );
+            let replay = ReplayedLog::replay(log.as_mut(), opened, &self.settings, earlier);
+            let replayed = Box::pin(replay).await?;
+            self.replayed = Some(replayed.check_not_moved()?);
         }
         self.log = Some(log);
         Ok(())
@@ -68,7 +70,7 @@ impl Follower {
     pub(super) async fn compare_staged(
         &mut self,
         tablets: &Tablets,
-        mut applied: impl Iterator<Item = &(String, LogPosition)>,
+        applied: impl Iterator<Item = &(String, LogPosition)>,
     ) -> Result<(), FollowError> {
         let has_replica = self.replayed.as_ref().is_some_and(ReplayedLog::has_replica);
         for tablet in tablets.named() {
@@ -77,9 +79,13 @@ impl Follower {
             }
         }
         self.compare(tablets, PEER_WAIT).await?;
-        let older = applied
-            .find_map(|applied| Mismatch::of_server(applied, &self.replayed.as_ref()?.opened));
-        older.map_or(Ok(()), |mismatch| Err(mismatch.into()))
+        let Some(replayed) = &self.replayed else { return Ok(()) };
+        for (log_id, position) in applied {
+            if let Some(mismatch) = Mismatch::of_server(log_id, *position, &replayed.opened) {
+                return Err(mismatch.into());
+            }
+        }
+        Ok(())
     }
 
     /// Replays new entries, and compares the log with the tablets that respond in time, since a
@@ -94,6 +100,7 @@ impl Follower {
         if self.replayed.is_none() {
             self.catch_up().await?;
         }
+
         let results = join_all(tablets.named().iter().map(|tablet| async move {
             match timeout(tablet_timeout, tablet.leader.binding()).await {
                 Ok(result) => result.map_err(|error| format!("{}: {error}", tablet.name)),
@@ -103,13 +110,16 @@ impl Follower {
         .await;
         let are_empty =
             !results.is_empty() && results.iter().all(|result| matches!(result, Ok(None)));
-        if let Some(replayed) =
-            self.replayed.as_ref().filter(|replayed| are_empty && replayed.has_replica())
+        if are_empty
+            && let Some(replayed) = &self.replayed
+            && replayed.has_replica()
         {
-            return Err(FollowError::Mismatch(match tablets.are_in_process() {
-                true => Mismatch::second_daemon("the first daemon"),
-                false => Mismatch::of_empty_tablets(replayed),
-            }));
+            let mismatch = if tablets.are_in_process() {
+                Mismatch::second_daemon("the first daemon")
+            } else {
+                Mismatch::of_empty_tablets(replayed)
+            };
+            return Err(mismatch.into());
         }
         self.catch_up().await?;
         let log = self.replayed.as_ref().map(|replayed| &replayed.opened);

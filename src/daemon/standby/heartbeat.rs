@@ -58,6 +58,7 @@ pub(crate) fn version_numbers(version: &str) -> Vec<u64> {
     version.split(['.', '-', '+']).map_while(|number| number.parse().ok()).collect()
 }
 
+/// What a daemon stores beside the transaction log in every round.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Heartbeat {
@@ -96,7 +97,8 @@ impl Heartbeat {
         heartbeat
     }
 
-    /// Returns the number of source servers that the daemon cannot reach.
+    /// Returns the number of source servers that the daemon cannot reach. A daemon that has not
+    /// checked yet ranks behind all that have.
     pub(super) fn unreachable_count(&self) -> usize {
         self.unreached.as_ref().map_or(usize::MAX, Vec::len)
     }

@@ -46,20 +46,20 @@ impl Mismatch {
         }
     }
 
-    /// Compares the log with a replica's server, which must have been read first. The staged rows prove
-    /// nothing if they were restored together with the log.
-    pub(super) fn of_server(
-        (log_id, applied): &(String, LogPosition),
-        log: &Opened,
-    ) -> Option<Self> {
-        (*log_id == log.log_id && *applied > log.last).then(|| Self {
+    /// Compares the log with a replica's server, which must have been read first. The staged rows
+    /// prove nothing if they were restored together with the log.
+    pub(super) fn of_server(log_id: &str, applied: LogPosition, log: &Opened) -> Option<Self> {
+        if log_id != log.log_id || applied <= log.last {
+            return None;
+        }
+        Some(Self {
             what: format!(
                 "the transaction log is an older copy: it ends at entry {}, but the replica has \
                  applied entry {}",
                 log.last.0, applied.0
             ),
             remedy: "set a new log.name, and run `untorn recopy --all` or `untorn promote \
-                 --accept-loss`",
+                     --accept-loss`",
         })
     }
 
@@ -91,14 +91,18 @@ impl Mismatch {
                 remedy: OWN_LOG,
             });
         }
-        (tablet.received > *last || tablet.owner > *epoch).then(|| Self {
+
+        if tablet.received <= *last && tablet.owner <= *epoch {
+            return None;
+        }
+        Some(Self {
             what: format!(
                 "the transaction log is an older copy, such as a restored backup: it ends at \
                  entry {} and epoch {}, but replica tablet {name} has seen entry {} and epoch {}",
                 last.0, epoch.0, tablet.received.0, tablet.owner.0
             ),
             remedy: "restore the latest transaction log, or reinitialize with empty tablets and an \
-                 empty log location",
+                     empty log location",
         })
     }
 }

@@ -36,10 +36,11 @@
 //! | what | file |
 //! |---|---|
 //! | these rules, without clock or I/O | `election` |
-//! | what a daemon reports to other daemons, and to users | `heartbeat`, `roster` |
+//! | what a daemon reports to other daemons | `heartbeat` |
+//! | what it knows about removed source servers | `removals` |
 //! | rounds, and checks of the source servers and the log's server | `rounds`, `backlog` |
 //! | a standby's replay of the log, and its check against the tablets | `follower`, `mismatch` |
-//! | the main loop: watch, lead, resign | `candidate` |
+//! | the main loop: watch, lead, resign | `candidate`, `view` |
 //!
 //! [`Timing`]: untorn_txn_log::Timing
 //! [`HEARTBEAT_EXPIRES_AFTER`]: untorn_txn_log::limits::HEARTBEAT_EXPIRES_AFTER
@@ -51,13 +52,15 @@ mod election;
 mod follower;
 mod heartbeat;
 mod mismatch;
-mod roster;
+mod removals;
 mod rounds;
+mod view;
 
-pub use candidate::{Candidate, CandidateConfig, CandidateView, OpenReplica};
+pub use candidate::{Candidate, CandidateConfig, OpenReplica};
 pub use follower::{FollowError, Follower};
 pub use heartbeat::Profile;
 pub(crate) use heartbeat::version_numbers;
 pub use mismatch::Mismatch;
-pub use roster::{Member, Roster};
+pub use removals::Removals;
 pub use rounds::running_daemon;
+pub use view::CandidateView;

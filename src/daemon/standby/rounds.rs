@@ -1,20 +1,22 @@
 //! The election's periodic inputs: heartbeat rounds on the log's server, and checks of the source
 //! servers and of the log's server.
 
-use super::candidate::until;
 use super::election::Election;
 use super::heartbeat::{Heartbeat, Profile};
-use crate::limits::{HAZARD_CHECK_INTERVALS, LAST_HEARTBEAT_AFTER, SOURCE_CHECK_INTERVAL};
+use crate::limits::{
+    HAZARD_CHECK_INTERVAL, HAZARD_RETRY_INTERVAL, LAST_HEARTBEAT_AFTER, SOURCE_CHECK_INTERVAL,
+};
 use bytes::Bytes;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::warn;
 use untorn_api::source::Source;
 use untorn_api::txn_log::{LogError, LogWatch};
 use untorn_applier::limits::PROBE_DEADLINE_MS;
+use untorn_applier::{RecoveryError, StartError};
 use untorn_txn_log as txn_log;
 use untorn_txn_log::{EngineConfig, SharedConfig};
 
@@ -26,12 +28,30 @@ pub(super) fn shared(log: &EngineConfig) -> Result<&SharedConfig, LogError> {
     if let EngineConfig::Shared(config) = log { Ok(config) } else { Err(not_shared(log)) }
 }
 
-pub(super) fn connect(log: &EngineConfig) -> Result<Box<dyn LogWatch>, LogError> {
+fn connect(log: &EngineConfig) -> Result<Box<dyn LogWatch>, LogError> {
     txn_log::watch(log)?.ok_or_else(|| not_shared(log))
 }
 
+/// What one round has to do. It is copied from the election, which must not stay locked during I/O.
+struct RoundPlan {
+    heartbeat: Heartbeat,
+    round_timeout: Option<Duration>,
+    /// A dead daemon whose heartbeat is to be removed.
+    expired: Option<String>,
+}
+
+impl RoundPlan {
+    fn of(election: &Election, now: Duration) -> Self {
+        Self {
+            heartbeat: election.heartbeat().clone(),
+            round_timeout: election.round_timeout(now),
+            expired: election.expired_peer(),
+        }
+    }
+}
+
 /// Runs heartbeat rounds until this daemon's departure has been published.
-pub(super) async fn run_rounds(
+async fn run_rounds(
     mut log: Box<dyn LogWatch>,
     config: SharedConfig,
     election: watch::Sender<Election>,
@@ -39,14 +59,8 @@ pub(super) async fn run_rounds(
 ) {
     loop {
         let round_start = Instant::now();
-        let (heartbeat, round_timeout, expired) = {
-            let election = election.borrow();
-            (
-                election.heartbeat().clone(),
-                election.round_timeout(started.elapsed()),
-                election.expired_peer(),
-            )
-        };
+        let RoundPlan { heartbeat, round_timeout, expired } =
+            RoundPlan::of(&election.borrow(), started.elapsed());
         let round = async {
             log.put_heartbeat(&heartbeat.profile.name, heartbeat.encode()).await?;
             if let Some(expired) = expired {
@@ -55,15 +69,15 @@ pub(super) async fn run_rounds(
             }
             log.poll().await
         };
-        let timed_out = |_| Err(LogError::Unavailable("it does not respond".into()));
-        let result = timeout(round_timeout.unwrap_or(Duration::MAX), round)
-            .await
-            .unwrap_or_else(timed_out)
-            .map_err(|error| error.to_string());
+        let result = match timeout(round_timeout.unwrap_or(Duration::MAX), round).await {
+            Ok(result) => result,
+            Err(_) => Err(LogError::Unavailable("it does not respond".into())),
+        };
+        let result = result.map_err(|error| error.to_string());
         if heartbeat.has_left {
             return;
         }
-        let times = round_start - started..started.elapsed();
+        let times = (round_start - started)..started.elapsed();
         election.send_modify(|election| election.handle_round(times, result));
         // An exiting daemon hands over without waiting out a long interval.
         let leaving = async {
@@ -76,11 +90,14 @@ pub(super) async fn run_rounds(
 
 /// Periodically checks the settings of the log's server, and logs each new finding.
 pub(super) async fn check_hazards(log: EngineConfig, warnings: watch::Sender<Vec<String>>) {
-    let (interval, after_failure) = HAZARD_CHECK_INTERVALS;
     loop {
         let (found, pause) = match txn_log::hazards(&log).await {
-            Ok(hazards) => (hazards.iter().map(ToString::to_string).collect(), interval),
-            Err(error) => (vec![format!("could not check its server: {error}")], after_failure),
+            Ok(hazards) => {
+                (hazards.iter().map(ToString::to_string).collect(), HAZARD_CHECK_INTERVAL)
+            }
+            Err(error) => {
+                (vec![format!("could not check its server: {error}")], HAZARD_RETRY_INTERVAL)
+            }
         };
         let known = warnings.send_replace(found.clone());
         for warning in found.iter().filter(|warning| !known.contains(warning)) {
@@ -99,9 +116,12 @@ pub(super) async fn check_sources(
         let pings = sources
             .iter()
             .map(|source| timeout(Duration::from_millis(PROBE_DEADLINE_MS), source.ping()));
-        let results = sources.iter().zip(join_all(pings).await);
-        let unreachable = results.filter(|(_, result)| !matches!(result, Ok(Ok(()))));
-        let unreachable = unreachable.map(|(source, _)| source.name().to_owned()).collect();
+        let mut unreachable = Vec::new();
+        for (source, result) in sources.iter().zip(join_all(pings).await) {
+            if !matches!(result, Ok(Ok(()))) {
+                unreachable.push(source.name().to_owned());
+            }
+        }
         election.send_modify(|election| election.handle_unreachable(unreachable));
         sleep(SOURCE_CHECK_INTERVAL).await;
     }
@@ -117,6 +137,8 @@ pub async fn running_daemon(log: &EngineConfig) -> Result<Option<Profile>, LogEr
     let running = |(name, bytes): (&String, &Bytes)| {
         Some(Heartbeat::decode(name, bytes)).filter(|heartbeat| !heartbeat.has_left)
     };
+
+    // A dead daemon's heartbeat remains, so only a change shows that a daemon is running.
     let longest_silence = before
         .iter()
         .filter_map(running)
@@ -131,4 +153,37 @@ pub async fn running_daemon(log: &EngineConfig) -> Result<Option<Profile>, LogEr
         }
     }
     Ok(None)
+}
+
+/// Starts the heartbeat rounds on their own thread, because all the runtime's threads may be busy
+/// for seconds.
+pub(super) fn start_rounds(
+    log: &EngineConfig,
+    shared: SharedConfig,
+    election: watch::Sender<Election>,
+    started: Instant,
+) -> Result<oneshot::Receiver<()>, StartError> {
+    let log = connect(log).map_err(RecoveryError::from)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (running, finished) = oneshot::channel();
+    std::thread::Builder::new().name("heartbeat".into()).spawn(move || {
+        runtime.block_on(run_rounds(log, shared, election, started));
+        drop(running);
+    })?;
+    Ok(finished)
+}
+
+/// Waits until `check` returns a value for the election's state.
+pub(super) async fn until<T>(
+    election: &watch::Sender<Election>,
+    check: impl Fn(&Election) -> Option<T>,
+) -> T {
+    let mut election = election.subscribe();
+    loop {
+        if let Some(value) = check(&election.borrow_and_update()) {
+            return value;
+        }
+        // This cannot fail, because the sender is borrowed.
+        election.changed().await.ok();
+    }
 }

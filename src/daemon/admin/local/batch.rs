@@ -10,6 +10,7 @@ use untorn_applier::ScanAt;
 use untorn_applier::local::{LocalChange, LocalTables, LocalTransaction};
 use untorn_core::local::{LocalError, Reason};
 
+/// Runs the operations in one transaction, and returns their results in the same order.
 pub(super) async fn run(
     tables: &LocalTables,
     operations: Vec<pb::Operation>,
@@ -25,12 +26,12 @@ pub(super) async fn run(
     let mut bytes = 0;
     for (index, operation) in reads.into_iter().chain(writes) {
         let is_write = !is_read(&operation);
-        let result =
-            match !is_write && bytes > GRPC_MESSAGE_BYTES_MAX / 2 {
-                true => Err(Reason::TooLarge
-                    .error("the response is full; request this row in another batch")),
-                false => run_one(&transaction, operation).await,
-            };
+        let is_response_full = bytes > GRPC_MESSAGE_BYTES_MAX / 2;
+        let result = if !is_write && is_response_full {
+            Err(Reason::TooLarge.error("the response is full; request this row in another batch"))
+        } else {
+            run_one(&transaction, operation).await
+        };
         match result {
             Ok(_) if is_write => written.push(index),
             Ok(row) => results[index].row = row,
@@ -40,20 +41,26 @@ pub(super) async fn run(
         // Yield, because operations that never wait would otherwise monopolize the thread.
         tokio::task::consume_budget().await;
     }
+
+    // A failed commit fails every write. The results of the reads remain valid.
     if let Err(error) = transaction.commit().await {
-        written.into_iter().for_each(|index| results[index].error = Some(error.clone().into()));
+        for index in written {
+            results[index].error = Some(error.clone().into());
+        }
     }
     Ok(results)
 }
 
+/// Runs one operation, and returns the row if it has read one.
 async fn run_one(
     transaction: &LocalTransaction,
     operation: pb::Operation,
 ) -> Result<Option<pb::Row>, LocalError> {
     let table = transaction.table(&operation.table)?;
-    let change = match operation.operation.ok_or_else(|| {
-        Reason::BadRequest.error("the operation must be get, put, insert or delete")
-    })? {
+    let Some(operation) = operation.operation else {
+        return Err(Reason::BadRequest.error("the operation must be get, put, insert or delete"));
+    };
+    let change = match operation {
         Operation::Get(key) => {
             let row = transaction.get(&table, &table.key(&wire::key(key))?).await?;
             return Ok(row.map(|row| wire::row(table.cells(&row))));
@@ -62,5 +69,6 @@ async fn run_one(
         Operation::Insert(row) => LocalChange::Insert(wire::values(row)?),
         Operation::Delete(key) => LocalChange::Delete(wire::key(key)),
     };
-    transaction.try_write(&table, &[change]).await.map(|()| None)
+    transaction.try_write(&table, &[change]).await?;
+    Ok(None)
 }

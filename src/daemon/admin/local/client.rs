@@ -28,7 +28,9 @@ pub enum BatchOperation<'a> {
 /// A client for a daemon's local tables. It connects on first use and reconnects as needed. Clones
 /// share the connection. All calls report failure as a [`LocalError`].
 #[derive(Clone, Debug)]
-pub struct LocalClient(LocalServiceClient<Channel>);
+pub struct LocalClient {
+    client: LocalServiceClient<Channel>,
+}
 
 /// Converts the response to a call without durable effects. A missing response is reported as
 /// `Unavailable`.
@@ -57,9 +59,12 @@ impl LocalClient {
     pub fn new(daemon: impl Into<Address>) -> Result<Self, LocalError> {
         let channel =
             daemon.into().channel().map_err(|error| Reason::BadRequest.error(error.to_string()))?;
-        Ok(Self(LocalServiceClient::new(channel).max_decoding_message_size(GRPC_ROWS_BYTES_MAX)))
+        let client =
+            LocalServiceClient::new(channel).max_decoding_message_size(GRPC_ROWS_BYTES_MAX);
+        Ok(Self { client })
     }
 
+    /// Creates a local table.
     pub async fn create_table(
         &self,
         name: &str,
@@ -69,26 +74,28 @@ impl LocalClient {
             name: name.into(),
             columns: columns.into_iter().map(Into::into).collect(),
         };
-        or_outcome_unknown(self.0.clone().create_table(request).await).map(drop)
+        or_outcome_unknown(self.client.clone().create_table(request).await)?;
+        Ok(())
     }
 
+    /// Drops a local table with all its rows.
     pub async fn drop_table(&self, name: &str) -> Result<(), LocalError> {
-        or_outcome_unknown(
-            self.0.clone().drop_table(pb::DropTableRequest { name: name.into() }).await,
-        )
-        .map(drop)
+        let request = pb::DropTableRequest { name: name.into() };
+        or_outcome_unknown(self.client.clone().drop_table(request).await)?;
+        Ok(())
     }
 
     /// Returns the name and columns of each local table.
     pub async fn tables(&self) -> Result<Vec<(String, Vec<LocalColumn>)>, LocalError> {
         let tables =
-            or_unavailable(self.0.clone().list_tables(pb::ListTablesRequest {}).await)?.tables;
+            or_unavailable(self.client.clone().list_tables(pb::ListTablesRequest {}).await)?.tables;
         Ok(tables
             .into_iter()
             .map(|table| (table.name, table.columns.into_iter().map(Into::into).collect()))
             .collect())
     }
 
+    /// Begins a transaction that can read and write.
     pub async fn begin(&self) -> Result<RemoteTransaction, LocalError> {
         self.begin_at(None).await
     }
@@ -98,9 +105,8 @@ impl LocalClient {
         &self,
         as_of: Option<HybridTime>,
     ) -> Result<RemoteTransaction, LocalError> {
-        let response = or_unavailable(
-            self.0.clone().begin(pb::BeginRequest { as_of: as_of.map(HybridTime::to_u64) }).await,
-        )?;
+        let request = pb::BeginRequest { as_of: as_of.map(HybridTime::to_u64) };
+        let response = or_unavailable(self.client.clone().begin(request).await)?;
         Ok(self.transaction(response.transaction))
     }
 
@@ -108,7 +114,7 @@ impl LocalClient {
     /// snapshot.
     #[must_use]
     pub fn transaction(&self, id: impl Into<String>) -> RemoteTransaction {
-        RemoteTransaction { client: self.0.clone(), id: id.into() }
+        RemoteTransaction { client: self.client.clone(), id: id.into() }
     }
 
     /// Runs a batch. For each operation, returns the row that it read (if any) or its error.
@@ -126,20 +132,17 @@ impl LocalClient {
             pb::Operation { table: table.into(), operation: Some(operation) }
         };
         let request = pb::BatchRequest { operations: operations.iter().map(operation).collect() };
-        let result = |result: pb::OperationResult| {
-            result
-                .error
-                .map_or_else(|| result.row.map(wire::cells).transpose(), |error| Err(error.into()))
-        };
-        Ok(or_outcome_unknown(self.0.clone().batch(request).await)?
-            .results
-            .into_iter()
-            .map(result)
-            .collect())
+        let response = or_outcome_unknown(self.client.clone().batch(request).await)?;
+        let results = response.results.into_iter().map(|result| match result.error {
+            Some(error) => Err(error.into()),
+            None => result.row.map(wire::cells).transpose(),
+        });
+        Ok(results.collect())
     }
 
+    /// Garbage-collects old row versions now.
     pub async fn trim(&self) -> Result<Trimmed, LocalError> {
-        or_unavailable(self.0.clone().trim(pb::TrimRequest {}).await).map(Into::into)
+        or_unavailable(self.client.clone().trim(pb::TrimRequest {}).await).map(Into::into)
     }
 }
 
@@ -152,6 +155,7 @@ pub struct RemoteTransaction {
 }
 
 impl RemoteTransaction {
+    /// Returns the row whose key columns have these values, if there is one.
     pub async fn get(&self, table: &str, values: &[&str]) -> Result<Option<TextRow>, LocalError> {
         let request = pb::GetRequest {
             transaction: self.id.clone(),
@@ -189,12 +193,15 @@ impl RemoteTransaction {
         rows.into_iter().collect()
     }
 
+    /// Writes rows, and replaces any that have the same keys.
     pub async fn put<T: AsRef<str>>(
         &self,
         table: &str,
         rows: &[Vec<Option<T>>],
     ) -> Result<(), LocalError> {
-        self.write(table, rows.iter().map(|cells| row(cells)).collect(), false).await
+        let request = self.put_request(table, rows);
+        or_unavailable(self.client.clone().put(request).await)?;
+        Ok(())
     }
 
     /// Like [`Self::put`], but fails if a key already exists.
@@ -203,54 +210,48 @@ impl RemoteTransaction {
         table: &str,
         rows: &[Vec<Option<T>>],
     ) -> Result<(), LocalError> {
-        self.write(table, rows.iter().map(|cells| row(cells)).collect(), true).await
+        let request = pb::PutRequest { only_new: true, ..self.put_request(table, rows) };
+        or_unavailable(self.client.clone().put(request).await)?;
+        Ok(())
     }
 
-    async fn write(
-        &self,
-        table: &str,
-        rows: Vec<pb::Row>,
-        only_new: bool,
-    ) -> Result<(), LocalError> {
-        let request =
-            pb::PutRequest { transaction: self.id.clone(), table: table.into(), rows, only_new };
-        or_unavailable(self.client.clone().put(request).await).map(drop)
+    fn put_request<T: AsRef<str>>(&self, table: &str, rows: &[Vec<Option<T>>]) -> pb::PutRequest {
+        pb::PutRequest {
+            transaction: self.id.clone(),
+            table: table.into(),
+            rows: rows.iter().map(|cells| row(cells)).collect(),
+            only_new: false,
+        }
     }
 
+    /// Deletes the row whose key columns have these values.
     pub async fn delete(&self, table: &str, values: &[&str]) -> Result<(), LocalError> {
         let request = pb::DeleteRequest {
             transaction: self.id.clone(),
             table: table.into(),
             keys: vec![key(values)],
         };
-        or_unavailable(self.client.clone().delete(request).await).map(drop)
+        or_unavailable(self.client.clone().delete(request).await)?;
+        Ok(())
     }
 
     /// Commits the transaction. After [`Reason::OutcomeUnknown`], call [`Self::outcome`].
     pub async fn commit(&self) -> Result<HybridTime, LocalError> {
-        let committed = or_outcome_unknown(
-            self.client.clone().commit(pb::CommitRequest { transaction: self.id.clone() }).await,
-        )?;
+        let request = pb::CommitRequest { transaction: self.id.clone() };
+        let committed = or_outcome_unknown(self.client.clone().commit(request).await)?;
         Ok(HybridTime::from_u64(committed.hybrid_time))
     }
 
+    /// Aborts the transaction. This also succeeds if it has already been aborted.
     pub async fn rollback(&self) -> Result<(), LocalError> {
-        or_unavailable(
-            self.client
-                .clone()
-                .rollback(pb::RollbackRequest { transaction: self.id.clone() })
-                .await,
-        )
-        .map(drop)
+        let request = pb::RollbackRequest { transaction: self.id.clone() };
+        or_unavailable(self.client.clone().rollback(request).await)?;
+        Ok(())
     }
 
+    /// Asks whether the transaction has committed.
     pub async fn outcome(&self) -> Result<TransactionOutcome, LocalError> {
-        or_unavailable(
-            self.client
-                .clone()
-                .get_outcome(pb::GetOutcomeRequest { transaction: self.id.clone() })
-                .await,
-        )
-        .map(Into::into)
+        let request = pb::GetOutcomeRequest { transaction: self.id.clone() };
+        or_unavailable(self.client.clone().get_outcome(request).await).map(Into::into)
     }
 }

@@ -8,6 +8,7 @@ use untorn_applier::local::{LocalTables, LocalTransaction, already_committed};
 use untorn_core::limits::LOCAL_HORIZON_EVERY;
 use untorn_core::local::{LocalError, Reason, TransactionOutcome};
 
+/// Keeps each transaction alive between the calls of its client.
 #[derive(Default)]
 pub struct Registry {
     open: Mutex<HashMap<String, Arc<LocalTransaction>>>,
@@ -35,9 +36,13 @@ impl Registry {
             },
             None => self.finished.lock().get(id).cloned(),
         };
-        if let Some(error) = outcome.filter(|outcome| outcome.reason != Reason::OutcomeUnknown) {
+        if let Some(error) = outcome
+            && error.reason != Reason::OutcomeUnknown
+        {
             return Err(error);
         }
+
+        // This process does not remember the outcome, so the transaction log must tell.
         Err(match tables.outcome(id).await? {
             TransactionOutcome::Committed(time) => already_committed(time),
             TransactionOutcome::Aborted => Reason::Aborted.error(
@@ -71,6 +76,8 @@ impl Registry {
                 finished.pop_first();
             }
         }
+
+        // The transaction's destructor runs only after the lock has been released.
         let removed = self.open.lock().remove(id);
         drop(removed);
     }
@@ -88,10 +95,9 @@ impl Registry {
                 .collect();
             for (id, transaction) in all {
                 if let Err(outcome) = transaction.check_open() {
-                    self.remove(
-                        &id,
-                        Some(outcome).filter(|outcome| outcome.reason != Reason::AlreadyCommitted),
-                    );
+                    let is_committed = outcome.reason == Reason::AlreadyCommitted;
+                    let remembered = if is_committed { None } else { Some(outcome) };
+                    self.remove(&id, remembered);
                 }
             }
         }

@@ -2,13 +2,14 @@
 
 use super::batch;
 use super::registry::Registry;
-use crate::admin::Inspect;
+use crate::admin::inspect::Inspect;
 use futures::stream::{BoxStream, StreamExt, try_unfold};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 use untorn_api::access::{Peer, audit};
 use untorn_api::limits::GRPC_MESSAGE_BYTES_MAX;
-use untorn_api::proto::convert::local::{self as wire, to_status};
+use untorn_api::proto::convert::local as wire;
+use untorn_api::proto::convert::local::to_status;
 use untorn_api::proto::local as pb;
 use untorn_api::proto::local::local_service_server::{LocalService, LocalServiceServer};
 use untorn_api::tablet::KeyRange;
@@ -59,6 +60,18 @@ impl LocalHandler {
         Ok((transaction, table))
     }
 
+    /// Tries to roll a transaction back, and returns the error that describes how it has ended.
+    async fn roll_back(&self, id: &str) -> Result<(), LocalError> {
+        let transaction = self.transaction(id).await?;
+        transaction.rollback();
+        // A commit may have started in the meantime, so the actual outcome determines the response.
+        if let Err(outcome) = transaction.check_open() {
+            self.registry.remove(id, Some(outcome.clone()));
+            return Err(outcome);
+        }
+        Ok(())
+    }
+
     async fn write(
         &self,
         id: &str,
@@ -67,11 +80,13 @@ impl LocalHandler {
     ) -> Result<(), LocalError> {
         let transaction = self.transaction(id).await?;
         let written = transaction.write(&transaction.table(table)?, &changes).await;
-        written.inspect_err(|error| {
-            if error.reason == Reason::Conflict {
-                self.registry.remove(id, Some(error.clone()));
-            }
-        })
+        // A conflict aborts the transaction, and its later calls get the same error.
+        if let Err(error) = &written
+            && error.reason == Reason::Conflict
+        {
+            self.registry.remove(id, Some(error.clone()));
+        }
+        written
     }
 }
 
@@ -79,11 +94,9 @@ impl LocalHandler {
 impl LocalService for LocalHandler {
     async fn create_table(&self, request: Request<pb::CreateTableRequest>) -> RpcResult<pb::Table> {
         let (_, extensions, pb::CreateTableRequest { name, columns }) = request.into_parts();
-        let created = self
-            .tables()
-            .map_err(to_status)?
-            .create_table(&name, columns.into_iter().map(Into::into).collect())
-            .await;
+        let tables = self.tables().map_err(to_status)?;
+        let columns = columns.into_iter().map(Into::into).collect();
+        let created = tables.create_table(&name, columns).await;
         audit(extensions.get::<Peer>(), "create-table", &name, &created);
         Ok(Response::new((&created.map_err(to_status)?.table).into()))
     }
@@ -102,15 +115,9 @@ impl LocalService for LocalHandler {
         &self,
         _: Request<pb::ListTablesRequest>,
     ) -> RpcResult<pb::ListTablesResponse> {
-        Ok(Response::new(pb::ListTablesResponse {
-            tables: self
-                .tables()
-                .map_err(to_status)?
-                .all_local()
-                .iter()
-                .map(|local| (&local.table).into())
-                .collect(),
-        }))
+        let local_tables = self.tables().map_err(to_status)?.all_local();
+        let tables = local_tables.iter().map(|local| (&local.table).into()).collect();
+        Ok(Response::new(pb::ListTablesResponse { tables }))
     }
 
     async fn begin(&self, request: Request<pb::BeginRequest>) -> RpcResult<pb::BeginResponse> {
@@ -130,13 +137,9 @@ impl LocalService for LocalHandler {
         let request = request.into_inner();
         let (transaction, table) =
             self.open_for_read(&request.transaction, &request.table).await.map_err(to_status)?;
-        let row = transaction
-            .get(
-                &table,
-                &table.key(&wire::key(request.key.unwrap_or_default())).map_err(to_status)?,
-            )
-            .await
-            .map_err(to_status)?;
+        let key_values = wire::key(request.key.unwrap_or_default());
+        let key = table.key(&key_values).map_err(to_status)?;
+        let row = transaction.get(&table, &key).await.map_err(to_status)?;
         Ok(Response::new(pb::GetResponse { row: row.map(|row| wire::row(table.cells(&row))) }))
     }
 
@@ -146,24 +149,15 @@ impl LocalService for LocalHandler {
         let request = request.into_inner();
         let (transaction, table) =
             self.open_for_read(&request.transaction, &request.table).await.map_err(to_status)?;
-        let bound = |key: Option<pb::Key>| {
-            let columns = key.map(wire::key).filter(|columns| !columns.is_empty());
-            let bound = columns.map(|columns| match &table {
-                AnyTable::Local(local) => local.bound(&columns),
-                AnyTable::Replicated(_) => {
-                    Ok(Key::from_columns(columns.iter().map(|text| &text[..])))
-                }
-            });
-            bound.transpose()
-        };
+
         let range = KeyRange {
-            from: bound(request.from).map_err(to_status)?.unwrap_or_default(),
+            from: scan_bound(&table, request.from).map_err(to_status)?.unwrap_or_default(),
             after: None,
-            below: bound(request.below).map_err(to_status)?,
+            below: scan_bound(&table, request.below).map_err(to_status)?,
         };
-        let scan = transaction
-            .scan(&table, range, usize::try_from(request.limit).ok().filter(|limit| *limit > 0))
-            .map_err(to_status)?;
+        // In the request, a limit of 0 means no limit.
+        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
+        let scan = transaction.scan(&table, range, limit).map_err(to_status)?;
         let pages = try_unfold((scan, table), |(mut scan, table)| async move {
             let Some(page) = scan.next().await.map_err(to_status)? else { return Ok(None) };
             let rows = page.iter().map(|row| wire::row(table.cells(row.row))).collect();
@@ -186,13 +180,8 @@ impl LocalService for LocalHandler {
 
     async fn delete(&self, request: Request<pb::DeleteRequest>) -> RpcResult<pb::DeleteResponse> {
         let pb::DeleteRequest { transaction, table, keys } = request.into_inner();
-        self.write(
-            &transaction,
-            &table,
-            keys.into_iter().map(wire::key).map(LocalChange::Delete).collect(),
-        )
-        .await
-        .map_err(to_status)?;
+        let changes = keys.into_iter().map(wire::key).map(LocalChange::Delete).collect();
+        self.write(&transaction, &table, changes).await.map_err(to_status)?;
         Ok(Response::new(pb::DeleteResponse {}))
     }
 
@@ -200,8 +189,12 @@ impl LocalService for LocalHandler {
         let id = &request.get_ref().transaction;
         let transaction = self.transaction(id).await.map_err(to_status)?;
         let committed = transaction.commit().await;
+
+        // Only a commit that wrote something is in the transaction log. The registry has to
+        // remember every other outcome.
         let is_in_log = committed.as_ref().is_ok_and(|time| *time > transaction.snapshot());
-        self.registry.remove(id, transaction.check_open().err().filter(|_| !is_in_log));
+        let outcome = if is_in_log { None } else { transaction.check_open().err() };
+        self.registry.remove(id, outcome);
         Ok(Response::new(pb::CommitResponse {
             hybrid_time: committed.map_err(to_status)?.to_u64(),
         }))
@@ -212,24 +205,14 @@ impl LocalService for LocalHandler {
         request: Request<pb::RollbackRequest>,
     ) -> RpcResult<pb::RollbackResponse> {
         let id = &request.get_ref().transaction;
-        // A commit may have started in the meantime, so the actual outcome determines the response.
-        let outcome = self.transaction(id).await.and_then(|transaction| {
-            transaction.rollback();
-            transaction
-                .check_open()
-                .inspect_err(|error| self.registry.remove(id, Some(error.clone())))
-        });
-        match outcome {
-            Err(error)
-                if !matches!(
-                    error.reason,
-                    Reason::Aborted | Reason::Conflict | Reason::Expired
-                ) =>
-            {
-                Err(to_status(error))
+        if let Err(outcome) = self.roll_back(id).await {
+            let is_aborted =
+                matches!(outcome.reason, Reason::Aborted | Reason::Conflict | Reason::Expired);
+            if !is_aborted {
+                return Err(to_status(outcome));
             }
-            _ => Ok(Response::new(pb::RollbackResponse {})),
         }
+        Ok(Response::new(pb::RollbackResponse {}))
     }
 
     async fn get_outcome(
@@ -239,6 +222,7 @@ impl LocalService for LocalHandler {
         let id = &request.get_ref().transaction;
         let outcome =
             match self.tables().map_err(to_status)?.outcome(id).await.map_err(to_status)? {
+                // The transaction log has no record of a commit that wrote nothing.
                 TransactionOutcome::Aborted if self.registry.committed_read_only(id) => {
                     TransactionOutcome::Committed(HybridTime::MIN)
                 }
@@ -248,10 +232,9 @@ impl LocalService for LocalHandler {
     }
 
     async fn batch(&self, request: Request<pb::BatchRequest>) -> RpcResult<pb::BatchResponse> {
+        let tables = self.tables().map_err(to_status)?;
         let results =
-            batch::run(&self.tables().map_err(to_status)?, request.into_inner().operations)
-                .await
-                .map_err(to_status)?;
+            batch::run(&tables, request.into_inner().operations).await.map_err(to_status)?;
         Ok(Response::new(pb::BatchResponse { results }))
     }
 
@@ -260,4 +243,17 @@ impl LocalService for LocalHandler {
         audit(request.extensions().get::<Peer>(), "trim", "local tables", &trimmed);
         Ok(Response::new(trimmed.map_err(to_status)?.into()))
     }
+}
+
+/// Encodes one end of a scan's range. A missing or empty key leaves that end open.
+fn scan_bound(table: &AnyTable, key: Option<pb::Key>) -> Result<Option<Key>, LocalError> {
+    let columns = key.map(wire::key).unwrap_or_default();
+    if columns.is_empty() {
+        return Ok(None);
+    }
+    let bound = match table {
+        AnyTable::Local(local) => local.bound(&columns)?,
+        AnyTable::Replicated(_) => Key::from_columns(columns.iter().map(|text| &text[..])),
+    };
+    Ok(Some(bound))
 }

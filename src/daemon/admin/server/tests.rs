@@ -1,11 +1,14 @@
 use super::*;
+use crate::admin::RecopyError;
 use crate::admin::client::{AdminClient, ClientError};
-use crate::admin::explain::{self, Explanation};
-use crate::admin::scan::{Scan, ScanRow};
-use crate::admin::verify::{self, VerifyError};
-use crate::admin::{RecopyError, sample_status, status};
+use crate::admin::scan::{Scan, ScanAt, ScanError, ScanRow};
 use crate::limits::SCANS_MAX;
+use crate::status;
+use crate::status::explain::{self, Explanation};
+use crate::status::sample::sample;
+use crate::verify::{self, VerifyError};
 use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use untorn_core::record::{Column, HybridTime};
@@ -29,7 +32,7 @@ impl Inspect for Fake {
     }
 
     async fn status(&self) -> status::Status {
-        sample_status::sample()
+        sample()
     }
 
     async fn explain(&self, transaction: &str) -> Vec<Explanation> {
@@ -109,7 +112,7 @@ async fn client() -> AdminClient {
 #[tokio::test]
 async fn status_and_explanations_round_trip() {
     let mut client = client().await;
-    assert_eq!(client.status().await.unwrap(), sample_status::sample());
+    assert_eq!(client.status().await.unwrap(), sample());
     let explanations = client.explain("order-4711").await.unwrap();
     assert_eq!(explanations, vec![explain::tests::sample(); 2]);
     let error = client.explain("nothing").await.unwrap_err();
@@ -199,10 +202,7 @@ async fn get_text(address: &str, path: &str) -> (u16, String) {
 async fn http_is_served_on_the_same_port() {
     let address = serve().await;
     let (code, body) = get_text(&address, "/status").await;
-    assert_eq!(
-        (code, serde_json::from_str::<status::Status>(&body).unwrap()),
-        (200, sample_status::sample())
-    );
+    assert_eq!((code, serde_json::from_str::<status::Status>(&body).unwrap()), (200, sample()));
     let (code, body) = get_text(&address, "/explain/order-4711").await;
     assert_eq!((code, serde_json::from_str::<Vec<Explanation>>(&body).unwrap().len()), (200, 2));
     assert_eq!(get_text(&address, "/explain/nothing").await, (404, "[]".to_owned()));

@@ -194,7 +194,7 @@ fn a_daemon_that_reaches_fewer_servers_leads_last_and_hands_over() {
     world.after(SECOND);
     let roster = world.daemons[0].roster().to_string();
     let standbys = "standby: d2 (here, version 0.9.0) is next in line\nstandby: d1 (here, version \
-         0.9.0) cannot take over: it cannot reach shard-b\n";
+                    0.9.0) cannot take over: it cannot reach shard-b\n";
     assert!(
         roster.starts_with("leader:  d0 (this daemon, version 0.9.0) since 1970-01-01 00:00:01"),
         "{roster}"

@@ -1,0 +1,64 @@
+//! What the admin API can see of a daemon that takes part in the election.
+
+use super::election::Election;
+use crate::status::Roster;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use untorn_applier::Inspector;
+use untorn_core::record::Epoch;
+use untorn_txn_log::Observed;
+
+/// A read-only view of a candidate. Clones are cheap.
+#[derive(Clone)]
+pub struct CandidateView {
+    pub(super) election: watch::Receiver<Election>,
+    pub(super) inspector: watch::Receiver<Option<Inspector>>,
+    pub(super) hazards: watch::Receiver<Vec<String>>,
+    pub(super) backlog: watch::Receiver<Vec<String>>,
+    pub(super) observed: Observed,
+    pub(super) started: Instant,
+}
+
+impl CandidateView {
+    /// Returns the leader and the standbys, as this daemon sees them.
+    #[must_use]
+    pub fn roster(&self) -> Roster {
+        self.election.borrow().roster()
+    }
+
+    /// The log's highest epoch, as last seen.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        self.election.borrow().epoch().unwrap_or_default()
+    }
+
+    /// Whether this daemon would have noticed by now if another one had taken over.
+    #[must_use]
+    pub fn is_up_to_date(&self) -> bool {
+        self.election.borrow().is_up_to_date(self.started.elapsed())
+    }
+
+    /// Returns what is wrong with the log's server: failing heartbeats, unsafe settings, and failed
+    /// background requests.
+    #[must_use]
+    pub fn log_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let outage = self.election.borrow().round_error().map(str::to_owned);
+        // Only the leader warns about an outage. A standby's roster already shows the cause.
+        if let Some(outage) = outage
+            && self.inspector.borrow().is_some()
+        {
+            warnings.push(outage);
+        }
+        warnings.extend_from_slice(&self.backlog.borrow());
+        warnings.extend_from_slice(&self.hazards.borrow());
+        warnings.extend(self.observed.failures());
+        warnings
+    }
+
+    /// Returns the applier's inspector while this daemon leads.
+    #[must_use]
+    pub fn inspector(&self) -> Option<Inspector> {
+        self.inspector.borrow().clone()
+    }
+}

@@ -1,0 +1,78 @@
+//! Problems whose remedies depend on the installation as a whole, and problems that are stored in
+//! the transaction log.
+
+use untorn_core::coordinator::PartialTransactions;
+use untorn_core::problem::{Details, Kind, Problem, REBUILD, command, shell_word};
+
+/// The details of this installation that are needed to describe how to make a new copy.
+pub(super) struct Installation<'a> {
+    pub(super) data_dir: &'a str,
+    pub(super) config_file: Option<&'a str>,
+    /// Whether the replica is a PostgreSQL server.
+    pub(super) is_read_directly: bool,
+}
+
+impl Installation<'_> {
+    /// Adds the instructions for a new copy, if this stream's problem requires one.
+    pub(super) fn with_copy_remedy(&self, problem: Problem, stream: &str) -> Problem {
+        let is_replica_lost = problem.kind == Kind::ReplicaLost;
+        if !problem.kind.needs_new_slot() && !is_replica_lost {
+            return problem;
+        }
+        let otherwise = problem
+            .remedy
+            .as_ref()
+            .map(|remedy| format!("{remedy}; otherwise "))
+            .unwrap_or_default();
+        if !is_replica_lost {
+            let remedy = format!("{otherwise}copy this source server again");
+            return problem.with_remedy(remedy).with_command(command("recopy --server", stream));
+        }
+
+        if self.is_read_directly {
+            let remedy = format!("{otherwise}rebuild the replica");
+            return problem.with_remedy(remedy).with_command(REBUILD.to_owned());
+        }
+        let remedy = format!(
+            "{otherwise}reinitialize with a new copy (this deletes local tables; also empty the \
+             tablet servers' data directories, and remove the transaction log if it is not in \
+             data_dir)"
+        );
+        let mut commands =
+            vec![command("source drop --config", self.config_file.unwrap_or("FILE"))];
+        if !self.data_dir.is_empty() {
+            commands.push(format!("find {} -mindepth 1 -delete", shell_word(self.data_dir)));
+        }
+
+        Details { remedy: Some(remedy), commands, offline: true, ..problem.into_details() }.into()
+    }
+}
+
+/// Returns the problem for transactions of which readers have seen only a part.
+pub(super) fn partially_visible(partial: &PartialTransactions) -> Problem {
+    let PartialTransactions { count, latest, message } = partial;
+    let earlier = if *count > 1 {
+        format!(
+            " ({} earlier transactions were also partially visible; the daemon's log lists them)",
+            count - 1
+        )
+    } else {
+        String::new()
+    };
+    Problem::new(Kind::TransactionIncomplete, format!("{message}{earlier}"))
+        .with_transaction(latest)
+        .with_remedy(
+            "complete or undo it at the sources, if the application has not; then accept it",
+        )
+        .with_command(command("skip", latest))
+}
+
+/// Returns the problem for a CDC service's transaction that an operator has skipped.
+pub(super) fn skipped(transaction: &str, stream: &str) -> Problem {
+    Problem::new(
+        Kind::TransactionSkipped,
+        format!("transaction {transaction} was skipped, so rows may differ from the source's"),
+    )
+    .with_remedy("copy the source again")
+    .with_command(command("recopy --server", stream))
+}

@@ -1,0 +1,91 @@
+//! Derives each table's state from its copy in the transaction log and from the results of the last
+//! check.
+
+use crate::status::model::{TableState, TableStatus};
+use std::collections::BTreeMap;
+use untorn_api::tablet::schema::TableProblems;
+use untorn_applier::{StreamCheck, StreamProgress, TableCheck};
+use untorn_core::coordinator::{CopyState, TableCopy, TableEvent};
+use untorn_core::problem::Problem;
+
+/// Everything that is known about one stream's tables.
+pub(super) struct Evidence<'a> {
+    pub(super) copies: &'a [TableCopy],
+    /// The stream's open incidents, by table.
+    pub(super) incidents: BTreeMap<&'a str, &'a TableEvent>,
+    pub(super) copy_reasons: &'a BTreeMap<String, String>,
+    /// Tables in which two source servers had the same key.
+    pub(super) overlaps: &'a TableProblems,
+    pub(super) progress: &'a StreamProgress,
+    /// Whether the source defines no tables that the replica could be compared with.
+    pub(super) needs_no_check: bool,
+    pub(super) check: Option<&'a StreamCheck>,
+    pub(super) has_check_expired: bool,
+    /// The table that blocks the stream.
+    pub(super) blocking: Option<&'a str>,
+}
+
+impl Evidence<'_> {
+    /// Returns each table's state, and adds the tables' problems to `problems`.
+    pub(super) fn states(
+        &self,
+        is_visible: impl Fn(&TableCopy) -> bool,
+        problems: &mut Vec<Problem>,
+    ) -> Vec<TableStatus> {
+        let published = self.copies.iter().map(|copy| (&*copy.table, Some(copy)));
+        let unpublished = self
+            .incidents
+            .iter()
+            .filter(|(_, event)| event.is_left())
+            .map(|(table, _)| (*table, None));
+        let mut tables = Vec::new();
+        for (name, copy) in published.chain(unpublished) {
+            let unfinished = copy.filter(|copy| !is_visible(copy));
+            let (state, problem) = match unfinished {
+                Some(copy) => (self.state_during_copy(copy), None),
+                None => self.state_after_copy(name),
+            };
+            problems.extend(problem.cloned());
+            let copy_reason =
+                if unfinished.is_some() { self.copy_reasons.get(name).cloned() } else { None };
+            tables.push(TableStatus { name: name.to_owned(), state, copy_reason });
+        }
+        tables
+    }
+
+    fn state_during_copy(&self, copy: &TableCopy) -> TableState {
+        let progress = &self.progress.copy;
+        if progress.interrupted.contains(&copy.table) && progress.cause.is_some() {
+            TableState::CopyFailing
+        } else if copy.state == CopyState::Pending {
+            TableState::CopyPending
+        } else {
+            TableState::Copying
+        }
+    }
+
+    /// Returns the state of a table that is not being copied, and its problem if it has one.
+    fn state_after_copy(&self, table: &str) -> (TableState, Option<&Problem>) {
+        let check = self.check.and_then(|check| check.tables.get(table));
+        match (self.incidents.get(table), check) {
+            (Some(TableEvent::Left { .. }), Some(TableCheck::Incident(problem))) => {
+                (TableState::Unpublished, Some(problem))
+            }
+            (Some(_), Some(TableCheck::Incident(problem))) => {
+                (TableState::Incomplete, Some(problem))
+            }
+            (None, Some(TableCheck::Different(problem))) => (TableState::Different, Some(problem)),
+            _ if self.overlaps.contains_key(table) => {
+                (TableState::Different, self.overlaps.get(table))
+            }
+            // The stream reports this problem as its own cause.
+            _ if self.blocking == Some(table) => (TableState::Incomplete, None),
+            (None, Some(TableCheck::Same)) if !self.has_check_expired => {
+                (TableState::Running, None)
+            }
+            (None, None) if self.needs_no_check => (TableState::Running, None),
+            // The check is missing or too old, or it does not reflect the open incidents.
+            _ => (TableState::Unchecked, None),
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Decides from a status whether the replica has caught up, for commands that wait until it has.
+
+use super::model::{Status, StreamHealth, StreamStatus, TableState};
+use super::position::Position;
+use super::replication::{Replication, ReplicationState};
+use crate::limits::PROBLEMS_PRINTED;
+use std::time::Duration;
+
+impl Status {
+    /// Returns what is still missing, if anything, for every stream to be running and for readers
+    /// to see what the PostgreSQL servers had committed `waited` ago. Lag is ignored for a CDC
+    /// service, whose clock may differ from ours.
+    #[must_use]
+    pub fn missing(&self, waited: Duration) -> Option<String> {
+        if self.has_caught_up(waited.as_secs_f64()) {
+            return None;
+        }
+        let Replication { state, headline, troubles } = Replication::of(self);
+        if state == ReplicationState::Running {
+            return Some("the latest commits are not visible yet".into());
+        }
+        let details: String =
+            troubles.iter().take(PROBLEMS_PRINTED).map(|problem| format!("\n{problem}")).collect();
+        Some(headline + &details)
+    }
+
+    fn has_caught_up(&self, waited_seconds: f64) -> bool {
+        let has_postgres_source =
+            self.streams.iter().any(|stream| matches!(stream.durable, Position::Lsn(_)));
+        let is_late = has_postgres_source && self.safe_time_lag_seconds > waited_seconds;
+        self.ready
+            && !is_late
+            && self.problems.is_empty()
+            && self.hold.is_none()
+            && self.streams.iter().all(|stream| stream.has_caught_up(waited_seconds))
+    }
+}
+
+impl StreamStatus {
+    fn has_caught_up(&self, waited_seconds: f64) -> bool {
+        let is_running = self.state == StreamHealth::Running && self.backlog_bytes.is_none();
+        let are_tables_running = self.tables.iter().all(|table| table.state == TableState::Running);
+
+        // A change to a table definition must be waited for like any other commit.
+        let is_recent = |age| age <= waited_seconds;
+        let is_checked = match self.tables_checked_seconds {
+            Some(age) => is_recent(age) && self.visible_as_of_seconds.is_some_and(is_recent),
+            None => true,
+        };
+        is_running && are_tables_running && is_checked
+    }
+}

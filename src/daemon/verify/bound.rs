@@ -1,0 +1,88 @@
+//! Reads a server's tables as the replica has them. While a migration is rolled over the servers,
+//! some still use a table's or a column's old name, or lack a column that has a default.
+
+use super::error::VerifyError;
+use super::window::ComparedServers;
+use async_trait::async_trait;
+use untorn_api::source::{CopyReader, Source, SourceError};
+use untorn_core::coordinator::{Bindings, BoundTables, TableNames};
+use untorn_core::record::{Cell, Key, Row, SourceTabletId, TableSchema};
+
+/// How one server's tables and columns correspond to those of the replica.
+struct ServerBindings {
+    bound: BoundTables,
+    names: TableNames,
+    /// The server's stream, if the transaction log knows it.
+    stream: Option<SourceTabletId>,
+}
+
+impl ComparedServers {
+    async fn bindings(&self, source: &dyn Source) -> Result<ServerBindings, VerifyError> {
+        let name = source.name().to_owned();
+        self.query(move |coordinator| {
+            let state = coordinator.state();
+            let stream = state.stream_named(&name).map(|record| record.stream);
+            let names = stream.map(|stream| state.bound.names_at(stream)).unwrap_or_default();
+            ServerBindings { bound: state.bound.clone(), names, stream }
+        })
+        .await
+    }
+
+    /// Returns the replica's names for the tables that a server publishes.
+    pub(super) async fn tables_of(&self, source: &dyn Source) -> Result<Vec<String>, VerifyError> {
+        let tables = source.published_tables().await?.ok_or(VerifyError::NotReadable)?;
+        let names = self.bindings(source).await?.names;
+        Ok(tables.iter().map(|table| names.in_log(table).to_owned()).collect())
+    }
+
+    /// Reads what a server has of the replica's table of this name: all rows, or those with these
+    /// keys.
+    pub(super) async fn rows_of(
+        &self,
+        source: &dyn Source,
+        table: &str,
+        keys: Option<&[Key]>,
+    ) -> Result<Option<Box<dyn CopyReader>>, VerifyError> {
+        let ServerBindings { bound, names, stream } = self.bindings(source).await?;
+        let Some(rows) = source.rows(names.at_source(table), keys).await? else { return Ok(None) };
+        let Some(bindings) = bound.get(table) else { return Ok(Some(rows)) };
+        // The rows are read now, so a column name that was reused has its newest meaning in them.
+        let current = Bindings { reused: Vec::new(), ..bindings.clone() };
+        let mut schema = rows.schema().clone();
+        if let Some(stream) = stream {
+            current.rename_lagging(stream, &mut schema.columns);
+        }
+        let missing = current.missing_from(&schema);
+        let fills = missing.map(|(_, fill)| Cell::Text(fill.value.clone().into())).collect();
+        Ok(Some(Box::new(BoundRows { schema: current.bind(&schema), fills, rows })))
+    }
+}
+
+/// A server's rows, extended by the columns that the server does not have yet.
+struct BoundRows {
+    rows: Box<dyn CopyReader>,
+    schema: TableSchema,
+    /// The values of those columns, which are the same in every row.
+    fills: Vec<Cell>,
+}
+
+#[async_trait]
+impl CopyReader for BoundRows {
+    fn schema(&self) -> &TableSchema {
+        &self.schema
+    }
+
+    fn estimate(&self) -> Option<u64> {
+        self.rows.estimate()
+    }
+
+    async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {
+        let mut page = self.rows.next().await?;
+        if let Some((rows, _)) = &mut page {
+            for (_, row) in rows {
+                row.cells.extend_from_slice(&self.fills);
+            }
+        }
+        Ok(page)
+    }
+}

@@ -1,0 +1,42 @@
+//! Compares the source with the replica, table by table, while writes continue.
+//!
+//! # Method
+//!
+//! 1. **Checksums.** Each server's rows are read in one statement, and so from one snapshot. The
+//!    replica is read at one read point, the first at which everything in those snapshots is
+//!    visible. Both sides are added, in any order, to keyed checksums of ranges ([`digest`]), so
+//!    memory use does not grow with the table.
+//! 2. **Narrowing.** If ranges differ, both sides are read again to find the keys that differ. Only
+//!    the rows of those ranges are retained, a bounded number at a time.
+//! 3. **Settling.** Under load, most of these rows were simply written between the two snapshots.
+//!    Each is evaluated against its own history in a window around one more read of its server,
+//!    repeatedly, until it matches or has differed twice. [`settle`] explains why this never raises
+//!    a false alarm and never misses a persistent difference.
+//!
+//! The third step is correct on its own, so the first two need a common cut only to leave little to
+//! settle, not for correctness: a row that persistently differs does so in each of them. That is
+//! why a table may take longer to read than tablets retain old versions: its next page is simply
+//! read at a newer read point.
+//!
+//! Rows of tables without a key have no history of their own. They are compared as a multiset, by
+//! how often each row occurs, allowing for the rows inserted and deleted in the meantime
+//! (`keyless`).
+//!
+//! A CDC service needs no settling, because it can be read as of any time (`common_clock`).
+
+mod bound;
+mod common_clock;
+pub mod digest;
+mod error;
+mod events;
+mod keyless;
+mod result;
+mod rows;
+pub mod settle;
+mod table;
+mod verifier;
+mod window;
+
+pub use error::VerifyError;
+pub use result::{Difference, Event, Progress, TableResult};
+pub use verifier::Verifier;

@@ -1,0 +1,282 @@
+//! Settles individual rows: each is read from its server again, and evaluated against its history
+//! on the replica ([`super::settle`]).
+
+use super::error::VerifyError;
+use super::events::Events;
+use super::result::{Difference, Event, Progress, TableResult};
+use super::settle::{
+    CONFIRMATIONS, CONFIRMATIONS_WITHOUT_HISTORY, DifferenceKind, ObservedRow, ROUNDS, RowOutcome,
+    RowVersion, evaluate,
+};
+use super::table::{ComparedTable, ReplicaColumns, key_text};
+use crate::limits::{VERIFY_DIFFERENCES_MAX, VERIFY_KEYS};
+use futures::stream;
+use futures::stream::{StreamExt, TryStreamExt};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use untorn_api::tablet::VersionedRow;
+use untorn_core::coordinator::ReadPoint;
+use untorn_core::record::{HybridTime, Key, LogPosition, SourceTabletId};
+
+/// How many row histories are read concurrently.
+const CONCURRENT_HISTORIES: usize = 16;
+
+/// The read points before and after one read of the servers.
+struct ReadWindow {
+    before: ReadPoint,
+    after: ReadPoint,
+    /// Whether the transactions that were open at *before* had ended when the servers were read.
+    quiet: bool,
+    schemas: Option<ReplicaColumns>,
+    /// The rows at both read points, if the replica retains no history between them.
+    snapshots: Option<Snapshots>,
+}
+
+/// The replica's rows at the two ends of a window.
+struct Snapshots {
+    first: HashMap<Key, VersionedRow>,
+    last: HashMap<Key, VersionedRow>,
+}
+
+/// A row that may differ.
+struct Suspect {
+    key: Key,
+    /// How many consecutive checks have found it different.
+    sightings: usize,
+}
+
+/// Builds a row's history, newest first, from just two snapshots. The row in the first snapshot
+/// stands in for everything visible at *before*.
+fn history_from_snapshots(
+    key: &Key,
+    snapshots: &Snapshots,
+    before: ReadPoint,
+) -> Vec<VersionedRow> {
+    let at = |snapshot: &HashMap<Key, VersionedRow>, position: LogPosition| {
+        let absent = || VersionedRow {
+            key: key.clone(),
+            row: None,
+            time: HybridTime::MIN,
+            position,
+            stream: SourceTabletId::default(),
+        };
+        VersionedRow { position, ..snapshot.get(key).cloned().unwrap_or_else(absent) }
+    };
+    let first = at(&snapshots.first, before.position);
+    let last = at(&snapshots.last, before.position.next());
+    if first.row == last.row { vec![first] } else { vec![last, first] }
+}
+
+/// A row as read from the source servers.
+#[derive(Default)]
+struct SourceRow {
+    /// The row's digest on each of `servers`.
+    values: Vec<u128>,
+    servers: Vec<String>,
+    /// The hash of each column's value.
+    columns: BTreeMap<String, u64>,
+}
+
+impl ComparedTable {
+    /// Checks each of these rows repeatedly until it matches or definitely differs, and reports
+    /// those that differ.
+    pub(super) async fn settle(
+        &self,
+        mut candidates: Vec<Key>,
+        events: &Events,
+        result: &mut TableResult,
+    ) -> Result<(), VerifyError> {
+        candidates.sort_unstable();
+        for keys in candidates.chunks(VERIFY_KEYS) {
+            self.settle_batch(keys, events, result).await?;
+            if result.differing > VERIFY_DIFFERENCES_MAX as u64
+                || result.unsettled.len() > VERIFY_DIFFERENCES_MAX
+            {
+                result.more = true;
+                return Ok(());
+            }
+        }
+        Ok(())
+    }
+
+    /// Settles rows that are read together. Stops early if there are too many differences.
+    async fn settle_batch(
+        &self,
+        keys: &[Key],
+        events: &Events,
+        result: &mut TableResult,
+    ) -> Result<(), VerifyError> {
+        let needed = if self.servers.reader.keeps_versions() {
+            CONFIRMATIONS
+        } else {
+            CONFIRMATIONS_WITHOUT_HISTORY
+        };
+        let mut pending: Vec<_> =
+            keys.iter().map(|key| Suspect { key: key.clone(), sightings: 0 }).collect();
+
+        for round in 1..=ROUNDS {
+            if pending.is_empty() {
+                break;
+            }
+            let phase = format!("rechecking {} rows that may differ", pending.len());
+            let _ = events.try_send(Ok(Event::Progress(Progress { phase, ..Progress::default() })));
+
+            let keys: Vec<Key> = pending.iter().map(|suspect| suspect.key.clone()).collect();
+            let evaluated = self.evaluate_rows(&keys).await?;
+            let mut next = Vec::new();
+            for (suspect, (outcome, difference)) in pending.into_iter().zip(evaluated) {
+                let sightings = suspect.sightings + 1;
+                match outcome {
+                    RowOutcome::Same => {}
+                    RowOutcome::Different(_) if sightings >= needed => {
+                        result.differing += 1;
+                        if result.differing > VERIFY_DIFFERENCES_MAX as u64 {
+                            return Ok(());
+                        }
+                        let _ = events.send(Ok(Event::Difference(difference))).await;
+                    }
+                    // The row kept changing, but the server's value was among the replica's values.
+                    RowOutcome::Changing if round == ROUNDS => {}
+                    RowOutcome::Unsettled | RowOutcome::Different(_) if round == ROUNDS => {
+                        let reason = self.unsettled_reason().await?;
+                        result.unsettled.push(format!("{}: {reason}", key_text(&difference.key)));
+                    }
+                    RowOutcome::Different(_) => next.push(Suspect { sightings, ..suspect }),
+                    RowOutcome::Changing | RowOutcome::Unsettled => {
+                        next.push(Suspect { sightings: 0, ..suspect })
+                    }
+                }
+            }
+            pending = next;
+        }
+        Ok(())
+    }
+
+    /// Evaluates these rows against their current values on the servers. Each outcome is paired
+    /// with the difference to report for it.
+    async fn evaluate_rows(
+        &self,
+        keys: &[Key],
+    ) -> Result<Vec<(RowOutcome, Difference)>, VerifyError> {
+        // The order of these steps is what makes the window valid; `settle` explains why.
+        let before = self.servers.safe()?;
+        let first = self.replica_snapshot(keys, before).await?;
+        let quiet = self.servers.wait_for_open_transactions().await?;
+        let mut source_rows = self.read_source_rows(keys).await?;
+        let after = self.servers.wait_for_catch_up().await?;
+        let last = self.replica_snapshot(keys, after).await?;
+        let snapshots = first.zip(last).map(|(first, last)| Snapshots { first, last });
+        let window =
+            ReadWindow { before, after, quiet, schemas: self.replica_columns(), snapshots };
+        let mut evaluations = Vec::new();
+        for key in keys {
+            let source_row = source_rows.remove(key).unwrap_or_default();
+            evaluations.push(self.evaluate_row(&window, key.clone(), source_row));
+        }
+        stream::iter(evaluations).buffered(CONCURRENT_HISTORIES).try_collect().await
+    }
+
+    /// Reads these rows from a replica that retains no versions. Returns `None` if it does retain
+    /// them.
+    async fn replica_snapshot(
+        &self,
+        keys: &[Key],
+        at: ReadPoint,
+    ) -> Result<Option<HashMap<Key, VersionedRow>>, VerifyError> {
+        if self.servers.reader.keeps_versions() {
+            return Ok(None);
+        }
+        let Some(schemas) = self.replica_columns() else { return Ok(Some(HashMap::new())) };
+        let rows = self.servers.reader.current_rows(&schemas.newest, keys, at).await?;
+        Ok(Some(rows.into_iter().map(|row| (row.key.clone(), row)).collect()))
+    }
+
+    async fn evaluate_row(
+        &self,
+        window: &ReadWindow,
+        key: Key,
+        source_row: SourceRow,
+    ) -> Result<(RowOutcome, Difference), VerifyError> {
+        let ReadWindow { before, after, quiet, schemas, snapshots } = window;
+        let (history, complete) = match (schemas, snapshots) {
+            (_, Some(snapshots)) => (history_from_snapshots(&key, snapshots, *before), true),
+            (Some(schemas), None) => {
+                self.servers.reader.history(schemas.newest.table, &key, *after).await?
+            }
+            (None, None) => (Vec::new(), true),
+        };
+        let newest = schemas.as_ref().and_then(|schemas| self.newest_hashes(schemas, &history));
+        let version = |version: VersionedRow| {
+            let before = version.position <= before.position && version.time <= before.time;
+            let stream = version.stream;
+            let value = schemas.as_ref().and_then(|schemas| self.replica_digest(schemas, version));
+            RowVersion { value: value.map(|(_, digest)| digest.row), stream, before }
+        };
+        let versions: Vec<RowVersion> = history.into_iter().map(version).collect();
+        // If the history does not reach back to the start of the window, only its newest value is
+        // conclusive.
+        let covers_window = complete || versions.iter().any(|version| version.before);
+        let mut values = source_row.values.clone();
+        if !self.servers.reader.keeps_versions() {
+            // In a PostgreSQL replica, equal rows of several servers are one row.
+            values.dedup();
+        }
+
+        let outcome = match evaluate(&versions, &ObservedRow { values, quiet: *quiet }) {
+            RowOutcome::Different(_) if !covers_window => RowOutcome::Unsettled,
+            outcome => outcome,
+        };
+        Ok((outcome, self.difference(&key, outcome, source_row, &newest.unwrap_or_default())))
+    }
+
+    /// Returns the hash of each column in a row's newest version, unless the row is deleted.
+    fn newest_hashes(
+        &self,
+        schemas: &ReplicaColumns,
+        history: &[VersionedRow],
+    ) -> Option<BTreeMap<String, u64>> {
+        let row = history.first()?.row.as_ref()?;
+        let columns = schemas.columns(row.schema_version)?;
+        Some(self.secret.by_column(columns, &row.cells))
+    }
+
+    /// Reads these rows from the source servers.
+    async fn read_source_rows(&self, keys: &[Key]) -> Result<HashMap<Key, SourceRow>, VerifyError> {
+        let mut source_rows: HashMap<Key, SourceRow> = HashMap::new();
+        for source in &self.servers.sources {
+            let Some(mut rows) =
+                self.servers.rows_of(source.as_ref(), &self.name, Some(keys)).await?
+            else {
+                continue;
+            };
+            let columns = self.secret.columns(&rows.schema().columns);
+            while let Some((page, _)) = rows.next().await? {
+                for (key, row) in page {
+                    let (key, digest) = self.digest(key, &columns, &row.cells);
+                    let entry = source_rows.entry(key).or_default();
+                    entry.values.push(digest.row);
+                    entry.servers.push(source.name().to_owned());
+                    entry.columns = self.secret.by_column(&columns, &row.cells);
+                }
+            }
+        }
+        Ok(source_rows)
+    }
+
+    /// Describes a row for the report. `newest` has the hashes of its columns on the replica.
+    fn difference(
+        &self,
+        key: &Key,
+        outcome: RowOutcome,
+        source_row: SourceRow,
+        newest: &BTreeMap<String, u64>,
+    ) -> Difference {
+        let kind =
+            if let RowOutcome::Different(kind) = outcome { kind } else { DifferenceKind::Changed };
+        let names = source_row.columns.keys().chain(newest.keys()).collect::<BTreeSet<_>>();
+        let differing =
+            names.into_iter().filter(|name| source_row.columns.get(*name) != newest.get(*name));
+        let columns =
+            if kind == DifferenceKind::Changed { differing.cloned().collect() } else { Vec::new() };
+        Difference { kind, key: self.key_columns(key), servers: source_row.servers, columns }
+    }
+}

@@ -1,0 +1,307 @@
+//! Reads a table once on both sides.
+
+use super::digest::{Columns, Digest, DigestKey, Side, full_row_key};
+use super::error::VerifyError;
+use super::window::ComparedServers;
+use futures::future::try_join_all;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use untorn_api::limits::PAGE_BYTES;
+use untorn_api::source::CopyReader;
+use untorn_api::tablet::{ReadRequest, TabletError, VersionedRow};
+use untorn_core::coordinator::ReadPoint;
+use untorn_core::record::{Cell, Column, Key, TableId, TableSchema};
+
+/// How many of a server's prepared transactions a message names.
+const PREPARED_NAMED: usize = 5;
+
+/// What happened to a row on the replica.
+#[derive(Clone, Copy)]
+pub(super) enum Change {
+    Inserted,
+    Deleted,
+}
+
+/// A consumer of the rows that are read.
+pub(super) trait RowSink: Send {
+    /// Receives a row from one side.
+    fn row(&mut self, side: Side, key: Key, digest: Digest);
+    /// Receives a row that was inserted or deleted on the replica between two read points.
+    fn changed(&mut self, _: Key, _: Digest, _: Change) {}
+    /// Called after each page, with the number of rows that it contained.
+    fn page(&mut self, side: Side, rows: u64);
+}
+
+/// A table that is being compared.
+pub(super) struct ComparedTable {
+    pub(super) servers: ComparedServers,
+    pub(super) name: String,
+    pub(super) secret: DigestKey,
+    /// The table's current schema on the replica, or `None` if the replica does not know the table.
+    pub(super) replica: Option<TableSchema>,
+    /// The columns that any source server has.
+    pub(super) columns: Vec<Column>,
+}
+
+/// The replica's column layouts of a table, by schema version. A stored row has the layout of the
+/// version under which it was written.
+pub(super) struct ReplicaColumns {
+    by_version: BTreeMap<u32, Columns>,
+    pub(super) newest: TableSchema,
+}
+
+impl ComparedTable {
+    /// Collects the table's columns from the servers, and returns their estimated total number of
+    /// rows.
+    pub(super) async fn describe(&mut self) -> Result<Option<u64>, VerifyError> {
+        let mut total = Some(0);
+        for source in &self.servers.sources {
+            // An empty list of keys returns the schema and the estimate without any rows.
+            let Some(rows) = self.servers.rows_of(source.as_ref(), &self.name, Some(&[])).await?
+            else {
+                continue;
+            };
+            total = total.zip(rows.estimate()).map(|(total, estimate)| total + estimate);
+            for column in &rows.schema().columns {
+                if self.columns.iter().all(|known| known.name != column.name) {
+                    self.columns.push(column.clone());
+                }
+            }
+        }
+        Ok(total)
+    }
+
+    /// Whether the table has no key.
+    pub(super) fn is_keyless(&self) -> bool {
+        !self.columns.iter().any(|column| column.key)
+    }
+
+    /// Returns the replica's column layouts, if it has the table.
+    pub(super) fn replica_columns(&self) -> Option<ReplicaColumns> {
+        let newest = self.replica.clone()?;
+        let schemas = self.servers.reader.schemas();
+        let of_table = schemas.iter().filter(|schema| schema.table == newest.table);
+        let columns = |schema: &TableSchema| {
+            self.secret.columns(&schema.columns).restricted_to(&self.columns)
+        };
+        let by_version = of_table.map(|schema| (schema.version, columns(schema))).collect();
+        Some(ReplicaColumns { by_version, newest })
+    }
+
+    /// Reads the entire table: each server from one snapshot, and the replica at a read point that
+    /// includes all those snapshots. Returns that read point.
+    pub(super) async fn read(&self, sink: &Mutex<impl RowSink>) -> Result<ReadPoint, VerifyError> {
+        let opened = self.servers.sources.iter().map(|source| async move {
+            // The statement starts here, which fixes the server's snapshot.
+            self.servers.rows_of(source.as_ref(), &self.name, None).await
+        });
+        let opened: Vec<_> = try_join_all(opened).await?.into_iter().flatten().collect();
+        let at = self.servers.wait_for_catch_up().await?;
+        let sources = try_join_all(opened.into_iter().map(|rows| self.read_source(rows, sink)));
+        tokio::try_join!(sources, self.read_replica(at, sink))?;
+        Ok(at)
+    }
+
+    async fn read_source(
+        &self,
+        mut rows: Box<dyn CopyReader>,
+        sink: &Mutex<impl RowSink>,
+    ) -> Result<(), VerifyError> {
+        let columns = self.secret.columns(&rows.schema().columns);
+        while let Some((page, _)) = rows.next().await? {
+            let count = page.len() as u64;
+            let mut sink = sink.lock();
+            for (key, row) in page {
+                let (key, digest) = self.digest(key, &columns, &row.cells);
+                sink.row(Side::Source, key, digest);
+            }
+            sink.page(Side::Source, count);
+        }
+        Ok(())
+    }
+
+    /// Reads only the replica's rows, at the read point `at` or a newer one.
+    pub(super) async fn read_replica(
+        &self,
+        mut at: ReadPoint,
+        sink: &Mutex<impl RowSink>,
+    ) -> Result<(), VerifyError> {
+        let Some(schemas) = self.replica_columns() else { return Ok(()) };
+        let consume = |rows: Vec<VersionedRow>| {
+            let count = rows.len() as u64;
+            let mut sink = sink.lock();
+            for row in rows {
+                if let Some((key, digest)) = self.replica_digest(&schemas, row) {
+                    sink.row(Side::Replica, key, digest);
+                }
+            }
+            sink.page(Side::Replica, count);
+        };
+        if !self.servers.reader.keeps_versions() {
+            let mut scan = self.servers.reader.scan(schemas.newest.table, at, false);
+            while let Some(rows) = scan.next().await? {
+                consume(rows);
+            }
+            return Ok(());
+        }
+
+        for tablet in 0..self.servers.reader.tablet_count() {
+            let mut after: Option<Key> = None;
+            loop {
+                let request = ReadRequest {
+                    table: schemas.newest.table,
+                    at,
+                    key: None,
+                    after: after.clone(),
+                    history: false,
+                    max_bytes: PAGE_BYTES,
+                };
+                let page = match self.servers.reader.page(tablet, request).await {
+                    // The read took so long that its versions were garbage-collected. Continue at a
+                    // newer read point.
+                    Err(TabletError::TooOld { .. }) => {
+                        at = self.servers.safe()?;
+                        continue;
+                    }
+                    page => page?,
+                };
+                consume(page.rows);
+                after = page.more_after;
+                if after.is_none() {
+                    break;
+                }
+                // Reading an embedded tablet never waits, so yield to other tasks.
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes the rows that were inserted and deleted between two read points to `sink`, based on
+    /// the replica's row versions. Returns whether the replica still retains all those versions.
+    pub(super) async fn read_changes(
+        &self,
+        before: ReadPoint,
+        after: ReadPoint,
+        sink: &Mutex<impl RowSink>,
+    ) -> Result<bool, VerifyError> {
+        let Some(schemas) = self.replica_columns() else { return Ok(true) };
+        let table = schemas.newest.table;
+        let mut scan = self.servers.reader.scan(table, after, true);
+        loop {
+            let versions = match scan.next().await {
+                Err(TabletError::TooOld { .. }) => return Ok(false),
+                versions => versions?,
+            };
+            let Some(versions) = versions else { break };
+            let mut sink = sink.lock();
+            // A page contains all versions of its keys, newest first.
+            for row in versions.chunk_by(|one, next| one.key == next.key) {
+                let Some((key, digest)) =
+                    row.iter().find_map(|version| self.replica_digest(&schemas, version.clone()))
+                else {
+                    continue;
+                };
+                let newer = |version: &&VersionedRow| {
+                    version.position > before.position || version.time > before.time
+                };
+                for version in row.iter().filter(newer) {
+                    let change =
+                        if version.row.is_some() { Change::Inserted } else { Change::Deleted };
+                    sink.changed(key.clone(), digest, change);
+                }
+            }
+        }
+        // Rows deleted before the oldest retained time appear in no history, so check that *before*
+        // is still readable.
+        self.is_retained(table, before).await
+    }
+
+    /// Whether every tablet can still be read at this read point.
+    async fn is_retained(&self, table: TableId, before: ReadPoint) -> Result<bool, VerifyError> {
+        for tablet in 0..self.servers.reader.tablet_count() {
+            let key = Some(Key::default());
+            let request = ReadRequest {
+                table,
+                at: before,
+                key,
+                after: None,
+                history: false,
+                max_bytes: PAGE_BYTES,
+            };
+            match self.servers.reader.page(tablet, request).await {
+                Err(TabletError::TooOld { .. }) => return Ok(false),
+                Err(error) => return Err(error.into()),
+                Ok(_) => {}
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the key and digest of a row version on the replica, or `None` for a delete.
+    pub(super) fn replica_digest(
+        &self,
+        schemas: &ReplicaColumns,
+        version: VersionedRow,
+    ) -> Option<(Key, Digest)> {
+        let row = version.row?;
+        let columns = schemas.columns(row.schema_version)?;
+        Some(self.digest(version.key, columns, &row.cells))
+    }
+
+    /// Returns the key under which a row is compared, and its digest. In a table without a key, all
+    /// values together serve as the key.
+    pub(super) fn digest(&self, key: Key, columns: &Columns, cells: &[Cell]) -> (Key, Digest) {
+        let key = if self.is_keyless() {
+            full_row_key(&columns.ordered(&self.columns, cells))
+        } else {
+            key
+        };
+        let digest = self.secret.digest(&key, columns, cells);
+        (key, digest)
+    }
+
+    /// Returns a key as human-readable (column, value) pairs.
+    pub(super) fn key_columns(&self, key: &Key) -> Vec<(String, String)> {
+        let keyless = self.is_keyless();
+        let columns = self.columns.iter().filter(|column| keyless || column.key);
+        let mut names = columns.map(|column| column.name.clone());
+        let texts = key.columns().unwrap_or_else(|| vec![key.0.to_vec()]);
+        let mut pairs = Vec::new();
+        for bytes in texts {
+            // `full_row_key` has put a marker before each value of a table without a key.
+            let value = if keyless { bytes.get(1..).unwrap_or_default() } else { &bytes };
+            let name = names.next().unwrap_or_default();
+            pairs.push((name, String::from_utf8_lossy(value).into_owned()));
+        }
+        pairs
+    }
+
+    /// Returns the reason why rows cannot be settled.
+    pub(super) async fn unsettled_reason(&self) -> Result<String, VerifyError> {
+        let mut prepared = Vec::new();
+        for source in &self.servers.sources {
+            for branch in source.prepared().await?.into_iter().take(PREPARED_NAMED) {
+                prepared.push(format!("{:?} on {}", branch.gid, source.name()));
+            }
+        }
+        Ok(if prepared.is_empty() {
+            "it changed during every comparison".to_owned()
+        } else {
+            format!("prepared transactions have not ended: {}", prepared.join(", "))
+        })
+    }
+}
+
+/// Formats a row's key on one line.
+pub(super) fn key_text(key: &[(String, String)]) -> String {
+    let key: Vec<String> = key.iter().map(|(name, value)| format!("{name} {value}")).collect();
+    key.join(", ")
+}
+
+impl ReplicaColumns {
+    /// Returns the columns of a schema version, or those of the newest if the version is unknown.
+    pub(super) fn columns(&self, version: u32) -> Option<&Columns> {
+        self.by_version.get(&version).or_else(|| self.by_version.get(&self.newest.version))
+    }
+}
