@@ -44,10 +44,47 @@ fn to_change_log_error(error: TabletError) -> ChangeLogError {
     }
 }
 
-/// Why a page could not be read.
-enum PageError {
-    Trimmed { oldest: u64 },
-    Failed(TabletError),
+/// The outcome of a request for what follows a reader's position.
+enum FromWal<T> {
+    Found(T),
+    /// The WAL cannot continue from that position, but only after the index `oldest`.
+    Trimmed {
+        oldest: u64,
+    },
+}
+
+impl<T> FromWal<T> {
+    fn into_result(self, after: OpId) -> Result<T, ChangeLogError> {
+        match self {
+            Self::Found(found) => Ok(found),
+            Self::Trimmed { oldest } => {
+                Err(ChangeLogError::Trimmed { after, oldest: OpId::new(TERM, oldest) })
+            }
+        }
+    }
+}
+
+/// Waits while a read after this index would find nothing yet. Returns `false` at the deadline.
+async fn wait_for_records<S: Store>(
+    tablet: &Engine<S>,
+    after: u64,
+    deadline: Instant,
+) -> Result<bool, ChangeLogError> {
+    let mut ends = tablet.shared.wal.subscribe();
+    loop {
+        let current = *ends.borrow_and_update();
+        let is_reader_ahead = current.written < after;
+        if current.durable > after || is_reader_ahead {
+            return Ok(true);
+        }
+
+        if current.written > after {
+            // Request a sync, because no other caller may be requesting one.
+            tablet.call(ReplyWhen::Durable, |_| Ok(())).await.map_err(to_change_log_error)?;
+        } else if timeout_at(deadline, ends.changed()).await.is_err() {
+            return Ok(false);
+        }
+    }
 }
 
 #[async_trait]
@@ -75,7 +112,7 @@ impl<S: Store> ChangeLog for TabletWals<S> {
             if !request.peek {
                 // No WAL has been written for this reader.
                 if !state.options.wal && !state.wal.readers.has(&reader) {
-                    return Ok(Err(state.wal.last()));
+                    return Ok(FromWal::Trimmed { oldest: state.wal.last() });
                 }
                 state.wal.readers.acknowledge(&state.store, &reader, acknowledged)?;
             }
@@ -84,30 +121,16 @@ impl<S: Store> ChangeLog for TabletWals<S> {
             } else {
                 Vec::new()
             };
-            Ok(Ok(schemas))
+            Ok(FromWal::Found(schemas))
         };
         let schemas =
             tablet.call(ReplyWhen::Now, register_reader).await.map_err(to_change_log_error)?;
-        let schemas = schemas.map_err(|end| ChangeLogError::Trimmed {
-            after: request.after,
-            oldest: OpId::new(TERM, end),
-        })?;
-        let mut ends = tablet.shared.wal.subscribe();
-        loop {
-            let current = *ends.borrow_and_update();
-            if current.durable > after || current.written < after {
-                break;
-            }
-            if current.written > after {
-                // Request a sync, because no other caller may be requesting one.
-                tablet.call(ReplyWhen::Durable, |_| Ok(())).await.map_err(to_change_log_error)?;
-                continue;
-            }
-            if timeout_at(deadline, ends.changed()).await.is_err() {
-                return Ok(ChangePage { records: Vec::new(), upto: request.after, schemas });
-            }
+        let schemas = schemas.into_result(request.after)?;
+
+        if !wait_for_records(tablet, after, deadline).await? {
+            return Ok(ChangePage { records: Vec::new(), upto: request.after, schemas });
         }
-        let current = *ends.borrow();
+        let current = *tablet.shared.wal.borrow();
         if current.written < after {
             return Err(ChangeLogError::Trimmed {
                 after: request.after,
@@ -116,23 +139,12 @@ impl<S: Store> ChangeLog for TabletWals<S> {
         }
         let shared = Arc::clone(&tablet.shared);
         let max_bytes = request.max_bytes;
-        let page = tablet.queue.read(move || match page(&shared, after, max_bytes) {
-            Err(PageError::Failed(error)) => Err(error),
-            Err(PageError::Trimmed { oldest }) => Ok(Err(oldest)),
-            Ok(records) => Ok(Ok(records)),
-        });
-        let page = page.await.map_err(to_change_log_error)?;
-        match page {
-            Ok(records) => {
-                let last = records.last().and_then(|record| record.at);
-                let upto = last.map_or(request.after, |at| OpId::new(at.term, at.index));
-                Ok(ChangePage { records, upto, schemas })
-            }
-            Err(oldest) => Err(ChangeLogError::Trimmed {
-                after: request.after,
-                oldest: OpId::new(TERM, oldest),
-            }),
-        }
+        let page = tablet.queue.read(move || read_page(&shared, after, max_bytes)).await;
+        let records = page.map_err(to_change_log_error)?.into_result(request.after)?;
+
+        let last = records.last().and_then(|record| record.at);
+        let upto = last.map_or(request.after, |at| OpId::new(at.term, at.index));
+        Ok(ChangePage { records, upto, schemas })
     }
 
     fn history(
@@ -178,23 +190,24 @@ impl<S: Store> ChangeLog for TabletWals<S> {
     }
 }
 
-fn page<S: Store>(
+/// Reads about `max_bytes` of the durable records after an index.
+fn read_page<S: Store>(
     shared: &Shared<S>,
     after: u64,
     max_bytes: usize,
-) -> Result<Vec<CdcRecord>, PageError> {
+) -> Result<FromWal<Vec<CdcRecord>>, TabletError> {
     let view = shared.store.view();
     let durable = shared.wal.borrow().durable;
     let mut records = Vec::new();
     let mut bytes = 0;
-    let trimmed = |oldest: u64| PageError::Trimmed { oldest };
+
     let entries = view.scan(Space::Wal, &keys::wal(after + 1), &keys::wal(durable + 1));
     for (next, entry) in (after + 1..).zip(entries) {
-        let (_, value) = entry.map_err(|failed| PageError::Failed(failed.into()))?;
-        let (record, size) = stored_record(value.as_ref()).map_err(PageError::Failed)?;
+        let (_, value) = entry?;
+        let (record, size) = stored_record(value.as_ref())?;
         let index = record.at.map_or(0, |at| at.index);
         if index != next {
-            return Err(trimmed(index.saturating_sub(1)));
+            return Ok(FromWal::Trimmed { oldest: index.saturating_sub(1) });
         }
         bytes += size;
         records.push(record);
@@ -204,5 +217,8 @@ fn page<S: Store>(
     }
     // No records in a durable range: they were trimmed, or the reader is ahead of anything this WAL
     // ever contained.
-    if records.is_empty() { Err(trimmed(durable)) } else { Ok(records) }
+    if records.is_empty() {
+        return Ok(FromWal::Trimmed { oldest: durable });
+    }
+    Ok(FromWal::Found(records))
 }

@@ -31,16 +31,16 @@ impl<S: Store> Engine<S> {
                     if is_tick_due {
                         state.tick()?;
                     }
-                    Ok((
-                        state.collector().collect_more(idle)? | state.cleanup_step()?,
-                        state.gc.safe(),
-                    ))
+                    let has_more_garbage = state.collector().collect_more(idle)?;
+                    let has_more_cleanup = state.cleanup_step()?;
+                    Ok((has_more_garbage || has_more_cleanup, state.gc.safe()))
                 })
                 .await;
             // Storage failures are reported to the callers of regular requests.
             let Ok((has_more, new_safe)) = swept else { return std::future::pending().await };
             if safe != new_safe {
-                (safe, safe_changed_at) = (new_safe, started_at);
+                safe = new_safe;
+                safe_changed_at = started_at;
             }
             if has_more {
                 sleep((started_at.elapsed() * PAUSE_FACTOR).max(Duration::from_millis(1))).await;

@@ -23,8 +23,9 @@ use super::parts::watched::WatchedStore;
 use super::parts::writers::Writers;
 use crate::format::{AppliedThrough, Watermark, decode, encode};
 use crate::keys::{self, KeyKind};
-use crate::limits::{HISTORY_RETENTION, READ_CACHE_BYTES, TABLET_WAL_BYTES};
+use crate::limits::{APPLY_BYTES, HISTORY_RETENTION, READ_CACHE_BYTES, TABLET_WAL_BYTES};
 use crate::store::{Read, Space, Store};
+use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use untorn_api::tablet::{Announced, Result, StreamWatermark, TabletStats};
@@ -98,6 +99,18 @@ pub(super) struct TabletState<S> {
     pub(super) partly_applied: Option<PartlyApplied>,
 }
 
+/// Reads the value of a kind that has only one key. `what` names the value in errors.
+fn read_single<T: DeserializeOwned>(
+    store: &impl Read,
+    kind: KeyKind,
+    what: &'static str,
+) -> Result<Option<T>> {
+    match store.get(kind.space(), &kind.single_key())? {
+        Some(value) => Ok(Some(decode(what, value.as_ref())?)),
+        None => Ok(None),
+    }
+}
+
 impl<S: Store> TabletState<S> {
     /// Recovers the state from disk.
     pub(super) fn open(store: S, options: TabletOptions) -> Result<Self> {
@@ -108,15 +121,11 @@ impl<S: Store> TabletState<S> {
         let rows_bytes = cache_bytes / ROW_CACHE_DIVISOR;
         let store = WatchedStore::new(store, cache_bytes - rows_bytes);
         let rows = RowCache::new(rows_bytes);
-        let read_single = |kind: KeyKind| store.get(kind.space(), &kind.single_key());
-        let received: AppliedThrough = read_single(KeyKind::Applied)?
-            .map(|v| decode("the applied position", v.as_ref()))
-            .transpose()?
-            .unwrap_or_default();
-        let swept = read_single(KeyKind::Swept)?
-            .map(|v| decode("the garbage collection progress", v.as_ref()))
-            .transpose()?;
+        let received: AppliedThrough =
+            read_single(&store, KeyKind::Applied, "the applied position")?.unwrap_or_default();
+        let swept = read_single(&store, KeyKind::Swept, "the garbage collection progress")?;
         let fencing = Fencing::recover(&store)?;
+        // Chunks are recovered before branches, which take over those that they have adopted.
         let mut chunks = StagedChunks::recover(&store)?;
         let (branches, runs) = Branches::recover(&store, &mut chunks)?;
         let wal = TabletWal::recover(&store, received.safe_time)?;
@@ -135,9 +144,8 @@ impl<S: Store> TabletState<S> {
         let horizon = shared.horizon();
         let (local_gc, local_limits) = LocalGcState::recover(&store)?;
         *shared.local_limits.write() = local_limits;
-        let local_applied = read_single(KeyKind::LocalApplied)?
-            .map(|v| decode("the last local commit", v.as_ref()))
-            .transpose()?;
+        let local_applied = read_single(&store, KeyKind::LocalApplied, "the last local commit")?;
+
         Ok(Self {
             shared,
             options,
@@ -171,6 +179,15 @@ impl<S: Store> TabletState<S> {
         Lookup::new(&self.shared, &self.copies, &self.schemas)
     }
 
+    /// Writes a step once it has reached its size limit, so that a large transaction is not
+    /// collected in memory.
+    pub(super) fn write_step_if_full(&mut self, step: &mut Step) -> Result {
+        if step.batch.bytes >= APPLY_BYTES {
+            self.write_step(step)?;
+        }
+        Ok(())
+    }
+
     /// Writes a step to the store, then updates the in-memory state to match.
     pub(super) fn write_step(&mut self, step: &mut Step) -> Result {
         let Step {
@@ -189,13 +206,16 @@ impl<S: Store> TabletState<S> {
             self.local_applied = time;
         }
         if !batch.changes.is_empty() {
-            in_progress
-                .iter()
-                .for_each(|id| batch.put(Space::Undecided, keys::partly_applied(*id), Vec::new()));
+            // After a crash, these marks tell `undo_partial` which branches have left versions.
+            for id in &in_progress {
+                batch.put(Space::Undecided, keys::partly_applied(*id), Vec::new());
+            }
         }
         step.in_progress = in_progress;
         let remaining = self.shared.runs().prepare_removal(&finished, &mut batch)?;
+
         self.store.write(batch)?;
+
         self.shared.runs().finish_removal(remaining, &finished);
         if !local_rows.is_empty() {
             self.shared.rows.lock().written(local_rows);

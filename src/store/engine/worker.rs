@@ -78,7 +78,16 @@ impl Default for Poison {
 
 impl Poison {
     pub(super) fn check(&self) -> Result<(), TabletError> {
-        self.0.borrow().as_ref().map_or(Ok(()), |cause| Err(TabletError::Poisoned(cause.clone())))
+        match &*self.0.borrow() {
+            Some(cause) => Err(TabletError::Poisoned(cause.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// Runs `work` unless the storage has failed, and records a storage failure that it returns.
+    fn run<T>(&self, work: impl FnOnce() -> Result<T, TabletError>) -> Result<T, TabletError> {
+        self.check()?;
+        work().inspect_err(|error| self.record(error))
     }
 
     fn record(&self, error: &TabletError) {
@@ -129,17 +138,27 @@ pub(super) struct Queue<S> {
 
 impl<S> Clone for Queue<S> {
     fn clone(&self) -> Self {
-        let jobs = self.jobs.clone();
-        let reads = self.reads.clone();
-        let maintenance = self.maintenance.clone();
         Self {
-            jobs,
-            reads,
+            jobs: self.jobs.clone(),
+            reads: self.reads.clone(),
             scans: Arc::clone(&self.scans),
-            maintenance,
+            maintenance: self.maintenance.clone(),
             poison: self.poison.clone(),
         }
     }
+}
+
+/// Creates a queue and a worker for jobs that do not need a tablet's mutable state.
+fn side_worker(name: String, poison: &Poison) -> (mpsc::Sender<SideJob>, Worker) {
+    let (sender, mut queue) = mpsc::channel::<SideJob>(TABLET_QUEUE);
+    let guard = PanicGuard(poison.clone());
+    let work = Box::pin(async move {
+        let _guard = guard;
+        while let Some(job) = queue.recv().await {
+            job();
+        }
+    });
+    (sender, Worker { name, work })
 }
 
 fn stopped() -> TabletError {
@@ -151,21 +170,16 @@ impl<S: Store> Queue<S> {
     pub(super) fn new(name: &str, tablets: Vec<TabletState<S>>) -> (Self, Vec<Worker>) {
         let (jobs, job_queue) = mpsc::channel(TABLET_QUEUE);
         let poison = Poison::default();
-        let side_worker = |kind: &str| {
-            let (sender, mut queue) = mpsc::channel::<SideJob>(TABLET_QUEUE);
-            let guard = PanicGuard(poison.clone());
-            let work = Box::pin(async move {
-                let _guard = guard;
-                while let Some(job) = queue.recv().await {
-                    job();
-                }
-            });
-            (sender, Worker { name: format!("{name}-{kind}"), work })
-        };
-        let (reads, read) = side_worker("read");
-        let (maintenance, maintenance_worker) = side_worker("tidy");
-        let (scans, mut workers): (Vec<_>, Vec<_>) =
-            (0..tablets.len().clamp(1, SCAN_THREADS)).map(|_| side_worker("scan")).unzip();
+        let (reads, read_worker) = side_worker(format!("{name}-read"), &poison);
+        let (maintenance, maintenance_worker) = side_worker(format!("{name}-tidy"), &poison);
+        let mut scans = Vec::new();
+        let mut workers = Vec::new();
+        for _ in 0..tablets.len().clamp(1, SCAN_THREADS) {
+            let (sender, worker) = side_worker(format!("{name}-scan"), &poison);
+            scans.push(sender);
+            workers.push(worker);
+        }
+
         let queue = Self { jobs, reads, scans: scans.into(), maintenance, poison: poison.clone() };
         let write_guard = PanicGuard(poison.clone());
         let write = Box::pin(async move {
@@ -174,7 +188,7 @@ impl<S: Store> Queue<S> {
         });
         workers.extend([
             Worker { name: format!("{name}-write"), work: write },
-            read,
+            read_worker,
             maintenance_worker,
         ]);
         (queue, workers)
@@ -200,8 +214,7 @@ impl<S: Store> Queue<S> {
         let (reply, response) = oneshot::channel();
         let poison = self.poison.clone();
         let job: Job<S> = Box::new(move |state| {
-            let outcome =
-                poison.check().and_then(|()| call(state)).inspect_err(|error| poison.record(error));
+            let outcome = poison.run(|| call(state));
             match reply_when {
                 ReplyWhen::Now => {
                     let _ = reply.send(outcome);
@@ -223,12 +236,12 @@ impl<S: Store> Queue<S> {
         self.run_side_job(&self.reads, read).await
     }
 
-    /// Runs a read that does not block on the caller's thread.
+    /// Runs a read on the caller's thread. The read must not block.
     pub(super) fn run_here<T>(
         &self,
         read: impl FnOnce() -> Result<T, TabletError>,
     ) -> Result<T, TabletError> {
-        self.poison.check().and_then(|()| read()).inspect_err(|error| self.poison.record(error))
+        self.poison.run(read)
     }
 
     pub(super) async fn scan<T: Send + 'static>(
@@ -255,8 +268,7 @@ impl<S: Store> Queue<S> {
         let (reply, response) = oneshot::channel();
         let poison = self.poison.clone();
         let job: SideJob = Box::new(move || {
-            let outcome =
-                poison.check().and_then(|()| work()).inspect_err(|error| poison.record(error));
+            let outcome = poison.run(work);
             let _ = reply.send(outcome);
         });
         queue.send(job).await.map_err(|_| stopped())?;
@@ -264,6 +276,7 @@ impl<S: Store> Queue<S> {
     }
 }
 
+/// Runs the write worker: executes a group of calls, syncs once, and sends their replies.
 async fn serve<S: Store>(
     mut tablets: Vec<TabletState<S>>,
     mut queue: mpsc::Receiver<(usize, Job<S>)>,
@@ -274,20 +287,22 @@ async fn serve<S: Store>(
         let mut next = Some(first);
         let mut count = 0;
         while let Some((tablet, job)) = next {
-            if let Some(state) = tablets.get_mut(tablet) {
-                waiting.extend(job(state));
+            if let Some(state) = tablets.get_mut(tablet)
+                && let Some(reply) = job(state)
+            {
+                waiting.push(reply);
             }
             count += 1;
+            // Without a limit, a queue that never empties would postpone the sync forever.
             next = if count < TABLET_GROUP { queue.try_recv().ok() } else { None };
         }
         if waiting.is_empty() {
             continue;
         }
-        let synced = poison
-            .check()
-            .and_then(|()| sync_all(&mut tablets))
-            .inspect_err(|error| poison.record(error));
-        waiting.drain(..).for_each(|reply| reply(synced.clone()));
+        let synced = poison.run(|| sync_all(&mut tablets));
+        for reply in waiting.drain(..) {
+            reply(synced.clone());
+        }
     }
 }
 

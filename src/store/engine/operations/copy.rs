@@ -19,20 +19,23 @@ use untorn_core::planted::{Bug, planted};
 use untorn_core::record::{BranchId, HybridTime, LogPosition, TableId};
 
 impl<S: Store> TabletState<S> {
+    /// Accepts a batch of copied rows. The last batch completes the copy.
     pub(crate) fn copy_rows(&mut self, copy: &CopyBatch, rows: EncodedRows) -> Result {
         self.fencing.admit_owner(&self.store, copy.owner)?;
-        let part @ (table, stream) = (copy.schema.table, copy.stream);
+        let part = (copy.schema.table, copy.stream);
         self.fencing.check_not_removed(copy.stream)?;
         let row_count = rows.len();
         self.loader.add(copy, rows)?;
         self.schemas.register(&self.store, std::slice::from_ref(&copy.schema))?;
         let mut batch = StoreBatch::default();
         self.record_snapshot(&mut batch, copy)?;
-        self.writers.register(&mut batch, table, stream);
+        self.writers.register(&mut batch, copy.schema.table, copy.stream);
         if !batch.changes.is_empty() {
             self.store.write(batch)?;
         }
-        self.loader.write(&self.store, copy.last || copy.follows.is_none())?;
+        // Rows may stay buffered only if a later batch's row count would reveal their loss.
+        let must_write = copy.last || copy.follows.is_none();
+        self.loader.write(&self.store, must_write)?;
         self.abandoned.sweep(&self.shared, &self.copies, part, row_count)?;
         if copy.last { self.complete(part, copy.base) } else { Ok(()) }
     }
@@ -70,9 +73,10 @@ impl<S: Store> TabletState<S> {
         (table, stream): TablePart,
         below: HybridTime,
     ) {
-        for base in self.shared.change_truncations(|truncations| {
+        let removed_bases = self.shared.change_truncations(|truncations| {
             truncations.remove_unused_snapshots(table, stream, below)
-        }) {
+        });
+        for base in removed_bases {
             batch.delete(Space::Undecided, keys::copy_snapshot(table, stream, base));
             batch.delete(Space::Undecided, keys::copy_schema(table, stream, base));
         }
@@ -84,10 +88,14 @@ impl<S: Store> TabletState<S> {
         self.copies.is_staging() || !self.shared.truncations().is_visible(table, stream)
     }
 
-    /// See `ApplyContext::xid`.
+    /// Returns a branch's XID if a copy in progress needs it to tell whether it includes the
+    /// branch's writes to the table. Otherwise returns 0.
     pub(crate) fn xid_during_copy(&self, table: TableId, branch: BranchId) -> u32 {
-        let copying = self.copies.get((table, branch.stream)).filter(|copying| copying.tracks_xids);
-        copying.and_then(|_| self.branches.get(branch)).map_or(0, |branch| branch.xid)
+        let copy = self.copies.get((table, branch.stream));
+        if !copy.is_some_and(|copy| copy.tracks_xids) {
+            return 0;
+        }
+        self.branches.get(branch).map_or(0, |branch| branch.xid)
     }
 
     /// Completes a copy whose rows have all arrived.
@@ -116,9 +124,10 @@ impl<S: Store> TabletState<S> {
     fn resolve_pending(&mut self, step: &mut Step, part: TablePart, base: HybridTime) -> Result {
         // This precedes marking the copy complete, so that after a crash it resumes with the copy.
         self.resolve_removals(step, part)?;
-        let active = self.copies.get(part).filter(|copying| copying.base == base);
-        let tracks_xids =
-            active.map_or_else(|| self.should_track_xids(part), |copying| copying.tracks_xids);
+        let tracks_xids = match self.copies.get(part) {
+            Some(active) if active.base == base => active.tracks_xids,
+            _ => self.should_track_xids(part),
+        };
         self.copies.save(
             &mut step.batch,
             part,
@@ -164,13 +173,16 @@ impl<S: Store> TabletState<S> {
         }
         self.removals.discard_part(&self.store, &mut step.batch, part)?;
         self.discard_reinserts(step, part)?;
-        if self.copies.take_early(&mut step.batch, part, base) == Some(base) {
+        // Rows do not travel with the decisions, so they may all have arrived before the start.
+        let completed_early = self.copies.take_early(&mut step.batch, part, base);
+        if completed_early == Some(base) {
             return self.resolve_pending(step, part, base);
         }
         let tracks_xids = self.should_track_xids(part);
         self.copies.save(&mut step.batch, part, ActiveCopy { base, complete: false, tracks_xids })
     }
 
+    /// Makes the copy with the switch's base visible, or hides the table part if there is no base.
     fn switch_to(&mut self, step: &mut Step, part: TablePart, switched: SwitchAt) -> Result {
         let SwitchAt { position, time, base } = switched;
         let (table, stream) = part;

@@ -35,6 +35,7 @@ struct LocalCommit {
 }
 
 impl<S: Store> TabletState<S> {
+    /// Stores the next provisional record of a local transaction.
     pub(crate) fn store_local(
         &mut self,
         LocalBatch { transaction, follows, last, writes }: LocalBatch,
@@ -46,6 +47,7 @@ impl<S: Store> TabletState<S> {
         let id = transaction.branch();
         let record_count = self.branches.get(id).map_or(0, |branch| branch.records);
         if record_count > follows {
+            // The record is a duplicate of one that is already stored.
             return Ok(());
         }
         let mut has_lost_records = record_count < follows;
@@ -60,14 +62,17 @@ impl<S: Store> TabletState<S> {
         let stored: Vec<_> = writes.iter().map(stored_write).collect();
         let writes = stored.len() as u64;
         let record = ProvisionalRecord::Writes(stored);
-        let may_share = last && follows == 0 && self.shared.runs().can_start_at(id);
-        let bytes = match if may_share { self.local_run.try_add(id.opened, &record)? } else { None }
-        {
+        let is_only_record = last && follows == 0;
+        let may_join_run = is_only_record && self.shared.runs().can_start_at(id);
+        let bytes_in_run =
+            if may_join_run { self.local_run.try_add(id.opened, &record)? } else { None };
+        let bytes = match bytes_in_run {
             Some(bytes) => bytes,
             None => {
                 let value = encode(&record)?;
                 let bytes = value.len() as u64;
-                put_one(&self.store, keys::provisional(id, record_count), value).map(|()| bytes)?
+                put_one(&self.store, keys::provisional(id, record_count), value)?;
+                bytes
             }
         };
         self.branches.change(id, |branch| {
@@ -106,24 +111,37 @@ impl<S: Store> TabletState<S> {
     /// Keeps an apply call short: truncates the batch before a large transaction, or applies one
     /// record of a large transaction at its start. Returns whether the call is finished.
     pub(crate) fn apply_large_local(&mut self, batch: &mut ApplyBatch) -> Result<bool> {
-        let is_large =
-            |commit: &LocalCommit| commit.records > 1 && commit.time > self.local_applied;
-        let commits = batch
-            .work
-            .iter()
-            .enumerate()
-            .filter_map(|(index, work)| Some((index, self.local_commit(work)?)));
-        let mut large = commits.filter(|(_, commit)| is_large(commit));
-        let first = large.next();
-        let later = first.filter(|(index, _)| *index > 0).or_else(|| large.next());
-        if let Some((index, commit)) =
-            later.filter(|(index, commit)| batch.work[index - 1].position < commit.position)
-        {
+        let at_start = batch.work.first().and_then(|decided| self.large_commit(decided));
+        self.truncate_before_large_commit(batch);
+        match at_start {
+            Some(commit) => self.apply_next_record(commit),
+            None => Ok(false),
+        }
+    }
+
+    /// Returns a decision's local commit, if it has several records and is not applied yet.
+    fn large_commit(&self, decided: &Decided) -> Option<LocalCommit> {
+        self.local_commit(decided)
+            .filter(|commit| commit.records > 1 && commit.time > self.local_applied)
+    }
+
+    /// Ends the batch before the first large commit that is not at its start.
+    fn truncate_before_large_commit(&self, batch: &mut ApplyBatch) {
+        let mut later = batch.work.iter().enumerate().skip(1);
+        let large = later.find_map(|(index, decided)| Some((index, self.large_commit(decided)?)));
+        let Some((index, commit)) = large else { return };
+
+        // Progress is recorded by position, so decisions at one position cannot be separated.
+        if batch.work[index - 1].position < commit.position {
             batch.work.truncate(index);
             batch.through = LogPosition(commit.position.0 - 1);
             batch.safe = None;
         }
-        let Some((0, commit)) = first else { return Ok(false) };
+    }
+
+    /// Applies the next record of a large commit, and returns whether it did. The last record is
+    /// left to `apply_commit`, which also reports missing records.
+    fn apply_next_record(&mut self, commit: LocalCommit) -> Result<bool> {
         let progress =
             self.partly_applied.unwrap_or(PartlyApplied { records: 0, wal_before: self.wal.at() });
         if progress.records + 1 >= commit.records || !self.has_all_records(commit) {
@@ -182,8 +200,9 @@ impl<S: Store> TabletState<S> {
             ).into()));
         }
         let done = self.partly_applied.take().map_or(0, |progress| progress.records);
-        (done..commit.records)
-            .try_for_each(|number| self.apply_local_record(step, commit, number))?;
+        for number in done..commit.records {
+            self.apply_local_record(step, commit, number)?;
+        }
         self.delete_branch(step, commit.transaction.branch(), commit.records)?;
         self.end_local(step, commit.time, all.iter().map(|(tablet, _)| *tablet))
     }
@@ -199,8 +218,9 @@ impl<S: Store> TabletState<S> {
             let (StoredOp::Put(row) | StoredOp::Remove(row)) = write.op else {
                 return Err(missing_record());
             };
-            let version =
-                StoredVersion { position, row: (!write.op.is_delete()).then_some(row), xid: 0 };
+            // A delete carries a row too, from which the WAL takes the key's text values.
+            let new_row = if write.op.is_delete() { None } else { Some(row) };
+            let version = StoredVersion { position, row: new_row, xid: 0 };
             let key = keys::version(write.table, write.key.0, time, SourceTabletId::LOCAL);
             step.batch.put(Space::Versions, key, encode(&version)?);
             let cached = RowVersion { time, row: version.row.map_or(&[][..], |row| row.0).into() };

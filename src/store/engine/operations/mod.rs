@@ -4,7 +4,7 @@
 //! | what | files |
 //! |---|---|
 //! | storing provisional records; filling a row whose key changed | `provisional`; `moved_rows` |
-//! | applying decisions | `apply` |
+//! | applying decisions; applying one write | `apply`; `apply_write` |
 //! | truncations; rows without a key | `truncate`; `removal` |
 //! | rows that move between servers; cells that wait for a copy | `reinsert`; `unfilled` |
 //! | receiving a copy; removing a stream | `copy`; `leaving` |
@@ -12,6 +12,7 @@
 //! | serving a copy to a downstream replica | `served_rows` |
 
 mod apply;
+mod apply_write;
 mod copy;
 mod leaving;
 pub(super) mod local;

@@ -1,4 +1,8 @@
 //! Storing provisional records: exactly once, without gaps (rule "exactly once").
+//!
+//! This is where a puller's writes enter a tablet. Each batch names the position that it follows,
+//! and is accepted only if that is the stream's watermark. Its records stay invisible until `apply`
+//! receives their transaction's decision.
 
 use crate::engine::parts::keyspace::check_keys;
 use crate::engine::parts::runs::{Run, RunBuilder};
@@ -6,6 +10,7 @@ use crate::engine::state::TabletState;
 use crate::format::{ProvisionalRecord, Watermark, encode, encoded_rows, stored_writes};
 use crate::keys;
 use crate::store::{Space, Store, StoreBatch};
+use std::ops::Range;
 use untorn_api::tablet::{
     BranchWrites, ChunkBatch, DropChunks, ProvisionalBatch, Result, Stored, TabletError,
 };
@@ -13,6 +18,7 @@ use untorn_core::planted::{Bug, planted};
 use untorn_core::record::{BranchId, OpId, WriteOp};
 
 impl<S: Store> TabletState<S> {
+    /// Stores a puller's batch, and advances its stream's watermark.
     pub(crate) fn write_provisional(&mut self, batch: ProvisionalBatch) -> Result<Stored> {
         let current = self.fencing.admit(&self.store, batch.owner, (batch.stream, batch.puller))?;
         let mut is_in_order = batch.follows == current.stored;
@@ -24,23 +30,27 @@ impl<S: Store> TabletState<S> {
         }
         self.writers.check(&self.schemas, batch.stream)?;
         self.removals.check(&self.lookup(), batch.stream)?;
-        let mut changes = StoreBatch::default();
+        // The schemas come first, because the check rejects rows whose schema is unknown.
         self.schemas.register(&self.store, &batch.schemas)?;
-        self.check(&batch)?;
+        self.check_provisional(&batch)?;
+
+        let mut changes = StoreBatch::default();
+        // Once the conflict index exists, it must cover every record, also of batches that do not
+        // ask for conflicts.
         let tracks_conflicts = batch.report_conflicts || self.conflicts.is_indexed();
         let mut written: Vec<(BranchId, u32)> = Vec::new();
         let mut run_builder = RunBuilder::default();
         for part in batch.branches {
             let id = part.branch;
             let begins_here = id.opened > batch.follows && id.opened <= batch.upto;
-            let run_builder = Some(&mut run_builder).filter(|_| begins_here);
-            let (first_record, records) =
-                self.write_branch(part, batch.follows, run_builder, &mut changes)?;
-            if records > 1 {
+            // A stream's runs must not overlap, so a run takes only branches of its own batch.
+            let run_builder = if begins_here { Some(&mut run_builder) } else { None };
+            let new_records = self.write_branch(part, batch.follows, run_builder, &mut changes)?;
+            if new_records.end > 1 {
                 self.shared.runs().mark_continued(id);
             }
-            if tracks_conflicts && records > first_record {
-                written.push((id, first_record));
+            if tracks_conflicts && !new_records.is_empty() {
+                written.push((id, new_records.start));
             }
         }
         for opened in batch.rolled_back {
@@ -49,6 +59,8 @@ impl<S: Store> TabletState<S> {
                 changes.put(Space::Undecided, keys::rolled_back(id), Vec::new());
             }
         }
+        // The watermark is written atomically with the records, so that a crash can neither lose
+        // records that it covers nor keep records that will be sent again.
         let watermark = Watermark { stored: batch.upto, puller: current.puller };
         if planted(Bug::WatermarkBeforeData) {
             let mut first = StoreBatch::default();
@@ -67,6 +79,7 @@ impl<S: Store> TabletState<S> {
         Ok(Stored { watermark: batch.upto, conflicts })
     }
 
+    /// Writes changes that include `new_runs`, and evicts old runs if too many are in memory.
     pub(crate) fn write_with_runs(
         &self,
         mut changes: StoreBatch,
@@ -79,14 +92,14 @@ impl<S: Store> TabletState<S> {
     }
 
     /// Adds one branch's writes to `changes`. A small first record goes to the run builder, and
-    /// every other record gets its own key. Returns the branch's record count before and after.
+    /// every other record gets its own key. Returns the numbers of the new records.
     fn write_branch(
         &mut self,
         BranchWrites { branch: id, xid, mut writes, adopt }: BranchWrites,
         follows: OpId,
         run_builder: Option<&mut RunBuilder>,
         changes: &mut StoreBatch,
-    ) -> Result<(u32, u32)> {
+    ) -> Result<Range<u32>> {
         writes.retain(|write| write.at > follows);
         let chunks = &mut self.chunks;
         self.branches.change(id, |branch| {
@@ -127,10 +140,11 @@ impl<S: Store> TabletState<S> {
                 };
                 branch.records += 1;
             }
-            Ok((first_record, branch.records))
+            Ok(first_record..branch.records)
         })
     }
 
+    /// Stores the next chunk of a transaction that is still open on the source.
     pub(crate) fn stage_chunk(&mut self, chunk: ChunkBatch) -> Result {
         self.fencing.admit(&self.store, chunk.owner, (chunk.stream, chunk.puller))?;
         check_keys(chunk.writes.iter().map(|write| (&write.key, &write.op)))?;
@@ -146,7 +160,8 @@ impl<S: Store> TabletState<S> {
         Ok(self.store.write(batch)?)
     }
 
-    fn check(&self, batch: &ProvisionalBatch) -> Result {
+    /// Rejects a batch that contradicts itself, or that needs missing schemas or chunks.
+    fn check_provisional(&self, batch: &ProvisionalBatch) -> Result {
         let malformed =
             |reason: String| Err(TabletError::Refused(format!("malformed batch: {reason}").into()));
         if batch.upto < batch.follows {
@@ -180,7 +195,9 @@ impl<S: Store> TabletState<S> {
                 }
             }
             check_keys(part.writes.iter().map(|write| (&write.key, &write.op)))?;
-            part.adopt.as_ref().map_or(Ok(()), |adopt| self.chunks.check(batch.stream, adopt))?;
+            if let Some(adopt) = &part.adopt {
+                self.chunks.check(batch.stream, adopt)?;
+            }
         }
         Ok(())
     }

@@ -8,7 +8,6 @@ use crate::engine::parts::wal::WalTransaction;
 use crate::engine::state::TabletState;
 use crate::format::{Raw, StoredVersion, StoredWrite, decode, encode};
 use crate::keys;
-use crate::limits::APPLY_BYTES;
 use crate::store::{Read, Space, Store};
 use untorn_api::tablet::Result;
 use untorn_core::record::{HybridTime, LogPosition, SourceTabletId, TableId};
@@ -25,11 +24,15 @@ impl<S: Store> TabletState<S> {
     ) -> Result {
         let at = (applying.time, applying.position);
         let row = self.reinsert_row(applying.step, at, other, write.table, write.key.0)?;
-        let Some(row) = row.filter(|_| self.keeps_wal()) else { return Ok(()) };
+        let Some(row) = row else { return Ok(()) };
+        if !self.keeps_wal() {
+            return Ok(());
+        }
         let transaction = WalTransaction::Decided(applying.transaction);
         self.wal.write(applying.step, &self.schemas, transaction, write, Some(Raw(&row)))
     }
 
+    /// Writes a stream's newest row of a key again at this time, and returns the row, if any.
     fn reinsert_row(
         &mut self,
         step: &mut Step,
@@ -38,7 +41,7 @@ impl<S: Store> TabletState<S> {
         table: TableId,
         key: &[u8],
     ) -> Result<Option<Vec<u8>>> {
-        // Each stream's rows are read separately there, and those of a direct copy cannot be found.
+        // A staging store reads each stream's rows separately, and lacks those of a direct copy.
         if self.copies.is_staging() {
             return Ok(None);
         }
@@ -68,12 +71,13 @@ impl<S: Store> TabletState<S> {
         applying: &mut ApplyContext<'_>,
         write: &StoredWrite<'_>,
     ) -> Result {
-        let others =
-            self.copies.of_table(write.table).filter(|other| *other != applying.branch.stream);
-        others
-            .collect::<Vec<_>>()
-            .into_iter()
-            .try_for_each(|other| self.reinsert_copied_row(applying, other, write))
+        let stream = applying.branch.stream;
+        let other_streams: Vec<_> =
+            self.copies.of_table(write.table).filter(|other| *other != stream).collect();
+        for other in other_streams {
+            self.reinsert_copied_row(applying, other, write)?;
+        }
+        Ok(())
     }
 
     /// Reinserts at the current time the row that a copy in progress may have under this key,
@@ -114,9 +118,7 @@ impl<S: Store> TabletState<S> {
             let (time, key) = parse_pending_key(pending_key.as_ref())?;
             self.reinsert_row(step, (time, position), stream, table, key)?;
             step.batch.delete(Space::Undecided, pending_key.as_ref().to_vec());
-            if step.batch.bytes >= APPLY_BYTES {
-                self.write_step(step)?;
-            }
+            self.write_step_if_full(step)?;
         }
         Ok(())
     }
@@ -125,7 +127,8 @@ impl<S: Store> TabletState<S> {
     pub(crate) fn discard_reinserts(&self, step: &mut Step, (table, stream): TablePart) -> Result {
         let (from, below) = keys::pending_reinsert_bounds(table, stream);
         for entry in self.store.scan(Space::Undecided, &from, &below) {
-            step.batch.delete(Space::Undecided, entry?.0.as_ref().to_vec());
+            let (key, _) = entry?;
+            step.batch.delete(Space::Undecided, key.as_ref().to_vec());
         }
         Ok(())
     }

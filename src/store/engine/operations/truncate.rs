@@ -19,7 +19,6 @@ use crate::engine::parts::wal::WalTransaction;
 use crate::engine::state::TabletState;
 use crate::format::{Raw, StoredOp, StoredVersion, StoredWrite, decode};
 use crate::keys;
-use crate::limits::APPLY_BYTES;
 use crate::store::{Read, Space, Store};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -81,11 +80,7 @@ impl<S: Store> TabletState<S> {
                     None,
                 )?;
             }
-            if applying.step.batch.bytes >= APPLY_BYTES {
-                self.write_step(applying.step)
-            } else {
-                Ok(())
-            }
+            self.write_step_if_full(applying.step)
         })
     }
 
@@ -118,10 +113,10 @@ impl<S: Store> TabletState<S> {
         let table = write.table;
         let stream = applying.branch.stream;
         let time = applying.time;
-        let mut unwritten = applying.step.truncations.iter();
-        unwritten.any(|&(truncated, by, truncation)| {
+        let is_in_step = applying.step.truncations.iter().any(|&(truncated, by, truncation)| {
             truncated == table && by == stream && truncation.time > time
-        }) || self.shared.truncations().first_after(table, stream, time).is_some()
+        });
+        is_in_step || self.shared.truncations().first_after(table, stream, time).is_some()
     }
 
     /// Writes deletes for the transaction's rows that newer truncations remove, after the records
@@ -158,11 +153,7 @@ impl<S: Store> TabletState<S> {
                     }
                     let delete = StoredWrite { op: StoredOp::Delete, ..*write };
                     self.wal.write(applying.step, &self.schemas, transaction, &delete, None)?;
-                    if applying.step.batch.bytes >= APPLY_BYTES {
-                        self.write_step(applying.step)
-                    } else {
-                        Ok(())
-                    }
+                    self.write_step_if_full(applying.step)
                 })?;
             }
             self.wal.commit(applying.step, transaction, at, &[tablet_id])?;
@@ -210,7 +201,10 @@ fn each_row<V: Read>(
             let live = LiveRow { key: parsed.row.to_vec(), stream: parsed.stream };
             row = Some((Chain::new(table, everything, truncations), live));
         }
-        let Some((chain, live)) = row.as_mut().filter(|_| parsed.time != commit_time) else {
+        if parsed.time == commit_time {
+            continue;
+        }
+        let Some((chain, live)) = &mut row else {
             continue;
         };
         let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
@@ -220,5 +214,10 @@ fn each_row<V: Read>(
             live.stream = stream;
         }
     }
-    row.filter(|(chain, _)| chain.has_row()).map_or(Ok(()), |(_, live)| visit(live))
+    if let Some((chain, live)) = row
+        && chain.has_row()
+    {
+        visit(live)?;
+    }
+    Ok(())
 }

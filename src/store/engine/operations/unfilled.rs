@@ -19,7 +19,6 @@ use crate::format::{
     PendingFill, Raw, StoredOp, StoredVersion, StoredWrite, decode, decode_row, encode, encode_row,
 };
 use crate::keys;
-use crate::limits::APPLY_BYTES;
 use crate::store::{Read, Space, Store};
 use untorn_api::tablet::{Result, TabletError};
 use untorn_core::record::{Cell, HybridTime, LogPosition};
@@ -149,9 +148,7 @@ impl<S: Store> TabletState<S> {
                 );
                 self.gc.count_version();
             }
-            if step.batch.bytes >= APPLY_BYTES {
-                self.write_step(step)?;
-            }
+            self.write_step_if_full(step)?;
         }
         Ok(())
     }
@@ -197,9 +194,7 @@ impl<S: Store> TabletState<S> {
         let store = self.store.clone();
         for entry in store.scan(Space::Undecided, &from, &below) {
             step.batch.delete(Space::Undecided, entry?.0.as_ref().to_vec());
-            if step.batch.bytes >= APPLY_BYTES {
-                self.write_step(step)?;
-            }
+            self.write_step_if_full(step)?;
         }
         Ok(())
     }
@@ -239,9 +234,7 @@ impl<S: Store> TabletState<S> {
                 step.batch.put(Space::Versions, version_key, encode(&version)?);
             }
             step.batch.delete(Space::Undecided, pending_key.as_ref().to_vec());
-            if step.batch.bytes >= APPLY_BYTES {
-                self.write_step(step)?;
-            }
+            self.write_step_if_full(step)?;
         }
         Ok(())
     }

@@ -34,12 +34,23 @@ impl DoubleWrite {
     fn other_than(self, stream: SourceTabletId) -> Option<SourceTabletId> {
         if stream == self.first {
             Some(self.second)
+        } else if stream == self.second {
+            Some(self.first)
         } else {
-            (stream == self.second).then_some(self.first)
+            None
         }
     }
 }
 
+/// What [`Writers::register`] found out about a stream that writes to a table.
+pub(crate) struct RegisteredWriter {
+    /// Whether other streams have written to the table too.
+    pub(crate) shares_table: bool,
+    /// Whether this is the stream's first write to the table.
+    pub(crate) is_new: bool,
+}
+
+/// The streams that write to a tablet's tables, and the keys on which they collide.
 #[derive(Default, Debug)]
 pub(crate) struct Writers {
     /// The streams that have ever written to each table. A table with a single writer needs no
@@ -90,20 +101,19 @@ impl Writers {
         })
     }
 
-    /// Records that a stream writes to a table. Returns whether the table has several writers, and
-    /// whether this one is new.
+    /// Records that a stream writes to a table.
     pub(crate) fn register(
         &mut self,
         batch: &mut StoreBatch,
         table: TableId,
         stream: SourceTabletId,
-    ) -> (bool, bool) {
+    ) -> RegisteredWriter {
         let writers = self.by_table.entry(table).or_default();
         let is_new = writers.insert(stream);
         if is_new {
             batch.put(Space::Undecided, keys::writer(table, stream), Vec::new());
         }
-        (writers.len() > 1, is_new)
+        RegisteredWriter { shares_table: writers.len() > 1, is_new }
     }
 
     /// Checks a write to a table with several writers, before the write becomes a version.
@@ -128,6 +138,7 @@ impl Writers {
             if planted(Bug::DeleteBeatsWrite) {
                 return Ok(WriteEffect::Normal);
             }
+            // A delete by either of two colliding streams resolves the collision.
             if let Some(other) =
                 self.double_writes.get(&id).and_then(|double_write| double_write.other_than(stream))
             {
@@ -178,8 +189,9 @@ impl Writers {
 
     /// Clears the double writes that involve a table part whose rows a switch has replaced.
     pub(crate) fn clear_part(&mut self, batch: &mut StoreBatch, (table, stream): TablePart) {
-        self.clear_if(batch, |key, double_write| {
-            key.0 == table && (double_write.first == stream || double_write.second == stream)
+        self.clear_if(batch, |(written_table, _), double_write| {
+            *written_table == table
+                && (double_write.first == stream || double_write.second == stream)
         });
     }
 
@@ -191,7 +203,8 @@ impl Writers {
         self.double_writes.retain(|key, double_write| {
             let is_resolved = predicate(key, double_write);
             if is_resolved {
-                batch.delete(Space::Undecided, keys::double_write(key.0, &key.1));
+                let (table, row_key) = key;
+                batch.delete(Space::Undecided, keys::double_write(*table, row_key));
             }
             !is_resolved
         });
