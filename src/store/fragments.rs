@@ -35,6 +35,8 @@ struct FragmentHeader {
 }
 
 impl FragmentHeader {
+    /// The size of the tag and the three fields.
+    const ENCODED_BYTES: usize = 1 + 8 + 4 + 8;
     fn encode(self) -> Vec<u8> {
         [
             &[HEADER_TAG][..],
@@ -164,9 +166,7 @@ impl<S: Store> FragmentedStore<S> {
                 let (_, value) = entry?;
                 let (header, key) = value
                     .as_ref()
-                    .split_at_checked(
-                        FragmentHeader { id: 0, fragments: 0, bytes: 0 }.encode().len(),
-                    )
+                    .split_at_checked(FragmentHeader::ENCODED_BYTES)
                     .ok_or_else(missing_fragment)?;
                 let header = FragmentHeader::decode(header).ok_or_else(missing_fragment)?;
                 next_id = next_id.max(header.id + 1);
@@ -247,6 +247,7 @@ impl<S: Store> Store for FragmentedStore<S> {
         let is_large = |(_, _, value): &(_, _, Option<Vec<u8>>)| {
             value.as_ref().is_some_and(|value| self.is_large(value))
         };
+        // Even a batch of small values must be rewritten if it may replace or delete a large one.
         if headers.is_empty() && !batch.changes.iter().any(is_large) {
             return self.store.write(batch);
         }
@@ -256,14 +257,15 @@ impl<S: Store> Store for FragmentedStore<S> {
             if let Some(previous) = headers.remove(&location) {
                 previous.delete(space, &mut rewritten);
             }
+            let (_, key) = location;
             if let Some(large) = value.take_if(|value| self.is_large(value)) {
-                let header = self.write_fragments(space, &location.1, &large)?;
-                headers.insert(location.clone(), header);
+                let header = self.write_fragments(space, &key, &large)?;
+                headers.insert((space, key.clone()), header);
                 value = Some(header.encode());
             }
             match value {
-                Some(value) => rewritten.put(space, location.1, value),
-                None => rewritten.delete(space, location.1),
+                Some(value) => rewritten.put(space, key, value),
+                None => rewritten.delete(space, key),
             }
         }
         self.store.write(rewritten)
@@ -283,9 +285,10 @@ impl<S: Store> Store for FragmentedStore<S> {
         }
         let mut headers = self.headers.lock();
         let mut replacements = Vec::new();
-        for (index, (key, value)) in
-            entries.iter().enumerate().filter(|(_, (_, value))| self.is_large(value))
-        {
+        for (index, (key, value)) in entries.iter().enumerate() {
+            if !self.is_large(value) {
+                continue;
+            }
             let header = self.write_fragments(space, key, value)?;
             headers.insert((space, key.to_vec()), header);
             replacements.push((index, header.encode()));

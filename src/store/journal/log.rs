@@ -13,6 +13,7 @@ use untorn_api::txn_log::{AppendOutcome, LogError, Snapshot, TransactionLog, rea
 use untorn_core::flow::Backoff;
 use untorn_core::record::{Epoch, LogPosition};
 
+/// The owner's end of a journal, which buffers batches and appends them as log entries.
 pub(super) struct Journal {
     log: Box<dyn TransactionLog>,
     /// Taken only when the journal is dropped.
@@ -41,14 +42,25 @@ impl Journal {
         mut replay: impl FnMut(StoreBatch) -> Result<(), StoreFailed>,
     ) -> Result<Self, StoreFailed> {
         let runtime = Some(Builder::new_current_thread().enable_all().build().map_err(failed)?);
-        let (epoch, last, pending, bytes, trim_points, failure) = Default::default();
-        let mut journal =
-            Self { log, runtime, epoch, last, pending, bytes, trim_points, failure, is_fenced };
-        // Not repeated: after an outage, it might fence a daemon that was elected meanwhile.
+        let mut journal = Self {
+            log,
+            runtime,
+            epoch: Epoch::default(),
+            last: LogPosition::default(),
+            pending: Vec::new(),
+            bytes: 0,
+            trim_points: VecDeque::new(),
+            failure: None,
+            is_fenced,
+        };
+
+        // The `Ok` keeps `call` from repeating this request. After an outage, it might fence a
+        // daemon that was elected meanwhile.
         let opened = journal.call(async |log| Ok(log.open("staging").await))?.map_err(failed)?;
         let start = journal.call(async |log| log.read_snapshot().await)?;
-        (journal.epoch, journal.last) =
-            (opened.epoch, start.map(|start| start.position).unwrap_or_default());
+        journal.epoch = opened.epoch;
+        journal.last = start.map(|start| start.position).unwrap_or_default();
+
         while journal.last < opened.last {
             let next = journal.last.next();
             for record in journal.call(async |log| log.read(next, JOURNAL_ENTRY_BYTES).await)? {
@@ -74,7 +86,9 @@ impl Journal {
         request: impl AsyncFn(&mut dyn TransactionLog) -> Result<T, LogError>,
     ) -> Result<T, StoreFailed> {
         let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_secs(1), 0);
-        while let (None, Some(runtime)) = (&self.failure, &self.runtime) {
+        while self.failure.is_none()
+            && let Some(runtime) = &self.runtime
+        {
             match runtime.block_on(request(self.log.as_mut())) {
                 Ok(response) => return Ok(response),
                 Err(LogError::Unavailable(cause) | LogError::Indeterminate(cause)) => {
@@ -94,9 +108,11 @@ impl Journal {
 
     fn count_entry(&mut self, bytes: usize) {
         let before = self.bytes / JOURNAL_TRIM_BYTES;
-        (self.last, self.bytes) =
-            (self.last.next(), self.bytes + bytes + self.log.entry_overhead());
-        self.trim_points.extend((self.bytes / JOURNAL_TRIM_BYTES > before).then_some(self.last));
+        self.last = self.last.next();
+        self.bytes += bytes + self.log.entry_overhead();
+        if self.bytes / JOURNAL_TRIM_BYTES > before {
+            self.trim_points.push_back(self.last);
+        }
     }
 
     /// Adds changes, which become durable together.
@@ -108,6 +124,7 @@ impl Journal {
         if self.pending.len() < JOURNAL_ENTRY_BYTES { Ok(()) } else { self.flush() }
     }
 
+    /// Appends the pending batches as one entry, and waits until it is durable.
     pub(super) fn flush(&mut self) -> Result<(), StoreFailed> {
         let changes = std::mem::take(&mut self.pending);
         if changes.is_empty() {
@@ -116,16 +133,16 @@ impl Journal {
         let position = self.last.next();
         let epoch = self.epoch;
         let entry = format::encode(&changes);
-        self.call(async |log| match log.append(position, epoch, entry.clone()).await {
-            Err(LogError::Conflict { .. })
-                if matches!(
-                    read_back(log, position, epoch, &entry).await?,
-                    AppendOutcome::Stored
-                ) =>
-            {
-                Ok(position)
+        self.call(async |log| {
+            let appended = log.append(position, epoch, entry.clone()).await;
+            // The conflict may be with an earlier attempt of this append, whose response was lost.
+            if matches!(appended, Err(LogError::Conflict { .. })) {
+                let outcome = read_back(log, position, epoch, &entry).await?;
+                if matches!(outcome, AppendOutcome::Stored) {
+                    return Ok(position);
+                }
             }
-            result => result,
+            appended
         })?;
         self.count_entry(changes.len());
         Ok(())
@@ -155,8 +172,10 @@ impl Journal {
 }
 
 impl Drop for Journal {
-    /// Dropping a runtime would panic on another runtime's thread.
     fn drop(&mut self) {
-        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+        // Simply dropping the runtime would panic on another runtime's thread.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
     }
 }

@@ -62,6 +62,7 @@ impl<S: Store> Journaled<S> {
             bytes += batch.bytes;
             for (space, key, value) in batch.changes {
                 match value {
+                    // While the store is empty, a delete only has to cancel a buffered put.
                     None if is_empty => changes.remove(&(space, key)),
                     value => changes.insert((space, key), value),
                 };
@@ -81,25 +82,8 @@ impl<S: Store> Journaled<S> {
         let store = self.store.clone();
         let journal = self.journal.as_ref().map(Arc::downgrade);
         move || {
-            let mut due = Instant::now();
-            let mut searched_at_bytes = 0;
-            while let Some(journal) = journal.as_ref().and_then(Weak::upgrade) {
-                let started_at = Instant::now();
-                // Only a write can make garbage, and the search reads up to a quarter of the journal's size.
-                let bytes = journal.lock().bytes;
-                if started_at >= due && bytes != searched_at_bytes {
-                    searched_at_bytes = bytes;
-                    let is_needed = is_mostly_garbage(&store, &journal);
-                    due = Instant::now() + started_at.elapsed() * PAUSE_FACTOR;
-                    let result = is_needed.and_then(|is_needed| {
-                        if is_needed { compact(&store, &journal) } else { Ok(()) }
-                    });
-                    if let Err(failure) = result {
-                        journal.lock().fail(failure);
-                    }
-                }
-                drop(journal);
-                std::thread::sleep(COMPACT_INTERVAL);
+            if let Some(journal) = journal {
+                run_compactor(&store, &journal);
             }
         }
     }
@@ -108,21 +92,57 @@ impl<S: Store> Journaled<S> {
     pub fn replace_with(&self, other: &Self) -> Result<(), StoreFailed> {
         let mut batch = StoreBatch::default();
         for space in SPACES {
-            for (store, is_kept) in [(&self.store, false), (&other.store, true)] {
-                for entry in store.scan(space, &[], END) {
-                    let (key, value) = entry?;
-                    match is_kept {
-                        true => batch.put(space, key.as_ref().into(), value.as_ref().into()),
-                        false => batch.delete(space, key.as_ref().into()),
-                    }
-                    if batch.bytes >= JOURNAL_ENTRY_BYTES {
-                        self.write(std::mem::take(&mut batch))?;
-                    }
-                }
-                self.write(std::mem::take(&mut batch))?;
+            for entry in self.store.scan(space, &[], END) {
+                let (key, _) = entry?;
+                batch.delete(space, key.as_ref().into());
+                self.write_if_full(&mut batch)?;
             }
+            self.write(std::mem::take(&mut batch))?;
+
+            for entry in other.store.scan(space, &[], END) {
+                let (key, value) = entry?;
+                batch.put(space, key.as_ref().into(), value.as_ref().into());
+                self.write_if_full(&mut batch)?;
+            }
+            self.write(std::mem::take(&mut batch))?;
         }
         self.sync()
+    }
+
+    fn write_if_full(&self, batch: &mut StoreBatch) -> Result<(), StoreFailed> {
+        if batch.bytes >= JOURNAL_ENTRY_BYTES {
+            self.write(std::mem::take(batch))?;
+        }
+        Ok(())
+    }
+}
+
+fn run_compactor(store: &impl Store, journal: &Weak<Mutex<Journal>>) {
+    let mut next_search = Instant::now();
+    let mut searched_at_bytes = 0;
+    while let Some(journal) = journal.upgrade() {
+        let started_at = Instant::now();
+        // An unchanged journal is not searched again. Only a write can make garbage, and the search
+        // reads up to a quarter of the journal's size.
+        let bytes = journal.lock().bytes;
+        if started_at >= next_search && bytes != searched_at_bytes {
+            searched_at_bytes = bytes;
+            let is_needed = is_mostly_garbage(store, &journal);
+            next_search = Instant::now() + started_at.elapsed() * PAUSE_FACTOR;
+
+            let result = match is_needed {
+                Ok(true) => compact(store, &journal),
+                Ok(false) => Ok(()),
+                Err(failure) => Err(failure),
+            };
+            if let Err(failure) = result {
+                journal.lock().fail(failure);
+            }
+        }
+
+        // The sleeping compactor must not keep the journal of a dropped store open.
+        drop(journal);
+        std::thread::sleep(COMPACT_INTERVAL);
     }
 }
 
@@ -147,7 +167,7 @@ fn compact(store: &impl Store, journal: &Mutex<Journal>) -> Result<(), StoreFail
     let start = journal.lock().begin_compaction()?;
     for space in SPACES {
         for entry in store.scan(space, &[], END) {
-            let key = entry?.0;
+            let (key, _) = entry?;
             // The scan runs without the lock, so its value may be outdated.
             let mut journal = journal.lock();
             if let Some(value) = store.get(space, key.as_ref())? {
@@ -156,6 +176,7 @@ fn compact(store: &impl Store, journal: &Mutex<Journal>) -> Result<(), StoreFail
         }
     }
     journal.lock().start_replays_after(start)?;
+    // The lock is released after each step, so that writes need not wait for all of them.
     while journal.lock().trim_toward(start)? {}
     Ok(())
 }
@@ -185,19 +206,14 @@ impl<S: Store> Store for Journaled<S> {
     }
 
     fn write(&self, batch: StoreBatch) -> Result<(), StoreFailed> {
-        // Locked until the store has the batch too, or a compaction could append an older value.
-        let mut journal = self.journal.as_deref().map(Mutex::lock);
-        if let Some(journal) = &mut journal {
-            journal.add(
-                batch
-                    .changes
-                    .iter()
-                    .map(|(space, key, value)| (*space, &key[..], value.as_deref())),
-            )?;
-        }
-        self.store.write(batch).inspect_err(|failure| {
-            journal.iter_mut().for_each(|journal| journal.fail(failure.clone()))
-        })
+        let Some(journal) = &self.journal else { return self.store.write(batch) };
+
+        // The journal stays locked until the store has the batch too. Otherwise a compaction could
+        // append an older value.
+        let mut journal = journal.lock();
+        let changes = batch.changes.iter();
+        journal.add(changes.map(|(space, key, value)| (*space, &key[..], value.as_deref())))?;
+        self.store.write(batch).inspect_err(|failure| journal.fail(failure.clone()))
     }
 
     fn run_bytes_in_memory(&self) -> usize {
@@ -209,15 +225,13 @@ impl<S: Store> Store for Journaled<S> {
     }
 
     fn load(&self, space: Space, entries: &[(&[u8], &[u8])]) -> Result<(), StoreFailed> {
-        let mut journal = self.journal.as_deref().map(Mutex::lock);
-        if let Some(journal) = &mut journal {
-            entries
-                .iter()
-                .try_for_each(|&(key, value)| journal.add([(space, key, Some(value))]))?;
+        let Some(journal) = &self.journal else { return self.store.load(space, entries) };
+
+        let mut journal = journal.lock();
+        for &(key, value) in entries {
+            journal.add([(space, key, Some(value))])?;
         }
-        self.store.load(space, entries).inspect_err(|failure| {
-            journal.iter_mut().for_each(|journal| journal.fail(failure.clone()))
-        })
+        self.store.load(space, entries).inspect_err(|failure| journal.fail(failure.clone()))
     }
 
     fn sync(&self) -> Result<(), StoreFailed> {

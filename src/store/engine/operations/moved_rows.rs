@@ -2,6 +2,7 @@
 //! earlier write of its old key, decided or not (see [`FillRequest`]).
 
 use crate::engine::parts::chunks::{StreamedTransaction, each_in_chunk};
+use crate::engine::parts::copies::TablePart;
 use crate::engine::parts::fill::missing_row;
 use crate::engine::parts::keyspace::check_key;
 use crate::engine::parts::lookup::LookupView;
@@ -10,7 +11,7 @@ use crate::engine::state::TabletState;
 use crate::format::{StoredOp, StoredWrite, decode_row};
 use crate::store::Store;
 use untorn_api::tablet::{FillRequest, Result, TabletError};
-use untorn_core::record::{Cell, HybridTime, Row, TableId};
+use untorn_core::record::{Cell, HybridTime, Key, Row, TableId};
 
 /// The net effect of a sequence of writes on one key.
 enum KeyEffect {
@@ -23,6 +24,8 @@ enum KeyEffect {
 }
 
 impl<S: Store> TabletState<S> {
+    /// Fills a row from the writes of its old key, newest first: those in its own transaction's
+    /// chunks, those in undecided branches, and finally the stored versions.
     pub(crate) fn fill_moved_row(&mut self, request: FillRequest) -> Result<Row> {
         self.fencing.admit(&self.store, request.owner, (request.stream, request.puller))?;
         check_key(&request.from)?;
@@ -30,9 +33,7 @@ impl<S: Store> TabletState<S> {
         let FillRequest {
             stream, connection, xid, rolled_back, upto, table, from, mut row, ..
         } = request;
-        let missing = || missing_row(stream, table, &from.0);
         let part = (table, stream);
-        let view = self.lookup().view(part);
         let tracks_xids = self.copies.get(part).is_some_and(|copying| copying.tracks_xids);
         let is_copied = |state: &Self, branch_xid| {
             tracks_xids && state.lookup().is_in_copy(part, (HybridTime::MAX, branch_xid))
@@ -53,16 +54,19 @@ impl<S: Store> TabletState<S> {
             ));
         }
         let effect = self.staged_row((stream, connection, xid), &rolled_back, table, &from.0)?;
-        if self.fill_from(table, &mut row, effect)?.ok_or_else(missing)? {
+        let is_filled = self.fill_from_effect(part, &from, &mut row, effect)?;
+        if is_filled {
             return Ok(row);
         }
-        for branch in self.conflicts.writers_before(
+
+        let undecided = self.conflicts.writers_before(
             &self.shared,
             &self.branches,
             (stream, upto),
             table,
             &from.0,
-        )? {
+        )?;
+        for branch in undecided {
             let Some(stored) = self.branches.get(branch).filter(|stored| !stored.rolled_back)
             else {
                 continue;
@@ -75,10 +79,22 @@ impl<S: Store> TabletState<S> {
             self.shared.each_write(branch, records, &mut |write| {
                 self.accumulate(&mut effect, table, &from.0, write)
             })?;
-            if self.fill_from(table, &mut row, effect)?.ok_or_else(missing)? {
+            let is_filled = self.fill_from_effect(part, &from, &mut row, effect)?;
+            if is_filled {
                 return Ok(row);
             }
         }
+
+        self.fill_from_versions(part, &from, row)
+    }
+
+    /// Fills the cells that are still unchanged from the newest version of the old key.
+    fn fill_from_versions(&self, part: TablePart, from: &Key, mut row: Row) -> Result<Row> {
+        let (table, stream) = part;
+        let missing = || missing_row(stream, table, &from.0);
+
+        // During a recopy, the visible rows come first: the copy may be newer than this write.
+        let view = self.lookup().view(part);
         if view == LookupView::Visible
             && let Some(visible) =
                 self.lookup().newest_write(view, HybridTime::MAX, None, part, &from.0)?
@@ -151,40 +167,46 @@ impl<S: Store> TabletState<S> {
         if write.table != table {
             return Ok(());
         }
-        *effect =
-            match write.op {
-                StoredOp::Truncate => KeyEffect::Deleted,
-                _ if write.key.0 != key => return Ok(()),
-                StoredOp::Delete | StoredOp::Remove(_) => KeyEffect::Deleted,
-                StoredOp::Put(row) | StoredOp::Insert(row) => KeyEffect::Row(decode_row(row.0)?),
-                StoredOp::Fill { row, from: None } => {
-                    let mut row = decode_row(row.0)?;
-                    if let KeyEffect::Row(base) = effect {
-                        self.schemas.fill_cells(table, &mut row, base, MissingColumn::Reject)?;
-                    }
-                    KeyEffect::Row(row)
+        *effect = match write.op {
+            StoredOp::Truncate => KeyEffect::Deleted,
+            _ if write.key.0 != key => return Ok(()),
+            StoredOp::Delete | StoredOp::Remove(_) => KeyEffect::Deleted,
+            StoredOp::Put(row) | StoredOp::Insert(row) => KeyEffect::Row(decode_row(row.0)?),
+            StoredOp::Fill { row, from: None } => {
+                let mut row = decode_row(row.0)?;
+                if let KeyEffect::Row(base) = effect {
+                    self.schemas.fill_cells(table, &mut row, base, MissingColumn::Reject)?;
                 }
-                StoredOp::Fill { from: Some(_), .. } => {
-                    return Err(TabletError::Refused(format!(
-                    "key {:?} of table {table} holds a row that is itself filled from another \
-                     key, which happens only when its transaction is applied",
-                    untorn_core::record::Key(key.to_vec().into())
-                ).into()));
-                }
-            };
+                KeyEffect::Row(row)
+            }
+            StoredOp::Fill { from: Some(_), .. } => {
+                let key = Key(key.to_vec().into());
+                let message = format!(
+                    "key {key:?} of table {table} holds a row that is itself filled from another \
+                     key, which happens only when its transaction is applied"
+                );
+                return Err(TabletError::Refused(message.into()));
+            }
+        };
         Ok(())
     }
 
-    /// Fills the cells that are still unchanged. Returns whether all are filled now, or `None` if
+    /// Fills the cells that are still unchanged, and returns whether all are filled now. Fails if
     /// the row to fill from was deleted.
-    fn fill_from(&self, table: TableId, row: &mut Row, effect: KeyEffect) -> Result<Option<bool>> {
+    fn fill_from_effect(
+        &self,
+        (table, stream): TablePart,
+        from: &Key,
+        row: &mut Row,
+        effect: KeyEffect,
+    ) -> Result<bool> {
         match effect {
-            KeyEffect::Untouched => return Ok(Some(false)),
+            KeyEffect::Untouched => Ok(false),
             KeyEffect::Row(base) => {
-                self.schemas.fill_cells(table, row, &base, MissingColumn::Reject)?
+                self.schemas.fill_cells(table, row, &base, MissingColumn::Reject)?;
+                Ok(!row.cells.contains(&Cell::Unchanged))
             }
-            KeyEffect::Deleted => return Ok(None),
+            KeyEffect::Deleted => Err(missing_row(stream, table, &from.0)),
         }
-        Ok(Some(!row.cells.contains(&Cell::Unchanged)))
     }
 }

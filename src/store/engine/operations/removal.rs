@@ -55,6 +55,7 @@ impl<S: Store> TabletState<S> {
             {
                 return Ok(Some(found));
             }
+            // The rows of a direct copy are not stored here, so the replica must find this one.
             if lookup.placeholder(applying.time, (table, stream))?.is_some() {
                 let key =
                     placeholder::removal_key(content, applying.time, applying.pending_removals);
@@ -136,6 +137,7 @@ impl<S: Store> TabletState<S> {
                             .ok_or_else(|| damaged("pending removal"))?;
                         placeholder::removal_key(content, time, u32::from_be_bytes(*nth))
                     }
+                    // The removal stays pending, and stops the stream once the copy has ended.
                     None => continue,
                 };
                 let version = StoredVersion { position, row: None, xid };

@@ -60,6 +60,8 @@ impl<S: Store> TabletState<S> {
         })
     }
 
+    /// Checks a request for rows on the write worker, and pins its time against garbage collection.
+    /// A read worker then executes the plan. A request without a table asks for the schemas.
     pub(crate) fn plan_rows(&mut self, request: GetRowsRequest) -> Result<RowsPlan> {
         let time = HybridTime::from_u64(request.hybrid_time);
         let safe = self.received.safe_time;
@@ -74,7 +76,8 @@ impl<S: Store> TabletState<S> {
             .shared
             .truncations()
             .switches()
-            .filter_map(|(.., switch)| switch.base.map(|_| switch.time))
+            .filter(|(.., switch)| switch.base.is_some())
+            .map(|(.., switch)| switch.time)
             .max();
         let oldest = self.shared.horizon().time.max(last_copy_time.unwrap_or_default());
         if time < oldest {
@@ -89,7 +92,10 @@ impl<S: Store> TabletState<S> {
         let Some(schema) =
             self.schemas.all().filter(exists).find(|schema| schema.name == request.table)
         else {
-            let all = self.schemas.all().filter(exists).filter(|_| request.table.is_empty());
+            if !request.table.is_empty() {
+                return Ok(RowsPlan::Schemas(Vec::new()));
+            }
+            let all = self.schemas.all().filter(exists);
             return Ok(RowsPlan::Schemas(all.map(schema_record).collect()));
         };
         self.gc.pin(time, safe);
@@ -97,7 +103,7 @@ impl<S: Store> TabletState<S> {
             table: schema.table,
             at: ReadPoint { position: self.received.position, time },
             key: None,
-            after: (!request.page.is_empty()).then_some(Key(request.page)),
+            after: if request.page.is_empty() { None } else { Some(Key(request.page)) },
             history: false,
             max_bytes: usize::try_from(request.max_bytes).unwrap_or(usize::MAX),
         };

@@ -25,6 +25,7 @@ use untorn_core::record::{Cell, HybridTime, LogPosition};
 
 /// Returns the time and the row key in the key of a pending fill or a pending reinsert.
 pub(crate) fn parse_pending_key(pending_key: &[u8]) -> Result<(HybridTime, &[u8])> {
+    // The key starts with its kind (1 byte), the table (4) and the stream (4).
     let parts = pending_key.get(9..).and_then(|rest| rest.split_first_chunk::<8>());
     let (time, key) = parts.ok_or_else(|| damaged("pending fill"))?;
     Ok((HybridTime::from_u64(u64::from_be_bytes(*time)), key))
@@ -76,9 +77,10 @@ impl<S: Store> TabletState<S> {
         }
         let row = encode_row(&row)?;
         let from = own.map_or_else(|| source.to_vec(), |own| own.from);
-        let other = Some(Raw(&from)).filter(|from| *from != write.key);
+        let old_key = if from == write.key.0 { None } else { Some(Raw(&from)) };
         let xid = self.branches.get(applying.branch).map_or(0, |branch| branch.xid);
-        let pending = PendingFill { position: applying.position, row: Raw(&row), from: other, xid };
+        let pending =
+            PendingFill { position: applying.position, row: Raw(&row), from: old_key, xid };
         applying.step.batch.put(
             Space::Undecided,
             keys::pending_fill(table, stream, time, write.key.0),
@@ -105,7 +107,7 @@ impl<S: Store> TabletState<S> {
         let store = self.store.clone();
         for entry in store.scan(Space::Undecided, &from, &below) {
             let (pending_key, value) = entry?;
-            let PendingFill { row, from, xid, .. } = decode("a pending fill", value.as_ref())?;
+            let pending: PendingFill<'_> = decode("a pending fill", value.as_ref())?;
             let (time, key) = parse_pending_key(pending_key.as_ref())?;
             let lookup = self.lookup();
             // Skip rows that were written, deleted or truncated since. That also preserves what an
@@ -113,32 +115,10 @@ impl<S: Store> TabletState<S> {
             let newest = lookup.newest_write(LookupView::Copy, visible_from, None, part, key)?;
             let Some(newest) = newest.filter(|newest| newest.time == time) else { continue };
             if time <= base {
-                // It belongs to an earlier copy attempt.
+                // The pending fill belongs to an earlier copy attempt.
                 continue;
             }
-            let is_in_copy = lookup.is_in_copy(part, (time, xid));
-            let source = if is_in_copy {
-                key.to_vec()
-            } else {
-                self.key_in_copy(part, base, time, from.map_or(key, |from| from.0))?
-            };
-            let Some(copied) = lookup.copied_row(part, base, &source)? else { continue };
-            let row = if is_in_copy {
-                copied
-            } else {
-                let mut row = decode_row(row.0)?;
-                let filled = self.schemas.fill_cells(
-                    table,
-                    &mut row,
-                    &decode_row(&copied)?,
-                    MissingColumn::Reject,
-                );
-                if filled.is_err() || row.cells.contains(&Cell::Unchanged) {
-                    // The copy has no such column, so the visible value stays.
-                    continue;
-                }
-                encode_row(&row)?
-            };
+            let Some(row) = self.refilled_row(&pending, part, base, time, key)? else { continue };
             if row != newest.row {
                 let version = StoredVersion { position, row: Some(Raw(&row)), xid: 0 };
                 step.batch.put(
@@ -151,6 +131,36 @@ impl<S: Store> TabletState<S> {
             self.write_step_if_full(step)?;
         }
         Ok(())
+    }
+
+    /// Returns a pending write's row with the copy's values for its unchanged cells, or `None` if
+    /// the copy cannot supply them.
+    fn refilled_row(
+        &self,
+        pending: &PendingFill<'_>,
+        part: TablePart,
+        base: HybridTime,
+        time: HybridTime,
+        key: &[u8],
+    ) -> Result<Option<Vec<u8>>> {
+        let lookup = self.lookup();
+        if lookup.is_in_copy(part, (time, pending.xid)) {
+            return lookup.copied_row(part, base, key);
+        }
+
+        let old_key = pending.from.map_or(key, |from| from.0);
+        let copied_key = self.key_in_copy(part, base, time, old_key)?;
+        let Some(copied) = lookup.copied_row(part, base, &copied_key)? else { return Ok(None) };
+
+        let (table, _) = part;
+        let mut row = decode_row(pending.row.0)?;
+        let copied = decode_row(&copied)?;
+        let filled = self.schemas.fill_cells(table, &mut row, &copied, MissingColumn::Reject);
+        if filled.is_err() || row.cells.contains(&Cell::Unchanged) {
+            // The copy has no such column, so the visible value stays.
+            return Ok(None);
+        }
+        Ok(Some(encode_row(&row)?))
     }
 
     /// Returns the key under which the copy has the row that was stored under `key` just before
@@ -193,7 +203,8 @@ impl<S: Store> TabletState<S> {
         let (from, below) = keys::pending_fill_bounds(table, stream);
         let store = self.store.clone();
         for entry in store.scan(Space::Undecided, &from, &below) {
-            step.batch.delete(Space::Undecided, entry?.0.as_ref().to_vec());
+            let (key, _) = entry?;
+            step.batch.delete(Space::Undecided, key.as_ref().to_vec());
             self.write_step_if_full(step)?;
         }
         Ok(())
@@ -252,7 +263,8 @@ impl<S: Store> TabletState<S> {
             let write =
                 StoredWrite { table, key: Raw(key), op: StoredOp::Fill { row: pending.row, from } };
             let filled = self.lookup().fill(
-                (LookupView::Copy, MissingColumn::AwaitCopy),
+                LookupView::Copy,
+                MissingColumn::AwaitCopy,
                 time.previous(),
                 None,
                 stream,

@@ -1,5 +1,6 @@
 //! Periodic cleanup of inactive WAL readers and of old versions in local tables.
 
+use crate::engine::parts::local_gc::PinnedVersions;
 use crate::engine::state::TabletState;
 use crate::keys;
 use crate::store::{Space, Store, StoreBatch};
@@ -21,7 +22,8 @@ impl<S: Store> TabletState<S> {
         }
         let mut batch = StoreBatch::default();
         // If the WAL exists only for its readers, remove those whose next record has been trimmed.
-        self.wal.readers.tick(&mut batch, if self.options.wal { 0 } else { self.wal.trimmed() });
+        let trimmed = if self.options.wal { 0 } else { self.wal.trimmed() };
+        self.wal.readers.tick(&mut batch, trimmed);
         // A reader may still request the schemas of records that it has not read yet.
         if self.wal.readers.is_empty() {
             for table in self.local_gc.take_collected_tables(&self.shared) {
@@ -35,16 +37,27 @@ impl<S: Store> TabletState<S> {
     /// Runs one short cleanup step, and returns whether there is more to do.
     pub(crate) fn cleanup_step(&mut self) -> Result<bool> {
         let mut batch = StoreBatch::default();
-        let has_more = !self.keeps_wal() && self.wal.trim_rest(&mut batch, TRIM_BATCH_RECORDS);
+        let mut has_more_wal = false;
+        if !self.keeps_wal() {
+            has_more_wal = self.wal.trim_rest(&mut batch, TRIM_BATCH_RECORDS);
+        }
         self.write_if_any(batch)?;
+
         let (retention, _) = self.local_retention();
-        Ok(self.local_gc.continue_sweep(&self.shared, retention)? || has_more)
+        let has_more_versions = self.local_gc.continue_sweep(&self.shared, retention)?;
+        Ok(has_more_wal || has_more_versions)
     }
 
+    /// Runs one step of `untorn trim`. Returns its counts, and the key to resume from.
     pub(crate) fn trim_local(&self, from: &[u8]) -> Result<(Trimmed, Option<Bytes>)> {
         let (retention, pinned_by) = self.local_retention();
-        let (swept, next) = self.local_gc.step(&self.shared, retention, from, true)?;
-        let pinned_by = pinned_by.into_iter().filter(|_| swept.trimmed.pinned > 0).collect();
+        let (swept, next) =
+            self.local_gc.step(&self.shared, retention, from, PinnedVersions::Count)?;
+        let pinned_by = if swept.trimmed.pinned > 0 {
+            pinned_by.into_iter().collect()
+        } else {
+            Default::default()
+        };
         Ok((Trimmed { pinned_by, ..swept.trimmed }, next.map(Bytes::from)))
     }
 

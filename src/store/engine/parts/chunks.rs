@@ -85,14 +85,31 @@ fn read_chunk<S: Store>(store: &S, key: &[u8]) -> Result<S::Slice> {
         .ok_or_else(|| TabletError::Poisoned("an adopted chunk is missing".into()))
 }
 
-fn summary(chunk: &Chunk<'_>, bytes: usize) -> (u32, StoredBranch) {
-    let mut adds = StoredBranch { bytes: bytes as u64, ..StoredBranch::default() };
-    adds.count(&chunk.writes);
-    (chunk.sub_xid, adds)
+impl ChunkSummary {
+    /// Summarizes a chunk whose stored form has this many bytes.
+    fn new(number: u64, chunk: &Chunk<'_>, bytes: usize) -> Self {
+        let mut adds = StoredBranch { bytes: bytes as u64, ..StoredBranch::default() };
+        adds.count(&chunk.writes);
+        Self { number, sub_xid: chunk.sub_xid, adds }
+    }
+
+    fn of_stored(number: u64, value: &[u8]) -> Result<Self> {
+        Ok(Self::new(number, &decode("a chunk", value)?, value.len()))
+    }
+
+    fn truncates(&self, table: TableId) -> bool {
+        self.adds.truncations.iter().any(|(truncated, _)| *truncated == table)
+    }
 }
 
-fn read_summary(bytes: &[u8]) -> Result<(u32, StoredBranch)> {
-    Ok(summary(&decode("a chunk", bytes)?, bytes.len()))
+/// Returns the transaction and the chunk number in a chunk's key.
+fn parse_chunk_key(key: &[u8]) -> Option<(StreamedTransaction, u64)> {
+    let mut parts = KeyReader(&key[1..]);
+    let stream = SourceTabletId(parts.u32()?);
+    let connection = parts.u64()?;
+    let xid = parts.u32()?;
+    let number = parts.u64()?;
+    Some(((stream, connection, xid), number))
 }
 
 impl StagedChunks {
@@ -101,12 +118,8 @@ impl StagedChunks {
         let mut chunks = Self::default();
         for entry in scan(store, KeyKind::Chunk) {
             let (key, value) = entry?;
-            let mut parts = KeyReader(&key.as_ref()[1..]);
-            let mut id =
-                || Some(((SourceTabletId(parts.u32()?), parts.u64()?, parts.u32()?), parts.u64()?));
-            let (id, number) = id().ok_or_else(|| damaged("chunk"))?;
-            let (sub_xid, adds) = read_summary(value.as_ref())?;
-            chunks.push(id, ChunkSummary { number, sub_xid, adds });
+            let (id, number) = parse_chunk_key(key.as_ref()).ok_or_else(|| damaged("chunk"))?;
+            chunks.push(id, ChunkSummary::of_stored(number, value.as_ref())?);
         }
         Ok(chunks)
     }
@@ -124,7 +137,7 @@ impl StagedChunks {
         branch.adopts = true;
         for &number in chunks {
             let value = read_chunk(store, &keys::chunk(stream, connection, xid, number))?;
-            branch.absorb(&read_summary(value.as_ref())?.1);
+            branch.absorb(&ChunkSummary::of_stored(number, value.as_ref())?.adds);
         }
         Ok(())
     }
@@ -159,7 +172,9 @@ impl StagedChunks {
     /// Removes and returns the staged chunks of a transaction that is ending.
     fn take(&mut self, id: StreamedTransaction) -> Vec<ChunkSummary> {
         let chunks = self.transactions.remove(&id).unwrap_or_default().chunks;
-        chunks.iter().for_each(|chunk| self.totals.remove(&chunk.adds));
+        for chunk in &chunks {
+            self.totals.remove(&chunk.adds);
+        }
         chunks
     }
 
@@ -181,7 +196,9 @@ impl StagedChunks {
                 let Some(staged) = self.transactions.get_mut(&id) else { return };
                 let discarded: Vec<_> =
                     staged.chunks.extract_if(.., |chunk| chunk.sub_xid == sub_xid).collect();
-                discarded.iter().for_each(|chunk| self.totals.remove(&chunk.adds));
+                for chunk in &discarded {
+                    self.totals.remove(&chunk.adds);
+                }
                 discarded
             }
         };
@@ -214,11 +231,13 @@ impl StagedChunks {
                 chunks.push(number);
             }
         }
-        if !chunks.is_empty() {
-            self.adopted.insert((stream, connection, xid));
-            branch.adopts = true;
+        if chunks.is_empty() {
+            return None;
         }
-        (!chunks.is_empty()).then_some(ProvisionalRecord::Adopted { connection, xid, chunks })
+
+        self.adopted.insert((stream, connection, xid));
+        branch.adopts = true;
+        Some(ProvisionalRecord::Adopted { connection, xid, chunks })
     }
 
     /// Releases a transaction's XID once the branch that adopted its chunks is decided.
@@ -239,7 +258,7 @@ impl StagedChunks {
             .transactions
             .range(of_stream)
             .map(|(&id, _)| id)
-            .filter(|id| Some(id.1) != connection);
+            .filter(|&(_, staged_by, _)| Some(staged_by) != connection);
         for (_, connection, xid) in stale.collect::<Vec<_>>() {
             self.drop(stream, DroppedChunks { connection, xid, sub_xid: None }, batch);
         }
@@ -280,6 +299,8 @@ impl StagedChunks {
         Ok(())
     }
 
+    /// Stores a chunk, and discards what the stream's other connections left unadopted. Call
+    /// [`Self::check_next`] first.
     pub(crate) fn stage<S: Store>(&mut self, store: &S, mut chunk: ChunkBatch) -> Result {
         let ChunkBatch { stream, connection, xid, number, sub_xid, .. } = chunk;
         let mut batch = StoreBatch::default();
@@ -287,12 +308,13 @@ impl StagedChunks {
         let rows = encoded_rows(&mut chunk.writes)?;
         let stored = Chunk { sub_xid, writes: stored_writes(&chunk.writes, &rows) };
         let value = encode(&stored)?;
-        let (sub_xid, adds) = summary(&stored, value.len());
+        let summary = ChunkSummary::new(number, &stored, value.len());
         batch.put(Space::Undecided, keys::chunk(stream, connection, xid, number), value);
-        let staged = self.push((stream, connection, xid), ChunkSummary { number, sub_xid, adds });
+        let staged = self.push((stream, connection, xid), summary);
         staged.keys.record(number, &stored.writes);
         // A value may be very large, so free its inputs before writing it.
-        drop((rows, chunk.writes));
+        drop(rows);
+        drop(chunk.writes);
         Ok(store.write(batch)?)
     }
 
@@ -309,25 +331,32 @@ impl StagedChunks {
         let Some(staged) = self.transactions.get_mut(&id) else { return Ok(Vec::new()) };
         if matches!(staged.keys, WrittenKeys::NotIndexed) {
             staged.keys = WrittenKeys::Indexed(FxHashMap::default());
-            for chunk in &staged.chunks {
-                let value = read_chunk(store, &keys::chunk(id.0, id.1, id.2, chunk.number))?;
-                staged
-                    .keys
-                    .record(chunk.number, &decode::<Chunk<'_>>("a chunk", value.as_ref())?.writes);
+            let (stream, connection, xid) = id;
+            for summary in &staged.chunks {
+                let value =
+                    read_chunk(store, &keys::chunk(stream, connection, xid, summary.number))?;
+                let chunk: Chunk<'_> = decode("a chunk", value.as_ref())?;
+                staged.keys.record(summary.number, &chunk.writes);
             }
         }
-        let wrote = match &staged.keys {
+
+        let indexed_chunks = match &staged.keys {
             WrittenKeys::Indexed(keys) => {
                 Some(keys.get(&key_hash(table, key)).map_or(&[][..], SmallVec::as_slice))
             }
             WrittenKeys::NotIndexed | WrittenKeys::TooMany => None,
         };
-        let candidates = staged.chunks.iter().filter(|chunk| {
-            let truncates = || chunk.adds.truncations.iter().any(|(emptied, _)| *emptied == table);
-            wrote.is_none_or(|wrote| wrote.binary_search(&chunk.number).is_ok() || truncates())
-        });
-        let effective = candidates.filter(|chunk| !rolled_back.contains(&chunk.sub_xid));
-        Ok(effective.map(|chunk| chunk.number).collect())
+        let mut numbers = Vec::new();
+        for chunk in &staged.chunks {
+            let may_have_key =
+                indexed_chunks.is_none_or(|indexed| indexed.binary_search(&chunk.number).is_ok());
+            // A truncation affects the key without naming it, so the index does not have it.
+            let affects_key = may_have_key || chunk.truncates(table);
+            if affects_key && !rolled_back.contains(&chunk.sub_xid) {
+                numbers.push(chunk.number);
+            }
+        }
+        Ok(numbers)
     }
 }
 

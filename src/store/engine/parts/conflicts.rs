@@ -16,7 +16,9 @@ use untorn_core::record::{BranchId, Key, OpId, SourceTabletId, TableId};
 
 /// The conflict index, built when conflicts are first requested or a row is first filled.
 #[derive(Default, Debug)]
-pub(crate) struct Conflicts(Option<Index>);
+pub(crate) struct Conflicts {
+    index: Option<Index>,
+}
 
 /// Indexes keys by hash. A collision only causes an unnecessary wait, or an unnecessary read of a
 /// branch.
@@ -44,16 +46,22 @@ impl KeyWriters {
 
     /// Adds a branch, and returns whether it is new.
     fn insert(&mut self, branch: BranchId) -> bool {
+        if branch == self.latest {
+            return false;
+        }
         let earlier = self.latest.min(branch);
         self.latest = self.latest.max(branch);
-        earlier != self.latest && self.earlier.insert(earlier)
+        self.earlier.insert(earlier)
     }
 
     /// Removes a branch, and returns whether any remains.
     fn remove(&mut self, branch: BranchId) -> bool {
         self.earlier.remove(&branch);
-        branch != self.latest
-            || self.earlier.pop_last().map(|before| self.latest = before).is_some()
+        if branch == self.latest {
+            let Some(previous) = self.earlier.pop_last() else { return false };
+            self.latest = previous;
+        }
+        true
     }
 }
 
@@ -135,10 +143,11 @@ impl Index {
     fn remove(&mut self, branch: BranchId) {
         self.wide.remove(&branch);
         for hash in self.keys.remove(&branch).unwrap_or_default() {
-            if let Entry::Occupied(mut writers) = self.writers.entry((branch.stream, hash))
-                && !writers.get_mut().remove(branch)
-            {
-                writers.remove();
+            if let Entry::Occupied(mut writers) = self.writers.entry((branch.stream, hash)) {
+                let has_other_writers = writers.get_mut().remove(branch);
+                if !has_other_writers {
+                    writers.remove();
+                }
             }
         }
     }
@@ -146,12 +155,12 @@ impl Index {
 
 impl Conflicts {
     pub(crate) fn is_indexed(&self) -> bool {
-        self.0.is_some()
+        self.index.is_some()
     }
 
     /// Removes a decided branch.
     pub(crate) fn remove(&mut self, branch: BranchId) {
-        if let Some(index) = &mut self.0 {
+        if let Some(index) = &mut self.index {
             index.remove(branch);
         }
     }
@@ -206,15 +215,16 @@ impl Conflicts {
         branches: &Branches,
         without: &[(BranchId, u32)],
     ) -> Result<&mut Index> {
-        if self.0.is_none() {
+        if self.index.is_none() {
             let mut index = Index::default();
+            // In reverse order, the first entry wins if a branch is listed more than once.
             let first_new: BTreeMap<BranchId, u32> = without.iter().rev().copied().collect();
             for (branch, stored) in branches.iter() {
                 let old_records = first_new.get(&branch).copied().unwrap_or(stored.records);
                 index.add_records(shared, branches, branch, 0..old_records)?;
             }
-            self.0 = Some(index);
+            self.index = Some(index);
         }
-        Ok(self.0.get_or_insert_default())
+        Ok(self.index.get_or_insert_default())
     }
 }

@@ -46,19 +46,14 @@ impl<S: Store> Lookup<'_, S> {
         write: &StoredWrite<'_>,
     ) -> Result<Option<FilledRow>> {
         if self.view((write.table, stream)) == LookupView::Visible
-            && let Ok(Some(filled)) = self.fill(
-                (LookupView::Visible, MissingColumn::Reject),
-                time,
-                filling,
-                stream,
-                write,
-            )
+            && let Ok(Some(filled)) =
+                self.fill(LookupView::Visible, MissingColumn::Reject, time, filling, stream, write)
         {
             return Ok(Some(filled));
         }
         // The visible rows lack the row or the column, which may be why the table is being
         // recopied.
-        self.fill((LookupView::Copy, on_missing), time, filling, stream, write)
+        self.fill(LookupView::Copy, on_missing, time, filling, stream, write)
     }
 
     /// Returns the filled row if another stream wrote the key last. With a common clock, splits and
@@ -73,7 +68,7 @@ impl<S: Store> Lookup<'_, S> {
         let last = self.visible_writer_at(write.table, from.unwrap_or(write.key).0, time, None)?;
         let Some((other, _)) = last.filter(|(last, _)| *last != stream) else { return Ok(None) };
         let filled =
-            self.fill((LookupView::Visible, MissingColumn::Reject), time, None, other, write)?;
+            self.fill(LookupView::Visible, MissingColumn::Reject, time, None, other, write)?;
         Ok(filled.map(|filled| filled.row))
     }
 
@@ -99,8 +94,9 @@ impl<S: Store> Lookup<'_, S> {
         if !self.copies.is_staging() {
             return Ok(None);
         }
-        let found =
-            self.newest_write(LookupView::Copy, time, None, part, &placeholder::key(part.1).0)?;
+        let (_, stream) = part;
+        let key = placeholder::key(stream);
+        let found = self.newest_write(LookupView::Copy, time, None, part, &key.0)?;
         let is_newest =
             |found: &EarlierRow| self.copies.base(part).is_none_or(|base| base == found.time);
         Ok(found.filter(is_newest))
@@ -110,7 +106,8 @@ impl<S: Store> Lookup<'_, S> {
     /// still arrive.
     pub(crate) fn fill(
         &self,
-        (view, on_missing): (LookupView, MissingColumn),
+        view: LookupView,
+        on_missing: MissingColumn,
         time: HybridTime,
         filling: Option<&FillContext>,
         stream: SourceTabletId,
@@ -120,9 +117,10 @@ impl<S: Store> Lookup<'_, S> {
         let table = write.table;
         let key = from.unwrap_or(write.key).0;
         let part = (table, stream);
-        let rows =
-            [self.direct_row(time, part, key)?, self.newest_write(view, time, filling, part, key)?];
-        let Some(base) = rows.into_iter().flatten().max_by_key(|row| row.time) else {
+        let copied = self.direct_row(time, part, key)?;
+        let written = self.newest_write(view, time, filling, part, key)?;
+        let newest = copied.into_iter().chain(written).max_by_key(|row| row.time);
+        let Some(base) = newest else {
             return if self.expects_copy(part) {
                 Ok(None)
             } else {

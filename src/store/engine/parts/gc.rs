@@ -39,6 +39,14 @@ const HORIZON_STEPS: u64 = 64;
 /// every version costs more than retaining a few old ones.
 const ROUND_THRESHOLD_DIVISOR: u64 = 8;
 
+/// A safe read point that the tablet has received.
+#[derive(Clone, Copy, Debug)]
+struct SafePoint {
+    at: ReadPoint,
+    /// The number of versions written by then.
+    written: u64,
+}
+
 /// The progress of garbage collection.
 #[derive(Default, Debug)]
 pub(crate) struct GcState {
@@ -47,10 +55,10 @@ pub(crate) struct GcState {
     cursor: Vec<u8>,
     /// The current round.
     round: SweepRound,
-    /// Received safe read points, ascending, each with the number of versions written by then.
-    points: VecDeque<(ReadPoint, u64)>,
+    /// Received safe read points, ascending.
+    points: VecDeque<SafePoint>,
     /// The last safe read point received.
-    newest: Option<(ReadPoint, u64)>,
+    newest: Option<SafePoint>,
     /// The time of the last table switch, as long as versions that it replaced may remain.
     switched: Option<HybridTime>,
     /// Versions written since the last call of [`GarbageCollector::collect`].
@@ -82,8 +90,9 @@ impl GcState {
         let (swept_at_startup, remaining) = swept.unwrap_or_default();
         Self {
             keep_versions,
-            written: u64::from(swept_at_startup < safe_time),
-            expired: u64::from(swept_at_startup < horizon),
+            // The counts are not stored, so one version stands for all that were left unswept.
+            written: if swept_at_startup < safe_time { 1 } else { 0 },
+            expired: if swept_at_startup < horizon { 1 } else { 0 },
             remaining,
             swept_at_startup,
             ..Self::default()
@@ -98,7 +107,7 @@ impl GcState {
 
     /// Returns the last safe read point received.
     pub(crate) fn safe(&self) -> Option<ReadPoint> {
-        self.newest.map(|(point, _)| point)
+        self.newest.map(|point| point.at)
     }
 
     pub(crate) fn count_version(&mut self) {
@@ -116,28 +125,37 @@ impl GcState {
         let Some(safe) = safe else { return };
         // Account for versions that were written before startup and that no safe read point covered
         // then.
-        self.written += u64::from(self.written == 0 && safe.time > self.swept_at_startup);
-        let is_next_step = self.points.back().is_none_or(|(last, _)| {
-            safe.time.micros().saturating_sub(last.time.micros()) > keep_micros / HORIZON_STEPS
+        if self.written == 0 && safe.time > self.swept_at_startup {
+            self.written = 1;
+        }
+
+        let point = SafePoint { at: safe, written: self.written };
+        let is_next_step = self.points.back().is_none_or(|last| {
+            safe.time.micros().saturating_sub(last.at.time.micros()) > keep_micros / HORIZON_STEPS
         });
         if is_next_step {
-            self.points.push_back((safe, self.written));
+            self.points.push_back(point);
         }
-        self.newest = Some((safe, self.written));
+        self.newest = Some(point);
     }
 
     /// Advances `horizon` to the last received safe read point at or before `oldest`, and returns
     /// it.
     fn advance_horizon(&mut self, mut horizon: ReadPoint, oldest: HybridTime) -> ReadPoint {
-        let newest = self.newest.filter(|(point, _)| point.time <= oldest);
-        let passed =
-            std::iter::from_fn(|| self.points.pop_front_if(|(point, _)| point.time <= oldest));
-        for (point, written) in passed.chain(newest) {
-            horizon = ReadPoint {
-                position: point.position.max(horizon.position),
-                time: point.time.max(horizon.time),
-            };
-            self.expired = self.expired.max(written);
+        let mut pass = |point: SafePoint| {
+            horizon.position = horizon.position.max(point.at.position);
+            horizon.time = horizon.time.max(point.at.time);
+            self.expired = self.expired.max(point.written);
+        };
+
+        while let Some(point) = self.points.pop_front_if(|point| point.at.time <= oldest) {
+            pass(point);
+        }
+        // The newest point may have been too close to its predecessor to be added to `points`.
+        if let Some(newest) = self.newest
+            && newest.at.time <= oldest
+        {
+            pass(newest);
         }
         horizon
     }
@@ -151,8 +169,9 @@ impl GcState {
     /// Whether the sweep should continue even without writes.
     fn is_due(&self, horizon: ReadPoint) -> bool {
         let unswept = self.expired - self.swept;
-        self.has_replaced_rows(horizon)
-            || unswept > 0 && unswept.saturating_mul(ROUND_THRESHOLD_DIVISOR) >= self.remaining
+        let has_enough_garbage =
+            unswept > 0 && unswept.saturating_mul(ROUND_THRESHOLD_DIVISOR) >= self.remaining;
+        self.has_replaced_rows(horizon) || has_enough_garbage
     }
 
     /// Scans about `limit` more versions. Returns whether the round has reached the end.
@@ -165,24 +184,26 @@ impl GcState {
         limit: usize,
     ) -> Result<bool> {
         if self.round.horizon.is_none() {
-            (self.round.horizon, self.round.expired) = (Some(horizon), self.expired);
+            self.round.horizon = Some(horizon);
+            self.round.expired = self.expired;
         }
         let start = KeyKind::Version.single_key();
-        let below = keys::table_versions(TableId::FIRST_LOCAL).0;
+        // Local tables sort last, and have their own collector (`local_gc`).
+        let (below, _) = keys::table_versions(TableId::FIRST_LOCAL);
         let steps_before_seek = STEPS_BEFORE_SEEK.max(self.keep_versions);
         let mut from =
             if self.cursor.is_empty() { start } else { std::mem::take(&mut self.cursor) };
         let mut versions = KeyVersions::default();
         let truncations = shared.truncations();
-        let context = (&*truncations, copies);
         let mut scanned = 0;
         let mut bytes = 0;
         'search: loop {
             for entry in shared.store.scan(Space::Versions, &from, &below) {
                 let (key, value) = entry?;
                 let parsed = version_key(key.as_ref())?;
-                if (parsed.table, parsed.row) != (versions.table, &versions.row[..]) {
-                    self.drop_versions(batch, &versions, horizon, context);
+                if parsed.table != versions.table || parsed.row != versions.row {
+                    self.drop_versions(batch, &versions, horizon, &truncations, copies);
+                    // A step ends only between keys, because a key's versions are judged together.
                     if scanned >= limit || bytes >= STEP_BYTES {
                         self.cursor = key.as_ref().to_vec();
                         return Ok(false);
@@ -193,7 +214,8 @@ impl GcState {
                         stamps: Vec::new(),
                     };
                 }
-                (scanned, bytes) = (scanned + 1, bytes + value.as_ref().len());
+                scanned += 1;
+                bytes += value.as_ref().len();
                 let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
                 versions.stamps.push(version.stamp(parsed.time, parsed.stream));
                 if parsed.time > horizon.time && versions.stamps.len() == steps_before_seek {
@@ -206,17 +228,19 @@ impl GcState {
                     continue 'search;
                 }
             }
-            self.drop_versions(batch, &versions, horizon, context);
+            self.drop_versions(batch, &versions, horizon, &truncations, copies);
             return Ok(true);
         }
     }
 
+    /// Deletes one key's collectable versions, and counts the others for the current round.
     fn drop_versions(
         &mut self,
         batch: &mut StoreBatch,
         versions: &KeyVersions,
         horizon: ReadPoint,
-        (truncations, copies): (&Truncations, &Copies),
+        truncations: &Truncations,
+        copies: &Copies,
     ) {
         // Collect nothing during a copy: a delete after its base hides a row that may still arrive,
         // and cells are filled from its rows until it becomes visible.
@@ -309,10 +333,11 @@ impl<S: Store> GarbageCollector<'_, S> {
         let mut batch = StoreBatch::default();
         let horizon = self.raise_horizon(&mut batch, idle, keep_micros)?;
         let is_due = horizon.time > HybridTime::MIN && self.gc.is_due(horizon);
-        if is_due
-            && self.continue_sweep(&mut batch, horizon, STEP_VERSIONS)?
-            && !self.gc.is_due(horizon)
-        {
+        let mut has_round_ended = false;
+        if is_due {
+            has_round_ended = self.continue_sweep(&mut batch, horizon, STEP_VERSIONS)?;
+        }
+        if has_round_ended && !self.gc.is_due(horizon) {
             // Record the progress, so that a restart need not scan everything again.
             batch.put(
                 Space::Undecided,
@@ -327,12 +352,14 @@ impl<S: Store> GarbageCollector<'_, S> {
     /// Returns the retention period, or `None` if versions are never collected or there is no safe
     /// time to count from.
     fn keep_micros(&self) -> Option<u64> {
-        let keep_age = self
-            .keep_age
-            .filter(|_| self.safe_time > HybridTime::MIN && !self.copies.is_staging())?;
+        let keep_age = self.keep_age?;
+        if self.safe_time == HybridTime::MIN || self.copies.is_staging() {
+            return None;
+        }
         Some(u64::try_from(keep_age.as_micros()).unwrap_or(u64::MAX))
     }
 
+    /// Advances the horizon as far as the retention period and the pins allow, and returns it.
     fn raise_horizon(
         &mut self,
         batch: &mut StoreBatch,
@@ -345,10 +372,10 @@ impl<S: Store> GarbageCollector<'_, S> {
         let pinned = &mut self.gc.pinned;
         let safe = self.safe_time.micros();
         pinned.retain(|_, requested_at| requested_at.micros().saturating_add(keep_micros) >= safe);
-        let oldest = pinned
-            .keys()
-            .copied()
-            .fold(HybridTime::from_micros(now.saturating_sub(keep_micros)), Ord::min);
+        let mut oldest = HybridTime::from_micros(now.saturating_sub(keep_micros));
+        if let Some((&oldest_pin, _)) = pinned.first_key_value() {
+            oldest = oldest.min(oldest_pin);
+        }
         let horizon = self.gc.advance_horizon(current, oldest);
         if horizon != current {
             self.shared.set_horizon(horizon);
@@ -369,18 +396,28 @@ impl<S: Store> GarbageCollector<'_, S> {
         horizon: ReadPoint,
         limit: usize,
     ) -> Result<bool> {
-        if horizon.time == HybridTime::MIN
-            || !self.gc.sweep(batch, self.shared, self.copies, horizon, limit)?
-        {
+        if horizon.time == HybridTime::MIN {
+            return Ok(false);
+        }
+        let has_round_ended = self.gc.sweep(batch, self.shared, self.copies, horizon, limit)?;
+        if !has_round_ended {
             return Ok(false);
         }
         let round = std::mem::take(&mut self.gc.round);
         // A round that started before the horizon passed the switch has missed some replaced
         // versions, so another is needed.
-        self.gc
-            .switched
-            .take_if(|switched| round.horizon.is_some_and(|horizon| *switched <= horizon.time));
-        (self.gc.swept, self.gc.remaining) = (round.expired, round.remaining);
+        if round.horizon.is_some_and(|horizon| self.gc.has_replaced_rows(horizon)) {
+            self.gc.switched = None;
+        }
+        self.gc.swept = round.expired;
+        self.gc.remaining = round.remaining;
+
+        self.delete_obsolete_truncations(batch, &round)?;
+        Ok(true)
+    }
+
+    /// Deletes the truncations that a complete round has made obsolete, and writes the batch.
+    fn delete_obsolete_truncations(&self, batch: &mut StoreBatch, round: &SweepRound) -> Result {
         let truncations = self.shared.truncations();
         // A copy in progress may still deliver rows that a truncation removes.
         let candidates = truncations
@@ -391,10 +428,11 @@ impl<S: Store> GarbageCollector<'_, S> {
         for &(table, stream, truncation) in &obsolete {
             batch.delete(Space::Undecided, keys::truncation(table, stream, truncation));
         }
+        // Readers need a truncation until the store has lost the versions that it hides.
         self.shared.store.write(std::mem::take(batch))?;
         for (table, stream, truncation) in obsolete {
             self.shared.change_truncations(|all| all.remove(table, stream, truncation));
         }
-        Ok(true)
+        Ok(())
     }
 }

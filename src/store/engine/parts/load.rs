@@ -44,6 +44,7 @@ impl EncodedRows {
                 &mut rows.bytes,
             );
             let key_end = rows.bytes.len();
+            // The buffer is reused, unless a very large row has inflated it.
             if encoded.capacity() > VALUE_UNSPLIT_BYTES_MAX {
                 encoded = Vec::new();
             }
@@ -74,7 +75,9 @@ impl EncodedRows {
 /// visible.
 fn is_decided<S: Store>(store: &S, key: &[u8]) -> Result<bool> {
     let Some(value) = store.get(Space::Versions, key)? else { return Ok(false) };
-    Ok(decode::<StoredVersion<'_>>("a version", value.as_ref())?.position > LogPosition(0))
+    let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
+    // Copied rows belong to no decision, and are stored with position 0.
+    Ok(version.position > LogPosition(0))
 }
 
 /// The rows received for one copy.
@@ -104,14 +107,17 @@ impl CopyLoader {
         let stream = copy.stream;
         let base = copy.base;
         let is_restart = copy.at_source_time && copy.follows == Some(0);
-        let rows_so_far = self
-            .copies
-            .get(&(table, stream, base))
-            .filter(|_| !is_restart)
-            .map_or(0, |received| received.count);
-        let count = rows.ends.len() as u64;
-        if let Some(follows) = copy.follows.filter(|follows| *follows != rows_so_far) {
-            if count > 0 && follows + count == rows_so_far {
+        let rows_so_far = match self.copies.get(&(table, stream, base)) {
+            Some(received) if !is_restart => received.count,
+            _ => 0,
+        };
+
+        let count = rows.len() as u64;
+        if let Some(follows) = copy.follows
+            && follows != rows_so_far
+        {
+            let is_duplicate = count > 0 && follows + count == rows_so_far;
+            if is_duplicate {
                 return Ok(());
             }
             return Err(TabletError::OutOfOrder {
@@ -123,7 +129,8 @@ impl CopyLoader {
             self.discard((table, stream), base);
         }
         let received = self.copies.entry((table, stream, base)).or_default();
-        (received.count, received.at_source_time) = (rows_so_far + count, copy.at_source_time);
+        received.count = rows_so_far + count;
+        received.at_source_time = copy.at_source_time;
         self.bytes += rows.bytes.len();
         received.unwritten.push(rows);
         Ok(())
@@ -132,35 +139,36 @@ impl CopyLoader {
     /// Discards the buffered rows of copies with a base before this time, which will never become
     /// visible.
     pub(crate) fn discard(&mut self, (table, stream): TablePart, before: HybridTime) {
-        for (_, received) in self
-            .copies
-            .extract_if((table, stream, HybridTime::MIN)..(table, stream, before), |_, _| true)
-        {
+        let older_copies = (table, stream, HybridTime::MIN)..(table, stream, before);
+        for (_, received) in self.copies.extract_if(older_copies, |_, _| true) {
             self.bytes -= received.unwritten.iter().map(|rows| rows.bytes.len()).sum::<usize>();
         }
     }
 
     /// Writes the buffered rows if there are enough of them, or if `force` is set.
     pub(crate) fn write<S: Store>(&mut self, store: &S, force: bool) -> Result {
-        if self.bytes == 0 || !force && self.bytes < store.load_bytes() {
+        if self.bytes == 0 || (!force && self.bytes < store.load_bytes()) {
             return Ok(());
         }
         let mut entries = Vec::new();
         for received in self.copies.values() {
-            for entry in received.unwritten.iter().flat_map(EncodedRows::entries) {
-                if !(received.at_source_time && is_decided(store, entry.0)?) {
-                    entries.push(entry);
+            for (key, value) in received.unwritten.iter().flat_map(EncodedRows::entries) {
+                // A transaction that committed exactly at the copy's time has the same version key.
+                if received.at_source_time && is_decided(store, key)? {
+                    continue;
                 }
+                entries.push((key, value));
             }
         }
         // Rows often arrive sorted by key, or in long sorted runs, which this sort exploits.
         entries.sort_by_key(|(key, _)| *key);
         // If a key arrived twice, the last row wins.
-        entries.dedup_by(|later, earlier| {
-            later.0 == earlier.0 && {
-                *earlier = *later;
-                true
+        entries.dedup_by(|(later_key, later_value), (kept_key, kept_value)| {
+            let is_duplicate = later_key == kept_key;
+            if is_duplicate {
+                *kept_value = *later_value;
             }
+            is_duplicate
         });
         // The table's schema and its writers must be durable before its rows are.
         store.sync()?;

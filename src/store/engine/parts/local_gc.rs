@@ -13,9 +13,10 @@ use untorn_api::tablet::{Result, Trimmed};
 use untorn_core::mvcc::{LocalRetention, LocalVersionStatus};
 use untorn_core::record::{HybridTime, LocalHorizon, LogPosition, SourceTabletId, TableId};
 
-/// The versions and bytes that one step scans. This takes a millisecond or two, during which
-/// commits wait.
-const STEP_LIMITS: (u64, usize) = (2_048, 1 << 20);
+/// The versions that one step scans. This takes a millisecond or two, during which commits wait.
+const STEP_VERSIONS: u64 = 2_048;
+/// The bytes after which a step ends, even if it has scanned fewer versions.
+const STEP_BYTES: usize = 1 << 20;
 /// How many pinned versions of a key are skipped one by one before seeking to the first collectable
 /// one.
 const STEPS_BEFORE_SEEK: u64 = 16;
@@ -91,7 +92,9 @@ impl LocalGcState {
         time: HybridTime,
     ) -> Result {
         self.dropped.insert(table, time);
-        (self.round, self.last) = (None, None);
+        // The current round may have passed the table already, so a new one becomes due.
+        self.round = None;
+        self.last = None;
         batch.put(Space::Undecided, keys::local_dropped(table), encode(&time)?);
         Ok(())
     }
@@ -121,12 +124,17 @@ impl LocalGcState {
         let reader =
             reader.map(|(name, time)| (time, format!("{name}, which reads the change stream")));
         let copy = self.copies.keys().next().map(|time| {
-            (*time, format!(
+            let description = format!(
                 "a subscriber's or downstream replica's copy at {time}, until a minute after its \
-                 last page"))
+                 last page"
+            );
+            (*time, description)
         });
-        let other = reader.into_iter().chain(copy).min().filter(|(time, _)| *time < pinned);
-        let (pinned, pinned_by) = other.map_or((pinned, None), |(time, who)| (time, Some(who)));
+        let oldest_pin = reader.into_iter().chain(copy).min();
+        let (pinned, pinned_by) = match oldest_pin {
+            Some((time, description)) if time < pinned => (time, Some(description)),
+            _ => (pinned, None),
+        };
         (LocalRetention { pinned, aged, max_versions: max_versions as usize }, pinned_by)
     }
 
@@ -137,9 +145,10 @@ impl LocalGcState {
         };
         let unpinned = if retention.pinned > last.pinned { last.trimmed.pinned } else { 0 };
         let remaining = self.written + last.trimmed.recent + last.trimmed.pinned + last.stubs;
+        let has_all_expired = retention.floor() >= last.newest_remaining;
+
         is_enough(self.written + unpinned, ROUND_THRESHOLD_DIVISOR)
-            || retention.floor() >= last.newest_remaining
-                && is_enough(remaining, LATE_ROUND_THRESHOLD_DIVISOR)
+            || (has_all_expired && is_enough(remaining, LATE_ROUND_THRESHOLD_DIVISOR))
     }
 
     /// Runs one step of the current round, starting a round if one is due. Returns whether the
@@ -157,7 +166,7 @@ impl LocalGcState {
             ));
         }
         let Some((mut round, from)) = self.round.take() else { return Ok(false) };
-        let (swept, next) = self.step(shared, retention, &from, false)?;
+        let (swept, next) = self.step(shared, retention, &from, PinnedVersions::Skip)?;
         round.trimmed.add(swept.trimmed);
         round.scanned += swept.scanned;
         round.stubs += swept.stubs;
@@ -183,47 +192,64 @@ impl LocalGcState {
         collected
     }
 
-    /// Runs one sweep step from a key, and returns the key to resume from. `count_all` scans every
-    /// pinned version, to report exact counts to users.
+    /// Runs one sweep step from a key, and returns the key to resume from.
     pub(crate) fn step<S: Store>(
         &self,
         shared: &Shared<S>,
         retention: LocalRetention,
         from: &[u8],
-        count_all: bool,
+        pinned_versions: PinnedVersions,
     ) -> Result<(SweepStats, Option<Vec<u8>>)> {
-        let store = &shared.store;
-        let batch = StoreBatch::default();
-        let swept = SweepStats::default();
-        let mut sweep = Sweep { store, retention, floor: HybridTime::MIN, count_all, batch, swept };
-        {
-            let mut limits = shared.local_limits.write();
-            limits
-                .emptied
-                .extend(self.dropped.iter().filter(|(_, time)| **time <= retention.pinned));
-            if retention.floor() > limits.from {
-                limits.from = retention.floor();
-                sweep.batch.put(
-                    Space::Undecided,
-                    KeyKind::LocalHorizon.single_key(),
-                    encode(&(self.horizon, limits.from))?,
-                );
-            }
-            sweep.floor = limits.from;
-        }
-        let first = keys::table_versions(TableId::FIRST_LOCAL).0;
+        let mut batch = StoreBatch::default();
+        // Reads must be rejected before the versions that they need are deleted.
+        let floor = self.raise_read_limits(shared, &retention, &mut batch)?;
+
+        let mut sweep = Sweep {
+            store: &shared.store,
+            retention,
+            floor,
+            pinned_versions,
+            batch,
+            swept: SweepStats::default(),
+        };
+        let (first, _) = keys::table_versions(TableId::FIRST_LOCAL);
         let next = sweep.run(from.max(&first[..]).to_vec(), &self.dropped)?;
         sweep.store.write(sweep.batch)?;
         Ok((sweep.swept, next))
     }
+    /// Makes unreadable what the retention policy gives up. Returns the oldest readable time.
+    fn raise_read_limits<S>(
+        &self,
+        shared: &Shared<S>,
+        retention: &LocalRetention,
+        batch: &mut StoreBatch,
+    ) -> Result<HybridTime> {
+        let mut limits = shared.local_limits.write();
+        limits.emptied.extend(self.dropped.iter().filter(|(_, time)| **time <= retention.pinned));
+        if retention.floor() > limits.from {
+            limits.from = retention.floor();
+            let value = encode(&(self.horizon, limits.from))?;
+            batch.put(Space::Undecided, KeyKind::LocalHorizon.single_key(), value);
+        }
+        Ok(limits.from)
+    }
 }
 
+/// What a sweep does with a long sequence of pinned versions, none of which it can delete.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PinnedVersions {
+    Skip,
+    /// Scan all of them, to report exact counts to users.
+    Count,
+}
+
+/// One step of the sweep.
 struct Sweep<'a, S> {
     store: &'a S,
     retention: LocalRetention,
     /// See [`LocalReadLimits::from`].
     floor: HybridTime,
-    count_all: bool,
+    pinned_versions: PinnedVersions,
     batch: StoreBatch,
     swept: SweepStats,
 }
@@ -256,14 +282,15 @@ impl<S: Store> Sweep<'_, S> {
             for entry in store.scan(Space::Versions, &from, &below) {
                 let (key, value) = entry?;
                 let parsed = version_key(key.as_ref())?;
-                if (parsed.table, parsed.row) != (chain.table, &chain.row[..]) {
+                if parsed.table != chain.table || parsed.row != chain.row {
                     self.finish_key(&chain)?;
-                    if self.swept.scanned >= STEP_LIMITS.0 || bytes >= STEP_LIMITS.1 {
+                    if self.swept.scanned >= STEP_VERSIONS || bytes >= STEP_BYTES {
                         return Ok(Some(key.as_ref().to_vec()));
                     }
                     // A drop supersedes every row, and `max_versions` retains none of them.
                     let replaced = dropped.get(&parsed.table).copied();
-                    let newer = replaced.map_or(0, |_| self.retention.max_versions.max(1));
+                    let newer =
+                        if replaced.is_some() { self.retention.max_versions.max(1) } else { 0 };
                     chain = KeyChain {
                         table: parsed.table,
                         row: parsed.row.to_vec(),
@@ -273,9 +300,10 @@ impl<S: Store> Sweep<'_, S> {
                     };
                 }
                 let size = key.as_ref().len() + value.as_ref().len();
-                (self.swept.scanned, bytes) = (self.swept.scanned + 1, bytes + size);
+                self.swept.scanned += 1;
+                bytes += size;
                 self.classify_version(&mut chain, parsed.time, value.as_ref(), size)?;
-                if !self.count_all
+                if self.pinned_versions == PinnedVersions::Skip
                     && chain.pinned == STEPS_BEFORE_SEEK
                     && parsed.time > self.retention.pinned
                 {
@@ -304,21 +332,27 @@ impl<S: Store> Sweep<'_, S> {
             chain.has_stub = true;
             return Ok(());
         }
-        let is_delete =
-            || decode::<StoredVersion<'_>>("a version", value).map(|version| version.row.is_none());
-        let ended =
-            if chain.replaced.is_none() && is_delete()? { Some(time) } else { chain.replaced };
+        // A version ends when the next one replaces it. A final delete ends at its own time.
+        let mut ended = chain.replaced;
+        if ended.is_none() {
+            let version: StoredVersion<'_> = decode("a version", value)?;
+            if version.row.is_none() {
+                ended = Some(time);
+            }
+        }
+
         let outcome = self.retention.status(chain.newer, ended);
         let trimmed = &mut self.swept.trimmed;
         match outcome {
             LocalVersionStatus::Current => {}
             LocalVersionStatus::Recent => trimmed.recent += 1,
             LocalVersionStatus::Pinned => {
-                (trimmed.pinned, chain.pinned) = (trimmed.pinned + 1, chain.pinned + 1)
+                trimmed.pinned += 1;
+                chain.pinned += 1;
             }
             LocalVersionStatus::Collectable => {
-                (trimmed.versions, trimmed.bytes) =
-                    (trimmed.versions + 1, trimmed.bytes + size as u64)
+                trimmed.versions += 1;
+                trimmed.bytes += size as u64;
             }
         }
         if outcome == LocalVersionStatus::Collectable {
@@ -328,7 +362,8 @@ impl<S: Store> Sweep<'_, S> {
             self.swept.newest_remaining =
                 self.swept.newest_remaining.max(ended.unwrap_or_default());
         }
-        (chain.newer, chain.replaced) = (chain.newer + 1, Some(time));
+        chain.newer += 1;
+        chain.replaced = Some(time);
         Ok(())
     }
 

@@ -23,9 +23,9 @@ use untorn_core::record::{
 
 /// How many versions of a key are skipped one by one before seeking to the next relevant one.
 const STEPS_BEFORE_SEEK: usize = 16;
-/// The maximum number of keys read from the cache on the caller's task, and the space preallocated
-/// for each.
+/// The maximum number of keys read from the cache on the caller's task.
 const CACHED_KEYS_MAX: usize = 64;
+/// The space preallocated for each row that is read from the cache.
 const USUAL_ROW_BYTES: usize = 192;
 
 /// What can no longer be read. The worker updates this *before* it deletes a version.
@@ -56,11 +56,8 @@ pub(crate) fn read<S: Store>(
         // Check the limits after taking the view, so that they cover everything deleted before it
         // was taken.
         let view = shared.store.view();
-        shared.local_limits.read().check(table, at.time).map(|()| LocalReader {
-            view,
-            table,
-            at: at.time,
-        })
+        shared.local_limits.read().check(table, at.time)?;
+        Ok(LocalReader { view, table, at: at.time })
     };
     match rows {
         LocalRows::Keys { keys, with_rows } => {
@@ -68,11 +65,13 @@ pub(crate) fn read<S: Store>(
             let reader = open()?;
             let mut page = PackedRows::default();
             for key in keys {
-                let version = reader.version(&key.0, &shared.rows, steps)?;
-                version.inspect(|version| page.push(version.packed(key, *with_rows)));
+                if let Some(version) = reader.version(&key.0, &shared.rows, steps)? {
+                    page.push(version.packed(key, *with_rows));
+                }
             }
             Ok(page)
         }
+        // Only scans of an entire table go through the page cache.
         LocalRows::Range { range, max_rows: usize::MAX, max_bytes }
             if range.from.0.is_empty() && range.below.is_none() =>
         {
@@ -86,15 +85,19 @@ pub(crate) fn read<S: Store>(
             )
         }
         LocalRows::Range { range, max_rows, max_bytes } => {
-            let first = || keys::before_rows(table, &range.from.0);
-            let from =
-                range.after.as_ref().map_or_else(first, |after| keys::past_row(table, &after.0));
-            let end = || keys::table_versions(table).1;
-            let below =
-                range.below.as_ref().map_or_else(end, |below| keys::before_rows(table, &below.0));
+            let from = match &range.after {
+                Some(after) => keys::past_row(table, &after.0),
+                None => keys::before_rows(table, &range.from.0),
+            };
+            let below = match &range.below {
+                Some(below) => keys::before_rows(table, &below.0),
+                None => keys::table_versions(table).1,
+            };
+
             let mut found =
                 ScanOutput { max_rows: *max_rows, ..ScanOutput::up_to(PAGE_BYTES.min(*max_bytes)) };
-            open()?.rows(from, &below, &mut found).map(|()| found.rows)
+            open()?.rows(from, &below, &mut found)?;
+            Ok(found.rows)
         }
     }
 }
@@ -105,21 +108,20 @@ pub(crate) fn cached<S>(
     LocalRead { table, at, rows }: &LocalRead,
 ) -> Option<PackedRows> {
     let LocalRows::Keys { keys, with_rows } = rows else { return None };
-    shared
-        .local_limits
-        .read()
-        .check(*table, at.time)
-        .ok()
-        .filter(|()| keys.len() <= CACHED_KEYS_MAX)?;
+    let is_readable = shared.local_limits.read().check(*table, at.time).is_ok();
+    if !is_readable || keys.len() > CACHED_KEYS_MAX {
+        return None;
+    }
+
     let cache = shared.rows.lock();
     let mut page = PackedRows::with_capacity(keys.len(), keys.len() * USUAL_ROW_BYTES);
     for key in keys {
-        page.push(
-            cache
-                .get(*table, &key.0)
-                .filter(|newest| newest.time <= at.time)?
-                .packed(key, *with_rows),
-        );
+        // The cache has only a key's newest version, which may be too new for this read.
+        let newest = cache.get(*table, &key.0)?;
+        if newest.time > at.time {
+            return None;
+        }
+        page.push(newest.packed(key, *with_rows));
     }
     Some(page)
 }
@@ -160,9 +162,10 @@ impl<V: Read> RowReader for LocalReader<V> {
                 if is_older || time > self.at {
                     steps += 1;
                     if steps > STEPS_BEFORE_SEEK {
-                        from = match is_older {
-                            true => keys::past_row(self.table, row),
-                            false => keys::version(self.table, row, self.at, SourceTabletId(0)),
+                        from = if is_older {
+                            keys::past_row(self.table, row)
+                        } else {
+                            keys::version(self.table, row, self.at, SourceTabletId(0))
                         };
                         continue 'search;
                     }
@@ -174,7 +177,8 @@ impl<V: Read> RowReader for LocalReader<V> {
                         return Ok(());
                     }
                 }
-                (visible, steps) = (Some(key), 0);
+                visible = Some(key);
+                steps = 0;
             }
             return Ok(());
         }
@@ -192,16 +196,14 @@ impl<V: Read> LocalReader<V> {
     ) -> Result<Option<RowVersion>> {
         let cached = cache.lock().get(self.table, key).cloned();
         let newest = match cached {
-            Some(newest) => Some(newest),
-            None => self.version_at(key, HybridTime::MAX)?.inspect(|newest| {
+            Some(newest) => newest,
+            None => {
+                let Some(newest) = self.version_at(key, HybridTime::MAX)? else { return Ok(None) };
                 cache.lock().insert_if_current(steps, (self.table, key.into()), newest.clone());
-            }),
+                newest
+            }
         };
-        if newest.as_ref().is_some_and(|newest| newest.time > self.at) {
-            self.version_at(key, self.at)
-        } else {
-            Ok(newest)
-        }
+        if newest.time > self.at { self.version_at(key, self.at) } else { Ok(Some(newest)) }
     }
 
     fn version_at(&self, key: &[u8], at: HybridTime) -> Result<Option<RowVersion>> {
@@ -233,6 +235,9 @@ impl<V: Read> LocalReader<V> {
         let from = keys::before_rows(self.table, key);
         let stub = keys::version(self.table, key, HybridTime::MIN, SourceTabletId(0));
         let last = self.view.scan(Space::Versions, &from, &stub).last().transpose()?;
-        last.map_or(Ok(self.at.next()), |(key, _)| Ok(version_key(key.as_ref())?.time))
+        match last {
+            Some((key, _)) => Ok(version_key(key.as_ref())?.time),
+            None => Ok(self.at.next()),
+        }
     }
 }

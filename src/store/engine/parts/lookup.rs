@@ -50,26 +50,32 @@ impl<S: Store> Lookup<'_, S> {
         if xid == 0 {
             return false;
         }
-        self.copies.base(part).filter(|base| time > *base).is_some_and(|base| {
-            let truncations = self.shared.truncations();
-            truncations.snapshot(part.0, part.1, base).is_some_and(|seen| seen.contains(xid))
-        })
+        let Some(base) = self.copies.base(part) else { return false };
+        if time <= base {
+            return false;
+        }
+
+        let (table, stream) = part;
+        let truncations = self.shared.truncations();
+        truncations.snapshot(table, stream, base).is_some_and(|seen| seen.contains(xid))
     }
 
     /// Whether a copy may still deliver rows of the table part: one is in progress or awaited, or
     /// the part is hidden until the next one.
     pub(crate) fn expects_copy(&self, part: TablePart) -> bool {
+        let (table, stream) = part;
         self.copies.get(part).is_some()
-            || self.shared.truncations().is_hidden(part.0, part.1)
+            || self.shared.truncations().is_hidden(table, stream)
             || self.copies.is_awaited(part)
     }
 
     /// Returns the view for a write that is applied now: the visible rows if readers see the table
     /// while it is recopied, otherwise the copy.
     pub(crate) fn view(&self, part: TablePart) -> LookupView {
+        let (table, stream) = part;
         let is_visible = !self.copies.is_staging()
             && self.copies.get(part).is_some()
-            && self.shared.truncations().is_visible(part.0, part.1);
+            && self.shared.truncations().is_visible(table, stream);
         if is_visible { LookupView::Visible } else { LookupView::Copy }
     }
 
@@ -77,10 +83,13 @@ impl<S: Store> Lookup<'_, S> {
     /// row is from that copy, or was written after its base and has no pending fill.
     pub(crate) fn is_final(&self, part: TablePart, key: &[u8], time: HybridTime) -> Result<bool> {
         let Some(base) = self.copies.base(part) else { return Ok(true) };
-        let waits = || {
-            self.shared.store.get(Space::Undecided, &keys::pending_fill(part.0, part.1, time, key))
-        };
-        Ok(time == base || time > base && waits()?.is_none())
+        if time <= base {
+            return Ok(time == base);
+        }
+
+        let (table, stream) = part;
+        let pending_key = keys::pending_fill(table, stream, time, key);
+        Ok(self.shared.store.get(Space::Undecided, &pending_key)?.is_none())
     }
 
     /// Returns a version's visibility as if the copy in progress were already visible.
@@ -109,7 +118,7 @@ impl<S: Store> Lookup<'_, S> {
         let truncations = self.shared.truncations();
         let before = ReadPoint { position: LogPosition(u64::MAX), time: time.previous() };
         let (from, below) = keys::row_versions(table, key, time);
-        let own = || {
+        let deleted_in_transaction = || {
             filling.and_then(|filling| filling.deleted.get(&(stream, table, key.to_vec())).cloned())
         };
         for entry in self.shared.store.scan(Space::Versions, &from, &below) {
@@ -126,12 +135,13 @@ impl<S: Store> Lookup<'_, S> {
             }
             let row = version.row.map(|row| row.0.to_vec());
             if found.time == time {
+                // The transaction's own delete is skipped, because it may be half of a key change.
                 if let Some(row) = row {
                     return Ok(Some(EarlierRow { row, time, xid: version.xid }));
                 }
                 continue;
             }
-            if let Some(row) = own() {
+            if let Some(row) = deleted_in_transaction() {
                 return Ok(Some(EarlierRow { row, time, xid: 0 }));
             }
             let stamp = version.stamp(found.time, stream);
@@ -151,7 +161,7 @@ impl<S: Store> Lookup<'_, S> {
                 VersionStatus::Superseded => {}
             }
         }
-        Ok(own().map(|row| EarlierRow { row, time, xid: 0 }))
+        Ok(deleted_in_transaction().map(|row| EarlierRow { row, time, xid: 0 }))
     }
 
     /// Returns a row of the copy with this base.
@@ -166,7 +176,8 @@ impl<S: Store> Lookup<'_, S> {
         else {
             return Ok(None);
         };
-        Ok(decode::<StoredVersion<'_>>("a version", copied.as_ref())?.row.map(|row| row.0.to_vec()))
+        let version: StoredVersion<'_> = decode("a version", copied.as_ref())?;
+        Ok(version.row.map(|row| row.0.to_vec()))
     }
 
     /// Returns the stream and time of the row that is visible under a key at a time, as far as is
@@ -196,7 +207,7 @@ impl<S: Store> Lookup<'_, S> {
                 Offer::Done => break,
             }
         }
-        Ok(best.filter(|_| chain.has_row()))
+        if chain.has_row() { Ok(best) } else { Ok(None) }
     }
 
     /// Returns the key of the stream's first row within the bounds that exists at a time, as if the

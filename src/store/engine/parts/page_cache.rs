@@ -26,9 +26,10 @@ use untorn_core::record::{HybridTime, PackedRows, SourceTabletId, TableId};
 
 /// A seek to one key costs as much as scanning this many rows.
 const ROWS_PER_SEEK: usize = 32;
-/// How many changed keys a page of any size tolerates, and how many a page that is being read
-/// tracks.
-const CHANGED_MAX: (usize, usize) = (8, 4_096);
+/// How many changed keys a page of any size tolerates.
+const CHANGED_KEYS_TOLERATED: usize = 8;
+/// How many changed keys are tracked for one page.
+const CHANGED_KEYS_MAX: usize = 4_096;
 /// The memory that a page uses in addition to its rows.
 const PAGE_OVERHEAD_BYTES: usize = 1 << 10;
 
@@ -73,14 +74,15 @@ pub(crate) struct ChangedKeys {
 
 impl ChangedKeys {
     pub(crate) fn add(&mut self, key: &[u8]) {
-        self.has_overflowed |= self.keys.len() >= CHANGED_MAX.1;
+        self.has_overflowed |= self.keys.len() >= CHANGED_KEYS_MAX;
         if !self.has_overflowed && !self.keys.contains(key) {
             self.keys.insert(key.into());
         }
     }
 
     fn is_small_for(&self, rows: &PackedRows) -> bool {
-        !self.has_overflowed && self.keys.len() <= CHANGED_MAX.0.max(rows.len() / ROWS_PER_SEEK)
+        !self.has_overflowed
+            && self.keys.len() <= CHANGED_KEYS_TOLERATED.max(rows.len() / ROWS_PER_SEEK)
     }
 }
 
@@ -113,6 +115,12 @@ struct Page {
     /// `None` while a reader has reserved the page.
     cached: Option<CachedRows>,
     changed: ChangedKeys,
+}
+
+impl Page {
+    fn ends_before(&self, key: &ByteView) -> bool {
+        self.through.as_ref().is_some_and(|last| last < key)
+    }
 }
 
 struct CachedRows {
@@ -185,15 +193,13 @@ impl PageCache {
         let mut after = ByteView::from(after);
         loop {
             let Some(reservation) = self.pages.lock().reserve(scan, &after) else {
-                return Ok(read_range(
-                    &open()?,
-                    scan.table,
-                    &Range { after, through: None },
-                    max_bytes,
-                )?
-                .rows);
+                // A reader that cannot use the page bypasses the cache instead of waiting.
+                let rest = Range { after, through: None };
+                let found = read_range(&open()?, scan.table, &rest, max_bytes)?;
+                return Ok(found.rows);
             };
             let start = reservation.range.after.clone();
+            // An error goes through `release` too, so that the reservation always ends.
             let refreshed =
                 open().and_then(|reader| refresh(&reader, scan, reservation, max_bytes));
             let page =
@@ -216,36 +222,47 @@ impl PageCache {
         let pages = self.pages.try_lock()?;
         let key = ByteView::from(key);
         let (_, page) = pages.tables.get(&scan.table)?.range::<ByteView, _>(..&key).next_back()?;
-        let cached = page
-            .cached
-            .as_ref()
-            .filter(|cached| cached.is_before(scan) && cached.has_truncations_of(scan))?;
-        let is_unchanged = !page.changed.has_overflowed && !page.changed.keys.contains(&key);
-        (is_unchanged && page.through.as_ref().is_none_or(|last| key <= *last)).then(|| {
-            let mut found = PackedRows::default();
-            cached.rows.find(&key).into_iter().for_each(|row| found.push(row));
-            found
-        })
+        let cached = page.cached.as_ref()?;
+
+        let suits_scan = cached.is_before(scan) && cached.has_truncations_of(scan);
+        let may_have_changed = page.changed.has_overflowed || page.changed.keys.contains(&key);
+        if !suits_scan || may_have_changed || page.ends_before(&key) {
+            return None;
+        }
+
+        let mut found = PackedRows::default();
+        if let Some(row) = cached.rows.find(&key) {
+            found.push(row);
+        }
+        Some(found)
     }
 
     /// Collects the keys of versions that are about to be written or deleted. Pass the result to
     /// [`Self::written`] afterwards.
     pub(crate) fn writing<'a>(&self, versions: impl Iterator<Item = &'a [u8]>) -> WriteSet {
         let tables: Vec<_> = self.pages.lock().tables.keys().copied().collect();
-        let versions = versions.take_while(|_| !tables.is_empty()).filter_map(VersionKey::parse);
-        let scanned = versions.filter(|version| tables.binary_search(&version.table).is_ok());
-        WriteSet {
-            keys: scanned.map(|version| (version.table, version.row.into())).collect(),
-            tables,
+        let mut keys = Vec::new();
+        if !tables.is_empty() {
+            for version in versions.filter_map(VersionKey::parse) {
+                if tables.binary_search(&version.table).is_ok() {
+                    keys.push((version.table, version.row.into()));
+                }
+            }
         }
+        WriteSet { tables, keys }
     }
 
+    /// Marks the written keys as changed, and evicts pages that now have too many changed keys.
     pub(crate) fn written(&self, written: &WriteSet) {
         let Pages { tables, bytes, .. } = &mut *self.pages.lock();
-        for (_, pages) in
-            tables.iter_mut().filter(|(table, _)| written.tables.binary_search(table).is_err())
-        {
-            pages.values_mut().for_each(|page| page.changed.has_overflowed = true);
+        // No keys were collected for a table that entered the cache during the write, so any of its
+        // rows may have changed.
+        for (table, pages) in tables.iter_mut() {
+            if written.tables.binary_search(table).is_err() {
+                for page in pages.values_mut() {
+                    page.changed.has_overflowed = true;
+                }
+            }
         }
         for (table, key) in &written.keys {
             if planted(Bug::PageMissesWrite) {
@@ -255,11 +272,11 @@ impl PageCache {
             let Some((after, page)) = pages.range_mut::<ByteView, _>(..key).next_back() else {
                 continue;
             };
-            if page.through.as_ref().is_none_or(|through| key <= through) {
+            if !page.ends_before(key) {
                 page.changed.add(key);
             }
-            if let Some(cached) =
-                page.cached.as_ref().filter(|cached| !page.changed.is_small_for(&cached.rows))
+            if let Some(cached) = &page.cached
+                && !page.changed.is_small_for(&cached.rows)
             {
                 *bytes -= cached.bytes();
                 let after = after.clone();
@@ -300,6 +317,7 @@ impl Pages {
             let start = start.clone();
             pages.remove(&start);
         }
+        // Pages must not overlap, so the new one ends where the next one starts.
         let through = pages
             .range::<ByteView, _>((Excluded(after), Unbounded))
             .next()
@@ -342,14 +360,15 @@ impl Pages {
     }
 
     fn evict_idle(&mut self, max_idle_ticks: u64) {
-        let is_idle = |cached: &&CachedRows| cached.last_read_tick + max_idle_ticks < self.ticks;
         self.tables.retain(|_, pages| {
             pages.retain(|_, page| {
-                page.cached
-                    .as_ref()
-                    .filter(is_idle)
-                    .map(|idle| self.bytes -= idle.bytes())
-                    .is_none()
+                // A page without rows is reserved, and collects changed keys for its reader.
+                let Some(cached) = &page.cached else { return true };
+                let is_idle = cached.last_read_tick + max_idle_ticks < self.ticks;
+                if is_idle {
+                    self.bytes -= cached.bytes();
+                }
+                !is_idle
             });
             !pages.is_empty()
         });
@@ -364,7 +383,8 @@ fn read_range(
 ) -> Result<ScanOutput> {
     let (from, below) = range.versions(table);
     let mut found = ScanOutput::up_to(max_bytes);
-    reader.rows(from, &below, &mut found).map(|()| found)
+    reader.rows(from, &below, &mut found)?;
+    Ok(found)
 }
 
 /// Brings a reserved page up to the scan's read point.
@@ -382,7 +402,11 @@ fn refresh(
         Some((cached, changed)) => patched(reader, scan.table, &cached.rows, &changed)?,
         None => read_range(reader, scan.table, &range, max_bytes)?,
     };
-    let through = rows.last().filter(|_| rows.more).map(|last| last.key.into()).or(range.through);
+    // A page that is full covers its range only up to its last row.
+    let through = match rows.last() {
+        Some(last) if rows.more => Some(last.key.into()),
+        _ => range.through,
+    };
     rows.more = false;
     rows.shrink_to_fit();
     let cached = CachedRows {
@@ -394,6 +418,7 @@ fn refresh(
     Ok(Refreshed { cached, through, changed })
 }
 
+/// Merges a page's cached rows with the stored rows of its changed keys.
 fn patched(
     reader: &impl RowReader,
     table: TableId,
@@ -406,6 +431,7 @@ fn patched(
         while let Some(row) = before.next_if(|row| row.key < &key[..]) {
             found.rows.push(row);
         }
+        // The key's cached row, if it has one, may be outdated and is skipped.
         before.next_if(|row| row.key == &key[..]);
         let newest = keys::version(table, key, HybridTime::MAX, SourceTabletId(0));
         reader.rows(newest, &keys::past_row(table, key), &mut found)?;

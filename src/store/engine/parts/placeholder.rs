@@ -1,19 +1,22 @@
 //! The row that stands for all rows of a direct copy, which are stored on the replica's server.
 //!
-//! It is the copy's only row here, so switches, truncations and cleanup treat it as they would treat
-//! them. A cell that a write leaves unchanged is filled from it with a reference: a zero byte, which
-//! PostgreSQL's text never has, then the column's index, and the key of the copied row.
+//! The placeholder is the copy's only row here, so switches, truncations and cleanup treat it as
+//! they would treat the copied rows. A cell that a write leaves unchanged is filled from it with a
+//! reference: a zero byte, which PostgreSQL's text never has, then the column's index, and the key
+//! of the copied row.
 //!
-//! In a table without a key, a delete that finds no staged row must be that of a copied one. It is stored under a
-//! `removal_key`, and the replica finds a row with that content.
+//! In a table without a key, a delete that finds no staged row must be that of a copied one. It is
+//! stored under a `removal_key`, and the replica finds a row with that content.
 
 use untorn_core::record::{Cell, HybridTime, Key, Row, SourceTabletId, TableSchema};
 
+/// Returns the key of a stream's placeholder.
 #[must_use]
 pub fn key(stream: SourceTabletId) -> Key {
     Key::from_columns([&b"\0untorn direct copy"[..], &stream.0.to_be_bytes()])
 }
 
+/// Returns the placeholder for rows with this schema.
 #[must_use]
 pub fn row(schema: &TableSchema) -> Row {
     Row { schema_version: schema.version, cells: vec![Cell::Null; schema.columns.len()] }

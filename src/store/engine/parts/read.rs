@@ -1,4 +1,8 @@
 //! Reading a page of rows at a read point.
+//!
+//! A key's versions are stored together, newest first. A scan offers them to a [`Chain`], which
+//! chooses the visible one, and seeks past long sequences of versions that cannot be visible.
+//! Reads use a view of the store, and never involve the write worker.
 
 use super::keyspace::version_key;
 use super::page_cache::{RowReader, Scan, ScanOutput};
@@ -69,7 +73,9 @@ pub(crate) fn page_of_each_stream<S: Store>(
         let mut chain = Chain::new(table, at, &truncations);
         if !finished_streams.contains(&stream) && chain.offer(&stamp) == Offer::Best {
             finished_streams.push(stream);
-            if let Some(row) = version.row.filter(|_| chain.has_row()) {
+            if let Some(row) = version.row
+                && chain.has_row()
+            {
                 page.row(key, &stamp, row.0)?;
             }
         }
@@ -86,9 +92,13 @@ pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Res
         ));
     }
     if table.is_local() {
-        let range = KeyRange { after, ..KeyRange::default() };
-        let range = LocalRows::Range { range, max_rows: usize::MAX, max_bytes };
-        let rows = key.map_or(range, |key| LocalRows::Keys { keys: vec![key], with_rows: true });
+        let rows = match key {
+            Some(key) => LocalRows::Keys { keys: vec![key], with_rows: true },
+            None => {
+                let range = KeyRange { after, ..KeyRange::default() };
+                LocalRows::Range { range, max_rows: usize::MAX, max_bytes }
+            }
+        };
         return local_read::read(shared, &LocalRead { table, at, rows });
     }
     let scan = Scan { table, at, truncations: shared.truncations() };
@@ -99,7 +109,8 @@ pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Res
     }
     let (from, below) = bounds(request);
     let mut found = ScanOutput::up_to(max_bytes);
-    open()?.rows(from, &below, &mut found).map(|()| found.rows)
+    open()?.rows(from, &below, &mut found)?;
+    Ok(found.rows)
 }
 
 /// Like [`packed`], but returns `None` unless the request is for one key that the page cache has.
@@ -107,16 +118,19 @@ pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Res
 pub(crate) fn cached<S>(shared: &Shared<S>, request: &ReadRequest) -> Option<PackedRows> {
     let &ReadRequest { table, at, .. } = request;
     let horizon = shared.horizon();
-    let key = request
-        .key
-        .as_ref()
-        .filter(|_| !request.history && request.after.is_none() && !table.is_local())?;
+    let key = request.key.as_ref()?;
+    if request.history || request.after.is_some() || table.is_local() {
+        return None;
+    }
+
+    // A read before the horizon is left to the uncached path, which reports the error.
     let is_retained = horizon.position <= at.position && horizon.time <= at.time;
-    shared
-        .store
-        .pages
-        .row(&Scan { table, at, truncations: shared.truncations() }, &key.0)
-        .filter(|_| is_retained)
+    if !is_retained {
+        return None;
+    }
+
+    let scan = Scan { table, at, truncations: shared.truncations() };
+    shared.store.pages.row(&scan, &key.0)
 }
 
 /// Returns the bounds of the version keys that a request covers.
@@ -127,7 +141,8 @@ fn bounds(request: &ReadRequest) -> (Vec<u8>, Vec<u8>) {
     }
     if let Some(key) = &request.key {
         let (first, last) = keys::row_versions(request.table, &key.0, request.at.time);
-        (from, below) = (from.max(first), last);
+        from = from.max(first);
+        below = last;
     }
     (from, below)
 }
@@ -167,6 +182,7 @@ impl PageBuilder {
         Self { page: ReadPage::default(), bytes: 0, max_bytes: max_bytes.min(PAGE_BYTES) }
     }
 
+    /// Whether the page is full. If so, also records the key after which the next page starts.
     pub(super) fn is_full(&mut self) -> bool {
         let is_full = self.bytes >= self.max_bytes;
         if is_full {
@@ -208,7 +224,31 @@ struct Best<T> {
     stamp: VersionMeta,
 }
 
+/// How many versions of a key a scan steps over before it seeks. The limit halves with every seek,
+/// and doubles with every key that needed none.
+struct SeekPolicy {
+    step_limit: usize,
+    did_seek: bool,
+}
+
+impl SeekPolicy {
+    #[inline]
+    fn start_key(&mut self) {
+        if !self.did_seek {
+            self.step_limit = (self.step_limit * 2).min(STEPS_BEFORE_SEEK);
+        }
+        self.did_seek = false;
+    }
+
+    fn record_seek(&mut self) {
+        self.step_limit = (self.step_limit / 2).max(1);
+        self.did_seek = true;
+    }
+}
+
 impl<V: Read> VersionReader<V> {
+    /// Takes a view of the store, and checks that it still has the read point's versions.
+    ///
     /// The order matters. The truncations are taken before the view, so one that is
     /// garbage-collected later has removed nothing that the view still contains. They include those
     /// of the read point, because its position has been received. The horizon is checked after the
@@ -238,20 +278,20 @@ impl<V: Read> VersionReader<V> {
         let mut row: Vec<u8> = Vec::new();
         let mut chain: Option<Chain<'_>> = None;
         let mut best: Option<Best<V::Slice>> = None;
-        let mut step_limit = STEPS_BEFORE_SEEK;
-        let mut did_seek = false;
+        let mut seeks = SeekPolicy { step_limit: STEPS_BEFORE_SEEK, did_seek: false };
+
+        // The store's iterators cannot seek, so a seek starts a new scan.
         'search: loop {
             let mut steps = 0;
             for entry in self.view.scan(Space::Versions, &from, below) {
                 let (key, value) = entry?;
                 let VersionKey { row: row_key, time, stream, .. } = version_key(key.as_ref())?;
                 if chain.is_none() || row_key != row {
-                    if emit_row(&row, chain.take(), best.take(), sink)? {
+                    let is_full = emit_row(&row, chain.take(), best.take(), sink)?;
+                    if is_full {
                         return Ok(());
                     }
-                    if !std::mem::take(&mut did_seek) {
-                        step_limit = (step_limit * 2).min(STEPS_BEFORE_SEEK);
-                    }
+                    seeks.start_key();
                     row.clear();
                     row.extend_from_slice(row_key);
                     chain = Some(Chain::new(table, at, truncations));
@@ -264,8 +304,8 @@ impl<V: Read> VersionReader<V> {
                 }
                 if time > at.time {
                     sink.changes_later(&row);
-                    if steps > step_limit {
-                        (step_limit, did_seek) = ((step_limit / 2).max(1), true);
+                    if steps > seeks.step_limit {
+                        seeks.record_seek();
                         from = keys::version(table, &row, at.time, SourceTabletId(0));
                         continue 'search;
                     }
@@ -277,8 +317,8 @@ impl<V: Read> VersionReader<V> {
                 match chain.offer(&stamp) {
                     Offer::Best => best = Some(Best { value, row_bytes, stamp }),
                     Offer::Skipped if stamp.position > at.position => sink.changes_later(&row),
-                    Offer::Done if steps > step_limit => {
-                        (step_limit, did_seek) = ((step_limit / 2).max(1), true);
+                    Offer::Done if steps > seeks.step_limit => {
+                        seeks.record_seek();
                         from = keys::past_row(table, &row);
                         continue 'search;
                     }
@@ -299,9 +339,10 @@ fn emit_row(
     best: Option<Best<impl AsRef<[u8]>>>,
     sink: &mut impl Sink,
 ) -> Result<bool> {
-    let Some(best) = best.filter(|_| chain.is_some_and(|chain| chain.has_row())) else {
+    let Some(best) = best else { return Ok(false) };
+    if !chain.is_some_and(|chain| chain.has_row()) {
         return Ok(false);
-    };
+    }
     let value = best.value.as_ref();
     sink.row(key, &best.stamp, &value[value.len() - best.row_bytes..])
 }

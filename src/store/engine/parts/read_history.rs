@@ -10,6 +10,7 @@ use untorn_api::tablet::{Result, VersionedRow};
 use untorn_core::mvcc::{KeyEvent, VersionMeta, history};
 use untorn_core::record::Key;
 
+/// Adds the versions of the keys within the bounds to a page, each key's newest first.
 pub(super) fn read<V: Read>(
     reader: &VersionReader<V>,
     (from, below): (&[u8], &[u8]),
@@ -23,7 +24,8 @@ pub(super) fn read<V: Read>(
         let (key, value) = entry?;
         let VersionKey { row: row_key, time, stream, .. } = version_key(key.as_ref())?;
         if row_key != row {
-            if emit_history(reader, &row, &mut versions, out)? {
+            let is_full = emit_history(reader, &row, &mut versions, out)?;
+            if is_full {
                 return Ok(());
             }
             row.clear();
@@ -63,9 +65,8 @@ fn emit_history<V: Read>(
         match event {
             KeyEvent::Removed(by) => removed_from = Some(by),
             KeyEvent::Version(index) => {
-                let (Some(stamp), Some(value)) = (chain.get(index), values.get(index)) else {
-                    continue;
-                };
+                let Some(stamp) = chain.get(index) else { continue };
+                let Some(value) = values.get(index) else { continue };
                 let to_row = |row, time, position| VersionedRow {
                     key: key.clone(),
                     row,
@@ -73,6 +74,7 @@ fn emit_history<V: Read>(
                     position,
                     stream: stamp.stream,
                 };
+                // A truncation has no version of its own, and is shown as a delete.
                 if let Some(by) = removed_from.take() {
                     out.page.rows.push(to_row(None, by.time, by.position));
                 }

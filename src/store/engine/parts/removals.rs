@@ -20,8 +20,9 @@ pub(crate) struct Removals {
     /// The last removed row for each content. The rows before it are mostly deleted, so without
     /// this hint, removing many identical rows one by one would rescan all those already removed.
     last: FxHashMap<(TableId, Vec<u8>), Vec<u8>>,
-    /// The transaction that has last found no row with a content. Any that it inserts later follows the hint. In a direct
-    /// copy, most removals find none, and each would rescan the removed rows.
+    /// For each content, the time of the last transaction that found no such row. That transaction
+    /// need not search before the hint again, because any row that it inserts sorts after the hint.
+    /// In a direct copy, most removals find no row, and each would rescan the removed rows.
     missed: FxHashMap<(TableId, Vec<u8>), HybridTime>,
 }
 
@@ -29,7 +30,9 @@ impl Removals {
     pub(crate) fn recover<S: Store>(store: &S) -> Result<Self> {
         let mut removals = Self::default();
         for entry in scan(store, KeyKind::PendingRemoval) {
-            removals.add_pending(parse_part(entry?.0.as_ref())?.0);
+            let (key, _) = entry?;
+            let (part, _) = parse_part(key.as_ref())?;
+            removals.add_pending(part);
         }
         Ok(removals)
     }
@@ -68,10 +71,13 @@ impl Removals {
         content: &[u8],
         at: HybridTime,
     ) -> Result<Option<Vec<u8>>> {
-        let (first, _) = keys::content_versions(part.0, content);
+        let (table, _) = part;
+        let (first, _) = keys::content_versions(table, content);
+        // The search ends before the removals of directly copied rows, which are never live.
         let below = [&first, placeholder::REMOVAL].concat();
-        let hint = (part.0, content.to_vec());
-        let last = self.last.get(&hint).map(|last| keys::past_row(part.0, last));
+        let hint = (table, content.to_vec());
+        let last = self.last.get(&hint).map(|last| keys::past_row(table, last));
+
         let mut found = None;
         if let Some(from) = &last {
             found = lookup.first_live_key(part, from, &below, at)?;
@@ -117,7 +123,8 @@ impl Removals {
         // Removed rows may exist again.
         self.missed.clear();
         for entry in store.scan(Space::Undecided, from, below) {
-            batch.delete(Space::Undecided, entry?.0.as_ref().to_vec());
+            let (key, _) = entry?;
+            batch.delete(Space::Undecided, key.as_ref().to_vec());
             self.resolve_one(part);
         }
         Ok(())

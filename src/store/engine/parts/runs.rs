@@ -61,7 +61,7 @@ impl RemainingBranches {
     }
 
     fn has(&self, index: usize) -> bool {
-        self.0.get(index / 8).is_some_and(|bits| bits & 1 << (index % 8) != 0)
+        self.0.get(index / 8).is_some_and(|bits| bits & (1 << (index % 8)) != 0)
     }
 
     fn remove(&mut self, index: usize) {
@@ -91,9 +91,11 @@ impl Run {
         self.branches.binary_search_by_key(&opened, |(opened, _)| *opened).ok()
     }
 
+    /// Returns the byte range of a branch's record.
     fn record(&self, index: usize) -> Range<usize> {
         let end = |index: usize| self.branches.get(index).map_or(0, |(_, end)| *end as usize);
-        index.checked_sub(1).map_or(0, end)..end(index)
+        let start = if index == 0 { 0 } else { end(index - 1) };
+        start..end(index)
     }
 
     fn bytes(&self) -> usize {
@@ -138,7 +140,10 @@ impl Runs {
     /// Returns the size of a branch that has only one record, if that is in memory.
     pub(crate) fn size_in_memory(&self, branch: BranchId) -> Option<usize> {
         let (_, run, index) = self.find(branch)?;
-        (run.records.is_some() && !self.is_continued(branch)).then(|| run.record(index).len())
+        if run.records.is_none() || self.is_continued(branch) {
+            return None;
+        }
+        Some(run.record(index).len())
     }
 
     /// Whether a run that starts with this branch would overlap no other run.
@@ -162,7 +167,11 @@ impl Runs {
         run.records = Some(records);
         self.in_memory.push_back(id);
         // Limit the cache even if all runs are read, as may happen after a restart.
-        while self.bytes_in_memory > 2 * max_bytes && self.evict_oldest().is_some() {}
+        while self.bytes_in_memory > 2 * max_bytes {
+            if self.evict_oldest().is_none() {
+                break;
+            }
+        }
     }
 
     /// Evicts the oldest cached run, and returns its records.
@@ -198,6 +207,7 @@ impl Runs {
                 Some(stored) => {
                     RemainingBranches(decode("a run's remaining branches", stored.as_ref())?)
                 }
+                // The companion key is written only when the first branch is removed.
                 None => RemainingBranches::all(branches.len()),
             };
             let run = Run { branches, remaining, records: None };
@@ -227,7 +237,8 @@ impl Runs {
         {
             let Some(run) = self.runs.get(&id) else { continue };
             let remaining_bytes: usize = run.remaining().map(|(_, record)| record.len()).sum();
-            if 4 * remaining_bytes >= run.bytes() {
+            let is_mostly_decided = 4 * remaining_bytes < run.bytes();
+            if !is_mostly_decided {
                 continue;
             }
             // The individual keys are written first, because they sort first. A reader may see part
@@ -349,7 +360,8 @@ impl RunBuilder {
         for (opened, record) in self.branches {
             records.extend_from_slice(&self.records[record]);
             branches.push((opened, records.len() as u32));
-            if records.len() < RUN_BYTES && Some(opened) != last {
+            let ends_run = records.len() >= RUN_BYTES || Some(opened) == last;
+            if !ends_run {
                 continue;
             }
             let id = BranchId { stream, opened };

@@ -1,4 +1,7 @@
 //! The table schemas that the tablet has received.
+//!
+//! A stored row names only its schema's version. The tablet needs the columns to describe rows in
+//! its WAL, and to fill a row's unchanged cells from a row of another version.
 
 use super::keyspace::{put_one, scan};
 use crate::format::{decode, encode};
@@ -10,16 +13,19 @@ use untorn_core::planted::{Bug, planted};
 use untorn_core::record::{Cell, Column, Row, TableId, TableSchema};
 
 #[derive(Default)]
-pub(crate) struct Schemas(BTreeMap<(TableId, u32), TableSchema>);
+pub(crate) struct Schemas {
+    by_version: BTreeMap<(TableId, u32), TableSchema>,
+}
 
 impl Schemas {
     pub(crate) fn recover<S: Store>(store: &S) -> Result<Self> {
         let mut schemas = BTreeMap::new();
         for entry in scan(store, KeyKind::Schema) {
-            let schema: TableSchema = decode("a schema", entry?.1.as_ref())?;
+            let (_, value) = entry?;
+            let schema: TableSchema = decode("a schema", value.as_ref())?;
             schemas.insert((schema.table, schema.version), schema);
         }
-        Ok(Self(schemas))
+        Ok(Self { by_version: schemas })
     }
 
     /// Stores the schemas that are new or have changed. A replicated table keeps the name under
@@ -27,37 +33,41 @@ impl Schemas {
     pub(crate) fn register<S: Store>(&mut self, store: &S, schemas: &[TableSchema]) -> Result {
         for schema in schemas {
             let id = (schema.table, schema.version);
-            let known = self.get(schema.table, None).filter(|_| !schema.table.is_local());
-            let name = known.map_or(&schema.name, |known| &known.name);
+            let name = match self.get(schema.table, None) {
+                Some(known) if !schema.table.is_local() => &known.name,
+                _ => &schema.name,
+            };
             let is_stored =
                 |stored: &TableSchema| stored.name == *name && stored.columns == schema.columns;
-            if !self.0.get(&id).is_some_and(is_stored) {
+            if !self.by_version.get(&id).is_some_and(is_stored) {
                 let schema = TableSchema { name: name.clone(), ..schema.clone() };
-                put_one(store, keys::schema(id.0, id.1), encode(&schema)?)?;
-                self.0.insert(id, schema);
+                put_one(store, keys::schema(schema.table, schema.version), encode(&schema)?)?;
+                self.by_version.insert(id, schema);
             }
         }
         Ok(())
     }
 
     pub(crate) fn remove(&mut self, batch: &mut StoreBatch, table: TableId) {
-        let versions = self.0.extract_if((table, 0)..=(table, u32::MAX), |_, _| true);
-        versions.for_each(|((_, version), _)| {
-            batch.delete(Space::Undecided, keys::schema(table, version))
-        });
+        let versions = self.by_version.extract_if((table, 0)..=(table, u32::MAX), |_, _| true);
+        for ((_, version), _) in versions {
+            batch.delete(Space::Undecided, keys::schema(table, version));
+        }
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &TableSchema> {
-        self.0.values()
+        self.by_version.values()
     }
 
     /// Returns the schema with this version, or the newest one if `version` is `None`.
     pub(crate) fn get(&self, table: TableId, version: Option<u32>) -> Option<&TableSchema> {
         match version {
-            Some(version) => self.0.get(&(table, version)),
-            None => {
-                self.0.range((table, 0)..=(table, u32::MAX)).next_back().map(|(_, schema)| schema)
-            }
+            Some(version) => self.by_version.get(&(table, version)),
+            None => self
+                .by_version
+                .range((table, 0)..=(table, u32::MAX))
+                .next_back()
+                .map(|(_, schema)| schema),
         }
     }
 
@@ -83,30 +93,21 @@ impl Schemas {
             if *cell != Cell::Unchanged {
                 continue;
             }
-            let from = if same_schema {
+            let old_index = if same_schema {
                 Some(index)
             } else {
-                new.and_then(|new| new.get(index)).zip(old).and_then(|(column, old)| {
-                    old.iter().position(|other| other.name == column.name)
-                })
+                new.zip(old).and_then(|(new, old)| index_by_name(new, old, index))
             };
-            let found = from.and_then(|from| base.cells.get(from));
-            let renamed_index =
-                || new.zip(old).filter(|(new, old)| is_renamed(new, old, index)).map(|_| index);
-            let found =
-                match found {
-                    Some(found) => found,
-                    None if on_missing == MissingColumn::AwaitCopy => renamed_index()
-                        .and_then(|index| base.cells.get(index))
-                        .unwrap_or(&Cell::Null),
-                    None => {
-                        return Err(TabletError::Refused(format!(
-                        "column {index} of a row of table {table} is unchanged since schema \
-                         version {}, which has no such column on this tablet",
-                        base.schema_version
-                    ).into()));
-                    }
-                };
+            let found = match old_index.and_then(|old_index| base.cells.get(old_index)) {
+                Some(found) => found,
+                None if on_missing == MissingColumn::Reject => {
+                    return Err(missing_column(table, index, base.schema_version));
+                }
+                None if new.zip(old).is_some_and(|(new, old)| is_renamed(new, old, index)) => {
+                    base.cells.get(index).unwrap_or(&Cell::Null)
+                }
+                None => &Cell::Null,
+            };
             *cell = found.clone();
             if planted(Bug::UnchangedIsEmpty) {
                 *cell = Cell::Text(Default::default());
@@ -116,12 +117,26 @@ impl Schemas {
     }
 }
 
+fn missing_column(table: TableId, index: usize, version: u32) -> TabletError {
+    let message = format!(
+        "column {index} of a row of table {table} is unchanged since schema version {version}, \
+         which has no such column on this tablet"
+    );
+    TabletError::Refused(message.into())
+}
+
+/// Returns the index of the old column that has the same name as the new one at this index.
+fn index_by_name(new: &[Column], old: &[Column], index: usize) -> Option<usize> {
+    let name = &new.get(index)?.name;
+    old.iter().position(|column| column.name == *name)
+}
+
 /// Whether the column at this index was renamed, judging by names and types.
 fn is_renamed(new: &[Column], old: &[Column], index: usize) -> bool {
-    let stays = |old: &Column| new.iter().any(|column| column.name == old.name);
-    old.get(index)
-        .zip(new.get(index))
-        .is_some_and(|(old, new)| old.type_name == new.type_name && !stays(old))
+    let Some(old_column) = old.get(index) else { return false };
+    let Some(new_column) = new.get(index) else { return false };
+    let old_name_remains = new.iter().any(|column| column.name == old_column.name);
+    old_column.type_name == new_column.type_name && !old_name_remains
 }
 
 /// How to handle an unchanged cell whose column the earlier row lacks.

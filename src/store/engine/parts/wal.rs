@@ -112,18 +112,22 @@ pub(crate) fn stored_record(value: &[u8]) -> Result<(cdc::CdcRecord, usize)> {
 /// Converts a key to its CDC form. A local table's key is encoded for sorting, so its text values
 /// are taken from the row.
 pub(crate) fn key_record(schema: &TableSchema, key: &Key, row: Option<&Row>) -> Vec<Bytes> {
-    let Some(row) = row.filter(|_| schema.table.is_local()) else {
-        return key.columns().unwrap_or_default().into_iter().map(Bytes::from).collect();
-    };
-    let cells = schema.columns.iter().zip(&row.cells).filter(|(column, _)| column.key);
-    cells.map(|(_, cell)| Bytes::copy_from_slice(cell.text().unwrap_or_default())).collect()
+    match row {
+        Some(row) if schema.table.is_local() => {
+            let cells = schema.columns.iter().zip(&row.cells).filter(|(column, _)| column.key);
+            cells.map(|(_, cell)| Bytes::copy_from_slice(cell.text().unwrap_or_default())).collect()
+        }
+        _ => key.columns().unwrap_or_default().into_iter().map(Bytes::from).collect(),
+    }
 }
 
 fn newest_commit<S: Store>(store: &S) -> Result<HybridTime> {
     let (from, below) = KeyKind::Wal.bounds();
     let mut newest = 0;
     for entry in store.scan(Space::Wal, &from, &below) {
-        if let Some(Record::Commit(commit)) = stored_record(entry?.1.as_ref())?.0.record {
+        let (_, value) = entry?;
+        let (stored, _) = stored_record(value.as_ref())?;
+        if let Some(Record::Commit(commit)) = stored.record {
             newest = commit.commit_hybrid_time.max(newest);
         }
     }
@@ -145,6 +149,7 @@ impl TabletWal {
             };
         }
         let (from, below) = KeyKind::Wal.bounds();
+        // The trimmed position is not stored: it precedes the first remaining record.
         wal.trimmed = match store.scan(Space::Wal, &from, &below).next() {
             Some(first) => {
                 let (key, value) = first?;
@@ -156,7 +161,8 @@ impl TabletWal {
         };
         let mut partial = StoreBatch::default();
         for entry in store.scan(Space::Wal, &keys::wal(wal.end.index + 1), &below) {
-            partial.delete(Space::Wal, entry?.0.as_ref().to_vec());
+            let (key, _) = entry?;
+            partial.delete(Space::Wal, key.as_ref().to_vec());
         }
         store.write(partial)?;
         wal.readers = WalReaders::recover(store)?;
@@ -219,7 +225,11 @@ impl TabletWal {
     /// Records a successful sync.
     pub(crate) fn mark_durable(&mut self) {
         let durable = self.end.index;
-        self.ends.send_if_modified(|ends| std::mem::replace(&mut ends.durable, durable) != durable);
+        self.ends.send_if_modified(|ends| {
+            let has_changed = ends.durable != durable;
+            ends.durable = durable;
+            has_changed
+        });
     }
 
     /// Appends the Write record for a write that became a version.
@@ -246,6 +256,7 @@ impl TabletWal {
         let key = key_record(schema, &Key(Bytes::copy_from_slice(write.key.0)), row.as_ref());
         let operation = match (write.op, row) {
             (StoredOp::Truncate, _) => Operation::Truncate(cdc::Truncate {}),
+            // A local delete has a row only to supply the key.
             (StoredOp::Remove(_), _) if write.table.is_local() => Operation::Delete(cdc::Delete {}),
             (_, Some(row)) => Operation::Put(row.into()),
             (_, None) => Operation::Delete(cdc::Delete {}),
@@ -274,9 +285,10 @@ impl TabletWal {
         let transaction = transaction_id(id);
         let applying = cdc::Applying { transaction: transaction.clone(), records };
         // All involved tablets must write identical Commit records, so none includes record counts.
-        let involved =
-            |&tablet: &_| cdc::InvolvedTablet { tablet: tablet_name(tablet), records: None };
-        let involved = tablets.iter().map(involved).collect();
+        let involved = tablets
+            .iter()
+            .map(|&tablet| cdc::InvolvedTablet { tablet: tablet_name(tablet), records: None })
+            .collect();
         let commit = cdc::Commit { transaction, commit_hybrid_time: time.to_u64(), involved };
         self.append(&mut step.batch, Record::Applying(applying))?;
         self.append(&mut step.batch, Record::Commit(commit))
@@ -323,44 +335,26 @@ impl TabletWal {
             None if needs_copy => self.end.index,
             acknowledged => acknowledged.unwrap_or_default(),
         };
-        let bytes_through = |index: u64| match store.get(Space::Wal, &keys::wal(index + 1))? {
-            Some(next) => {
-                Ok::<_, TabletError>(decode::<StoredWal<'_>>("a WAL record", next.as_ref())?.offset)
-            }
-            None => Ok(self.end.bytes),
-        };
-        // Finds the first index, starting at `from`, up to which the WAL has at least `bytes`
-        // bytes.
-        let first = |from: u64, bytes: u64| {
-            let mut from = from;
-            let mut above = self.end.index;
-            while from < above {
-                let middle = from.midpoint(above);
-                if bytes_through(middle)? < bytes {
-                    from = middle + 1;
-                } else {
-                    above = middle;
-                }
-            }
-            Ok::<_, TabletError>(from)
-        };
         // Trim no more than the size limit requires, so that nearly current readers can continue.
         let excess_bytes = self.end.bytes.saturating_sub(max_bytes);
         let trimmable = acknowledged.min(self.end.index).max(self.trimmed.index);
         let target = if self.trimmed.bytes < excess_bytes {
-            first(trimmable, excess_bytes)?
+            self.first_index_reaching(store, trimmable, excess_bytes)?
         } else {
             trimmable
         };
         // Limit the work in proportion to what was written, by count or by bytes.
         let paced_index = self.trimmed.index + (self.at.index - before.index) * TRIMMED_PER_WRITTEN;
-        let bytes = self.trimmed.bytes + (self.at.bytes - before.bytes) * TRIMMED_PER_WRITTEN;
-        let upto =
-            if target > paced_index { target.min(first(paced_index, bytes)?) } else { target };
+        let paced_bytes = self.trimmed.bytes + (self.at.bytes - before.bytes) * TRIMMED_PER_WRITTEN;
+        let upto = if target > paced_index {
+            target.min(self.first_index_reaching(store, paced_index, paced_bytes)?)
+        } else {
+            target
+        };
         if upto <= self.trimmed.index {
             return Ok(());
         }
-        let bytes = bytes_through(upto)?;
+        let bytes = self.bytes_through(store, upto)?;
         for index in self.trimmed.index + 1..=upto {
             step.batch.delete(Space::Wal, keys::wal(index));
         }
@@ -368,12 +362,38 @@ impl TabletWal {
         Ok(())
     }
 
+    /// Returns the total size of the records up to an index, including those already trimmed.
+    fn bytes_through<S: Store>(&self, store: &S, index: u64) -> Result<u64> {
+        let Some(value) = store.get(Space::Wal, &keys::wal(index + 1))? else {
+            return Ok(self.end.bytes);
+        };
+        let next: StoredWal<'_> = decode("a WAL record", value.as_ref())?;
+        Ok(next.offset)
+    }
+
+    /// Finds the first index, starting at `from`, up to which the WAL has at least `bytes` bytes.
+    fn first_index_reaching<S: Store>(&self, store: &S, from: u64, bytes: u64) -> Result<u64> {
+        let mut low = from;
+        let mut high = self.end.index;
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.bytes_through(store, middle)? < bytes {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        Ok(low)
+    }
+
     /// Trims up to `limit` more records from a WAL that is no longer written. Returns whether there
     /// were any.
     pub(crate) fn trim_rest(&mut self, batch: &mut StoreBatch, limit: u64) -> bool {
         let from = self.trimmed.index + 1;
         let upto = self.end.index.min(self.trimmed.index + limit);
-        (from..=upto).for_each(|index| batch.delete(Space::Wal, keys::wal(index)));
+        for index in from..=upto {
+            batch.delete(Space::Wal, keys::wal(index));
+        }
         // No reader can use the remaining records, so their bytes are not counted.
         self.trimmed = WalPosition { index: upto, bytes: self.end.bytes };
         from <= upto
