@@ -1,4 +1,7 @@
-//! The CDC service over any [`ChangeLog`].
+//! The gRPC service through which downstream replicas read a [`ChangeLog`].
+//!
+//! It validates and limits requests, checks that a reader's position belongs to the tablet's
+//! history, and tracks the long polls in progress.
 
 use crate::limits::{CDC_POLLS_MAX, CDC_READER_BYTES_MAX, LONG_POLL_MS_MAX};
 use parking_lot::{Mutex, MutexGuard};
@@ -66,6 +69,7 @@ impl CdcService for CdcHandler {
             // including the acknowledged one.
             return Ok(Response::new(empty));
         }
+
         let (_poll, superseded) = self.polls.begin(&request.tablet, &request.reader)?;
         let read = self.log.read(ReadChanges {
             tablet: request.tablet,
@@ -92,19 +96,7 @@ impl CdcService for CdcHandler {
             schemas: page.schemas,
             ..empty
         };
-        let bytes = response.encoded_len();
-        if bytes > GRPC_MESSAGE_BYTES_MAX {
-            let from = response
-                .records
-                .first()
-                .and_then(|record| record.at)
-                .map(OpId::from)
-                .unwrap_or_default();
-            return Err(Status::data_loss(format!(
-                "the records from {from} take {bytes} bytes, which exceeds the message size \
-                 limit of {GRPC_MESSAGE_BYTES_MAX}"
-            )));
-        }
+        check_size(&response)?;
         Ok(Response::new(response))
     }
 
@@ -120,6 +112,7 @@ impl CdcService for CdcHandler {
                 request.transactions.len()
             )));
         }
+
         let transactions = request.transactions.into_iter().map(Into::into).collect();
         let result =
             self.log.check_transactions(&request.tablet, transactions).await.map_err(status)?;
@@ -136,11 +129,9 @@ impl CdcService for CdcHandler {
     ) -> Result<Response<pb::SubscribeResponse>, Status> {
         let pb::SubscribeRequest { tablet, reader, peek } = request.into_inner();
         check_reader(&reader)?;
-        self.log
-            .subscribe(&tablet, (!peek).then_some(reader))
-            .await
-            .map(Response::new)
-            .map_err(status)
+        // A reader that only peeks is not registered, so no records are retained for it.
+        let reader = if peek { None } else { Some(reader) };
+        self.log.subscribe(&tablet, reader).await.map(Response::new).map_err(status)
     }
 
     async fn get_rows(
@@ -151,6 +142,21 @@ impl CdcService for CdcHandler {
         request.max_bytes = request.max_bytes.clamp(1, BATCH_BYTES as u64);
         self.log.rows(request).await.map(Response::new).map_err(status)
     }
+}
+
+/// Rejects a response that is too large to send, naming the position of its first record.
+fn check_size(response: &pb::GetCdcRecordsResponse) -> Result<(), Status> {
+    let bytes = response.encoded_len();
+    if bytes <= GRPC_MESSAGE_BYTES_MAX {
+        return Ok(());
+    }
+
+    let first_position = response.records.first().and_then(|record| record.at);
+    let from = first_position.map(OpId::from).unwrap_or_default();
+    Err(Status::data_loss(format!(
+        "the records from {from} take {bytes} bytes, which exceeds the message size limit of \
+         {GRPC_MESSAGE_BYTES_MAX}"
+    )))
 }
 
 fn check_reader(reader: &str) -> Result<(), Status> {
@@ -228,6 +234,7 @@ impl Polls {
 impl Drop for Poll {
     fn drop(&mut self) {
         let mut table = self.polls.lock();
+        // If this poll was superseded, the entry belongs to the newer one.
         if table.newest.get(&self.key).is_some_and(|(id, _)| *id == self.id) {
             table.newest.remove(&self.key);
         }

@@ -54,7 +54,9 @@ impl Rig {
     fn restart(&mut self) {
         let (tablet, threads) = self.running.take().unwrap();
         drop(tablet);
-        threads.into_iter().for_each(|thread| thread.join().unwrap());
+        for thread in threads {
+            thread.join().unwrap();
+        }
         self.running = Some((self.open)());
     }
 

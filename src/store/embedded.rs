@@ -58,9 +58,9 @@ pub struct LsmStore {
     unflushed_bytes_max: u64,
     /// How many bytes of copied rows make one table file.
     load_bytes: usize,
-    /// Bytes written to the directory since it was opened, and that count when this tablet last
-    /// checked for reclaimable space.
+    /// Bytes written to the directory since it was opened.
     written_bytes: Arc<AtomicU64>,
+    /// The value of `written_bytes` when this tablet last checked for reclaimable space.
     written_at_last_check: Arc<AtomicU64>,
 }
 
@@ -88,6 +88,7 @@ impl LsmStore {
             let options = || keyspace_options(index, memtable_bytes);
             database.keyspace(&name_of(space), options).map_err(failed("cannot open a keyspace"))
         };
+
         // fjall treats a keyspace without its marker file as incompletely created and removes it,
         // which leaves the other keyspaces inconsistent. If a crash really interrupted their
         // creation, they are all empty.
@@ -101,6 +102,7 @@ impl LsmStore {
                 )));
             }
         }
+
         let [undecided, versions, wal] = SPACE_NAMES.map(space);
         let directory = Arc::clone(directory);
         let database = database.clone();
@@ -140,10 +142,12 @@ impl LsmStore {
         let spaces = opened
             .collect::<Result<Vec<_>, _>>()
             .map_err(self.storage_error("cannot write table files"))?;
-        let in_memory = |space: &&Keyspace| space.tree.active_memtable().size();
-        if spaces.iter().all(|space| space.sealed_memtable_count() == 0)
-            && let Some(largest) = spaces.iter().max_by_key(in_memory)
-        {
+        if spaces.iter().any(|space| space.sealed_memtable_count() > 0) {
+            return Ok(());
+        }
+
+        let largest = spaces.iter().max_by_key(|space| space.tree.active_memtable().size());
+        if let Some(largest) = largest {
             largest.rotate_memtable().map_err(self.storage_error("cannot write table files"))?;
         }
         Ok(())
@@ -182,10 +186,12 @@ impl LsmStore {
         move |error| {
             let directory = self.directory.display();
             let reason = match &error {
-                fjall::Error::Poisoned => probe(&self.directory).err().map_or_else(
-                    || "the store's worker failed; see this process's log for the cause".to_owned(),
-                    |reason| reason.to_string(),
-                ),
+                fjall::Error::Poisoned => match probe(&self.directory) {
+                    Ok(()) => {
+                        "the store's worker failed; see this process's log for the cause".to_owned()
+                    }
+                    Err(reason) => reason.to_string(),
+                },
                 _ => error.to_string(),
             };
             StoreFailed(format!("{directory}: {what}: {reason}"))
@@ -195,9 +201,13 @@ impl LsmStore {
     /// Whether much of a keyspace has been deleted, or may have been.
     fn may_have_garbage(&self, space: &Keyspace) -> bool {
         let bytes = space.disk_space();
-        RECLAIM_BYTES.contains(&bytes)
-            && (space.tree.active_memtable().size() >= bytes / 4
-                || Self::has_many_tombstones(space))
+        if !RECLAIM_BYTES.contains(&bytes) {
+            return false;
+        }
+
+        // Tombstones are counted only in files, so a large memtable may hide many.
+        let has_large_memtable = space.tree.active_memtable().size() >= bytes / 4;
+        has_large_memtable || Self::has_many_tombstones(space)
     }
 
     /// Whether a quarter of the data in the keyspace's files belongs to deleted keys, each of which
@@ -228,11 +238,13 @@ fn probe(directory: &Path) -> std::io::Result<()> {
     written
 }
 
+/// Returns the entries of a range. `None` stands for an empty range.
 fn entries(
     mut range: Option<fjall::Iter>,
 ) -> impl Iterator<Item = Result<(Slice, Slice), StoreFailed>> {
     std::iter::from_fn(move || {
-        Some(range.as_mut()?.next()?.into_inner().map_err(failed("cannot read")))
+        let entry = range.as_mut()?.next()?;
+        Some(entry.into_inner().map_err(failed("cannot read")))
     })
 }
 
@@ -278,8 +290,11 @@ impl Store for LsmStore {
     }
 
     fn write(&self, mut batch: StoreBatch) -> Result<(), StoreFailed> {
-        self.spaces().into_iter().try_for_each(|space| self.compact_backlog(space))?;
+        for space in self.spaces() {
+            self.compact_backlog(space)?;
+        }
         self.written_bytes.fetch_add(batch.bytes as u64, Relaxed);
+
         // Sorting improves CPU cache locality, both for the inserts and for the later flush, which
         // saves a quarter of the store's time. The sort is stable, so two changes of one key keep
         // their order.
@@ -314,6 +329,7 @@ impl Store for LsmStore {
         if bytes < self.load_bytes / SMALL_LOAD_DIVISOR {
             return self.write(StoreBatch::of(space, entries));
         }
+
         let keyspace = self.space(space);
         // An ingestion flushes the memtable first, but fjall counts those bytes as unflushed
         // forever unless its worker does the flush. Unlike other writes, an ingestion also does not
@@ -322,6 +338,7 @@ impl Store for LsmStore {
         while keyspace.sealed_memtable_count() > 0 {
             self.wait_for_worker()?;
         }
+
         self.compact_backlog(keyspace)?;
         let mut ingestion =
             keyspace.start_ingestion().map_err(self.storage_error("cannot write table files"))?;
@@ -341,29 +358,34 @@ impl Store for LsmStore {
 
     fn reclaim_space(&self) -> Result<(), StoreFailed> {
         let total_written = self.written_bytes.load(Relaxed);
-        if total_written - self.written_at_last_check.swap(total_written, Relaxed)
-            > RECLAIM_BUSY_BYTES
-        {
+        let written_before = self.written_at_last_check.swap(total_written, Relaxed);
+        let is_busy = total_written - written_before > RECLAIM_BUSY_BYTES;
+        if is_busy {
             return Ok(());
         }
+
         let spaces: Vec<_> =
             self.spaces().into_iter().filter(|space| self.may_have_garbage(space)).collect();
         if spaces.is_empty() {
             return Ok(());
         }
+
         // Tombstones are counted only once they are in a file. Flushing also lets fjall delete the
         // journal and release old read snapshots.
         for space in self.spaces() {
             space.rotate_memtable().map_err(self.storage_error("cannot write table files"))?;
         }
+
         while self.spaces().iter().any(|space| space.sealed_memtable_count() > 0) {
             self.wait_for_worker()?;
         }
         // No other compaction runs on the keyspace meanwhile, and writes to it stay in memory.
-        let mut deleted = spaces.into_iter().filter(|space| Self::has_many_tombstones(space));
-        deleted.try_for_each(|space| {
-            space.major_compact().map_err(self.storage_error("cannot compact table files"))
-        })
+        for space in spaces {
+            if Self::has_many_tombstones(space) {
+                space.major_compact().map_err(self.storage_error("cannot compact table files"))?;
+            }
+        }
+        Ok(())
     }
 
     /// The size of the tablet's table files. Data that is only in the shared journal is not
@@ -397,10 +419,12 @@ pub fn start_on<'a>(
     tablets: impl IntoIterator<Item = (&'a str, Storage)>,
     options: TabletOptions,
 ) -> Result<(Engines, Vec<Worker>), TabletError> {
-    let stores = tablets
-        .into_iter()
-        .map(|(name, store)| Ok((name.to_owned(), FragmentedStore::open(store, FRAGMENT_SIZES)?)));
-    start(stores.collect::<Result<_, StoreFailed>>()?, options)
+    let mut stores = Vec::new();
+    for (name, storage) in tablets {
+        let store = FragmentedStore::open(storage, FRAGMENT_SIZES)?;
+        stores.push((name.to_owned(), store));
+    }
+    start(stores, options)
 }
 
 /// Opens the storage of the named tablets in a directory.
@@ -422,7 +446,8 @@ pub fn open_journaled(
         compact();
         drop(scratch);
     });
-    thread.map(|_| store).map_err(|error| StoreFailed(format!("could not start a thread: {error}")))
+    thread.map_err(|error| StoreFailed(format!("could not start a thread: {error}")))?;
+    Ok(store)
 }
 
 fn open_stores(directory: &Path, names: &[&str]) -> Result<Vec<LsmStore>, StoreFailed> {
@@ -434,17 +459,19 @@ fn open_stores(directory: &Path, names: &[&str]) -> Result<Vec<LsmStore>, StoreF
     let unflushed_bytes_max = STORE_UNWRITTEN_BYTES_MAX.max(memtables_bytes);
     let shared: Arc<Path> = directory.into();
     let written_bytes = Arc::default();
-    let store = |(index, name): (usize, &&str)| {
-        LsmStore::open(
+    let mut stores = Vec::new();
+    for (index, name) in names.iter().enumerate() {
+        let store = LsmStore::open(
             &shared,
             &database,
             (index, name),
             memtable_bytes,
             unflushed_bytes_max,
             &written_bytes,
-        )
-    };
-    names.iter().enumerate().map(store).collect::<Result<_, _>>().map_err(with_path)
+        );
+        stores.push(store.map_err(with_path)?);
+    }
+    Ok(stores)
 }
 
 /// The names of a tablet's keyspaces, each of which has its own memtable.
@@ -482,8 +509,8 @@ fn is_half_created(directory: &Path) -> bool {
     directory.join("0.jnl").exists() && !has_version && !has_data
 }
 
-/// Opens the store in a directory, with its memory limits.
-pub fn open_database(directory: &Path) -> Result<Database, StoreFailed> {
+/// Makes one attempt to open the store. The outer error is final, and the inner one may not be.
+fn try_open_database(directory: &Path) -> Result<fjall::Result<Database>, StoreFailed> {
     let open = || {
         Database::builder(directory)
             // Every sync is requested explicitly, so individual batches need not be flushed to the
@@ -494,19 +521,21 @@ pub fn open_database(directory: &Path) -> Result<Database, StoreFailed> {
             .max_journaling_size(STORE_JOURNAL_BYTES)
             .open()
     };
+
     // fjall treats some kinds of journal corruption as internal bugs, and panics.
-    let open = || {
-        std::panic::catch_unwind(AssertUnwindSafe(open)).map_err(|_| {
-            let what =
-                "the store cannot read its journal: the data directory is damaged; restore it, \
-                 or reinitialize the replica from a new copy";
-            StoreFailed(what.to_owned())
-        })
-    };
+    std::panic::catch_unwind(AssertUnwindSafe(open)).map_err(|_| {
+        let message = "the store cannot read its journal: the data directory is damaged; restore \
+                       it, or reinitialize the replica from a new copy";
+        StoreFailed(message.to_owned())
+    })
+}
+
+/// Opens the store in a directory, with its memory limits.
+pub fn open_database(directory: &Path) -> Result<Database, StoreFailed> {
     let deadline = Instant::now() + Duration::from_millis(OWNER_WAIT_MS);
     let mut is_recreated = false;
     let database = loop {
-        match open()? {
+        match try_open_database(directory)? {
             // The lock may belong to an owner that is shutting down.
             Err(fjall::Error::Locked) if Instant::now() < deadline => {
                 std::thread::sleep(LOCK_RETRY_INTERVAL)
@@ -527,6 +556,7 @@ pub fn open_database(directory: &Path) -> Result<Database, StoreFailed> {
             opened => break opened.map_err(failed("cannot open the tablets' storage"))?,
         }
     };
+
     // fjall syncs its own directories, but not its directory's entry in the parent directory.
     if let Some(parent) = directory.parent().filter(|above| !above.as_os_str().is_empty()) {
         let synced = std::fs::File::open(parent).and_then(|directory| directory.sync_all());

@@ -336,9 +336,13 @@ pub fn decode<'a, T: Deserialize<'a>>(what: &str, bytes: &'a [u8]) -> Result<T, 
     codec::decode(FORMAT_VERSION, bytes).map_err(|e| TabletError::Poisoned(format!("{what}: {e}")))
 }
 
+/// Encodes a row without an envelope, because the value that contains it has one.
 pub fn encode_row(row: &Row) -> Result<Vec<u8>, TabletError> {
-    let cell = |cell: &Cell| if let Cell::Text(text) = cell { text.len() + 4 } else { 1 };
-    let mut out = Vec::with_capacity(8 + row.cells.iter().map(cell).sum::<usize>());
+    let estimated_bytes = |cell: &Cell| match cell {
+        Cell::Text(text) => text.len() + 4,
+        _ => 1,
+    };
+    let mut out = Vec::with_capacity(8 + row.cells.iter().map(estimated_bytes).sum::<usize>());
     encode_row_into(row, &mut out)?;
     Ok(out)
 }
@@ -361,42 +365,49 @@ pub fn decode_row(bytes: &[u8]) -> Result<Row, TabletError> {
 /// large rows are freed along the way and become NULL. That includes their small cells, which may
 /// keep the whole receive buffer alive.
 pub fn encoded_rows(writes: &mut [Write]) -> Result<Vec<Vec<u8>>, TabletError> {
+    let mut rows = Vec::with_capacity(writes.len());
+    for write in writes {
+        match &mut write.op {
+            WriteOp::Put { row, .. } | WriteOp::Remove(row) => {
+                rows.push(encode_row(row)?);
+                free_text_if_large(row);
+            }
+            WriteOp::Delete | WriteOp::Truncate => rows.push(Vec::new()),
+        }
+    }
+    Ok(rows)
+}
+
+fn free_text_if_large(row: &mut Row) {
     let is_large =
         |cell: &Cell| matches!(cell, Cell::Text(text) if text.len() > VALUE_UNSPLIT_BYTES_MAX);
-    let row = |write: &mut Write| match &mut write.op {
-        WriteOp::Put { row, .. } | WriteOp::Remove(row) => {
-            let encoded = encode_row(row)?;
-            if row.cells.iter().any(is_large) {
-                row.cells
-                    .iter_mut()
-                    .filter(|cell| matches!(cell, Cell::Text(_)))
-                    .for_each(|cell| *cell = Cell::Null);
-            }
-            Ok(encoded)
+    if !row.cells.iter().any(is_large) {
+        return;
+    }
+    for cell in &mut row.cells {
+        if matches!(cell, Cell::Text(_)) {
+            *cell = Cell::Null;
         }
-        WriteOp::Delete | WriteOp::Truncate => Ok(Vec::new()),
-    };
-    writes.iter_mut().map(row).collect()
+    }
 }
 
 /// Returns the stored form of the writes, given their encoded rows.
 pub fn stored_writes<'a>(writes: &'a [Write], rows: &'a [Vec<u8>]) -> Vec<StoredWrite<'a>> {
-    let stored = |(write, row): (&'a Write, &'a Vec<u8>)| {
-        let op = match &write.op {
-            WriteOp::Put { row: cells, fill_from, .. }
-                if cells.cells.contains(&untorn_core::record::Cell::Unchanged) =>
-            {
-                StoredOp::Fill { row: Raw(row), from: fill_from.as_ref().map(|key| Raw(&key.0)) }
-            }
-            WriteOp::Put { is_insert: true, .. } => StoredOp::Insert(Raw(row)),
-            WriteOp::Put { .. } => StoredOp::Put(Raw(row)),
-            WriteOp::Delete => StoredOp::Delete,
-            WriteOp::Truncate => StoredOp::Truncate,
-            WriteOp::Remove(_) => StoredOp::Remove(Raw(row)),
-        };
-        StoredWrite { table: write.table, key: Raw(&write.key.0), op }
+    writes.iter().zip(rows).map(|(write, row)| stored_write(write, Raw(row))).collect()
+}
+
+fn stored_write<'a>(write: &'a Write, encoded: Raw<'a>) -> StoredWrite<'a> {
+    let op = match &write.op {
+        WriteOp::Put { row, fill_from, .. } if row.cells.contains(&Cell::Unchanged) => {
+            StoredOp::Fill { row: encoded, from: fill_from.as_ref().map(|key| Raw(&key.0)) }
+        }
+        WriteOp::Put { is_insert: true, .. } => StoredOp::Insert(encoded),
+        WriteOp::Put { .. } => StoredOp::Put(encoded),
+        WriteOp::Delete => StoredOp::Delete,
+        WriteOp::Truncate => StoredOp::Truncate,
+        WriteOp::Remove(_) => StoredOp::Remove(encoded),
     };
-    writes.iter().zip(rows).map(stored).collect()
+    StoredWrite { table: write.table, key: Raw(&write.key.0), op }
 }
 
 #[cfg(test)]

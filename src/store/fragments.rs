@@ -56,7 +56,9 @@ impl FragmentHeader {
     }
 
     fn delete(self, space: Space, batch: &mut StoreBatch) {
-        (0..self.fragments).for_each(|number| batch.delete(space, keys::fragment(self.id, number)));
+        for number in 0..self.fragments {
+            batch.delete(space, keys::fragment(self.id, number));
+        }
         batch.delete(space, keys::large_value(self.id));
     }
 
@@ -179,6 +181,7 @@ impl<S: Store> FragmentedStore<S> {
                 }
             }
         }
+
         if !orphans.changes.is_empty() {
             store.write(orphans)?;
         }
@@ -203,6 +206,7 @@ impl<S: Store> FragmentedStore<S> {
             fragments: fragments.len() as u32,
             bytes: value.len() as u64,
         };
+
         // Write the entry that locates the fragments first, in case the header is never written.
         let mut batch = StoreBatch::default();
         batch.put(space, keys::large_value(header.id), [&header.encode(), key].concat());
@@ -247,6 +251,7 @@ impl<S: Store> Store for FragmentedStore<S> {
         let is_large = |(_, _, value): &(_, _, Option<Vec<u8>>)| {
             value.as_ref().is_some_and(|value| self.is_large(value))
         };
+
         // Even a batch of small values must be rewritten if it may replace or delete a large one.
         if headers.is_empty() && !batch.changes.iter().any(is_large) {
             return self.store.write(batch);
@@ -293,8 +298,11 @@ impl<S: Store> Store for FragmentedStore<S> {
             headers.insert((space, key.to_vec()), header);
             replacements.push((index, header.encode()));
         }
+
         let mut entries = entries.to_vec();
-        replacements.iter().for_each(|(index, header)| entries[*index].1 = header);
+        for (index, header) in &replacements {
+            entries[*index].1 = header;
+        }
         self.store.load(space, &entries)
     }
 

@@ -306,10 +306,7 @@ pub fn pending_fill(
 /// Returns the bounds of a table part's pending fills.
 #[must_use]
 pub fn pending_fill_bounds(table: TableId, stream: SourceTabletId) -> (Vec<u8>, Vec<u8>) {
-    let from = part_prefix(KeyKind::PendingFill, table, stream, 0);
-    let mut below = from.clone();
-    below.extend([0xFF; 9]);
-    (from, below)
+    pending_bounds(KeyKind::PendingFill, table, stream)
 }
 
 /// See [`KeyKind::PendingReinsert`].
@@ -329,10 +326,7 @@ pub fn pending_reinsert(
 /// Returns the bounds of a table part's pending reinserts.
 #[must_use]
 pub fn pending_reinsert_bounds(table: TableId, copied: SourceTabletId) -> (Vec<u8>, Vec<u8>) {
-    let from = part_prefix(KeyKind::PendingReinsert, table, copied, 0);
-    let mut below = from.clone();
-    below.extend([0xFF; 9]);
-    (from, below)
+    pending_bounds(KeyKind::PendingReinsert, table, copied)
 }
 
 /// See [`KeyKind::PendingRemoval`].
@@ -343,7 +337,7 @@ pub fn pending_removal(
     content: &[u8],
     number: u32,
 ) -> Vec<u8> {
-    let mut out = pending_removals_of(table_part, time, content).0;
+    let (mut out, _) = pending_removals_of(table_part, time, content);
     out.extend(number.to_be_bytes());
     out
 }
@@ -366,7 +360,13 @@ pub fn pending_removals_of(
 /// Returns the bounds of a table part's pending removals, which sort by ascending time.
 #[must_use]
 pub fn pending_removal_bounds((table, stream): (TableId, SourceTabletId)) -> (Vec<u8>, Vec<u8>) {
-    let from = part_prefix(KeyKind::PendingRemoval, table, stream, 0);
+    pending_bounds(KeyKind::PendingRemoval, table, stream)
+}
+
+/// Returns the bounds of a table part's keys of a kind in which a time follows the part.
+fn pending_bounds(kind: KeyKind, table: TableId, stream: SourceTabletId) -> (Vec<u8>, Vec<u8>) {
+    let from = part_prefix(kind, table, stream, 0);
+    // The upper bound is one byte longer than the highest time, and so sorts after it.
     let mut below = from.clone();
     below.extend([0xFF; 9]);
     (from, below)
@@ -479,6 +479,7 @@ pub fn append_version(
     out.push(KeyKind::Version as u8);
     out.extend(table.0.to_be_bytes());
     out.extend(row);
+    // The time is inverted, so that a forward scan finds a row's newest version first.
     out.extend((!time.to_u64()).to_be_bytes());
     out.extend(stream.0.to_be_bytes());
 }
@@ -578,11 +579,12 @@ pub struct VersionKey<'a> {
 }
 
 impl<'a> VersionKey<'a> {
+    /// The size of the time and the stream, which follow the row key.
+    const SUFFIX_BYTES: usize = size_of::<u64>() + size_of::<u32>();
     /// Whether two version keys differ in nothing but time and stream.
     #[must_use]
     pub fn is_same_row(one: &[u8], other: &[u8]) -> bool {
-        let prefix_len =
-            one.len().saturating_sub(size_of::<HybridTime>() + size_of::<SourceTabletId>());
+        let prefix_len = one.len().saturating_sub(Self::SUFFIX_BYTES);
         one.len() == other.len() && one[..prefix_len] == other[..prefix_len]
     }
 
@@ -590,19 +592,19 @@ impl<'a> VersionKey<'a> {
     #[inline]
     #[must_use]
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let (body, tail) = bytes.split_at_checked(bytes.len().checked_sub(12)?)?;
+        // The row key's length is not stored: it is what remains between the fixed-size fields.
+        let suffix_start = bytes.len().checked_sub(Self::SUFFIX_BYTES)?;
+        let (body, tail) = bytes.split_at_checked(suffix_start)?;
         let mut head = KeyReader(body);
         let kind = head.byte()?;
         let table = head.u32()?;
         let mut tail = KeyReader(tail);
         let time = HybridTime::from_u64(!tail.u64()?);
         let stream = SourceTabletId(tail.u32()?);
-        (kind == KeyKind::Version as u8).then_some(Self {
-            table: TableId(table),
-            row: head.0,
-            time,
-            stream,
-        })
+        if kind != KeyKind::Version as u8 {
+            return None;
+        }
+        Some(Self { table: TableId(table), row: head.0, time, stream })
     }
 }
 

@@ -97,9 +97,10 @@ pub const TABLET_WAL_BYTES: u64 = 1 << 30;
 /// Default of `read_cache`: the pages of about two million narrow rows, and a quarter of a million
 /// individual rows.
 pub const READ_CACHE_BYTES: u64 = 192 << 20;
-/// For how many ticks of [`CLEANUP_INTERVAL`] an unused page stays cached: when the cache is full,
-/// and otherwise.
-pub const PAGE_CACHE_IDLE_TICKS: (u64, u64) = (60, 900);
+/// For how many ticks of [`CLEANUP_INTERVAL`] an unused page stays cached.
+pub const PAGE_CACHE_IDLE_TICKS: u64 = 900;
+/// Replaces [`PAGE_CACHE_IDLE_TICKS`] while the cache is full.
+pub const FULL_PAGE_CACHE_IDLE_TICKS: u64 = 60;
 /// Ticks of [`CLEANUP_INTERVAL`] after which a tablet drops a subscriber or a copy that has sent no
 /// further request.
 pub const READER_IDLE_TICKS: u32 = 60;

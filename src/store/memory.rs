@@ -39,6 +39,7 @@ impl Read for MemoryView {
         from: &[u8],
         below: &[u8],
     ) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
+        // `BTreeMap::range` panics if the range ends before it starts.
         let range = (space, from.to_vec())..(space, below.max(from).to_vec());
         self.0
             .range(range)
@@ -73,6 +74,7 @@ impl Store for MemoryStore {
 
     fn write(&self, batch: StoreBatch) -> Result<(), StoreFailed> {
         let mut map = self.map.write();
+        // If a view still shares the map, this copies it, so the view does not see the batch.
         let map = Arc::make_mut(&mut map);
         for (space, key, value) in batch.changes {
             match value {

@@ -29,6 +29,7 @@ pub async fn serve(
     if let Some(change_log) = change_log {
         routes = routes.add_service(cdc_service(change_log));
     }
+
     let server = access::serve(listener.into(), routes.into_axum_router(), async {
         let _ = draining.await;
     });

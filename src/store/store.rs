@@ -28,7 +28,9 @@ impl StoreBatch {
     #[must_use]
     pub fn of(space: Space, entries: &[(&[u8], &[u8])]) -> Self {
         let mut batch = Self::default();
-        entries.iter().for_each(|(key, value)| batch.put(space, key.to_vec(), value.to_vec()));
+        for (key, value) in entries {
+            batch.put(space, key.to_vec(), value.to_vec());
+        }
         batch
     }
 

@@ -103,6 +103,7 @@ impl<S: Store> ChangeLog for TabletWals<S> {
         if request.after == OpId::ZERO && !request.has_subscribed && tablet.shared.has_copies() {
             return Err(ChangeLogError::NeedsCopy(request.tablet));
         }
+
         let deadline = Instant::now() + request.wait;
         let after = request.after.index;
         let acknowledged = request.acknowledged.map_or(0, |upto| upto.index).min(after);
@@ -137,6 +138,7 @@ impl<S: Store> ChangeLog for TabletWals<S> {
                 oldest: OpId::new(TERM, current.durable),
             });
         }
+
         let shared = Arc::clone(&tablet.shared);
         let max_bytes = request.max_bytes;
         let page = tablet.queue.read(move || read_page(&shared, after, max_bytes)).await;
@@ -215,6 +217,7 @@ fn read_page<S: Store>(
             break;
         }
     }
+
     // No records in a durable range: they were trimmed, or the reader is ahead of anything this WAL
     // ever contained.
     if records.is_empty() {

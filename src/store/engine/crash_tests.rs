@@ -327,7 +327,9 @@ async fn redo_after_any_crash_gives_the_same_result() {
     );
     for crash in setup_batches..=batches.len() {
         let store = MemoryStore::default();
-        batches[..crash].iter().for_each(|batch| store.write(batch.clone()).unwrap());
+        for batch in &batches[..crash] {
+            store.write(batch.clone()).unwrap();
+        }
         let tablet = running(store);
         let announced = tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
         if announced.applied < LogPosition(3) {
@@ -457,7 +459,9 @@ async fn a_redone_transaction_does_not_fill_from_its_later_writes() {
     let batches = recorder.batches.lock().clone();
     for crash in setup_batches..=batches.len() {
         let store = MemoryStore::default();
-        batches[..crash].iter().for_each(|batch| store.write(batch.clone()).unwrap());
+        for batch in &batches[..crash] {
+            store.write(batch.clone()).unwrap();
+        }
         let tablet = running(store);
         let announced = tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
         if announced.received < LogPosition(3) {
@@ -569,7 +573,9 @@ async fn a_moved_row_survives_a_resent_copy_start() {
     assert!(batches.len() > setup_batches + 4, "it takes several steps");
     for crash in setup_batches..=batches.len() {
         let store = MemoryStore::default();
-        batches[..crash].iter().for_each(|batch| store.write(batch.clone()).unwrap());
+        for batch in &batches[..crash] {
+            store.write(batch.clone()).unwrap();
+        }
         let tablet = running(store);
         let received = tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap().received;
         if received < LogPosition(4) {

@@ -39,21 +39,22 @@ impl<S: Store> Engine<S> {
         if *self.shared.received.borrow() >= position {
             return Ok(());
         }
+
         let mut received = self.shared.received.subscribe();
         let wait = tokio::time::timeout(
             Duration::from_millis(READ_WAIT_MS),
             received.wait_for(|received| *received >= position),
         );
-        wait.await.map(drop).map_err(|_| {
-            let received = *self.shared.received.borrow();
-            TabletError::Indeterminate(
-                format!(
-                    "timed out after {READ_WAIT_MS} ms at transaction log position {received} \
-                     while waiting for {position}"
-                )
-                .into(),
-            )
-        })
+        if wait.await.is_ok() {
+            return Ok(());
+        }
+
+        let received = *self.shared.received.borrow();
+        let message = format!(
+            "timed out after {READ_WAIT_MS} ms at transaction log position {received} while \
+             waiting for {position}"
+        );
+        Err(TabletError::Indeterminate(message.into()))
     }
 
     /// Runs a read on a reader thread, concurrently with the write worker.
@@ -67,6 +68,7 @@ impl<S: Store> Engine<S> {
         if is_scan { self.queue.scan(self.tablet, read).await } else { self.queue.read(read).await }
     }
 
+    /// Runs a call on the write worker, which owns the tablet's state.
     pub(super) async fn call<T: Send + 'static>(
         &self,
         reply_when: ReplyWhen,

@@ -84,7 +84,9 @@ mod tests {
         let options = TabletOptions { keep_age: Some(KEEP), ..TabletOptions::default() };
         let (mut engines, workers) =
             start(vec![("r1".to_owned(), store.clone())], options).unwrap();
-        workers.into_iter().for_each(|worker| drop(tasks.spawn(worker.into_task())));
+        for worker in workers {
+            tasks.spawn(worker.into_task());
+        }
         let tablet = engines.pop().unwrap();
         tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
         tablet

@@ -40,7 +40,9 @@ struct Scenario {
 
 fn keyless() -> TableSchema {
     let mut schema = schema();
-    schema.columns.iter_mut().for_each(|column| column.key = false);
+    for column in schema.columns.iter_mut() {
+        column.key = false;
+    }
     schema
 }
 
@@ -61,7 +63,9 @@ impl Scenario {
     /// writes.
     fn simulate(&self) -> (Vec<Bag>, Vec<Vec<Write>>) {
         let mut bag = Bag::new();
-        self.before.iter().for_each(|row| *bag.entry(*row).or_default() += 1);
+        for row in self.before.iter() {
+            *bag.entry(*row).or_default() += 1;
+        }
         let mut bags = vec![bag.clone()];
         let mut all = Vec::new();
         for (term, steps) in (1..).zip(&self.transactions) {
@@ -260,7 +264,7 @@ proptest! {
             // The process dies after one of its writes, and resumes.
             let store = MemoryStore::default();
             let survivors = &batches[..crash.index(batches.len() + 1)];
-            survivors.iter().for_each(|batch| store.write(batch.clone()).unwrap());
+            for batch in survivors.iter() { store.write(batch.clone()).unwrap(); }
             let tablet = running(store);
             scenario.resume(&tablet).await.unwrap();
             let invisible = scenario.visible_from().to_u64() as usize - 1;

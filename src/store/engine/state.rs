@@ -125,6 +125,7 @@ impl<S: Store> TabletState<S> {
             read_single(&store, KeyKind::Applied, "the applied position")?.unwrap_or_default();
         let swept = read_single(&store, KeyKind::Swept, "the garbage collection progress")?;
         let fencing = Fencing::recover(&store)?;
+
         // Chunks are recovered before branches, which take over those that they have adopted.
         let mut chunks = StagedChunks::recover(&store)?;
         let (branches, runs) = Branches::recover(&store, &mut chunks)?;
@@ -141,6 +142,7 @@ impl<S: Store> TabletState<S> {
         if let Some(tablet) = fencing.tablet() {
             let _ = shared.id.set(tablet);
         }
+
         let horizon = shared.horizon();
         let (local_gc, local_limits) = LocalGcState::recover(&store)?;
         *shared.local_limits.write() = local_limits;
@@ -205,12 +207,14 @@ impl<S: Store> TabletState<S> {
             batch.put(Space::Undecided, KeyKind::LocalApplied.single_key(), encode(&time)?);
             self.local_applied = time;
         }
+
         if !batch.changes.is_empty() {
             // After a crash, these marks tell `undo_partial` which branches have left versions.
             for id in &in_progress {
                 batch.put(Space::Undecided, keys::partly_applied(*id), Vec::new());
             }
         }
+
         step.in_progress = in_progress;
         let remaining = self.shared.runs().prepare_removal(&finished, &mut batch)?;
 
@@ -223,12 +227,14 @@ impl<S: Store> TabletState<S> {
         if let Some(end) = wal_end {
             self.wal.written(end);
         }
+
         for (table, stream, truncation) in truncations {
             self.shared.change_truncations(|all| all.insert(table, stream, truncation));
         }
         for (table, stream, switch) in switches {
             self.shared.change_truncations(|all| all.switch(table, stream, switch));
         }
+
         for id in finished {
             self.branches.remove(id);
             self.conflicts.remove(id);

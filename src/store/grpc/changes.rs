@@ -15,6 +15,14 @@ use untorn_core::record::{OpId, SourceTransactionId};
 
 pub(super) struct GrpcChanges(pub(super) CdcServiceClient<Channel>);
 
+impl GrpcChanges {
+    /// Returns a client for one call. Its methods need `&mut self`, and cloning it is cheap.
+    fn client(&self) -> CdcServiceClient<Channel> {
+        self.0.clone()
+    }
+}
+
+/// Awaits a response for at most [`CALL_MS`], and converts its error.
 async fn await_response<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, ChangeLogError> {
@@ -31,7 +39,7 @@ async fn await_response<T>(
 #[async_trait]
 impl ChangeLog for GrpcChanges {
     async fn tablets(&self) -> Result<Vec<String>, ChangeLogError> {
-        Ok(await_response(self.0.clone().list_tablets(pb::ListTabletsRequest {})).await?.tablets)
+        Ok(await_response(self.client().list_tablets(pb::ListTabletsRequest {})).await?.tablets)
     }
 
     async fn read(&self, request: ReadChanges) -> Result<ChangePage, ChangeLogError> {
@@ -46,7 +54,7 @@ impl ChangeLog for GrpcChanges {
             history: String::new(),
             peek: request.peek,
         };
-        let page = await_response(self.0.clone().get_cdc_records(request)).await?;
+        let page = await_response(self.client().get_cdc_records(request)).await?;
         Ok(ChangePage {
             records: page.records,
             upto: page.upto.map(OpId::from).unwrap_or_default(),
@@ -62,16 +70,17 @@ impl ChangeLog for GrpcChanges {
         let request = pb::SubscribeRequest {
             tablet: tablet.into(),
             peek: reader.is_none(),
+            // The service rejects an empty name, even from a reader that only peeks.
             reader: reader.unwrap_or_else(|| "peek".into()),
         };
-        await_response(self.0.clone().subscribe(request)).await
+        await_response(self.client().subscribe(request)).await
     }
 
     async fn rows(
         &self,
         request: pb::GetRowsRequest,
     ) -> Result<pb::GetRowsResponse, ChangeLogError> {
-        await_response(self.0.clone().get_rows(request)).await
+        await_response(self.client().get_rows(request)).await
     }
 
     async fn check_transactions(
@@ -83,7 +92,7 @@ impl ChangeLog for GrpcChanges {
             tablet: tablet.into(),
             transactions: transactions.iter().map(Into::into).collect(),
         };
-        let checked = await_response(self.0.clone().check_transactions(request)).await?;
+        let checked = await_response(self.client().check_transactions(request)).await?;
         let transactions = checked.not_running.into_iter().map(Into::into).collect();
         Ok(NotRunning { transactions, as_of: checked.as_of.map(OpId::from).unwrap_or_default() })
     }

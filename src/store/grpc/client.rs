@@ -57,14 +57,12 @@ impl GrpcTablet {
     fn request<T: Message>(&self, message: T) -> Result<Request<T>, TabletError> {
         let bytes = message.encoded_len();
         if bytes > GRPC_ROWS_BYTES_MAX {
-            return Err(TabletError::Refused(
-                format!(
-                    "a message of {bytes} bytes for tablet {} exceeds the limit of \
-                     {GRPC_ROWS_BYTES_MAX}",
-                    self.tablet
-                )
-                .into(),
-            ));
+            let message = format!(
+                "a message of {bytes} bytes for tablet {} exceeds the limit of \
+                 {GRPC_ROWS_BYTES_MAX}",
+                self.tablet
+            );
+            return Err(TabletError::Refused(message.into()));
         }
         let mut request = Request::new(message);
         request.set_timeout(Duration::from_millis(CALL_MS));
@@ -173,9 +171,9 @@ impl TabletLeader for GrpcTablet {
 
     async fn read_local(&self, request: LocalRead) -> Result<PackedRows, TabletError> {
         let request = pb::ReadLocalRequest { tablet: self.tablet.clone(), ..request.into() };
-        self.await_response::<_, ReadPage>(self.client.clone().read_local(self.request(request)?))
-            .await
-            .map(PackedRows::from)
+        let request = self.request(request)?;
+        let page: ReadPage = self.await_response(self.client.clone().read_local(request)).await?;
+        Ok(PackedRows::from(page))
     }
 
     async fn trim_local(&self, step: TrimStep) -> Result<(Trimmed, Option<Bytes>), TabletError> {

@@ -28,7 +28,12 @@ pub fn to_status(error: TabletError) -> Status {
         TabletError::Poisoned(_) => Code::Internal,
     };
     let text = error.to_string();
-    let error = match error {
+    let details = pb::TabletError { error: Some(to_details(error)) };
+    Status::with_details(code, text, details.encode_to_vec().into())
+}
+
+fn to_details(error: TabletError) -> Error {
+    match error {
         TabletError::OutOfOrder { stored, follows } => Error::OutOfOrder(pb::OutOfOrder {
             held: Some(stored.into()),
             follows: Some(follows.into()),
@@ -53,8 +58,7 @@ pub fn to_status(error: TabletError) -> Status {
         }
         TabletError::Indeterminate(reason) => Error::Indeterminate(reason.to_string()),
         TabletError::Poisoned(reason) => Error::Poisoned(reason),
-    };
-    Status::with_details(code, text, pb::TabletError { error: Some(error) }.encode_to_vec().into())
+    }
 }
 
 /// Returns the status for a malformed request.
@@ -66,33 +70,32 @@ pub fn malformed(error: Malformed) -> Status {
 /// the call's outcome is indeterminate.
 pub fn from_status(status: &Status) -> TabletError {
     let details = pb::TabletError::decode(status.details()).unwrap_or_default();
-    let typed = || -> Option<TabletError> {
-        Some(match details.error? {
-            Error::OutOfOrder(error) => TabletError::OutOfOrder {
-                stored: error.held?.into(),
-                follows: error.follows?.into(),
-            },
-            Error::HeardOther(error) => TabletError::ApplyOutOfOrder {
-                received: LogPosition(error.heard),
-                follows: LogPosition(error.follows),
-            },
-            Error::Fenced(epoch) => TabletError::Fenced { epoch: Epoch(epoch) },
-            Error::ChunksLost(reason) => TabletError::ChunksLost(reason),
-            Error::Refused(reason) => TabletError::Refused(reason.into()),
-            Error::WrittenTwice(pb::WrittenTwice { table, key, first }) => {
-                TabletError::WrittenTwice { table, key, first: SourceTabletId(first) }
-            }
-            Error::LacksRow(pb::LacksRow { stream, table, key }) => TabletError::MissingRow {
-                stream: SourceTabletId(stream),
-                table: TableId(table),
-                key,
-            },
-            Error::TooOld(pb::TooOld { asked, kept }) => {
-                TabletError::TooOld { requested: asked, oldest: kept }
-            }
-            Error::Indeterminate(reason) => TabletError::Indeterminate(reason.into()),
-            Error::Poisoned(reason) => TabletError::Poisoned(reason),
-        })
-    };
-    typed().unwrap_or_else(|| TabletError::Indeterminate(describe(status).into()))
+    from_details(details).unwrap_or_else(|| TabletError::Indeterminate(describe(status).into()))
+}
+
+/// Returns the error in a status's details, or `None` if they are empty or incomplete.
+fn from_details(details: pb::TabletError) -> Option<TabletError> {
+    Some(match details.error? {
+        Error::OutOfOrder(error) => {
+            TabletError::OutOfOrder { stored: error.held?.into(), follows: error.follows?.into() }
+        }
+        Error::HeardOther(error) => TabletError::ApplyOutOfOrder {
+            received: LogPosition(error.heard),
+            follows: LogPosition(error.follows),
+        },
+        Error::Fenced(epoch) => TabletError::Fenced { epoch: Epoch(epoch) },
+        Error::ChunksLost(reason) => TabletError::ChunksLost(reason),
+        Error::Refused(reason) => TabletError::Refused(reason.into()),
+        Error::WrittenTwice(pb::WrittenTwice { table, key, first }) => {
+            TabletError::WrittenTwice { table, key, first: SourceTabletId(first) }
+        }
+        Error::LacksRow(pb::LacksRow { stream, table, key }) => {
+            TabletError::MissingRow { stream: SourceTabletId(stream), table: TableId(table), key }
+        }
+        Error::TooOld(pb::TooOld { asked, kept }) => {
+            TabletError::TooOld { requested: asked, oldest: kept }
+        }
+        Error::Indeterminate(reason) => TabletError::Indeterminate(reason.into()),
+        Error::Poisoned(reason) => TabletError::Poisoned(reason),
+    })
 }

@@ -147,12 +147,8 @@ impl TabletService for TabletHandler {
     ) -> Result<Response<pb::ReadResponse>, Status> {
         let request = request.into_inner();
         let tablet = self.tablet(&request.tablet)?;
-        respond(
-            tablet
-                .read_local(request.try_into().map_err(malformed)?)
-                .await
-                .map(|rows| ReadPage::from(&rows)),
-        )
+        let rows = tablet.read_local(request.try_into().map_err(malformed)?).await;
+        respond(rows.map(|rows| ReadPage::from(&rows)))
     }
 
     async fn trim_local(

@@ -329,7 +329,8 @@ proptest! {
         prop_assert_eq!(round_trip::<_, pb::ReadResponse>(page.clone()), page);
         let stored = Stored { watermark, conflicts };
         prop_assert_eq!(round_trip::<_, pb::WriteProvisionalResponse>(stored.clone()), stored);
-        let (received, applied) = (LogPosition(received), LogPosition(applied));
+        let received = LogPosition(received);
+        let applied = LogPosition(applied);
         let stream = SourceTabletId(1);
         let watermarks = vec![StreamWatermark { stream, stored: watermark, puller: Epoch(2) }];
         let announced = Announced { watermarks, received, applied };
@@ -604,7 +605,9 @@ mod conformance {
             let server = async move {
                 let listener = TcpListener::from_std(listener).unwrap();
                 tokio::select! {
-                    result = serve(listener, tablets, None, std::future::pending()) => result.unwrap(),
+                    result = serve(listener, tablets, None, std::future::pending()) => {
+                        result.unwrap();
+                    }
                     () = unused => (),
                 }
             };

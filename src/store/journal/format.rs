@@ -7,17 +7,23 @@ use bytes::{Buf, BufMut, Bytes};
 
 const FORMAT: u8 = 1;
 const DELETED: u32 = u32::MAX;
-/// By their numbers.
+/// The spaces, indexed by the number that stands for them in an entry.
 pub(super) const SPACES: [Space; 3] = [Space::Undecided, Space::Versions, Space::Wal];
 
 pub(super) type Change<'a> = (Space, &'a [u8], Option<&'a [u8]>);
 
 pub(super) fn push(changes: &mut Vec<u8>, (space, key, value): Change<'_>) {
     changes.put_u8(space as u8);
-    for bytes in [Some(key), value] {
-        changes.put_u32(bytes.map_or(DELETED, |bytes| bytes.len() as u32));
-        changes.extend_from_slice(bytes.unwrap_or_default());
+    push_with_length(changes, key);
+    match value {
+        Some(value) => push_with_length(changes, value),
+        None => changes.put_u32(DELETED),
     }
+}
+
+fn push_with_length(changes: &mut Vec<u8>, bytes: &[u8]) {
+    changes.put_u32(bytes.len() as u32);
+    changes.extend_from_slice(bytes);
 }
 
 pub(super) fn encode(changes: &[u8]) -> Bytes {
@@ -26,6 +32,7 @@ pub(super) fn encode(changes: &[u8]) -> Bytes {
     entry.into()
 }
 
+/// Returns an entry's changes, or `None` if it is damaged or has another format.
 pub(super) fn decode(entry: &[u8]) -> Option<StoreBatch> {
     let changes = lz4_flex::decompress_size_prepended(entry.strip_suffix(&[FORMAT])?).ok()?;
     let mut rest = &changes[..];

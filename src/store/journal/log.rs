@@ -120,7 +120,9 @@ impl Journal {
         &mut self,
         batch: impl IntoIterator<Item = Change<'a>>,
     ) -> Result<(), StoreFailed> {
-        batch.into_iter().for_each(|change| format::push(&mut self.pending, change));
+        for change in batch {
+            format::push(&mut self.pending, change);
+        }
         if self.pending.len() < JOURNAL_ENTRY_BYTES { Ok(()) } else { self.flush() }
     }
 
@@ -130,6 +132,7 @@ impl Journal {
         if changes.is_empty() {
             return self.failure.clone().map_or(Ok(()), Err);
         }
+
         let position = self.last.next();
         let epoch = self.epoch;
         let entry = format::encode(&changes);

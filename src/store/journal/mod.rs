@@ -1,13 +1,13 @@
-//! A store whose durable copy is a journal on a server, so that its directory is only scratch space.
+//! A store whose durable copy is a journal on a server, so its directory is only scratch space.
 //!
 //! Every batch is written to the local store and appended to the journal, and a sync waits for the
 //! journal alone. A new owner replays the journal into an empty store. It then has a prefix of the
 //! batches that includes all synced ones, exactly as after a crash with a directory.
 //!
-//! The journal is a second [`TransactionLog`], which provides fencing and known outcomes. To compact
-//! it, the current value of every live key is appended again, between the other batches. Those
-//! appends change nothing, so a crash during them is harmless. Afterward, a replay may start where
-//! the compaction began, and an empty snapshot records that position.
+//! The journal is a second [`TransactionLog`], which provides fencing and known outcomes. To
+//! compact it, the current value of every live key is appended again, between the other batches.
+//! Those appends change nothing, so a crash during them is harmless. Afterward, a replay may start
+//! where the compaction began, and an empty snapshot records that position.
 
 mod format;
 mod log;

@@ -31,6 +31,7 @@ impl<S: Store> TabletState<S> {
                 follows: batch.follows,
             });
         }
+
         check_positions(&batch)?;
         // The batch may commit local transactions whose records are still buffered.
         self.write_local_run()?;
@@ -134,6 +135,7 @@ impl<S: Store> TabletState<S> {
             first.batch.put(Space::Undecided, KeyKind::Applied.single_key(), encode(&received)?);
             self.write_step(&mut first)?;
         }
+
         step.batch.put(Space::Undecided, KeyKind::Applied.single_key(), encode(&received)?);
         if self.keeps_wal() {
             if safe_time > self.received.safe_time {
@@ -147,6 +149,7 @@ impl<S: Store> TabletState<S> {
                 self.options.wal_bytes,
             )?;
         }
+
         self.write_step(&mut step)?;
         self.received = received;
         self.shared.received.send_replace(received.position);
@@ -187,6 +190,7 @@ impl<S: Store> TabletState<S> {
             }
             step.batch.delete(Space::Undecided, key);
         }
+
         if rolled_back {
             step.batch.delete(Space::Undecided, keys::rolled_back(id));
         }
@@ -224,6 +228,7 @@ impl<S: Store> TabletState<S> {
         if present.is_empty() {
             return Ok(());
         }
+
         // The writes of an order-dependent transaction read the stored rows, so they cannot simply
         // be repeated on top of what an interrupted attempt has written.
         if present.iter().any(|(_, branch)| branch.is_order_dependent) {
@@ -232,6 +237,7 @@ impl<S: Store> TabletState<S> {
             self.write_step(applying.step)?;
             applying.step.in_progress = present.iter().map(|(id, _)| *id).collect();
         }
+
         self.apply_writes(&mut applying, &present, &|_, _| true)?;
         if planted(Bug::RecordsDeletedFirst) {
             let versions = std::mem::take(applying.step);
@@ -242,6 +248,7 @@ impl<S: Store> TabletState<S> {
             *applying.step = versions;
             return self.write_step(applying.step);
         }
+
         if self.keeps_wal() {
             self.wal.commit(
                 applying.step,
@@ -253,6 +260,7 @@ impl<S: Store> TabletState<S> {
                 self.wal_remove_late(&mut applying, &present)?;
             }
         }
+
         // All branches are deleted in one step, which also advances the end of the tablet's WAL.
         applying.step.in_progress.clear();
         for (id, branch) in &present {
@@ -261,6 +269,7 @@ impl<S: Store> TabletState<S> {
             }
             self.delete_branch(applying.step, *id, branch.records)?;
         }
+
         if self.keeps_wal() {
             self.wal.advance_end(applying.step)?;
         }
@@ -360,21 +369,19 @@ fn check_positions(batch: &ApplyBatch) -> Result {
     let mut min_position = batch.follows.next();
     for Decided { position, .. } in &batch.work {
         if *position < min_position || *position > batch.through {
-            return Err(TabletError::Refused(
-                format!(
-                    "malformed batch: a decision at {position} is not between {min_position} and \
-                     {}",
-                    batch.through
-                )
-                .into(),
-            ));
+            let message = format!(
+                "malformed batch: a decision at {position} is not between {min_position} and \
+                 {}",
+                batch.through
+            );
+            return Err(TabletError::Refused(message.into()));
         }
         min_position = *position;
     }
+
     if batch.through < batch.follows {
-        return Err(TabletError::Refused(
-            format!("malformed batch: it moves backward from {}", batch.follows).into(),
-        ));
+        let message = format!("malformed batch: it moves backward from {}", batch.follows);
+        return Err(TabletError::Refused(message.into()));
     }
     Ok(())
 }

@@ -87,6 +87,7 @@ impl<S: Store> TabletState<S> {
         if self.lookup().is_in_copy((write.table, stream), (time, applying.xid)) {
             return Ok(None);
         }
+
         // The row to fill from may be in the step that has not been written yet.
         self.write_step(applying.step)?;
         // With a common clock, no recopy starts automatically.
@@ -97,6 +98,7 @@ impl<S: Store> TabletState<S> {
         {
             return Ok(Some(row));
         }
+
         let found = self.lookup().fill_for_readers(
             on_missing,
             time,
@@ -129,6 +131,7 @@ impl<S: Store> TabletState<S> {
         if self.is_in_wal((write.table, stream)) {
             self.wal_truncate(applying, write, truncation)?;
         }
+
         let value = if xid == 0 { Vec::new() } else { encode(&xid)? };
         applying.step.batch.put(
             Space::Undecided,
@@ -176,6 +179,7 @@ impl<S: Store> TabletState<S> {
                 self.protect_copied_rows(applying, write)?;
             }
         }
+
         if let WriteEffect::KeepsOther(other) = effect {
             return self.reinsert_other_row(applying, other, write);
         }
@@ -222,6 +226,7 @@ impl<S: Store> TabletState<S> {
                 return Ok(());
             }
         }
+
         self.wal.write(
             applying.step,
             &self.schemas,

@@ -33,6 +33,7 @@ impl<S: Store> TabletState<S> {
         if !batch.changes.is_empty() {
             self.store.write(batch)?;
         }
+
         // Rows may stay buffered only if a later batch's row count would reveal their loss.
         let must_write = copy.last || copy.follows.is_none();
         self.loader.write(&self.store, must_write)?;
@@ -48,6 +49,7 @@ impl<S: Store> TabletState<S> {
         if self.shared.truncations().snapshot(table, stream, base).is_some() {
             return Ok(());
         }
+
         self.discard_snapshots(
             batch,
             (table, stream),
@@ -109,6 +111,7 @@ impl<S: Store> TabletState<S> {
         {
             return Ok(());
         }
+
         let mut step = Step::default();
         if active_base == Some(base) {
             self.resolve_pending(&mut step, part, base)?;
@@ -168,11 +171,13 @@ impl<S: Store> TabletState<S> {
         if known || self.shared.truncations().is_past(table, stream, base) {
             return Ok(());
         }
+
         if self.copies.get(part).is_some() {
             self.abandoned.start_sweep(part);
         }
         self.removals.discard_part(&self.store, &mut step.batch, part)?;
         self.discard_reinserts(step, part)?;
+
         // Rows do not travel with the decisions, so they may all have arrived before the start.
         let completed_early = self.copies.take_early(&mut step.batch, part, base);
         if completed_early == Some(base) {
@@ -192,6 +197,7 @@ impl<S: Store> TabletState<S> {
             let unfinished = base.is_some() && self.copies.get(part).is_none();
             return if unfinished { self.discard_pending_fills(step, part) } else { Ok(()) };
         }
+
         match base {
             Some(base) if self.copies.base(part) == Some(base) => {
                 self.refill_from_copy(step, part, base, (time, position))?;
@@ -202,6 +208,7 @@ impl<S: Store> TabletState<S> {
                 self.discard_reinserts(step, part)?;
             }
         }
+
         self.loader.discard(part, switched.cutoff());
         step.batch.put(
             Space::Undecided,
@@ -209,6 +216,7 @@ impl<S: Store> TabletState<S> {
             encode(&StoredSwitch { time, base })?,
         );
         self.discard_snapshots(&mut step.batch, part, switched.cutoff());
+
         // A copy that completed before this switch was received stays active, because its base is
         // later.
         self.copies.end(&mut step.batch, part, switched.cutoff());

@@ -30,6 +30,7 @@ impl<S: Store> TabletState<S> {
         for (branch, records) in discarded {
             self.delete_branch(step, branch, records)?;
         }
+
         self.chunks.discard_unadopted(&self.store, stream)?;
         let tables: BTreeSet<TableId> = self.schemas.all().map(|schema| schema.table).collect();
         for table in tables {

@@ -44,12 +44,14 @@ impl<S: Store> TabletState<S> {
         if transaction < self.local_gc.horizon.ended_below {
             return Err(TabletError::Refused("the transaction has ended".into()));
         }
+
         let id = transaction.branch();
         let record_count = self.branches.get(id).map_or(0, |branch| branch.records);
         if record_count > follows {
             // The record is a duplicate of one that is already stored.
             return Ok(());
         }
+
         let mut has_lost_records = record_count < follows;
         if planted(Bug::LostRecordsUnnoticed) {
             has_lost_records = false;
@@ -59,6 +61,7 @@ impl<S: Store> TabletState<S> {
                 "expected {follows} earlier records of the transaction, found {record_count}"
             )));
         }
+
         let stored: Vec<_> = writes.iter().map(stored_write).collect();
         let writes = stored.len() as u64;
         let record = ProvisionalRecord::Writes(stored);
@@ -199,6 +202,7 @@ impl<S: Store> TabletState<S> {
                 commit.time
             ).into()));
         }
+
         let done = self.partly_applied.take().map_or(0, |progress| progress.records);
         for number in done..commit.records {
             self.apply_local_record(step, commit, number)?;

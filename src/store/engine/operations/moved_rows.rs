@@ -42,17 +42,17 @@ impl<S: Store> TabletState<S> {
             // The copy contains the row under its new key, and will supply it.
             return Ok(row);
         }
+
         if self.shared.truncations().has_newer_copy(table, stream)
             && self.copies.get(part).is_none()
         {
-            return Err(TabletError::Indeterminate(
-                format!(
-                    "rows of a copy of table {table} have arrived, but the copy's start has not \
-                     been received from the transaction log yet"
-                )
-                .into(),
-            ));
+            let message = format!(
+                "rows of a copy of table {table} have arrived, but the copy's start has not \
+                 been received from the transaction log yet"
+            );
+            return Err(TabletError::Indeterminate(message.into()));
         }
+
         let effect = self.staged_row((stream, connection, xid), &rolled_back, table, &from.0)?;
         let is_filled = self.fill_from_effect(part, &from, &mut row, effect)?;
         if is_filled {
@@ -108,6 +108,7 @@ impl<S: Store> TabletState<S> {
                 return Ok(filled);
             }
         }
+
         let earlier =
             self.lookup().newest_write(LookupView::Copy, HybridTime::MAX, None, part, &from.0)?;
         let is_final = match &earlier {
@@ -116,14 +117,13 @@ impl<S: Store> TabletState<S> {
         };
         if !is_final && self.copies.is_partial(part) {
             // The copy makes progress independently, so the caller only has to retry.
-            return Err(TabletError::Indeterminate(
-                format!(
-                    "a row that stream {stream} moved leaves cells unchanged, and the running \
-                     copy of table {table} has not delivered their values yet"
-                )
-                .into(),
-            ));
+            let message = format!(
+                "a row that stream {stream} moved leaves cells unchanged, and the running \
+                 copy of table {table} has not delivered their values yet"
+            );
+            return Err(TabletError::Indeterminate(message.into()));
         }
+
         let Some(earlier) = earlier else {
             // The table is not visible until a copy that has either not started or is complete.
             // That copy contains the row under its new key, so the unchanged cells are left for it
@@ -167,6 +167,7 @@ impl<S: Store> TabletState<S> {
         if write.table != table {
             return Ok(());
         }
+
         *effect = match write.op {
             StoredOp::Truncate => KeyEffect::Deleted,
             _ if write.key.0 != key => return Ok(()),

@@ -25,11 +25,13 @@ impl<S: Store> TabletState<S> {
         if planted(Bug::DuplicateBatchAccepted) {
             is_in_order = batch.follows <= current.stored;
         }
+
         if !is_in_order {
             return Err(TabletError::OutOfOrder { stored: current.stored, follows: batch.follows });
         }
         self.writers.check(&self.schemas, batch.stream)?;
         self.removals.check(&self.lookup(), batch.stream)?;
+
         // The schemas come first, because the check rejects rows whose schema is unknown.
         self.schemas.register(&self.store, &batch.schemas)?;
         self.check_provisional(&batch)?;
@@ -53,12 +55,14 @@ impl<S: Store> TabletState<S> {
                 written.push((id, new_records.start));
             }
         }
+
         for opened in batch.rolled_back {
             let id = BranchId { stream: batch.stream, opened };
             if self.branches.roll_back(id) {
                 changes.put(Space::Undecided, keys::rolled_back(id), Vec::new());
             }
         }
+
         // The watermark is written atomically with the records, so that a crash can neither lose
         // records that it covers nor keep records that will be sent again.
         let watermark = Watermark { stored: batch.upto, puller: current.puller };
@@ -67,6 +71,7 @@ impl<S: Store> TabletState<S> {
             first.put(Space::Undecided, keys::watermark(batch.stream), encode(&watermark)?);
             self.store.write(first)?;
         }
+
         changes.put(Space::Undecided, keys::watermark(batch.stream), encode(&watermark)?);
         let new_runs = run_builder.write(batch.stream, &mut changes)?;
         self.write_with_runs(changes, new_runs)?;
@@ -167,6 +172,7 @@ impl<S: Store> TabletState<S> {
         if batch.upto < batch.follows {
             return malformed(format!("it moves from {} back to {}", batch.follows, batch.upto));
         }
+
         for part in &batch.branches {
             if part.branch.stream != batch.stream {
                 return malformed(format!(
@@ -188,10 +194,9 @@ impl<S: Store> TabletState<S> {
                 // Without the schema, the tablet's WAL could not describe the rows.
                 if self.options.wal && self.schemas.get(write.table, version).is_none() {
                     let table = write.table;
-                    return Err(TabletError::Refused(
-                        format!("the schema of table {table} is unknown: send it with the batch")
-                            .into(),
-                    ));
+                    let message =
+                        format!("the schema of table {table} is unknown: send it with the batch");
+                    return Err(TabletError::Refused(message.into()));
                 }
             }
             check_keys(part.writes.iter().map(|write| (&write.key, &write.op)))?;

@@ -45,6 +45,7 @@ impl<S: Store> TabletState<S> {
         if self.copies.is_staging() {
             return Ok(None);
         }
+
         self.write_step(step)?;
         let lookup = self.lookup();
         let part = (table, stream);
@@ -53,6 +54,7 @@ impl<S: Store> TabletState<S> {
         else {
             return Ok(None);
         };
+
         // Keep the XID, so that a copy in progress that includes this write supersedes the
         // reinserted version too. If readers see an earlier copy meanwhile, the XID was recorded
         // for that copy and does not apply.
@@ -99,6 +101,7 @@ impl<S: Store> TabletState<S> {
             )?;
             return Ok(());
         }
+
         let pending_key = keys::pending_reinsert(write.table, stream, applying.time, write.key.0);
         applying.step.batch.put(Space::Undecided, pending_key, encode(&applying.position)?);
         Ok(())

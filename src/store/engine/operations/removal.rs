@@ -42,12 +42,14 @@ impl<S: Store> TabletState<S> {
         if self.lookup().is_in_copy((table, stream), (applying.time, xid)) {
             return Ok(None);
         }
+
         // The row may be in the step that has not been written yet.
         self.write_step(applying.step)?;
         let copying = self.copies.get((table, stream));
         if copying.is_none() && self.shared.truncations().is_hidden(table, stream) {
             return Ok(None);
         }
+
         let lookup = Lookup::new(&self.shared, &self.copies, &self.schemas);
         if copying.is_none_or(|copying| copying.complete) {
             if let Some(found) =
@@ -63,6 +65,7 @@ impl<S: Store> TabletState<S> {
                 return Ok(Some(key));
             }
         }
+
         if planted(Bug::RemovalNotDeferred) {
             return Ok(None);
         }
@@ -93,6 +96,7 @@ impl<S: Store> TabletState<S> {
         if planted(Bug::RemovedTwice) {
             return Ok(());
         }
+
         let table = write.table;
         let content = write.key.0;
         let (from, below) = keys::content_versions(table, content);
@@ -104,6 +108,7 @@ impl<S: Store> TabletState<S> {
                 step.batch.delete(Space::Versions, key.as_ref().to_vec());
             }
         }
+
         let (from, below) = keys::pending_removals_of((table, stream), time, content);
         self.removals.discard_range(&store, &mut step.batch, (table, stream), &from, &below)?;
         // Several removals of the same contents undo the same entries, which must not be counted

@@ -35,6 +35,7 @@ impl<S: Store> TabletState<S> {
                 "the tablet is applying a large transaction".into(),
             ));
         }
+
         let mut start = OpId::ZERO;
         let mut since = HybridTime::MIN;
         let safe = self.received.safe_time;
@@ -50,6 +51,7 @@ impl<S: Store> TabletState<S> {
             self.gc.pin(since, safe);
             self.local_gc.pin(since);
         }
+
         if let Some(reader) = reader {
             self.wal.readers.retain_after(&self.store, reader, start.index)?;
         }
@@ -67,10 +69,11 @@ impl<S: Store> TabletState<S> {
         let safe = self.received.safe_time;
         self.local_gc.pin(time);
         if time > safe {
-            return Err(TabletError::Indeterminate(
-                format!("the tablet's safe time is {safe}, and has not reached {time} yet").into(),
-            ));
+            let message =
+                format!("the tablet's safe time is {safe}, and has not reached {time} yet");
+            return Err(TabletError::Indeterminate(message.into()));
         }
+
         // Before a copy became visible, rows may have been hidden that a reader must not miss.
         let last_copy_time = self
             .shared
@@ -86,6 +89,7 @@ impl<S: Store> TabletState<S> {
                 oldest: oldest.to_string(),
             });
         }
+
         let exists = |schema: &&TableSchema| {
             self.local_gc.dropped.get(&schema.table).is_none_or(|dropped| *dropped > time)
         };

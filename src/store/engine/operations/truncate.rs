@@ -48,6 +48,7 @@ impl<S: Store> TabletState<S> {
         let table = write.table;
         let stream = applying.branch.stream;
         let time = applying.time;
+
         // The truncation may already be stored, if a crash interrupted this transaction.
         Arc::make_mut(&mut truncations).remove(table, stream, truncation);
         let mut row_by_row = !applying.one_writer;
@@ -57,6 +58,7 @@ impl<S: Store> TabletState<S> {
                 Ok(())
             })?;
         }
+
         if !row_by_row {
             return self.wal.write(
                 applying.step,
@@ -66,6 +68,7 @@ impl<S: Store> TabletState<S> {
                 None,
             );
         }
+
         each_row(&view, table, time, &truncations, &mut |row| {
             if row.stream != stream {
                 return Ok(());
@@ -140,6 +143,7 @@ impl<S: Store> TabletState<S> {
                 Ok(())
             })?;
         }
+
         let Some(tablet_id) = self.fencing.tablet() else { return Ok(()) };
         let shared = Arc::clone(&self.shared);
         for at in times {
@@ -214,6 +218,7 @@ fn each_row<V: Read>(
             live.stream = stream;
         }
     }
+
     if let Some((chain, live)) = row
         && chain.has_row()
     {

@@ -48,6 +48,7 @@ impl<S: Store> TabletState<S> {
         if !self.copies.is_partial(part) && self.lookup().view(part) == LookupView::Copy {
             return Ok(());
         }
+
         let mut row = decode_row(row.0)?;
         let source = from.unwrap_or(write.key).0;
         let row_id = |key: &[u8]| (stream, table, key.to_vec());
@@ -65,6 +66,7 @@ impl<S: Store> TabletState<S> {
             }
             (None, None) => None,
         };
+
         // Cells that an earlier write set and this one omits are newer than the copy too.
         if let Some(earlier) = earlier {
             // A column that the earlier write lacks has not been written since.
@@ -75,6 +77,7 @@ impl<S: Store> TabletState<S> {
                 MissingColumn::Reject,
             );
         }
+
         let row = encode_row(&row)?;
         let from = own.map_or_else(|| source.to_vec(), |own| own.from);
         let old_key = if from == write.key.0 { None } else { Some(Raw(&from)) };
@@ -272,12 +275,14 @@ impl<S: Store> TabletState<S> {
             )?;
             Ok::<_, TabletError>(filled.filter(|filled| filled.is_final).map(|filled| filled.row))
         };
+
         // A later write to the old key in the same transaction is a different row.
         if pending.from.is_some()
             && let Some(row) = fill(pending.from)?
         {
             return Ok(Some(row));
         }
+
         // The copy has the row as of this write or a later one. A version is not an earlier write
         // of its own key.
         fill(None)

@@ -20,6 +20,7 @@ impl<S: Store> TabletState<S> {
         if self.partly_applied.is_some() {
             return Ok(());
         }
+
         let mut batch = StoreBatch::default();
         // If the WAL exists only for its readers, remove those whose next record has been trimmed.
         let trimmed = if self.options.wal { 0 } else { self.wal.trimmed() };

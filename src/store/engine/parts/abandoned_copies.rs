@@ -18,9 +18,11 @@ use untorn_core::record::{HybridTime, LogPosition};
 /// the visible, the abandoned and the new rows.
 const SCANNED_PER_ROW: usize = 4;
 
-/// The key at which the sweep resumes, for each table part with an abandoned copy.
 #[derive(Default)]
-pub(crate) struct AbandonedCopies(BTreeMap<TablePart, Vec<u8>>);
+pub(crate) struct AbandonedCopies {
+    /// The key at which the sweep resumes, for each table part with an abandoned copy.
+    resume_at: BTreeMap<TablePart, Vec<u8>>,
+}
 
 impl AbandonedCopies {
     /// Starts a sweep. Called when a copy starts while another copy of the same part is in
@@ -28,7 +30,7 @@ impl AbandonedCopies {
     pub(crate) fn start_sweep(&mut self, part: TablePart) {
         let (table, _) = part;
         let (from, _) = keys::table_versions(table);
-        self.0.insert(part, from);
+        self.resume_at.insert(part, from);
     }
 
     /// Continues the sweep, in proportion to the `rows` that the copy in progress has just
@@ -41,7 +43,7 @@ impl AbandonedCopies {
         rows: usize,
     ) -> Result {
         let Some(base) = copies.base(part) else { return Ok(()) };
-        let Some(from) = self.0.remove(&part) else { return Ok(()) };
+        let Some(from) = self.resume_at.remove(&part) else { return Ok(()) };
         let visible = visible_bases(&shared.truncations(), part);
         let mut batch = StoreBatch::default();
         let (table, part_stream) = part;
@@ -49,7 +51,7 @@ impl AbandonedCopies {
         for (scanned, entry) in shared.store.scan(Space::Versions, &from, &below).enumerate() {
             let (key, value) = entry?;
             if scanned >= rows * SCANNED_PER_ROW || batch.bytes >= APPLY_BYTES {
-                self.0.insert(part, key.as_ref().to_vec());
+                self.resume_at.insert(part, key.as_ref().to_vec());
                 break;
             }
             let VersionKey { time, stream, .. } = version_key(key.as_ref())?;
@@ -57,6 +59,7 @@ impl AbandonedCopies {
                 continue;
             }
             let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
+            // Only copied rows have position 0. The versions that transactions wrote must stay.
             if version.position == LogPosition(0) {
                 batch.delete(Space::Versions, key.as_ref().to_vec());
             }

@@ -47,26 +47,39 @@ impl Alterations {
         durable: LogPosition,
     ) -> Result {
         for entry in work.chunk_by(|one, next| one.position == next.position) {
-            let alterations = entry.iter().flat_map(|Decided { position, work }| match work {
-                Work::Alter(alterations) => {
-                    Vec::from_iter(alterations.iter().map(|one| (*position, one)))
+            // The index counts through all decisions of one log entry.
+            let mut index = 0;
+            for decided in entry {
+                let Work::Alter(alterations) = &decided.work else { continue };
+                for alteration in alterations.iter() {
+                    let key = keys::alteration(decided.position, index);
+                    batch.put(Space::Undecided, key, encode(alteration)?);
+                    self.all.insert((decided.position, index), alteration.clone());
+                    index += 1;
                 }
-                _ => Vec::new(),
-            });
-            for (index, (position, alteration)) in (0..).zip(alterations) {
-                batch.put(Space::Undecided, keys::alteration(position, index), encode(alteration)?);
-                self.all.insert((position, index), alteration.clone());
             }
         }
-        let mut seen = BTreeSet::new();
-        let old = self.all.range(..(durable.next(), 0)).rev();
-        let superseded = old.filter(|(_, alteration)| !seen.insert(alteration.table));
-        for (position, index) in superseded.map(|(id, _)| *id).collect::<Vec<_>>() {
+
+        self.remove_superseded(batch, durable);
+        self.compute_bindings();
+        Ok(())
+    }
+
+    /// Removes the alterations up to `durable`, except each table's last, which has its bindings.
+    fn remove_superseded(&mut self, batch: &mut StoreBatch, durable: LogPosition) {
+        let mut seen_tables = BTreeSet::new();
+        let mut superseded = Vec::new();
+        for (id, alteration) in self.all.range(..(durable.next(), 0)).rev() {
+            let is_last_of_table = seen_tables.insert(alteration.table);
+            if !is_last_of_table {
+                superseded.push(*id);
+            }
+        }
+
+        for (position, index) in superseded {
             batch.delete(Space::Undecided, keys::alteration(position, index));
             self.all.remove(&(position, index));
         }
-        self.compute_bindings();
-        Ok(())
     }
 
     /// Returns the alterations after one position and up to another, in order.
@@ -84,7 +97,7 @@ impl Alterations {
         Arc::clone(&self.bindings)
     }
 
-    /// Makes [`Self::bindings`] those at a position.
+    /// Sets the position as of which [`Self::bindings`] answers. It may move in either direction.
     pub(crate) fn bind_through(&mut self, position: LogPosition) {
         let before = std::mem::replace(&mut self.through, position);
         let crossed = (before.min(position).next(), 0)..(before.max(position).next(), 0);
@@ -95,6 +108,7 @@ impl Alterations {
 
     fn compute_bindings(&mut self) {
         let passed = self.all.range(..(self.through.next(), 0));
+        // A table's later alteration replaces its earlier ones in the map.
         let bindings = passed.map(|(_, one)| (one.table, one.bindings.clone())).collect();
         if *self.bindings != bindings {
             self.bindings = Arc::new(bindings);

@@ -33,11 +33,13 @@ impl Branches {
             let record = decode("a provisional record", value.as_ref())?;
             branches.recover_record(store, chunks, id, &record, value.as_ref().len())?;
         }
+
         for entry in scan(store, KeyKind::RolledBack) {
-            branches.roll_back(
-                branch_of(entry?.0.as_ref()).ok_or_else(|| damaged("rolled-back branch"))?,
-            );
+            let (key, _) = entry?;
+            let id = branch_of(key.as_ref()).ok_or_else(|| damaged("rolled-back branch"))?;
+            branches.roll_back(id);
         }
+
         for (id, branch) in &branches.by_id {
             branches.totals.add(branch);
             if branch.records > 1 {
@@ -122,10 +124,9 @@ impl Branches {
 
     /// Marks a branch as rolled back by the source. Returns whether the tablet has it.
     pub(crate) fn roll_back(&mut self, id: BranchId) -> bool {
-        self.by_id.get_mut(&id).is_some_and(|branch| {
-            branch.rolled_back = true;
-            true
-        })
+        let Some(branch) = self.by_id.get_mut(&id) else { return false };
+        branch.rolled_back = true;
+        true
     }
 
     pub(crate) fn remove(&mut self, id: BranchId) {

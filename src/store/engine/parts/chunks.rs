@@ -231,6 +231,7 @@ impl StagedChunks {
                 chunks.push(number);
             }
         }
+
         if chunks.is_empty() {
             return None;
         }

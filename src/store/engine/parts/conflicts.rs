@@ -105,6 +105,7 @@ impl Index {
                 earlier.extend(writers.latest_first().filter(is_blocking).take(limit));
             }
         }
+
         if wide {
             earlier.extend(self.keys.keys().filter(same_stream));
         }

@@ -1,4 +1,7 @@
-//! Tracks the table copies in progress.
+//! The table copies in progress.
+//!
+//! A copy's start and end arrive as decisions, while its rows arrive separately and may overtake
+//! the start. This module stores how far each copy has come. `operations/copy.rs` acts on it.
 
 use super::keyspace::{damaged, scan};
 use crate::format::{ActiveCopy, decode, encode};
@@ -14,7 +17,8 @@ pub(crate) type TablePart = (TableId, SourceTabletId);
 /// Parses the table part at the start of a key. Also returns a reader for the rest.
 pub(crate) fn parse_part(key: &[u8]) -> Result<(TablePart, KeyReader<'_>)> {
     let mut parts = KeyReader(&key[1..]);
-    let (table, stream) = parts.u32().zip(parts.u32()).ok_or_else(|| damaged("table part"))?;
+    let table = parts.u32().ok_or_else(|| damaged("table part"))?;
+    let stream = parts.u32().ok_or_else(|| damaged("table part"))?;
     Ok(((TableId(table), SourceTabletId(stream)), parts))
 }
 
@@ -36,15 +40,13 @@ impl Copies {
         let mut copies = Self::default();
         for entry in scan(store, KeyKind::Copying) {
             let (key, value) = entry?;
-            copies
-                .running
-                .insert(parse_part(key.as_ref())?.0, decode("a copy in progress", value.as_ref())?);
+            let (part, _) = parse_part(key.as_ref())?;
+            copies.running.insert(part, decode("a copy in progress", value.as_ref())?);
         }
         for entry in scan(store, KeyKind::EarlyCopy) {
             let (key, value) = entry?;
-            copies
-                .early
-                .insert(parse_part(key.as_ref())?.0, decode("an early copy", value.as_ref())?);
+            let (part, _) = parse_part(key.as_ref())?;
+            copies.early.insert(part, decode("an early copy", value.as_ref())?);
         }
         copies.is_staging =
             store.get(Space::Undecided, &KeyKind::AppliedAtServer.single_key())?.is_some();
@@ -83,7 +85,8 @@ impl Copies {
         part: TablePart,
         copying: ActiveCopy,
     ) -> Result {
-        batch.put(Space::Undecided, keys::copying(part.0, part.1), encode(&copying)?);
+        let (table, stream) = part;
+        batch.put(Space::Undecided, keys::copying(table, stream), encode(&copying)?);
         self.running.insert(part, copying);
         Ok(())
     }
@@ -93,7 +96,8 @@ impl Copies {
     pub(crate) fn end(&mut self, batch: &mut StoreBatch, part: TablePart, below: HybridTime) {
         if self.base(part).is_some_and(|base| base <= below) {
             self.running.remove(&part);
-            batch.delete(Space::Undecided, keys::copying(part.0, part.1));
+            let (table, stream) = part;
+            batch.delete(Space::Undecided, keys::copying(table, stream));
         }
     }
 
@@ -105,7 +109,8 @@ impl Copies {
         base: HybridTime,
     ) -> Result {
         if self.early.get(&part).is_none_or(|arrived| *arrived < base) {
-            batch.put(Space::Undecided, keys::early_copy(part.0, part.1), encode(&base)?);
+            let (table, stream) = part;
+            batch.put(Space::Undecided, keys::early_copy(table, stream), encode(&base)?);
             self.early.insert(part, base);
         }
         Ok(())
@@ -124,7 +129,8 @@ impl Copies {
     ) -> Option<HybridTime> {
         let base = self.early.get(&part).copied().filter(|base| *base <= upto)?;
         self.early.remove(&part);
-        batch.delete(Space::Undecided, keys::early_copy(part.0, part.1));
+        let (table, stream) = part;
+        batch.delete(Space::Undecided, keys::early_copy(table, stream));
         Some(base)
     }
 

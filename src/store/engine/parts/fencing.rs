@@ -60,15 +60,13 @@ impl Fencing {
                 self.binding = Some(binding);
             }
             Some(existing) if existing.log_id != log_id || existing.tablet != tablet => {
-                return Err(TabletError::Refused(
-                    format!(
-                        "it is bound to transaction log {} as {}, not to log {log_id} as \
-                         {tablet}; start with the data directory of that log, or with an empty \
-                         one",
-                        existing.log_id, existing.tablet
-                    )
-                    .into(),
-                ));
+                let message = format!(
+                    "it is bound to transaction log {} as {}, not to log {log_id} as \
+                     {tablet}; start with the data directory of that log, or with an empty \
+                     one",
+                    existing.log_id, existing.tablet
+                );
+                return Err(TabletError::Refused(message.into()));
             }
             Some(_) => self.admit_owner(store, owner)?,
         }
@@ -132,7 +130,8 @@ impl Fencing {
 
     /// Permanently fences out a removed stream.
     pub(crate) fn fence_removed<S: Store>(&mut self, store: &S, stream: SourceTabletId) -> Result {
-        self.admit_puller(store, stream, REMOVED_STREAM_EPOCH).map(drop)
+        self.admit_puller(store, stream, REMOVED_STREAM_EPOCH)?;
+        Ok(())
     }
 
     /// Returns an error if the stream has been removed.
@@ -154,12 +153,14 @@ impl Fencing {
     }
 
     pub(crate) fn watermarks(&self) -> Vec<StreamWatermark> {
-        let to_watermark = |(&stream, watermark): (&_, &Watermark)| StreamWatermark {
-            stream,
-            stored: watermark.stored,
-            puller: watermark.puller,
-        };
-        self.watermarks.iter().map(to_watermark).collect()
+        self.watermarks
+            .iter()
+            .map(|(&stream, &Watermark { stored, puller })| StreamWatermark {
+                stream,
+                stored,
+                puller,
+            })
+            .collect()
     }
 }
 

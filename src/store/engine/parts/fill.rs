@@ -51,6 +51,7 @@ impl<S: Store> Lookup<'_, S> {
         {
             return Ok(Some(filled));
         }
+
         // The visible rows lack the row or the column, which may be why the table is being
         // recopied.
         self.fill(LookupView::Copy, on_missing, time, filling, stream, write)

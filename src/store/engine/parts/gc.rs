@@ -187,6 +187,7 @@ impl GcState {
             self.round.horizon = Some(horizon);
             self.round.expired = self.expired;
         }
+
         let start = KeyKind::Version.single_key();
         // Local tables sort last, and have their own collector (`local_gc`).
         let (below, _) = keys::table_versions(TableId::FIRST_LOCAL);
@@ -337,6 +338,7 @@ impl<S: Store> GarbageCollector<'_, S> {
         if is_due {
             has_round_ended = self.continue_sweep(&mut batch, horizon, STEP_VERSIONS)?;
         }
+
         if has_round_ended && !self.gc.is_due(horizon) {
             // Record the progress, so that a restart need not scan everything again.
             batch.put(
@@ -376,6 +378,7 @@ impl<S: Store> GarbageCollector<'_, S> {
         if let Some((&oldest_pin, _)) = pinned.first_key_value() {
             oldest = oldest.min(oldest_pin);
         }
+
         let horizon = self.gc.advance_horizon(current, oldest);
         if horizon != current {
             self.shared.set_horizon(horizon);
@@ -399,16 +402,19 @@ impl<S: Store> GarbageCollector<'_, S> {
         if horizon.time == HybridTime::MIN {
             return Ok(false);
         }
+
         let has_round_ended = self.gc.sweep(batch, self.shared, self.copies, horizon, limit)?;
         if !has_round_ended {
             return Ok(false);
         }
         let round = std::mem::take(&mut self.gc.round);
+
         // A round that started before the horizon passed the switch has missed some replaced
         // versions, so another is needed.
         if round.horizon.is_some_and(|horizon| self.gc.has_replaced_rows(horizon)) {
             self.gc.switched = None;
         }
+
         self.gc.swept = round.expired;
         self.gc.remaining = round.remaining;
 
@@ -428,6 +434,7 @@ impl<S: Store> GarbageCollector<'_, S> {
         for &(table, stream, truncation) in &obsolete {
             batch.delete(Space::Undecided, keys::truncation(table, stream, truncation));
         }
+
         // Readers need a truncation until the store has lost the versions that it hides.
         self.shared.store.write(std::mem::take(batch))?;
         for (table, stream, truncation) in obsolete {

@@ -8,11 +8,21 @@ use crate::format::{decode, encode};
 use crate::keys::KeyKind;
 use crate::limits::WAL_HISTORIES_MAX;
 use crate::store::{Space, Store, StoreBatch};
+use serde::{Deserialize, Serialize};
 use untorn_api::tablet::Result;
 
-/// Each history's ID and the last index before it, oldest first.
+/// One history. The order of the fields is part of the stored format.
+#[derive(Serialize, Deserialize)]
+struct History {
+    id: u64,
+    /// The WAL's last index when this history began.
+    follows: u64,
+}
+
 #[derive(Default)]
-pub(crate) struct Histories(Vec<(u64, u64)>);
+pub(crate) struct Histories {
+    oldest_first: Vec<History>,
+}
 
 fn name(history: u64) -> String {
     format!("{history:016x}")
@@ -23,26 +33,30 @@ impl Histories {
     pub(crate) fn begin<S: Store>(store: &S, history: Option<u64>, last: u64) -> Result<Self> {
         let Some(history) = history else { return Ok(Self::default()) };
         let stored = store.get(Space::Wal, &KeyKind::WalHistories.single_key())?;
-        let mut all: Vec<(u64, u64)> = stored
-            .map(|value| decode("the WAL's histories", value.as_ref()))
-            .transpose()?
-            .unwrap_or_default();
-        all.push((history, last));
-        all.drain(..all.len().saturating_sub(WAL_HISTORIES_MAX));
+        let mut all: Vec<History> = match stored {
+            Some(value) => decode("the WAL's histories", value.as_ref())?,
+            None => Vec::new(),
+        };
+        all.push(History { id: history, follows: last });
+        let excess = all.len().saturating_sub(WAL_HISTORIES_MAX);
+        all.drain(..excess);
         let mut batch = StoreBatch::default();
         batch.put(Space::Wal, KeyKind::WalHistories.single_key(), encode(&all)?);
         store.write(batch)?;
         store.sync()?;
-        Ok(Self(all))
+        Ok(Self { oldest_first: all })
     }
 
     pub(crate) fn current(&self) -> String {
-        self.0.last().map_or_else(String::new, |(history, _)| name(*history))
+        self.oldest_first.last().map_or_else(String::new, |history| name(history.id))
     }
 
     /// Returns the last index that this WAL shares with an earlier history.
     pub(crate) fn end_of(&self, earlier: &str) -> Option<u64> {
         let earlier = u64::from_str_radix(earlier, 16).ok()?;
-        self.0.windows(2).rev().find(|pair| pair[0].0 == earlier).map(|pair| pair[1].1)
+        let (_current, ended) = self.oldest_first.split_last()?;
+        let index = ended.iter().rposition(|history| history.id == earlier)?;
+        let successor = self.oldest_first.get(index + 1)?;
+        Some(successor.follows)
     }
 }

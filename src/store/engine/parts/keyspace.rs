@@ -44,26 +44,25 @@ pub(crate) fn key_hash(table: TableId, key: &[u8]) -> u64 {
 /// Rejects keys that the store could not distinguish or could not write.
 pub(crate) fn check_keys<'a>(writes: impl IntoIterator<Item = (&'a Key, &'a WriteOp)>) -> Result {
     for (key, op) in writes {
-        let keys = match op {
-            WriteOp::Truncate => continue,
-            WriteOp::Put { fill_from: Some(from), .. } => [Some(key), Some(from)],
-            WriteOp::Put { .. } | WriteOp::Delete | WriteOp::Remove(_) => [Some(key), None],
-        };
-        keys.into_iter().flatten().try_for_each(check_key)?;
+        // A truncation has no key.
+        if matches!(op, WriteOp::Truncate) {
+            continue;
+        }
+        check_key(key)?;
+        if let WriteOp::Put { fill_from: Some(from), .. } = op {
+            check_key(from)?;
+        }
         if matches!(op, WriteOp::Put { .. }) && Key::is_content(&key.0) {
-            return Err(TabletError::Refused(
-                format!("cannot put a row under {key:?}: expected a row key, found a content key")
-                    .into(),
-            ));
+            let message =
+                format!("cannot put a row under {key:?}: expected a row key, found a content key");
+            return Err(TabletError::Refused(message.into()));
         }
         if matches!(op, WriteOp::Remove(row) if !row.cells.is_empty()) && !Key::is_content(&key.0) {
-            return Err(TabletError::Refused(
-                format!(
-                    "cannot remove a row by content under {key:?}: expected a content key, found \
-                     a row key"
-                )
-                .into(),
-            ));
+            let message = format!(
+                "cannot remove a row by content under {key:?}: expected a content key, found \
+                 a row key"
+            );
+            return Err(TabletError::Refused(message.into()));
         }
     }
     Ok(())
@@ -73,14 +72,12 @@ pub(crate) fn check_keys<'a>(writes: impl IntoIterator<Item = (&'a Key, &'a Writ
 pub(crate) fn check_key(key: &Key) -> Result {
     if key.0.len() > KEY_BYTES_MAX {
         let bytes = key.0.len();
-        return Err(TabletError::Refused(
-            format!("a key of {bytes} bytes exceeds the limit of {KEY_BYTES_MAX}").into(),
-        ));
+        let message = format!("a key of {bytes} bytes exceeds the limit of {KEY_BYTES_MAX}");
+        return Err(TabletError::Refused(message.into()));
     }
     if !Key::is_well_formed(&key.0) {
-        return Err(TabletError::Refused(
-            format!("malformed batch: {key:?} is not an encoded key").into(),
-        ));
+        let message = format!("malformed batch: {key:?} is not an encoded key");
+        return Err(TabletError::Refused(message.into()));
     }
     Ok(())
 }

@@ -125,6 +125,7 @@ impl CopyLoader {
                 follows: OpId::new(0, follows),
             });
         }
+
         if rows_so_far == 0 {
             self.discard((table, stream), base);
         }
@@ -160,6 +161,7 @@ impl CopyLoader {
                 entries.push((key, value));
             }
         }
+
         // Rows often arrive sorted by key, or in long sorted runs, which this sort exploits.
         entries.sort_by_key(|(key, _)| *key);
         // If a key arrived twice, the last row wins.
@@ -170,10 +172,13 @@ impl CopyLoader {
             }
             is_duplicate
         });
+
         // The table's schema and its writers must be durable before its rows are.
         store.sync()?;
         store.load(Space::Versions, &entries)?;
-        self.copies.values_mut().for_each(|received| received.unwritten.clear());
+        for received in self.copies.values_mut() {
+            received.unwritten.clear();
+        }
         self.bytes = 0;
         Ok(())
     }

@@ -110,7 +110,9 @@ impl LocalGcState {
 
     /// Ages the pins of copies, and expires the idle ones.
     pub(crate) fn tick(&mut self) {
-        self.copies.values_mut().for_each(|ticks| *ticks += 1);
+        for ticks in self.copies.values_mut() {
+            *ticks += 1;
+        }
         self.copies.retain(|_, ticks| *ticks <= READER_IDLE_TICKS);
     }
 
@@ -165,6 +167,7 @@ impl LocalGcState {
                 Vec::new(),
             ));
         }
+
         let Some((mut round, from)) = self.round.take() else { return Ok(false) };
         let (swept, next) = self.step(shared, retention, &from, PinnedVersions::Skip)?;
         round.trimmed.add(swept.trimmed);
@@ -201,6 +204,7 @@ impl LocalGcState {
         pinned_versions: PinnedVersions,
     ) -> Result<(SweepStats, Option<Vec<u8>>)> {
         let mut batch = StoreBatch::default();
+
         // Reads must be rejected before the versions that they need are deleted.
         let floor = self.raise_read_limits(shared, &retention, &mut batch)?;
 
@@ -217,6 +221,7 @@ impl LocalGcState {
         sweep.store.write(sweep.batch)?;
         Ok((sweep.swept, next))
     }
+
     /// Makes unreadable what the retention policy gives up. Returns the oldest readable time.
     fn raise_read_limits<S>(
         &self,
@@ -332,6 +337,7 @@ impl<S: Store> Sweep<'_, S> {
             chain.has_stub = true;
             return Ok(());
         }
+
         // A version ends when the next one replaces it. A final delete ends at its own time.
         let mut ended = chain.replaced;
         if ended.is_none() {
@@ -355,6 +361,7 @@ impl<S: Store> Sweep<'_, S> {
                 trimmed.bytes += size as u64;
             }
         }
+
         if outcome == LocalVersionStatus::Collectable {
             chain.garbage.push(time);
         } else {
@@ -362,6 +369,7 @@ impl<S: Store> Sweep<'_, S> {
             self.swept.newest_remaining =
                 self.swept.newest_remaining.max(ended.unwrap_or_default());
         }
+
         chain.newer += 1;
         chain.replaced = Some(time);
         Ok(())
@@ -377,12 +385,14 @@ impl<S: Store> Sweep<'_, S> {
             self.swept.newest_remaining =
                 self.swept.newest_remaining.max(chain.oldest_remaining.unwrap_or_default());
         }
+
         if needs_stub && !chain.has_stub && !chain.garbage.is_empty() {
             let stub = StoredVersion { position: LogPosition(0), row: None, xid: 0 };
             self.batch.put(Space::Versions, version(HybridTime::MIN), encode(&stub)?);
         } else if !needs_stub && chain.has_stub {
             self.batch.delete(Space::Versions, version(HybridTime::MIN));
         }
+
         for time in chain.garbage.iter().rev() {
             self.batch.delete(Space::Versions, version(*time));
             if self.batch.bytes >= APPLY_BYTES {

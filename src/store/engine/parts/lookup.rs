@@ -221,6 +221,7 @@ impl<S: Store> Lookup<'_, S> {
     ) -> Result<Option<Vec<u8>>> {
         let truncations = self.shared.truncations();
         let at = ReadPoint { position: LogPosition(u64::MAX), time: at };
+
         // The row whose newest effective version has been found.
         let mut resolved: Vec<u8> = Vec::new();
         for entry in self.shared.store.scan(Space::Versions, from, below) {

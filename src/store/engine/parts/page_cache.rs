@@ -11,7 +11,7 @@
 //! position.
 
 use crate::keys::{self, VersionKey};
-use crate::limits::PAGE_CACHE_IDLE_TICKS;
+use crate::limits::{FULL_PAGE_CACHE_IDLE_TICKS, PAGE_CACHE_IDLE_TICKS};
 use byteview::ByteView;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -264,6 +264,7 @@ impl PageCache {
                 }
             }
         }
+
         for (table, key) in &written.keys {
             if planted(Bug::PageMissesWrite) {
                 continue;
@@ -291,7 +292,7 @@ impl PageCache {
         pages.ticks += 1;
         // When the cache is full, evict sooner to make space for current scans.
         let is_full = pages.bytes + 2 * SCAN_PAGE_BYTES > self.capacity_bytes;
-        pages.evict_idle(if is_full { PAGE_CACHE_IDLE_TICKS.0 } else { PAGE_CACHE_IDLE_TICKS.1 });
+        pages.evict_idle(if is_full { FULL_PAGE_CACHE_IDLE_TICKS } else { PAGE_CACHE_IDLE_TICKS });
     }
 }
 
@@ -317,6 +318,7 @@ impl Pages {
             let start = start.clone();
             pages.remove(&start);
         }
+
         // Pages must not overlap, so the new one ends where the next one starts.
         let through = pages
             .range::<ByteView, _>((Excluded(after), Unbounded))
@@ -402,6 +404,7 @@ fn refresh(
         Some((cached, changed)) => patched(reader, scan.table, &cached.rows, &changed)?,
         None => read_range(reader, scan.table, &range, max_bytes)?,
     };
+
     // A page that is full covers its range only up to its last row.
     let through = match rows.last() {
         Some(last) if rows.more => Some(last.key.into()),
@@ -436,7 +439,10 @@ fn patched(
         let newest = keys::version(table, key, HybridTime::MAX, SourceTabletId(0));
         reader.rows(newest, &keys::past_row(table, key), &mut found)?;
     }
-    before.for_each(|row| found.rows.push(row));
+
+    for row in before {
+        found.rows.push(row);
+    }
     Ok(found)
 }
 

@@ -36,6 +36,7 @@ pub(crate) fn page<S: Store>(
     if request.table.is_local() {
         return Ok(ReadPage::from(&packed(shared, request)?));
     }
+
     let reader = VersionReader::open(shared, request, shared.truncations(), only)?;
     let (from, below) = bounds(request);
     let mut page = PageBuilder::up_to(request.max_bytes);
@@ -91,6 +92,7 @@ pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Res
             "history reads are not supported for local tables".into(),
         ));
     }
+
     if table.is_local() {
         let rows = match key {
             Some(key) => LocalRows::Keys { keys: vec![key], with_rows: true },
@@ -101,12 +103,14 @@ pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Res
         };
         return local_read::read(shared, &LocalRead { table, at, rows });
     }
+
     let scan = Scan { table, at, truncations: shared.truncations() };
     let max_bytes = max_bytes.min(PAGE_BYTES);
     let open = || VersionReader::open(shared, request, Arc::clone(&scan.truncations), None);
     if key.is_none() && scan.truncations.are_all_visible(table, at) {
         return shared.store.pages.read(&scan, &after.unwrap_or_default().0, max_bytes, open);
     }
+
     let (from, below) = bounds(request);
     let mut found = ScanOutput::up_to(max_bytes);
     open()?.rows(from, &below, &mut found)?;

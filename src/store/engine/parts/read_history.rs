@@ -45,6 +45,7 @@ pub(super) fn read<V: Read>(
         }
         versions.push((version.stamp(time, stream), value));
     }
+
     let truncated_at = out.page.more_after.take();
     emit_history(reader, &row, &mut versions, out)?;
     out.page.more_after = truncated_at.or(out.page.more_after.take());

@@ -52,15 +52,13 @@ impl Removals {
         });
         let Some((table, _)) = pending else { return Ok(()) };
         let name = lookup.schemas.name(*table);
-        Err(TabletError::Refused(
-            format!(
-                "stream {stream} removed a row of table {name}, which has no primary key, but no \
-                 such row exists on the replica: a column was added and dropped in between, or \
-                 rows were lost; run `untorn recopy --table {name}` to copy the table again, and \
-                 the stream then continues"
-            )
-            .into(),
-        ))
+        let message = format!(
+            "stream {stream} removed a row of table {name}, which has no primary key, but no \
+             such row exists on the replica: a column was added and dropped in between, or \
+             rows were lost; run `untorn recopy --table {name}` to copy the table again, and \
+             the stream then continues"
+        );
+        Err(TabletError::Refused(message.into()))
     }
 
     /// Returns the key of a row with this content that exists at a time.
@@ -73,6 +71,7 @@ impl Removals {
     ) -> Result<Option<Vec<u8>>> {
         let (table, _) = part;
         let (first, _) = keys::content_versions(table, content);
+
         // The search ends before the removals of directly copied rows, which are never live.
         let below = [&first, placeholder::REMOVAL].concat();
         let hint = (table, content.to_vec());
@@ -88,6 +87,7 @@ impl Removals {
                 self.missed.insert(hint.clone(), at);
             }
         }
+
         if let Some(found) = &found {
             if self.last.len() >= REMOVAL_HINTS_MAX {
                 self.last.clear();

@@ -56,7 +56,9 @@ pub(crate) struct RemainingBranches(Vec<u8>);
 impl RemainingBranches {
     fn all(branches: usize) -> Self {
         let mut bits = Self(vec![0; branches.div_ceil(8)]);
-        (0..branches).for_each(|index| bits.0[index / 8] |= 1 << (index % 8));
+        for index in 0..branches {
+            bits.0[index / 8] |= 1 << (index % 8);
+        }
         bits
     }
 
@@ -258,7 +260,9 @@ impl Runs {
     /// Updates the state after a batch that added and dissolved these runs has been stored.
     pub(crate) fn written(&mut self, new: Vec<(BranchId, Run)>, dissolved: Vec<BranchId>) {
         // A reader may have cached a dissolved run again.
-        dissolved.into_iter().for_each(|id| self.remove(id));
+        for id in dissolved {
+            self.remove(id);
+        }
         for (id, run) in new {
             self.bytes_in_memory += run.bytes();
             self.in_memory.push_back(id);
@@ -277,6 +281,7 @@ impl Runs {
         for (id, run, index) in removed.iter().filter_map(|branch| self.find(*branch)) {
             touched.entry(id).or_insert_with(|| run.remaining.clone()).remove(index);
         }
+
         for (id, remaining) in &touched {
             if remaining.is_empty() {
                 delete_run(batch, *id);
@@ -299,6 +304,7 @@ impl Runs {
         for branch in removed {
             self.continued.remove(branch);
         }
+
         for (id, remaining) in touched {
             if remaining.is_empty() {
                 self.remove(id);
@@ -306,6 +312,7 @@ impl Runs {
                 run.remaining = remaining;
             }
         }
+
         // Clear the eviction queue of runs that were deleted before they were evicted.
         if self.in_memory.len() > 2 * self.runs.len() + IN_MEMORY_SLACK {
             self.in_memory.retain(|id| self.runs.contains_key(id));
@@ -394,6 +401,7 @@ pub(crate) fn record_in_run<S: Store>(
         },
         None => return Ok(None),
     };
+
     // If the run has been dissolved meanwhile, the record has its own key.
     let Some(value) = store.get(Space::Undecided, &keys::run(id))? else { return Ok(None) };
     let stored: StoredRun<'_> = decode("a run of provisional records", value.as_ref())?;
@@ -479,7 +487,8 @@ mod tests {
     }
 
     async fn decide(tablet: &dyn TabletLeader, position: u64, work: Work) {
-        let (position, follows) = (LogPosition(position), LogPosition(position - 1));
+        let follows = LogPosition(position - 1);
+        let position = LogPosition(position);
         let work = vec![Decided { position, work }];
         let batch = ApplyBatch {
             owner: Epoch(1),

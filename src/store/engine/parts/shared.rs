@@ -112,15 +112,14 @@ impl<S: Store> Shared<S> {
         branch: BranchId,
         number: u32,
     ) -> Result<Option<StoredRecord<S::Slice>>> {
+        // Only a branch's first record can be in a run.
         if number == 0
             && let Some(record) = record_in_run(&self.runs, &self.store, branch)?
         {
             return Ok(Some(StoredRecord::InRun(record)));
         }
-        Ok(self
-            .store
-            .get(Space::Undecided, &keys::provisional(branch, number))?
-            .map(StoredRecord::Standalone))
+        let value = self.store.get(Space::Undecided, &keys::provisional(branch, number))?;
+        Ok(value.map(StoredRecord::Standalone))
     }
 
     /// Like [`Shared::record`], for callers that do not know how many records the branch has.
@@ -167,9 +166,8 @@ fn recover_truncations<S: Store>(store: &S) -> Result<Truncations> {
     for entry in scan(store, KeyKind::Truncation) {
         let (key, value) = entry?;
         let ((table, stream), mut rest) = parse_part(key.as_ref())?;
-        let (time, position) = rest.u64().zip(rest.u64()).ok_or_else(|| damaged("truncation"))?;
-        let time = HybridTime::from_u64(time);
-        let position = LogPosition(position);
+        let time = HybridTime::from_u64(rest.u64().ok_or_else(|| damaged("truncation"))?);
+        let position = LogPosition(rest.u64().ok_or_else(|| damaged("truncation"))?);
         // Most truncations have no XID.
         let xid = if value.as_ref().is_empty() {
             0
@@ -178,6 +176,7 @@ fn recover_truncations<S: Store>(store: &S) -> Result<Truncations> {
         };
         truncations.insert(table, stream, Truncation { time, position, xid });
     }
+
     for entry in scan(store, KeyKind::TableSwitch) {
         let (key, value) = entry?;
         let ((table, stream), mut rest) = parse_part(key.as_ref())?;
@@ -185,6 +184,7 @@ fn recover_truncations<S: Store>(store: &S) -> Result<Truncations> {
         let StoredSwitch { time, base } = decode("a table switch", value.as_ref())?;
         truncations.switch(table, stream, SwitchAt { position, time, base });
     }
+
     for entry in scan(store, KeyKind::CopySnapshot) {
         let (key, value) = entry?;
         let ((table, stream), mut rest) = parse_part(key.as_ref())?;

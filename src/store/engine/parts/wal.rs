@@ -148,6 +148,7 @@ impl TabletWal {
                 Err(_) => newest_commit(store)?,
             };
         }
+
         let (from, below) = KeyKind::Wal.bounds();
         // The trimmed position is not stored: it precedes the first remaining record.
         wal.trimmed = match store.scan(Space::Wal, &from, &below).next() {
@@ -164,6 +165,7 @@ impl TabletWal {
             let (key, _) = entry?;
             partial.delete(Space::Wal, key.as_ref().to_vec());
         }
+
         store.write(partial)?;
         wal.readers = WalReaders::recover(store)?;
         wal.readers.record_safe_time(wal.end.index, safe_time, wal.trimmed.index);
@@ -245,14 +247,14 @@ impl TabletWal {
         let row = row.map(|row| decode_row(row.0)).transpose()?;
         let Some(schema) = schemas.get(write.table, row.as_ref().map(|row| row.schema_version))
         else {
-            return Err(TabletError::Refused(
-                format!("the schema of table {} is unknown", write.table).into(),
-            ));
+            let message = format!("the schema of table {} is unknown", write.table);
+            return Err(TabletError::Refused(message.into()));
         };
         let table = schema.name.clone();
         if self.written_schemas.insert((schema.table, schema.version)) {
             self.append(&mut step.batch, Record::Schema(schema_record(schema)))?;
         }
+
         let key = key_record(schema, &Key(Bytes::copy_from_slice(write.key.0)), row.as_ref());
         let operation = match (write.op, row) {
             (StoredOp::Truncate, _) => Operation::Truncate(cdc::Truncate {}),
@@ -284,6 +286,7 @@ impl TabletWal {
         let records = Some(std::mem::take(&mut self.records));
         let transaction = transaction_id(id);
         let applying = cdc::Applying { transaction: transaction.clone(), records };
+
         // All involved tablets must write identical Commit records, so none includes record counts.
         let involved = tablets
             .iter()
@@ -335,6 +338,7 @@ impl TabletWal {
             None if needs_copy => self.end.index,
             acknowledged => acknowledged.unwrap_or_default(),
         };
+
         // Trim no more than the size limit requires, so that nearly current readers can continue.
         let excess_bytes = self.end.bytes.saturating_sub(max_bytes);
         let trimmable = acknowledged.min(self.end.index).max(self.trimmed.index);
@@ -343,6 +347,7 @@ impl TabletWal {
         } else {
             trimmable
         };
+
         // Limit the work in proportion to what was written, by count or by bytes.
         let paced_index = self.trimmed.index + (self.at.index - before.index) * TRIMMED_PER_WRITTEN;
         let paced_bytes = self.trimmed.bytes + (self.at.bytes - before.bytes) * TRIMMED_PER_WRITTEN;
@@ -354,6 +359,7 @@ impl TabletWal {
         if upto <= self.trimmed.index {
             return Ok(());
         }
+
         let bytes = self.bytes_through(store, upto)?;
         for index in self.trimmed.index + 1..=upto {
             step.batch.delete(Space::Wal, keys::wal(index));

@@ -13,12 +13,26 @@ use untorn_core::record::HybridTime;
 /// The minimum interval, in microseconds, between remembered SafeTime records.
 const SAFE_TIME_INTERVAL_MICROS: u64 = 1_000_000;
 
+#[derive(Debug)]
+struct ReaderState {
+    /// The index up to which the reader has every record.
+    acknowledged: u64,
+    /// The ticks since the reader's last request.
+    idle_ticks: u32,
+}
+
+#[derive(Debug)]
+struct SafeTimeRecord {
+    index: u64,
+    time: HybridTime,
+}
+
+/// The readers for which WAL records, and old versions of local tables, are retained.
 #[derive(Default, Debug)]
 pub(crate) struct WalReaders {
-    /// Each reader's last acknowledged index, and the ticks since its last request.
-    readers: BTreeMap<String, (u64, u32)>,
-    /// The indexes and times of a sample of SafeTime records, always including the newest.
-    safe_times: VecDeque<(u64, HybridTime)>,
+    readers: BTreeMap<String, ReaderState>,
+    /// A sample of SafeTime records, always including the newest.
+    safe_times: VecDeque<SafeTimeRecord>,
 }
 
 impl WalReaders {
@@ -27,7 +41,8 @@ impl WalReaders {
         for entry in scan(store, KeyKind::WalReader) {
             let (key, value) = entry?;
             let name = String::from_utf8_lossy(&key.as_ref()[1..]).into_owned();
-            recovered.readers.insert(name, (decode("a WAL reader", value.as_ref())?, 0));
+            let acknowledged = decode("a WAL reader", value.as_ref())?;
+            recovered.readers.insert(name, ReaderState { acknowledged, idle_ticks: 0 });
         }
         Ok(recovered)
     }
@@ -42,13 +57,13 @@ impl WalReaders {
 
     /// Returns the index that all readers have acknowledged.
     pub(crate) fn acknowledged(&self) -> Option<u64> {
-        self.readers.values().map(|(index, _)| *index).min()
+        self.readers.values().map(|reader| reader.acknowledged).min()
     }
 
     /// Records that a reader has everything up to `index`, and registers the reader if it is new.
     pub(crate) fn acknowledge<S: Store>(&mut self, store: &S, reader: &str, index: u64) -> Result {
         match self.readers.get_mut(reader) {
-            Some((acknowledged, idle_ticks)) if *acknowledged >= index => *idle_ticks = 0,
+            Some(known) if known.acknowledged >= index => known.idle_ticks = 0,
             _ => self.retain_after(store, reader, index)?,
         }
         Ok(())
@@ -61,35 +76,41 @@ impl WalReaders {
             batch.put(Space::Wal, keys::wal_reader(reader), encode(&index)?);
             store.write(batch)?;
         }
-        self.readers.insert(reader.to_owned(), (index, 0));
+        self.readers.insert(reader.to_owned(), ReaderState { acknowledged: index, idle_ticks: 0 });
         Ok(())
     }
 
     /// Ages the readers. Removes idle transient readers, and all readers that have not reached
     /// `min_index`.
     pub(crate) fn tick(&mut self, batch: &mut StoreBatch, min_index: u64) {
-        self.readers.retain(|name, (index, idle_ticks)| {
-            *idle_ticks = idle_ticks.saturating_add(1);
-            if *index < min_index {
+        self.readers.retain(|name, reader| {
+            reader.idle_ticks = reader.idle_ticks.saturating_add(1);
+            if reader.acknowledged < min_index {
                 batch.delete(Space::Wal, keys::wal_reader(name));
+                return false;
             }
-            *index >= min_index
-                && (*idle_ticks <= READER_IDLE_TICKS || !name.starts_with(TRANSIENT_READER_PREFIX))
+            // A transient reader is not stored, so it has no key to delete.
+            let is_transient = name.starts_with(TRANSIENT_READER_PREFIX);
+            let has_expired = is_transient && reader.idle_ticks > READER_IDLE_TICKS;
+            !has_expired
         });
     }
 
     /// Records a SafeTime record at `index`. The WAL has been trimmed up to `trimmed`.
     pub(crate) fn record_safe_time(&mut self, index: u64, time: HybridTime, trimmed: u64) {
-        let before = self.safe_times.iter().rev().nth(1);
-        let last = self.safe_times.back().zip(before);
-        if last.is_some_and(|(last, before)| {
-            last.1.micros().saturating_sub(before.1.micros()) < SAFE_TIME_INTERVAL_MICROS
-        }) {
+        // A record that closely follows its predecessor is kept only while it is the newest.
+        let mut newest_first = self.safe_times.iter().rev();
+        if let Some(last) = newest_first.next()
+            && let Some(previous) = newest_first.next()
+            && last.time.micros().saturating_sub(previous.time.micros()) < SAFE_TIME_INTERVAL_MICROS
+        {
             self.safe_times.pop_back();
         }
-        self.safe_times.push_back((index, time));
+        self.safe_times.push_back(SafeTimeRecord { index, time });
+
+        // Of the records that all readers have passed, `slowest` needs only the last.
         let passed = self.acknowledged().unwrap_or(index).max(trimmed);
-        while self.safe_times.get(1).is_some_and(|(index, _)| *index <= passed) {
+        while self.safe_times.get(1).is_some_and(|second| second.index <= passed) {
             self.safe_times.pop_front();
         }
     }
@@ -98,11 +119,16 @@ impl WalReaders {
     /// it may request the rows as of that time. A long-inactive reader is ignored, because it needs
     /// only the WAL.
     pub(crate) fn slowest(&self, trimmed: u64) -> Option<(&str, HybridTime)> {
-        let present =
-            self.readers.iter().filter(|(_, (_, idle_ticks))| *idle_ticks <= READER_INACTIVE_TICKS);
-        let readers = present.map(|(name, (index, _))| (*index, name.as_str()));
-        let (acknowledged, name) = readers.filter(|(index, _)| *index >= trimmed).min()?;
-        let passed = self.safe_times.iter().take_while(|(index, _)| *index <= acknowledged).last();
-        Some((name, passed.map_or(HybridTime::MIN, |(_, time)| *time)))
+        let (name, slowest) = self
+            .readers
+            .iter()
+            .filter(|(_, reader)| reader.idle_ticks <= READER_INACTIVE_TICKS)
+            .filter(|(_, reader)| reader.acknowledged >= trimmed)
+            .min_by_key(|(_, reader)| reader.acknowledged)?;
+
+        let passed =
+            self.safe_times.iter().take_while(|record| record.index <= slowest.acknowledged);
+        let safe_time = passed.last().map_or(HybridTime::MIN, |record| record.time);
+        Some((name, safe_time))
     }
 }

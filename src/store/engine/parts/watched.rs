@@ -46,12 +46,18 @@ impl<S: Store> Store for WatchedStore<S> {
         }
         let versions = batch.changes.iter().filter(|(space, ..)| *space == Space::Versions);
         let written = self.pages.writing(versions.map(|(_, key, _)| &key[..]));
-        self.store.write(batch).map(|()| self.pages.written(&written))
+        self.store.write(batch)?;
+        // The cache is told only now. Otherwise a reader could refresh a page from a view that
+        // lacks the batch, and consider the page current.
+        self.pages.written(&written);
+        Ok(())
     }
 
     fn load(&self, space: Space, entries: &[(&[u8], &[u8])]) -> Result<(), StoreFailed> {
         let written = self.pages.writing(entries.iter().map(|(key, _)| *key));
-        self.store.load(space, entries).map(|()| self.pages.written(&written))
+        self.store.load(space, entries)?;
+        self.pages.written(&written);
+        Ok(())
     }
 
     fn run_bytes_in_memory(&self) -> usize {

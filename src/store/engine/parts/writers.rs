@@ -131,6 +131,7 @@ impl Writers {
             None => lookup.visible_writer_at(write.table, write.key.0, HybridTime::MAX, None)?,
         };
         let others = current.filter(|(other, _)| *other != stream);
+
         // A write to a hidden table part, such as a late one from a removed stream, does not change
         // the visible row.
         let is_visible = !lookup.shared.truncations().is_hidden(write.table, stream);
@@ -158,6 +159,7 @@ impl Writers {
                 }
             });
         }
+
         if let Some((first, _)) = others
             && self.double_writes.len() < TWICE_WRITTEN_KEYS
             && !self.double_writes.contains_key(&id)
@@ -170,6 +172,7 @@ impl Writers {
             );
             self.double_writes.insert(id.clone(), double_write);
         }
+
         if is_visible {
             applying.step.unwritten.insert(id, Some((stream, applying.time)));
         }

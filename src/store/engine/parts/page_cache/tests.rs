@@ -100,7 +100,9 @@ fn cached_scans_match_the_store_and_read_far_less() {
             if rng.random_bool(0.02) {
                 truncations = Arc::default();
             }
-            (0..if rng.random_bool(0.02) { 1_000 } else { 1 }).for_each(|_| cache.tick());
+            for _ in 0..if rng.random_bool(0.02) { 1_000 } else { 1 } {
+                cache.tick();
+            }
             let lag = if rng.random_bool(0.1) { rng.random_range(0..5) } else { 0 };
             let time = HybridTime::from_u64(writer.borrow().received.saturating_sub(lag));
             let scan = Scan {
@@ -122,7 +124,9 @@ fn cached_scans_match_the_store_and_read_far_less() {
                 let after = collected.last().map_or(&[][..], |last| last.key);
                 let page = cache.read(&scan, after, rng.random_range(1..200), open).unwrap();
                 assert!(!page.more || !page.is_empty());
-                page.iter().for_each(|row| collected.push(row));
+                for row in page.iter() {
+                    collected.push(row);
+                }
                 more = page.more;
             }
             let (from, below) = keys::table_versions(TABLE);
