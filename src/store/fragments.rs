@@ -35,6 +35,8 @@ struct FragmentHeader {
 }
 
 impl FragmentHeader {
+    /// The size of the tag and the three fields.
+    const ENCODED_BYTES: usize = 1 + 8 + 4 + 8;
     fn encode(self) -> Vec<u8> {
         [
             &[HEADER_TAG][..],
@@ -54,7 +56,9 @@ impl FragmentHeader {
     }
 
     fn delete(self, space: Space, batch: &mut StoreBatch) {
-        (0..self.fragments).for_each(|number| batch.delete(space, keys::fragment(self.id, number)));
+        for number in 0..self.fragments {
+            batch.delete(space, keys::fragment(self.id, number));
+        }
         batch.delete(space, keys::large_value(self.id));
     }
 
@@ -164,9 +168,7 @@ impl<S: Store> FragmentedStore<S> {
                 let (_, value) = entry?;
                 let (header, key) = value
                     .as_ref()
-                    .split_at_checked(
-                        FragmentHeader { id: 0, fragments: 0, bytes: 0 }.encode().len(),
-                    )
+                    .split_at_checked(FragmentHeader::ENCODED_BYTES)
                     .ok_or_else(missing_fragment)?;
                 let header = FragmentHeader::decode(header).ok_or_else(missing_fragment)?;
                 next_id = next_id.max(header.id + 1);
@@ -179,6 +181,7 @@ impl<S: Store> FragmentedStore<S> {
                 }
             }
         }
+
         if !orphans.changes.is_empty() {
             store.write(orphans)?;
         }
@@ -203,6 +206,7 @@ impl<S: Store> FragmentedStore<S> {
             fragments: fragments.len() as u32,
             bytes: value.len() as u64,
         };
+
         // Write the entry that locates the fragments first, in case the header is never written.
         let mut batch = StoreBatch::default();
         batch.put(space, keys::large_value(header.id), [&header.encode(), key].concat());
@@ -247,6 +251,8 @@ impl<S: Store> Store for FragmentedStore<S> {
         let is_large = |(_, _, value): &(_, _, Option<Vec<u8>>)| {
             value.as_ref().is_some_and(|value| self.is_large(value))
         };
+
+        // Even a batch of small values must be rewritten if it may replace or delete a large one.
         if headers.is_empty() && !batch.changes.iter().any(is_large) {
             return self.store.write(batch);
         }
@@ -256,14 +262,15 @@ impl<S: Store> Store for FragmentedStore<S> {
             if let Some(previous) = headers.remove(&location) {
                 previous.delete(space, &mut rewritten);
             }
+            let (_, key) = location;
             if let Some(large) = value.take_if(|value| self.is_large(value)) {
-                let header = self.write_fragments(space, &location.1, &large)?;
-                headers.insert(location.clone(), header);
+                let header = self.write_fragments(space, &key, &large)?;
+                headers.insert((space, key.clone()), header);
                 value = Some(header.encode());
             }
             match value {
-                Some(value) => rewritten.put(space, location.1, value),
-                None => rewritten.delete(space, location.1),
+                Some(value) => rewritten.put(space, key, value),
+                None => rewritten.delete(space, key),
             }
         }
         self.store.write(rewritten)
@@ -283,15 +290,19 @@ impl<S: Store> Store for FragmentedStore<S> {
         }
         let mut headers = self.headers.lock();
         let mut replacements = Vec::new();
-        for (index, (key, value)) in
-            entries.iter().enumerate().filter(|(_, (_, value))| self.is_large(value))
-        {
+        for (index, (key, value)) in entries.iter().enumerate() {
+            if !self.is_large(value) {
+                continue;
+            }
             let header = self.write_fragments(space, key, value)?;
             headers.insert((space, key.to_vec()), header);
             replacements.push((index, header.encode()));
         }
+
         let mut entries = entries.to_vec();
-        replacements.iter().for_each(|(index, header)| entries[*index].1 = header);
+        for (index, header) in &replacements {
+            entries[*index].1 = header;
+        }
         self.store.load(space, &entries)
     }
 
