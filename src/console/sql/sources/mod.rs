@@ -41,7 +41,9 @@ impl Collation {
 
 /// Each server's name, and its catalog if that was ever read.
 #[derive(Default, PartialEq)]
-pub struct SourceCatalog(Vec<(String, Option<Arc<Server>>)>);
+pub struct SourceCatalog {
+    by_server: Vec<(String, Option<Arc<Server>>)>,
+}
 
 #[derive(PartialEq)]
 struct Server {
@@ -85,12 +87,12 @@ pub struct Family {
 
 impl SourceCatalog {
     fn servers(&self) -> impl Iterator<Item = &Server> {
-        self.0.iter().filter_map(|(_, server)| server.as_deref())
+        self.by_server.iter().filter_map(|(_, server)| server.as_deref())
     }
 
     /// Returns the name of a server whose catalog is unknown.
     pub fn unread(&self) -> Option<&str> {
-        self.0.iter().find(|(_, server)| server.is_none()).map(|(name, _)| &**name)
+        self.by_server.iter().find(|(_, server)| server.is_none()).map(|(name, _)| &**name)
     }
 
     pub fn has_parents(&self) -> bool {
@@ -106,18 +108,19 @@ impl SourceCatalog {
         if table.is_local || self.servers().all(|server| server.columns.is_empty()) {
             return (None, Vec::new());
         }
+
         let key = (table_name(&table.schema, &table.name), column.name.clone());
         let found = self.servers().filter_map(|server| server.columns.get(&key));
-        let found: Vec<_> = found.filter(|it| it.type_name == column.type_name).collect();
+        let found: Vec<_> = found.filter(|source| source.type_name == column.type_name).collect();
         let ty = match Type::named(&column.type_name) {
-            Some(ty) if found.iter().any(|it| !it.is_deterministic) => {
+            Some(ty) if found.iter().any(|source| !source.is_deterministic) => {
                 let name = ty.to_string();
                 let kind = UserKind::Collated(ty);
                 Some(UserType { schema: String::new(), name, kind }.intern())
             }
-            _ => agreed(found.iter().filter_map(|it| it.user_type)),
+            _ => agreed(found.iter().filter_map(|source| source.user_type)),
         };
-        (ty, found.iter().filter_map(|it| it.collation).collect())
+        (ty, found.iter().filter_map(|source| source.collation).collect())
     }
 
     pub fn type_named(&self, schema: &str, name: &str) -> Option<Type> {
@@ -129,28 +132,36 @@ impl SourceCatalog {
     /// need not be one of the whole table.
     pub fn partitioned(&self, database: &dyn Database) -> Vec<Table> {
         let names: BTreeSet<_> = self.servers().flat_map(|server| server.parents.keys()).collect();
-        let describe = |name: &String| {
-            let (schema, name) = split_table_name(name)?;
-            let family = self.family(database, &schema, name).ok()??;
-            let member = family.members.values().next()?;
-            let columns = family
-                .columns
-                .iter()
-                .filter_map(|name| member.columns.iter().find(|it| it.name == *name));
-            let columns = columns
-                .map(|it| TableColumn { key: false, not_null: false, ..it.clone() })
-                .collect();
-            Some(Table {
-                schema: schema.to_string(),
-                name: name.into(),
-                columns,
-                ..Table::clone(member)
-            })
-        };
-        let tables = names.into_iter().filter_map(describe);
+        let mut tables = Vec::new();
+        for name in names {
+            let Some(table) = self.describe_parent(database, name) else { continue };
+            let is_partitioned = !table.columns.is_empty();
+            if is_partitioned && database.table(&table.schema, &table.name).is_none() {
+                tables.push(table);
+            }
+        }
         tables
-            .filter(|it| !it.columns.is_empty() && database.table(&it.schema, &it.name).is_none())
-            .collect()
+    }
+
+    /// Describes a parent with the column types of its first replicated member.
+    fn describe_parent(&self, database: &dyn Database, name: &str) -> Option<Table> {
+        let (schema, name) = split_table_name(name)?;
+        let Ok(Some(family)) = self.family(database, &schema, name) else { return None };
+        let member = family.members.values().next()?;
+
+        let mut columns = Vec::new();
+        for name in &family.columns {
+            if let Some(column) = member.columns.iter().find(|column| column.name == *name) {
+                columns.push(TableColumn { key: false, not_null: false, ..column.clone() });
+            }
+        }
+
+        Some(Table {
+            schema: schema.to_string(),
+            name: name.into(),
+            columns,
+            ..Table::clone(member)
+        })
     }
 
     /// Returns the tables that a query of this table reads, if it has children or partitions that
@@ -167,14 +178,17 @@ impl SourceCatalog {
             let Some(parent) = server.parents.get(&name) else { continue };
             server.add_members(*parent, database, &mut family, &mut BTreeSet::new());
         }
-        match &family.missing {
-            _ if family.members.is_empty() => Ok(None),
-            Some(child) => Err(unsupported_error(format_args!(
-                "reading {name}, whose child {child} is not replicated"
-            ))
-            .with_hint("Publish the child, query the other children, or use ONLY.")),
-            None => Ok(family.members.keys().any(|member| *member != name).then_some(family)),
+
+        if family.members.is_empty() {
+            return Ok(None);
         }
+        if let Some(child) = &family.missing {
+            let what = format!("reading {name}, whose child {child} is not replicated");
+            return Err(unsupported_error(what)
+                .with_hint("Publish the child, query the other children, or use ONLY."));
+        }
+        let has_children = family.members.keys().any(|member| *member != name);
+        Ok(has_children.then_some(family))
     }
 }
 
@@ -184,6 +198,7 @@ fn agreed(types: impl Iterator<Item = Type>) -> Option<Type> {
 }
 
 impl Server {
+    /// Adds a table and its descendants to a family.
     fn add_members(
         &self,
         oid: u32,
@@ -191,12 +206,20 @@ impl Server {
         family: &mut Family,
         seen: &mut BTreeSet<u32>,
     ) {
-        let Some(relative) = self.relatives.get(&oid).filter(|_| seen.insert(oid)) else { return };
+        let Some(relative) = self.relatives.get(&oid) else { return };
+        // With multiple inheritance, a table can be reached through several parents.
+        if !seen.insert(oid) {
+            return;
+        }
+
         let table = split_table_name(&relative.name)
             .and_then(|(schema, name)| database.table(&schema, name));
-        if let (Some(columns), true) = (&relative.partitioned, family.columns.is_empty()) {
+        if family.columns.is_empty()
+            && let Some(columns) = &relative.partitioned
+        {
             family.columns.clone_from(columns);
         }
+
         match (table.filter(|table| !table.is_local), &relative.partitioned) {
             (Some(table), partitioned) => {
                 family.members.insert(relative.name.clone(), table);
@@ -208,6 +231,9 @@ impl Server {
             (None, None) => family.missing = Some(relative.name.clone()),
             (None, Some(_)) => {}
         }
-        relative.children.iter().for_each(|child| self.add_members(*child, database, family, seen));
+
+        for child in &relative.children {
+            self.add_members(*child, database, family, seen);
+        }
     }
 }

@@ -44,7 +44,8 @@ pub enum Need<'a> {
 impl Sources {
     pub fn new(servers: Vec<PostgresTabletConfig>) -> Self {
         let unread = servers.iter().map(|server| (server.name.clone(), None)).collect();
-        let state = State { catalog: Arc::new(SourceCatalog(unread)), ..State::default() };
+        let state =
+            State { catalog: Arc::new(SourceCatalog { by_server: unread }), ..State::default() };
         Self { servers, state: state.into(), reading: Default::default() }
     }
 
@@ -52,7 +53,8 @@ impl Sources {
         self.state.lock().catalog.clone()
     }
 
-    /// Returns the same `Arc` for as long as nothing has changed.
+    /// Returns catalogs that are as current as `need` asks, unless a source cannot be read. The
+    /// result is the same `Arc` for as long as nothing has changed.
     pub async fn current(
         self: &Arc<Self>,
         context: &Arc<dyn Context>,
@@ -61,6 +63,7 @@ impl Sources {
         if self.servers.is_empty() {
             return Ok(self.known());
         }
+
         let all = if matches!(need, Need::AllTables) { table_ids(&**context) } else { Vec::new() };
         let tables = if let Need::Tables(tables) = need { tables } else { &all };
         let lacks_tables = |state: &State| tables.iter().any(|id| !state.tables.contains(id));
@@ -73,13 +76,15 @@ impl Sources {
                 || (is_due && matches!(need, Need::Latest));
             (is_due, is_unfit && state.failure.is_none())
         };
+
         if waits || (is_due && self.reading.try_lock().is_ok()) {
-            // In its own task, so that a canceled statement does not abandon it.
+            // The read has its own task, so that a canceled statement does not abandon it.
             let task = tokio::spawn(self.clone().refresh(context.clone(), Instant::now()));
             if waits {
                 task.await.ok();
             }
         }
+
         let state = self.state.lock();
         match &state.failure {
             Some(failure) if matches!(need, Need::AllTables) && lacks_tables(&state) => {
@@ -90,6 +95,8 @@ impl Sources {
         }
     }
 
+    /// Reads all catalogs, unless another task has just done so. A server that fails keeps its last
+    /// catalog.
     async fn refresh(self: Arc<Self>, context: Arc<dyn Context>, asked_at: Instant) {
         let tables = table_ids(&*context);
         drop(context);
@@ -102,30 +109,34 @@ impl Sources {
                 return;
             }
         }
+
         let began = Instant::now();
         let old = self.known();
         let reads =
             self.servers.iter().map(|server| timeout(SQL_CATALOG_TIMEOUT, read::server(server)));
-        let mut new = old.0.clone();
+        let mut new = old.by_server.clone();
         let mut failure = None;
         for ((name, server), read) in new.iter_mut().zip(futures::future::join_all(reads).await) {
-            match read.unwrap_or_else(|_| Err("timed out".into())) {
+            match read.unwrap_or_else(|_| Err(read::ReadError::TimedOut)) {
                 Ok(read) => *server = Some(Arc::new(read)),
                 Err(error) => {
                     failure = Some(format!("could not read the catalog of {name}: {error}"))
                 }
             }
         }
+
         let mut state = self.state.lock();
         match &failure {
             None => state.tables = tables.into_iter().collect(),
             Some(failure) if state.failure.is_none() => tracing::warn!("the console {failure}"),
             Some(_) => {}
         }
-        if new != old.0 {
-            state.catalog = Arc::new(SourceCatalog(new));
+
+        if new != old.by_server {
+            state.catalog = Arc::new(SourceCatalog { by_server: new });
         }
-        (state.read_at, state.failure) = (Some(began), failure);
+        state.read_at = Some(began);
+        state.failure = failure;
     }
 }
 
